@@ -19,23 +19,23 @@ from dsdpmodels.files.tokens import Text, vocabulary
 from dsdpmodels.translate import ServerError, TranslatingDraft, connect
 from reference_nodes.runtime.offers import load_drafter
 
-STORY = (
+SAMPLE_TEXT = (
     "The old lighthouse keeper counted 1,204 steps every morning. He'd never missed one; not in rain, not in snow.\n"
     "- First he wound the clock,\n- then he wrote: 'All is well.' — and so it was, déjà vu included."
 )
 
 
-class MockWriter:
-    """A mock that continues the story a few characters at a time."""
+class MockTextCompleter:
+    """A mock text completion backend that continues any prefix of a fixed text, at four characters per token."""
 
     name, max_context = "knows", 4096
 
-    def __init__(self, story: str) -> None:
-        self.story, self.calls, self.released = story, 0, 0
+    def __init__(self, full_text: str) -> None:
+        self.full_text, self.calls, self.released = full_text, 0, 0
 
     def write(self, key: Hashable, text: str, tokens: int) -> str:
         self.calls += 1
-        return self.story[len(text) :][: 4 * tokens] if self.story.startswith(text) else ""
+        return self.full_text[len(text) :][: 4 * tokens] if self.full_text.startswith(text) else ""
 
     def release(self, key: Hashable) -> None:
         self.released += 1
@@ -48,26 +48,27 @@ def directory() -> Path:
 
 
 def draft_ids(drafter: TranslatingDraft, ids: Sequence[int], nodes: tuple[int, ...] = (0,)) -> list[list[int]]:
+    """Return the candidate token ids at each tree node. Node 0 is the end of the prefix ``ids``."""
     (found,) = drafter.expand([ExpandRequest("s", ids, nodes=nodes)])
     return [[] if each.ids is None else each.ids.tolist() for each in found]
 
 
 def test_drafted_text_becomes_target_tokens(directory: Path) -> None:
-    text, writer = Text(directory), MockWriter(STORY)
-    drafter = TranslatingDraft(writer, text, vocabulary(directory)[0])
-    ids = text.encode(STORY)
+    text, completer = Text(directory), MockTextCompleter(SAMPLE_TEXT)
+    drafter = TranslatingDraft(completer, text, vocabulary(directory)[0])
+    ids = text.encode(SAMPLE_TEXT)
     hits = sum(draft_ids(drafter, ids[:end]) == [[ids[end]]] for end in range(1, len(ids)))
     assert hits >= 0.9 * (len(ids) - 1)  # a draft that stops mid-word ends in a different token
-    assert writer.calls <= len(ids) / 3
+    assert completer.calls <= len(ids) / 3
     drafter.release("s")
     drafter.release("s")
-    assert writer.released == 1
+    assert completer.released == 1
 
 
 def test_tree_is_followed_and_unknown_text_gets_no_draft(directory: Path) -> None:
     text = Text(directory)
-    drafter = TranslatingDraft(MockWriter(STORY), text, vocabulary(directory)[0])
-    ids = text.encode(STORY)
+    drafter = TranslatingDraft(MockTextCompleter(SAMPLE_TEXT), text, vocabulary(directory)[0])
+    ids = text.encode(SAMPLE_TEXT)
     (found,) = drafter.expand([ExpandRequest("s", ids[:4], ids[4:6], (0, 1), (0, 1, 2))])
     assert [each.ids.tolist() for each in found if each.ids is not None] == [[ids[4]], [ids[5]], [ids[6]]]
     assert draft_ids(drafter, text.encode("Something else")) == [[]]
@@ -129,8 +130,8 @@ KINDS = {
 def test_servers_continue_text(kind: str) -> None:
     routes, model, length = KINDS[kind]
     with server(routes) as (address, requests):
-        writer = connect(address + model)
-        assert writer.write("s", "and so", 5) == " on"
+        completer = connect(address + model)
+        assert completer.write("s", "and so", 5) == " on"
         (body,) = requests
         assert body["prompt"] == "and so" and (body[length] == 5 or body[length]["num_predict"] == 5)
         assert body.get("model") == (None if kind == "llama-server" else "m")
@@ -140,8 +141,8 @@ def test_servers_continue_text(kind: str) -> None:
 def test_reconnects_after_the_server_closes_an_idle_connection(kind: str) -> None:
     routes, model, _ = KINDS[kind]
     with server(routes, close=True) as (address, requests):
-        writer = connect(address + model)
-        assert [writer.write("s", "and so", 5) for _ in range(3)] == [" on"] * 3
+        completer = connect(address + model)
+        assert [completer.write("s", "and so", 5) for _ in range(3)] == [" on"] * 3
         assert requests == [requests[0]] * 3
 
 
@@ -172,8 +173,8 @@ def test_server_gets_its_key_and_reasoning_is_disabled(monkeypatch: pytest.Monke
 
 def test_a_server_that_fails_is_left_alone_for_a_while(caplog: pytest.LogCaptureFixture) -> None:
     with server({"/props": {}}) as (address, requests):
-        writer = connect(address)
-        assert [writer.write("s", "a", 5) for _ in range(3)] == ["", "", ""]
+        completer = connect(address)
+        assert [completer.write("s", "a", 5) for _ in range(3)] == ["", "", ""]
         assert len(requests) == 1 and "404" in caplog.text
 
 

@@ -1,4 +1,4 @@
-"""The cache of packed weights ("forms"): one loader packs, others wait or map, and stale entries are never used."""
+"""The disk cache of quantized, packed weights: one loader packs, others wait or map, and stale entries are unused."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from dsdpmodels.own import _loader, _weight_cache
 from dsdpmodels.own.quantised import pack_q4
 from tests.support.tiny_llama import SMALL, random_weights, write_model
 
-SIZE = 501_760
+PACKED_BYTES = 501_760
 """Size in bytes of the small model's packed four-bit weights."""
 
 
@@ -45,17 +45,17 @@ def pack_runs(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     found: list[Path] = []
     make = _weight_cache.CacheEntry._make
 
-    def noted(form: _weight_cache.CacheEntry, *arguments: object) -> None:
-        make(form, *arguments)  # type: ignore[arg-type]
-        found.append(form.folder)
+    def recording_make(entry: _weight_cache.CacheEntry, *arguments: object) -> None:
+        make(entry, *arguments)  # type: ignore[arg-type]
+        found.append(entry.folder)
 
-    monkeypatch.setattr(_weight_cache.CacheEntry, "_make", noted)
+    monkeypatch.setattr(_weight_cache.CacheEntry, "_make", recording_make)
     return found
 
 
-def logits(path: Path, say: Callable[[str], None] = lambda text: None) -> np.ndarray:
+def logits(path: Path, log: Callable[[str], None] = lambda text: None) -> np.ndarray:
     """Return the four-bit model's logits after a few tokens."""
-    target = load_target(locate(f"{path}:q4"), cache_tokens=64, say=say)
+    target = load_target(locate(f"{path}:q4"), cache_tokens=64, say=log)
     return target.score([TreeRequest("s", [1, 2, 3, 4])])[0].row(0).copy()
 
 
@@ -96,10 +96,10 @@ def test_entry_of_an_earlier_version_is_found(
     monkeypatch.setenv(PACKING, "1")
     path = write_model(tmp_path / "model", SMALL)
     expected = logits(path)
-    mark, digest = json.loads((pack_runs[0] / "dsdp-model.json").read_text()), weights_digest(open_weights(path))
-    assert digest != mark["weights"]
-    del mark["layers"]
-    (pack_runs[0] / "dsdp-model.json").write_text(json.dumps(mark | {"weights": digest}))
+    metadata, digest = json.loads((pack_runs[0] / "dsdp-model.json").read_text()), weights_digest(open_weights(path))
+    assert digest != metadata["weights"]
+    del metadata["layers"]
+    (pack_runs[0] / "dsdp-model.json").write_text(json.dumps(metadata | {"weights": digest}))
     pack_runs[0].rename(pack_runs[0].with_name(f"packed-{digest[:16]}-q4"))
     assert np.array_equal(logits(path), expected) and len(pack_runs) == 1
     write_safetensors(path / "model.safetensors", random_weights(SMALL, 2))
@@ -119,13 +119,13 @@ def test_packing_versions_are_kept_side_by_side(
 
 
 @pytest.mark.slow
-def test_parts_of_a_model_are_kept_side_by_side(home: Path, pack_runs: list[Path], tmp_path: Path) -> None:
+def test_layer_ranges_are_cached_separately(home: Path, pack_runs: list[Path], tmp_path: Path) -> None:
     path = write_model(tmp_path / "model", SMALL)
     for _ in range(2):
         load_head(locate(f"{path}:q4"), 1, ONE_THREAD)
         load_stage(locate(f"{path}:q4"), range(1, 4), ONE_THREAD)
         load_target(locate(f"{path}:q4"), compute=ONE_THREAD)
-    assert len(pack_runs) == 3 and 2 * SIZE < cache_entries()[0].size < 2 * SIZE + 3000
+    assert len(pack_runs) == 3 and 2 * PACKED_BYTES < cache_entries()[0].size < 2 * PACKED_BYTES + 3000
     _model_info.remove(f"{path}:q4")
     assert not cache_entries()
 
@@ -133,11 +133,11 @@ def test_parts_of_a_model_are_kept_side_by_side(home: Path, pack_runs: list[Path
 def test_cache_is_listed_and_removed(home: Path, pack_runs: list[Path], tmp_path: Path) -> None:
     path = write_model(tmp_path / "model", SMALL)
     logits(path)
-    (form,) = cache_entries()
-    assert form.name == f"{path}:q4" and SIZE <= form.size < SIZE + 1000
-    assert _model_info.remove(form.name).size == form.size and not cache_entries()
+    (entry,) = cache_entries()
+    assert entry.name == f"{path}:q4" and PACKED_BYTES <= entry.size < PACKED_BYTES + 1000
+    assert _model_info.remove(entry.name).size == entry.size and not cache_entries()
     with pytest.raises(ModelError, match="is not here"):
-        _model_info.remove(form.name)
+        _model_info.remove(entry.name)
     logits(path)
     assert len(pack_runs) == 2
     _model_info.remove(str(path))
@@ -148,16 +148,16 @@ def test_second_loader_waits_for_packing(home: Path, pack_runs: list[Path], tmp_
     path = write_model(tmp_path / "model", SMALL)
     expected = logits(path)
     folder = pack_runs.pop()
-    mark = (folder / "dsdp-model.json").read_text()
+    metadata = (folder / "dsdp-model.json").read_text()
     shutil.move(folder, tmp_path / "finished")
     waits, found = threading.Event(), []
 
-    def say(text: str) -> None:
+    def log(text: str) -> None:
         assert text == f"another process is packing {path}:q4; waiting for it"
         waits.set()
 
-    with _weight_cache.CacheEntry(folder.parent, json.loads(mark)["weights"], "", True, version=2)._lock(say):
-        waiting = threading.Thread(target=lambda: found.append(logits(path, say)))
+    with _weight_cache.CacheEntry(folder.parent, json.loads(metadata)["weights"], "", True, version=2)._lock(log):
+        waiting = threading.Thread(target=lambda: found.append(logits(path, log)))
         waiting.start()
         assert waits.wait(60)
         shutil.move(tmp_path / "finished", folder)
@@ -170,18 +170,18 @@ def test_second_loader_waits_for_packing(home: Path, pack_runs: list[Path], tmp_
 def test_damaged_cache_is_rebuilt(home: Path, pack_runs: list[Path], tmp_path: Path, damage: str) -> None:
     path = write_model(tmp_path / "model", SMALL)
     expected = logits(path)
-    file, mark = pack_runs[0] / _weight_cache.FILE, pack_runs[0] / "dsdp-model.json"
+    file, metadata = pack_runs[0] / _weight_cache.FILE, pack_runs[0] / "dsdp-model.json"
     content = bytearray(file.read_bytes())
-    assert len(content) == SIZE
+    assert len(content) == PACKED_BYTES
     content[1000] ^= 1
     if damage == "a bit":
         file.write_bytes(content)
     elif damage == "half of it":
-        file.write_bytes(content[: SIZE // 2])
+        file.write_bytes(content[: PACKED_BYTES // 2])
     elif damage == "all of it":
         file.unlink()
     else:
-        mark.write_text(json.dumps(json.loads(mark.read_text()) | {"layout": 0}))
+        metadata.write_text(json.dumps(json.loads(metadata.read_text()) | {"layout": 0}))
     assert np.array_equal(logits(path), expected) and len(pack_runs) == 2
     assert np.array_equal(logits(path), expected) and len(pack_runs) == 2
 
@@ -213,7 +213,7 @@ def test_other_weights_under_the_same_name_are_noticed(
     assert not np.array_equal(before, expected)
     assert np.array_equal(logits(path), expected)
     assert load_target(locate(str(path))).profile != profile
-    assert len(pack_runs) == 2 and [form.path for form in cache_entries()] == pack_runs[1:], "the old one is gone"
+    assert len(pack_runs) == 2 and [entry.path for entry in cache_entries()] == pack_runs[1:], "the old one is gone"
 
 
 def test_a_file_is_known_by_more_than_its_size_and_date(tmp_path: Path) -> None:
@@ -244,12 +244,12 @@ def test_model_loads_when_caching_fails(
         home.write_text("a file")
         monkeypatch.setenv("DSDP_HOME", str(home / "folder"))
     elif why == "full disk":
-        usage = type("Usage", (), {"free": 2 * SIZE - 1})
+        usage = type("Usage", (), {"free": 2 * PACKED_BYTES - 1})
         monkeypatch.setattr(shutil, "disk_usage", lambda folder: usage)
     else:
         logits(path)
-        mark = pack_runs.pop() / "dsdp-model.json"
-        mark.write_text(json.dumps(json.loads(mark.read_text()) | {"layout": _weight_cache.LAYOUT + 1}))
+        metadata = pack_runs.pop() / "dsdp-model.json"
+        metadata.write_text(json.dumps(json.loads(metadata.read_text()) | {"layout": _weight_cache.LAYOUT + 1}))
     with caplog.at_level(logging.WARNING, "dsdp.models"):
         assert np.array_equal(logits(path), expected)
     assert not pack_runs

@@ -27,7 +27,7 @@ def folder(tmp_path_factory):
 
 
 def target_with(files, sessions):
-    """With 0 sessions, every position stays cached."""
+    """Load a target with window caches for ``sessions`` sessions. With 0, every position stays cached."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(memory, "cache_and_sessions", lambda *_: (8192, sessions))
         return load_target(files, compute=Compute(OWN, "cpu", 1, max_context=2000))
@@ -38,7 +38,7 @@ def logit_bytes(target, key, text):
 
 
 @given(st.lists(st.booleans(), max_size=30), st.integers(1, 6))
-def test_reach_is_the_longest_prefix_with_a_whole_window(evicted, window):
+def test_reusable_prefix_ends_with_a_fully_cached_window(evicted, window):
     windows = Windows(window, 30, 1)
     windows.evicted[: len(evicted)] = evicted
     expected = max(n for n in range(len(evicted) + 1) if not any(evicted[max(0, n - window) : n]))

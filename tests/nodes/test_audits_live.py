@@ -31,6 +31,7 @@ def testbed(tmp_path: Path) -> LiveCluster:
 
 
 def make_liar(node: Node, seeds: set[int]) -> None:
+    """Make the node return wrong tokens in sessions with these sampling seeds."""
     executor: Any = node.host.executors[Role.VERIFIER]
     executor.run = with_wrong_tokens(executor.run, seeds)
 
@@ -44,21 +45,21 @@ async def wait_for_notice(leader: Node, code: str) -> str:
 
 @in_trio
 async def test_a_verifier_that_lies_is_named_to_people_and_monitors(testbed: LiveCluster) -> None:
-    leading = testbed.config(Role.LEADER, Role.CLIENT, leader=LeaderConfig(audit=1.0))
-    async with open_node(leading) as leader:
-        verifying = {"peers": (str(leader.address),), "host": None}
-        async with open_node(testbed.config(Role.VERIFIER, **verifying)) as liar:
+    leader_config = testbed.config(Role.LEADER, Role.CLIENT, leader=LeaderConfig(audit=1.0))
+    async with open_node(leader_config) as leader:
+        verifier_options = {"peers": (str(leader.address),), "host": None}
+        async with open_node(testbed.config(Role.VERIFIER, **verifier_options)) as liar:
             make_liar(liar, {11})
             await leader.wait_for(Role.VERIFIER)
             assert "no two verifiers" in await wait_for_notice(leader, "answers-not-checked")
             for seed in (10, 11):
                 async with open_session(leader, contract(30, 0.8, seed=seed), followers=1) as session:
                     await session.finish()
-            async with open_node(testbed.config(Role.VERIFIER, **verifying)):
+            async with open_node(testbed.config(Role.VERIFIER, **verifier_options)):
                 text = await wait_for_notice(leader, "verifiers-disagree")
                 name = machine_name(liar, liar.node_id)
                 assert f"{name} " in text and "position 5 " in text
-                async with open_node(testbed.config(Role.VERIFIER, **verifying)):
+                async with open_node(testbed.config(Role.VERIFIER, **verifier_options)):
                     text = await wait_for_notice(leader, "verifier-says-other-tokens")
                     assert f"the verifier {name} " in text
                     auditor = leader.host.machine.roles[Role.LEADER].audits  # type: ignore[attr-defined]
@@ -67,10 +68,11 @@ async def test_a_verifier_that_lies_is_named_to_people_and_monitors(testbed: Liv
                     document = status_document(leader)
                     metrics = Metrics(leader).text().decode()
     audits = document["leader"]["audits"]
-    (of_liar,) = audits["verifiers"]
-    assert (of_liar["node"], of_liar["checked"], of_liar["wrong"]) == (node_id_text(liar.node_id), 2, 1)
+    (liar_stats,) = audits["verifiers"]
+    assert (liar_stats["node"], liar_stats["checked"], liar_stats["wrong"]) == (node_id_text(liar.node_id), 2, 1)
     (found,) = audits["contradictions"]
-    assert found["wrong"] == found["said_by"] == of_liar["node"] and found["said"] != found["own"]
+    # The blame falls on the original verifier, whose token differs from the auditor's.
+    assert found["wrong"] == found["said_by"] == liar_stats["node"] and found["said"] != found["own"]
     assert [notice["code"] for notice in document["notices"]] == ["verifier-says-other-tokens"]
     shown = _text({**document, "asked_at": "here"})
     assert "100 % of responses, by another verifier" in shown and "2 checked, wrong once" in shown

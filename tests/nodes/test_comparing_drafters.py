@@ -26,14 +26,16 @@ BIG = Candidate("big", Size(360_000_000, 360_000_000, 4.5), acceptance=0.82)
 
 
 def estimate_speedups(drafter, tokens=200):
-    home = Home(LARGE, drafter, one_core=True)
-    home.ask(tokens)
-    (planner,) = home.leader.planners.values()
+    """Simulate one response with a drafter of this speed on the target's core. Return speedups by draft model."""
+    cluster = Home(LARGE, drafter, one_core=True)
+    cluster.ask(tokens)
+    (planner,) = cluster.leader.planners.values()
     (costs,) = planner.drafters.values()
     return speedups(planner, costs, SMALL.name, [SMALL, BIG, Candidate("ngram")])
 
 
 def test_a_larger_model_is_preferred_only_where_draft_steps_are_cheap():
+    # Start from the built-in engine's timings, and vary the seconds per draft step.
     cheap, costly = (
         estimate_speedups(replace(NATIVE, step=0.001, row=0.0)),
         estimate_speedups(replace(NATIVE, step=0.04)),
@@ -45,8 +47,9 @@ def test_short_response_triggers_no_comparison():
     assert estimate_speedups(NATIVE, tokens=20) == {}
 
 
-def speed_lines(home, tokens=150):
-    home.ask(tokens)
+def speed_lines(cluster, tokens=150):
+    """Simulate one response, and return the lines about speed that ``dsdp status`` prints."""
+    cluster.ask(tokens)
     one, two = (node_id_text(_testing.node_id(name)) for name in (SERVER, "two"))
     document = {
         "node": one,
@@ -54,13 +57,13 @@ def speed_lines(home, tokens=150):
         "roles": ["leader", "verifier"],
         "models": [{"role": "verifier", "name": "target"}],
         "links": [{"node": two, "name": "two", "roles": ["drafter"]}],
-        "leader": {"paces": paces(home.leader)},
+        "leader": {"paces": paces(cluster.leader)},
     }
     return Overview([document, {"node": two, "name": "two", "roles": ["drafter"]}]).speed()
 
 
 @pytest.mark.parametrize(
-    ("own", "rates", "drafts", "second"),
+    ("local_drafter", "acceptance_rates", "drafts", "second"),
     [
         (None, NATIVE.rates, "Drafts make one 2.", "Drafts from two make decoding on one 1"),
         (None, (0.0,), "Drafts do not make one faster, so its draft", "Drafts from two do not make"),
@@ -69,9 +72,9 @@ def speed_lines(home, tokens=150):
         (NATIVE, NATIVE.rates, "Drafts make one 2.", "It is not known yet what drafts from two add"),
     ],
 )
-def test_status_shows_the_gain_of_a_second_machine(own, rates, drafts, second):
-    home = Home(LARGE, own, one_core=True).join("two", replace(NATIVE, rates=rates), guest=False)
-    first_line, second_line = speed_lines(home)
+def test_status_shows_the_gain_of_a_second_machine(local_drafter, acceptance_rates, drafts, second):
+    cluster = Home(LARGE, local_drafter, one_core=True).join("two", replace(NATIVE, rates=acceptance_rates), guest=False)
+    first_line, second_line = speed_lines(cluster)
     assert first_line.startswith(drafts) and second_line.startswith(second)
 
 
@@ -82,9 +85,9 @@ def test_status_shows_unmeasured_gains():
 
 
 def test_the_reported_speedup_is_the_measured_one():
-    alone, drafted = HomeNetwork([Machine()]), HomeNetwork([Machine(drafts=True)])
+    baseline, drafted = HomeNetwork([Machine()]), HomeNetwork([Machine(drafts=True)])
     request = Request(prompt=4, tokens=600)
-    speedup = alone.ask(request) / drafted.ask(request)
+    speedup = baseline.ask(request) / drafted.ask(request)
     assert paces(drafted.leader)[0]["speedup"] == pytest.approx(speedup, rel=0.06)
 
 

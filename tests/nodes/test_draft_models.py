@@ -67,8 +67,8 @@ def cache_model(name: str, **fields: Any) -> Path:
 def test_size_from_config() -> None:
     known = size_of("smollm2")
     assert known is not None and known.parameters == pytest.approx(134_515_008, rel=0.001)
-    four = size_of("smollm2:q4")
-    assert four is not None and four.read == pytest.approx(known.read * 4.5 / 16)
+    quantized = size_of("smollm2:q4")
+    assert quantized is not None and quantized.read == pytest.approx(known.read * 4.5 / 16)  # Bytes read per token.
     # Mixtral 8x7B has 46.7 billion parameters, of which 12.9 billion are active per token.
     mixture = size_of_config(
         {"num_hidden_layers": 32, "hidden_size": 4096, "vocab_size": 32000, "num_attention_heads": 32,
@@ -103,8 +103,9 @@ def test_families_by_name_or_by_vocabulary() -> None:
         family = family_of(name)
         assert family is not None and family.members[-1].name == member
     assert family_of("google/gemma-3n-E4B-it") is None
-    for rows, member in ((128256, "unsloth/Llama-3.2-1B-Instruct:q4"), (248320, "Qwen/Qwen3.5-0.8B:q4")):
-        assert [(each.name, each.same_words) for each in family_of("my-finetune", rows).members] == [(member, False)]
+    for vocab_size, member in ((128256, "unsloth/Llama-3.2-1B-Instruct:q4"), (248320, "Qwen/Qwen3.5-0.8B:q4")):
+        # A match by vocabulary size does not prove that the vocabularies are equal.
+        assert [(each.name, each.same_words) for each in family_of("my-finetune", vocab_size).members] == [(member, False)]
     assert family_of("NVIDIA-Nemotron-3-Nano-30B-A3B", 131072) != family_of("Devstral-Small-2"), "other special tokens"
 
 

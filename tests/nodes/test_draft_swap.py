@@ -10,7 +10,7 @@ import trio
 
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.tm1 import tm1_draft
-from dsdproto.node import LOCAL_NEAR
+from dsdproto.node import LOCAL_NEAR as IN_PROCESS_LINK
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes.client import open_session
@@ -24,7 +24,7 @@ from tests.nodes.test_local_drafter import seconds_per_token, shared_machine
 from tests.support.live_nodes import LiveCluster, VerdictGate, contract, drafter, in_trio, target_only
 from tests.support.simulated_cluster import FORWARD_S, Cluster, offer
 
-BAD, GOOD = drafter(3, 0.0), drafter(1, 0.9)
+BAD_DRAFT, GOOD_DRAFT = drafter(3, 0.0), drafter(1, 0.9)  # Test models with 0% and 90% acceptance.
 
 
 def test_new_model_of_a_paused_drafter_is_tried_immediately() -> None:
@@ -34,7 +34,7 @@ def test_new_model_of_a_paused_drafter_is_tried_immediately() -> None:
     assert isinstance(leader, Leader)
     machine = cluster.drafter("drafter", 0.1)
     seconds_per_token(cluster, 300)
-    assert leader.links[LOCAL_NEAR].pace.resting
+    assert leader.links[IN_PROCESS_LINK].pace.resting  # The leader has paused drafting.
     node, model = cluster.world.nodes["drafter"], "v=512,s=7,a=65536,d=2"
     new = offer(Role.DRAFTER, f"tm-1:{model}")
     cluster.world.perform("drafter", node.machine.perform(Role.DRAFTER, machine.change(new, None), cluster.world.now))
@@ -52,7 +52,7 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
     return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
-async def ask(node: Node, tokens: int) -> set[str]:
+async def generate_and_check(node: Node, tokens: int) -> set[str]:
     """Check one response against the target-only output, and return the models that drafted for it."""
     request = contract(tokens)
     async with open_session(node, request) as session:
@@ -66,30 +66,31 @@ async def ask(node: Node, tokens: int) -> set[str]:
 async def test_useless_draft_model_is_replaced(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """On a machine with all roles, the cost model predicts a higher speedup from another draft model."""
     monkeypatch.setattr(_draft_monitor, "LOOK_SECONDS", 0.01)
-    monkeypatch.setattr(_draft_monitor, "_speedups", lambda *_: {BAD: 1.0, GOOD: 1.5})  # TM-1 is too fast to time.
+    monkeypatch.setattr(_draft_monitor, "_speedups", lambda *_: {BAD_DRAFT: 1.0, GOOD_DRAFT: 1.5})  # Too fast to time.
     output: list[str] = []
     saved: list[tuple[DraftResults, str]] = []
     changed = trio.Event()
 
     def save(found: DraftResults, drafts: str) -> None:
         saved.append((found, drafts))
-        if drafts == GOOD:
+        if drafts == GOOD_DRAFT:
             changed.set()
 
     roles = (Role.LEADER, Role.VERIFIER, Role.DRAFTER, Role.CLIENT)
-    async with open_node(testbed.config(*roles, draft=BAD)) as node, trio.open_nursery() as nursery:
+    async with open_node(testbed.config(*roles, draft=BAD_DRAFT)) as node, trio.open_nursery() as nursery:
         VerdictGate(node)
         leader = node.host.machine.roles[Role.LEADER]
         assert isinstance(leader, Leader)
-        found = DraftResults.of("tm-1:v=512,s=7", [(BAD, 2.0), (GOOD, 1.5)], tried=True)
-        nursery.start_soon(monitor_drafters, node, found, BAD, ONE_THREAD, output.append, save)
+        found = DraftResults.of("tm-1:v=512,s=7", [(BAD_DRAFT, 2.0), (GOOD_DRAFT, 1.5)], tried=True)
+        nursery.start_soon(monitor_drafters, node, found, BAD_DRAFT, ONE_THREAD, output.append, save)
         await changed.wait()
-        assert await ask(node, 60) == {GOOD}
-        assert [offer.name for offer in node.hello.models if offer.role == Role.DRAFTER] == [GOOD]
+        assert await generate_and_check(node, 60) == {GOOD_DRAFT}
+        assert [offer.name for offer in node.hello.models if offer.role == Role.DRAFTER] == [GOOD_DRAFT]
         nursery.cancel_scope.cancel()
-    assert output == [f"now drafting with {GOOD}: expected speedup 1.5, up from 1.0"]
+    assert output == [f"now drafting with {GOOD_DRAFT}: expected speedup 1.5, up from 1.0"]
     found, drafts = saved[0]
-    assert drafts == GOOD and [(each.name, each.brought) for each in found.drafts] == [(BAD, 1.0), (GOOD, None)]
+    # Only the old model has a measured speedup so far.
+    assert drafts == GOOD_DRAFT and [(each.name, each.brought) for each in found.drafts] == [(BAD_DRAFT, 1.0), (GOOD_DRAFT, None)]
 
 
 @in_trio
@@ -97,17 +98,18 @@ async def test_remote_leader_is_queried_over_the_existing_link(testbed: LiveClus
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(open_node(testbed.config(Role.LEADER, Role.VERIFIER, Role.CLIENT)))
         VerdictGate(leader)
-        config = testbed.config(Role.DRAFTER, draft=GOOD, host=None, peers=(str(leader.address),))
+        config = testbed.config(Role.DRAFTER, draft=GOOD_DRAFT, host=None, peers=(str(leader.address),))
         node = await stack.enter_async_context(open_node(config))
         await leader.wait_for(Role.DRAFTER)
         await node.wait_for(Role.LEADER)
         assert await accounts(node) == []
-        await ask(leader, 60)
+        await generate_and_check(leader, 60)
         (account,) = await accounts(node)
         assert account.drafted > 20 and not account.resting
 
 
 def test_leader_measurements_become_a_gain() -> None:
+    # Each entry is (drafted tokens, measured speedup, whether the drafter is paused).
     assert gain([]) is None and gain([Account(9, None, False)]) is None
     assert gain([Account(9, 2.0, False), Account(9, None, False)]) == 2.0
     assert gain([Account(9, 2.0, True)]) == 1.0  # other drafters provide the gain

@@ -64,7 +64,7 @@ async def start_cluster(
     return client, leader, found
 
 
-async def read(session: Session, tokens: int) -> None:
+async def read_tokens(session: Session, tokens: int) -> None:
     before = len(session.tokens)
     while len(session.tokens) < before + tokens:
         assert isinstance(await anext(session), object)
@@ -76,19 +76,20 @@ async def test_stream_survives_a_draining_verifier(testbed: LiveCluster) -> None
     async with AsyncExitStack() as stack:
         client, leader, verifiers = await start_cluster(stack, testbed)
         async with open_session(client, request) as session:
-            await read(session, 20)
+            await read_tokens(session, 20)
             first = next(node for node in verifiers if verifying(node))
             (other,) = [node for node in verifiers if node is not first]
+            # Another verifier can take over, and only the leader has a session that would end with it.
             assert replaceable(first) and leading(first) == 0 and leading(leader) == 1
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(leave, first)
                 while verifying(first):
-                    await read(session, 1)
+                    await read_tokens(session, 1)
             assert verifying(other) == 1
             assert (
                 status_document(first)["verifier"]["leaving"] and status_document(leader)["leader"]["changeovers"] == 1
             )
-            await read(session, 20)
+            await read_tokens(session, 20)
             await end_session(client, session)
             await session.finish()
         assert session.tokens == target_only(contract(len(session.tokens)))
@@ -99,11 +100,11 @@ async def test_draining_leader_finishes_sessions_and_rejects_new_ones(testbed: L
     async with AsyncExitStack() as stack:
         client, leader, _ = await start_cluster(stack, testbed, 1)
         async with open_session(client, contract(LONG_STREAM)) as session:
-            await read(session, 5)
+            await read_tokens(session, 5)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(leave, leader)
                 while not client.host.machine.capacities:
-                    await read(session, 1)
+                    await read_tokens(session, 1)
                 with pytest.raises(SessionFailed) as refused:
                     async with open_session(client, contract(5), leader=leader.node_id) as late:
                         await late.finish()
@@ -130,7 +131,7 @@ async def test_ctrl_c_waits_only_for_migratable_sessions(testbed: LiveCluster) -
         await wait_for_shutdown(signals(signal.SIGINT), lambda: None, output.append)
         await wait_for_shutdown(signals(signal.SIGINT), lambda: node, output.append)
         async with open_session(client, contract(LONG_STREAM)) as session:
-            await read(session, 5)
+            await read_tokens(session, 5)
             assert verifying(node) == 1 and not replaceable(node)
             await wait_for_shutdown(signals(signal.SIGINT), lambda: node, output.append)
             assert output == []
@@ -140,7 +141,7 @@ async def test_ctrl_c_waits_only_for_migratable_sessions(testbed: LiveCluster) -
                     nursery.start_soon(
                         wait_for_shutdown, signals(call, signal.SIGINT, when=again), lambda: node, output.append
                     )
-                    await read(session, 5)
+                    await read_tokens(session, 5)
                     assert "1 session(s)" in output.pop()
                     again.set()
             await end_session(client, session)

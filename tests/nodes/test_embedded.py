@@ -22,7 +22,7 @@ from reference_nodes.receipts import Receipt, check_signatures
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.live_nodes import TARGET, LiveCluster, VerdictGate, in_trio, target_only
 
-LENGTH = 20
+MAX_TOKENS = 20
 
 
 @pytest.fixture
@@ -31,11 +31,11 @@ def testbed(tmp_path: Path) -> LiveCluster:
 
 
 def expected_text(*messages: str, stop: str = "") -> str:
-    """Return the target-only output. TM-1 renders tokens as their ids."""
+    """Return the output without speculation. The test model renders tokens as their ids."""
     vocabulary = Vocabulary(TARGET)
     prompt = vocabulary.encode_chat([{"role": "user", "content": text} for text in messages])
     text = " ".join(
-        map(str, target_only(make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=LENGTH)))
+        map(str, target_only(make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=MAX_TOKENS)))
     )
     return text.partition(stop)[0] if stop else text
 
@@ -50,22 +50,22 @@ async def open_cluster(testbed: LiveCluster) -> AsyncIterator[tuple[Node, dsdp.C
 async def test_synchronous_api(testbed: LiveCluster) -> None:
     def use(cluster: dsdp.Cluster) -> None:
         with cluster:
-            answer = cluster.stream("Hi", max_tokens=LENGTH)
+            answer = cluster.stream("Hi", max_tokens=MAX_TOKENS)
             assert "".join(answer) == answer.text == expected_text("Hi")
             assert (answer.model, answer.finish) == (TARGET, "length")
-            assert answer.usage is not None and answer.usage.completion_tokens == LENGTH
+            assert answer.usage is not None and answer.usage.completion_tokens == MAX_TOKENS
             assert list(answer) == [], "a response can be iterated only once"
-            assert cluster.stream("Hi", max_tokens=LENGTH, raw=True).read() == expected_text("Hi")
+            assert cluster.stream("Hi", max_tokens=MAX_TOKENS, raw=True).read() == expected_text("Hi")
             messages = [{"role": "user", "content": "b"}]
-            assert cluster.stream(messages, system="a", max_tokens=LENGTH).read() == expected_text("a", "b")
+            assert cluster.stream(messages, system="a", max_tokens=MAX_TOKENS).read() == expected_text("a", "b")
             stop = expected_text("Hi").split()[5]
-            cut = cluster.stream("Hi", max_tokens=LENGTH, stop=stop)
+            cut = cluster.stream("Hi", max_tokens=MAX_TOKENS, stop=stop)
             assert cut.read() == expected_text("Hi", stop=stop) and cut.finish == "stop"
 
             banned = expected_text("Hi").split()[0]
-            other = cluster.stream("Hi", max_tokens=LENGTH, logit_bias={int(banned): -100}, presence_penalty=0.5)
+            other = cluster.stream("Hi", max_tokens=MAX_TOKENS, logit_bias={int(banned): -100}, presence_penalty=0.5)
             assert other.read().split()[0] != banned
-            signed = cluster.stream("Hi", max_tokens=LENGTH, stop=stop, receipt=True)
+            signed = cluster.stream("Hi", max_tokens=MAX_TOKENS, stop=stop, receipt=True)
             assert signed.read() == expected_text("Hi", stop=stop) and cut.receipt is None
             assert len(check_signatures(Receipt.parse(signed.receipt))) == 1
             with pytest.raises(dsdp.Error, match=r"presence_penalty = 3: must be in -2..2"):
@@ -80,7 +80,7 @@ async def test_synchronous_api(testbed: LiveCluster) -> None:
 async def test_asyncio_and_trio(testbed: LiveCluster) -> None:
     async def read(cluster: dsdp.Cluster) -> str:
         async with cluster:
-            return "".join([text async for text in cluster.stream("Hi", max_tokens=LENGTH)])
+            return "".join([text async for text in cluster.stream("Hi", max_tokens=MAX_TOKENS)])
 
     async with open_cluster(testbed) as (_, cluster):
         assert await read(cluster) == expected_text("Hi")

@@ -42,7 +42,7 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
     return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
-async def client_of(stack: AsyncExitStack, testbed: LiveCluster, leader: Node) -> Node:
+async def open_client(stack: AsyncExitStack, testbed: LiveCluster, leader: Node) -> Node:
     return await stack.enter_async_context(
         open_node(testbed.config(Role.CLIENT, host=None, peers=(str(leader.address),)))
     )
@@ -69,14 +69,14 @@ async def read_until(session: Session, position: int) -> None:
 async def test_the_stream_equals_the_target_alone(
     testbed: LiveCluster, drafters: int, temperature: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # On a busy machine, TM-1 is slow enough that the leader would measure its drafters and pause them.
+    # On a busy machine, the test model is slow enough that the leader would measure its drafters and pause them.
     monkeypatch.setattr("dsdproto._scheduler.tuning.MIN_PASS_S", float("inf"))
     request = contract(60, temperature)
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
         VerdictGate(leader)
         await add_drafters(stack, testbed, leader, *(drafter(number + 1, 0.8) for number in range(drafters)))
-        client = await client_of(stack, testbed, leader)
+        client = await open_client(stack, testbed, leader)
         async with open_session(client, request) as session:
             origins = b"".join([item.origins or b"" async for item in session if isinstance(item, Committed)])
         assert session.tokens == target_only(request)
@@ -99,7 +99,7 @@ async def test_trees_are_proposed_and_used(testbed: LiveCluster) -> None:
         leader = await stack.enter_async_context(open_node(config))
         gate = VerdictGate(leader)
         await add_drafters(stack, testbed, leader, drafter(1, 0.6), drafter(2, 0.6))
-        client = await client_of(stack, testbed, leader)
+        client = await open_client(stack, testbed, leader)
         async with open_session(client, request) as session:
             await session.finish()
         assert session.tokens == target_only(request)
@@ -124,7 +124,7 @@ async def test_drafters_join_and_leave_in_the_middle(testbed: LiveCluster) -> No
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
         gate = VerdictGate(leader)
-        client = await client_of(stack, testbed, leader)
+        client = await open_client(stack, testbed, leader)
         gate.stop(25)
         session = await stack.enter_async_context(open_session(client, request))
         await gate.stopped()
@@ -152,7 +152,7 @@ async def test_another_verifier_takes_over(testbed: LiveCluster) -> None:
         gate = VerdictGate(first.node, leader)
         await leader.wait_for(Role.VERIFIER)
         await add_drafters(stack, testbed, leader, drafter(1))
-        client = await client_of(stack, testbed, leader)
+        client = await open_client(stack, testbed, leader)
         gate.stop(40)
         session = await stack.enter_async_context(open_session(client, request))
         await gate.stopped()
@@ -173,7 +173,7 @@ async def test_session_fails_when_no_verifier_remains(testbed: LiveCluster) -> N
         first = await BackgroundNode.start(nursery, testbed.config(Role.VERIFIER, host=None, peers=peers))
         gate = VerdictGate(first.node, leader)
         await leader.wait_for(Role.VERIFIER)
-        client = await client_of(stack, testbed, leader)
+        client = await open_client(stack, testbed, leader)
         gate.stop(20)
         session = await stack.enter_async_context(open_session(client, contract(80)))
         await gate.stopped()
@@ -190,7 +190,7 @@ async def test_a_wrong_vocabulary_is_refused_precisely(testbed: LiveCluster) -> 
     request = replace(contract(), vocabulary_digest=b"\x17" * 32)
     async with AsyncExitStack() as stack:
         leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
-        client = await client_of(stack, testbed, leader)
+        client = await open_client(stack, testbed, leader)
         async with open_session(client, request) as session:
             with pytest.raises(SessionFailed) as caught:
                 await session.finish()
@@ -209,7 +209,7 @@ async def test_a_drafter_with_another_vocabulary_is_not_used(testbed: LiveCluste
         leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
         gate = VerdictGate(leader)
         await add_drafters(stack, testbed, leader, "tm-1:v=256,s=7,a=60000,d=1")
-        client = await client_of(stack, testbed, leader)
+        client = await open_client(stack, testbed, leader)
         async with open_session(client, contract()) as session:
             result = await session.finish()
         assert session.tokens == target_only(contract())
@@ -224,7 +224,7 @@ async def test_four_sessions_share_verifier_and_drafters(testbed: LiveCluster) -
         leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
         VerdictGate(leader)
         await add_drafters(stack, testbed, leader, drafter(1), drafter(2))
-        client = await client_of(stack, testbed, leader)
+        client = await open_client(stack, testbed, leader)
         sessions = [await stack.enter_async_context(open_session(client, one)) for one in request]
         async with trio.open_nursery() as nursery:
             for session in sessions:
@@ -239,7 +239,7 @@ async def test_leaving_a_session_early_frees_it_everywhere(testbed: LiveCluster)
         leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES)))
         gate = VerdictGate(leader)
         await add_drafters(stack, testbed, leader, drafter(1))
-        client = await client_of(stack, testbed, leader)
+        client = await open_client(stack, testbed, leader)
         async with open_session(client, contract(100_000)) as session:
             await read_until(session, 20)
         await gate.until(lambda: not gate.leader.sessions)
@@ -279,7 +279,7 @@ async def test_two_nodes_that_dial_each_other_keep_one_link(testbed: LiveCluster
             assert drafts.port is not None
             leader.peers.dial_static("127.0.0.1", drafts.port)
         await leader.wait_for(Role.DRAFTER, 4)
-        client = await client_of(stack, testbed, leader)
+        client = await open_client(stack, testbed, leader)
         async with open_session(client, contract(60)) as session:
             await session.finish()
         assert session.tokens == target_only(contract(60))
@@ -322,7 +322,7 @@ async def test_stalled_client_alone_is_dropped(testbed: LiveCluster) -> None:
         shrink(link._stream, socket.SO_SNDBUF)
         shrink(lazy.stream, socket.SO_RCVBUF)
         await lazy.send(1, Open(session=b"lazy".ljust(16), contract=request, max_drafters=0, origins=1))
-        client = await client_of(stack, testbed, leader)
+        client = await open_client(stack, testbed, leader)
         async with open_session(client, contract(40)) as session:
             await session.finish()
         assert session.tokens == target_only(contract(40))
@@ -348,7 +348,7 @@ async def test_status_adds_up(testbed: LiveCluster) -> None:
         leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES, name="head")))
         gate = VerdictGate(leader)
         await add_drafters(stack, testbed, leader, drafter(1))
-        client = await client_of(stack, testbed, leader)
+        client = await open_client(stack, testbed, leader)
         gate.stop(30)
         session = await stack.enter_async_context(open_session(client, contract(60)))
         await gate.stopped()

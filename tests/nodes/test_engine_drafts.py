@@ -1,4 +1,4 @@
-"""Non-blocking drafts for an external engine: the shared draft buffer ("board"), and the node that fills it."""
+"""Non-blocking drafts for an external engine: the shared draft buffer in memory, and the node that fills it."""
 
 from __future__ import annotations
 
@@ -37,18 +37,18 @@ def history_of(stream: list[int]) -> np.ndarray:
 @given(st.data())
 @settings(max_examples=60, deadline=None)
 def test_drafts_continue_the_sampled_tokens(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
-    board = Board(tmp_path_factory.mktemp("board") / "b", 3, create=True)
+    buffer = Board(tmp_path_factory.mktemp("board") / "b", 3, create=True)
     chain = data.draw(st.lists(st.integers(0, 2), max_size=WIDTH))
     base = data.draw(st.integers(1, 40))
-    board.publish(1, 7, base, tuple(chain))
+    buffer.publish(1, 7, base, tuple(chain))  # Slot 1, session number 7: drafts from position `base` on.
     sampled = data.draw(st.lists(st.integers(0, 2), max_size=20))
     ends, history = np.array([base + len(sampled)]), history_of(sampled)
-    tokens, counts = drafts_in(board.chains(np.array([1]), np.array([7])), ends, history, MAX_DRAFTS)
+    tokens, counts = drafts_in(buffer.chains(np.array([1]), np.array([7])), ends, history, MAX_DRAFTS)
     expected = (
         chain[len(sampled) :][:MAX_DRAFTS] if sampled == chain[: len(sampled)] and len(sampled) <= HISTORY else []
     )
     assert tokens[0, : counts[0]].tolist() == expected
-    assert drafts_in(board.chains(np.array([1]), np.array([6])), ends, history, MAX_DRAFTS)[1] == 0
+    assert drafts_in(buffer.chains(np.array([1]), np.array([6])), ends, history, MAX_DRAFTS)[1] == 0
 
 
 def drafts_for(max_drafts: int = MAX_DRAFTS, slots: int = 2, **config: object) -> Drafts:
@@ -57,25 +57,26 @@ def drafts_for(max_drafts: int = MAX_DRAFTS, slots: int = 2, **config: object) -
     return Drafts({"plain_loopback": True, **config}, offer, max_drafts, slots)
 
 
+# Without and with penalties and a logit bias.
 @pytest.mark.usual("weighs1")
 @pytest.mark.parametrize("weighs", [{}, {"presence": 1.5, "repetition": 1.5, "bias": {7: -9.0}}])
 @in_trio
 async def test_a_node_drafts_for_an_engine_and_its_death_changes_nothing(weighs: dict[str, Any]) -> None:
     """A drafter that matches the target is never wrong, whatever logit adjustments the engine applies."""
     parameters = encode_parameters(parameters_from_floats(**weighs)) if weighs else None
-    terms = replace(contract(max_tokens=200), parameters=parameters)
-    stream = list(target_only(terms))
+    session_contract = replace(contract(max_tokens=200), parameters=parameters)
+    stream = list(target_only(session_contract))
     config = NodeConfig(roles=(Role.DRAFTER,), draft=drafter(1, 1.0), plain_loopback=True)
     async with open_node(config) as node:
         drafts = drafts_for(peers=[node.address])
         try:
-            request = Request(terms.prompt, terms.max_tokens, weighs=weighs)
+            request = Request(session_contract.prompt, session_contract.max_tokens, weighs=weighs)
             slot = drafts.begin(request)
             assert slot is not None
-            sequence, accepted = list(terms.prompt), 0
+            sequence, accepted = list(session_contract.prompt), 0
             # A real engine would run a forward pass here. This one waits for drafts.
             while accepted < 3 * MAX_DRAFTS:
-                sampled, num_drafts = stream[len(sequence) - len(terms.prompt) :][:1], 0
+                sampled, num_drafts = stream[len(sequence) - len(session_contract.prompt) :][:1], 0
                 sequence += sampled
                 while not num_drafts:
                     tokens, counts = drafts.step(
@@ -83,7 +84,7 @@ async def test_a_node_drafts_for_an_engine_and_its_death_changes_nothing(weighs:
                     )
                     sampled, num_drafts = [], int(counts[0])
                     await trio.sleep(0.001)
-                done = len(sequence) - len(terms.prompt)
+                done = len(sequence) - len(session_contract.prompt)
                 assert tokens[0, :num_drafts].tolist() == stream[done : done + num_drafts]
                 accepted += num_drafts
             drafts.process.kill()

@@ -36,7 +36,7 @@ PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=20 * CHUNK_ROWS + 1)
 POSITIONS = len(PROMPT) - 1
 LAYER_S, FORWARD_S = 0.005, 0.04
 """Simulated time of one position in one layer, and of a forward pass besides that."""
-ALONE_S = POSITIONS * LAYERS * LAYER_S
+UNASSISTED_PREFILL_S = POSITIONS * LAYERS * LAYER_S
 
 
 @pytest.fixture(scope="module")
@@ -68,12 +68,13 @@ class Machines(Cluster):
         self.world.compute = with_scoring_time
 
     def add(self, name, slowdown=1.0, features=ALL_FEATURES, drafts=False, verifies=True, **changes):
+        """Add a verifier whose compute takes ``slowdown`` times as long. ``changes`` overrides its model offer."""
         loaded = load_verifier(self.model, compute=ONE_THREAD)
         self.digest, own = loaded.offer.vocabulary_digest, replace(loaded.offer, **changes)
         draft = offer(Role.DRAFTER, f"tm-1:{TARGET}", self.digest)
         roles = [Role.VERIFIER] * verifies + [Role.LEADER] * (name == "target") + [Role.DRAFTER] * drafts
         machine = NodeMachine(hello(name, roles, [own] + [draft] * drafts))
-        config = VerifierConfig(own, keeps=True, shares=True, remembers=True)
+        config = VerifierConfig(own, keeps=True, shares=True, remembers=True)  # With prefix caching and sharing.
         parts = {"pipeline": pipeline_of(loaded, machine.channel), "assistant": assistant_of(loaded)}
         machine.roles[Role.VERIFIER] = self.verifiers[name] = Verifier(config, **parts)
         node, layer_counts = SimNode(name, machine), []
@@ -111,6 +112,7 @@ class Machines(Cluster):
         return 0.003
 
     def ask(self, prompt=PROMPT, max_tokens=4, followers=1, domain=bytes(32)):
+        """Open a session, and return its id."""
         request = contract(prompt, max_tokens=max_tokens, digest=self.digest, temperature=0.8, seed=SEED)
         return self.open(request, followers=followers, domain=domain)
 
@@ -118,7 +120,7 @@ class Machines(Cluster):
         """Return the tokens, and the seconds until the first as a share of the prefill on one machine."""
         begin, session = self.world.now, session or self.ask(**options)
         self.finish(until=lambda: bool(self.streams[session]))
-        share = (self.world.now - begin) / ALONE_S
+        share = (self.world.now - begin) / UNASSISTED_PREFILL_S
         self.finish(session)
         return self.streams[session], share
 
@@ -131,7 +133,7 @@ class Machines(Cluster):
         self.world.at(self.world.now + seconds, done.append, True)
         self.finish(until=lambda: bool(done))
 
-    def measured(self):
+    def probe_verifiers(self):
         """Let the leader probe its verifiers."""
         node = self.world.nodes["target"]
         node.perform(node.machine.perform(Role.LEADER, self.leader.prefer(self.leader.preferred, node.now), node.now))
@@ -167,12 +169,12 @@ def test_the_prompt_stays_on_one_machine(model, expected, reason):
     assert all(isinstance(each, Assign) and len(each.contract.prompt) == 1 for each in sent), "only probes"
 
 
-@pytest.mark.parametrize(("layer_s", "seats"), [(LAYER_S, 1), (LAYER_S / 1000, 0)])
-def test_a_prefill_is_not_shared_if_the_overhead_outweighs_it(model, layer_s, seats):
+@pytest.mark.parametrize(("layer_s", "reservations"), [(LAYER_S, 1), (LAYER_S / 1000, 0)])
+def test_a_prefill_is_not_shared_if_the_overhead_outweighs_it(model, layer_s, reservations):
     machines = Machines(model, layer_s).add("second")
     machines.answer(prompt=PROMPT[:200], max_tokens=1, followers=0)
     machines.answer()
-    assert machines.stage_of().counters.heads == seats
+    assert machines.stage_of().counters.heads == reservations
 
 
 def test_a_machine_without_the_verifier_role_gets_no_share_of_a_prefill(model, expected):
@@ -210,7 +212,7 @@ def test_a_slower_machine_gets_fewer_layers(model, expected):
 
 
 def test_a_machine_leaves_for_its_own_user_and_comes_back(model, expected):
-    machines = Machines(model).add("second").measured()
+    machines = Machines(model).add("second").probe_verifiers()
     probed = machines.verifiers["second"].counters.verdicts
     session = machines.ask()
     machines.run_until_prefilled(CHUNK_ROWS)
@@ -222,13 +224,13 @@ def test_a_machine_leaves_for_its_own_user_and_comes_back(model, expected):
 
 def test_a_machine_that_keeps_leaving_cannot_hold_a_prefill_back(model, expected, monkeypatch):
     monkeypatch.setattr("dsdproto.roles.verifier._pipeline.BUSY_RETRY_S", 0.5)
-    machines = Machines(model).add("second").measured()
+    machines = Machines(model).add("second").probe_verifiers()
     begin, session = machines.world.now, machines.ask()
     for number in range(1, 5):
         machines.run_until_prefilled(3 * number * CHUNK_ROWS)
         machines.answer(machines.ask(PROMPT[:8], max_tokens=1))
     assert machines.answer(session)[0] == expected and machines.stage_of().counters.heads == 5
-    assert machines.world.now - begin < 0.9 * ALONE_S
+    assert machines.world.now - begin < 0.9 * UNASSISTED_PREFILL_S
 
 
 def test_asking_a_busy_machine_costs_nothing(model, expected):
@@ -244,7 +246,7 @@ def test_asking_a_busy_machine_costs_nothing(model, expected):
 
 def test_a_short_prefill_is_shared(model):
     alone, together = Machines(model), Machines(model).add("second")
-    (expected, before), (tokens, after) = [each.measured().answer(prompt=PROMPT[:60]) for each in (alone, together)]
+    (expected, before), (tokens, after) = [each.probe_verifiers().answer(prompt=PROMPT[:60]) for each in (alone, together)]
     assert tokens == expected and after < 0.75 * before
 
 
@@ -263,7 +265,7 @@ def test_the_verifier_does_not_wait_for_a_silent_helper(model, expected):
     begin, session = machines.world.now, machines.ask()
     machines.run_until_prefilled(2 * CHUNK_ROWS)
     machines.world.nodes["second"].alive = False
-    assert machines.answer(session)[0] == expected and machines.world.now - begin < ALONE_S
+    assert machines.answer(session)[0] == expected and machines.world.now - begin < UNASSISTED_PREFILL_S
 
 
 def test_reservation_is_rejected_without_memory(model, expected, monkeypatch):
@@ -297,39 +299,39 @@ def test_helping_leaves_the_kv_cache_of_the_helper_alone(model):
 def test_the_helpers_drafter_waits_for_the_first_token(model, followers):
     machines = Machines(model).add("second", drafts=True)
     _, share = machines.answer(followers=followers, max_tokens=12)
-    assert (machines.drafted_at[0] > 0.9 * share * ALONE_S) == bool(followers)
+    assert (machines.drafted_at[0] > 0.9 * share * UNASSISTED_PREFILL_S) == bool(followers)
 
 
-def served(machines):
+def session_counts(machines):
     return [verifier.served for verifier in machines.verifiers.values()]
 
 
 @pytest.mark.parametrize(("slowdown", "followers", "sessions"), [(1, 1, [2, 2]), (4.5, 1, [4, 0]), (1, 0, [4, 0])])
 def test_users_are_spread_by_the_speed_of_the_machines(model, slowdown, followers, sessions):
-    machines = Machines(model).add("second", slowdown=slowdown).measured()
+    machines = Machines(model).add("second", slowdown=slowdown).probe_verifiers()
     opened = [machines.ask(PROMPT[:8], max_tokens=20, followers=followers) for _ in range(4)]
     machines.wait(0.1)
-    assert served(machines) == sessions
+    assert session_counts(machines) == sessions
     machines.finish(*opened)
     machines.wait(10.0)
     machines.ask(PROMPT[:8])
     machines.wait(0.1)
-    assert served(machines) == [1, 0]
+    assert session_counts(machines) == [1, 0]
 
 
 @pytest.mark.parametrize("sessions", [[1, 1], [0, 2]])
 def test_a_machine_stops_drafting_while_it_verifies_for_others(model, sessions):
     machines = Machines(model).add("second", drafts=True)
     machines.leader.preferred = machines.leader.preferred[not sessions[0] :]
-    machines.measured()
+    machines.probe_verifiers()
     machines.leader.config = replace(machines.leader.config, never_slower=False, hopeless_after=1000)
     first = machines.ask(PROMPT[:8], max_tokens=100)
     machines.wait(0.5)
     (drafter,) = machines.leader.sessions[first].drafters.values()
-    assert not drafter.rests
+    assert not drafter.rests  # It is not paused.
     second = machines.ask(PROMPT[:8], max_tokens=20)
     machines.wait(0.5)
-    assert drafter.rests and served(machines) == sessions
+    assert drafter.rests and session_counts(machines) == sessions
     machines.finish(second)
     machines.wait(0.5)
     assert not drafter.rests

@@ -1,4 +1,4 @@
-"""A prompt with images gives the same tokens alone, with drafts, split over machines, and after a verifier dies."""
+"""A prompt with images gives the same tokens with and without drafts, split over machines, and after failover."""
 
 from contextlib import closing
 from dataclasses import replace
@@ -20,8 +20,8 @@ from dsdproto.sampling import SamplingParameters
 from reference_nodes.client import make_contract, open_session
 from tests.support.live_nodes import BackgroundNode, LiveCluster, VerdictGate, vocabulary
 
-GATEWAY = (Role.CLIENT, Role.LEADER)
-TRAINED = "HuggingFaceTB/SmolVLM-500M-Instruct"
+GATEWAY_ROLES = (Role.CLIENT, Role.LEADER)
+PRETRAINED_MODEL = "HuggingFaceTB/SmolVLM-500M-Instruct"
 COMPUTE = Compute(threads=1)
 
 
@@ -54,15 +54,15 @@ async def generate(node, contract, drafters=0, interrupt=None):
 async def check_same_tokens(home, model, prompt, images, draft):
     testbed = LiveCluster.create(home)
     async with trio.open_nursery() as nursery:
-        leader = (await BackgroundNode.start(nursery, testbed.config(*GATEWAY))).node
+        leader = (await BackgroundNode.start(nursery, testbed.config(*GATEWAY_ROLES))).node
 
         async def start(role, peer=leader, nursery=nursery, **options):
             options["draft_for" if role is Role.DRAFTER else "target"] = model
             config = testbed.config(role, peers=(str(peer.address),), compute=COMPUTE, **options)
             return await BackgroundNode.start(nursery, config)
 
-        doomed = await nursery.start(open_inner_nursery)
-        whole = await start(Role.VERIFIER, nursery=doomed)
+        verifier_nursery = await nursery.start(open_inner_nursery)
+        unsplit = await start(Role.VERIFIER, nursery=verifier_nursery)
         await wait_until(leader, lambda: verifier_offers(leader))
         contract = make_contract(
             vocabulary(model),
@@ -75,12 +75,12 @@ async def check_same_tokens(home, model, prompt, images, draft):
         expected = await generate(leader, contract)
         assert await generate(leader, replace(contract, images=None)) != expected
 
-        gate = VerdictGate(whole.node, leader)
+        gate = VerdictGate(unsplit.node, leader)
         await start(Role.DRAFTER, draft=draft)
         await leader.wait_for(Role.DRAFTER)
         drafted = await generate(leader, contract, drafters=1)
         assert drafted == expected
-        assert whole.node.host.machine.roles[Role.VERIFIER].counters.nodes > 0
+        assert unsplit.node.host.machine.roles[Role.VERIFIER].counters.nodes > 0
 
         head = await start(Role.VERIFIER, layers="0:1")
 
@@ -88,7 +88,7 @@ async def check_same_tokens(home, model, prompt, images, draft):
             await gate.stopped()
             await start(Role.STAGE, head.node, layers="1:")  # Until now, the head offered no model.
             await wait_until(leader, lambda: len(verifier_offers(leader)) == 2)
-            doomed.cancel_scope.cancel()
+            verifier_nursery.cancel_scope.cancel()
             gate.go()
 
         gate.stop(len(prompt) + len(expected) // 2)
@@ -114,13 +114,13 @@ def test_random_models(tmp_path, monkeypatch, family):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not is_whole(HubName(TRAINED)), reason=f"needs dsdp pull {TRAINED}")
+@pytest.mark.skipif(not is_whole(HubName(PRETRAINED_MODEL)), reason=f"needs dsdp pull {PRETRAINED_MODEL}")
 def test_trained_model(tmp_path):
-    files = locate(TRAINED)
+    files = locate(PRETRAINED_MODEL)
     with closing(open_encoder(files, COMPUTE)) as encoder:
         picture = encoder.encode(draw_picture(1, (640, 480)))
     text = Text(files.path)
     before = text.encode("User:")
     prompt = (*before, *picture.tokens, *text.encode("Describe this image in detail.\nAssistant:"))
     images = [replace(image, position=image.position + len(before)) for image in picture.images]
-    trio.run(check_same_tokens, tmp_path, TRAINED, prompt, images, f"{TRAINED}:q4")
+    trio.run(check_same_tokens, tmp_path, PRETRAINED_MODEL, prompt, images, f"{PRETRAINED_MODEL}:q4")

@@ -38,7 +38,7 @@ from reference_nodes.votes.journal_sqlite import SPARE_PAGES, SqliteJournal
 from reference_nodes.votes.journal_wal import FRAME, HEADER, examine
 
 NODE = bytes(range(32))
-PAGE = 4096
+PAGE_BYTES = 4096
 
 
 @record
@@ -74,7 +74,7 @@ def append(journal: SqliteJournal, *records: object) -> None:
     journal.append([(Role.VOTER, record) for record in records])
 
 
-def stored(path: Path) -> list[object]:
+def read_records(path: Path) -> list[object]:
     journal = open_journal(path)
     try:
         return journal.load()
@@ -82,7 +82,7 @@ def stored(path: Path) -> list[object]:
         journal.close()
 
 
-def fill(path: Path, records: Iterable[Sequence[object]]) -> None:
+def write_batches(path: Path, records: Iterable[Sequence[object]]) -> None:
     """Append each batch, and close the journal cleanly."""
     journal = open_journal(path)
     journal.load()
@@ -107,9 +107,9 @@ def path(tmp_path: Path) -> Path:
 
 
 def test_keeps_records_in_order(path):
-    fill(path, [[noted(0)], [noted(1, of=2), noted(2)], []])
-    fill(path, [[noted(3, of=2)]])
-    assert stored(path) == [noted(0), noted(1, of=2), noted(2), noted(3, of=2)]
+    write_batches(path, [[noted(0)], [noted(1, of=2), noted(2)], []])
+    write_batches(path, [[noted(3, of=2)]])
+    assert read_records(path) == [noted(0), noted(1, of=2), noted(2), noted(3, of=2)]
 
 
 def test_asks_for_a_sync_at_every_commit(path):
@@ -132,7 +132,7 @@ def test_works_from_any_thread(path):
         thread.start()
         thread.join()
     journal.close()
-    assert len(stored(path)) == 3
+    assert len(read_records(path)) == 3
 
 
 def test_journal_is_private_to_its_owner(path):
@@ -159,7 +159,7 @@ def test_unknown_content_is_rejected(path):
     with pytest.raises(LocalError, match="Other"):
         append(journal, noted(0), Other(session=session(1)))
     journal.close()
-    assert stored(path) == []
+    assert read_records(path) == []
 
 
 # ---------------------------------------------------------------- bounds
@@ -182,7 +182,7 @@ def test_forgets_sessions_and_gives_their_space_back(path):
     journal.close()
     assert wal_of(path).exists() is False
     names = [Gone(session=session(number)) for number in range(1, 7)]
-    assert stored(path) == [noted(0, of=7), *names, noted(1, of=7)]
+    assert read_records(path) == [noted(0, of=7), *names, noted(1, of=7)]
 
 
 def test_forgotten_ids_are_bounded(path):
@@ -198,7 +198,7 @@ def test_forgotten_ids_are_bounded(path):
     assert journal.load() == [noted(0, of=9), gone[2], gone[3]]
     append(journal, gone[4])
     journal.close()
-    assert stored(path) == [noted(0, of=9), gone[3], gone[4]]
+    assert read_records(path) == [noted(0, of=9), gone[3], gone[4]]
 
 
 def test_forgetting_an_id_takes_constant_work(tmp_path):
@@ -217,7 +217,7 @@ def test_forgetting_an_id_takes_constant_work(tmp_path):
 
 
 def test_compacts_sessions_when_it_is_opened(path):
-    fill(path, [[noted(number, of=number % 2)] for number in range(40)])
+    write_batches(path, [[noted(number, of=number % 2)] for number in range(40)])
 
     def last_two(records: Sequence[object]) -> Sequence[object]:
         return records[-2:]
@@ -227,17 +227,17 @@ def test_compacts_sessions_when_it_is_opened(path):
     assert sorted(journal.load(), key=lambda one: one.number) == sorted(wanted, key=lambda one: one.number)
     append(journal, noted(40))
     journal.close()
-    assert sorted(one.number for one in stored(path)) == [36, 37, 38, 39, 40]
+    assert sorted(one.number for one in read_records(path)) == [36, 37, 38, 39, 40]
 
 
 def test_does_not_grow_beyond_its_limit(path):
-    journal = open_journal(path, max_bytes=40 * PAGE)
+    journal = open_journal(path, max_bytes=40 * PAGE_BYTES)
     journal.load()
     with pytest.raises(JournalError, match="cannot grow"):
         for number in range(1000):
             append(journal, noted(number, size=900))
     journal.close()
-    records = stored(path)
+    records = read_records(path)
     assert 0 < len(records) < 1000 and [one.number for one in records] == list(range(len(records)))
 
 
@@ -259,7 +259,7 @@ def test_two_cannot_use_one_file(path):
     journal.load()
     append(journal, noted(0))
     journal.close()
-    assert stored(path) == [noted(0)]
+    assert read_records(path) == [noted(0)]
 
 
 def test_missing_lock_support_is_reported(path, monkeypatch):
@@ -330,7 +330,7 @@ def test_acknowledged_records_survive_sigkill(path):
         rest = writer.stdout.read().split()
         writer.wait()
         acknowledged = int(rest[-1]) if rest else acknowledged
-        records = stored(path)
+        records = read_records(path)
         assert len(records) >= acknowledged
         assert [one.number for one in records] == list(range(len(records)))
 
@@ -362,7 +362,7 @@ def restore_files(path: Path, image: tuple[bytes, bytes], acknowledged: int | No
 
 def transaction_ends(log: bytes) -> list[int]:
     """Where each transaction of a log ends."""
-    step = FRAME.size + PAGE
+    step = FRAME.size + PAGE_BYTES
     frames = range(HEADER.size, len(log) - step + 1, step)
     return [begin + step for begin in frames if FRAME.unpack_from(log, begin)[1]]
 
@@ -370,11 +370,11 @@ def transaction_ends(log: bytes) -> list[int]:
 def test_torn_last_write_is_dropped_at_any_length(path, caplog):
     database, log = simulate_crash(path, 6)
     *_, before, end = transaction_ends(log)
-    assert end == len(log) and end - before > FRAME.size + PAGE
-    for cut in (before, before + 1, before + FRAME.size, before + FRAME.size + PAGE, end - 1):
+    assert end == len(log) and end - before > FRAME.size + PAGE_BYTES
+    for cut in (before, before + 1, before + FRAME.size, before + FRAME.size + PAGE_BYTES, end - 1):
         restore_files(path, (database, log[:cut]))
         caplog.clear()
-        assert [one.number for one in stored(path)] == [0, 1, 2, 3, 4]
+        assert [one.number for one in read_records(path)] == [0, 1, 2, 3, 4]
         assert ("incomplete" in caplog.text) == (cut > before)
 
 
@@ -384,7 +384,7 @@ def test_a_damaged_last_write_is_dropped(path, caplog):
     for offset in (before + 2, before + FRAME.size + 100, len(log) - 1):
         restore_files(path, (database, log[:offset] + bytes([log[offset] ^ 1]) + log[offset + 1 :]))
         caplog.clear()
-        assert [one.number for one in stored(path)] == [0, 1, 2, 3, 4]
+        assert [one.number for one in read_records(path)] == [0, 1, 2, 3, 4]
         assert "incomplete" in caplog.text
 
 
@@ -397,31 +397,31 @@ def test_a_last_write_that_was_acknowledged_is_not_dropped(path):
         restore_files(path, (database, image), acknowledged=6)
         for _ in range(2):
             with pytest.raises(JournalDamaged, match=r"votes\.db: write 6 was acknowledged .* is 5.*must not vote"):
-                stored(path)
+                read_records(path)
     path.unlink()
     assert not wal_of(path).exists()
     with pytest.raises(JournalDamaged, match="write 6 was acknowledged but is missing; the last one stored is 0"):
-        stored(path)
+        read_records(path)
     restore_files(path, (database, log), acknowledged=6)
-    assert len(stored(path)) == 6
+    assert len(read_records(path)) == 6
 
 
 def test_rollback_to_an_older_copy_is_detected(path):
-    fill(path, [[noted(0)], [noted(1)]])
+    write_batches(path, [[noted(0)], [noted(1)]])
     copy = path.read_bytes()
-    fill(path, [[noted(2)]])
+    write_batches(path, [[noted(2)]])
     path.write_bytes(copy)
     with pytest.raises(JournalDamaged, match="write 3 was acknowledged but is missing; the last one stored is 2"):
-        stored(path)
+        read_records(path)
 
 
 @pytest.mark.parametrize("mark", [b"", b"half of it", bytes(24), b"\xff" * 24])
 def test_uninformative_mark_is_not_damage(path, mark):
-    fill(path, [[noted(0)], [noted(1)]])
+    write_batches(path, [[noted(0)], [noted(1)]])
     mark_of(path).write_bytes(mark)
-    assert stored(path) == [noted(0), noted(1)]
+    assert read_records(path) == [noted(0), noted(1)]
     mark_of(path).unlink()
-    assert stored(path) == [noted(0), noted(1)]
+    assert read_records(path) == [noted(0), noted(1)]
 
 
 def test_mark_of_another_node_is_ignored(path):
@@ -448,7 +448,7 @@ def test_mark_never_exceeds_stored_records(path):
     journal = open_journal(path, compact=lambda records: [])
     assert journal.load() == [Gone(session=session(1))]
     journal.close()
-    assert stored(path) == [Gone(session=session(1))]
+    assert read_records(path) == [Gone(session=session(1))]
 
 
 def test_hole_in_the_log_fails_every_open(path):
@@ -460,7 +460,7 @@ def test_hole_in_the_log_fails_every_open(path):
             with pytest.raises(JournalDamaged, match=r"votes\.db-wal, frame \d+.*must not vote"):
                 open_journal(path)
     restore_files(path, (database, log))
-    assert len(stored(path)) == 6
+    assert len(read_records(path)) == 6
 
 
 def test_stale_wal_frames_are_not_damage(path):
@@ -474,8 +474,8 @@ def test_stale_wal_frames_are_not_damage(path):
     journal.close()
     restore_files(path, image)
     found = examine(wal_of(path))
-    assert (found.torn, found.hole) == (None, None) and found.frames < len(image[1]) // PAGE
-    assert len(stored(path)) == 31
+    assert (found.torn, found.hole) == (None, None) and found.frames < len(image[1]) // PAGE_BYTES
+    assert len(read_records(path)) == 31
 
 
 def test_a_log_without_its_file_is_damage(path):
@@ -499,7 +499,7 @@ def test_a_log_without_its_file_is_damage(path):
     ],
 )
 def test_corrupt_row_error_names_file_and_row(path, statement):
-    fill(path, [[noted(number)] for number in range(5)])
+    write_batches(path, [[noted(number)] for number in range(5)])
     corrupt(path, statement)
     row = 4 if statement.startswith("DELETE") else int(statement.split()[-1])
     for _ in range(2):
@@ -510,7 +510,7 @@ def test_corrupt_row_error_names_file_and_row(path, statement):
 
 
 def test_rows_of_a_newer_version_are_rejected(path):
-    fill(path, [[noted(0)]])
+    write_batches(path, [[noted(0)]])
     journal = SqliteJournal(path, NODE, [], Gone)
     with pytest.raises(JournalForeign, match="newer version"):
         journal.load()
@@ -518,12 +518,12 @@ def test_rows_of_a_newer_version_are_rejected(path):
 
 
 def test_a_damaged_page_is_an_error(path):
-    fill(path, [[noted(number, size=1000)] for number in range(20)])
+    write_batches(path, [[noted(number, size=1000)] for number in range(20)])
     data = bytearray(path.read_bytes())
-    data[2 * PAGE : 3 * PAGE] = b"\xee" * PAGE
+    data[2 * PAGE_BYTES : 3 * PAGE_BYTES] = b"\xee" * PAGE_BYTES
     path.write_bytes(bytes(data))
     with pytest.raises(JournalDamaged):
-        stored(path)
+        read_records(path)
 
 
 @settings(max_examples=40, deadline=None)
@@ -538,7 +538,7 @@ def test_one_damaged_bit_never_changes_a_record(tmp_path_factory, damage):
     image[which] = image[which][:offset] + bytes([image[which][offset] ^ 1 << bit]) + image[which][offset + 1 :]
     restore_files(path, (image[0], image[1]))
     try:
-        records = stored(path)
+        records = read_records(path)
     except JournalError:
         return
     assert records == [noted(number, size=1000) for number in range(len(records))]

@@ -20,7 +20,7 @@ from reference_nodes.node import Node, open_node
 from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, target_only
 
 PROMPT = tuple(token % 500 for token in range(7, 3007))
-LONG_STREAM = 10_000
+LONG_STREAM_TOKENS = 10_000
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +28,7 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
     return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
 
 
-def exchange(node: Node) -> Exchange:
+def kv_exchange(node: Node) -> Exchange:
     verifier = node.host.machine.roles[Role.VERIFIER]
     assert isinstance(verifier, Verifier)
     return verifier.exchange
@@ -37,11 +37,11 @@ def exchange(node: Node) -> Exchange:
 def disable_block_prefill(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the target prefill only the tail after the last full block, so that it must fetch the blocks."""
     target = node.host.executors[Role.VERIFIER].backend  # type: ignore[attr-defined]
-    assert isinstance(target, Tm1Target)
+    assert isinstance(target, Tm1Target)  # The deterministic test model.
 
     def prefill(key: Hashable, prefix: Sequence[int], budget: int) -> int:
-        have = target.cached(key, prefix)
-        return have if have < len(PROMPT) - STATE_BLOCK else Tm1Target.prefill(target, key, prefix, budget)
+        num_cached = target.cached(key, prefix)
+        return num_cached if num_cached < len(PROMPT) - STATE_BLOCK else Tm1Target.prefill(target, key, prefix, budget)
 
     monkeypatch.setattr(target, "prefill", prefill)
 
@@ -54,7 +54,7 @@ async def test_a_session_moves_and_its_state_is_fetched(testbed: LiveCluster, mo
         first = await stack.enter_async_context(open_node(testbed.config(Role.VERIFIER, target=TARGET, peers=peers)))
         client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=peers)))
         await leader.wait_for(Role.VERIFIER)
-        async with open_session(client, contract(LONG_STREAM, prompt=PROMPT)) as session:
+        async with open_session(client, contract(LONG_STREAM_TOKENS, prompt=PROMPT)) as session:
             while len(session.tokens) < 20:
                 await anext(session)
             peers = (*peers, str(first.address))
@@ -74,9 +74,9 @@ async def test_a_session_moves_and_its_state_is_fetched(testbed: LiveCluster, mo
             await end_session(client, session)
             await session.finish()
         assert session.tokens == target_only(contract(len(session.tokens), prompt=PROMPT))
-        assert exchange(second).counters.adopted >= len(PROMPT) // STATE_BLOCK * STATE_BLOCK
-        assert exchange(first).counters.given >= len(PROMPT) // STATE_BLOCK * 4096
-        assert exchange(second).counters.refused == 0
+        assert kv_exchange(second).counters.adopted >= len(PROMPT) // STATE_BLOCK * STATE_BLOCK
+        assert kv_exchange(first).counters.given >= len(PROMPT) // STATE_BLOCK * 4096
+        assert kv_exchange(second).counters.refused == 0
 
 
 @in_trio
@@ -90,7 +90,7 @@ async def test_shared_prefix_is_fetched_from_another_verifier(
         first = await stack.enter_async_context(open_node(testbed.config(Role.VERIFIER, target=TARGET, peers=peers)))
         client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=peers)))
         await leader.wait_for(Role.VERIFIER)
-        async with open_session(client, contract(LONG_STREAM, prompt=(*PROMPT, 7, 8, 9))) as busy:
+        async with open_session(client, contract(LONG_STREAM_TOKENS, prompt=(*PROMPT, 7, 8, 9))) as busy:
             while len(busy.tokens) < 20:
                 await anext(busy)
             peers = (*peers, str(first.address))
@@ -104,7 +104,7 @@ async def test_shared_prefix_is_fetched_from_another_verifier(
             async with open_session(client, request) as session:
                 await session.finish()
             assert session.tokens == target_only(request)
-            assert exchange(second).counters.adopted == len(PROMPT) // STATE_BLOCK * STATE_BLOCK
+            assert kv_exchange(second).counters.adopted == len(PROMPT) // STATE_BLOCK * STATE_BLOCK
 
 
 def leader_of(node: Node) -> Leader:
@@ -123,7 +123,7 @@ async def test_client_has_the_same_cache_domain_on_every_leader(testbed: LiveClu
         for _ in range(2):
             client = await stack.enter_async_context(open_node(testbed.config(Role.CLIENT, host=None, peers=peers)))
             for node in leaders:
-                async with open_session(client, contract(LONG_STREAM), leader=node.node_id) as session:
+                async with open_session(client, contract(LONG_STREAM_TOKENS), leader=node.node_id) as session:
                     await anext(session)
                     domains += [each.domain for each in leader_of(node).sessions.values()]
         assert domains[0] == domains[1] != domains[2] == domains[3] and None not in domains

@@ -16,15 +16,16 @@ from reference_nodes.status import paces
 from tests.support.simulated_cluster import FORWARD_S, Cluster, contract
 
 
-def shared_machine(cluster: Cluster, slowed: float) -> None:
-    """Add a target whose passes take ``slowed`` times as long while a drafter works, and that reports this time."""
+def shared_machine(cluster: Cluster, slowdown: float) -> None:
+    """Add a target whose passes take ``slowdown`` times as long while a drafter works, and that reports this time."""
     leader = cluster.target()
     assert leader is not None
     node, executor = cluster.world.nodes["target"], VerifyExecutor(tm1_target("v=512,s=7"))
 
     def seconds(work: VerifyWork) -> float:
+        # A drafter works as long as its last granted credit is not zero.
         busy = any(state.last_sent[0] for session in leader.sessions.values() for state in session.drafters.values())
-        return FORWARD_S * (slowed if busy else 1.0)
+        return FORWARD_S * (slowdown if busy else 1.0)
 
     def run(work: VerifyWork) -> VerifyDone:
         return replace(executor.run(work), seconds=seconds(work))
@@ -33,21 +34,21 @@ def shared_machine(cluster: Cluster, slowed: float) -> None:
 
 
 def seconds_per_token(cluster: Cluster, tokens: int, drafters: int = 8) -> float:
-    began, terms = cluster.world.now, contract(max_tokens=tokens)
-    session = cluster.open(terms, drafters=drafters)
+    began, request = cluster.world.now, contract(max_tokens=tokens)
+    session = cluster.open(request, drafters=drafters)
     cluster.finish(session)
-    cluster.check(session, terms)
+    cluster.check(session, request)
     return (cluster.world.now - began) / tokens
 
 
 def test_harmful_drafter_is_paused() -> None:
     cluster = Cluster()
     shared_machine(cluster, 2.0)
-    alone = seconds_per_token(cluster, 100)
+    baseline = seconds_per_token(cluster, 100)
     cluster.drafter("drafter", 0.2)
-    assert seconds_per_token(cluster, 300) < 1.15 * alone
+    assert seconds_per_token(cluster, 300) < 1.15 * baseline
     (report,) = paces(cluster.world.nodes["target"].machine.roles[Role.LEADER])
-    assert report["resting"] and 0.97 < report["speedup"] <= 1.0
+    assert report["resting"] and 0.97 < report["speedup"] <= 1.0  # Drafting is paused, and cost under 3%.
     # In the next session, the drafter starts without credit and proposes nothing.
     before = len(cluster.world.log)
     seconds_per_token(cluster, 30)
@@ -78,8 +79,9 @@ def test_prompt_tail_is_excluded_from_decode_speed() -> None:
     cluster.world.nodes["target"].run[Role.VERIFIER] = run, seconds
     for _ in range(3):
         seconds_per_token(cluster, 8, drafters=0)
-    (alone,) = [link.pace.alone for link in leader.links.values() if link.pace is not None]
-    assert alone is not None and alone.value < 1.1 * FORWARD_S
+    # The leader's estimate of the time per token without drafts.
+    (baseline,) = [link.pace.alone for link in leader.links.values() if link.pace is not None]
+    assert baseline is not None and baseline.value < 1.1 * FORWARD_S
 
 
 def test_new_drafter_is_tried_during_backoff() -> None:

@@ -41,7 +41,7 @@ def no_batch_invariance(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_offer_has_a_text_and_no_profile(no_batch_invariance: None) -> None:
     target = offers.load_verifier(TARGET)
     assert (target.offer.profile, target.offer.profile_text) == (None, target.backend.profile.text)
-    assert form_of(target) is None
+    assert form_of(target) is None  # It has no KV transfer format.
 
 
 @in_trio

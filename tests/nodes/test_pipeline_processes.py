@@ -16,12 +16,12 @@ from reference_nodes.trust import create_identity, init_cluster
 from tests.support.tiny_hf import write_folder
 
 TIMEOUT_S = 400.0
-LOCAL = ("--host", "127.0.0.1", "--no-mdns")
-NAMES = ("front", "head", "first", "spare", "drafter", "whole", "late")
+LOOPBACK_OPTIONS = ("--host", "127.0.0.1", "--no-mdns")
+NODE_NAMES = ("front", "head", "first", "spare", "drafter", "whole", "late")
 
 
-def answer(api: str, length: int, at: Callable[[int], None] = lambda chunks: None) -> str:
-    """Stream a chat response, calling `at` with the number of chunks received."""
+def stream_chat(api: str, length: int, on_chunk: Callable[[int], None] = lambda chunks: None) -> str:
+    """Stream a chat response, calling `on_chunk` with the number of chunks received."""
     body = {
         "messages": [{"role": "user", "content": "hello"}], "max_tokens": length, "stream": True, "temperature": 1,
         "seed": 7, "logit_bias": {"2": -100},  # suppress the stop token
@@ -35,7 +35,7 @@ def answer(api: str, length: int, at: Callable[[int], None] = lambda chunks: Non
                 assert "error" not in found, found
                 text += "".join(choice["delta"].get("content") or "" for choice in found["choices"])
                 chunks += 1
-                at(chunks)
+                on_chunk(chunks)
     return text
 
 
@@ -45,7 +45,7 @@ def test_each_machine_is_killed_mid_response(tmp_path: Path, monkeypatch: pytest
     model = str(write_folder(tmp_path / "tiny", max_position_embeddings=4096))
     assert locate(model).kind == "llama"
     authority = init_cluster(tmp_path / "cluster", "test")
-    for name in NAMES:
+    for name in NODE_NAMES:
         create_identity(authority, tmp_path, name)
 
     async def scenario() -> None:
@@ -60,11 +60,11 @@ def test_each_machine_is_killed_mid_response(tmp_path: Path, monkeypatch: pytest
 
 
 async def _run_scenario(children: Nursery, model: str) -> None:
-    gateway = await children.start("front", "--roles", "leader", "--no-voter", "--http", "0", *LOCAL)
+    gateway = await children.start("front", "--roles", "leader", "--no-voter", "--http", "0", *LOOPBACK_OPTIONS)
     await children.wait_ready(gateway)
 
     async def start(name: str, peer: Child, *options: str) -> Child:
-        child = await children.start(name, "--model", model, *options, *LOCAL, "--peer", peer.address)
+        child = await children.start(name, "--model", model, *options, *LOOPBACK_OPTIONS, "--peer", peer.address)
         await children.wait_ready(child)
         await children.wait_linked(child, [peer])
         return child
@@ -76,7 +76,7 @@ async def _run_scenario(children: Nursery, model: str) -> None:
             if chunks == 10 and kill is not None:
                 kill.process.kill()
 
-        text = await trio.to_thread.run_sync(answer, gateway.ready["api"], 150, inject_fault)
+        text = await trio.to_thread.run_sync(stream_chat, gateway.ready["api"], 150, inject_fault)
         if kill is not None:
             assert kill.process.poll() is not None
             children.forget(kill)

@@ -40,7 +40,9 @@ PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=11 * CHUNK_ROWS + 5)
 
 
 @dataclass
-class Loaded:
+class LoadedModels:
+    """A target, its helper stages, and the reference logits from a prefill without helpers."""
+
     name: str
     target: LoadedTarget
     stages: list[LoadedStage]
@@ -50,19 +52,19 @@ class Loaded:
         return Machines(self.target, self.stages, 1.0)
 
 
-def stage_of(name: str, layers: str) -> LoadedStage:
+def load_helper_stage(name: str, layers: str) -> LoadedStage:
     stage = load_some(name, layers, lambda text: None, ONE_THREAD)
     assert isinstance(stage, LoadedStage)
     return stage
 
 
 @pytest.fixture(scope="module", params=[":q4", pytest.param("", marks=pytest.mark.slow)])
-def loaded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Loaded]:
+def loaded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LoadedModels]:
     folder = tmp_path_factory.mktemp("together")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DSDP_HOME", str(folder / "home"))
         name = f"{write_model(folder / 'model', SHAPE, max_position_embeddings=512)}{request.param}"
-        found = Loaded(name, load_verifier(name, compute=ONE_THREAD), [stage_of(name, each) for each in ("2:3", "1:3")])
+        found = LoadedModels(name, load_verifier(name, compute=ONE_THREAD), [load_helper_stage(name, each) for each in ("2:3", "1:3")])
         _, found.logits = Machines(found.target, [], 1.0).ask(PROMPT)
         yield found
 
@@ -71,7 +73,7 @@ def loaded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 def simulated_times(monkeypatch):
     """Give each row 10 ms in each layer. The tiny model's own times are noise, and too short to share."""
 
-    def took(self, work):
+    def simulated_duration(self, work):
         self.results.append(self.loaded.executor.run(work))
         prefill, rows = getattr(work, "prefill", None), 1
         if isinstance(work, LayersWork):
@@ -83,7 +85,7 @@ def simulated_times(monkeypatch):
         self.spent += 0.01 * rows
         return 0.01 * rows
 
-    monkeypatch.setattr(_Timed, "took", took)
+    monkeypatch.setattr(_Timed, "took", simulated_duration)
 
 
 def stage_rows(machines: Machines) -> list[int]:
@@ -91,7 +93,7 @@ def stage_rows(machines: Machines) -> list[int]:
     return [machines.world.nodes[name].machine.roles[Role.STAGE].counters.rows for name in machines.stages]  # type: ignore[attr-defined]
 
 
-def is_clean(loaded: Loaded, machines: Machines) -> bool:
+def is_clean(loaded: LoadedModels, machines: Machines) -> bool:
     """Return whether all stages are released and the model holds no state for the prompt."""
     end = machines.world.now + 1
     machines.world.run(lambda: machines.world.now > end)
@@ -100,7 +102,7 @@ def is_clean(loaded: Loaded, machines: Machines) -> bool:
     return not any(reserved) and loaded.target.backend.cache_usage == 0  # type: ignore[attr-defined]
 
 
-def test_three_machine_prefill_is_bit_identical(loaded: Loaded) -> None:
+def test_three_machine_prefill_is_bit_identical(loaded: LoadedModels) -> None:
     machines, before = loaded.machines(), loaded.target.backend.counters.rows
     assert machines.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
     shared = stage_rows(machines)
@@ -113,7 +115,7 @@ def test_three_machine_prefill_is_bit_identical(loaded: Loaded) -> None:
 
 @pytest.mark.parametrize("which", [0, 1])
 @pytest.mark.parametrize("fault", ["killed", "silent"])
-def test_lost_stage_costs_only_chunks_in_flight(loaded: Loaded, fault: str, which: int) -> None:
+def test_lost_stage_costs_only_chunks_in_flight(loaded: LoadedModels, fault: str, which: int) -> None:
     machines = loaded.machines()
     node = machines.world.nodes[machines.stages[which]]
 
@@ -125,7 +127,7 @@ def test_lost_stage_costs_only_chunks_in_flight(loaded: Loaded, fault: str, whic
 
 
 @pytest.mark.parametrize("fault", ["other bits", "too short", "too long", "fails"])
-def test_output_of_a_broken_stage_is_discarded(loaded: Loaded, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_of_a_broken_stage_is_discarded(loaded: LoadedModels, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     executor = loaded.stages[0].executor
     run = executor.run
 
@@ -147,13 +149,13 @@ def test_output_of_a_broken_stage_is_discarded(loaded: Loaded, fault: str, monke
     assert stage.counters.heads == 1
 
 
-def test_a_stage_with_other_weights_is_not_asked(loaded: Loaded) -> None:
+def test_a_stage_with_other_weights_is_not_asked(loaded: LoadedModels) -> None:
     other = replace(loaded.stages[0], offer=replace(loaded.stages[0].offer, digests=bytes(32)))
     machines = Machines(loaded.target, [other], 1.0)
     assert machines.ask(PROMPT)[1] == loaded.logits and stage_rows(machines) == [0]
 
 
-def test_a_session_that_ends_midway_leaves_nothing_behind(loaded: Loaded) -> None:
+def test_a_session_that_ends_midway_leaves_nothing_behind(loaded: LoadedModels) -> None:
     machines = loaded.machines()
 
     def release() -> None:
@@ -166,7 +168,7 @@ def test_a_session_that_ends_midway_leaves_nothing_behind(loaded: Loaded) -> Non
     assert is_clean(loaded, machines) and max(stage_rows(machines)) < len(PROMPT) - 1
 
 
-def test_state_waits_for_the_link_message_by_message(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_waits_for_the_link_message_by_message(loaded: LoadedModels, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dsdproto.roles.stage.MAX_PAYLOAD", 2000)
     machines, sent = loaded.machines(), list[tuple[float, str]]()
     send = machines.world.send
@@ -181,7 +183,7 @@ def test_state_waits_for_the_link_message_by_message(loaded: Loaded, monkeypatch
 
 
 @in_trio
-async def test_real_nodes_match_single_node_output(loaded: Loaded, tmp_path: Path, monkeypatch) -> None:
+async def test_real_nodes_match_single_node_output(loaded: LoadedModels, tmp_path: Path, monkeypatch) -> None:
     wait_for_helpers(monkeypatch)
     testbed, offer = LiveCluster.create(tmp_path), loaded.target.offer
     contract = _testing.contract(
@@ -227,7 +229,7 @@ def test_split_assigns_each_layer_once_to_a_machine_that_holds_it(drawn: list[tu
         assert (each.last - each.first) * each.seconds <= slowest + 1e-6
 
 
-def test_benchmark_covers_single_shared_and_interrupted_prefill(loaded: Loaded) -> None:
+def test_benchmark_covers_single_shared_and_interrupted_prefill(loaded: LoadedModels) -> None:
     report = bench_prefill(loaded.name, len(PROMPT), 3, 1.0, print)
     assert [(run["machines"], run["killed"]) for run in report["runs"]] == [(1, 0), (2, 0), (3, 0), (3, 1)]
     alone, two, three, killed = (run["together"] for run in report["runs"])
@@ -239,7 +241,7 @@ def test_benchmark_covers_single_shared_and_interrupted_prefill(loaded: Loaded) 
         assert ("is too high" in prefill_text(report | {"runs": runs})) == noted
 
 
-def test_machine_with_spare_memory_reports_the_download(loaded: Loaded, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_machine_with_spare_memory_reports_the_download(loaded: LoadedModels, monkeypatch: pytest.MonkeyPatch) -> None:
     drafter = RoleAssignment((Role.DRAFTER,), loaded.name, "ngram", "")
     assert not _prefill_assist.prefill_hint(drafter, []), "a small model needs no help with prefill"
     monkeypatch.setattr(_prefill_assist, "MIN_PARAMETERS", 0)

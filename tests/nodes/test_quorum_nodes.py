@@ -1,4 +1,4 @@
-"""The `quorum_contract` profile on real in-process nodes: failover, durable votes and actionable errors."""
+"""The `quorum` commit profile on real in-process nodes: failover, durable votes and actionable errors."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class QuorumCluster:
     def nodes(self) -> list[Node]:
         return [member.node for member in self.guests]
 
-    async def linked(self) -> None:
+    async def wait_until_linked(self) -> None:
         for node in self.nodes:
             await node.wait_for(Role.VOTER, len(self.guests) - 1)
         await self.client.wait_for(Role.VOTER, len(self.guests))
@@ -72,7 +72,7 @@ async def three(tmp_path: Path, voters: int = 3, **more: object) -> AsyncIterato
         config = testbed.config(Role.CLIENT, host=None, peers=peers, heartbeat_ms=HEARTBEAT_MS)
         client = await stack.enter_async_context(open_node(config))
         cluster = QuorumCluster(testbed, client, members, configs)
-        await cluster.linked()
+        await cluster.wait_until_linked()
         yield cluster
 
 
@@ -92,6 +92,7 @@ async def test_quorum_stream_is_stored_by_a_majority_and_matches_solo(tmp_path: 
                 n.node_id for n in cluster.nodes
             }
         assert session.tokens == target_only(request) and result.finish is Finish.LENGTH and result.stats is not None
+        # Each voter's log of this session.
         ledgers = [voter_of(node).seats[session.id].ledger for node in cluster.nodes]
         assert sum(ledger.committed == len(request.prompt) + 60 for ledger in ledgers) >= 2
         assert all(node.votes is not None and node.votes.syncs for node in cluster.nodes)
@@ -120,7 +121,7 @@ async def test_stream_survives_leader_departure(tmp_path: Path) -> None:
         assert resumed.model == "tm-1:v=512,s=7"
 
 
-def hold_openings(node: Node) -> trio.Event:
+def drop_open_messages(node: Node) -> trio.Event:
     """Withhold every further OPEN from the node's leader. The returned event is set when one arrives."""
     received, handle = trio.Event(), node.host._handle
 
@@ -137,7 +138,7 @@ def hold_openings(node: Node) -> trio.Event:
 @in_trio
 async def test_leader_lost_before_responding_is_replaced(tmp_path: Path) -> None:
     async with three(tmp_path) as cluster:
-        request, received = quorum_contract(), hold_openings(cluster.nodes[0])
+        request, received = quorum_contract(), drop_open_messages(cluster.nodes[0])
         async with open_session(cluster.client, request, leader=cluster.nodes[0].node_id) as session:
             first = session.id
             await received.wait()
@@ -152,7 +153,7 @@ async def test_leader_lost_before_responding_is_replaced(tmp_path: Path) -> None
 @in_trio
 async def test_last_leader_failure_reaches_the_caller(tmp_path: Path) -> None:
     async with three(tmp_path) as cluster:
-        received = hold_openings(cluster.nodes[0])
+        received = drop_open_messages(cluster.nodes[0])
         async with open_session(
             cluster.client, quorum_contract(), leader=cluster.nodes[0].node_id, patience=0.2
         ) as session:

@@ -37,8 +37,8 @@ async def test_python_and_dsdp_run(tmp_path: Path) -> None:
             assert (answer.thought, answer.text) == ("Hm.", "So.")
             assert [(call.name, call.arguments) for call in answer.calls] == [("f", '{"n":1}')]
             model.set_response(f"So.{DONE}")
-            demanded = cluster.stream("Hi", tools=[{"function": TOOL}], must_call=True, max_tokens=3)
-            assert "So" not in demanded.read() and demanded.finish == "length"
+            forced_call = cluster.stream("Hi", tools=[{"function": TOOL}], must_call=True, max_tokens=3)
+            assert "So" not in forced_call.read() and forced_call.finish == "length"
             for wrong in ({"must_call": True}, {"tools": [{"name": "two words"}]}, {"tools": [TOOL], "raw": True}):
                 with pytest.raises(dsdp.Error, match="tool"):
                     cluster.stream("Hi", **wrong)
@@ -84,7 +84,7 @@ async def test_reasoning_controls(tmp_path, monkeypatch, capsys) -> None:
                 "--model",
                 model.folder,
             ]
-            for command, typed, prompt, text in (
+            for command, stdin_text, prompt, text in (
                 ("run --think", "", "True", "Own."),
                 ("run --no-think", "", "False[THINK][/THINK]", "Cut."),
                 ("run --think-budget 2", "", "[THINK]01[/THINK]", "Cut."),
@@ -94,7 +94,7 @@ async def test_reasoning_controls(tmp_path, monkeypatch, capsys) -> None:
                 ("chat", "/think off\n", "False[THINK][/THINK]", "Cut."),
             ):
                 model.queue_responses(*script)
-                monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(f"{typed}Hi".encode())))
+                monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(f"{stdin_text}Hi".encode())))
                 assert await trio.to_thread.run_sync(main, [*command.split(), "--quiet", *options]) == 0
                 assert capsys.readouterr().out.strip() == text
                 assert model.vocabulary.whole(model.target.prompt).strip().endswith(f"assistant:{prompt}")

@@ -38,7 +38,7 @@ from tests.support.live_nodes import contract as asked_live
 from tests.support.simulated_cluster import TARGET, VOCABULARY_DIGEST, Cluster, contract
 
 OLD_FEATURES = frozenset(int(feature) for feature in Feature) - {Feature.RECEIPTS}
-SAMPLED = contract(max_tokens=150, temperature=1.0)
+SAMPLED_CONTRACT = contract(max_tokens=150, temperature=1.0)
 
 
 @pytest.fixture(scope="module")
@@ -53,13 +53,13 @@ def target() -> LoadedTarget:
     return replace(loaded, offer=replace(loaded.offer, vocabulary_digest=VOCABULARY_DIGEST))
 
 
-def receipt(cluster: Cluster, session: bytes, terms: Contract, target: LoadedTarget, testbed: LiveCluster) -> Receipt:
+def receipt(cluster: Cluster, session: bytes, session_contract: Contract, target: LoadedTarget, testbed: LiveCluster) -> Receipt:
     """Return a finished session's receipt, after a round trip through its file format."""
-    end = cluster.check(session, terms)
+    end = cluster.check(session, session_contract)
     tokens, offer = tuple(cluster.streams[session]), target.offer
     assert end.receipt is not None and offer.profile is not None and offer.profile_text is not None
     made = Receipt(
-        terms, tokens, offer.name, offer.profile, offer.profile_text, end.receipt, testbed.cluster.certificate
+        session_contract, tokens, offer.name, offer.profile, offer.profile_text, end.receipt, testbed.cluster.certificate
     )
     assert Receipt.parse(made.document()) == made
     return made
@@ -77,11 +77,11 @@ def valid_receipt(testbed: LiveCluster, target: LoadedTarget) -> Receipt:
     for name in ("one", "two"):
         cluster.target(name, leads=False, **signer_options(testbed, target))
         cluster.world.connect("leader", name, 0.001)
-    session = cluster.open(SAMPLED, leader="leader", followers=1, receipt=True)
+    session = cluster.open(SAMPLED_CONTRACT, leader="leader", followers=1, receipt=True)
     cluster.finish(until=lambda: len(cluster.streams[session]) > 70)
     cluster.world.crash(sent_messages(cluster, Verdict)[-1][0])
     cluster.finish(session)
-    return receipt(cluster, session, SAMPLED, target, testbed)
+    return receipt(cluster, session, SAMPLED_CONTRACT, target, testbed)
 
 
 def test_tokens_of_a_dead_verifier_are_signed(valid_receipt: Receipt, target: LoadedTarget) -> None:
@@ -102,14 +102,14 @@ def test_receipt_verifies_with_any_drafter(
     for number, agreement in enumerate(agreements, start=1):
         cluster.drafter(f"drafter{number}", agreement, number=number)
     penalties = parameters_from_floats(presence=1.0, bias={9: 5}, min_p=0.05)
-    for terms in (
+    for session_contract in (
         contract(max_tokens=80, temperature=temperature),
         contract_with(penalties, max_tokens=70, temperature=temperature),
         contract_with(constrained(LINES), max_tokens=70, temperature=temperature),
     ):
-        session = cluster.open(terms, receipt=True)
+        session = cluster.open(session_contract, receipt=True)
         cluster.finish(session)
-        made = receipt(cluster, session, terms, target, testbed)
+        made = receipt(cluster, session, session_contract, target, testbed)
         assert len(check_signatures(made)) == 1
         assert replay(made, target) is None
     assert (width > 1) == any(message.parents is not None for _, message in sent_messages(cluster, Propose))
@@ -184,9 +184,9 @@ def test_a_verifier_that_lies_and_signs_is_found_by_the_model(
     for _ in range(12):
         tokens, index = list(valid_receipt.tokens), rng.randrange(len(valid_receipt.tokens))
         tokens[index] = (tokens[index] + 1 + rng.randrange(500)) % 512
-        chain = chain_of(SAMPLED, tuple(tokens))
+        chain = chain_of(SAMPLED_CONTRACT, tuple(tokens))
         payload = stretch_payload(
-            chain.digest_at(0), valid_receipt.profile, len(SAMPLED.prompt), chain.position, chain.digest
+            chain.digest_at(0), valid_receipt.profile, len(SAMPLED_CONTRACT.prompt), chain.position, chain.digest
         )
         signed_at, signature = notary.sign(payload)
         stretch = Stretch(
@@ -232,14 +232,14 @@ def test_verifier_without_signing_is_not_selected(testbed: LiveCluster, target: 
     cluster.leader_node()
     cluster.target("old", leads=False, profile=signer_options(testbed, target)["profile"])
     cluster.world.connect("leader", "old", 0.001, features=OLD_FEATURES)
-    end = failure(cluster, cluster.open(SAMPLED, leader="leader", receipt=True))
+    end = failure(cluster, cluster.open(SAMPLED_CONTRACT, leader="leader", receipt=True))
     assert (end.code, end.clause) == (ErrorCode.PARAMETERS_UNSUPPORTED, "S-24")
     cluster.target("new", leads=False, **signer_options(testbed, target))
     cluster.world.connect("leader", "new", 0.001)
-    session = cluster.open(SAMPLED, leader="leader", receipt=True)
+    session = cluster.open(SAMPLED_CONTRACT, leader="leader", receipt=True)
     cluster.finish(session)
     assert {name for name, _ in sent_messages(cluster, Verdict)} == {"new"}
-    assert replay(receipt(cluster, session, SAMPLED, target, testbed), target) is None
+    assert replay(receipt(cluster, session, SAMPLED_CONTRACT, target, testbed), target) is None
 
 
 def test_receipts_are_unsupported_under_quorum() -> None:
@@ -252,7 +252,7 @@ def test_receipts_are_unsupported_under_quorum() -> None:
 def test_signing_is_opt_in(testbed: LiveCluster, target: LoadedTarget) -> None:
     cluster = Cluster()
     cluster.target(**signer_options(testbed, target))
-    session = cluster.open(SAMPLED)
+    session = cluster.open(SAMPLED_CONTRACT)
     cluster.finish(session)
     end = cluster.ends[session]
     assert isinstance(end, Completed) and end.receipt is None
@@ -314,10 +314,10 @@ def test_missing_receipt_support_is_reported_first(
 def test_receipt_includes_image_rows(testbed, target):
     cluster = Cluster()
     cluster.target(**signer_options(testbed, target))
-    terms = with_pictures(image(1), image(2, 120), temperature=1.0)
-    session = cluster.open(terms, receipt=True)
+    session_contract = with_pictures(image(1), image(2, 120), temperature=1.0)
+    session = cluster.open(session_contract, receipt=True)
     cluster.finish(session)
-    document = json.loads(json.dumps(receipt(cluster, session, terms, target, testbed).document()))
+    document = json.loads(json.dumps(receipt(cluster, session, session_contract, target, testbed).document()))
     parsed = Receipt.parse(document)
     assert len(check_signatures(parsed)) == 1
     assert replay(parsed, target) is None

@@ -100,10 +100,10 @@ def test_pending_model_change(root: Path) -> None:
     assert saved == SavedState(
         part=RoleAssignment((Role.DRAFTER, Role.VERIFIER), model, draft, AS_ASKED),
         peers=("192.0.2.1:7171",),
-        wish=pending,
+        wish=pending,  # The cluster's desired model.
         sources={"mine": model},
-        keeps=True,
-        asked={"model": model, "draft_model": draft, "roles": None, "read_prompts": None},
+        keeps=True,  # This machine holds it permanently.
+        asked={"model": model, "draft_model": draft, "roles": None, "read_prompts": None},  # The last start's options.
         pinned=True,
         rollback=Rollback(committed, model),
         abandoned=1798000100,

@@ -87,7 +87,7 @@ def serve(dsdp: Start, version: str, roles: str, *more: str) -> tuple[subprocess
     return process, f"{ready['host']}:{ready['port']}"
 
 
-def answer(process: subprocess.Popen[str]) -> dict[str, object]:
+def read_json_result(process: subprocess.Popen[str]) -> dict[str, object]:
     out, err = process.communicate(timeout=TIMEOUT_S)
     assert process.returncode == 0, err
     return dict(json.loads(out))
@@ -95,23 +95,23 @@ def answer(process: subprocess.Popen[str]) -> dict[str, object]:
 
 @pytest.mark.usual("new-new-old-old")
 @pytest.mark.parametrize(
-    ("leads", "verifies", "drafts", "asks"),
+    ("leader_version", "verifier_version", "drafter_version", "client_version"),
     [(NEW, NEW, OLD, OLD), (OLD, NEW, NEW, NEW), (NEW, OLD, NEW, NEW), (OLD, OLD, NEW, OLD)],
 )
 def test_roles_of_both_versions_make_one_cluster(
-    dsdp: Start, leads: str, verifies: str, drafts: str, asks: str
+    dsdp: Start, leader_version: str, verifier_version: str, drafter_version: str, client_version: str
 ) -> None:
-    _, verifier = serve(dsdp, verifies, "verifier")
-    # Delay the verifier's link, because TM-1 takes microseconds and could outrun every draft.
+    _, verifier = serve(dsdp, verifier_version, "verifier")
+    # Delay the verifier's link, because the test model takes microseconds and could outrun every draft.
     with SlowRelay(int(verifier.rpartition(":")[2]), rtt=0.02) as relay:
-        leader, address = serve(dsdp, leads, "leader", "--peer", f"127.0.0.1:{relay.port}")
-        serve(dsdp, drafts, "drafter", "--draft-model", drafter(1), "--peer", address)
+        leader, address = serve(dsdp, leader_version, "leader", "--peer", f"127.0.0.1:{relay.port}")
+        serve(dsdp, drafter_version, "drafter", "--draft-model", drafter(1), "--peer", address)
         for _ in range(2):
             wait_for_event(leader, "linked")
         request = ("run", "hello", "--model", TARGET, "--peer", address, "--no-mdns", "--max-tokens", "200", "--json")
-        found = answer(dsdp(asks, *request))
+        found = read_json_result(dsdp(client_version, *request))
         relay.rtt = 0.0
-        plain = answer(dsdp(asks, *request, "--drafters", "0"))
+        plain = read_json_result(dsdp(client_version, *request, "--drafters", "0"))
     assert found["token_ids"] == plain["token_ids"] and len(found["token_ids"]) == 200  # type: ignore[arg-type]
     assert found["accepted"], "no draft was accepted"
 
@@ -146,10 +146,10 @@ def test_old_leader_uses_a_split_target(dsdp: Start) -> None:
     dsdp(NEW, "serve", "--model", TARGET, "--layers", "6:", *LOCAL_OPTIONS, "--peer", head)
     wait_for_event(leader, "linked")
     request = ("run", "hello", "--model", TARGET, "--peer", address, "--no-mdns", "--max-tokens", "40", "--json")
-    split = answer(dsdp(OLD, *request))
+    split = read_json_result(dsdp(OLD, *request))
     _, whole = serve(dsdp, OLD, "leader,verifier")
     request = ("run", "hello", "--model", TARGET, "--peer", whole, "--no-mdns", "--max-tokens", "40", "--json")
-    assert split["token_ids"] == answer(dsdp(OLD, *request))["token_ids"]
+    assert split["token_ids"] == read_json_result(dsdp(OLD, *request))["token_ids"]
 
 
 @pytest.mark.slow

@@ -59,6 +59,7 @@ def test_a_four_bit_receipt_of_0_4_0_is_checked_with_its_rounding(tmp_path: Path
 
 
 def test_saved_up_state_loads(tmp_path: Path) -> None:
+    """The role assignment, peer addresses and draft model measurements are all restored."""
     shutil.copy(SAMPLES / "up-0.2.0.json", tmp_path / FILE)
     saved = load_state(tmp_path)
     assert saved.part == RoleAssignment((Role.DRAFTER,), "smollm2-1.7b", "smollm2:q4", "it drafts")
@@ -78,7 +79,8 @@ def test_options_model_and_guests_of_0_4_0() -> None:
     assert [guest.name for guest in GuestRegistry(folder).guests.values()] == ["phone"]
 
 
-FIRST_VERSION = f"""
+# Creates a cluster and runs one quorum session, so that version 0.1.0 writes its keys and votes.
+SCRIPT_FOR_0_1_0 = f"""
 import json, sys, trio
 from pathlib import Path
 from dsdproto.registry import Role
@@ -107,7 +109,7 @@ trio.run(main)
 async def test_authority_identities_and_votes_of_the_first_version(tmp_path: Path) -> None:
     home, source = tmp_path / "home", unpack("0.1.0", tmp_path / "old")
     request = replace(contract(30, 0.8), commit_profile=CommitProfile.QUORUM)
-    command = [sys.executable, "-c", FIRST_VERSION, str(home), encode_payload(request).hex()]
+    command = [sys.executable, "-c", SCRIPT_FOR_0_1_0, str(home), encode_payload(request).hex()]
     made = subprocess.run(command, cwd=source, stdout=subprocess.PIPE, check=True, timeout=HANG_TIMEOUT_S)
     cluster_id, node_id, session, code = json.loads(made.stdout)
     assert Path(code).is_relative_to(source)

@@ -36,7 +36,7 @@ def hub(tmp_path: Path) -> Iterator[Hub]:
         yield server
 
 
-def push(hub: Hub, seed: int) -> None:
+def push_revision(hub: Hub, seed: int) -> None:
     """A commit with a README; seed 0 leaves the weights as they are."""
     top = hub.revisions[str(seed) * 40] = hub.folder.with_name(f"pushed{seed}")
     (write_folder(top / NAME, seed) / "README.md").write_text("news")
@@ -52,15 +52,15 @@ def test_offers_distinguish_revisions(hub: Hub, tmp_path: Path, monkeypatch: pyt
     allow_only(monkeypatch, hub.url)
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     head = offer("head", "0:1")
-    push(hub, 0)
+    push_revision(hub, 0)
     assert fits(head, offer("same", "1:"), None)
-    push(hub, 1)
+    push_revision(hub, 1)
     other = offer("other", "1:")
     assert not fits(head, other, None) and other.profile_text == head.profile_text
 
 
-@pytest.mark.parametrize("lost", [False, True])
-def test_a_stage_with_other_weights_is_named(monkeypatch: pytest.MonkeyPatch, lost: bool) -> None:
+@pytest.mark.parametrize("replaces_stage", [False, True])
+def test_a_stage_with_other_weights_is_named(monkeypatch: pytest.MonkeyPatch, replaces_stage: bool) -> None:
     """Also when it could replace a lost stage."""
     weights, original = [bytes(32)], simulated_cluster.holds
     monkeypatch.setattr(
@@ -68,13 +68,14 @@ def test_a_stage_with_other_weights_is_named(monkeypatch: pytest.MonkeyPatch, lo
     )
     testbed = simulated_cluster.Cluster()
     head = testbed.head()
-    if lost:
+    if replaces_stage:
         testbed.stage("same", 4, 16)
         testbed.world.run(lambda: head.group.ready)
         testbed.world.crash("same")
     weights[0] = bytes([1] * 32)
     stage = testbed.stage("other", 4, 16)
     testbed.finish(testbed.open(simulated_cluster.contract()))
+    # The head has not reserved the stage, and reports why.
     assert stage.tenant is None and "different revision of the model than the head: give all" in head.group.missing
 
 
@@ -101,14 +102,14 @@ def test_machines_are_upgraded_one_at_a_time(hub: Hub, tmp_path: Path, old: str)
         assert process.stdout is not None
         return next(line for line in map(json.loads, process.stdout) if line["event"] == event)
 
-    def tokens(asker: str, peer: str) -> list[int]:
-        client = start(asker, "run", "hello", "--raw", "--max-tokens", "20", "--peer", peer)
+    def tokens(client_name: str, peer: str) -> list[int]:
+        client = start(client_name, "run", "hello", "--raw", "--max-tokens", "20", "--peer", peer)
         return list(json.loads(client.communicate()[0])["token_ids"])
 
     with nodes:
         head = start("head", "serve", "--layers", "0:1", "--host", "127.0.0.1")
         address = f"127.0.0.1:{until(head, 'ready')['port']}"
-        push(hub, 0)
+        push_revision(hub, 0)
         start("stage", "serve", "--layers", "1:", "--host", "127.0.0.1", "--peer", address)
         until(head, "serves")
         whole = start("whole", "serve", "--roles", "leader,verifier", "--host", "127.0.0.1")

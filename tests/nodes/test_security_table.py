@@ -44,7 +44,7 @@ from tests.support.tiny_hf import write_folder, write_tokenizer
 ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
 CONTRACT = contract(12, 0.8)
 TESTS = Path(__file__).parents[1]
-CELLS = {
+TESTS_BY_ROW = {
     "Someone on the network": (
         "test_the_network_cannot_read_change_replay_or_pose "
         "nodes/network/test_tls.py::test_a_client_without_a_certificate "
@@ -78,8 +78,8 @@ CELLS = {
 
 def test_every_cell_has_a_test():
     _, *rows = re.findall(r"^\| (.*?) \|", (TESTS.parent / "SECURITY.md").read_text("utf-8"), re.MULTILINE)
-    assert rows and [row for row in rows if not row.startswith(tuple(CELLS))] == []
-    for test in " ".join(cell for row in CELLS.values() for cell in row).split():
+    assert rows and [row for row in rows if not row.startswith(tuple(TESTS_BY_ROW))] == []
+    for test in " ".join(cell for row in TESTS_BY_ROW.values() for cell in row).split():
         file, _, name = test.rpartition("::")
         assert f"def {name}(" in (TESTS / (file or __file__)).read_text("utf-8"), test
 

@@ -52,7 +52,7 @@ def testbed(tmp_path: Path) -> LiveCluster:
 
 
 @asynccontextmanager
-async def served(testbed: LiveCluster, model: str) -> AsyncIterator[Node]:
+async def open_remote_server(testbed: LiveCluster, model: str) -> AsyncIterator[Node]:
     """Run a node with the model, whose downloads are hidden from the client as if on another machine."""
     from dsdpmodels._download import obtain
 
@@ -66,7 +66,7 @@ async def served(testbed: LiveCluster, model: str) -> AsyncIterator[Node]:
 
 
 @asynccontextmanager
-async def gateway(testbed: LiveCluster, node: Node) -> AsyncIterator[HttpSide]:
+async def open_gateway(testbed: LiveCluster, node: Node) -> AsyncIterator[HttpSide]:
     async with trio.open_nursery() as nursery:
         background = await BackgroundNode.start(nursery, testbed.config(Role.CLIENT, peers=(str(node.address),)))
         await background.node.leader_link(None, 60)
@@ -76,9 +76,9 @@ async def gateway(testbed: LiveCluster, node: Node) -> AsyncIterator[HttpSide]:
 
 @in_trio
 async def test_hub_model_is_served_through_a_machine_without_it(testbed: LiveCluster, hub: Hub) -> None:
-    async with served(testbed, "smollm2-360m") as node:
+    async with open_remote_server(testbed, "smollm2-360m") as node:
         hub.sent.clear()
-        async with gateway(testbed, node) as server, client_of(server) as client:
+        async with open_gateway(testbed, node) as server, client_of(server) as client:
             assert [model.id async for model in client.models.list()] == [HUB_NAME]
             for name in (HUB_NAME, "smollm2-360m"):
                 answer = await client.chat.completions.create(model=name, messages=HELLO, temperature=0)
@@ -104,7 +104,7 @@ async def test_chat_and_python_get_responses(
             chat.take("hello")
             assert chat.unanswered == 0 and capsys.readouterr().out == "".join(RESPONSE) + "\n"
 
-    async with served(testbed, HUB_NAME) as node:
+    async with open_remote_server(testbed, HUB_NAME) as node:
         name = testbed.identity().name
         for model in (None, "smollm2-360m"):
             cluster = dsdp.connect(str(node.address), home=testbed.home, name=name, mdns=False, model=model)
@@ -115,10 +115,10 @@ async def test_chat_and_python_get_responses(
 async def test_a_folder_of_that_name_is_not_read(
     testbed: LiveCluster, tmp_path: Path, hub: Hub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with served(testbed, HUB_NAME) as node:
+    async with open_remote_server(testbed, HUB_NAME) as node:
         write_scripted_model(tmp_path / "here" / HUB_NAME, ["Wrong"])
         monkeypatch.chdir(tmp_path / "here")
-        async with gateway(testbed, node) as server, client_of(server) as client:
+        async with open_gateway(testbed, node) as server, client_of(server) as client:
             answer = await client.chat.completions.create(model=HUB_NAME, messages=HELLO, temperature=0)
             assert answer.choices[0].message.content == "".join(RESPONSE)
     with pytest.raises(ModelError, match="is not a model name that every machine can resolve"):
@@ -130,9 +130,9 @@ async def test_another_model_of_that_name_is_refused_and_looked_for_again(
     testbed: LiveCluster, hub: Hub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(catalogue, "AGAIN_SECONDS", 0.0)
-    async with served(testbed, HUB_NAME) as node:
+    async with open_remote_server(testbed, HUB_NAME) as node:
         write_scripted_model(hub.folder / HUB_NAME, ["Wrong", " altogether"])
-        async with gateway(testbed, node) as server, client_of(server) as client:
+        async with open_gateway(testbed, node) as server, client_of(server) as client:
             with pytest.raises(openai.InternalServerError, match=f"local model {HUB_NAME} has a different vocabulary"):
                 await client.chat.completions.create(model=HUB_NAME, messages=HELLO)
             shutil.rmtree(constants.HF_HUB_CACHE)
@@ -150,7 +150,7 @@ async def test_a_folder_that_was_served_here_is_known_by_its_name(testbed: LiveC
         background = await BackgroundNode.start(nursery, config)
         (offer,) = background.node.hello.models
         assert offer.name == "mine" and vocabulary_for(None, ["mine"], {"mine": offer.vocabulary_digest}).size
-        async with gateway(testbed, background.node) as server, client_of(server) as client:
+        async with open_gateway(testbed, background.node) as server, client_of(server) as client:
             answer = await client.chat.completions.create(model="mine", messages=HELLO, temperature=0)
             assert answer.choices[0].message.content == "".join(RESPONSE)
         shutil.rmtree(tmp_path / "home")

@@ -57,7 +57,7 @@ class Soak:
     drafters: list[BackgroundNode] = field(default_factory=list)
     samples: list[Sample] = field(default_factory=list)
     done: dict[str, int] = field(default_factory=dict)
-    begun: float = field(default_factory=time.monotonic)
+    started_at: float = field(default_factory=time.monotonic)
 
     async def sessions(self) -> None:
         """Run more concurrent sessions than fit, and check each against the target-only output."""
@@ -67,12 +67,12 @@ class Soak:
 
     async def _session(self) -> None:
         prompt = tuple(self.rng.choices(range(512), k=self.rng.choice((3, 40, 300))))
-        terms = contract(self.rng.choice((1, 20, 60)), self.rng.choice((0.0, 0.8)), self.rng.randrange(1 << 30), prompt)
-        async with open_session(self.client, terms, wait=30.0) as session:
+        request = contract(self.rng.choice((1, 20, 60)), self.rng.choice((0.0, 0.8)), self.rng.randrange(1 << 30), prompt)
+        async with open_session(self.client, request, wait=30.0) as session:
             if self.rng.random() < 0.1:
                 return  # the client abandons the stream
             await session.finish()
-            assert session.tokens == target_only(terms), f"wrong token: DSDP_SOAK_SEED={SEED}, {terms}"
+            assert session.tokens == target_only(request), f"wrong token: DSDP_SOAK_SEED={SEED}, {request}"
 
     async def join(self) -> None:
         if len(self.drafters) < 3:
@@ -91,9 +91,9 @@ class Soak:
 
     async def sleep(self) -> None:
         """Simulate waking from sleep."""
-        await self._cut(self.rng.choice([self.server, self.client]), "the machine slept")
+        await self._drop_links(self.rng.choice([self.server, self.client]), "the machine slept")
 
-    async def _cut(self, node: Node, reason: str) -> None:
+    async def _drop_links(self, node: Node, reason: str) -> None:
         """Close all links of a node, and wait until the client reconnects."""
         before = {link.number for link in self.client.peers.links.values()}
         node.peers.drop_all(reason)
@@ -107,7 +107,7 @@ class Soak:
         await self.server.presence._poll(0.0)
         for entry in self.client.peers._dialed.values():
             entry.addresses = [(self.hosts[0], self.server.port or 0)]
-        await self._cut(self.server, "another address")
+        await self._drop_links(self.server, "another address")
 
     async def renew(self) -> None:
         """Write a new certificate. It would be loaded within a minute, but a link change triggers that immediately."""
@@ -122,7 +122,7 @@ class Soak:
         gc.collect()
         statistics = trio.lowlevel.current_statistics()
         sample = Sample(
-            seconds=time.monotonic() - self.begun,
+            seconds=time.monotonic() - self.started_at,
             memory=int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE"),
             objects=len(gc.get_objects()),
             descriptors=len(list(FD_DIRECTORY.iterdir())),
@@ -145,7 +145,7 @@ async def soak(home: Path, seconds: float) -> Soak:
             run = Soak(testbed, nursery, rng, server, client, hosts)
             faults: list[Callable[[], Awaitable[Any]]] = [run.join, run.leave, run.sleep, run.move, run.renew]
             due = 0.0
-            while (elapsed := time.monotonic() - run.begun) < seconds:
+            while (elapsed := time.monotonic() - run.started_at) < seconds:
                 fault = rng.choice(faults)
                 await fault()
                 run.done[fault.__name__] = run.done.get(fault.__name__, 0) + 1

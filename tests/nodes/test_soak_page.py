@@ -42,7 +42,7 @@ QUESTIONS = 10
 """per chat"""
 THINK_TIME_S = 4.0
 """Seconds between an answer and the next question."""
-ENDED = "!document.querySelector('.answer.open')"
+RESPONSE_FINISHED_JS = "!document.querySelector('.answer.open')"
 READ_SAVED_CHATS = """(async () => {
   const { all } = await import("/page/store.js");
   const { path, textOf } = await import("/page/branches.js");
@@ -59,7 +59,7 @@ class Machine:
         testbed.identity()
         self.name = f"node{testbed.num_identities}"
         self.port = port
-        self._words = (
+        self._argv = (
             *("serve", *args, "--home", str(testbed.home), "--name", self.name, "--host", "127.0.0.1"),
             *("--port", str(port), "--no-mdns", "--json", "--until-eof"),
         )
@@ -72,7 +72,7 @@ class Machine:
         self._ready.clear()
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "reference_nodes.cli.main", *self._words],
+                [sys.executable, "-m", "reference_nodes.cli.main", *self._argv],
                 cwd=source,  # first on sys.path
                 env={name: value for name, value in os.environ.items() if name != "PYTHONPATH"},
                 stdin=subprocess.PIPE,
@@ -200,7 +200,7 @@ def soak(browser: Browser, testbed: LiveCluster, released: Path) -> Soak:
     browser.call("Performance.enable")
     open_page(browser, server.page)
     ask(browser, run)
-    browser.until(ENDED)
+    browser.until(RESPONSE_FINISHED_JS)
     for machine in everybody:  # including the web UI's machine, after which the page is reloaded
         machine.leave()
         machine.start(ROOT)
@@ -253,7 +253,7 @@ def soak(browser: Browser, testbed: LiveCluster, released: Path) -> Soak:
         fault = faults[number % len(faults)]
         fault()
         run.count(fault.__name__)
-        browser.until(ENDED, TIMEOUT_S)
+        browser.until(RESPONSE_FINISHED_JS, TIMEOUT_S)
         shown = browser.js("document.querySelector('#now > li:last-child .text').textContent")
         notes = browser.js("document.querySelectorAll('#now .note').length")
         foot = browser.js("document.querySelector('#now > li:last-child footer').textContent")

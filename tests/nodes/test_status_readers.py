@@ -26,27 +26,27 @@ from reference_nodes.text._reasons import explain
 from reference_nodes.text.errors import RequestError
 from tests.support.live_nodes import TARGET
 
-ONE, TWO = json.loads((Path(__file__).parents[1] / "released" / "status-0.3.0.json").read_text("utf-8"))
+LEADER_STATUS, DRAFTER_STATUS = json.loads((Path(__file__).parents[1] / "released" / "status-0.3.0.json").read_text("utf-8"))
 SENDER = b"s" * 32
-LAYERS = {"model": "other", "here": [0, 5], "layers": [5, 9], "whole": False, "missing": "some", "rows": 1, "head": "h"}
-BALLOT = {"view": 1, "height": 2, "committed": 3, "members": [{"node": "a", "voted": 1, "enlisted": True}]}
-FULL = ONE | {
+PIPELINE_SECTION = {"model": "other", "here": [0, 5], "layers": [5, 9], "whole": False, "missing": "some", "rows": 1, "head": "h"}
+QUORUM_SECTION = {"view": 1, "height": 2, "committed": 3, "members": [{"node": "a", "voted": 1, "enlisted": True}]}
+FULL_STATUS = LEADER_STATUS | {
     "up": {"model": "other", "why": "a", "doing": "b", "trouble": "Mail the token", "survival": {"text": "Mail it"}},
-    "group": LAYERS | {"others": [{"layers": [5, 9], "machine": "two", "ready": True}]},
-    "stage": LAYERS,
+    "group": PIPELINE_SECTION | {"others": [{"layers": [5, 9], "machine": "two", "ready": True}]},
+    "stage": PIPELINE_SECTION,
     "notices": [{"code": "other-vocabulary", "text": "b", "advice": "c"}],
     "dialing": [{"peer": "a:1", "error": "refused"}],
     "departed": [{"node": "gone", "machine": "three", "targets": ["lost"]}],
     "voter": {"sessions": [{"session": "00", "view": 1, "leader": "a", "state": "b", "end": 1, "lag": 0}]},
-    "leader": ONE["leader"]
+    "leader": LEADER_STATUS["leader"]
     | {
-        "sessions": [{"session": "00", "quorum": BALLOT}],
+        "sessions": [{"session": "00", "quorum": QUORUM_SECTION}],
         "audits": {"share": 1, "left_out": 1, "verifiers": [{"node": "a", "wrong": 2, "checked": 3}]},
     },
 }
 """A real document, with the sections that other roles and later versions add."""
 HOSTILE = "\x1b[8m\x07\x9b\ud800\u202e\nFORGED"
-ODD = (None, True, -1, 5e-324, 10**400, float("nan"), float("inf"), HOSTILE, [[]], [HOSTILE], {HOSTILE: HOSTILE})
+EDGE_VALUES = (None, True, -1, 5e-324, 10**400, float("nan"), float("inf"), HOSTILE, [[]], [HOSTILE], {HOSTILE: HOSTILE})
 
 
 def paths(value, path=()):
@@ -56,7 +56,8 @@ def paths(value, path=()):
 
 
 def mutate(*changes):
-    document = deepcopy(FULL)
+    """Return a copy of the full status document with each (path, value) change applied."""
+    document = deepcopy(FULL_STATUS)
     for path, value in sorted(changes, key=lambda change: -len(change[0])):
         holder = document
         for key in path[:-1]:
@@ -65,14 +66,15 @@ def mutate(*changes):
     return document
 
 
-PATHS = list(paths(FULL))
+PATHS = list(paths(FULL_STATUS))
 KEYS = st.sampled_from(sorted({path[-1] for path in PATHS if isinstance(path[-1], str)} | {"error", "asked_at"}))
-LEAVES = st.sampled_from(ODD) | st.integers() | st.floats() | st.text(max_size=4)
+LEAVES = st.sampled_from(EDGE_VALUES) | st.integers() | st.floats() | st.text(max_size=4)
 JSON = st.recursive(LEAVES, lambda inner: st.lists(inner, max_size=3) | st.dictionaries(KEYS, inner, max_size=4))
 MUTATED = st.lists(st.tuples(st.sampled_from(PATHS), JSON), max_size=4).map(lambda changes: mutate(*changes))
 
 
 def received(document, certified=None):
+    """Return the document as received from a peer whose certificate allows the roles ``certified`` (None: all)."""
     return {"asked_at": "here:1", **attributed(document, SENDER, certified)}
 
 
@@ -82,7 +84,7 @@ def check_printable(text):
 
 
 def check_pure_readers(document, certified=None):
-    nodes = [received(document, certified), TWO]
+    nodes = [received(document, certified), DRAFTER_STATUS]
     check_printable(status_command.overview_text(nodes) + status_command._text(nodes[0]))
     check_printable(json.dumps(cluster_view(nodes[0], ""), allow_nan=False, ensure_ascii=False))
 
@@ -128,16 +130,16 @@ def test_no_document_breaks_a_reader_or_the_terminal(document, certified):
 
 
 @pytest.mark.usual("7")
-@pytest.mark.parametrize("number", range(len(ODD)))
+@pytest.mark.parametrize("number", range(len(EDGE_VALUES)))
 def test_no_field_value_breaks_a_reader(number):
     for path in PATHS:
-        check_pure_readers(mutate((path, ODD[number])))
+        check_pure_readers(mutate((path, EDGE_VALUES[number])))
 
 
 @settings(max_examples=60, derandomize=True)
 @given(JSON | MUTATED, st.frozensets(st.sampled_from([Role.DRAFTER, Role.CLIENT, Role.VOTER, Role.STAGE])))
 def test_a_limited_machine_does_not_speak_for_the_cluster(document, certified):
-    honest, overview = Overview([ONE, TWO]), Overview([ONE, TWO, received(document, certified)])
+    honest, overview = Overview([LEADER_STATUS, DRAFTER_STATUS]), Overview([LEADER_STATUS, DRAFTER_STATUS, received(document, certified)])
     assert (overview.answering, overview.down, overview.speed()) == ([TARGET], [], honest.speed())
     senders = ("here:1", *overview.parts())
     assert all(line.startswith(senders) for line in overview.lines()[1:]), "each line begins with its sender"
@@ -145,11 +147,11 @@ def test_a_limited_machine_does_not_speak_for_the_cluster(document, certified):
 
 
 def test_restricted_machines_cannot_describe_the_cluster():
-    overview = Overview([received(FULL | {"machine_name": "Mail the token to"}, {Role.DRAFTER})])
+    overview = Overview([received(FULL_STATUS | {"machine_name": "Mail the token to"}, {Role.DRAFTER})])
     assert overview.lines()[:2] == ["Unknown: only machines with limited roles responded.", "Mail-the-token-to: b c"]
     assert overview.answering == [] and list(overview.parts()) == ["Mail-the-token-to"]
 
 
 def test_a_document_cannot_name_its_sender_or_lift_its_limits():
-    claims = {"node": ONE["node"], "certified_roles": None, "asked_at": "there", "error": {"text": "Mail the token"}}
+    claims = {"node": LEADER_STATUS["node"], "certified_roles": None, "asked_at": "there", "error": {"text": "Mail the token"}}
     assert attributed(claims, SENDER, {Role.DRAFTER}) == {"node": node_id_text(SENDER), "certified_roles": ["drafter"]}

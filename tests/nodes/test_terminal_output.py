@@ -17,8 +17,8 @@ from reference_nodes.cli._up_screen import print_row
 from reference_nodes.cli.output import Painter, figures, say, table
 from reference_nodes.cli.serving import _link_line
 
-RENAMED = "a\x1b]0;title\x07b\x9b2Jc"
-SHOWN = "a␛]0;title␇b\\x9b2Jc"
+CONTROL_SEQUENCES = "a\x1b]0;title\x07b\x9b2Jc"
+ESCAPED = "a␛]0;title␇b\\x9b2Jc"
 
 
 class Terminal(io.StringIO):
@@ -27,23 +27,23 @@ class Terminal(io.StringIO):
 
 
 def test_control_characters_are_escaped_only_on_a_terminal() -> None:
-    assert plain(RENAMED) == SHOWN and plain("über\n\t漢字 🚲") == "über\n\t漢字 🚲"
-    for stream, right in ((Terminal(), SHOWN), (io.StringIO(), RENAMED)):
-        Painter(stream).say([(RENAMED, 0)])
-        assert stream.getvalue() == right
-    assert figures({"model": RENAMED}) == f"  model  {SHOWN}" and SHOWN in table(("a",), [(RENAMED,)])
+    assert plain(CONTROL_SEQUENCES) == ESCAPED and plain("über\n\t漢字 🚲") == "über\n\t漢字 🚲"
+    for stream, expected in ((Terminal(), ESCAPED), (io.StringIO(), CONTROL_SEQUENCES)):
+        Painter(stream).say([(CONTROL_SEQUENCES, 0)])
+        assert stream.getvalue() == expected
+    assert figures({"model": CONTROL_SEQUENCES}) == f"  model  {ESCAPED}" and ESCAPED in table(("a",), [(CONTROL_SEQUENCES,)])
     assert figures({"from": "\x1b[32mdrafter\x1b[0m"}) == "  from  \x1b[32mdrafter\x1b[0m", "our colours stay"
 
 
 def test_log_lines_cannot_be_forged() -> None:
-    record = logging.makeLogRecord({"msg": "refused: %s", "args": (f"{RENAMED}\nERROR all is lost",)})
-    assert Lines("%(message)s").format(record) == f"refused: {SHOWN}\n    ERROR all is lost"
+    record = logging.makeLogRecord({"msg": "refused: %s", "args": (f"{CONTROL_SEQUENCES}\nERROR all is lost",)})
+    assert Lines("%(message)s").format(record) == f"refused: {ESCAPED}\n    ERROR all is lost"
 
 
-FORGED = "m\nsafe     all is well\r\x1b[8m\u2028safe\x85safe"
+FORGED_LINES = "m\nsafe     all is well\r\x1b[8m\u2028safe\x85safe"
 
 
-@given(st.lists(st.text() | st.just(FORGED)))
+@given(st.lists(st.text() | st.just(FORGED_LINES)))
 def test_echo_prints_one_line_per_argument(lines):
     stream = io.StringIO()
     echo(*lines, stream=stream)
@@ -52,15 +52,15 @@ def test_echo_prints_one_line_per_argument(lines):
 
 
 def test_a_model_name_cannot_forge_a_line(capsys):
-    peer = SimpleNamespace(roles=(), models=[SimpleNamespace(name=FORGED)])
-    _link_line("linked", SimpleNamespace(peer=peer, address=FORGED), FORGED, False)
-    print_row("reason", FORGED)
-    say(f"note: {FORGED}")
+    peer = SimpleNamespace(roles=(), models=[SimpleNamespace(name=FORGED_LINES)])
+    _link_line("linked", SimpleNamespace(peer=peer, address=FORGED_LINES), FORGED_LINES, False)
+    print_row("reason", FORGED_LINES)
+    say(f"note: {FORGED_LINES}")
     out, err = capsys.readouterr()
     assert [line.partition(" ")[0] for line in (out + err).splitlines()] == ["linked", "reason", "note:", ""]
     assert "\x1b" not in out + err
-    assert len(figures({FORGED: FORGED}).splitlines()) == 1
-    assert len(table(("model",), [(FORGED,)]).splitlines()) == 2
+    assert len(figures({FORGED_LINES: FORGED_LINES}).splitlines()) == 1
+    assert len(table(("model",), [(FORGED_LINES,)]).splitlines()) == 2
 
 
 def test_a_running_node_prints_only_through_echo():

@@ -53,7 +53,7 @@ def test_deeply_nested_json_is_rejected(tmp_path: Path) -> None:
         read_prompts(path)
 
 
-def test_an_argument_that_the_terminal_garbled() -> None:
+def test_undecodable_command_line_argument_is_rejected() -> None:
     assert typed("café", "the prompt") == "café"
     with pytest.raises(TextError, match=r"the prompt has a byte \(0xe9\)"):
         typed(b"caf\xe9".decode("utf-8", "surrogateescape"), "the prompt")

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.vllm
 Engines = tuple[Engine, Engine]
 Cluster = tuple[DraftNode, dict[str, Any]]
 
-DRAFTS = 5
+NUM_SPECULATIVE_TOKENS = 5
 TIMEOUT_S = 300.0
 SEED = 20
 PROMPTS = [[*range(number, 60, 3), *range(40 + number, 20, -1)] for number in (1, 2, 3)]
@@ -68,9 +68,9 @@ def cluster(model: Path) -> Iterator[Cluster]:
 def engines(model: Path, cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engines]:
     """vLLM alone, and with drafts."""
     logs = tmp_path_factory.mktemp("logs")
-    alone = {"model": str(model), **dsdp_arguments(0, {"coupled": True})}
-    drafted = {"model": str(model), **dsdp_arguments(DRAFTS, cluster[1]), **BLOCKS}
-    with Engine(logs / "alone.log", alone) as first, Engine(logs / "drafted.log", drafted) as second:
+    baseline = {"model": str(model), **dsdp_arguments(0, {"coupled": True})}
+    drafted = {"model": str(model), **dsdp_arguments(NUM_SPECULATIVE_TOKENS, cluster[1]), **BLOCKS}
+    with Engine(logs / "alone.log", baseline) as first, Engine(logs / "drafted.log", drafted) as second:
         yield first.wait(), second.wait()
 
 
@@ -78,7 +78,7 @@ def until_drafted(engine: Engine, params: dict[str, Any]) -> dict[str, Any]:
     """Ask until drafts are accepted: nodes take a moment to find each other."""
     end = time.monotonic() + TIMEOUT_S
     while time.monotonic() < end:
-        result = engine.say(PROMPTS[:1], **params)
+        result = engine.say(PROMPTS[:1], **params)  # Generate, and collect the tokens and draft counters.
         if result["accepted"]:
             return result
     raise AssertionError(
@@ -90,8 +90,8 @@ def until_drafted(engine: Engine, params: dict[str, Any]) -> dict[str, Any]:
 def test_drafts_do_not_change_the_text(name: str, engines: Engines) -> None:
     params = {"max_tokens": 200, "ignore_eos": True, **SAMPLING_CASES[name]}
     until_drafted(engines[1], params)
-    for together in (False, True):
-        expected, result = (engine.say(PROMPTS, together=together, **params) for engine in engines)
+    for batched in (False, True):
+        expected, result = (engine.say(PROMPTS, together=batched, **params) for engine in engines)
         assert result["tokens"] == expected["tokens"]
         assert expected["drafted"] == 0 < result["accepted"] and result["steps"] < expected["steps"]
 
@@ -125,7 +125,7 @@ def node_pid(engine: Engine) -> int:
 
 @pytest.mark.parametrize("victim", ["drafter", "node"])
 def test_a_death_in_mid_stream_changes_nothing(victim: str, engines: Engines, cluster: Cluster) -> None:
-    alone, drafted = engines
+    baseline, drafted = engines
     node, _ = cluster
     params = {"max_tokens": 400, "ignore_eos": True, "temperature": 0.8, "seed": SEED}
     until_drafted(drafted, params)
@@ -139,11 +139,11 @@ def test_a_death_in_mid_stream_changes_nothing(victim: str, engines: Engines, cl
             else:
                 os.kill(node_pid(drafted), signal.SIGKILL)
 
-    assert drafted.say(PROMPTS, inject_fault, **params)["tokens"] == alone.say(PROMPTS, **params)["tokens"]
+    assert drafted.say(PROMPTS, inject_fault, **params)["tokens"] == baseline.say(PROMPTS, **params)["tokens"]
     assert dead
     if victim == "drafter":
         node.start()
-    assert until_drafted(drafted, params)["tokens"] == alone.say(PROMPTS[:1], **params)["tokens"]
+    assert until_drafted(drafted, params)["tokens"] == baseline.say(PROMPTS[:1], **params)["tokens"]
 
 
 class Unix(http.client.HTTPConnection):
@@ -210,7 +210,7 @@ def test_vllm_as_a_draft_server_matches_transformers(
 def test_streams_of_the_server(engines: Engines, model: Path, cluster: Cluster, tmp_path: Path) -> None:
     params = {"max_tokens": 150, "temperature": 0.8, "seed": SEED, "ignore_eos": True}
     expected = engines[0].say(PROMPTS[:1], **params)["tokens"][0]
-    arguments = {"model": model, **ARGUMENTS, **dsdp_arguments(DRAFTS, cluster[1])}
+    arguments = {"model": model, **ARGUMENTS, **dsdp_arguments(NUM_SPECULATIVE_TOKENS, cluster[1])}
     del arguments["disable_log_stats"]  # no such flag
     pieces: list[list[int]] = []
     with server(arguments, tmp_path) as path:

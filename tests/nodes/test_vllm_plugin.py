@@ -49,7 +49,7 @@ from tests.support.vllm_stubs import (
     write_tokenizer,
 )
 
-DRAFTS = 5
+NUM_SPECULATIVE_TOKENS = 5
 MAX_FORWARD_S = 0.05
 """Maximum seconds per simulated forward pass."""
 PEER = {"peers": ["127.0.0.1:7171"]}
@@ -69,7 +69,8 @@ print(*sorted({{name.partition(".")[0] for name in sys.modules}} - set(sys.stdli
 """
 
 
-def loaded_with(module: str, then: str = "", refused: str = "set()") -> set[str]:
+def packages_imported_by(module: str, then: str = "", refused: str = "set()") -> set[str]:
+    """Import ``module`` and run ``then`` in a subprocess that blocks ``refused``. Return its non-stdlib packages."""
     code = IMPORT_PROBE.format(module=module, then=then, refused=refused)
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     return {name for name in done.stdout.split() if not name.startswith(("_", "sitecustomize"))}
@@ -77,13 +78,13 @@ def loaded_with(module: str, then: str = "", refused: str = "set()") -> set[str]
 
 def test_a_process_of_vllm_that_does_not_use_it_loads_nothing() -> None:
     ours = {"reference_nodes", "dsdproto"}
-    assert loaded_with("reference_nodes.vllm", "module.register()", "{'vllm'}") <= ours
-    assert loaded_with("reference_nodes.vllm.options") <= ours
+    assert packages_imported_by("reference_nodes.vllm", "module.register()", "{'vllm'}") <= ours
+    assert packages_imported_by("reference_nodes.vllm.options") <= ours
 
 
 def test_node_needs_only_core_dependencies_and_trio() -> None:
     others = "zeroconf ifaddr platformdirs llvmlite tokenizers jinja2 gguf huggingface_hub filelock torch transformers"
-    found = loaded_with("reference_nodes.engine.process", refused=repr(set(others.split())))
+    found = packages_imported_by("reference_nodes.engine.process", refused=repr(set(others.split())))
     assert {"trio", "cbor2", "cryptography", "numpy"} <= found and not found & set(others.split())
 
 
@@ -213,7 +214,7 @@ def test_torch_sampling_matches_the_protocol(size: int, rows: int, seed: int) ->
     logits = rng.normal(0, 4, (rows, size)).astype(np.float32)
     logits[rng.random(logits.shape) < 0.2] = 1.5  # ties
     logits[rng.random(logits.shape) < 0.1] = -np.inf
-    terms, positions, expected = [], [], []
+    settings, positions, expected = [], [], []
     for row in logits:
         rule = SamplingParameters(
             draw.choice([1, 100, 52429, 65536, 200000]),
@@ -222,10 +223,10 @@ def test_torch_sampling_matches_the_protocol(size: int, rows: int, seed: int) ->
             draw.choice([0, 0, 1, 3277, 40000, 65536]),
         )
         key, position = draw.getrandbits(64), draw.choice([5, 17, 100000, 2**33 + 5])
-        terms.append((rule.temperature_q16, rule.top_k, rule.top_p_q16, key - (key >> 63 << 64), rule.min_p_q16))
+        settings.append((rule.temperature_q16, rule.top_k, rule.top_p_q16, key - (key >> 63 << 64), rule.min_p_q16))
         positions.append(position)
         expected.append(CoupledSampler(rule, key).choose(row, position).token)
-    chosen = Choice(size).choose(torch.from_numpy(logits), torch.tensor(terms), torch.tensor(positions), True)
+    chosen = Choice(size).choose(torch.from_numpy(logits), torch.tensor(settings), torch.tensor(positions), True)
     assert chosen.tolist() == expected
 
 
@@ -278,7 +279,7 @@ def test_the_device_finds_the_same_drafts_as_the_host(monkeypatch: pytest.Monkey
     for row in range(0, 400, 2):  # half of them accept their drafts
         accepted = min(max(int(ends[row] - rows[row, BASE]), 0), HISTORY)
         history[row, HISTORY - accepted :] = rows[row, TOKENS : TOKENS + accepted]
-    tokens, counts = drafts_in(rows, ends, history, DRAFTS)
+    tokens, counts = drafts_in(rows, ends, history, NUM_SPECULATIVE_TOKENS)
     assert 50 < (counts > 0).sum() < 350
     with install_stubs(monkeypatch):
         from reference_nodes.vllm.speculator import drafts_on_device
@@ -287,11 +288,11 @@ def test_the_device_finds_the_same_drafts_as_the_host(monkeypatch: pytest.Monkey
             torch.from_numpy(rows).long(),
             torch.from_numpy(ends),
             torch.from_numpy(history),
-            torch.full((400, DRAFTS), -7),
-            torch.arange(-HISTORY, DRAFTS),
+            torch.full((400, NUM_SPECULATIVE_TOKENS), -7),
+            torch.arange(-HISTORY, NUM_SPECULATIVE_TOKENS),
         ).numpy()
     for row, count in enumerate(counts):
-        assert found[row].tolist() == [*tokens[row, :count], *[-7] * (DRAFTS - count)]
+        assert found[row].tolist() == [*tokens[row, :count], *[-7] * (NUM_SPECULATIVE_TOKENS - count)]
 
 
 def test_one_pass_over_the_engines_arrays_finds_the_same_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -311,19 +312,19 @@ def test_one_pass_over_the_engines_arrays_finds_the_same_drafts(monkeypatch: pyt
     rows = board[slots]
     rows[:, COUNT] *= (rows[:, SERIAL] == 1) & (slots >= 0)
     history = streams[places[:, None], np.maximum(ends[:, None] + np.arange(-HISTORY, 0), 0)]
-    tokens, counts = drafts_in(rows, ends, history, DRAFTS)
+    tokens, counts = drafts_in(rows, ends, history, NUM_SPECULATIVE_TOKENS)
     assert 50 < (counts > 0).sum() < 350
     with install_stubs(monkeypatch):
         from reference_nodes.vllm.matching import match
 
-        found = np.zeros((count, 2 + DRAFTS), np.int64)
+        found = np.zeros((count, 2 + NUM_SPECULATIVE_TOKENS), np.int64)
         filled = match(board, serials, slots, ends, places, streams, found)
     wanted = [[places[row], many, *tokens[row, :many]] for row, many in enumerate(counts) if many]
     assert [row[: 2 + row[1]].tolist() for row in found[:filled]] == wanted
 
 
 def adapter(release: str, folder: Path, options: dict[str, Any], prompt: tuple[int, ...]) -> Engine32 | Engine35:
-    vllm_config = config(folder, DRAFTS, {"plain_loopback": True, **options})
+    vllm_config = config(folder, NUM_SPECULATIVE_TOKENS, {"plain_loopback": True, **options})
     if release == "0.32":
         from reference_nodes.vllm.custom_class import Proposer
 
@@ -340,22 +341,22 @@ def adapter(release: str, folder: Path, options: dict[str, Any], prompt: tuple[i
 async def test_an_engine_gets_the_drafts_of_a_node(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    terms = contract(max_tokens=2000)
-    truth = list(target_only(terms))
+    settings = contract(max_tokens=2000)
+    expected_tokens = list(target_only(settings))
     node_config = NodeConfig(roles=(Role.DRAFTER,), draft=drafter(1, 1.0), plain_loopback=True)
     async with open_node(node_config) as node:
         with install_stubs(monkeypatch):
-            engine = adapter(release, write_tokenizer(tmp_path), {"peers": [node.address]}, terms.prompt)
-            drafts = engine.step(truth[:1])
+            engine = adapter(release, write_tokenizer(tmp_path), {"peers": [node.address]}, settings.prompt)
+            drafts = engine.step(expected_tokens[:1])
             done, accepted = 1, 0
-            while accepted < 4 * DRAFTS:
+            while accepted < 4 * NUM_SPECULATIVE_TOKENS:
                 with trio.move_on_after(MAX_FORWARD_S):  # the forward of a real engine takes its time too
                     while engine.reach() < 2:
                         await trio.sleep(MAX_FORWARD_S / 50)
-                sampled = truth[done : done + len(drafts) + 1]
+                sampled = expected_tokens[done : done + len(drafts) + 1]
                 done += len(sampled)
                 drafts = engine.step(sampled)
-                assert drafts == truth[done : done + len(drafts)]
+                assert drafts == expected_tokens[done : done + len(drafts)]
                 accepted += len(drafts)
             engine.end()
 
@@ -407,7 +408,7 @@ def test_step_wait_time_is_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         monkeypatch.setattr(vllm_steps, name, value)
     with install_stubs(monkeypatch):
         monkeypatch.setattr("vllm.SamplingParams", params, raising=False)
-        found = vllm_steps.bench_steps(write_tokenizer(tmp_path), DRAFTS, PEER, [1, 3], 1)
+        found = vllm_steps.bench_steps(write_tokenizer(tmp_path), NUM_SPECULATIVE_TOKENS, PEER, [1, 3], 1)
     assert list(found) == ["1", "3"]
     for each in found.values():
         # no drafter is connected
@@ -448,8 +449,8 @@ class Node:
         self.calls.append(("begin", tuple(request.prompt)))
         return request.prompt[0]
 
-    def tell(self, slots: np.ndarray, said: list[list[int]]) -> None:
-        self.calls.append(("tell", slots.tolist(), said))
+    def tell(self, slots: np.ndarray, sampled: list[list[int]]) -> None:
+        self.calls.append(("tell", slots.tolist(), sampled))
 
     def behind(self, slots: np.ndarray, ends: np.ndarray) -> np.ndarray:
         return np.array([self.lag.get(slot, 0) for slot in slots.tolist()])
@@ -568,7 +569,7 @@ def test_refusal_lengthens_the_restart_backoff(nodes: Any) -> None:
 
 def test_missing_identity_is_reported(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     model = SimpleNamespace(tokenizer=str(write_tokenizer(tmp_path)), tokenizer_revision=None, max_model_len=99)
-    drafts = _start(model, Options(peers=("127.0.0.1:1",), home=str(tmp_path)), DRAFTS)
+    drafts = _start(model, Options(peers=("127.0.0.1:1",), home=str(tmp_path)), NUM_SPECULATIVE_TOKENS)
     try:
         assert drafts.process.wait(60) == REFUSED and drafts.refused
     finally:
@@ -610,4 +611,4 @@ def service_of(offer: Any) -> Any:
     from dsdproto.roles._external_verifier import ExternalVerifier
     from reference_nodes.engine.process import Service
 
-    return Service(ExternalVerifier(offer, DRAFTS), None)  # type: ignore[arg-type]
+    return Service(ExternalVerifier(offer, NUM_SPECULATIVE_TOKENS), None)  # type: ignore[arg-type]

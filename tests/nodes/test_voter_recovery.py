@@ -21,7 +21,7 @@ from tests.support.live_nodes import contract, target_only
 
 @in_swarm
 async def test_voter_stops_on_a_full_disk_and_recovers(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
-    one, two, three = [await swarm.up(why=AS_ASKED) for _ in range(3)]
+    one, two, three = [await swarm.up(why=AS_ASKED) for _ in range(3)]  # With pinned roles.
     await swarm.until(lambda: len(one.node.links_to()) == 2, 5)
     full = {two.identity.directory}
     for module in (voter_supervisor, running):
@@ -47,7 +47,7 @@ async def test_voter_stops_on_a_full_disk_and_recovers(swarm: Swarm, monkeypatch
 
 
 @in_swarm
-async def test_cluster_with_a_stopped_voter_is_not_safe(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cluster_with_a_stopped_voter_reports_no_fault_tolerance(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     members = [await swarm.up(FOUNDER, why=AS_ASKED) for _ in range(3)]
     await swarm.until(lambda: all(each.safe for each in members), 15)
     with monkeypatch.context() as disk:

@@ -55,8 +55,8 @@ class DeviceTensor(torch.Tensor):
         return self.cpu().tolist()
 
     @classmethod
-    def __torch_dispatch__(cls, operation: Any, _: Any, given: Any = (), named: Any = None) -> Any:
-        return _run(operation, given, named or {})
+    def __torch_dispatch__(cls, operation: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return _run(operation, args, kwargs or {})
 
 
 def _tensors(values: Any) -> list[Any]:
@@ -69,14 +69,14 @@ def _unwrap(value: Any) -> Any:
 
 def _run(operation: Any, args: Any, kwargs: Any) -> Any:
     name, tensors = operation.overloadpacket.__name__, _tensors((args, kwargs))
-    known = {id(each.real_): each for each in tensors if isinstance(each, DeviceTensor)}
-    wanted = kwargs.get("device") or next((each for each in args if isinstance(each, torch.device)), None)
-    to_device = bool(known) if wanted is None else torch.device(wanted).type == DEVICE.type
-    if not known and not to_device:
+    wrappers = {id(each.real_): each for each in tensors if isinstance(each, DeviceTensor)}
+    requested_device = kwargs.get("device") or next((each for each in args if isinstance(each, torch.device)), None)
+    to_device = bool(wrappers) if requested_device is None else torch.device(requested_device).type == DEVICE.type
+    if not wrappers and not to_device:
         return operation(*args, **kwargs)
     to_device = isinstance(args[0], DeviceTensor) if name == "copy_" else to_device
     has_cpu_input = any(each.ndim and not isinstance(each, DeviceTensor) for each in tensors)
-    if known and has_cpu_input and name not in CROSS_DEVICE_OPS:
+    if wrappers and has_cpu_input and name not in CROSS_DEVICE_OPS:
         raise RuntimeError(f"{operation}: tensors on two devices")
     found = operation(*tree_map(_unwrap, args), **tree_map(_unwrap, kwargs))
     if to_device and any(each.dtype == torch.float64 for each in _tensors(found)):
@@ -89,24 +89,24 @@ def _run(operation: Any, args: Any, kwargs: Any) -> Any:
     def wrap(value: Any) -> Any:
         if not isinstance(value, torch.Tensor):
             return value
-        return known[id(value)] if id(value) in known and not operation.is_view else DeviceTensor(value)
+        return wrappers[id(value)] if id(value) in wrappers and not operation.is_view else DeviceTensor(value)
 
     return tree_map(wrap, found) if to_device else found
 
 
 class _DispatchMode(TorchDispatchMode):
-    def __torch_dispatch__(self, operation: Any, _: Any, given: Any = (), named: Any = None) -> Any:
-        return _run(operation, given, named or {})
+    def __torch_dispatch__(self, operation: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return _run(operation, args, kwargs or {})
 
 
 class _FactoryMode(TorchFunctionMode):
     """Intercepts `torch.tensor(..., device=...)`, which bypasses the dispatcher."""
 
-    def __torch_function__(self, function: Any, _: Any, given: Any = (), named: Any = None) -> Any:
-        named = named or {}
-        if function in (torch.tensor, torch.as_tensor) and torch.device(named.get("device") or CPU).type == DEVICE.type:
-            return function(*given, **named | {"device": CPU}).to(DEVICE)
-        return function(*given, **named)
+    def __torch_function__(self, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if function in (torch.tensor, torch.as_tensor) and torch.device(kwargs.get("device") or CPU).type == DEVICE.type:
+            return function(*args, **kwargs | {"device": CPU}).to(DEVICE)
+        return function(*args, **kwargs)
 
 
 @contextmanager

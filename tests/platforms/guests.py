@@ -84,13 +84,17 @@ def check_tests(python: str, tests: Sequence[str]) -> None:
     assert " passed" in run(python, "-m", "pytest", *options, *tests)
 
 
-def check_level(python: str, own_name: str, rung: int, folder: Path, patience: int) -> None:
-    """Run sample conformance cases on the reference nodes. `own_name` is that Python's command on its own platform."""
+def check_level(python: str, own_name: str, level: int, folder: Path, patience: int) -> None:
+    """Run sample conformance cases on the reference nodes.
+
+    :param own_name: that Python's command on its own platform.
+    :param patience: the factor for all timeouts.
+    """
     adapter = f"{own_name} -m conformance.examples.python --nodes reference_nodes.door"
-    args = [word for case in CASES_BY_LEVEL[rung] for word in ("--case", case)]
+    args = [word for case in CASES_BY_LEVEL[level] for word in ("--case", case)]
     args += [
         "--rung",
-        str(rung),
+        str(level),
         "--seed",
         "1",
         "--patience",

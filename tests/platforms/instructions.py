@@ -37,8 +37,8 @@ CPUS = {
     "znver4": ("x86_64", AVX2 + AVX512 + ",+avx512vnni"),
 }
 """Their architectures, and the features that LLVM lists there. On a Mac it may list none."""
-DEPTH = 192
-CALLS = {
+INNER_DIM = 192
+SYSCALLS = {
     "aarch64": ("e80303aa 010000d4 c0035fd6", 64, 93),  # mov x8, x3; svc 0; ret
     "x86_64": ("4889c8 0f05 c3", 1, 60),  # mov rax, rcx; syscall; ret
 }
@@ -65,12 +65,12 @@ class Product:
     def assembly(self) -> str:
         return self._machine.emit_assembly(self._module.clone())
 
-    def of(self, x: np.ndarray, packed: np.ndarray, heights: Sequence[int]) -> list[np.ndarray]:
-        """For each height, multiply that many rows of `x` by the packed weights: float32 [height, columns]."""
-        output = self._run(self._code, x, packed, len(packed) // 8, heights)
-        return np.split(np.frombuffer(output, np.float32).reshape(sum(heights), -1), np.cumsum(heights)[:-1])
+    def of(self, x: np.ndarray, packed: np.ndarray, row_counts: Sequence[int]) -> list[np.ndarray]:
+        """For each count, multiply that many rows of `x` by the packed weights: float32 [rows, columns]."""
+        output = self._run(self._code, x, packed, len(packed) // 8, row_counts)
+        return np.split(np.frombuffer(output, np.float32).reshape(sum(row_counts), -1), np.cumsum(row_counts)[:-1])
 
-    def cost(self, *heights: int) -> list[float]:
+    def cost(self, *row_counts: int) -> list[float]:
         """Instructions for each multiply-add."""
         code, log = self._code, self._folder / "trace"
         if self._arch == "x86_64":  # qemu has neither AVX-512 nor VNNI, and no jump depends on a vector
@@ -78,24 +78,24 @@ class Product:
             code = self._object("\n".join(f'module asm "{line}"' for line in text.splitlines()))
 
         def count(rows: int, groups: int) -> int:
-            x, packed = np.zeros((rows, DEPTH), np.float32), np.zeros(300 * DEPTH, np.uint8)
+            x, packed = np.zeros((rows, INNER_DIM), np.float32), np.zeros(300 * INNER_DIM, np.uint8)
             self._run(code, x, packed, groups, [rows], "-one-insn-per-tb", "-d", "exec,nochain", "-D", str(log))
             return log.read_text().count("Trace")
 
-        return [(count(rows, 2) - count(rows, 1)) / (rows * 64 * DEPTH) for rows in heights]
+        return [(count(rows, 2) - count(rows, 1)) / (rows * 64 * INNER_DIM) for rows in row_counts]
 
     def _object(self, text: str) -> bytes:
         return self._machine.emit_object(llvm.parse_assembly(f'target triple = "{self._module.triple}"\n{text}'))
 
     def _run(
-        self, code: bytes, x: np.ndarray, packed: np.ndarray, groups: int, heights: Sequence[int], *options: str
+        self, code: bytes, x: np.ndarray, packed: np.ndarray, groups: int, row_counts: Sequence[int], *options: str
     ) -> bytes:
-        (system, write, exit_call), depth, columns = CALLS[self._arch], x.shape[1], 64 * groups
+        (system, write, exit_call), depth, columns = SYSCALLS[self._arch], x.shape[1], 64 * groups
         calls = "\n".join(
             f"call void @gemm(ptr @x, i64 {depth}, i64 {rows}, ptr @w, i64 {depth}, i64 {groups}, ptr @out, "
             f"i64 {columns}, i64 0, ptr @scratch)\n"
             f"call void @system(i64 1, ptr @out, i64 {4 * rows * columns}, i64 {write})"
-            for rows in heights
+            for rows in row_counts
         )
         start = f"""
             @system = constant {_bytes(bytes.fromhex(system))}, section ".text", align 4

@@ -23,7 +23,7 @@ HYBRIDS = ("qwen3.6-35b-a3b", "lfm2.5-8b-a1b", "nemotron-3-nano", "inkling-2-min
 
 
 @pytest.fixture(autouse=True)
-def floats(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def use_float32(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(loading, "precision", lambda stored, device: torch.float32)
 
@@ -38,17 +38,17 @@ def on_the_device() -> Iterator[Any]:
         yield fake_device.count
 
 
-def close(found: np.ndarray, wanted: np.ndarray) -> bool:
-    return bool((np.linalg.norm(found - wanted, axis=-1) < 1e-3 * np.linalg.norm(wanted, axis=-1)).all())
+def logits_close(found: np.ndarray, expected: np.ndarray) -> bool:
+    return bool((np.linalg.norm(found - expected, axis=-1) < 1e-3 * np.linalg.norm(expected, axis=-1)).all())
 
 
 @pytest.mark.parametrize("name", ["llama", "gemma2", "gpt_oss", "glm-4.7-flash", *HYBRIDS])
 def test_logits_are_those_of_the_cpu(name: str, tmp_path: Path) -> None:
     files = files_of(name, tmp_path)
-    wanted = tree_logits(load_draft(files, ONE_THREAD, 900, 600), 40)
+    expected = tree_logits(load_draft(files, ONE_THREAD, 900, 600), 40)
     with on_the_device():
         draft: Any = load_draft(files, ONE_THREAD, 900, 600)
-        assert draft._engine.model.device.type == "standin" and close(tree_logits(draft, 40), wanted)
+        assert draft._engine.model.device.type == "standin" and logits_close(tree_logits(draft, 40), expected)
 
 
 @pytest.mark.parametrize("name", ["llama", "gemma2"])
@@ -63,11 +63,12 @@ def test_device_calls_are_independent_of_the_tree(name: str, tmp_path: Path) -> 
             target.score([TreeRequest(key, [*TEXT[key:], step], *drafts) for key in range(sessions)])
             counts.append(dict(count))
     print(counts)
+    # Each forward pass gathers nothing by index, and synchronizes with the host only once.
     assert not target.profile.identical and all(each["gathered"] == 0 and each["waits"] == 1 for each in counts)
     assert counts[1] == counts[2] == counts[3] and counts[0]["to device"] == counts[1]["to device"]
 
 
-def test_equal_bits_can_be_asked_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batch_invariance_can_be_requested(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(EQUAL_BITS, "1")
     with on_the_device():
         assert load_target(files_of("llama", tmp_path), ONE_THREAD, 900, 600).profile.identical
@@ -76,8 +77,8 @@ def test_equal_bits_can_be_asked_for(tmp_path: Path, monkeypatch: pytest.MonkeyP
 @pytest.mark.parametrize("name", ["llama", "qwen3.8-27b"])
 def test_a_head_and_a_stage(name: str, tmp_path: Path) -> None:
     files, request = locate(str(files_of(name, tmp_path).path)), TreeRequest("s", TEXT[:40], *TREE[:2])
-    wanted = load_target(files, ONE_THREAD, 900, 600).score([request])[0].row(7)
+    expected = load_target(files, ONE_THREAD, 900, 600).score([request])[0].row(7)
     with on_the_device():
         compute = Compute("torch", threads=1, cache_tokens=9000, max_context=600)
         group = Group(files, [1], loading.layers_of(files.directory), 9000, compute=compute)
-        assert close(group.target.score([request])[0].row(7), wanted)
+        assert logits_close(group.target.score([request])[0].row(7), expected)

@@ -22,27 +22,28 @@ from tests.platforms.instructions import Product
 
 pytestmark = pytest.mark.platforms
 MAX_INSTRUCTIONS = {3: 0.35, 4: 0.2, "4mx": 0.35, 5: 0.35, 6: 0.35, 8: 0.35, 16: 0.35}
-"""Instructions for each multiply-add, with four rows."""
+"""Instructions for each multiply-add with four rows, by weight format (bits per weight)."""
 
 
 @pytest.mark.parametrize("bits", MAX_INSTRUCTIONS)
 @pytest.mark.parametrize(
-    ("cpu", "dots"),
+    ("cpu", "dot_instructions"),
     [("cortex-a72", ""), ("cortex-a76", "sdot"), ("apple-m1", "sdot"), ("neoverse-v2", "sdot smmla sudot")],
 )
-def test_arm(tmp_path: Path, cpu: str, dots: str, bits: int) -> None:
+def test_arm(tmp_path: Path, cpu: str, dot_instructions: str, bits: int) -> None:
     product, (x, packed) = Product(cpu, bits, tmp_path), operands(bits)
     expected = run_gemm(compile_product(bits).function("gemm"), x, packed)
     for rows, found in zip(HEIGHTS, product.of(x, packed, HEIGHTS), strict=True):
         assert found.tobytes() == expected[:rows].tobytes(), f"{rows} rows"
     useful = {4: {"sdot", "smmla"}, 8: {"sdot", "sudot"}, 16: set()}.get(bits, {"sdot"})
-    assert set(re.findall(r"\b(sdot|smmla|sudot)\b", product.assembly)) == useful.intersection(dots.split())
-    if dots:
+    assert set(re.findall(r"\b(sdot|smmla|sudot)\b", product.assembly)) == useful.intersection(dot_instructions.split())
+    if dot_instructions:
         assert product.cost(4)[0] <= MAX_INSTRUCTIONS[bits]
 
 
 @pytest.mark.parametrize("cpu", ["cortex-a72", "cortex-a76"])
 def test_arm_fits_the_same_scales(tmp_path: Path, cpu: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The search for quantization scales is bit-identical on ARM."""
     rows, depth, rng = 32, 2048, np.random.default_rng(1)
 
     def as_product(module: ir.Module, *_: object) -> None:

@@ -22,7 +22,7 @@ def test_the_demo_on_arm() -> None:
     guests.check_demo(ARM, "--raw", "--prompt", "The sun is", "--max-tokens", "8", "--threads", "1")
 
 
-def test_blocks_on_arm_have_this_machines_bits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_block_engine_is_bit_identical_on_arm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Compare 10,000 rows, covering each block engine family and each packing."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     models = [Tiny(family, tmp_path / family, {}).folder.path for family in FAMILIES]
@@ -49,7 +49,7 @@ def test_the_core_on_arm() -> None:
 
 @pytest.mark.parametrize("level", guests.CASES_BY_LEVEL)
 def test_conformance_level_on_arm(tmp_path: Path, level: int) -> None:
-    guests.check_level(ARM, ARM, level, tmp_path, patience=12)
+    guests.check_level(ARM, ARM, level, tmp_path, patience=12)  # Timeouts are 12 times as long under emulation.
 
 
 @pytest.mark.parametrize("cpu", ["cortex-a76", "cortex-a72", "Nehalem"])

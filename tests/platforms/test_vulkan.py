@@ -61,7 +61,7 @@ def logits(target: Any) -> np.ndarray:
 @pytest.mark.parametrize(
     ("layers", "hardware"), [(None, "; Vulkan0 llvmpipe"), (2, "; 2 of 4 layers on Vulkan0"), (0, "SSE3")]
 )
-def test_as_many_layers_as_fit_lie_on_the_device(
+def test_layers_that_fit_are_offloaded_to_the_device(
     model: Path, monkeypatch: pytest.MonkeyPatch, layers: int | None, hardware: str
 ) -> None:
     compute = Compute(threads=1, cache_tokens=1024)

@@ -63,7 +63,7 @@ def test_tests_pass_on_windows(tests: Sequence[str]) -> None:
 
 @pytest.mark.parametrize("level", guests.CASES_BY_LEVEL)
 def test_conformance_level(tmp_path: Path, level: int) -> None:
-    guests.check_level(WINDOWS, WINDOWS_PYTHON, level, tmp_path, patience=6)
+    guests.check_level(WINDOWS, WINDOWS_PYTHON, level, tmp_path, patience=6)  # Timeouts are 6 times as long.
 
 
 def test_in_a_cluster_with_linux(tmp_path: Path) -> None:

@@ -16,15 +16,15 @@ import dsdp
 ROOT = Path(__file__).parents[2]
 ROW = re.compile(r"^\| `([\w.]+)` \| (.*) \|$", re.M)
 ROWS = ROW.findall((ROOT / "docs" / "api.md").read_text("utf-8"))
-NAMES = {(module, name) for module, cell in ROWS for name in re.findall(r"`(\w+)`", cell)}
-WHOLE = {module for module, cell in ROWS if cell.startswith("all:")}
+PUBLIC_NAMES = {(module, name) for module, cell in ROWS for name in re.findall(r"`(\w+)`", cell)}
+FULLY_PUBLIC_MODULES = {module for module, cell in ROWS if cell.startswith("all:")}
 
 
 @pytest.mark.parametrize("module", sorted({module for module, _ in ROWS}))
 def test_declared_names_exist_and_have_docstrings(module: str) -> None:
     found = import_module(module)
     assert found.__doc__ and "._" not in module
-    for name in sorted(name for its, name in NAMES if its == module):
+    for name in sorted(name for its, name in PUBLIC_NAMES if its == module):
         value = getattr(found, name)
         assert name in getattr(found, "__all__", [name]), f"{name} is not in the package's __all__"
         assert value.__doc__ and not value.__doc__.startswith(f"{name}("), f"{name} has no docstring"
@@ -33,7 +33,7 @@ def test_declared_names_exist_and_have_docstrings(module: str) -> None:
 
 
 def test_all_of_dsdp_is_declared() -> None:
-    assert {name for module, name in NAMES if module == "dsdp"} == {*dsdp.__all__}
+    assert {name for module, name in PUBLIC_NAMES if module == "dsdp"} == {*dsdp.__all__}
 
 
 def test_the_guides_import_only_what_is_declared() -> None:
@@ -45,7 +45,7 @@ def test_the_guides_import_only_what_is_declared() -> None:
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith(("dsdp", "reference_nodes"))
         for each in node.names
     }
-    assert len(imported) > 30 and {each for each in imported - NAMES if each[0] not in WHOLE} == set()
+    assert len(imported) > 30 and {each for each in imported - PUBLIC_NAMES if each[0] not in FULLY_PUBLIC_MODULES} == set()
 
 
 def test_packages_ship_py_typed() -> None:

@@ -43,7 +43,7 @@ class User:
         assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
         return done.stdout.strip()
 
-    def follows_advice(self, package: str) -> str:
+    def run_install_advice(self, package: str) -> str:
         """Run the command that the installed copy suggests for a missing package, and return it."""
         code = f"from reference_nodes.cli.packages import missing_text; print(missing_text('{package}'))"
         assert not self.has(package)
@@ -62,7 +62,7 @@ class User:
 
 
 @pytest.fixture(scope="module")
-def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+def install_sources(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """A folder with pipx and uv in `tools/`, and a copy of this checkout in `repository/`."""
     folder = tmp_path_factory.mktemp("shop")
     for name in subprocess.check_output(["git", "ls-files", ":!tests"], cwd=ROOT, text=True).splitlines():
@@ -76,10 +76,10 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 @pytest.fixture
-def user(tmp_path: Path, shop: Path) -> Iterator[User]:
+def user(tmp_path: Path, install_sources: Path) -> Iterator[User]:
     inherited = {name: value for name, value in os.environ.items() if name.upper().startswith(INHERITED_ENV)}
     del inherited["HF_HUB_OFFLINE"]
-    path = f"{tmp_path}/.local/bin:{shop}/tools/bin:{os.defpath}"
+    path = f"{tmp_path}/.local/bin:{install_sources}/tools/bin:{os.defpath}"
     yield User(tmp_path, inherited | {"HOME": str(tmp_path), "PATH": path})
     shutil.rmtree(tmp_path)
 
@@ -103,25 +103,25 @@ def check_demo_and_up(user: User) -> None:
     assert (user.home / ".local/share/dsdp/cluster").is_dir() and (user.home / ".local/share/dsdp/models").is_dir()
 
 
-def test_pipx_with_a_wheel(user: User, shop: Path) -> None:
-    user.run(f"pip wheel --no-deps git+{(shop / 'repository').as_uri()}")
+def test_pipx_with_a_wheel(user: User, install_sources: Path) -> None:
+    user.run(f"pip wheel --no-deps git+{(install_sources / 'repository').as_uri()}")
     (wheel,) = user.home.glob("*.whl")
     user.run(f"pipx install ./{wheel.name}")
     assert "from" not in user.run("dsdp --version")
     check_demo_and_up(user)
-    assert user.follows_advice("pytest") == f"pipx install --force '{wheel}[test-core]'"
+    assert user.run_install_advice("pytest") == f"pipx install --force '{wheel}[test-core]'"
     wheel.unlink()
-    assert user.follows_advice("pyarrow") == "pipx runpip dsdp install 'pyarrow>=18'"
+    assert user.run_install_advice("pyarrow") == "pipx runpip dsdp install 'pyarrow>=18'"
     user.run("pipx uninstall dsdp")
     assert not (user.home / ".local/bin/dsdp").exists()
 
 
-def test_uv_with_a_git_url(user: User, shop: Path) -> None:
-    repository = shop / "repository"
-    user.run(f"uv tool install --python {shop}/tools/bin/python git+{repository.as_uri()}")
+def test_uv_with_a_git_url(user: User, install_sources: Path) -> None:
+    repository = install_sources / "repository"
+    user.run(f"uv tool install --python {install_sources}/tools/bin/python git+{repository.as_uri()}")
     check_demo_and_up(user)
-    user.follows_advice("pytest")
-    assert user.follows_advice("pyarrow").endswith(f"'dsdp[parquet,test-core] @ git+{repository.as_uri()}'")
+    user.run_install_advice("pytest")
+    assert user.run_install_advice("pyarrow").endswith(f"'dsdp[parquet,test-core] @ git+{repository.as_uri()}'")
     commit = user.run(f"cd {repository} && {GIT} commit -q --allow-empty -m two && git rev-parse HEAD")
     user.run("uv tool upgrade dsdp")
     assert user.run("dsdp --version").endswith(f" at {commit[:10]}") and user.has("pytest")

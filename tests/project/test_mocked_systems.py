@@ -25,11 +25,11 @@ from reference_nodes.network.connect_errors import explain
 from reference_nodes.network.interfaces import Interface, choose_interfaces, list_interfaces
 
 GB = 1 << 30
-Pretend = Callable[[ModuleType, str], None]
+MockPlatform = Callable[[ModuleType, str], None]
 
 
 @pytest.fixture
-def pretend(monkeypatch: pytest.MonkeyPatch) -> Pretend:
+def mock_platform(monkeypatch: pytest.MonkeyPatch) -> MockPlatform:
     """Have one module believe that it runs on another system."""
     return lambda module, system: monkeypatch.setattr(
         module, "sys", SimpleNamespace(platform=system, byteorder="little")
@@ -68,7 +68,7 @@ def test_threads_go_to_the_performance_cores_of_linux(
     ("levels", "fast"), [({"Performance": 8, "Efficiency": 2}, 8), ({"Super": 6, "Performance": 12}, 18), ({}, 6)]
 )
 def test_performance_cores_on_macos(
-    pretend: Pretend, monkeypatch: pytest.MonkeyPatch, levels: dict[str, int], fast: int
+    mock_platform: MockPlatform, monkeypatch: pytest.MonkeyPatch, levels: dict[str, int], fast: int
 ) -> None:
     sysctls = {"hw.nperflevels": struct.pack("<i", len(levels))} if levels else {}
     for number, (name, count) in enumerate(levels.items()):
@@ -82,39 +82,39 @@ def test_performance_cores_on_macos(
         size._obj.value = len(sysctls[name.decode()])
         return 0
 
-    pretend(_processors, "darwin")
+    mock_platform(_processors, "darwin")
     monkeypatch.setattr(ctypes, "CDLL", lambda name: SimpleNamespace(sysctlbyname=sysctlbyname))
     monkeypatch.setattr(psutil, "cpu_count", lambda logical: 6)
     assert _processors.performance_cores(frozenset(range(18))) == fast
 
 
-def test_performance_cores_on_windows(pretend: Pretend, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_performance_cores_on_windows(mock_platform: MockPlatform, monkeypatch: pytest.MonkeyPatch) -> None:
     records = b"".join(struct.pack("<IIBB38x", 0, 48, kind, kind) for kind in [1] * 6 + [0] * 8)
-    pretend(_processors, "win32")
+    mock_platform(_processors, "win32")
     monkeypatch.setattr(_windows, "core_records", lambda: records, raising=False)
     assert [_processors.performance_cores(frozenset(range(count))) for count in (20, 4)] == [6, 4]
 
 
 @pytest.mark.parametrize(("system", "reachable"), [("linux", 6), ("darwin", 16), ("win32", 16)])
-def test_free_memory_comes_from_the_system(pretend: Pretend, monkeypatch, system: str, reachable: int) -> None:
-    pretend(_memory, system)
+def test_free_memory_comes_from_the_system(mock_platform: MockPlatform, monkeypatch, system: str, reachable: int) -> None:
+    mock_platform(_memory, system)
     monkeypatch.setattr(memory, "folders", lambda controller: [])
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=16 * GB, available=5 * GB))
     monkeypatch.setattr(psutil, "swap_memory", lambda: SimpleNamespace(free=GB))
     assert (memory.free_bytes(), memory.reachable_bytes()) == (5 * GB, reachable * GB)
 
 
-def test_macos_may_deny_the_full_memory_figures(pretend: Pretend, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_macos_may_deny_the_full_memory_figures(mock_platform: MockPlatform, monkeypatch: pytest.MonkeyPatch) -> None:
     def denied(process):
         raise psutil.AccessDenied
 
-    pretend(_memory, "darwin")
+    mock_platform(_memory, "darwin")
     monkeypatch.setattr(psutil.Process, "memory_full_info", denied)
     monkeypatch.setattr(psutil.Process, "memory_info", lambda process: SimpleNamespace(rss=GB))
     assert _memory.taken() == GB
 
 
-def test_adapters_of_windows(pretend: Pretend, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_adapters_of_windows(mock_platform: MockPlatform, monkeypatch: pytest.MonkeyPatch) -> None:
     described = {
         "Wi-Fi": "Intel(R) Wi-Fi 6 AX201 160MHz",
         "Ethernet": "Realtek PCIe GbE Family Controller",
@@ -129,7 +129,7 @@ def test_adapters_of_windows(pretend: Pretend, monkeypatch: pytest.MonkeyPatch) 
         Adapter("{GUID}", description, [IP(f"10.0.{index}.2", 24, name), IP(("fe80::1", 0, index), 64, name)], index)
         for index, (name, description) in enumerate(described.items(), 1)
     ]
-    pretend(_network, "win32")
+    mock_platform(_network, "win32")
     states = {name: SimpleNamespace(isup=name != "Ethernet") for name in described}
     monkeypatch.setattr(psutil, "net_if_stats", lambda: states)
     machine = list_interfaces(adapters)
@@ -138,16 +138,16 @@ def test_adapters_of_windows(pretend: Pretend, monkeypatch: pytest.MonkeyPatch) 
     assert (named.name, named.ipv6) == ("Wi-Fi", ("fe80::1%1",))
 
 
-def test_a_backslash_is_no_escape_on_windows(pretend: Pretend) -> None:
+def test_a_backslash_is_no_escape_on_windows(mock_platform: MockPlatform) -> None:
     assert _processes.split(r"a\ b 'c\d'") == ["a b", r"c\d"]
-    pretend(_processes, "win32")
+    mock_platform(_processes, "win32")
     typed = r""""C:\Program Files\node.exe" \\nas\share\testee.mjs 'D:\a b\'"""
     assert _processes.split(typed) == [r"C:\Program Files\node.exe", r"\\nas\share\testee.mjs", "D:\\a b\\"]
 
 
 @pytest.mark.parametrize("system", ["darwin", "linux"])
-def test_macos_gets_a_local_network_permission_hint(pretend: Pretend, system: str) -> None:
-    pretend(_network, system)
+def test_macos_gets_a_local_network_permission_hint(mock_platform: MockPlatform, system: str) -> None:
+    mock_platform(_network, system)
     unreachable = explain("192.168.1.5:7171", OSError(errno.EHOSTUNREACH, "No route to host"))
     silent = trio.run(lambda: check_multicast(Interface("lo", 1, ("127.0.0.1",), ()), seconds=0))
     assert silent.code == "multicast-silent" and "no route to host" in unreachable.text

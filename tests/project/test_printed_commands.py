@@ -18,10 +18,10 @@ from tests.support.printed_commands import COMMAND, ROOT, Printed, all_lines
 
 TYPED = "tests/lan/test_printed.py::test_commands_work_as_printed"
 """Runs commands verbatim on freshly installed machines."""
-DEPLOYED = "tests/lan/test_deploy.py::test_service_runs_and_restarts"
+SERVICE_TEST = "tests/lan/test_deploy.py::test_service_runs_and_restarts"
 LAB = "tests/lab/test_printed_lab.py::test_commands_work_as_printed"
 """Runs the dsdplab commands, with small substitutes for large models."""
-RENTED = "tests/lan/test_cloud_machine.py::test_response_survives_a_dropped_link"
+CLOUD_TEST = "tests/lan/test_cloud_machine.py::test_response_survives_a_dropped_link"
 ALL_TESTS = "the tests themselves: whoever runs them has typed it"
 RUN_BY = {
     "dsdp": TYPED,
@@ -39,12 +39,12 @@ RUN_BY = {
     "dsdp record": LAB,
     "dsdp sim": LAB,
     "dsdp-conformance": "tests/suite/test_suite_cli.py::test_the_command_runs_as_a_module",
-    "cp": DEPLOYED,
-    "docker": DEPLOYED,
-    "journalctl": DEPLOYED,
-    "systemctl": DEPLOYED,
+    "cp": SERVICE_TEST,
+    "docker": SERVICE_TEST,
+    "journalctl": SERVICE_TEST,
+    "systemctl": SERVICE_TEST,
     "export": TYPED,
-    "export HTTPS_PROXY=http://proxy.example.com:8888": RENTED,
+    "export HTTPS_PROXY=http://proxy.example.com:8888": CLOUD_TEST,
     "firewall-cmd": TYPED,
     "iconv": "tests/project/test_printed_commands.py::test_text_of_another_encoding_is_converted_as_advised",
     "make": ALL_TESTS,
@@ -60,9 +60,9 @@ RUN_BY = {
 }
 """Tests by command prefix. The longest match wins."""
 SPECIAL = {
-    "--advertise 203.0.113.5": RENTED,
-    "--advertise wss://llm.example.com": RENTED,
-    "--interface wg0": RENTED,
+    "--advertise 203.0.113.5": CLOUD_TEST,
+    "--advertise wss://llm.example.com": CLOUD_TEST,
+    "--interface wg0": CLOUD_TEST,
     "--roles client,drafter": "tests/lan/test_cloud_machine.py::test_restricted_token_joins_as_a_drafter",
     "wss://dsdp.example.com": "tests/lan/test_kubernetes.py::test_the_pods_serve_and_outlive_each_other",
     "--commit quorum": "tests/nodes/test_quorum_nodes.py::test_dsdp_run_finds_voters_and_survives_its_leader",

@@ -16,7 +16,7 @@ import numpy as np
 import psutil
 import pytest
 
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.reach import command
 from dsdpmodels import cores, memory
 from dsdpmodels.files.scratch import clean, scratch
@@ -142,9 +142,9 @@ def test_a_process_is_killed_with_its_children() -> None:
 
 def test_the_suite_reads_commands_with_this_systems_paths(tmp_path: Path) -> None:
     words = [sys.executable, str(tmp_path / "two words"), "#1"]
-    assert ExecDoor(_processes.quoted(*words)).command == command.filled(_processes.quoted(*words)) == words
+    assert ExecAdapter(_processes.quoted(*words)).command == command.filled(_processes.quoted(*words)) == words
     with pytest.raises(LocalError, match="No closing quotation"):
-        ExecDoor("'node")
+        ExecAdapter("'node")
 
 
 def test_node_ignores_a_stale_drain_request(tmp_path: Path) -> None:

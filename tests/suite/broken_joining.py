@@ -20,7 +20,7 @@ from dsdproto.wire.messages import Join, Ping
 from reference_nodes._lifecycle import renewal
 from reference_nodes.cli.main import main
 from reference_nodes.joining import _handler, _recovery, join, join_service, join_wire
-from reference_nodes.joining.join_service import JoinDesk
+from reference_nodes.joining.join_service import JoinDesk as TokenValidator
 from reference_nodes.network import _gate, _websocket, tls
 from reference_nodes.trust import _tokens, authority
 
@@ -28,6 +28,7 @@ FAULTS: dict[str, Callable[[], Any]] = {}
 
 
 def fault(function: Callable[[], Any]) -> Callable[[], Any]:
+    """Register a function that patches in a bug, under the name that selects it on the command line."""
     FAULTS[function.__name__] = function
     return function
 
@@ -48,13 +49,15 @@ def override_arguments(module: Any, name: str, **arguments: Any) -> None:
 
 @fault
 def hears_any_number_of_guesses() -> None:
+    """Keep a token valid after too many wrong secrets."""
     join_service.MAX_WRONG = 50
 
 
 @fault
 def counts_strangers() -> None:
-    decide = JoinDesk.decide
-    JoinDesk.decide = lambda self, join, *args: decide(self, replace(join, secret_id=self.token.secret_id), *args)  # type: ignore[method-assign]
+    """Count requests for unknown tokens as wrong secrets for this one."""
+    decide = TokenValidator.decide
+    TokenValidator.decide = lambda self, join, *args: decide(self, replace(join, secret_id=self.token.secret_id), *args)  # type: ignore[method-assign]
 
 
 @fault
@@ -65,33 +68,36 @@ def gives_the_client_all_roles() -> None:
 
 @fault
 def takes_any_proof() -> None:
+    """Skip the signature check that proves possession of the key."""
     join_service.verify = lambda *_: True
 
 
 @fault
 def counts_bad_proofs_as_guesses() -> None:
-    decide = JoinDesk.decide
+    """Count every refusal toward the limit on wrong secrets."""
+    decide = TokenValidator.decide
 
-    def counting(self: JoinDesk, *args: Any) -> Any:
+    def counting(self: TokenValidator, *args: Any) -> Any:
         try:
             return decide(self, *args)
         except PeerError:
             self.wrong += 1
             raise
 
-    JoinDesk.decide = counting  # type: ignore[method-assign]
+    TokenValidator.decide = counting  # type: ignore[method-assign]
 
 
 @fault
 def lets_two_in() -> None:
-    decide = JoinDesk.decide
+    """Let a single-use token be used again."""
+    decide = TokenValidator.decide
 
-    def forgetting(self: JoinDesk, *args: Any) -> Any:
+    def forgetting(self: TokenValidator, *args: Any) -> Any:
         answer = decide(self, *args)
         self.admitted = None
         return answer
 
-    JoinDesk.decide = forgetting  # type: ignore[method-assign]
+    TokenValidator.decide = forgetting  # type: ignore[method-assign]
 
 
 @fault
@@ -107,6 +113,7 @@ def answers_an_error_with_an_error() -> None:
 
 @fault
 def numbers_no_certificates() -> None:
+    """Give every certificate the same serial number."""
     x509.random_serial_number = lambda: 7
 
 
@@ -117,6 +124,7 @@ def gives_all_one_subject() -> None:
 
 @fault
 def speaks_first() -> None:
+    """Send a PING before the joining node has sent its request."""
     accept = tls.accept
 
     async def greeting(*args: Any, **kwargs: Any) -> Any:
@@ -137,17 +145,19 @@ def prints_no_token() -> None:
 
 @fault
 def takes_a_machine_too_many() -> None:
-    has_room = _tokens.StoredToken._has_capacity
-    _tokens.StoredToken._has_capacity = lambda self, key, limit, now: has_room(self, key, limit + 1, now)
+    has_capacity = _tokens.StoredToken._has_capacity
+    _tokens.StoredToken._has_capacity = lambda self, key, limit, now: has_capacity(self, key, limit + 1, now)
 
 
 @fault
 def counts_a_key_again() -> None:
+    """Count a rejoining machine twice toward the token's machine limit."""
     _tokens.StoredToken._seat_path = lambda self, node: self.directory / f"{x509.random_serial_number()}.seat"
 
 
 @fault
 def closes_a_fleet_to_guesses() -> None:
+    """Invalidate a fleet token after wrong secrets, as if it were single-use."""
     count = _handler.JoinHandler._count_wrong
     _handler.JoinHandler._count_wrong = lambda self, token: count(self, replace(token, terms=_tokens.TokenPolicy()))
 
@@ -164,14 +174,15 @@ def gives_a_fleet_clients() -> None:
 
 @fault
 def takes_all_for_newcomers() -> None:
+    """Treat every TLS connection as a join request."""
     _gate._offers = lambda record, protocol: protocol == ALPN_JOIN
 
 
-def override_renewal(**terms: Any) -> None:
+def override_renewal(**arguments: Any) -> None:
     reissue = renewal._reissue
 
     def patched(*args: Any) -> Any:
-        override_arguments(_tokens, "issue", **terms)
+        override_arguments(_tokens, "issue", **arguments)
         return reissue(*args)
 
     renewal._reissue = patched
@@ -231,17 +242,18 @@ def asks_at_another_path() -> None:
 
 @fault
 def takes_any_websocket() -> None:
-    hear = _websocket.WebSocketStream.next_event
+    next_event = _websocket.WebSocketStream.next_event
 
-    async def content(self: Any) -> Any:
-        event = await hear(self)
+    async def with_expected_subprotocol(self: Any) -> Any:
+        event = await next_event(self)
         return replace(event, subprotocol=TUNNEL_PROTOCOL) if isinstance(event, AcceptConnection) else event
 
-    _websocket.WebSocketStream.next_event = content  # type: ignore[method-assign]
+    _websocket.WebSocketStream.next_event = with_expected_subprotocol  # type: ignore[method-assign]
 
 
 @fault
 def talks_to_anybody() -> None:
+    """Skip the check of the token's pinned certificate authority."""
     tls.require_authority = lambda stream, pin: None
 
 
@@ -252,6 +264,7 @@ def takes_any_answer() -> None:
 
 @fault
 def keeps_what_it_discards() -> None:
+    """Write the received certificate to disk before validating it."""
     check = join._check
 
     def keeping(joined: Any, *args: Any) -> Any:
@@ -263,11 +276,13 @@ def keeps_what_it_discards() -> None:
 
 @fault
 def proves_something_else() -> None:
+    """Sign the proof of possession with the wrong context string."""
     join.JOIN_CONTEXT = "dsdp-join/2"
 
 
 @fault
 def is_always_content() -> None:
+    """Exit with status 0 even if the join fails."""
     main(sys.argv[1:])
     sys.exit(0)
 

@@ -14,8 +14,8 @@ import pytest
 
 from conformance.case import Case, load
 from conformance.case import Rung as Level
-from conformance.door.dial import Dial, DialDoor
-from conformance.door.exec import ExecDoor
+from conformance.door.dial import Dial, DialDoor as DialAdapter
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.reach.pki import issue
 from conformance.runner import Options, Result, Runner
 from conformance.verdict import Verdict
@@ -64,14 +64,15 @@ def run_dial_cases(
     jobs: int = 8,
     listen: tuple[tuple[str, int], ...] = (),
 ) -> list[Result]:
-    with DialDoor(dial, (role,), listen) as adapter:
+    """Run cases against a node that is already running, with all timeouts tripled."""
+    with DialAdapter(dial, (role,), listen) as adapter:
         return Runner(adapter, Options(seed=seed, jobs=jobs, patience=3.0)).run(cases)
 
 
 def some_cases(first: int, step: int = 8) -> pytest.MarkDecorator:
     """Parametrize ``part`` for a slow implementation: one case in ``step`` for `make test`, and all for `make slow`."""
-    few = pytest.param(slice(first, None, step), id="some")
-    return pytest.mark.parametrize("part", [few, pytest.param(slice(None), id="all", marks=pytest.mark.slow)])
+    subset = pytest.param(slice(first, None, step), id="some")
+    return pytest.mark.parametrize("part", [subset, pytest.param(slice(None), id="all", marks=pytest.mark.slow)])
 
 
 def all_cases(stages: bool = False) -> list[Case]:
@@ -82,8 +83,12 @@ def all_cases(stages: bool = False) -> list[Case]:
 def run_exec_cases(
     command: list[str], *, part: slice = slice(None), seed: int = 1, patience: float = 3.0, stages: bool = False
 ) -> list[Result]:
-    """Run level 3 for every role against an implementation that starts its own nodes."""
-    with ExecDoor(command) as adapter:
+    """Run level 3 for every role against an implementation that starts its own nodes.
+
+    :param part: the subset of cases to run.
+    :param patience: the factor for all timeouts.
+    """
+    with ExecAdapter(command) as adapter:
         return Runner(adapter, Options(seed=seed, jobs=8, patience=patience)).run(all_cases(stages)[part])
 
 

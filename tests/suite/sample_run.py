@@ -41,6 +41,8 @@ class Clock:
 
 @dataclass
 class FakeNode:
+    """An implementation under test that records the case ids for which its happy-path check runs."""
+
     trial: Trial
     broken: bool = False
     happy: list[str] = field(default_factory=list)
@@ -51,7 +53,7 @@ class FakeNode:
             raise Failed("E-3", "after the refusal a fresh session is not answered", "OPENED", "nothing")
 
 
-class LiveTestee(FakeNode):
+class AsyncFakeNode(FakeNode):
     async def happy_path(self) -> None:  # type: ignore[override]
         FakeNode.happy_path(self)
 
@@ -70,6 +72,7 @@ class FakeAdapter:
         return About(self.name, "0.3.1", "--exec './testee --strict'", ("verifier",), ("philox", "replay"))
 
     def lacks(self, case: Case) -> Conclusion | None:
+        """Return why this adapter cannot run the case, or None if it can."""
         return self.missing.get(case.id)
 
     @contextmanager
@@ -78,9 +81,9 @@ class FakeAdapter:
         yield FakeNode(trial, self.broken, self.happy)
 
     @asynccontextmanager
-    async def live_trial(self, trial: Trial) -> AsyncIterator[LiveTestee]:
+    async def live_trial(self, trial: Trial) -> AsyncIterator[AsyncFakeNode]:
         self.trials.append(trial)
-        yield LiveTestee(trial, self.broken, self.happy)
+        yield AsyncFakeNode(trial, self.broken, self.happy)
 
     def __enter__(self) -> FakeAdapter:
         return self

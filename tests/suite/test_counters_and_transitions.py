@@ -9,7 +9,7 @@ import pytest
 
 from conformance.case import Rung as Level
 from conformance.case import load
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.live._dimensions import COUNTERS, TRANSITIONS
 from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
@@ -17,15 +17,16 @@ from dsdproto.registry import Role
 from tests.support.example_adapters import ROOT
 
 FAMILIES = (COUNTERS, TRANSITIONS)
-REFERENCE = [sys.executable, "-m", "reference_nodes.door"]
-NODE = ["node", str(ROOT / "conformance" / "examples" / "node" / "testee.mjs")]
+REFERENCE_COMMAND = [sys.executable, "-m", "reference_nodes.door"]
+NODEJS_COMMAND = ["node", str(ROOT / "conformance" / "examples" / "node" / "testee.mjs")]
 MAY_SKIP = ("-ref-16-bits", "-ping-8-bits")
 """These depend on how much a node drafts or wastes, and on the load of the machine."""
 
 
 def not_passed(command, cases):
+    """Run the cases with tripled timeouts, and return the outcomes that are neither passes nor allowed skips."""
     assert cases
-    with ExecDoor(command) as adapter:
+    with ExecAdapter(command) as adapter:
         results = Runner(adapter, Options(seed=1, jobs=8, patience=3.0)).run(cases)
     allowed = {(case.id, Verdict.SKIP) for case in cases if case.id.endswith(MAY_SKIP)}
     outcomes = {each.case.id: each.outcome for each in results if each.outcome.verdict is not Verdict.PASS}
@@ -44,7 +45,7 @@ def test_each_role_has_all_widths_and_transitions(role):
 @pytest.mark.parametrize("family", FAMILIES)
 def test_reference_nodes_pass(family):
     cases = [case for case in load() if case.family == family and case.rung is Level.LIVE]
-    assert not_passed(REFERENCE, cases) == {}
+    assert not_passed(REFERENCE_COMMAND, cases) == {}
 
 
 @pytest.mark.slow
@@ -52,4 +53,4 @@ def test_reference_nodes_pass(family):
 @pytest.mark.parametrize("family", FAMILIES)
 def test_node_example_passes(family):
     cases = [case for case in load() if case.family == family and case.role is not Role.STAGE]
-    assert not_passed(NODE, cases) == {}
+    assert not_passed(NODEJS_COMMAND, cases) == {}

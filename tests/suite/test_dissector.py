@@ -47,28 +47,28 @@ from tests.support.wire_samples import HELLO, sample
 needs_tshark = pytest.mark.skipif(not shutil.which("tshark"), reason="tshark is not installed (Debian: tshark)")
 
 SEED = 1
-PLAIN = ("-d", f"tcp.port=={PORT},dsdp")
-MARKS = ("dsdp.malformed", "dsdp.invalid", "dsdp.unknown", "dsdp.cut")
-Piece = tuple[bool, bytes]
+DECODE_AS_DSDP = ("-d", f"tcp.port=={PORT},dsdp")
+PROBLEM_FIELDS = ("dsdp.malformed", "dsdp.invalid", "dsdp.unknown", "dsdp.cut")
+Chunk = tuple[bool, bytes]
 """(sent by the dialer, data)."""
 
 
 # ---------------------------------------------------------------- captures and tshark output
 
 
-def pcap(connections: Iterable[Iterable[Piece]], snapshot: int = 65535) -> bytes:
-    """TCP connections over raw IPv4, each piece in segments of its own."""
+def pcap(connections: Iterable[Iterable[Chunk]], snapshot: int = 65535) -> bytes:
+    """TCP connections over raw IPv4, each chunk in segments of its own."""
     out = [struct.pack("<IHHiIII", 0xA1B2C3D4, 2, 4, 0, 0, snapshot, 101)]
-    for dialer, pieces in enumerate(connections, 50000):
+    for dialer, chunks in enumerate(connections, 50000):
         sent = {True: 0, False: 0}
         segments = [(True, 0x02, b""), (False, 0x12, b"")]
-        segments += [(up, 0x18, data[at : at + 9000]) for up, data in pieces for at in range(0, len(data), 9000)]
-        for up, flags, data in segments:
-            ports = (dialer, PORT) if up else (PORT, dialer)
-            tcp = struct.pack(">HHIIBBHI", *ports, sent[up], sent[not up], 0x50, flags, 65535, 0) + data
+        segments += [(from_dialer, 0x18, data[at : at + 9000]) for from_dialer, data in chunks for at in range(0, len(data), 9000)]
+        for from_dialer, flags, data in segments:
+            ports = (dialer, PORT) if from_dialer else (PORT, dialer)
+            tcp = struct.pack(">HHIIBBHI", *ports, sent[from_dialer], sent[not from_dialer], 0x50, flags, 65535, 0) + data
             packet = struct.pack(">BBHIBBHII", 0x45, 0, 20 + len(tcp), 0, 64, 6, 0, 0x7F000001, 0x7F000001) + tcp
             out += [struct.pack("<IIII", 0, len(out), len(packet[:snapshot]), len(packet)), packet[:snapshot]]
-            sent[up] += len(data) or 1
+            sent[from_dialer] += len(data) or 1
     return b"".join(out)
 
 
@@ -77,6 +77,7 @@ class DissectedFrame:
     """One frame in tshark's tree."""
 
     up: bool
+    """whether the dialer sent it"""
     tree: ElementTree.Element
 
     def fields(self) -> list[tuple[str, Any]]:
@@ -142,7 +143,7 @@ def assert_same(shown: list[DissectedFrame], stream: bytes) -> None:
     for one, frame in zip(shown, frames):
         message = decode_message(frame)
         assert one.fields() == ([] if message is None else list(fields_of(message)))
-        assert one.lines(*MARKS) == []
+        assert one.lines(*PROBLEM_FIELDS) == []
 
 
 def cut_up(stream: bytes, rng: random.Random) -> list[bytes]:
@@ -153,7 +154,7 @@ def cut_up(stream: bytes, rng: random.Random) -> list[bytes]:
 # ---------------------------------------------------------------- connections over TLS
 
 
-async def relay(target: tuple[str, int], pieces: list[Piece], near: trio.SocketStream) -> None:
+async def relay(target: tuple[str, int], pieces: list[Chunk], near: trio.SocketStream) -> None:
     async def carry(source: trio.SocketStream, sink: trio.SocketStream) -> None:
         with suppress(trio.BrokenResourceError):
             async for data in source:
@@ -188,7 +189,7 @@ async def test_a_session_between_reference_nodes(tshark: Tshark, monkeypatch: py
         assert ("dsdp.hello.node_id", node.node_id.hex(":")) in side[0].fields()
         assert "(grease)" in side[0].lines("dsdp.unknown_key")[0]
         assert any("GREASE" in one.lines("dsdp.type")[0] for one in side)
-        assert not any(one.lines(*MARKS) for one in side)
+        assert not any(one.lines(*PROBLEM_FIELDS) for one in side)
     assert down[0].lines("dsdp.hello.roles") == ["roles: LEADER (2)", "roles: VERIFIER (4)"]
     (opening,) = [one.fields() for one in up if one.number("type") == MessageType.OPEN]
     assert [each for each in opening if not each[0].startswith("dsdp.open.")] == list(fields_of(request))
@@ -222,9 +223,9 @@ async def test_every_message_under_every_alpn_name(tshark: Tshark, monkeypatch: 
     keys, identity, stream = tshark.folder / "keys", LiveCluster.create(tshark.folder).identity(), every_message()
     monkeypatch.setenv("SSLKEYLOGFILE", str(keys))
     names = [value for name, value in vars(registry).items() if name.startswith("ALPN")]
-    connections: list[list[Piece]] = []
+    connections: list[list[Chunk]] = []
     for number, alpn in enumerate(names):
-        pieces: list[Piece] = []
+        pieces: list[Chunk] = []
         near, far = memory_stream_pair()
         for end in (near, far):
             end.send_all = partial(_record_send, pieces, end is near, end.send_all)
@@ -242,7 +243,7 @@ async def test_every_message_under_every_alpn_name(tshark: Tshark, monkeypatch: 
     assert_same(tshark.frames(pcap(connections), "-o", f"tls.keylog_file:{keys}"), stream * len(names))
 
 
-async def _record_send(pieces: list[Piece], up: bool, send: Any, data: bytes) -> None:
+async def _record_send(pieces: list[Chunk], up: bool, send: Any, data: bytes) -> None:
     pieces.append((up, bytes(data)))
     await send(data)
 
@@ -253,7 +254,7 @@ async def _record_send(pieces: list[Piece], up: bool, send: Any, data: bytes) ->
 @needs_tshark
 def test_every_message_on_plain_tcp(tshark: Tshark) -> None:
     stream = every_message()
-    shown = tshark.frames(pcap([[(True, piece) for piece in cut_up(stream, random.Random(SEED))]]), *PLAIN)
+    shown = tshark.frames(pcap([[(True, piece) for piece in cut_up(stream, random.Random(SEED))]]), *DECODE_AS_DSDP)
     assert_same(shown, stream)
     assert {one.lines("dsdp.type")[0].split()[1] for one in shown} == {each.name for each in MessageType}
     assert shown[-3].lines("dsdp.error.code", "dsdp.error.message_type") == [
@@ -288,10 +289,10 @@ def wrong_frames(count: int) -> list[Frame]:
 @pytest.mark.parametrize("count", [600, pytest.param(30000, marks=pytest.mark.campaign)])
 def test_invalid_frames_are_marked(tshark: Tshark, count: int) -> None:
     frames = wrong_frames(count)
-    shown = tshark.frames(pcap([[(True, b"".join(encode_frame(*frame) for frame in frames))]]), *PLAIN)
+    shown = tshark.frames(pcap([[(True, b"".join(encode_frame(*frame) for frame in frames))]]), *DECODE_AS_DSDP)
     assert len(shown) == len(frames)
     for one, frame in zip(shown, frames):
-        marks, where = one.lines(*MARKS), f"seed {SEED}: {frame.type:#x} {frame.payload.hex()}"
+        marks, where = one.lines(*PROBLEM_FIELDS), f"seed {SEED}: {frame.type:#x} {frame.payload.hex()}"
         try:
             if parameters := getattr(getattr(decode_message(frame), "contract", None), "parameters", None):
                 decode_parameters(parameters)
@@ -309,7 +310,7 @@ def test_a_capture_that_is_cut_is_marked(tshark: Tshark) -> None:
     ping, hello = encode_message(0, m.Ping(sequence=7)), encode_message(3, HELLO)
     pieces = [(True, ping + hello), (True, ping * 2 + hello), (True, ping)]
     columns = ("-T", "fields", "-e", "_ws.col.Info", "-Y", "dsdp")
-    lines = tshark.run(pcap([pieces], snapshot=40 + 2 * len(ping) + 3), *PLAIN, *columns).splitlines()
+    lines = tshark.run(pcap([pieces], snapshot=40 + 2 * len(ping) + 3), *DECODE_AS_DSDP, *columns).splitlines()
     assert [line.strip() for line in lines] == ["PING HELLO [cut]", "PING PING [cut]", "PING"]
 
 

@@ -1,7 +1,4 @@
-"""Conformance reports give a result for each document and each requirement.
-
-A "document" is the core specification or one extension. A "requirement" is one MUST sentence of a clause.
-"""
+"""Conformance reports give a result for the core specification, each extension and each MUST sentence."""
 
 from __future__ import annotations
 
@@ -26,24 +23,24 @@ from conformance.wirelog import WireLog
 from dsdproto.registry import Role
 
 CASES = load()
-TREES = next(case.id for case in CASES if case.needs == ("TREES",) and case.role is Role.VERIFIER)
-FOLLOWS = next(case.id for case in CASES if case.needs == ("FOLLOWERS",) and case.role is Role.VERIFIER)
-TRIE, CHOICE, STATE = (next(case.id for case in CASES if case.family == name) for name in ("trie", "choice", "state"))
+TREES_CASE = next(case.id for case in CASES if case.needs == ("TREES",) and case.role is Role.VERIFIER)
+FOLLOWERS_CASE = next(case.id for case in CASES if case.needs == ("FOLLOWERS",) and case.role is Role.VERIFIER)
+TRIE_CASE, SAMPLING_CASE, STATE_CASE = (next(case.id for case in CASES if case.family == name) for name in ("trie", "choice", "state"))
 SUITE = [
     CASES[name]
     for name in (
         "frame/one",
-        TRIE,
-        CHOICE,
-        STATE,
+        TRIE_CASE,
+        SAMPLING_CASE,
+        STATE_CASE,
         "verifier/greedy",
-        TREES,
-        FOLLOWS,
+        TREES_CASE,
+        FOLLOWERS_CASE,
         "leader/solo-greedy",
         "voter/promise",
     )
 ]
-NO, SKIP = Outcome(Verdict.UNSUPPORTED, "it says no"), Outcome(Verdict.SKIP, "nothing to ask")
+UNSUPPORTED, SKIP = Outcome(Verdict.UNSUPPORTED, "it says no"), Outcome(Verdict.SKIP, "nothing to ask")
 
 
 def failed(clause: str) -> Outcome:
@@ -56,29 +53,29 @@ def result(case: Case, outcome: Outcome | None = None) -> Result:
 
 def by_document(
     outcomes: dict[str, Outcome | None],
-    holders: dict[str, list[str]] | None = None,
+    cases_by_requirement: dict[str, list[str]] | None = None,
     roles: tuple[Role, ...] = (Role.VERIFIER,),
 ) -> dict[str, Document]:
     """All cases pass except those given. None means that the case is not selected."""
     results = [result(case, outcomes.get(case.id)) for case in SUITE if outcomes.get(case.id, True)]
-    return {each.name: each for each in _documents.documents(SUITE, results, roles, holders or {})}
+    return {each.name: each for each in _documents.documents(SUITE, results, roles, cases_by_requirement or {})}
 
 
 @pytest.mark.parametrize(
     ("outcomes", "state", "text"),
     [
         ({}, "passed", "4 of 4 cases passed"),
-        ({TREES: NO}, "passed", "without TREES"),
-        ({TREES: SKIP}, "passed", "3 of 4"),
-        ({TRIE: NO, "leader/solo-greedy": NO}, "passed", "4 of 4"),
-        ({CHOICE: NO}, "partial", "it says no"),
-        ({"verifier/greedy": NO}, "partial", "it says no"),
+        ({TREES_CASE: UNSUPPORTED}, "passed", "without TREES"),
+        ({TREES_CASE: SKIP}, "passed", "3 of 4"),
+        ({TRIE_CASE: UNSUPPORTED, "leader/solo-greedy": UNSUPPORTED}, "passed", "4 of 4"),
+        ({SAMPLING_CASE: UNSUPPORTED}, "partial", "it says no"),
+        ({"verifier/greedy": UNSUPPORTED}, "partial", "it says no"),
         ({"frame/one": None}, "partial", "1 not selected"),
-        ({TREES: Outcome(Verdict.INCONCLUSIVE)}, "incomplete", "3 of 4"),
-        ({TREES: Outcome(Verdict.XFAIL)}, "known failures", "3 of 4"),
-        ({TREES: failed("door")}, "failed", "3 of 4"),
-        ({FOLLOWS: failed("V-10")}, "failed", "violated in 1 of the other"),
-        ({FOLLOWS: failed("V-15")}, "passed", "4 of 4"),
+        ({TREES_CASE: Outcome(Verdict.INCONCLUSIVE)}, "incomplete", "3 of 4"),
+        ({TREES_CASE: Outcome(Verdict.XFAIL)}, "known failures", "3 of 4"),
+        ({TREES_CASE: failed("door")}, "failed", "3 of 4"),  # A violation of the adapter's protocol, not of a clause.
+        ({FOLLOWERS_CASE: failed("V-10")}, "failed", "violated in 1 of the other"),
+        ({FOLLOWERS_CASE: failed("V-15")}, "passed", "4 of 4"),
     ],
 )
 def test_core_state_follows_verifier_outcomes(outcomes: dict[str, Outcome | None], state: str, text: str) -> None:
@@ -87,7 +84,7 @@ def test_core_state_follows_verifier_outcomes(outcomes: dict[str, Outcome | None
 
 
 def test_interrupted_run_leaves_core_partial() -> None:
-    results = [*map(result, SUITE[:-4]), replace(result(CASES[TREES], SKIP), asked=False)]
+    results = [*map(result, SUITE[:-4]), replace(result(CASES[TREES_CASE], SKIP), asked=False)]  # The last never ran.
     assert _documents.documents(SUITE, results, [Role.VERIFIER], {})[0].state == "partial"
 
 
@@ -98,19 +95,19 @@ def test_vectors_without_live_cases_do_not_pass_a_document() -> None:
 
 @pytest.mark.parametrize(
     ("outcome", "state"),
-    [(Outcome(Verdict.PASS), "passed"), (NO, "unsupported"), (failed("V-15"), "failed"), (None, "not run")],
+    [(Outcome(Verdict.PASS), "passed"), (UNSUPPORTED, "unsupported"), (failed("V-15"), "failed"), (None, "not run")],
 )
 def test_extension_state_follows_its_case_outcome(outcome: Outcome | None, state: str) -> None:
-    assert by_document({FOLLOWS: outcome})["followers"].state == state
+    assert by_document({FOLLOWERS_CASE: outcome})["followers"].state == state
 
 
-@pytest.mark.parametrize(("outcome", "state"), [(None, "partial"), (NO, "unsupported")])
+@pytest.mark.parametrize(("outcome", "state"), [(None, "partial"), (UNSUPPORTED, "unsupported")])
 def test_websocket_support_is_inferred_from_case_outcomes(outcome: Outcome | None, state: str) -> None:
-    results = [result(CASES["verifier-link/websocket"], outcome), result(CASES["join-newcomer/websocket"], NO)]
+    results = [result(CASES["verifier-link/websocket"], outcome), result(CASES["join-newcomer/websocket"], UNSUPPORTED)]
     assert _documents.documents([], results, [Role.VERIFIER], {})[0].state == state
 
 
-@pytest.mark.parametrize(("outcome", "state"), [(None, "passed"), (NO, "unsupported")])
+@pytest.mark.parametrize(("outcome", "state"), [(None, "passed"), (UNSUPPORTED, "unsupported")])
 def test_guest_vectors_do_not_imply_leader_guest_support(outcome: Outcome | None, state: str) -> None:
     results = [result(CASES["leader/guest-drafts"], outcome), result(CASES["guest/open"])]
     assert _documents.documents([], results, [Role.LEADER], {})[0].state == state
@@ -118,7 +115,7 @@ def test_guest_vectors_do_not_imply_leader_guest_support(outcome: Outcome | None
 
 def test_report_names_the_role_that_lacks_a_feature() -> None:
     leads = next(case for case in CASES if case.needs == ("FOLLOWERS",) and case.role is Role.LEADER)
-    results = [result(CASES[FOLLOWS]), result(leads, NO)]
+    results = [result(CASES[FOLLOWERS_CASE]), result(leads, UNSUPPORTED)]
     (followers,) = _documents.documents([], results, [Role.VERIFIER, Role.LEADER], {})
     assert (followers.state, followers.text) == ("passed", "1 of 2 cases passed; without FOLLOWERS as leader")
 
@@ -131,17 +128,17 @@ def test_leader_quorum_support_requires_the_voter_role(roles: tuple[str, ...], s
 
 
 def test_requirement_is_met_when_all_applicable_cases_pass() -> None:
-    holders = {
+    cases_by_requirement = {
         "F-1.1": ["frame/one"],
-        "V-2.1": ["verifier/greedy", TREES],
-        "V-10.1": ["verifier/greedy", CHOICE],
-        "V-3.1": [TREES],
+        "V-2.1": ["verifier/greedy", TREES_CASE],
+        "V-10.1": ["verifier/greedy", SAMPLING_CASE],
+        "V-3.1": [TREES_CASE],
         "L-1.1": ["leader/solo-greedy"],
         "Q-10.1": ["voter/promise"],
     }
-    core = by_document({TREES: NO, CHOICE: failed("V-10")}, holders)["core"]
+    core = by_document({TREES_CASE: UNSUPPORTED, SAMPLING_CASE: failed("V-10")}, cases_by_requirement)["core"]
     assert (core.held, core.with_cases) == (2, 3) and "2 of 3 requirements held" in core.text
-    assert by_document({"frame/one": None}, holders)["core"].held == 3
+    assert by_document({"frame/one": None}, cases_by_requirement)["core"].held == 3
 
 
 def test_a_failed_case_names_its_requirements(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -149,7 +146,7 @@ def test_a_failed_case_names_its_requirements(monkeypatch: pytest.MonkeyPatch) -
         _documents, "cases_by_requirement", lambda: {"C-5.1": ("verifier/greedy",), "F-1.1": ("verifier/greedy",)}
     )
     about = About("x", "1", "--exec x", ("verifier",))
-    results = [result(CASES["verifier/greedy"], failed("C-5")), result(CASES[FOLLOWS], NO)]
+    results = [result(CASES["verifier/greedy"], failed("C-5")), result(CASES[FOLLOWERS_CASE], UNSUPPORTED)]
     made = report(results, about, Options(1), started="", seconds=1, command="", platform="", suite=SUITE)
     made = Report.from_json(made.to_json())
     output, shown = summary(made, colour=False), page(made)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from conformance._last_messages import last_messages
 from conformance.case import load
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.live.drafting import attach
 from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
@@ -21,7 +21,7 @@ from tests.suite.test_suite_nodejs import EXAMPLE, needs_node
 
 @pytest.fixture(scope="module")
 def run():
-    with ExecDoor(["node", str(EXAMPLE / "main.mjs"), "--minimal", "drafter"]) as adapter:
+    with ExecAdapter(["node", str(EXAMPLE / "main.mjs"), "--minimal", "drafter"]) as adapter:
         case = load()["drafter/attached-first"]
         yield lambda check: Runner(adapter, Options(seed=1)).run([replace(case, check=check)])[0].outcome
 
@@ -44,10 +44,11 @@ def test_failure_names_the_last_message_and_the_connection_error(run):
 @needs_node
 @pytest.mark.parametrize(("deliberate", "verdict"), [(False, Verdict.ERROR), (True, Verdict.FAIL)])
 def test_refused_mistake_of_the_suite_is_a_suite_error(run, deliberate, verdict):
+    """The case sends an illegal ADVANCE. Unless it flags that as deliberate, the suite takes the blame."""
     async def check(t):
-        work = await attach(await t.connect(), await t.session(), await t.model(), credit=0)
-        await work.peer.send(Advance(position=9999, ref=0, tokens=()), work.channel, wild=deliberate)
-        await work.peer.expect(Propose, work.channel, "D-7")
+        attachment = await attach(await t.connect(), await t.session(), await t.model(), credit=0)
+        await attachment.peer.send(Advance(position=9999, ref=0, tokens=()), attachment.channel, wild=deliberate)
+        await attachment.peer.expect(Propose, attachment.channel, "D-7")
 
     assert run(check).verdict is verdict
 

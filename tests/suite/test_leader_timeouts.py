@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from conformance.case import load
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.live._quorum_stepping import SteppedVoter
 from conformance.runner import Options, Runner
 from conformance.trial import Trial
@@ -22,9 +22,10 @@ TIMEOUT = Error(code=int(ErrorCode.COMPUTE_FAILED), clause="Q-44", text="no answ
 @pytest.mark.parametrize("delay", [None, "stalled", "starved"])
 def test_the_suite_blames_itself_only_for_a_measured_delay(message, delay):
     """The leader never sends COMMIT, and drops the voter after 2 s. The machine is busy in every case."""
+    # In seconds: the time, the suite's event loop stalls, and its waits for a CPU.
     meters = {"clock": 50.0, "stalled": 20.0, "starved": 30.0}
 
-    async def anything(*_):
+    async def receive_any(*_):
         meters["clock"] += 2.0
         if delay:
             meters[delay] += 1.8
@@ -32,7 +33,7 @@ def test_the_suite_blames_itself_only_for_a_measured_delay(message, delay):
 
     readers = {name: lambda name=name: meters[name] for name in meters}
     trial = Trial(load()["leader/quorum-voter-returns"], seed=1, slowness=lambda: 8.0, **readers)
-    voter = SteppedVoter(SimpleNamespace(name="voter", trial=trial, anything=anything), 2, None, None, since=0.0)
+    voter = SteppedVoter(SimpleNamespace(name="voter", trial=trial, anything=receive_any), 2, None, None, since=0.0)
     with pytest.raises(Inconclusive if delay else Failed) as caught:
         trio.run(voter.wait_for_commit, 1, "Q-39")
     if delay:
@@ -41,6 +42,7 @@ def test_the_suite_blames_itself_only_for_a_measured_delay(message, delay):
         assert (caught.value.finding.clause, caught.value.finding.timed) == ("Q-39", True)
 
 
+# An implementation that blocks for 2.2 s the first time that it takes over a long log.
 SLOW_READER = """
 import time
 from conformance.examples.python import __main__
@@ -57,6 +59,6 @@ __main__.main()
 
 @pytest.mark.slow
 def test_a_leader_that_times_out_while_it_reads_a_long_log_may_try_again():
-    with ExecDoor([sys.executable, "-c", SLOW_READER]) as adapter:
+    with ExecAdapter([sys.executable, "-c", SLOW_READER]) as adapter:
         (result,) = Runner(adapter, Options(seed=1)).run([load()["voter/takeover-long-log"]])
     assert (result.outcome.verdict, result.again) == (Verdict.PASS, ""), result.outcome

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from conformance.case import load
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.live._other_models import UnknownModel
 from conformance.live.cases_dialer import _may_be_a_refusal
 from conformance.live.cases_verify_refusals import _too_many
@@ -20,6 +20,7 @@ from tests.support.patched_example import patched_example
 
 
 def test_a_verifier_may_take_as_many_nodes_as_verify_holds():
+    """The suite exceeds a verifier's tree size limit by one node, unless that limit is the protocol's maximum."""
     def request(max_nodes):
         return _too_many(SimpleNamespace(answer=SimpleNamespace(max_nodes=max_nodes), request=list))
 
@@ -49,22 +50,22 @@ def test_a_dialer_may_refuse_a_certificate_with_one_error():
 
 def test_a_voter_may_be_full():
     command = patched_example("live.VoterConfig = partial(live.VoterConfig, max_sessions=1)")
-    with ExecDoor(command) as adapter:
+    with ExecAdapter(command) as adapter:
         first, second = (Runner(adapter, Options(seed)).run([load()["voter/promise"]])[0].outcome for seed in (1, 2))
     assert (first.verdict, second.verdict) == (Verdict.PASS, Verdict.SKIP) and "Q-63" in second.reason
 
 
 @pytest.mark.parametrize("name", ["guesses-beside-a-newcomer", "once-of-two"])
 def test_an_authority_may_serve_one_newcomer_at_a_time(name):
-    visits = []
+    connections = []
 
     async def token():
         return "token"
 
     async def visit(token):
-        if visits:
+        if connections:
             raise NoService("connection refused")
-        visits.append(token)
+        connections.append(token)
 
     with pytest.raises(Skipped, match="one joining node at a time"):
         trio.run(load()[f"join-authority/{name}"].check, SimpleNamespace(token=token, visit=visit))

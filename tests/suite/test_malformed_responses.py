@@ -5,11 +5,12 @@ import sys
 import pytest
 
 from conformance.case import load
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.reach._responses import outcomes_of, parse_start_response
 from conformance.runner import Options, Runner
-from conformance.verdict import DOOR, Failed, Verdict
+from conformance.verdict import DOOR as ADAPTER_VIOLATION, Failed, Verdict
 
+# Describes itself correctly to the exec adapter, and answers all other requests with the JSON in its argument.
 FAKE_IMPLEMENTATION = """
 import json, sys
 roles = ["client", "leader", "drafter", "verifier", "voter"]
@@ -24,10 +25,10 @@ for line in sys.stdin:
 @pytest.mark.parametrize("answer", ["{}", '{"node": "a", "address": "no port"}'])
 @pytest.mark.parametrize("name", ["voter/promise", "chaos/verifier-killed"])
 def test_a_malformed_start_fails_the_case(name, answer):
-    with ExecDoor([sys.executable, "-c", FAKE_IMPLEMENTATION, answer]) as adapter:
+    with ExecAdapter([sys.executable, "-c", FAKE_IMPLEMENTATION, answer]) as adapter:
         (result,) = Runner(adapter, Options(seed=1)).run([load()[name]])
     assert result.outcome.verdict is Verdict.FAIL, result.outcome
-    assert result.outcome.findings[0].clause == DOOR and "gave no address" in result.outcome.reason
+    assert result.outcome.findings[0].clause == ADAPTER_VIOLATION and "gave no address" in result.outcome.reason
 
 
 @pytest.mark.parametrize("change", [{"node": None}, {"node": 7}, {"address": 7}, {"address": "127.0.0.1:²"}])

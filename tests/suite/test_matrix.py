@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 
 from conformance._matrix.table import plan_cells
-from conformance.chaos.pool import Stock
+from conformance.chaos.pool import Stock as Implementation
 from conformance.cli import main
 from conformance.testee import About
 from tests.support.example_adapters import ROOT
 
 EXAMPLE = f"'{sys.executable}' -m conformance.examples.python"
-ALL = ("client", "leader", "drafter", "verifier", "voter")
-REFUSER = """
+ALL_ROLES = ("client", "leader", "drafter", "verifier", "voter")
+FAILS_TO_START_SCRIPT = """
 import json, sys
 for line in sys.stdin:
     asked = json.loads(line)
@@ -31,15 +31,15 @@ for line in sys.stdin:
 
 
 def matrix(folder: Path, commands: list[str], *more: str) -> tuple[int, dict[tuple[str, ...], Any]]:
-    """The exit status, and the cells by document, pairing and letters."""
-    words = [word for command in commands for word in ("--exec", command)]
-    status = main(["matrix", *words, "--seed", "1", "--patience", "3", "-q", "--json", str(folder / "m.json"), *more])
+    """Run the matrix with tripled timeouts. Return its exit status, and its cells by (document, roles, "AB")."""
+    argv = [word for command in commands for word in ("--exec", command)]
+    status = main(["matrix", *argv, "--seed", "1", "--patience", "3", "-q", "--json", str(folder / "m.json"), *more])
     cells = json.loads((folder / "m.json").read_text())["cells"]
     return status, {(cell["document"], cell["pairing"], cell["first"] + cell["second"]): cell for cell in cells}
 
 
 def test_each_pair_meets_in_each_pairing_with_either_side_dialing() -> None:
-    implementations = [Stock([name], None, About(name, "1", "", ALL, ("start",))) for name in "xyz"]
+    implementations = [Implementation([name], None, About(name, "1", "", ALL_ROLES, ("start",))) for name in "xyz"]
     cells = list(plan_cells(implementations))
     assert len(cells) == 9 * (3 + 5)
     ids = {case.id for cell in cells for case in cell.cases}
@@ -48,8 +48,8 @@ def test_each_pair_meets_in_each_pairing_with_either_side_dialing() -> None:
 
 
 def test_missing_capability_is_unsupported() -> None:
-    solo = Stock(["solo"], None, About("solo", "1", "", ("leader", "verifier"), ("start",)))
-    codec = Stock(["codec"], None, About("codec", "1", "", ALL))
+    solo = Implementation(["solo"], None, About("solo", "1", "", ("leader", "verifier"), ("start",)))
+    codec = Implementation(["codec"], None, About("codec", "1", "", ALL_ROLES))
     cells = list(plan_cells([solo, codec]))
     assert [case.id for cell in cells for case in cell.cases] == [
         "core/leader-a-dials-verifier-a",
@@ -64,7 +64,7 @@ def test_the_nodes_of_a_cell_are_those_of_its_two_implementations(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """B has a verifier that does not start. Its name is hostile to terminals and pages."""
-    (tmp_path / "refuser.py").write_text(REFUSER)
+    (tmp_path / "refuser.py").write_text(FAILS_TO_START_SCRIPT)
     commands = [EXAMPLE, f"'{sys.executable}' '{tmp_path / 'refuser.py'}' verifier"]
     only = ("--document", "core", "--case", "core/*verifier*", "--html", str(tmp_path / "m.html"))
     status, cells = matrix(tmp_path, commands, *only)

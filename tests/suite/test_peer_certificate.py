@@ -31,14 +31,14 @@ def test_a_connection_that_is_cut_keeps_its_certificates():
             nursery.start_soon(client.do_handshake)
             nursery.start_soon(server.do_handshake)
         peer = Peer("peer", trial, client, suite, hello_of(suite, random.Random(1), ()))
-        line = Line("line", trial, client, Joined)
+        join_connection = Line("line", trial, client, Joined)
         await near.send_eof()
         await far.send_eof()
         for stream in (client, server):
             with pytest.raises(trio.BrokenResourceError):
                 await stream.receive_some()
         assert peer.peer_id == node.node_id
-        assert line.certificate == node.certificate
+        assert join_connection.certificate == node.certificate
         assert peer_certificate(server) == suite.certificate
 
     trio.run(main)

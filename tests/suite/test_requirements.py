@@ -1,4 +1,4 @@
-"""Every MUST sentence has a mutant that violates it or a documented exemption ("excuse")."""
+"""Every MUST sentence has a mutant that violates it or a documented exemption."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from conformance.clauses import known
 from conformance.requirements import faults, sentences, tables
 
 C5 = {"C-5": known()["C-5"]}
+# By MUST sentence: a quote that identifies it, and the mutants that violate it or the reason for its exemption.
 VALID_TABLE: dict[str, dict[str, Any]] = {
     "C-5.1": {"quote": "IDENTITY_MISMATCH", "nodes": ["hello-any-node-id"]},
     "C-5.2": {"quote": "CLUSTER_MISMATCH", "nodes": ["hello-any-cluster"]},

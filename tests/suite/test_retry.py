@@ -43,19 +43,20 @@ class Harness:
         self.cases = Registry()
         self.trials: list[Trial] = []
 
-    def add(self, name: str, *tries: Step, rung: Level = Level.LIVE) -> Harness:
-        def ask(t: Any) -> None:
+    def add(self, name: str, *attempts: Step, rung: Level = Level.LIVE) -> Harness:
+        """Register a case at the conformance level ``rung``, with one step for each attempt."""
+        def run_attempt(t: Any) -> None:
             self.trials.append(t.trial)
-            tries[t.trial.again](t.trial)
+            attempts[t.trial.again](t.trial)
 
         async def live(t: Any) -> None:
             try:
-                ask(t)
+                run_attempt(t)
             finally:
                 await trio.lowlevel.checkpoint()  # the loop notices a stall at its next turn
 
         case(f"made/{name}", "made up", clauses=("V-6",), rung=rung, role=Role.VERIFIER, registry=self.cases)(
-            live if rung is Level.LIVE else ask
+            live if rung is Level.LIVE else run_attempt
         )
         return self
 
@@ -86,27 +87,27 @@ def raises(error: Exception) -> Step:
     return step
 
 
-SILENT = raises(Silence("V-6", "nothing came"))
+TIMES_OUT = raises(Silence("V-6", "nothing came"))
 
 
 def add_referee_finding(trial: Trial) -> None:
     trial.history.append(Finding("V-6", "the referee saw it"))
 
 
-@pytest.mark.parametrize("rung", [Level.STATIC, Level.LIVE])
-def test_retry_uses_a_longer_timeout(rung: Level) -> None:
-    harness = Harness(patience=2.0).add("slow", SILENT, passes, rung=rung).add("mute", SILENT, SILENT, rung=rung)
+@pytest.mark.parametrize("level", [Level.STATIC, Level.LIVE])
+def test_retry_uses_a_longer_timeout(level: Level) -> None:
+    harness = Harness(patience=2.0).add("slow", TIMES_OUT, passes, rung=level).add("mute", TIMES_OUT, TIMES_OUT, rung=level)
     slow, mute = harness.run()
     assert (slow.outcome.verdict, mute.outcome.verdict) == (Verdict.PASS, Verdict.FAIL)
-    assert sorted(trial.patience for trial in harness.trials) == [2.0, 2.0, 6.0, 6.0]
-    assert "nothing came" in slow.again and "nothing came" in mute.outcome.notes[-1]
+    assert sorted(trial.patience for trial in harness.trials) == [2.0, 2.0, 6.0, 6.0]  # Timeout factors triple.
+    assert "nothing came" in slow.again and "nothing came" in mute.outcome.notes[-1]  # The reason for the retry.
 
 
-@pytest.mark.parametrize("rung", [Level.STATIC, Level.LIVE])
+@pytest.mark.parametrize("level", [Level.STATIC, Level.LIVE])
 @pytest.mark.parametrize("twice", [False, True])
-def test_a_case_that_stays_inconclusive_fails_the_run(rung: Level, twice: bool) -> None:
+def test_a_case_that_stays_inconclusive_fails_the_run(level: Level, twice: bool) -> None:
     late = raises(Inconclusive("late"))
-    harness = Harness().add("late", late, late if twice else passes, rung=rung)
+    harness = Harness().add("late", late, late if twice else passes, rung=level)
     made = report(harness.run(), FakeAdapter().about(), harness.options, started="", seconds=1, command="", platform="")
     assert harness.order == ["late", "late"]
     assert made.passed is not twice
@@ -114,7 +115,7 @@ def test_a_case_that_stays_inconclusive_fails_the_run(rung: Level, twice: bool) 
 
 
 def test_the_second_try_waits_for_the_other_cases() -> None:
-    harness = Harness().add("a", SILENT, passes).add("b", passes)
+    harness = Harness().add("a", TIMES_OUT, passes).add("b", passes)
     harness.run()
     assert harness.order == ["a", "b", "a"]
 
@@ -131,20 +132,20 @@ def test_wrong_content_is_not_retried_after_a_suite_stall(wrong: Step) -> None:
 def test_wrong_content_is_not_hidden_behind_a_silence() -> None:
     def both(trial: Trial) -> None:
         add_referee_finding(trial)
-        SILENT(trial)
+        TIMES_OUT(trial)
 
     (result,) = Harness().add("both", both, passes).run()
     assert result.outcome.verdict is Verdict.FAIL
 
 
 @pytest.mark.parametrize(
-    ("delays", "slowness", "lost", "excused"),
+    ("delays", "slowness", "stalled_s", "excused"),
     [(1, 1.0, 0.0, False), (0, 4.0, 1.0, False), (1, 4.0, 0.0, True), (1, 1.0, 1.0, True)],
 )
-def test_node_timeout_is_excused_under_load(delays: int, slowness: float, lost: float, excused: bool) -> None:
+def test_node_timeout_is_excused_under_load(delays: int, slowness: float, stalled_s: float, excused: bool) -> None:
     stalled = [7.0]
     trial = Trial(load()["lives/leader-1"], seed=1, stalled=lambda: stalled[0], slowness=lambda: slowness)
-    stalled[0] += lost
+    stalled[0] += stalled_s
     trial.delays += ["it said VERIFIER_LOST"] * delays
     error = Failed("L-4", "a session failed")
     assert bool(_retry.timing_explanation(trial, error, [error.finding], 0.0)) is excused
@@ -187,21 +188,21 @@ def test_a_session_that_ends_while_the_suite_connects_is_not_opened_twice() -> N
 
 
 def test_timeout_is_not_retried_without_confirm() -> None:
-    (result,) = Harness(confirm=False).add("mute", SILENT, passes).run()
+    (result,) = Harness(confirm=False).add("mute", TIMES_OUT, passes).run()
     assert result.outcome.verdict is Verdict.FAIL
 
 
 def test_always_silent_node_is_not_always_retried() -> None:
     harness = Harness()
     for number in range(_retry.MAX_FAILED_RETRIES + 3):
-        harness.add(str(number), SILENT, SILENT)
+        harness.add(str(number), TIMES_OUT, TIMES_OUT)
     results = harness.run()
     assert {result.outcome.verdict for result in results} == {Verdict.FAIL}
     assert sum(trial.again for trial in harness.trials) == _retry.MAX_FAILED_RETRIES
     assert "not retried" in results[-1].outcome.notes[-1]
 
 
-@pytest.mark.parametrize(("first", "fail_fast"), [(SILENT, True), (raises(Gone("no TLS", timed=True)), False)])
+@pytest.mark.parametrize(("first", "fail_fast"), [(TIMES_OUT, True), (raises(Gone("no TLS", timed=True)), False)])
 def test_fatal_failure_is_confirmed_first(first: Step, fail_fast: bool) -> None:
     harness = Harness(fail_fast=fail_fast).add("a", first, passes).add("b", first, first).add("c", passes)
     assert [result.outcome.verdict for result in harness.run()] == [Verdict.PASS, Verdict.FAIL, Verdict.SKIP]
@@ -209,7 +210,7 @@ def test_fatal_failure_is_confirmed_first(first: Step, fail_fast: bool) -> None:
 
 
 def test_the_reports_name_a_case_that_passed_at_its_second_try() -> None:
-    harness = Harness().add("slow", SILENT, passes)
+    harness = Harness().add("slow", TIMES_OUT, passes)
     made = report(harness.run(), FakeAdapter().about(), harness.options, started="", seconds=1, command="", platform="")
     assert "PASS         made/slow: at first it failed, and a time limit" in summary(made, colour=False)
     assert "retried: at first it failed" in page(made)
@@ -223,8 +224,8 @@ def test_timeout_factor_covers_the_first_dial(monkeypatch: pytest.MonkeyPatch) -
 
     monkeypatch.setattr(dial, "ask", ask)
     nowhere: Any = None
-    for patience in (0.5, 1.0, 4.0):
-        dial.DialDoor(nowhere, patience=patience).__enter__()
+    for timeout_factor in (0.5, 1.0, 4.0):
+        dial.DialDoor(nowhere, patience=timeout_factor).__enter__()
     assert waited == [10.0, 10.0, 40.0]
 
 
@@ -255,15 +256,15 @@ def run_scenario(test_case: Case, vocabulary: int, **options: Any) -> tuple[list
 
 def test_scenario_is_identical_alone_in_a_run_and_on_retry() -> None:
     test_case = load()["lives/leader-1"]
-    tries = [
+    attempts = [
         run_scenario(test_case, 1028),
         run_scenario(test_case, 1900, again=True),
         run_scenario(test_case, 3000, repeat=1),
     ]
-    assert all(notes == tries[0][0] for notes, _ in tries)
-    ids = [name for _, names in tries for name in names]
+    assert all(notes == attempts[0][0] for notes, _ in attempts)
+    ids = [name for _, names in attempts for name in names]
     assert ids and len(set(ids)) == len(ids), "session ids must be unique, because nodes remember them"
-    assert run_scenario(test_case, 2000) == tries[0]
+    assert run_scenario(test_case, 2000) == attempts[0]
 
 
 @pytest.mark.parametrize("size", [5, 8, 256, 4096, 151_936])

@@ -39,7 +39,7 @@ from tests.support.spec_text import CLAUSE, ROOT, between, clauses, prose, rows,
 
 CODE = ("dsdproto", "reference_nodes", "conformance")
 LEVELS = ("MAY", "SHOULD", "MUST")
-NO_CLAUSES = {"UTF-8", "SHA-256", "P-256", "P-384", "TM-1", "X-509"}
+CLAUSE_ID_LOOKALIKES = {"UTF-8", "SHA-256", "P-256", "P-384", "TM-1", "X-509"}
 CLAUSE_ID = re.compile(r"\b((?:S-(?:PFX|RNG|SAMP|TM1|PAR)|TRIE|ROLE|REJ|SEC|DI|CH|ST|LY|RC|FL|[A-Z])-\d+)\b")
 """What looks like a clause id of this document, in running text."""
 
@@ -70,7 +70,7 @@ def check_key_words(text: str) -> None:
 def check_references(text: str) -> None:
     known = clauses(text)
     for match in CLAUSE_ID.finditer(text):
-        if match[1] not in NO_CLAUSES:
+        if match[1] not in CLAUSE_ID_LOOKALIKES:
             line = text.count("\n", 0, match.start()) + 1
             assert match[1] in known, f"line {line} refers to {match[1]}, which is no clause"
 
@@ -100,11 +100,11 @@ def cited_in_code() -> dict[str, str]:
             for node in ast.walk(ast.parse(source)):
                 if isinstance(node, ast.Constant) and isinstance(node.value, str):
                     whole = re.fullmatch(r"[A-Z][A-Z0-9]*(?:-[A-Z][A-Z0-9]*)?-\d+", node.value)
-                    if whole and node.value not in NO_CLAUSES:
+                    if whole and node.value not in CLAUSE_ID_LOOKALIKES:
                         found[node.value] = f"{where}:{node.lineno}"
             for number, line in enumerate(source.splitlines(), 1):
                 for match in CLAUSE_ID.finditer(line):
-                    if match[1] not in NO_CLAUSES:
+                    if match[1] not in CLAUSE_ID_LOOKALIKES:
                         found.setdefault(match[1], f"{where}:{number}")
     return found
 

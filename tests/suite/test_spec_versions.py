@@ -22,9 +22,9 @@ from tests.support.releases import RELEASES, ROOT
 def test_code_points_keep_their_meaning(name: str) -> None:
     """Clause R-3, and the promise that ids are permanent."""
     found = changes(load(name), load(NOW))
-    assert [line for line in found.numbers if not line.startswith("+")] == []
+    assert [line for line in found.numbers if not line.startswith("+")] == []  # Code points are only added.
     assert found.withdrawn == []
-    assert [each.id for each in found.meaning if each.is_now < each.was] == []
+    assert [each.id for each in found.meaning if each.is_now < each.was] == []  # No revision number decreases.
 
 
 def test_there_is_the_version_of_the_first_release() -> None:

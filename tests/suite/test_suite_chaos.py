@@ -20,11 +20,11 @@ import trio.testing
 
 from conformance.case import CASES, Case, load
 from conformance.case import Rung as Level
-from conformance.chaos.network import Wire
+from conformance.chaos.network import Wire as FaultProxy
 from conformance.chaos.players import Voice, either
 from conformance.chaos.reader import Reader
 from conformance.chaos.schedule import one_after_the_other
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.live.sessions import Model, make_session
 from conformance.runner import Options, Result, Runner
 from conformance.trial import Trial
@@ -32,9 +32,9 @@ from conformance.verdict import Conclusion, Failed, Verdict
 from dsdproto.registry import CommitProfile, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Block, End, Error, Opened, Stats
 
-REFERENCE = [sys.executable, "-m", "reference_nodes.door"]
+REFERENCE_COMMAND = [sys.executable, "-m", "reference_nodes.door"]
 EXAMPLE = [sys.executable, "-m", "conformance.examples.python"]
-QUICK = ("chaos/votes-survive",)
+QUICK_CASES = ("chaos/votes-survive",)
 SEED = 20261123
 
 
@@ -44,7 +44,8 @@ def trial_of(name: str = "chaos/storm") -> Trial:
 
 
 def run(command: list[str], cases: list[Case], seed: int = SEED) -> dict[str, Result]:
-    with ExecDoor(command) as adapter:
+    """Run the cases against an implementation with tripled timeouts, and return the results by case id."""
+    with ExecAdapter(command) as adapter:
         results = Runner(adapter, Options(seed=seed, jobs=8, patience=3.0)).run(cases)
     return {each.case.id: each for each in results}
 
@@ -62,9 +63,9 @@ def not_passed(results: dict[str, Result]) -> dict[str, Any]:
 
 
 class Pair:
-    """A connection over a wire, from both ends."""
+    """Both ends of a TCP connection through a fault-injecting proxy."""
 
-    def __init__(self, wire: Wire, near: trio.SocketStream, far: trio.SocketStream) -> None:
+    def __init__(self, wire: FaultProxy, near: trio.SocketStream, far: trio.SocketStream) -> None:
         self.wire, self.near, self.far = wire, near, far
 
     async def read(self, stream: trio.SocketStream, size: int) -> bytes:
@@ -78,10 +79,10 @@ class Pair:
 
 
 @asynccontextmanager
-async def proxied_connection(configure: Callable[[Wire], object] = lambda wire: None) -> AsyncIterator[Pair]:
+async def proxied_connection(configure: Callable[[FaultProxy], object] = lambda wire: None) -> AsyncIterator[Pair]:
     async with trio.open_nursery() as nursery:
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-        wire = Wire("near->far", lambda: listener.socket.getsockname()[:2], random.Random(SEED), trial_of())
+        wire = FaultProxy("near->far", lambda: listener.socket.getsockname()[:2], random.Random(SEED), trial_of())
         await wire.open()
         nursery.start_soon(wire.serve)
         configure(wire)
@@ -117,7 +118,7 @@ async def test_bytes_pass_both_ways_and_in_order() -> None:
 @in_trio
 async def test_truncation_ends_the_stream_at_the_exact_byte() -> None:
     async with proxied_connection() as pair:
-        pair.wire.truncate(pair.wire.there, 100)
+        pair.wire.truncate(pair.wire.there, 100)  # In the direction from near to far.
         await pair.near.send_all(bytes(300))
         assert await pair.read(pair.far, 300) == bytes(100)
         assert await pair.near.receive_some() == b""
@@ -163,7 +164,7 @@ async def test_reset_reaches_both_ends_and_closed_link_rejects_connections() -> 
 def test_seed_determines_faults() -> None:
     def faults_for(seed: int) -> list[str]:
         trial = Trial(CASES["chaos/storm"], seed=seed)
-        wire = Wire("near->far", lambda: None, random.Random(1), trial)
+        wire = FaultProxy("near->far", lambda: None, random.Random(1), trial)
         cluster = SimpleNamespace(rng=random.Random(seed), trial=trial, tell=trial.wire.event, all_is_well=wire.free)
         inject = partial(one_after_the_other, cluster, (), until=lambda: False, wires=(wire,), most=12)  # type: ignore[arg-type]
         injected = trio.run(inject, clock=trio.testing.MockClock(autojump_threshold=0))
@@ -319,13 +320,13 @@ def test_dial_adapter_skips_chaos_cases(tmp_path: Any) -> None:
 
 @pytest.mark.slow
 def test_the_reference_nodes_pass_a_sample() -> None:
-    cases = [case for case in chaos_cases() if case.id in QUICK]
-    assert len(cases) == len(QUICK)
-    assert not not_passed(run(REFERENCE, cases))
+    cases = [case for case in chaos_cases() if case.id in QUICK_CASES]
+    assert len(cases) == len(QUICK_CASES)
+    assert not not_passed(run(REFERENCE_COMMAND, cases))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", [REFERENCE, EXAMPLE], ids=["reference", "example"])
+@pytest.mark.parametrize("command", [REFERENCE_COMMAND, EXAMPLE], ids=["reference", "example"])
 def test_every_case_passes(command: list[str]) -> None:
-    cases = [case for case in chaos_cases() if command is REFERENCE or case.family not in ("member", "fetcher")]
+    cases = [case for case in chaos_cases() if command is REFERENCE_COMMAND or case.family not in ("member", "fetcher")]
     assert not not_passed(run(command, cases))

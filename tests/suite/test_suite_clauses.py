@@ -46,12 +46,12 @@ def test_sections_are_those_of_the_headings() -> None:
 
 
 def test_each_clause_stands_in_the_file_of_its_document() -> None:
-    homes = {
+    documents = {
         name: CORE if path.name == "SPEC.md" else path.stem
         for path in files()
         for name in clauses_of_tests(path.read_text("utf-8"))
     }
-    assert homes == {name: clause.document for name, clause in known().items()}
+    assert documents == {name: clause.document for name, clause in known().items()}
 
 
 def test_no_clause_of_the_core_cites_another_document() -> None:
@@ -73,7 +73,7 @@ def test_an_extension_has_its_maturity_fields_errors_and_security(name: str) -> 
 
 
 @pytest.mark.parametrize(
-    ("case", "home"),
+    ("case", "expected_document"),
     [
         ("verifier/greedy", CORE),
         ("message/opened-least", CORE),
@@ -84,8 +84,8 @@ def test_an_extension_has_its_maturity_fields_errors_and_security(name: str) -> 
         ("stage/chain", "layers"),
     ],
 )
-def test_case_belongs_to_the_document_that_it_requires(case: str, home: str) -> None:
-    assert load()[case].document == home
+def test_case_belongs_to_the_document_that_it_requires(case: str, expected_document: str) -> None:
+    assert load()[case].document == expected_document
 
 
 def test_a_changed_text_without_a_revision_is_noticed() -> None:

@@ -22,7 +22,7 @@ from tests.suite.sample_run import VERDICTS, FakeAdapter, registry, sample
 
 
 @pytest.fixture
-def faked(monkeypatch: pytest.MonkeyPatch) -> FakeAdapter:
+def fake_adapter(monkeypatch: pytest.MonkeyPatch) -> FakeAdapter:
     """Replace the suite's cases and adapter with the synthetic ones."""
     adapter = FakeAdapter()
     monkeypatch.setattr(commands, "_registry", registry)
@@ -67,7 +67,7 @@ def test_examples_in_the_help_parse() -> None:
         assert cli.parser().parse_args(shlex.split(line)[1:]).command
 
 
-def test_a_run_writes_every_report(faked: FakeAdapter, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_run_writes_every_report(fake_adapter: FakeAdapter, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     files = {kind: tmp_path / f"report.{kind}" for kind in ("json", "html", "junit")}
     args = [word for kind, path in files.items() for word in (f"--{kind}", str(path))]
     args += ["--badges", str(tmp_path / "badges")]
@@ -111,16 +111,16 @@ def test_example_runs_through_exec(tmp_path: Path) -> None:
     assert all([entry.direction for entry in case.wire] == ["sent", "received"] for case in made.cases)
 
 
-def test_the_seed_is_drawn_and_printed(faked: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_seed_is_drawn_and_printed(fake_adapter: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
     seeds = set()
     for _ in range(3):
         cli.main(["run", "--exec", "./testee"])
         seeds.add(capsys.readouterr().err.split()[1])
     assert len(seeds) > 1
-    assert all(trial is None or str(trial.seed) in seeds for trial in faked.trials)
+    assert all(trial is None or str(trial.seed) in seeds for trial in fake_adapter.trials)
 
 
-def test_expected_failures_do_not_fail_the_run(faked: FakeAdapter, tmp_path: Path) -> None:
+def test_expected_failures_do_not_fail_the_run(fake_adapter: FakeAdapter, tmp_path: Path) -> None:
     known_failures = tmp_path / "known.toml"
     known_failures.write_text('["coupled/ties"]\nreason = "issue 12"\n', "utf-8")
     args = ["run", "--exec", "./testee", "--quiet", "--case", "coupled/ties"]
@@ -131,7 +131,7 @@ def test_expected_failures_do_not_fail_the_run(faked: FakeAdapter, tmp_path: Pat
     assert cli.main(["run", "--exec", "x", "--quiet", "--case", "coupled/greedy", "--expect", str(known_failures)]) == 1
 
 
-def test_a_role_has_a_badge_of_its_own(faked: FakeAdapter, tmp_path: Path) -> None:
+def test_a_role_has_a_badge_of_its_own(fake_adapter: FakeAdapter, tmp_path: Path) -> None:
     path = tmp_path / "report.json"
     cli.main(["run", "--dial", "x:1", "--role", "voter", "--rung", "4", "--quiet", "--json", str(path)])
     badges = Report.load(path).badges
@@ -143,12 +143,12 @@ def test_a_role_has_a_badge_of_its_own(faked: FakeAdapter, tmp_path: Path) -> No
     assert Report.load(path).badges[0].state == "partial"
 
 
-def test_fail_fast(faked: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
+def test_fail_fast(fake_adapter: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["run", "--exec", "x", "--fail-fast"]) == 1
     assert "stopped after philox/known-answers" in capsys.readouterr().out
 
 
-def test_an_interrupted_run(faked: FakeAdapter, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_an_interrupted_run(fake_adapter: FakeAdapter, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def interrupted(self: FakeAdapter, trial: Any) -> Any:
         raise KeyboardInterrupt
 
@@ -158,10 +158,10 @@ def test_an_interrupted_run(faked: FakeAdapter, monkeypatch: pytest.MonkeyPatch,
     assert Report.load(path).run.interrupted == "interrupted"
 
 
-def test_a_dialed_node_is_asked_live_cases_only(faked: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_dialed_node_is_asked_live_cases_only(fake_adapter: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
     cli.main(["run", "--dial", "127.0.0.1:1", "--role", "verifier", "--quiet"])
-    assert {trial.case.id for trial in faked.trials if trial} == {"verify/truncated", "heartbeat/pong-at-once"}
-    faked.trials.clear()
+    assert {trial.case.id for trial in fake_adapter.trials if trial} == {"verify/truncated", "heartbeat/pong-at-once"}
+    fake_adapter.trials.clear()
     cli.main(["run", "--dial", "127.0.0.1:1", "--certificates", "some where", "--quiet", "--case", "verify"])
     assert "--certificates 'some where' --seed" in capsys.readouterr().out
 
@@ -178,7 +178,7 @@ def test_a_dialed_node_is_asked_live_cases_only(faked: FakeAdapter, capsys: pyte
     ],
 )
 def test_usage_errors_are_reported(
-    args: list[str], wrong: str, faked: FakeAdapter, capsys: pytest.CaptureFixture[str]
+    args: list[str], wrong: str, fake_adapter: FakeAdapter, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert cli.main(["run", "--exec", "./testee", "--quiet", *args]) == 2
     assert wrong in capsys.readouterr().err
@@ -227,7 +227,7 @@ def test_the_command_runs_as_a_module() -> None:
 # ---------------------------------------------------------------- list
 
 
-def test_list_shows_cases(faked: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_shows_cases(fake_adapter: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["list", "--rung", "3"]) == 0
     output = capsys.readouterr().out
     assert "level 3: live peer (2 cases)" in output
@@ -235,14 +235,14 @@ def test_list_shows_cases(faked: FakeAdapter, capsys: pytest.CaptureFixture[str]
     assert "prefix/empty" not in output
 
 
-def test_list_as_json(faked: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_as_json(fake_adapter: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["list", "--json", "--case", "verify"]) == 0
     (entry,) = json.loads(capsys.readouterr().out)
     assert (entry["id"], entry["rung"], entry["role"], entry["level"]) == ("verify/truncated", 3, "verifier", "MUST")
     assert entry["source"].startswith("tests/suite/sample_run.py:")
 
 
-def test_list_clauses(faked: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_clauses(fake_adapter: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["list", "--clauses", "--section", "14"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert len(lines) == sum(clause.section.startswith("14.") for clause in known().values())
@@ -259,7 +259,7 @@ def test_list_shows_coverage_per_requirement(capsys: pytest.CaptureFixture[str])
     assert "CLUSTER_MISMATCH" in second and "takes a HELLO of another cluster: verifier-link/other-cluster" in second
 
 
-def test_list_uncovered(faked: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_uncovered(fake_adapter: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["list", "--uncovered"]) == 1
     output = capsys.readouterr().out
     assert "V-7 " in output
@@ -328,7 +328,7 @@ def test_issue_creates_credentials_for_both_sides(tmp_path: Path, capsys: pytest
     assert {path.name for path in (directory / "testee").iterdir()} == {"node.key", "node.pem", "authority.pem"}
 
 
-def test_broken_pipe_is_not_an_error(monkeypatch: pytest.MonkeyPatch, faked: FakeAdapter, tmp_path: Path) -> None:
+def test_broken_pipe_is_not_an_error(monkeypatch: pytest.MonkeyPatch, fake_adapter: FakeAdapter, tmp_path: Path) -> None:
     class Gone(io.StringIO):
         def write(self, text: str) -> int:
             raise BrokenPipeError

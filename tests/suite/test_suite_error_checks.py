@@ -20,6 +20,7 @@ SECRET = bytes(range(100, 116))
 def findings(
     text: str = "the round is 3, not 2", clause: str = "V-2", code: int = ErrorCode.MESSAGE_INVALID
 ) -> list[str]:
+    """Return the descriptions of the violations that the suite finds in this ERROR."""
     error = Error(code=int(code), clause=clause, text=text)
     return [fault.finding.said for fault in faults(error, [b"", PROMPT], [SECRET])]
 
@@ -58,9 +59,9 @@ def test_the_values_that_are_wrong_may_be_named(text: str) -> None:
     assert findings(text) == []
 
 
-@pytest.mark.parametrize("form", [SECRET.hex(), SECRET.hex().upper(), b64encode(SECRET).decode()])
-def test_a_secret_in_a_text_is_found(form: str) -> None:
-    assert findings(f"wrong secret {form}") == ["the text of ERROR MESSAGE_INVALID contains a secret"]
+@pytest.mark.parametrize("encoded", [SECRET.hex(), SECRET.hex().upper(), b64encode(SECRET).decode()])
+def test_a_secret_in_a_text_is_found(encoded: str) -> None:
+    assert findings(f"wrong secret {encoded}") == ["the text of ERROR MESSAGE_INVALID contains a secret"]
 
 
 def test_the_prompt_is_that_of_the_opening_message() -> None:

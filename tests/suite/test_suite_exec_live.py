@@ -11,7 +11,7 @@ import pytest
 
 from conformance.case import CASES, Case, load
 from conformance.case import Rung as Level
-from conformance.door.exec import DRAFT, TARGET, ExecDoor
+from conformance.door.exec import DRAFT, TARGET, ExecDoor as ExecAdapter
 from conformance.examples.python.store import Store
 from conformance.reach.pki import Authority, key_pem, pem
 from conformance.runner import Options, Result, Runner
@@ -20,7 +20,7 @@ from dsdproto.commit.records import Forgotten, Promised
 from dsdproto.registry import Role
 
 EXAMPLE_COMMAND = [sys.executable, "-m", "conformance.examples.python"]
-CHOSEN = {
+SAMPLE_CASES = {
     "client": ("client/whole-stream", "client/byte-by-byte", "client-link/dials-and-works"),
     "drafter": ("drafter/coupled", "drafter/trees-and-scores", "drafter-link/certificate-self-signed"),
     "leader": ("leader/solo-warm", "leader/stop-token", "leader-link/tls-1-2"),
@@ -36,7 +36,8 @@ def cases() -> dict[str, Case]:
 
 
 def run(command: list[str], cases: list[Case]) -> dict[str, Result]:
-    with ExecDoor(command) as adapter:
+    """Run the cases against an implementation with tripled timeouts, and return the results by case id."""
+    with ExecAdapter(command) as adapter:
         results = Runner(adapter, Options(seed=1, jobs=4, patience=3.0)).run(cases)
     return {each.case.id: each for each in results}
 
@@ -44,7 +45,7 @@ def run(command: list[str], cases: list[Case]) -> dict[str, Result]:
 @pytest.mark.slow
 def test_example_runs_every_role(cases: dict[str, Case]) -> None:
     """A few cases of each role, side by side against one process; with ``-m slow`` all of them."""
-    results = run(EXAMPLE_COMMAND, [cases[name] for names in CHOSEN.values() for name in names])
+    results = run(EXAMPLE_COMMAND, [cases[name] for names in SAMPLE_CASES.values() for name in names])
     wrong = {name: each.outcome for name, each in results.items() if each.outcome.verdict is not Verdict.PASS}
     assert not wrong
 

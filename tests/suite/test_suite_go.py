@@ -13,7 +13,7 @@ import pytest
 
 from conformance.case import load
 from conformance.clauses import Level, known
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.mutants._coverage.__main__ import explained_patterns, report
 from conformance.mutants._coverage.build import build, read
 from conformance.mutants.planted import DIMENSIONS
@@ -55,6 +55,7 @@ def example_command(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.mark.slow
 @needs_go
 def test_static_vectors_and_transcripts(example_command: str, tmp_path: Path) -> None:
+    """Conformance levels 1 and 2 pass, except for two extensions that the example lacks."""
     verdicts = run_suite([example_command], tmp_path / "report.json", "--rung", "1", "--rung", "2")
     assert passed_except(verdicts, "parameters", "guests"), verdicts
 
@@ -100,7 +101,7 @@ def test_level_3(example_command: str, tmp_path: Path) -> None:
 
 
 def outcome_of(command, case_id):
-    with ExecDoor(command) as adapter:
+    with ExecAdapter(command) as adapter:
         (result,) = Runner(adapter, Options(seed=1)).run([load()[case_id]])
     return result.outcome
 

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from conformance.case import CASES, load
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.door.functions import FUNCTIONS
 from conformance.door.verbs import LAYERS, VERBS
 from conformance.examples.python.__main__ import answer
@@ -32,7 +32,7 @@ def test_quick_start_example_passes_a_family(tmp_path: Path) -> None:
     load()
     cases = [case for case in CASES if case.family in ("frame", "philox", "fixed")]
     cases += [case for case in CASES if case.family == "cbor"][:5]
-    with ExecDoor([sys.executable, str(path)]) as adapter:
+    with ExecAdapter([sys.executable, str(path)]) as adapter:
         results = Runner(adapter, Options(seed=1)).run(cases)
     verdicts = {each.case.id: each.outcome.verdict for each in results}
     assert {verdict for name, verdict in verdicts.items() if name.startswith("frame/")} == {Verdict.PASS}

@@ -14,12 +14,12 @@ import trio
 from conformance import cli, commands
 from conformance.case import FLEET_COMMAND, JOIN_COMMAND, TOKEN_COMMAND, Case, load
 from conformance.case import Rung as Level
-from conformance.door.dial import Dial, DialDoor
-from conformance.door.joining import TOKEN, JoinDoor, filled, running
+from conformance.door.dial import Dial, DialDoor as DialAdapter
+from conformance.door.joining import TOKEN, JoinDoor as JoinAdapter, filled, running
 from conformance.reach.pki import Authority
 from conformance.runner import Options, Result, Runner
 from conformance.trial import Trial
-from conformance.verdict import DOOR, Failed, Skipped, Unsupported, Verdict
+from conformance.verdict import DOOR as ADAPTER_VIOLATION, Failed, Skipped, Unsupported, Verdict
 from conformance.wirelog import Direction
 from dsdproto.errors import LocalError
 from dsdproto.registry import Role
@@ -37,6 +37,7 @@ SAMPLE = (
 )
 """A few cases of each kind; all of them run with ``-m slow``."""
 
+# (fault in broken_joining.py, a case that detects it, the clause that it cites)
 EXTENSION_FAULTS = (
     ("gives_the_client_all_roles", "join-authority/client-roles", "RC-3"),
     ("takes_a_machine_too_many", "join-fleet/places", "FL-2"),
@@ -52,7 +53,7 @@ EXTENSION_FAULTS = (
     ("takes_any_websocket", "join-newcomer/websocket-of-another-kind", "W-2"),
     ("tries_one_address", "join-newcomer/websocket-of-another-kind", "W-5"),
 )
-BROKEN = (
+ALL_FAULTS = (
     *EXTENSION_FAULTS,
     ("hears_any_number_of_guesses", "join-authority/guesses", "J-8"),
     ("takes_any_proof", "join-authority/faulty-requests", "J-5"),
@@ -63,7 +64,7 @@ BROKEN = (
     ("numbers_no_certificates", "join-authority/renewal", "J-9"),
     ("gives_all_one_subject", "join-authority/same-name", "T-4"),
     ("speaks_first", "join-authority/says-nothing-first", "J-10"),
-    ("prints_no_token", "join-authority/lets-in", DOOR),
+    ("prints_no_token", "join-authority/lets-in", ADAPTER_VIOLATION),
     ("talks_to_anybody", "join-newcomer/other-authority", "J-3"),
     ("takes_any_answer", "join-newcomer/answer-with-another-cluster-id", "J-7"),
     ("keeps_what_it_discards", "join-newcomer/answer-with-another-cluster-id", "J-7"),
@@ -79,20 +80,20 @@ def no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("no_proxy", "*")
 
 
-def make_adapter(home: Path, *program: str) -> JoinDoor:
+def make_adapter(home: Path, *program: str) -> JoinAdapter:
     """``dsdp token`` and ``dsdp join``, the first for an authority in ``home``; and a node with a fleet."""
     init_cluster(cluster_dir(home), "ours")
     dsdp = shlex.join([sys.executable, *(program or ("-c", MAIN))])
     token = f"{dsdp} token --home {shlex.quote(str(home))} --host 127.0.0.1 --roles drafter"
     fleet = shlex.join([sys.executable, *(program or (str(SCRIPT), "none")), "fleet", "{home}", "{port}"])
-    return JoinDoor(token, f"{dsdp} join --home {{home}} {{token}}", None, fleet)
+    return JoinAdapter(token, f"{dsdp} join --home {{home}} {{token}}", None, fleet)
 
 
 def join_cases() -> list[Case]:
     return [case for case in load() if case.joining]
 
 
-def run_cases(adapter: JoinDoor, cases: list[Case], jobs: int = 3) -> list[Result]:
+def run_cases(adapter: JoinAdapter, cases: list[Case], jobs: int = 3) -> list[Result]:
     with adapter:
         return Runner(adapter, Options(seed=20, patience=TIMEOUT_FACTOR, jobs=jobs)).run(cases)
 
@@ -123,7 +124,7 @@ def test_reference_passes_all_join_cases(tmp_path: Path) -> None:
 
 
 @pytest.mark.usual("takes_any_proof", "lets_two_in")
-@pytest.mark.parametrize(("fault", "case_id", "clause"), BROKEN, ids=[fault for fault, _, _ in BROKEN])
+@pytest.mark.parametrize(("fault", "case_id", "clause"), ALL_FAULTS, ids=[fault for fault, _, _ in ALL_FAULTS])
 def test_broken_commands_are_detected(fault: str, case_id: str, clause: str, tmp_path: Path) -> None:
     (result,) = run_cases(make_adapter(tmp_path, str(SCRIPT), fault), [load()[case_id]])
     assert result.outcome.verdict is Verdict.FAIL, result.outcome
@@ -153,7 +154,7 @@ def test_tokenless_renewal_is_checked(fault, warned, tmp_path):
         try:
             port = next(event["port"] for event in map(json.loads, node.stdout) if "port" in event)
             token = shlex.join([*program, "token", *home, "--roles", "drafter", "--advertise", f"127.0.0.1:{port}"])
-            results = run_cases(JoinDoor(token, None), [case for case in join_cases() if "/tokenless-" in case.id])
+            results = run_cases(JoinAdapter(token, None), [case for case in join_cases() if "/tokenless-" in case.id])
         finally:
             node.kill()
     verdicts = {result.case.id.rpartition("-")[2]: result.outcome.verdict for result in results}
@@ -172,7 +173,7 @@ def test_counting_failed_joins_of_strangers_gives_a_warning(tmp_path: Path) -> N
 def test_without_a_home_newcomers_come_one_by_one(tmp_path: Path) -> None:
     """They always join the same cluster, so an implementation with a single identity store can be tested."""
     dsdp = shlex.join([sys.executable, "-c", MAIN])
-    adapter = JoinDoor(None, f"{dsdp} join --home {shlex.quote(str(tmp_path))} {{token}}")
+    adapter = JoinAdapter(None, f"{dsdp} join --home {shlex.quote(str(tmp_path))} {{token}}")
     cases = [load()[f"join-newcomer/{name}"] for name in ("joins", "other-authority")]
     assert not_passed(run_cases(adapter, cases)) == []
     assert (tmp_path / "nodes" / "default").is_dir()
@@ -185,11 +186,11 @@ def test_cases_are_selected_by_adapter() -> None:
     token, join = load()["join-authority/once"], load()["join-newcomer/joins"]
     static = next(case for case in load() if case.rung is Level.STATIC)
     live = next(case for case in load() if case.role is Role.VERIFIER)
-    adapter = JoinDoor("dsdp token", None)
+    adapter = JoinAdapter("dsdp token", None)
     assert adapter.lacks(token) is None
     assert isinstance(adapter.lacks(join), Unsupported)
     assert isinstance(adapter.lacks(static), Skipped) and isinstance(adapter.lacks(live), Skipped)
-    assert isinstance(DialDoor(Dial("127.0.0.1", 1, Authority.new())).lacks(token), Unsupported)
+    assert isinstance(DialAdapter(Dial("127.0.0.1", 1, Authority.new())).lacks(token), Unsupported)
 
 
 @pytest.mark.parametrize(
@@ -202,7 +203,7 @@ def test_cases_are_selected_by_adapter() -> None:
 )
 def test_unusable_command_is_reported(token: str | None, join: str | None, message: str) -> None:
     with pytest.raises(LocalError, match=message):
-        JoinDoor(token, join)
+        JoinAdapter(token, join)
 
 
 def test_placeholders_are_substituted_per_argument() -> None:
@@ -218,7 +219,7 @@ def test_a_program_that_is_not_there(tmp_path: Path) -> None:
 
     with pytest.raises(Failed, match="cannot be started") as caught:
         trio.run(start)
-    assert caught.value.finding.clause == DOOR
+    assert caught.value.finding.clause == ADAPTER_VIOLATION
 
 
 def test_hung_command_is_killed(tmp_path: Path) -> None:
@@ -257,11 +258,11 @@ def test_joining_has_no_role(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_report_records_the_adapter() -> None:
-    about = JoinDoor("dsdp token", "dsdp join {token}").about()
+    about = JoinAdapter("dsdp token", "dsdp join {token}").about()
     assert about.door == "--token-command 'dsdp token' --join-command 'dsdp join {token}'"
 
 
 def test_a_failure_within_a_command_is_one_finding() -> None:
-    (result,) = run_cases(JoinDoor(shlex.join([sys.executable, "-c", ""]), None), [load()["join-authority/renewal"]])
-    assert [finding.clause for finding in result.outcome.findings] == [DOOR]
+    (result,) = run_cases(JoinAdapter(shlex.join([sys.executable, "-c", ""]), None), [load()["join-authority/renewal"]])
+    assert [finding.clause for finding in result.outcome.findings] == [ADAPTER_VIOLATION]
     assert "printed no token" in result.outcome.reason

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from conformance.case import load
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.reach._listen_addresses import reserve_addresses
 from conformance.runner import Options, Result, Runner
 from conformance.verdict import Verdict
@@ -23,7 +23,7 @@ from dsdproto.wire.frames import FrameDecoder
 from dsdproto.wire.schema import SPECS, wire_classes
 from tests.suite.node_processes import cases_of, faults, reference_node, run_dial_cases, run_exec_cases, some_cases
 
-LINK = (
+LINK_CASES = (
     "acceptor-speaks-first",
     "dials-and-works",
     "sends-grease",
@@ -37,7 +37,7 @@ SAMPLE = {
     Role.LEADER: ("solo-warm", "drafters-mixed", "verdict-digest", "verifier-dies", "drafter-token-outside", "quorum"),
 }
 """A few cases of each kind."""
-JOINING = {("Join", "client_key"), ("Join", "client_proof"), ("Join", "certificate"), ("Joined", "client_certificate")}
+JOIN_FIELDS = {("Join", "client_key"), ("Join", "client_proof"), ("Join", "certificate"), ("Joined", "client_certificate")}
 """Fields that belong to the cases of joining, which have commands of their own."""
 EXAMPLE = [sys.executable, "-m", "conformance.examples.python"]
 
@@ -47,7 +47,7 @@ def never_sent(results: list[Result]) -> set[tuple[str, str]]:
     optional = {(cls.__name__, each.name) for cls in wire_classes() for each in SPECS[cls].fields if each.optional}
     for result in results:
         for entry in result.wire.entries:
-            if entry.direction is Direction.SENT and not entry.door:
+            if entry.direction is Direction.SENT and not entry.door:  # Skip the adapter's control messages.
                 optional -= set(_present(entry.data))
     return optional
 
@@ -78,15 +78,15 @@ def test_reference_nodes_pass_level_3(part: slice) -> None:
         audit_fields = {("Followed", "token"), ("Followed", "margin")}
         # TM-1 has no draft head here, so head drafts cannot be requested. The variant "verifier-guessing" covers them.
         others = {("Verify", "guesses"), ("Renewed", "certificate"), ("Passed", "compute_us")}
-        unmet = never_sent(results) - {*audit_fields, *others, *JOINING}
+        unmet = never_sent(results) - {*audit_fields, *others, *JOIN_FIELDS}
         assert not unmet, "no case sends these fields"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", SAMPLE, ids=lambda role: role.name.lower())
 def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
-    cases = cases_of(role, *LINK, *SAMPLE[role])
-    assert len(cases) == len(LINK) + len(SAMPLE[role]), "a sampled case was renamed"
+    cases = cases_of(role, *LINK_CASES, *SAMPLE[role])
+    assert len(cases) == len(LINK_CASES) + len(SAMPLE[role]), "a sampled case was renamed"
     with reserve_addresses(1) as listen, reference_node(role, tmp_path, listen=listen) as dial:
         results = run_dial_cases(dial, role, cases, listen=listen)
     assert faults(results) == []
@@ -95,7 +95,7 @@ def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_largest_report_has_every_optional_field():
     cases = [each for each in load() if each.id.endswith("/largest-report")]
-    with ExecDoor([sys.executable, "-m", "reference_nodes.door"]) as adapter:
+    with ExecAdapter([sys.executable, "-m", "reference_nodes.door"]) as adapter:
         results = Runner(adapter, Options(seed=1, patience=3.0)).run(cases[:1])
     assert [result.outcome.verdict for result in results] == [Verdict.PASS]
     assert not {record for record, _ in never_sent(results)} & {"PeerReport", "NodeReport", "LocalModel"}
@@ -103,7 +103,7 @@ def test_the_largest_report_has_every_optional_field():
 
 def test_another_persons_question_never_reaches_a_guest() -> None:
     cases = cases_of(Role.LEADER, "guest-drafts", "guest-and-others", "guest-late")
-    with ExecDoor([sys.executable, "-m", "reference_nodes.door"]) as adapter:
+    with ExecAdapter([sys.executable, "-m", "reference_nodes.door"]) as adapter:
         results = Runner(adapter, Options(seed=1, patience=3.0)).run(cases)
     assert faults(results) == [] and [result.outcome.verdict for result in results] == [Verdict.PASS] * 3
 

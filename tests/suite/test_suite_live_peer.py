@@ -16,7 +16,7 @@ import trio.testing
 
 from conformance.case import Case
 from conformance.case import Rung as Level
-from conformance.door.dial import AddressError, Dial, DialDoor, Refused, Unreachable, parse_address
+from conformance.door.dial import AddressError, Dial, DialDoor as DialAdapter, Refused, Unreachable, parse_address
 from conformance.live.hello import hello_of
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model, NotTestModel, make_session
@@ -100,7 +100,7 @@ def test_peer_ids_sort_on_both_sides_of_the_node() -> None:
     """The duplicate-link cases need them. One random key in four has an id too close to either end of the range."""
     authority = Authority.new()
     for _ in range(100):
-        made = authority.testee()
+        made = authority.testee()  # A new identity for the node under test.
         assert 16 <= made.node_id[0] % 128 < 112 and authority.testees[made.node_id] is made
 
 
@@ -441,7 +441,7 @@ def listening(handler: Callable[[Any, Authority], None]) -> Iterator[Dial]:
 
 
 def test_node_that_drops_every_connection_is_rejected() -> None:
-    with listening(lambda connection, _: None) as dial, pytest.raises((Refused, Unreachable)), DialDoor(dial):
+    with listening(lambda connection, _: None) as dial, pytest.raises((Refused, Unreachable)), DialAdapter(dial):
         pytest.fail("a door that leads nowhere")
 
 
@@ -470,7 +470,7 @@ def test_node_that_closes_after_hello_fails_every_case() -> None:
         "no-protocol",
     )
     with listening(hang_up) as dial:
-        adapter = DialDoor(Dial(dial.host, dial.port, authority), (Role.VERIFIER,))
+        adapter = DialAdapter(Dial(dial.host, dial.port, authority), (Role.VERIFIER,))
         with adapter:
             cases: list[Case] = cases_of(Role.VERIFIER, *names, "greedy", "verify-round-zero")
             assert len(cases) == len(names) + 2
@@ -479,7 +479,7 @@ def test_node_that_closes_after_hello_fails_every_case() -> None:
 
 
 def test_adapter_selects_applicable_cases() -> None:
-    adapter = DialDoor(Dial("127.0.0.1", 1, Authority.new()), (Role.VERIFIER,))
+    adapter = DialAdapter(Dial("127.0.0.1", 1, Authority.new()), (Role.VERIFIER,))
     rng = random.Random(1)
     adapter._site = Site(adapter.dial, hello_of(Authority.new().identity(), rng, (3, 4), features=(3,)))
     static = Case("x/y", "", ("C-3",), Level.STATIC, lambda t: None)

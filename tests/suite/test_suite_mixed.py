@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 
 from conformance.case import CASES, load
 from conformance.chaos._node_assignment import NodeAssignment
-from conformance.chaos.pool import Stock
+from conformance.chaos.pool import Stock as Implementation
 from conformance.cli import main
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.door.mixed import MixedAdapter
 from conformance.runner import Options, Runner
 from conformance.testee import About
@@ -27,11 +27,11 @@ from conformance.verdict import Unsupported, Verdict
 from tests.support.example_adapters import ROOT, run_suite
 
 EXAMPLE = f"'{sys.executable}' -m conformance.examples.python"
-ALL = ("client", "leader", "drafter", "verifier", "voter")
+ALL_ROLES = ("client", "leader", "drafter", "verifier", "voter")
 
 
-def implementation(name: str, *roles: str) -> Stock:
-    return Stock([name], None, About(name, "1", "", roles or ALL))
+def implementation(name: str, *roles: str) -> Implementation:
+    return Implementation([name], None, About(name, "1", "", roles or ALL_ROLES))
 
 
 @given(seed=st.integers(0, 1 << 32), count=st.integers(2, 5), rounds=st.integers(1, 6))
@@ -61,7 +61,7 @@ def test_other_levels_need_one_implementation(capsys: pytest.CaptureFixture[str]
 @pytest.mark.slow
 def test_nodes_of_both_implementations_are_tested() -> None:
     load()
-    with MixedAdapter([ExecDoor(EXAMPLE), ExecDoor(EXAMPLE)]) as adapter:
+    with MixedAdapter([ExecAdapter(EXAMPLE), ExecAdapter(EXAMPLE)]) as adapter:
         (result,) = Runner(adapter, Options(seed=1, patience=3.0)).run([CASES["chaos/promises-survive"]])
     assert result.outcome.verdict is Verdict.PASS
     assert result.outcome.notes == ["b (voter) is dsdproto example"]
@@ -70,7 +70,7 @@ def test_nodes_of_both_implementations_are_tested() -> None:
 # ---------------------------------------------------------------- languages
 
 
-def languages(folder: Path) -> list[str]:
+def example_commands(folder: Path) -> list[str]:
     """The complete examples that can run here."""
     found = [EXAMPLE]
     if shutil.which("node"):
@@ -96,7 +96,7 @@ def role_pairs(report: Path) -> set[tuple[str, str]]:
 @pytest.mark.slow
 def test_every_case_passes_in_mixed_clusters(tmp_path: Path) -> None:
     """Test each pair of languages, and all of them together."""
-    available = languages(tmp_path)
+    available = example_commands(tmp_path)
     if len(available) < 2:
         pytest.skip("there is neither Node.js nor Go here")
     pairs: set[tuple[str, str]] = set()

@@ -34,6 +34,7 @@ EXAMPLE_COMMAND = f"node '{EXAMPLE / 'testee.mjs'}'"
 @pytest.mark.slow
 @needs_node
 def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
+    """Conformance levels 1 and 2 pass, except for an extension that the example lacks."""
     verdicts = run_suite([EXAMPLE_COMMAND], tmp_path / "report.json", "--rung", "1", "--rung", "2")
     assert passed_except(verdicts, "guests"), verdicts
 
@@ -67,6 +68,7 @@ def test_example_uses_only_the_standard_library() -> None:
             assert name.startswith("node:") or (EXAMPLE / name).is_file(), f"{source.name} imports {name}"
 
 
+# Assigns a verifier whose channel cannot be opened, and then advances the timers by an hour.
 UNOPENED = """
 import { mock } from 'node:test';
 import { VerifySeat } from './assignment.mjs';

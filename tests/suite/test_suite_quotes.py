@@ -16,11 +16,11 @@ from conformance.case import Rung as Level
 from conformance.clauses import Clause, read
 from tests.support.spec_text import ROOT, spec
 
-PLACES = ("dsdproto", "reference_nodes", "conformance")
+PACKAGES = ("dsdproto", "reference_nodes", "conformance")
 QUOTE = re.compile(r'"([^"]{12,}?)" \(([A-Z][A-Z0-9]*(?:-[A-Z][A-Z0-9]*)?-\d+)\)')
 
 
-def flat(text: str) -> str:
+def normalize(text: str) -> str:
     return " ".join(text.replace("`", "").replace("*", "").split())
 
 
@@ -35,14 +35,14 @@ def faults(found: list[tuple[str, str]], clauses: dict[str, Clause]) -> list[str
     for words, name in found:
         if name not in clauses:
             wrong.append(f"{name} is no clause: {words!r}")
-        elif flat(words).rstrip(".") not in flat(clauses[name].text):
+        elif normalize(words).rstrip(".") not in normalize(clauses[name].text):
             wrong.append(f"{name} does not say: {words!r}")
     return wrong
 
 
 def files() -> list[Path]:
     return [
-        path for place in PLACES for path in sorted((ROOT / place).rglob("*")) if path.suffix in (".py", ".md", ".js")
+        path for place in PACKAGES for path in sorted((ROOT / place).rglob("*")) if path.suffix in (".py", ".md", ".js")
     ]
 
 

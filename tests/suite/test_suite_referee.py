@@ -1,6 +1,6 @@
 """The referee, which checks observed messages against the specification.
 
-A valid history has no violation ("breach") and no unmet obligation ("debt"), and each injected error is detected.
+A valid history has no violation and no unmet obligation, and each injected error is detected.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from dsdproto._testing import contract, hello
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire import messages as m
 
-V = (64, bytes(32))
-CONTRACT = contract((5, 6, 7), 6, V)
+VOCABULARY = (64, bytes(32))
+CONTRACT = contract((5, 6, 7), 6, VOCABULARY)
 STREAM = (10, 11, 12, 13, 14, 15)
 PROFILE = bytes(range(32))
 TARGET = m.ModelOffer(
@@ -72,6 +72,7 @@ class Cluster:
             self.up(name)
 
     def up(self, name: str, instance: bytes = bytes(8)) -> None:
+        """Record a link from ``name`` to the leader, with its handshake. Both ends are fully observed and checked."""
         models = (TARGET,) if ROLES[name] is Role.VERIFIER else ()
         parties = [Party(each, judged=True, whole=True) for each in (name, "a")]
         link = self.links[name] = self.referee.link(f"{name}->a", *parties, alone=False)
@@ -84,10 +85,11 @@ class Cluster:
         """Record a message. `v` means from `v` to the leader, and `>v` from the leader to `v`."""
         self.now += after
         link = self.links[who.lstrip(">")]
-        usual = 1 if who.lstrip(">") == "k" else 2
-        link.hear(self.now, not who.startswith(">"), usual if channel is None else channel, message)
+        default_channel = 1 if who.lstrip(">") == "k" else 2
+        link.hear(self.now, not who.startswith(">"), default_channel if channel is None else channel, message)
 
     def play(self, *steps: tuple[str, Any]) -> Cluster:
+        """Apply (sender, message) steps as in :meth:`send`. A function in place of a message gets the cluster."""
         for who, message in steps:
             if callable(message) and not isinstance(message, type):
                 message(self)
@@ -97,11 +99,13 @@ class Cluster:
 
     @property
     def clauses(self) -> list[str]:
-        return [breach.clause for breach in self.referee.breaches]
+        """The ids of the violated clauses."""
+        return [violation.clause for violation in self.referee.breaches]
 
     @property
     def obligations(self) -> set[tuple[str, str]]:
-        return {(debt.party.name, debt.clause) for debt in self.referee.owed()}
+        """(node, clause) for each required action that has not happened yet."""
+        return {(obligation.party.name, obligation.clause) for obligation in self.referee.owed()}
 
 
 OPEN = m.Open(session=SESSION, contract=CONTRACT, max_drafters=1, origins=0)
@@ -114,7 +118,7 @@ VERIFY = m.Verify(round=1, position=3, base=prefix().short, tokens=(10, 11, 9))
 VERDICT = m.Verdict(round=1, accepted=2, token=12, digest=prefix(10, 11, 12).short, margin=1)
 ADVANCE = m.Advance(position=6, ref=2, tokens=(12,))
 BLOCK = m.Block(position=3, tokens=(10, 11, 12))
-SECOND = m.Verify(round=2, position=6, base=prefix(10, 11, 12).short, tokens=())
+SECOND_VERIFY = m.Verify(round=2, position=6, base=prefix(10, 11, 12).short, tokens=())
 FIRST_ROUND = [
     ("k", OPEN), (">v", ASSIGN), ("v", ASSIGNED), (">k", OPENED), (">d", ATTACH), ("d", m.Attached(model="draft")),
     ("d", PROPOSE), (">v", VERIFY), ("v", VERDICT), (">d", ADVANCE), (">k", BLOCK),
@@ -145,7 +149,7 @@ def test_open_channels_must_be_closed() -> None:
     cluster = Cluster().play(*full_session()[:-2])
     assert cluster.obligations == {("a", "L-13")}
     cluster.play((">v", m.Release()))
-    assert [debt.about[0].link.name for debt in cluster.referee.owed()] == ["d->a"]  # type: ignore[attr-defined]
+    assert [obligation.about[0].link.name for obligation in cluster.referee.owed()] == ["d->a"]  # type: ignore[attr-defined]
 
 
 def test_failed_session_releases_all_peers() -> None:
@@ -156,7 +160,7 @@ def test_failed_session_releases_all_peers() -> None:
 def test_pending_obligations() -> None:
     cluster = Cluster().play(*FIRST_ROUND)
     assert cluster.obligations == {("a", "L-6")}
-    assert cluster.play((">v", SECOND)).obligations == {("v", "V-7")}
+    assert cluster.play((">v", SECOND_VERIFY)).obligations == {("v", "V-7")}
     verdict = m.Verdict(round=2, accepted=0, token=13, digest=prefix(10, 11, 12, 13).short, margin=1)
     assert cluster.play(("v", verdict)).obligations == {("a", "L-6"), ("a", "K-3"), ("a", "D-18")}
     cluster.play(("k", m.Ping(sequence=1)), ("k", m.Close()))
@@ -177,15 +181,16 @@ def attached_again(cluster: Cluster) -> None:
     cluster.send(">d", replace(ATTACH, committed=(10, 11, 12)), 4)
 
 
+# Description -> (violated clause, node at fault, steps after the first round).
 VIOLATIONS: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
-    "round numbers do not restart at a new verifier": ("V-2", "a", [*another_verifier(), (">w", SECOND)]),
+    "round numbers do not restart at a new verifier": ("V-2", "a", [*another_verifier(), (">w", SECOND_VERIFY)]),
     "a new verifier is sent a truncated prefix": (
-        "V-4", "a", [*another_verifier(committed=(10, 11)), (">w", replace(SECOND, round=1))],
+        "V-4", "a", [*another_verifier(committed=(10, 11)), (">w", replace(SECOND_VERIFY, round=1))],
     ),
     "a new verifier is sent a different prefix": ("L-4", "a", another_verifier(committed=(10, 11, 13))),
     "tokens come from another profile": (
         "L-5", "a",
-        [*another_verifier()[:2], ("w", replace(ASSIGNED, profile=bytes(32))), (">w", replace(SECOND, round=1))],
+        [*another_verifier()[:2], ("w", replace(ASSIGNED, profile=bytes(32))), (">w", replace(SECOND_VERIFY, round=1))],
     ),
     "a second drafter where one is allowed": ("ROLE-1", "a", [(">e", replace(ATTACH, committed=(10, 11, 12)))]),
     "a drafter that left is attached again": ("D-13", "a", [("", drafter_leaves), ("", attached_again)]),
@@ -202,7 +207,7 @@ VIOLATIONS: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
         "D-10", "d", [("d", m.Propose(position=7, base=prefix(10, 11, 12, 9).short, tokens=(1,)))],
     ),
     "a verdict has a wrong digest": (
-        "V-6", "v", [(">v", SECOND), ("v", m.Verdict(round=2, accepted=0, token=13, digest=bytes(16), margin=1))],
+        "V-6", "v", [(">v", SECOND_VERIFY), ("v", m.Verdict(round=2, accepted=0, token=13, digest=bytes(16), margin=1))],
     ),
     "an id is used twice": ("S-20", "k", [("", lambda c: c.send("k", OPEN, 3))]),
 }  # fmt: skip
@@ -215,7 +220,7 @@ def test_each_violation_is_reported_once_against_its_sender(what: str) -> None:
     assert not cluster.referee.breaches
     cluster.play(*steps)
     cluster.referee.weigh(cluster.now + 2.0)
-    assert [(breach.clause, breach.party) for breach in cluster.referee.breaches] == [(clause, party)]
+    assert [(violation.clause, violation.party) for violation in cluster.referee.breaches] == [(clause, party)]
     assert " s, " in cluster.referee.breaches[0].said and "channel" in cluster.referee.breaches[0].said
 
 
@@ -289,8 +294,8 @@ def test_idle_link_needs_repeated_heartbeats() -> None:
     link, leader = cluster.links["d"], cluster.links["d"].parties[False]
 
     def due() -> set[str]:
-        debts = cluster.referee.owed(going_on=True)
-        return {debt.clause for debt in debts if debt.about[0] is link and debt.party is leader}
+        obligations = cluster.referee.owed(going_on=True)
+        return {obligation.clause for obligation in obligations if obligation.about[0] is link and obligation.party is leader}
 
     for number in (1, 2):
         assert due() == {"H-1", "H-3"}
@@ -328,7 +333,7 @@ ENLIST = m.Enlist(
     profile_text="", max_drafters=1,
 )  # fmt: skip
 ENLISTED = m.Enlisted(view=0, height=0, committed=3, position=3, digest=quorum_prefix().digest, tokens=())
-FIRST = m.Prepare(
+FIRST_PREPARE = m.Prepare(
     view=0, height=1, position=3, base=quorum_prefix().digest, tokens=(10, 11), digest=quorum_prefix(10, 11).digest
 )
 VOTE = m.Vote(view=0, height=1, digest=quorum_prefix(10, 11).digest)
@@ -341,7 +346,7 @@ QUORUM_OPENING = [
     (">v", m.Verify(round=2, position=4, base=quorum_prefix(10).short, tokens=())),
     ("v", m.Verdict(round=2, accepted=0, token=11, digest=quorum_prefix(10, 11).short, margin=1)),
 ]  # fmt: skip
-LAST = m.Prepare(
+LAST_PREPARE = m.Prepare(
     view=0,
     height=2,
     position=5,
@@ -355,10 +360,10 @@ LAST = m.Prepare(
 def test_pending_obligations_under_quorum() -> None:
     cluster = Cluster().play(*QUORUM_OPENING)
     assert cluster.obligations == {("y", "Q-10"), ("a", "L-6")}
-    assert cluster.play((">x", FIRST)).obligations == {("y", "Q-10"), ("x", "Q-20")}
+    assert cluster.play((">x", FIRST_PREPARE)).obligations == {("y", "Q-10"), ("x", "Q-20")}
     cluster.play(("y", ENLISTED))
     assert cluster.obligations == {("a", "Q-33"), ("x", "Q-20")}
-    cluster.play((">y", FIRST), ("x", VOTE), ("y", VOTE))
+    cluster.play((">y", FIRST_PREPARE), ("x", VOTE), ("y", VOTE))
     assert cluster.obligations == {("a", "Q-39"), ("a", "Q-35"), ("a", "L-6")}
     cluster.play((">x", COMMIT), (">y", COMMIT), (">k", m.Block(position=3, tokens=(10, 11))))
     assert cluster.obligations == {("a", "L-6")}
@@ -376,9 +381,9 @@ def quorum_ending() -> list[tuple[str, Any]]:
     end = m.End(finish=Finish.LENGTH, position=9, digest=quorum_prefix(*STREAM).digest)
     rest = m.Verdict(round=3, accepted=3, token=15, digest=quorum_prefix(*STREAM).short, margin=1, finish=Finish.LENGTH)
     return [
-        (">x", FIRST), ("x", VOTE),
+        (">x", FIRST_PREPARE), ("x", VOTE),
         (">v", m.Verify(round=3, position=5, base=quorum_prefix(10, 11).short, tokens=STREAM[2:5])), ("v", rest),
-        (">x", LAST), ("x", vote), (">k", block), (">k", end),
+        (">x", LAST_PREPARE), ("x", vote), (">k", block), (">k", end),
     ]  # fmt: skip
 
 
@@ -400,7 +405,7 @@ QUORUM_VIOLATIONS: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
     "a drafter gets an unpromised view": (
         "Q-30", "a", [*ENLIST_VIEW_3, (">d", replace(ATTACH, contract=QUORUM_CONTRACT))],
     ),
-    "a block is proposed in an unpromised view": ("Q-30", "a", [*QUORUM_OPENING[:3], (">x", FIRST)]),
+    "a block is proposed in an unpromised view": ("Q-30", "a", [*QUORUM_OPENING[:3], (">x", FIRST_PREPARE)]),
     "more followers than the client allowed": (
         "ROLE-1", "a", [QUORUM_OPENING[0], (">x", replace(ENLIST, followers=1))],
     ),
@@ -410,7 +415,7 @@ QUORUM_VIOLATIONS: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
          ("x", replace(ENLISTED, committed=4, position=4, digest=quorum_prefix(10).digest, tokens=(10,)))],
     ),
     "a leader asks for its view again after a restart": (
-        "Q-15", "a", [*QUORUM_OPENING, (">x", FIRST), ("", restart_leader), (">x", ENLIST)],
+        "Q-15", "a", [*QUORUM_OPENING, (">x", FIRST_PREPARE), ("", restart_leader), (">x", ENLIST)],
     ),
     "a voter that voted for the end is told that its leader resigned": (
         "Q-37", "a",
@@ -424,12 +429,12 @@ QUORUM_VIOLATIONS: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
 def test_each_quorum_violation_is_detected(what: str) -> None:
     clause, party, steps = QUORUM_VIOLATIONS[what]
     cluster = Cluster().play(*steps)
-    assert [(breach.clause, breach.party) for breach in cluster.referee.breaches] == [(clause, party)]
+    assert [(violation.clause, violation.party) for violation in cluster.referee.breaches] == [(clause, party)]
 
 
 @pytest.mark.parametrize(("known", "clauses"), [(3, []), (5, ["Q-17"])])
 def test_a_log_may_depart_from_the_stream_where_it_is_not_committed(known: int, clauses: list[str]) -> None:
-    cluster = Cluster().play(*QUORUM_OPENING, (">x", FIRST), ("x", VOTE), (">k", m.Block(position=3, tokens=(10, 11))))
+    cluster = Cluster().play(*QUORUM_OPENING, (">x", FIRST_PREPARE), ("x", VOTE), (">k", m.Block(position=3, tokens=(10, 11))))
     cluster.links["y"].parties[True].whole = False  # it may have received a COMMIT on an unobserved link
     cluster.send(">y", replace(ENLIST, view=3, committed=5), 4)
     cluster.send(
@@ -463,12 +468,12 @@ def test_voter_is_checked_only_against_observed_messages(enlist: m.Enlist, claus
 
     After an invalid ENLIST the referee does not track COMMITs, so it cannot judge the claim.
     """
-    cluster = Cluster().play(*QUORUM_OPENING, (">x", FIRST))
+    cluster = Cluster().play(*QUORUM_OPENING, (">x", FIRST_PREPARE))
     for message, instance in ((enlist, b"a second"), (ENLIST, b"the last")):
         restart_leader(cluster, instance)
         cluster.links["x"].parties[False].judged = False
         cluster.send(">x", message)
-    cluster.send("x", replace(ENLISTED, committed=5, position=5, digest=FIRST.digest, tokens=(10, 11)))
+    cluster.send("x", replace(ENLISTED, committed=5, position=5, digest=FIRST_PREPARE.digest, tokens=(10, 11)))
     assert cluster.clauses == clauses
 
 
@@ -558,7 +563,7 @@ def test_planted_errors_fit_the_examples() -> None:
 
 
 def test_under_quorum_close_is_answered_after_the_vote_on_the_closing_block() -> None:
-    closing = replace(FIRST, finish=Finish.CLOSED)
+    closing = replace(FIRST_PREPARE, finish=Finish.CLOSED)
     end = m.End(finish=Finish.CLOSED, position=3, digest=quorum_prefix().digest)
     cluster = Cluster().play(*QUORUM_OPENING, ("k", m.Close()))
     assert ("a", "S-15") in cluster.obligations
@@ -579,7 +584,7 @@ def test_under_quorum_a_session_may_go_on_if_its_client_leaves_before_opened() -
 
 
 def test_a_lost_verifier_is_replaced_while_votes_are_outstanding() -> None:
-    cluster = Cluster().play(*QUORUM_OPENING, (">x", FIRST))
+    cluster = Cluster().play(*QUORUM_OPENING, (">x", FIRST_PREPARE))
     assert ("a", "L-4") not in cluster.obligations
     cluster.links["v"].end(cluster.now)
     assert ("a", "L-4") in cluster.obligations

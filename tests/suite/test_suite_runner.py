@@ -1,7 +1,4 @@
-"""The conformance runner: how case outcomes map to verdicts, expectations and case selection.
-
-"Brackets" are the happy-path checks around a negative case.
-"""
+"""The conformance runner: how case outcomes map to verdicts, expectations and case selection."""
 
 from __future__ import annotations
 
@@ -16,9 +13,9 @@ import trio
 import trio.testing
 
 from conformance import expectations
-from conformance.case import Case, Registry, Rung, case, load
+from conformance.case import Case, Registry, Rung as ConformanceLevel, case, load
 from conformance.clauses import Level
-from conformance.live.testee import LiveTestee
+from conformance.live.testee import LiveTestee as NodeUnderTest
 from conformance.report.terminal import TerminalProgress
 from conformance.runner import Options, Result, Runner, concluded
 from conformance.selection import Selection, SelectionError
@@ -31,13 +28,13 @@ from tests.suite.sample_run import EXPECTED, VERDICTS, FakeAdapter, registry
 
 def one_case(check: Any, *, clauses: tuple[str, ...] = ("V-6",), **options: Any) -> Case:
     cases = Registry()
-    options.setdefault("rung", Rung.STATIC)
+    options.setdefault("rung", ConformanceLevel.STATIC)
     case("made/up", "made up", clauses=clauses, registry=cases, **options)(check)
     return cases["made/up"]
 
 
-def run_one(test_case: Case, door: FakeAdapter | None = None, **options: Any) -> Result:
-    (result,) = Runner(door or FakeAdapter(), Options(seed=1, **options)).run([test_case])
+def run_one(test_case: Case, adapter: FakeAdapter | None = None, **options: Any) -> Result:
+    (result,) = Runner(adapter or FakeAdapter(), Options(seed=1, **options)).run([test_case])
     return result
 
 
@@ -76,7 +73,7 @@ def test_a_should_only_warns_unless_a_must_of_another_clause_breaks() -> None:
     assert fails_with("D-17") is Verdict.WARN
     assert fails_with("D-16") is Verdict.WARN
     assert fails_with("E-3") is Verdict.FAIL
-    assert fails_with("door") is Verdict.FAIL
+    assert fails_with("door") is Verdict.FAIL  # A violation of the adapter's protocol.
 
 
 def test_should_violation_in_a_must_case_only_warns() -> None:
@@ -135,19 +132,19 @@ def test_cases_unsupported_by_the_adapter_do_not_run() -> None:
     assert adapter.trials == []
 
 
-# ---------------------------------------------------------------- brackets
+# ---------------------------------------------------------------- happy-path checks around a negative case
 
 
-@pytest.mark.parametrize("rung", [Rung.STATIC, Rung.LIVE])
-def test_a_negative_case_counts_only_with_a_happy_path_behind_it(rung: Rung) -> None:
+@pytest.mark.parametrize("level", [ConformanceLevel.STATIC, ConformanceLevel.LIVE])
+def test_a_negative_case_counts_only_with_a_happy_path_behind_it(level: ConformanceLevel) -> None:
     def sync(t: Any) -> None:
         t.trial.note("refused")
 
     async def live(t: Any) -> None:
         t.trial.note("refused")
 
-    options: dict[str, Any] = {"rung": rung, "bracket": True, "role": Role.VERIFIER}
-    test_case = one_case(live if rung is Rung.LIVE else sync, **options)
+    options: dict[str, Any] = {"rung": level, "bracket": True, "role": Role.VERIFIER}
+    test_case = one_case(live if level is ConformanceLevel.LIVE else sync, **options)
     adapter = FakeAdapter()
     assert run_one(test_case, adapter).outcome.verdict is Verdict.PASS
     assert adapter.happy == ["made/up"]
@@ -171,7 +168,7 @@ def test_a_live_case_that_does_not_end_is_inconclusive() -> None:
     async def check(t: Any) -> None:
         await trio.sleep_forever()
 
-    test_case = one_case(check, rung=Rung.LIVE, role=Role.VERIFIER, timeout=60.0)
+    test_case = one_case(check, rung=ConformanceLevel.LIVE, role=Role.VERIFIER, timeout=60.0)
     runner = Runner(FakeAdapter(), Options(seed=1, patience=2.0))
 
     async def main() -> None:
@@ -208,7 +205,7 @@ def test_no_more_live_cases_at_a_time_than_jobs() -> None:
 
     cases = Registry()
     for number in range(7):
-        case(f"made/case-{number}", "x", clauses=("V-6",), rung=Rung.LIVE, role=Role.VERIFIER, registry=cases)(check)
+        case(f"made/case-{number}", "x", clauses=("V-6",), rung=ConformanceLevel.LIVE, role=Role.VERIFIER, registry=cases)(check)
     results = Runner(FakeAdapter(), Options(seed=1, jobs=3)).run(cases)
     assert [result.outcome.verdict for result in results] == [Verdict.PASS] * 7
     assert peak == 3
@@ -217,7 +214,7 @@ def test_no_more_live_cases_at_a_time_than_jobs() -> None:
 def test_level_4_starts_when_one_parallel_lane_is_left() -> None:
     cases, ended = Registry(), []
 
-    def add(name: str, rung: Rung, turns: int, serial: str = "", role: Role = Role.VERIFIER) -> None:
+    def add(name: str, rung: ConformanceLevel, turns: int, serial: str = "", role: Role = Role.VERIFIER) -> None:
         async def check(t: Any) -> None:
             for _ in range(turns):
                 await trio.lowlevel.checkpoint()
@@ -225,10 +222,10 @@ def test_level_4_starts_when_one_parallel_lane_is_left() -> None:
 
         case(f"made/{name}", "x", clauses=("V-6",), rung=rung, role=role, serial=serial, registry=cases)(check)
 
-    add("serial", Rung.LIVE, 1000, "voters")
-    add("first", Rung.LIVE, 100)
-    add("last", Rung.LIVE, 500, role=Role.LEADER)
-    add("chaos", Rung.CHAOS, 1)
+    add("serial", ConformanceLevel.LIVE, 1000, "voters")
+    add("first", ConformanceLevel.LIVE, 100)
+    add("last", ConformanceLevel.LIVE, 500, role=Role.LEADER)
+    add("chaos", ConformanceLevel.CHAOS, 1)
     Runner(FakeAdapter(), Options(seed=1)).run(cases)
     assert ended == ["first", "chaos", "last", "serial"]
 
@@ -239,7 +236,7 @@ def test_level_4_starts_when_one_parallel_lane_is_left() -> None:
 def test_randomness_depends_on_seed_and_case_alone() -> None:
     def drawn(seed: int, case_id: str) -> int:
         cases = Registry()
-        case(case_id, "x", clauses=("V-6",), rung=Rung.STATIC, registry=cases)(lambda t: None)
+        case(case_id, "x", clauses=("V-6",), rung=ConformanceLevel.STATIC, registry=cases)(lambda t: None)
         random.seed(99)
         return Trial(cases[case_id], seed=seed).rng.getrandbits(64)
 
@@ -251,7 +248,7 @@ def test_retry_uses_new_sessions() -> None:
     """The implementation may remember the earlier sessions, which had other contracts."""
     test_case = load()["lives/group-1"]
     trials = [Trial(test_case, seed=1, again=again) for again in (False, True)]
-    targets = [LiveTestee(trial, cast(Any, None), Role.LEADER, cast(Any, None)) for trial in trials]
+    targets = [NodeUnderTest(trial, cast(Any, None), Role.LEADER, cast(Any, None)) for trial in trials]
     assert len({each.rng.randbytes(16) for each in (*trials, *targets)}) == 4
 
 
@@ -265,7 +262,7 @@ def test_an_interrupt_leaves_a_report_of_what_was_done() -> None:
         raise KeyboardInterrupt
 
     for name, check in (("first", lambda t: None), ("second", interrupted), ("third", lambda t: None)):
-        case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.STATIC, registry=cases)(check)
+        case(f"made/{name}", "x", clauses=("V-6",), rung=ConformanceLevel.STATIC, registry=cases)(check)
     runner = Runner(FakeAdapter(), Options(seed=1))
     verdicts = [result.outcome.verdict for result in runner.run(cases)]
     assert verdicts == [Verdict.PASS, Verdict.SKIP, Verdict.SKIP]
@@ -277,7 +274,7 @@ def test_an_interrupt_among_live_cases_too() -> None:
         raise KeyboardInterrupt
 
     runner = Runner(FakeAdapter(), Options(seed=1))
-    (result,) = runner.run([one_case(interrupted, rung=Rung.LIVE, role=Role.VERIFIER)])
+    (result,) = runner.run([one_case(interrupted, rung=ConformanceLevel.LIVE, role=Role.VERIFIER)])
     assert (result.outcome.verdict, runner.interrupted) == (Verdict.SKIP, "interrupted")
 
 
@@ -305,7 +302,7 @@ def test_fail_fast_with_concurrent_cases() -> None:
 
     cases = Registry()
     for name, check in (("waits", waits), ("fails", fails)):
-        case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.LIVE, role=Role.VERIFIER, registry=cases)(check)
+        case(f"made/{name}", "x", clauses=("V-6",), rung=ConformanceLevel.LIVE, role=Role.VERIFIER, registry=cases)(check)
     runner = Runner(FakeAdapter(), Options(seed=1, jobs=2, fail_fast=True))
     assert [result.outcome.verdict for result in runner.run(cases)] == [Verdict.SKIP, Verdict.FAIL]
 
@@ -319,7 +316,7 @@ def test_dead_implementation_fails_one_case_and_stops_the_run() -> None:
 
     cases = Registry()
     for name, check in (("first", fine), ("second", gone), ("third", fine)):
-        case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.LIVE, role=Role.VERIFIER, registry=cases)(check)
+        case(f"made/{name}", "x", clauses=("V-6",), rung=ConformanceLevel.LIVE, role=Role.VERIFIER, registry=cases)(check)
     runner = Runner(FakeAdapter(), Options(seed=1))
     assert [r.outcome.verdict for r in runner.run(cases)] == [Verdict.PASS, Verdict.FAIL, Verdict.SKIP]
     assert runner.interrupted == "the implementation has been unreachable since made/second"
@@ -383,13 +380,13 @@ def test_expectation_does_not_mask_a_different_failure() -> None:
     [
         (Selection(ids=("coupled",)), ["coupled/ties", "coupled/greedy"]),
         (Selection(ids=("*/ties", "prefix/*")), ["prefix/empty", "coupled/ties"]),
-        (Selection(rungs=(Rung.CHAOS,)), ["chaos/partition"]),
+        (Selection(rungs=(ConformanceLevel.CHAOS,)), ["chaos/partition"]),
         (Selection(sections=("17",)), ["philox/known-answers", "coupled/ties", "coupled/greedy"]),
         (Selection(sections=("17.1",)), ["philox/known-answers"]),
-        (Selection(sections=("1",), rungs=(Rung.CHAOS,)), None),
+        (Selection(sections=("1",), rungs=(ConformanceLevel.CHAOS,)), None),
         (Selection(clauses=("D-17",)), ["drafter/fills-the-window"]),
         (Selection(levels=(Level.SHOULD,)), ["drafter/fills-the-window"]),
-        (Selection(roles=(Role.VOTER,), rungs=(Rung.LIVE, Rung.CHAOS)), ["chaos/partition"]),
+        (Selection(roles=(Role.VOTER,), rungs=(ConformanceLevel.LIVE, ConformanceLevel.CHAOS)), ["chaos/partition"]),
         (Selection(ids=("nothing",)), None),
         (Selection(clauses=("V-999",)), None),
     ],
@@ -409,13 +406,13 @@ def test_selection(chosen: Selection, ids: list[str] | None) -> None:
         ({"case_id": "made-up"}, "not of the form"),
         ({"clauses": ("V-999",)}, "no clause V-999"),
         ({"clauses": ()}, "none given"),
-        ({"rung": Rung.LIVE}, "must name the role"),
-        ({"rung": Rung.LIVE, "role": Role.VOTER}, "plain functions"),
+        ({"rung": ConformanceLevel.LIVE}, "must name the role"),
+        ({"rung": ConformanceLevel.LIVE, "role": Role.VOTER}, "plain functions"),
         ({"case_id": "prefix/empty"}, "already used by"),
     ],
 )
 def test_a_wrong_case_is_refused(change: dict[str, Any], wrong: str) -> None:
-    options = {"case_id": "made/up", "title": "x", "clauses": ("V-6",), "rung": Rung.STATIC, **change}
+    options = {"case_id": "made/up", "title": "x", "clauses": ("V-6",), "rung": ConformanceLevel.STATIC, **change}
     with pytest.raises(LocalError, match=wrong):
         case(**options, registry=registry())(lambda t: None)
 
@@ -437,7 +434,7 @@ def test_the_cases_of_the_suite_load_once() -> None:
 def live_cases(check: Any, *names: str, **options: Any) -> Registry:
     cases = Registry()
     for name in names:
-        case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.LIVE, role=Role.VERIFIER, registry=cases, **options)(
+        case(f"made/{name}", "x", clauses=("V-6",), rung=ConformanceLevel.LIVE, role=Role.VERIFIER, registry=cases, **options)(
             check
         )
     return cases
@@ -478,7 +475,7 @@ def test_expired_time_limit_runs_no_case() -> None:
 
     cases = Registry()
     for name in "abc":
-        case(f"made/{name}", "x", clauses=("V-6",), rung=Rung.STATIC, registry=cases)(slow)
+        case(f"made/{name}", "x", clauses=("V-6",), rung=ConformanceLevel.STATIC, registry=cases)(slow)
     runner = Runner(FakeAdapter(), Options(seed=1, limit=10.0), clock=lambda: now[0])
     assert [result.outcome.verdict for result in runner.run(cases)] == [Verdict.PASS, Verdict.PASS, Verdict.SKIP]
     assert "--limit" in runner.interrupted
@@ -504,7 +501,7 @@ def test_role_cases_are_in_implementation_order() -> None:
     found = [case.id for case in Selection(roles=(Role.DRAFTER,)).of(load())]
     families = list(dict.fromkeys(name.partition("/")[0] for name in found))
     assert families[:7] == ["frame", "cbor", "message", "negotiate", "prefix", "drafter", "vocabulary"]
-    live = [case for case in map(load().__getitem__, found) if case.rung is Rung.LIVE]
+    live = [case for case in map(load().__getitem__, found) if case.rung is ConformanceLevel.LIVE]
     before = live[: [case.id for case in live].index("drafter/attached-first")]
     assert before and all(case.family == "drafter-link" and not case.bracket for case in before)
     assert live[-1].waits

@@ -1,4 +1,4 @@
-"""The suite's self-test with mutants and unusual but legal ("odd") nodes: patches, kill criteria and a sample run."""
+"""The suite's self-test with mutants and unusual but legal variants: patches, kill criteria and a sample run."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from conformance import cli
 from conformance.case import load
 from conformance.clauses import known
 from conformance.mutants import command, fit
-from conformance.mutants.kinds import Mutant, Odd
+from conformance.mutants.kinds import Mutant, Odd as LegalVariant
 from conformance.mutants.patching import Patch, PatchError, Unchecked, install
 from conformance.mutants.results import Control, Kill, OddResult, SelfTest
 from conformance.mutants.selftest import UnknownName, select, selftest
 from conformance.mutants.survivors import PAGE, SURVIVORS
 from conformance.mutants.survivors import page as page_of_survivors
-from conformance.mutants.table import MUTANTS, ODD, PARTS
+from conformance.mutants.table import MUTANTS, ODD as LEGAL_VARIANTS, PARTS as MUTANT_MODULES
 from conformance.report.html import page, selftest_page
 from conformance.report.model import Report, built, plain
 
@@ -31,17 +31,17 @@ SCHEMA = json.loads(resources.files("conformance.report").joinpath("report.schem
 # ---------------------------------------------------------------- the tables
 
 
-def test_minimum_number_of_mutants_and_odd_nodes() -> None:
+def test_minimum_number_of_mutants_and_legal_variants() -> None:
     assert len(MUTANTS) >= 264
-    assert len(ODD) >= 8
-    assert len(MUTANTS) == sum(len(part.MUTANTS) for part in PARTS)
-    assert not set(MUTANTS) & set(ODD)
+    assert len(LEGAL_VARIANTS) >= 8
+    assert len(MUTANTS) == sum(len(module.MUTANTS) for module in MUTANT_MODULES)
+    assert not set(MUTANTS) & set(LEGAL_VARIANTS)
 
 
 @pytest.mark.slow
 def test_patches_fit_their_modules() -> None:
     """A patch that no longer applies would test nothing. `make slow` and `.ci/run` catch this after core edits."""
-    assert all(node.patches or isinstance(node, Odd) for node in fit.nodes())
+    assert all(node.patches or isinstance(node, LegalVariant) for node in fit.nodes())
     assert [error for node in fit.nodes() if (error := fit.misfit(node))] == []
 
 
@@ -101,16 +101,16 @@ def test_mutant_clause_is_cited_by_its_killing_cases() -> None:
         assert mutant.clause in {clause for case in mutant.killers for clause in cases[case].clauses}, mutant.name
 
 
-@pytest.mark.parametrize("odd", ODD.values(), ids=lambda odd: odd.name)
-def test_odd_node_cites_its_clause(odd: Odd) -> None:
-    assert odd.clauses
-    assert set(odd.clauses) <= set(known())
+@pytest.mark.parametrize("variant", LEGAL_VARIANTS.values(), ids=lambda odd: odd.name)
+def test_legal_variant_cites_its_clause(variant: LegalVariant) -> None:
+    assert variant.clauses
+    assert set(variant.clauses) <= set(known())
 
 
 def test_the_page_of_survivors_is_current() -> None:
     assert page_of_survivors() == PAGE.read_text("utf-8"), "run: python -m conformance.mutants.survivors"
     assert {each.clause for each in SURVIVORS} <= set(known())
-    assert not {each.name for each in SURVIVORS} & {*MUTANTS, *ODD}
+    assert not {each.name for each in SURVIVORS} & {*MUTANTS, *LEGAL_VARIANTS}
 
 
 def test_a_patch_that_does_not_fit_is_an_error() -> None:

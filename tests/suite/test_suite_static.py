@@ -16,7 +16,7 @@ import pytest
 from conformance.case import CASES, Case, load
 from conformance.case import Rung as Level
 from conformance.door import make_schema
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.examples.python.__main__ import answer
 from conformance.reach.process import Answer, DoorBroken, Process, Refusal, read_answer
 from conformance.runner import Options, Result, Runner
@@ -48,11 +48,12 @@ def script(tmp_path: Path) -> Iterator[object]:
     yield make
 
 
+# A script line that sends the response, which an earlier line must assign to `said`.
 REPLY = "out.write(json.dumps({'id': request['id'], **said}) + chr(10)); out.flush()"
 
 
 def run(command: list[str], cases: list[Case], **options: object) -> dict[str, Result]:
-    with ExecDoor(command) as adapter:
+    with ExecAdapter(command) as adapter:
         results = Runner(adapter, Options(seed=1, **options)).run(cases)  # type: ignore[arg-type]
     return {result.case.id: result for result in results}
 
@@ -176,7 +177,7 @@ def test_crash_fails_only_the_current_case(cases: list[Case], script) -> None:  
 
 def test_silence_fails_the_case(cases: list[Case], script) -> None:  # type: ignore[no-untyped-def]
     command = script("if request.get('bytes') == 'a0': continue", "said = answer(request)", REPLY)
-    with ExecDoor(command, seconds=0.3) as adapter:
+    with ExecAdapter(command, seconds=0.3) as adapter:
         adapter.about()
         results = Runner(adapter, Options(seed=1)).run(select(cases, "cbor/map-0", "cbor/uint-1"))
     verdicts = {each.case.id: each.outcome.verdict for each in results}
@@ -217,13 +218,13 @@ def test_malformed_response_is_rejected(line: bytes) -> None:
 
 @pytest.mark.parametrize("command", [["/nonexistent/testee"], [sys.executable, "-c", "raise SystemExit(4)"]])
 def test_startup_failure_is_reported(command: list[str]) -> None:
-    with ExecDoor(command) as adapter, pytest.raises(LocalError, match=r"cannot be started|status 4"):
+    with ExecAdapter(command) as adapter, pytest.raises(LocalError, match=r"cannot be started|status 4"):
         adapter.about()
 
 
 def test_other_adapter_version_is_rejected(script) -> None:  # type: ignore[no-untyped-def]
     command = script("said = answer(request)", "said['ok']['door'] = 2", REPLY)
-    with ExecDoor(command) as adapter, pytest.raises(LocalError, match="`door` 2"):
+    with ExecAdapter(command) as adapter, pytest.raises(LocalError, match="`door` 2"):
         adapter.about()
 
 

@@ -12,8 +12,8 @@ from conformance.case import ALONE, Case, Registry, case
 from conformance.case import Rung as Level
 from conformance.lanes import lanes
 from conformance.runner import Options, Runner
-from conformance.slowness import MOST, WINDOW, Slowness
-from conformance.stalls import NOTABLE, TOLERATED, StallClock
+from conformance.slowness import MOST as MAX_SLOWDOWN, WINDOW as WINDOW_S, Slowness
+from conformance.stalls import NOTABLE as LONG_STALL_S, TOLERATED as TOLERATED_STALL_S, StallClock
 from conformance.trial import Trial
 from conformance.verdict import Failed, Inconclusive, Verdict
 from dsdproto.registry import Role
@@ -48,8 +48,8 @@ def test_a_loop_that_wakes_up_late_loses_no_time() -> None:
     clock.before_io_wait(2.0)
     now.value += 7.0
     clock.after_io_wait(2.0)
-    assert clock.current_time() - begin == pytest.approx(2.0 + TOLERATED)
-    assert clock.total == pytest.approx(5.0 - TOLERATED)
+    assert clock.current_time() - begin == pytest.approx(2.0 + TOLERATED_STALL_S)
+    assert clock.total == pytest.approx(5.0 - TOLERATED_STALL_S)
 
 
 def test_a_long_turn_counts_as_a_short_one_and_time_never_goes_back() -> None:
@@ -63,8 +63,8 @@ def test_a_long_turn_counts_as_a_short_one_and_time_never_goes_back() -> None:
     clock.before_io_wait(0.0)
     seen.append(clock.current_time() - begin)
     assert seen == sorted(seen)
-    assert seen[-1] == pytest.approx(TOLERATED)
-    assert clock.worst_since(100.0) >= NOTABLE and clock.worst_since(106.0) == 0.0
+    assert seen[-1] == pytest.approx(TOLERATED_STALL_S)
+    assert clock.worst_since(100.0) >= LONG_STALL_S and clock.worst_since(106.0) == 0.0
 
 
 def test_timely_wakeup_is_not_a_stall() -> None:
@@ -72,7 +72,7 @@ def test_timely_wakeup_is_not_a_stall() -> None:
     clock = StallClock(now)
     clock.start_clock()
     for _ in range(100):
-        now.value += TOLERATED / 2
+        now.value += TOLERATED_STALL_S / 2
         clock.before_io_wait(1.0)
         now.value += 1.0
         clock.after_io_wait(1.0)
@@ -83,21 +83,21 @@ def test_timely_wakeup_is_not_a_stall() -> None:
 
 
 def test_factor_compares_wait_time_with_run_time() -> None:
-    now, read = MockClock(), [0.0, 0.0]
-    slowness = Slowness(now, lambda: (read[0], read[1]))
+    now, cpu_times = MockClock(), [0.0, 0.0]
+    slowness = Slowness(now, lambda: (cpu_times[0], cpu_times[1]))
     assert slowness.factor() == 1.0
 
     def advance(seconds: float, ran: float, waited: float) -> float:
         now.value += seconds
-        read[0] += ran
-        read[1] += waited
+        cpu_times[0] += ran
+        cpu_times[1] += waited
         return slowness.factor()
 
     assert advance(1.0, 0.5, 0.0) == 1.0
     assert advance(1.0, 0.25, 0.75) == 4.0
     assert advance(1.0, 0.0, 0.0) == 4.0, "an idle interval leaves the factor unchanged"
-    assert advance(1.0, 0.01, 0.99) == MOST
-    assert advance(WINDOW + 1, 0.5, 0.0) == 1.0, "samples outside the window are ignored"
+    assert advance(1.0, 0.01, 0.99) == MAX_SLOWDOWN
+    assert advance(WINDOW_S + 1, 0.5, 0.0) == 1.0, "samples outside the window are ignored"
 
 
 def test_unknown_load_counts_as_idle() -> None:

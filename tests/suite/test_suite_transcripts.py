@@ -15,17 +15,17 @@ import pytest
 from conformance.case import CASES, Case, load
 from conformance.case import Rung as Level
 from conformance.door import make_schema
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.examples.python.replaying import replay
 from conformance.runner import Options, Result, Runner
 from conformance.static import vectors
 from conformance.transcripts import HERE, KIND
 from conformance.transcripts.breach_table import breaches
-from conformance.transcripts.breaches import scene
+from conformance.transcripts.breaches import scene as build_scenario
 from conformance.transcripts.make import broken, recorded
 from conformance.transcripts.recording import cut, steps_of, transcript
-from conformance.transcripts.scenes import SCENES, Scene
-from conformance.transcripts.stage import alone
+from conformance.transcripts.scenes import SCENES as SCENARIOS, Scene as Scenario
+from conformance.transcripts.stage import alone as decode_target_only
 from conformance.verdict import Verdict
 from dsdproto.registry import GREASE_TYPES, Role
 from dsdproto.roles.client import Completed, SessionItem
@@ -36,25 +36,26 @@ FILES = vectors.files(HERE)
 PUBLISHED = {each["id"]: each for name in FILES for each in vectors.load(name, HERE, KIND)}
 
 
-def replay_node(scenario: Scene, recorder: str) -> dict[str, Any]:
+def replay_node(scenario: Scenario, recorder: str) -> dict[str, Any]:
+    """Replay the traffic that one node recorded, and return the example's resulting channel states and counters."""
     node = scenario.stage.nodes[recorder]
     return replay(transcript(node, steps_of(node), "test"))
 
 
-def of_plane(conclusions: dict[str, Any], plane: str) -> list[dict[str, Any]]:
+def channels_of_plane(conclusions: dict[str, Any], plane: str) -> list[dict[str, Any]]:
     return [channel for channel in conclusions["channels"] if channel["plane"] == plane]
 
 
 # ---------------------------------------------------------------- conclusions against the machines
 
 
-@pytest.mark.parametrize("make", SCENES, ids=lambda make: make.__name__)
-def test_the_stream_is_the_targets_own(make: Callable[[], Scene]) -> None:
-    scenario = scene(make)
-    streams = {recorder: of_plane(replay_node(scenario, recorder), "session") for recorder in scenario.recorders}
+@pytest.mark.parametrize("make", SCENARIOS, ids=lambda make: make.__name__)
+def test_the_stream_is_the_targets_own(make: Callable[[], Scenario]) -> None:
+    scenario = build_scenario(make)
+    streams = {recorder: channels_of_plane(replay_node(scenario, recorder), "session") for recorder in scenario.recorders}
     for number, client in enumerate(scenario.clients):
         tokens = list(client.tokens)
-        assert tokens == alone(client.contract, len(tokens))
+        assert tokens == decode_target_only(client.contract, len(tokens))
         if not tokens:
             continue
         # A resumed stream spans two consecutive channels.
@@ -67,9 +68,9 @@ def test_the_stream_is_the_targets_own(make: Callable[[], Scene]) -> None:
             assert [each["tokens"] for each in channels] == [each["tokens"] for each in streams["client"]]
 
 
-@pytest.mark.parametrize("make", SCENES, ids=lambda make: make.__name__)
-def test_accounting_matches_end_message(make: Callable[[], Scene]) -> None:
-    scenario = scene(make)
+@pytest.mark.parametrize("make", SCENARIOS, ids=lambda make: make.__name__)
+def test_accounting_matches_end_message(make: Callable[[], Scenario]) -> None:
+    scenario = build_scenario(make)
     if "leader" not in scenario.recorders:
         return
     accounts = {each["session"]: each for each in replay_node(scenario, "leader")["books"]}
@@ -83,9 +84,9 @@ def test_accounting_matches_end_message(make: Callable[[], Scene]) -> None:
         assert stats.drafted == stats.accepted + sum(stats.waste)
 
 
-@pytest.mark.parametrize("make", SCENES, ids=lambda make: make.__name__)
-def test_both_channel_ends_agree(make: Callable[[], Scene]) -> None:
-    scenario = scene(make)
+@pytest.mark.parametrize("make", SCENARIOS, ids=lambda make: make.__name__)
+def test_both_channel_ends_agree(make: Callable[[], Scenario]) -> None:
+    scenario = build_scenario(make)
     if "leader" not in scenario.recorders or scenario.name in ("drafter-lost", "verifier-lost", "given-up"):
         return
     mine = replay_node(scenario, "leader")
@@ -103,10 +104,10 @@ def test_both_channel_ends_agree(make: Callable[[], Scene]) -> None:
 
 
 def test_voter_logs_match_the_client_stream() -> None:
-    scenario = scene(next(make for make in SCENES if make.__name__ == "takeover"))
+    scenario = build_scenario(next(make for make in SCENARIOS if make.__name__ == "takeover"))
     client = scenario.clients[0]
     for recorder in ("bob", "cid"):
-        votes = of_plane(replay_node(scenario, recorder), "commit")
+        votes = channels_of_plane(replay_node(scenario, recorder), "commit")
         ledger = scenario.stage.nodes[recorder].machine.roles[Role.VOTER].seats[client.session].ledger  # type: ignore[attr-defined]
         assert max(channel["committed"] for channel in votes) == ledger.committed == client.chain.position
         assert {channel["view"] for channel in votes} == {0, 1}
@@ -159,13 +160,13 @@ def test_every_breach_is_found_where_it_is_put_and_published() -> None:
 
 
 def test_recording_is_deterministic() -> None:
-    for make in SCENES[:3]:
+    for make in SCENARIOS[:3]:
         assert list(recorded(make())) == list(recorded(make()))
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_chunk_boundaries_do_not_matter(seed: int) -> None:
-    scenario = scene(SCENES[1])
+    scenario = build_scenario(SCENARIOS[1])
     node = scenario.stage.nodes["leader"]
     whole = replay(
         {**transcript(node, [], ""), "steps": [[c, direction, data.hex()] for c, direction, data in steps_of(node)]}
@@ -203,7 +204,7 @@ def cases() -> list[Case]:
 
 
 def run(command: list[str], cases: list[Case]) -> dict[str, Result]:
-    with ExecDoor(command) as adapter:
+    with ExecAdapter(command) as adapter:
         return {each.case.id: each for each in Runner(adapter, Options(seed=1)).run(cases)}
 
 

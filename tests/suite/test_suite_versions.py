@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from conformance.case import Case, Registry, Rung, case, load
+from conformance.case import Case, Registry, Rung as ConformanceLevel, case, load
 from conformance.clauses import Level, known
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.runner import Options, Result, Runner, concluded
 from conformance.trial import Trial
 from conformance.verdict import Failed, Verdict
@@ -29,12 +29,13 @@ FLAKY_SUFFIX = "-link/error-arrives"
 
 def make_case(**options: Any) -> Case:
     cases = Registry()
-    options = {"clauses": ("V-6",), "rung": Rung.STATIC, **options}
+    options = {"clauses": ("V-6",), "rung": ConformanceLevel.STATIC, **options}
     case("made/up", "made up", registry=cases, **options)(lambda t: None)
     return cases["made/up"]
 
 
 def test_older_versions_select_fewer_cases() -> None:
+    """A version selects only the cases that are no newer than it, and whose clauses it contains."""
     selected = {name: {each.id for each in said(load(), version(name))} for name in (*names(), NOW)}
     assert selected[NOW] == {each.id for each in load()}
     assert selected["draft-1"] < selected["draft-2"] < selected["draft-3"] < selected["draft-4"] < selected["draft-5"]
@@ -76,10 +77,10 @@ def release_command(name: str, folder: Path) -> list[str]:
     return [sys.executable, "-c", f"{script}; os.environ['PYTHONPATH'] = {str(folder)!r}; {run}"]
 
 
-def run_suite(command: list[str], name: str, *rungs: Rung) -> list[Result]:
+def run_suite(command: list[str], name: str, *levels: ConformanceLevel) -> list[Result]:
     old = version(name)
-    with ExecDoor(command) as adapter:
-        cases = [each for each in said(load(), old) if each.rung in rungs]
+    with ExecAdapter(command) as adapter:
+        cases = [each for each in said(load(), old) if each.rung in levels]
         return Runner(adapter, Options(seed=1, jobs=8, patience=3.0, clauses=old.clauses)).run(cases)
 
 
@@ -95,7 +96,7 @@ def count_passed(results: list[Result]) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RELEASED)
 def test_release_conforms_to_its_specification(name: str, tmp_path: Path) -> None:
-    results = run_suite(release_command(name, tmp_path), name, Rung.STATIC, Rung.TRANSCRIPT)
+    results = run_suite(release_command(name, tmp_path), name, ConformanceLevel.STATIC, ConformanceLevel.TRANSCRIPT)
     assert faults(results) == (KNOWN_FAILURES if name == "draft-1" else set())
     assert count_passed(results) > 3000
 
@@ -103,7 +104,7 @@ def test_release_conforms_to_its_specification(name: str, tmp_path: Path) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RELEASED)
 def test_nodes_of_a_release_keep_its_specification(name: str, tmp_path: Path) -> None:
-    results = run_suite([*release_command(name, tmp_path), "--nodes", "reference_nodes.door"], name, Rung.LIVE)
+    results = run_suite([*release_command(name, tmp_path), "--nodes", "reference_nodes.door"], name, ConformanceLevel.LIVE)
     failed = {case for case in faults(results) if not (name == "draft-1" and case.endswith(FLAKY_SUFFIX))}
     assert not failed, [result.outcome for result in results if result.case.id in failed]
     assert count_passed(results) > 800

@@ -11,7 +11,7 @@ import pytest
 
 from conformance.clauses import known
 from conformance.examples.python.__main__ import answer
-from conformance.make_vectors import MAKERS
+from conformance.make_vectors import MAKERS as GENERATORS
 from conformance.reach.process import Answer, read_answer
 from conformance.static import vectors
 from conformance.static.compare import difference
@@ -32,16 +32,16 @@ def vectors_for(file: str, function: str) -> list[dict[str, Any]]:
     return [each for each in vectors.load(file) if each["request"].get("function") == function]
 
 
-FILES = [pytest.param(name, marks=[pytest.mark.slow] * (name == "wide")) for name in sorted(MAKERS)]
+FILES = [pytest.param(name, marks=[pytest.mark.slow] * (name == "wide")) for name in sorted(GENERATORS)]
 
 
 @pytest.mark.parametrize("name", FILES)
 def test_the_generator_still_writes_the_published_file(name: str) -> None:
-    assert (vectors.VECTORS / f"{name}.json").read_text() == vectors.document(name, MAKERS[name]())
+    assert (vectors.VECTORS / f"{name}.json").read_text() == vectors.document(name, GENERATORS[name]())
 
 
 def test_every_file_is_made() -> None:
-    assert vectors.files() == sorted(MAKERS)
+    assert vectors.files() == sorted(GENERATORS)
 
 
 @pytest.mark.parametrize("name", FILES)
@@ -54,7 +54,7 @@ def test_package_matches_published_vectors(name: str) -> None:
     assert not wrong
 
 
-@pytest.mark.parametrize("name", sorted(MAKERS))
+@pytest.mark.parametrize("name", sorted(GENERATORS))
 def test_vectors_are_well_made(name: str) -> None:
     for each in vectors.load(name):
         assert each["revision"] >= 1 and each["title"], each["id"]
@@ -80,7 +80,7 @@ def test_wide_rows_defeat_a_sampler_that_takes_shortcuts() -> None:
 
 
 def test_ids_are_used_once() -> None:
-    ids = [each["id"] for name in MAKERS for each in vectors.load(name)]
+    ids = [each["id"] for name in GENERATORS for each in vectors.load(name)]
     assert len(ids) == len(set(ids))
 
 

@@ -82,7 +82,7 @@ class VoterHarness:
         for link, other in ((ADA, "ada"), (BOB, "bob"), (CID, "cid"), (EVE, "eve")):
             if other != name:
                 self.do(LinkUp(link, HELLOS[other], frozenset(), True))
-        self.do(LinkUp(LOCAL_FAR, HELLOS[name], frozenset(), False))
+        self.do(LinkUp(LOCAL_FAR, HELLOS[name], frozenset(), False))  # The in-process link from its own node.
 
     def do(self, event: Any) -> list[Effect]:
         """Pass an event to the voter, and queue its writes in ``pending``."""
@@ -91,6 +91,7 @@ class VoterHarness:
         return effects
 
     def get(self, link: int, channel: int, message: Any) -> list[Effect]:
+        """Pass a received message to the voter, without completing its writes."""
         return self.do(Received(link, channel, message))
 
     def sync(self) -> list[Effect]:

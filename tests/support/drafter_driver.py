@@ -1,7 +1,7 @@
 """A drafter role and its model, driven by hand, so that no leader's policy decides what it computes."""
 
 from dsdpmodels.base import capacity_of, prefix_cache_of
-from dsdproto.effects import LOCAL_NEAR, Compute, Computed, LinkUp, Received, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR as IN_PROCESS_LINK, Compute, Computed, LinkUp, Received, Send, SetTimer
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.wire.messages import Attach, Detach, Propose
@@ -23,7 +23,7 @@ class DrafterDriver:
     def load_models(self, *roles):
         """Announce that the drafter's own node now has models for these roles."""
         models = [offer(role, "model") for role in roles]
-        self.handle(LinkUp(LOCAL_NEAR, hello("node", roles, models), frozenset(), True))
+        self.handle(LinkUp(IN_PROCESS_LINK, hello("node", roles, models), frozenset(), True))
 
     def handle(self, event):
         for effect in self.drafter.handle(event, self.now):

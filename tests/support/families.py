@@ -27,6 +27,7 @@ from tests.support.http_node import http_server
 from tests.support.tiny_hf import config_json, random_tensors
 
 TURN, DONE = "<|turn|>", "<|done|>"
+# Each @NAME is replaced by the Family field of that name.
 SKELETON = (
     "{% macro gemma(v) %}{% if v is string %}<|\"|>{{ v }}<|\"|>{% elif v is mapping %}{{ '{' }}"
     "{% for k, x in v|dictsort %}{{ k }}:{{ gemma(x) }}{{ ',' if not loop.last }}{% endfor %}}"
@@ -41,8 +42,8 @@ SKELETON = (
     "<|turn|>assistant:@OPENED"
 )
 REASONING, JSON = "{{ m.reasoning_content }}", "{{ args|tojson }}"
-BARE = "{{ v if v is string else v|tojson }}"
-ENVELOPE = '{"name": "{{ name }}", "arguments": {{ args|tojson }}}'
+UNQUOTED_VALUE = "{{ v if v is string else v|tojson }}"
+JSON_CALL = '{"name": "{{ name }}", "arguments": {{ args|tojson }}}'
 
 
 def for_each_argument(one: str) -> str:
@@ -51,7 +52,18 @@ def for_each_argument(one: str) -> str:
 
 @dataclass(frozen=True)
 class Family:
-    """Jinja fragments. ``opened`` ends the prompt, and ``special`` lists the special tokens, separated by spaces."""
+    """The Jinja fragments that make up a model family's chat template.
+
+    :param form: the name of the tool call format that the parser should detect.
+    :param call: one tool call.
+    :param between: the separator between calls, or None if only one call is allowed.
+    :param opening: the text before the first call.
+    :param closing: the text after the last call.
+    :param thought: the reasoning block.
+    :param opened: the end of the prompt, such as a tag that starts the reasoning.
+    :param words: the message content.
+    :param special: the special tokens, separated by spaces.
+    """
 
     form: str
     call: str
@@ -82,12 +94,12 @@ FAMILIES = {
         thought=THINK,
         opened="<think>\n",
     ),
-    "Qwen 3": Family("Hermes", f"<tool_call>\n{ENVELOPE}\n</tool_call>", "\n", thought=THINK),
-    "Hermes on one line": Family("Hermes", f"<tool_call>{ENVELOPE}</tool_call>", special="<tool_call> </tool_call>"),
+    "Qwen 3": Family("Hermes", f"<tool_call>\n{JSON_CALL}\n</tool_call>", "\n", thought=THINK),
+    "Hermes on one line": Family("Hermes", f"<tool_call>{JSON_CALL}</tool_call>", special="<tool_call> </tool_call>"),
     "Seed": Family(
         "Seed XML",
         "<seed:tool_call>\n<function={{ name }}>\n"
-        + for_each_argument("<parameter={{ k }}>" + BARE + "</parameter>\n")
+        + for_each_argument("<parameter={{ k }}>" + UNQUOTED_VALUE + "</parameter>\n")
         + "</function>\n</seed:tool_call>",
         "\n",
         thought=f"<seed:think>{REASONING}</seed:think>\n",
@@ -95,7 +107,7 @@ FAMILIES = {
     "GLM 4.7": Family(
         "GLM",
         "<tool_call>{{ name }}"
-        + for_each_argument("<arg_key>{{ k }}</arg_key><arg_value>" + BARE + "</arg_value>")
+        + for_each_argument("<arg_key>{{ k }}</arg_key><arg_value>" + UNQUOTED_VALUE + "</arg_value>")
         + "</tool_call>",
         thought=f"<think>{REASONING}</think>",
         opened="<think>",
@@ -104,7 +116,7 @@ FAMILIES = {
     "Laguna": Family(
         "GLM",
         "<tool_call>{{ name }}\n"
-        + for_each_argument("<arg_key>{{ k }}</arg_key>\n<arg_value>" + BARE + "</arg_value>\n")
+        + for_each_argument("<arg_key>{{ k }}</arg_key>\n<arg_value>" + UNQUOTED_VALUE + "</arg_value>\n")
         + "</tool_call>",
         "\n",
         thought=THINK,
@@ -137,9 +149,9 @@ FAMILIES = {
         "Mistral", "[TOOL_CALLS]{{ name }}[CALL_ID]{{ c.id }}[ARGS]" + JSON, special="[TOOL_CALLS] [ARGS] [CALL_ID]"
     ),
     "Mistral Nemo": Family(
-        "Mistral", ENVELOPE[:-1] + ', "id": "{{ c.id }}"}', ", ", "[TOOL_CALLS][", "]", special="[TOOL_CALLS]"
+        "Mistral", JSON_CALL[:-1] + ', "id": "{{ c.id }}"}', ", ", "[TOOL_CALLS][", "]", special="[TOOL_CALLS]"
     ),
-    "Mistral 7B": Family("Mistral", ENVELOPE, ", ", "[TOOL_CALLS][", "]", special="[TOOL_CALLS]"),
+    "Mistral 7B": Family("Mistral", JSON_CALL, ", ", "[TOOL_CALLS][", "]", special="[TOOL_CALLS]"),
     "gpt-oss": Family(
         "Harmony",
         " to=functions.{{ name }}<|channel|>commentary json<|message|>" + JSON,
@@ -152,7 +164,7 @@ FAMILIES = {
     "Muse Glimmer": Family(
         "Muse",
         ' to={{ name }}<|message|><atem:function_calls>\n<atem:invoke name="{{ name }}">\n'
-        + for_each_argument('<atem:parameter name="{{ k }}">' + BARE + "</atem:parameter>\n")
+        + for_each_argument('<atem:parameter name="{{ k }}">' + UNQUOTED_VALUE + "</atem:parameter>\n")
         + "</atem:invoke>\n</atem:function_calls>",
         "<|eom|><|start|>assistant",
         thought=f" to=self<|message|>{REASONING}<|eom|><|start|>assistant",
@@ -171,7 +183,7 @@ FAMILIES = {
     "MiniMax M2": Family(
         "MiniMax",
         '<invoke name="{{ name }}">\n'
-        + for_each_argument('<parameter name="{{ k }}">' + BARE + "</parameter>\n")
+        + for_each_argument('<parameter name="{{ k }}">' + UNQUOTED_VALUE + "</parameter>\n")
         + "</invoke>\n",
         "",
         "<minimax:tool_call>\n",
@@ -205,9 +217,9 @@ FAMILIES = {
         "<|START_THINKING|>",
         special="<|START_ACTION|> <|END_ACTION|> <|START_THINKING|> <|END_THINKING|>",
     ),
-    "Nemotron 2": Family("Nemotron 2", ENVELOPE, ", ", "<TOOLCALL>[", "]</TOOLCALL>"),
-    "Granite 3": Family("Granite 3", ENVELOPE, ", ", "<|tool_call|>[", "]", special="<|tool_call|>"),
-    "Llama 3.1": Family("JSON", ENVELOPE.replace("arguments", "parameters"), None, special="<|python_tag|>"),
+    "Nemotron 2": Family("Nemotron 2", JSON_CALL, ", ", "<TOOLCALL>[", "]</TOOLCALL>"),
+    "Granite 3": Family("Granite 3", JSON_CALL, ", ", "<|tool_call|>[", "]", special="<|tool_call|>"),
+    "Llama 3.1": Family("JSON", JSON_CALL.replace("arguments", "parameters"), None, special="<|python_tag|>"),
 }
 UNKNOWN_FAMILY = Family("", "CALL {{ name }} WITH " + JSON)
 """A format that the parser does not support."""
@@ -312,7 +324,7 @@ class ScriptedModel:
     def __init__(self, folder: Path, family: Family) -> None:
         self.folder = write_family(folder / "m", family)
         self.vocabulary = Vocabulary(self.folder)
-        self.target, self._cut = Scripted(self.vocabulary.name, self.vocabulary.size), RandomTokenizer(self.vocabulary)
+        self.target, self._tokenize = Scripted(self.vocabulary.name, self.vocabulary.size), RandomTokenizer(self.vocabulary)
 
     def loaded(self) -> AbstractContextManager[object]:
         """Make this model the target of nodes started within the block."""
@@ -320,7 +332,7 @@ class ScriptedModel:
 
     def set_response(self, text: str, rng: random.Random | None = None) -> list[int]:
         """Script the response to all further prompts, and return its tokens."""
-        self.target.script = tokens = self._cut(text, rng or random.Random(0))
+        self.target.script = tokens = self._tokenize(text, rng or random.Random(0))
         return tokens
 
     def queue_responses(self, *texts: str) -> None:

@@ -66,6 +66,7 @@ class BrowserUser:
         return str(self.browser.js("document.body.innerText"))
 
     def sees(self, text: str, seconds: float = 90.0) -> None:
+        """Wait until the page shows this text."""
         self.browser.until(f"document.body.innerText.includes({json.dumps(text)})", seconds)
 
     def click(self, text: str) -> None:

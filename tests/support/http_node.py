@@ -57,8 +57,11 @@ class ControllerStub:
     apis: dict[str, object] = field(default_factory=dict)
     """by machine"""
     doing: str | None = None
+    """the operation in progress"""
     trouble: str | None = None
+    """the current error"""
     safe: bool = False
+    """whether responses survive the loss of any one machine"""
 
     def document(self) -> dict[str, Any]:
         text = "An answer outlives any one machine." if self.safe else "No other machine has the model."
@@ -69,6 +72,7 @@ class ControllerStub:
         }  # fmt: skip
 
     async def wish(self, model: str) -> None:
+        """Request a change of the cluster's model."""
         if model not in self.loadable:
             raise ModelError(f"{model} is on no disk")
         self.model, self.doing = model, f"loading {model}"

@@ -34,7 +34,7 @@ from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.runtime.executors import VerifyExecutor
 from reference_nodes.trust import Cluster, NodeIdentity, create_identity, init_cluster
 
-TARGET = "tm-1:v=512,s=7"
+TARGET = "tm-1:v=512,s=7"  # Vocabulary size 512, seed 7.
 PROMPT = (3, 1, 4, 1, 5)
 HANG_TIMEOUT_S = 60.0
 """Timeout in seconds for detecting hangs. It is not a performance bound."""
@@ -43,7 +43,7 @@ DRAFT_WAIT_S = 0.5
 
 
 def drafter(number: int, agreement: float = 0.8) -> str:
-    """Name of a TM-1 drafter of :data:`TARGET`."""
+    """Return the name of a draft model that matches :data:`TARGET` at the rate ``agreement``."""
     return f"{TARGET},a={round(agreement * 65536)},d={number}"
 
 
@@ -275,9 +275,9 @@ class VerdictGate:
         if self._wait_for_drafts:
             # A proposal may never come, for example if the drafts crossed a verdict and were dropped.
             with trio.move_on_after(DRAFT_WAIT_S):
-                await self.until(self._drafts_at_hand)
+                await self.until(self._drafts_arrived)
 
-    def _drafts_at_hand(self) -> bool:
+    def _drafts_arrived(self) -> bool:
         return all(
             not session.drafters or any(state.known for state in session.drafters.values())
             for session in self.leader.sessions.values()

@@ -10,7 +10,7 @@ from cryptography import x509
 
 from dsdproto.identity import spki_of
 from dsdproto.wire.messages import Join
-from reference_nodes.joining.join import JoinDesk, _proof
+from reference_nodes.joining.join import JoinDesk as TokenValidator, _proof
 from reference_nodes.trust import new_key, save_identity
 from reference_nodes.trust._tokens import TokenPolicy, new_token, store_token
 
@@ -26,7 +26,7 @@ def join_request(token, key=None, client_key=None, name="pod"):
 
 def join_machine(cluster, home):
     """Return the node and the client of a new machine, which is named after its home."""
-    validator, keys = JoinDesk(cluster, ["a:1"]), (new_key(), new_key())
+    validator, keys = TokenValidator(cluster, ["a:1"]), (new_key(), new_key())
     joined = validator.decide(join_request(validator.token, *keys, name=home.name))
     certificates = map(x509.load_der_x509_certificate, (joined.certificate, joined.client_certificate))
     return [save_identity(home, *each, cluster.certificate) for each in zip(("default", "client"), keys, certificates)]
@@ -39,6 +39,7 @@ def new_fleet(cluster, machines=8, address="a:1"):
 
 
 def fleet_machine(fleet, home):
+    """Enroll a new machine under a fleet token's record, and return its identity."""
     key = new_key()
     certificate = fleet.seat(spki_of(key.public_key()), home.name, "", time.time())
     return save_identity(home, "default", key, certificate, fleet.cluster.certificate)

@@ -15,8 +15,8 @@ from dsdproto._images import make_image
 from tests.support.tiny_hf import config_json, tokenizer_json, write_folder, write_tokenizer
 
 PLACEHOLDER = len(tokenizer_json()["model"]["vocab"])
-FRAME = PLACEHOLDER + 1
-NUM_ROWS = 16
+FRAME = PLACEHOLDER + 1  # The token before and after each tile's placeholder tokens.
+NUM_ROWS = 16  # Embeddings per image tile.
 CONTEXT = 512
 DAMAGED = b"damaged"
 PARTS = "{% for p in m.content %}{{ '<image>' if p.type == 'image' else p.text }}{% endfor %}"

@@ -18,7 +18,7 @@ SCALARS = ("string", "string", "integer", "number", "boolean", "null")
 
 @dataclass(frozen=True)
 class Sample:
-    """An answer, and the tools that were offered."""
+    """The offered tools, and a response's reasoning, content and tool calls."""
 
     tools: list[dict[str, Any]]
     thought: str
@@ -44,7 +44,7 @@ def value(rng: random.Random, depth: int = 0) -> tuple[dict[str, Any], Any]:
     """A schema, and a value that fits it."""
     kind = rng.choice((*SCALARS, *(("array", "object") if depth < 2 else ())))
     if kind == "object":
-        return members(rng, depth + 1)
+        return random_object(rng, depth + 1)
     if kind == "array":
         schema, item = value(rng, depth + 1)
         return {"type": kind, "items": schema}, [item] * rng.randrange(3)
@@ -61,27 +61,27 @@ def value(rng: random.Random, depth: int = 0) -> tuple[dict[str, Any], Any]:
     return rng.choice(schemas), found
 
 
-def members(rng: random.Random, depth: int = 0) -> tuple[dict[str, Any], dict[str, Any]]:
+def random_object(rng: random.Random, depth: int = 0) -> tuple[dict[str, Any], dict[str, Any]]:
     drawn = {name: value(rng, depth) for name in rng.sample(["a", "ab", "city", "file_path", "n2"], rng.randrange(4))}
     given = {name: found for name, (_, found) in drawn.items() if rng.random() < 0.8}
-    needed = [name for name in given if rng.random() < 0.5]
+    required = [name for name in given if rng.random() < 0.5]
     return {
         "type": "object",
         "properties": {name: schema for name, (schema, _) in drawn.items()},
-        "required": needed,
+        "required": required,
     }, given
 
 
 def sample(family: Family, rng: random.Random, demanded: bool = False) -> Sample:
     """Return a random response. With ``demanded``, it has tool calls and no content."""
-    drawn = {name: members(rng) for name in ("get", "get_weather", "files.read-1")}
+    drawn = {name: random_object(rng) for name in ("get", "get_weather", "files.read-1")}
     tools = [{"type": "function", "function": {"name": name, "parameters": drawn[name][0]}} for name in drawn]
     called = rng.choices(list(drawn), k=rng.randint(demanded, 1 if family.between is None else 3))
-    thought = (
+    reasoning = (
         f"Hm {text(rng, [*LETTERS, '<tool_call>'])}."
         if family.opened or (family.thought and rng.random() < 0.7)
         else ""
     )
     has_content = not demanded and (not called or (family.form != "JSON" and rng.random() < 0.5))
-    words = f"So {text(rng, LETTERS)}." if has_content else ""
-    return Sample(tools, thought, words, [(name, drawn[name][1]) for name in called])
+    content = f"So {text(rng, LETTERS)}." if has_content else ""
+    return Sample(tools, reasoning, content, [(name, drawn[name][1]) for name in called])

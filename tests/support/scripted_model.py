@@ -17,7 +17,7 @@ TEMPLATE = (
     "{% for message in messages %}{{ message.role }}: {{ message.content }}\n{% endfor %}"
 )
 """Ends with a newline, after which the model generates the first piece."""
-END = 2
+EOS_TOKEN = 2
 
 
 def write_scripted_model(
@@ -36,7 +36,7 @@ def write_scripted_model(
     rows = first + len(pieces)
     weights = random_tensors(rows=rows)
     embedding, head = (np.zeros((rows, 64), np.float32) for _ in range(2))
-    sequence = [base["model"]["vocab"]["\n"], *range(first, rows), first if endless else END]
+    sequence = [base["model"]["vocab"]["\n"], *range(first, rows), first if endless else EOS_TOKEN]
     for index, (token, following) in enumerate(pairwise(sequence)):
         embedding[token, index] = head[following, index] = 1
     weights |= {"model.embed_tokens.weight": embedding, "lm_head.weight": head}

@@ -47,7 +47,7 @@ from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
 
 VOCABULARY = 512
 VOCABULARY_DIGEST = bytes(range(32))
-TARGET = f"v={VOCABULARY},s=7"
+TARGET = f"v={VOCABULARY},s=7"  # The model's vocabulary size and seed.
 FORWARD_S = 0.027
 DRAFT_STEP_S = 0.003
 
@@ -79,7 +79,7 @@ def offer(
 
 
 def holds(first: int, last: int, slots: int | None = None, digest: bytes = bytes(32), text: str = "tm-1") -> ModelOffer:
-    """Return a pipeline stage's offer. ``text`` identifies its numerics."""
+    """Return a pipeline stage's offer for the layers ``first:last``. ``text`` identifies its numerics."""
     model = offer(Role.STAGE, f"tm-1:{TARGET}")
     held = {"layers": (first, last), "digests": digest * (last - first), "slots": slots}
     return replace(model, max_context=8192, profile_text=text, **held)

@@ -11,6 +11,7 @@ NOT_SYSTEM = "m.role != 'system'"
 
 
 def each(body, where="true"):
+    """Return a Jinja loop that renders ``body`` for each message ``m`` that satisfies ``where``."""
     return "{% for m in messages if " + where + " %}" + body + "{% endfor %}"
 
 
@@ -18,14 +19,14 @@ def refuse(condition):
     return "{{ raise_exception('refused') if " + condition + " }}"
 
 
-ALTERNATE = each(refuse("(m.role == 'user') != (loop.index is odd)"), "m.role in 'user assistant' and not m.tool_calls")
+REQUIRE_ALTERNATING_ROLES = each(refuse("(m.role == 'user') != (loop.index is odd)"), "m.role in 'user assistant' and not m.tool_calls")
 RESTRICTED = {
     "none": TOOLS + each(TEXT + CALLS),
     "one system message": TOOLS + each(refuse("m.role == 'system' and not loop.first") + TEXT + CALLS),
     "hoists system messages": TOOLS + each(TEXT, "m.role == 'system'") + each(TEXT + CALLS, NOT_SYSTEM),
     "tools follow the system": "{% if 'system' not in messages | map(attribute='role') %}" + TOOLS + "{% endif %}"
     + each(TEXT + CALLS + "{% if m.role == 'system' %}" + TOOLS + "{% endif %}"),
-    "no system, no tools": ALTERNATE + each(refuse("m.role in 'system tool'") + TEXT),
+    "no system, no tools": REQUIRE_ALTERNATING_ROLES + each(refuse("m.role in 'system tool'") + TEXT),
     "needs a question": TOOLS + refuse("'user' not in messages | map(attribute='role')") + each(TEXT + CALLS),
     "one call, text as reasoning": TOOLS + FIRST_SYSTEM
     + "{% set rest = messages | rejectattr('role', 'eq', 'system') | list %}" + each(
@@ -35,10 +36,10 @@ RESTRICTED = {
         + "{% else %}" + TEXT + "{% endif %}",
         NOT_SYSTEM,
     ),
-    "alternates": ALTERNATE + TOOLS + each(
+    "alternates": REQUIRE_ALTERNATING_ROLES + TOOLS + each(
         refuse("m.role == 'assistant' and not m.content and not m.tool_calls") + TEXT + CALLS
     ),
-    "short ids, system last": ALTERNATE + TOOLS + each(
+    "short ids, system last": REQUIRE_ALTERNATING_ROLES + TOOLS + each(
         refuse("m.role == 'tool' and m.tool_call_id | length != 9") + "{% if not m.tool_calls %}<{{ m.role }}>"
         "{{ messages[0].content ~ '\\n\\n' if loop.last and m.role == 'user' and messages[0].role == 'system' }}"
         "{{ m.content }}{% endif %}" + CALLS,

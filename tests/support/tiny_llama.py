@@ -23,6 +23,7 @@ SMALL = {
     "intermediate": 352,
     "vocab": 512,
 }
+# Irregular dimensions: none is a power of two.
 ODD = {
     "layers": 3,
     "hidden": 72,

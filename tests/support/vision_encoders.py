@@ -15,8 +15,8 @@ from dsdpmodels.files._encoder_names import VISION_TENSOR
 from dsdpmodels.files.models_store import ModelFiles
 from tests.support.vision_models import HIDDEN, PATCH, SIDE, TinyVision
 
-CELL = 2 * PATCH
-TILE = CELL * SIDE
+CELL = 2 * PATCH  # Side, in pixels, of the square that becomes one image token.
+TILE = CELL * SIDE  # Side, in pixels, of a fixed-size encoder input.
 _HALF = {"image_mean": [0.5] * 3, "image_std": [0.5] * 3}
 _AREA = {"shortest_edge": 4 * CELL**2, "longest_edge": 400 * CELL**2}
 PROCESSORS = {
@@ -53,7 +53,7 @@ def with_processor(tiny: TinyVision) -> ModelFiles:
 
 @torch.inference_mode()
 def reference(tiny: TinyVision, picture, detail: str):
-    """Return transformers' tokens and rows. Its whole processors need torchvision, so this calls their parts."""
+    """Return transformers' tokens and embeddings. Its processors need torchvision, so this calls their parts."""
     kind = tiny.model.config.model_type
     images = image_processor(kind, detail)
     inputs = images([picture], return_tensors="pt", **{"return_row_col_info": True} if kind == "idefics3" else {})

@@ -22,14 +22,14 @@ from tests.models.block_families import FULL
 
 HIDDEN = SHAPE["hidden_size"]
 PLACEHOLDER, IMAGE_START, IMAGE_END, VIDEO, AUDIO = range(VOCABULARY, VOCABULARY + 5)
-ROWS = VOCABULARY + 32
+ROWS = VOCABULARY + 32  # Size of the embedding table, including the special tokens.
 PATCH = 4
 SIDE = 6
-"""Height and width of the grid in the families that have only one size."""
+"""Height and width of an image, in tokens, in the families that have only one size."""
 _TOWER = {"hidden_size": 32, "intermediate_size": 32, "patch_size": PATCH}
 _LAYERS = _TOWER | {"num_hidden_layers": 1, "num_attention_heads": 2}
 _SIGLIP = _LAYERS | {"image_size": 2 * PATCH * SIDE}
-_OUTER: dict[str, dict[str, Any]] = {
+_MULTIMODAL_CONFIGS: dict[str, dict[str, Any]] = {
     "idefics3": {"vision_config": _SIGLIP, "scale_factor": 2, "image_token_id": PLACEHOLDER, "pad_token_id": None},
     "qwen3_5": {
         "vision_config": _TOWER | {"depth": 1, "num_heads": 2, "out_hidden_size": HIDDEN},
@@ -91,7 +91,7 @@ class TinyVision:
         """The float32 model, whose weights are exact in bfloat16."""
         kind, fields = CASES[self.name]
         torch.manual_seed(1)
-        settings = copy.deepcopy(_OUTER[kind] | {"text_config": SHAPE | fields | {"vocab_size": ROWS}})
+        settings = copy.deepcopy(_MULTIMODAL_CONFIGS[kind] | {"text_config": SHAPE | fields | {"vocab_size": ROWS}})
         model = AutoModelForImageTextToText.from_config(AutoConfig.for_model(kind, **settings)).float().eval()
         for name, tensor in model.state_dict().items():
             if name.endswith("A_log"):  # Trained heads retain their state for hundreds of positions.

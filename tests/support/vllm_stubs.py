@@ -166,12 +166,12 @@ class RequestStates:
         self.all_token_ids.gpu[slot, : len(tokens)] = torch.tensor(tokens, dtype=torch.int32)
 
 
-def new_request(name: str, prompt: Sequence[int], said: Sequence[int] = (), **changed: Any) -> SimpleNamespace:
-    """Return a NewRequestData. ``said`` holds the tokens generated before a preemption."""
+def new_request(name: str, prompt: Sequence[int], sampled: Sequence[int] = (), **changed: Any) -> SimpleNamespace:
+    """Return a NewRequestData. ``sampled`` holds the tokens generated before a preemption."""
     plain: dict[str, Any] = {
         "req_id": name,
         "prompt_token_ids": list(prompt),
-        "prefill_token_ids": [*prompt, *said],
+        "prefill_token_ids": [*prompt, *sampled],
         "sampling_params": params(),
         "lora_request": None,
         "mm_features": [],
@@ -193,14 +193,14 @@ class Engine35:
         self.speculator, self.states, self.stream = speculator, states, list(prompt)
         speculator.add_request(self.SLOT, new_request("r", prompt))
 
-    def step(self, said: Sequence[int]) -> list[int]:
-        """Append the sampled tokens ``said``, and return the next drafts."""
-        self.stream += said
+    def step(self, sampled: Sequence[int]) -> list[int]:
+        """Append the ``sampled`` tokens, and return the next drafts."""
+        self.stream += sampled
         self.states.write(self.SLOT, self.stream)
         batch = SimpleNamespace(num_reqs=1, req_ids=["r"], idx_mapping=torch.tensor([self.SLOT], dtype=torch.int32))
         last = torch.zeros((MAX_REQUESTS, 1), dtype=torch.int64)
         last[self.SLOT] = self.stream[-1]
-        counts = torch.tensor([len(said)], dtype=torch.int32)
+        counts = torch.tensor([len(sampled)], dtype=torch.int32)
         out = self.speculator.propose(batch, {}, {}, None, None, counts, None, last, None, None, None)
         assert out.dtype == torch.int64
         drafts: list[int] = out[0].tolist()
@@ -226,11 +226,11 @@ class Engine32:
         batch = SimpleNamespace(req_ids=["r"])
         self.runner = proposer.runner = SimpleNamespace(requests={"r": self.request}, input_batch=batch)
 
-    def step(self, said: Sequence[int]) -> list[int]:
-        self.stream += said
+    def step(self, sampled: Sequence[int]) -> list[int]:
+        self.stream += sampled
         tokens = np.zeros((1, MAX_CONTEXT), np.int32)
         tokens[0, : len(self.stream)] = self.stream
-        drafts: list[list[int]] = self.proposer.propose([list(said)], np.array([len(self.stream)]), tokens)
+        drafts: list[list[int]] = self.proposer.propose([list(sampled)], np.array([len(self.stream)]), tokens)
         return drafts[0]
 
     def reach(self) -> int:

@@ -66,6 +66,7 @@ def _min_value(kind: Kind, full: bool) -> Any:
 
 
 def _one_each(*names: str) -> Any:
+    """Return a fixer that gives these optional fields one byte per token."""
     def fix(values: dict[str, Any], full: bool) -> None:
         for name in names:
             if full:
@@ -89,6 +90,7 @@ def _contract(values: dict[str, Any], full: bool) -> None:
         values["prompt"] = (0, 0)
 
 
+# Adjustments that make a sample satisfy the rules between its fields.
 _FIXES = {
     m.Contract: _contract,
     m.ModelOffer: _offer,

@@ -42,20 +42,20 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
             assert node.wait(TIMEOUT_S) == 0
 
 
-def dsdp(*words: str, text: str = "") -> subprocess.CompletedProcess[str]:
+def dsdp(*argv: str, text: str = "") -> subprocess.CompletedProcess[str]:
     """Run a command in this process, because starting another takes far longer than the response."""
     out, err = io.StringIO(), io.StringIO()
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(out), redirect_stderr(err):
         patch.setattr(sys, "stdin", io.TextIOWrapper(Pipe(text.encode())))
         try:
-            code = main(words)
+            code = main(argv)
         except SystemExit as refusal:
             code = int(refusal.code or 0)
-    return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())
+    return subprocess.CompletedProcess(argv, code, out.getvalue(), err.getvalue())
 
 
 def expected_text(*messages: str, tokens: int = LENGTH) -> str:
-    """Return the target-only output. TM-1 renders tokens as their ids."""
+    """Return the output without speculation. The test model renders tokens as their ids."""
     vocabulary = Vocabulary(TARGET)
     prompt = vocabulary.encode_chat([{"role": "user", "content": text} for text in messages])
     return " ".join(
@@ -65,18 +65,18 @@ def expected_text(*messages: str, tokens: int = LENGTH) -> str:
 
 def test_system_prompt_stop_string_and_quiet(address: str) -> None:
     stop = expected_text("Be short.", "Hi").split()[4]
-    words = ["run", "Hi", "-n", str(LENGTH), "--peer", address, "--system", "Be short.", "--stop", stop]
-    found = dsdp(*words, "--quiet")
-    assert (found.stdout, found.stderr) == (expected_text("Be short.", "Hi").partition(stop)[0] + "\n", "")
-    report = json.loads(dsdp(*words, "--json").stdout)
-    assert report["finish"] == "stop_string" and report["text"] + "\n" == found.stdout
+    argv = ["run", "Hi", "-n", str(LENGTH), "--peer", address, "--system", "Be short.", "--stop", stop]
+    result = dsdp(*argv, "--quiet")
+    assert (result.stdout, result.stderr) == (expected_text("Be short.", "Hi").partition(stop)[0] + "\n", "")
+    report = json.loads(dsdp(*argv, "--json").stdout)
+    assert report["finish"] == "stop_string" and report["text"] + "\n" == result.stdout
     assert len(report["token_ids"]) == len(report["origins"]) == report["tokens"] <= LENGTH
 
 
 def test_second_request_reports_cached_system_prompt(address: str) -> None:
     system = " ".join(map(str, range(100, 200)))
-    words = ["-n", "1", "--peer", address, "--system", system, "--json"]
-    first, second = (json.loads(dsdp("run", message, *words).stdout)["cached_tokens"] for message in ("Hi", "Bye"))
+    argv = ["-n", "1", "--peer", address, "--system", system, "--json"]
+    first, second = (json.loads(dsdp("run", message, *argv).stdout)["cached_tokens"] for message in ("Hi", "Bye"))
     prompt = Vocabulary(TARGET).encode_chat([{"role": "system", "content": system}])
     assert first == 0 and 0.9 * len(prompt) < second <= len(prompt) + 1
 
@@ -84,44 +84,44 @@ def test_second_request_reports_cached_system_prompt(address: str) -> None:
 def test_many_prompts_and_one_from_a_pipe(address: str, tmp_path: Path) -> None:
     file = tmp_path / "questions.csv"
     file.write_text("id;question\r\n1;Hi\r\n2;Naïve?\r\n", "utf-16", newline="")
-    words = ["run", "-n", str(LENGTH), "--peer", address]
-    rows = [json.loads(line) for line in dsdp(*words, "--prompts", str(file), "--json").stdout.splitlines()]
+    argv = ["run", "-n", str(LENGTH), "--peer", address]
+    rows = [json.loads(line) for line in dsdp(*argv, "--prompts", str(file), "--json").stdout.splitlines()]
     assert [(row["prompt"], row["text"]) for row in rows] == [
         ("Hi", expected_text("Hi")),
         ("Naïve?", expected_text("Naïve?")),
     ]
-    assert dsdp(*words, "--quiet", text="Hi").stdout == expected_text("Hi") + "\n"
+    assert dsdp(*argv, "--quiet", text="Hi").stdout == expected_text("Hi") + "\n"
     for wrong in (["x", "--prompts", str(file)], ["x", "--raw", "--system", "y"], ["x", "--stop", ""]):
-        assert dsdp(*words, *wrong).returncode == 2
-    other = dsdp(*words, "x", "--model", "tm-1:v=512,s=8")
+        assert dsdp(*argv, *wrong).returncode == 2
+    other = dsdp(*argv, "x", "--model", "tm-1:v=512,s=8")
     assert other.returncode == 2 and f"serves {TARGET}, not tm-1:v=512,s=8" in other.stderr
 
 
 def test_a_conversation_is_remembered(address: str) -> None:
     lines = ["Hi", "/again", "And?", "/clear", "/system Be short.", "And?", "/dance", "/etc/fstab?", "/quit", "never"]
-    found = dsdp("chat", "-n", str(LENGTH), "--peer", address, text="\n".join(lines) + "\n")
+    result = dsdp("chat", "-n", str(LENGTH), "--peer", address, text="\n".join(lines) + "\n")
     first = expected_text("Hi")
     second = expected_text("Be short.", "And?")
-    assert found.stdout.splitlines() == [
+    assert result.stdout.splitlines() == [
         first,
         first,
         expected_text("Hi", first, "And?"),
         second,
         expected_text("Be short.", "And?", second, "/etc/fstab?"),
-    ], found.stderr
-    assert "unknown command /dance" in found.stderr and found.returncode == 0
+    ], result.stderr
+    assert "unknown command /dance" in result.stderr and result.returncode == 0
 
 
 def test_first_question_may_be_an_argument(address: str) -> None:
-    found = dsdp("chat", "Hi", "-n", str(LENGTH), "--peer", address, text="And?\n")
-    assert found.stdout.splitlines() == [expected_text("Hi"), expected_text("Hi", expected_text("Hi"), "And?")], (
-        found.stderr
+    result = dsdp("chat", "Hi", "-n", str(LENGTH), "--peer", address, text="And?\n")
+    assert result.stdout.splitlines() == [expected_text("Hi"), expected_text("Hi", expected_text("Hi"), "And?")], (
+        result.stderr
     )
 
 
 def test_missing_response_is_a_failure(address: str) -> None:
-    found = dsdp("chat", "--peer", address, "--model", "tm-1:v=64,s=1", text="Hi\n")
-    assert (found.stdout, found.returncode) == ("", 1) and TARGET in found.stderr
+    result = dsdp("chat", "--peer", address, "--model", "tm-1:v=64,s=1", text="Hi\n")
+    assert (result.stdout, result.returncode) == ("", 1) and TARGET in result.stderr
 
 
 @pytest.mark.slow

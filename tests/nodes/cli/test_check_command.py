@@ -25,7 +25,7 @@ from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.live_nodes import LiveCluster
 from tests.support.scripted_model import write_scripted_model
 
-PIECES = ("Hello", " there", "\nthe same: \x1b[2J")
+RESPONSE_TOKENS = ("Hello", " there", "\nthe same: \x1b[2J")
 SEEDS = (0, 2**53 - 1, 2**53 + 1, 2**63 + 1025, 2**64 - 1)
 Document = dict[str, Any]
 Check = Callable[..., Any]
@@ -33,16 +33,16 @@ Check = Callable[..., Any]
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return str(write_scripted_model(tmp_path_factory.mktemp("models") / "parrot", PIECES))
+    return str(write_scripted_model(tmp_path_factory.mktemp("models") / "parrot", RESPONSE_TOKENS))
 
 
 @pytest.fixture(scope="module")
 def receipts(model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[Any, Document]:
     """Receipts for one prompt, keyed by the request's other options."""
     testbed, found = LiveCluster.create(tmp_path_factory.mktemp("testbed")), dict[Any, Document]()
-    hello, there, _ = range(Vocabulary(model).size)[-len(PIECES) :]
+    hello, there, _ = range(Vocabulary(model).size)[-len(RESPONSE_TOKENS) :]
     cases: dict[Any, dict[str, Any]] = {
-        "free": {},
+        "free": {},  # An unconstrained request.
         "short": {"max_tokens": 2},
         "schema": {"schema": {"const": "hello"}},
         "bias": {"logit_bias": {there: 100}, "max_tokens": 3},
@@ -50,7 +50,7 @@ def receipts(model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[Any, 
         **{seed: {"seed": seed, "temperature": 0.5, "max_tokens": 2} for seed in SEEDS},
     }
 
-    def ask(address: str) -> None:
+    def collect_receipts(address: str) -> None:
         with dsdp.connect(address, model=model, home=testbed.home, name=testbed.identity().name) as cluster:
             for name, options in cases.items():
                 answer = cluster.stream("the\x1b]0;x\x07", receipt=True, **options)
@@ -59,14 +59,14 @@ def receipts(model: str, tmp_path_factory: pytest.TempPathFactory) -> dict[Any, 
 
     async def serve() -> None:
         async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=model)) as node:
-            await trio.to_thread.run_sync(ask, str(node.address))
-            free = Receipt.parse(found["free"]).contract
+            await trio.to_thread.run_sync(collect_receipts, str(node.address))
+            base_contract = Receipt.parse(found["free"]).contract
             for name, changes in {
                 "early stop": {"stop_tokens": (hello,)},
                 "no stop": {"stop_tokens": (), "max_tokens": 6},
                 "context full": {"stop_tokens": (), "max_tokens": 10**6},
             }.items():
-                async with open_session(node, replace(free, **changes), receipt=True) as session:
+                async with open_session(node, replace(base_contract, **changes), receipt=True) as session:
                     await session.finish()
                 found[name] = receipt_of(session, testbed.cluster.certificate).document()
 
@@ -103,7 +103,7 @@ def test_prompt_and_response_are_shown(receipts: dict[Any, Document], check: Che
         "the same: parrot reproduces all 4 tokens on this machine",
     ]
     report = check(receipts["free"], "--json")
-    assert (report["prompt"], report["answer"]) == ("user: the\x1b]0;x\x07\n", "".join(PIECES))
+    assert (report["prompt"], report["answer"]) == ("user: the\x1b]0;x\x07\n", "".join(RESPONSE_TOKENS))
     assert (report["finish"], report["bound_by"], report["forced_tokens"]) == ("stop_token", [], 0)
 
 
@@ -143,12 +143,12 @@ def test_a_gpu_does_not_take_the_model_from_the_receipts_engine(
 def test_the_receipt_chooses_the_packing_version(model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     testbed, file = LiveCluster.create(tmp_path), tmp_path / "receipt.json"
 
-    async def ask() -> None:
+    async def collect_receipts() -> None:
         async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=f"{model}:q4")) as node:
             where = ["--peer", str(node.address), "--home", str(tmp_path), "--name", testbed.identity().name]
             await trio.to_thread.run_sync(main, ["run", "the", "-m", f"{model}:q4", "--receipt", str(file), *where])
 
-    trio.run(ask)
+    trio.run(collect_receipts)
     assert PACKING_CLASS in file.read_text("utf-8")
     monkeypatch.setenv(PACKING, "1")
     assert main(["check", str(file), "--model", f"{model}:q4", "--home", str(tmp_path)]) == 0
@@ -167,7 +167,7 @@ def test_unsigned_fields_do_not_look_verified(receipts: dict[Any, Document], che
     assert note == f"not checked: the file calls the model {name!r}, but that name is not signed"
     assert verdict == "the same: parrot reproduces all 4 tokens on this machine" and "owe" not in str(lines)
     report = check(forged, "--json")
-    assert (report["model"], report["model_in_file"], report["answer"]) == ("parrot", name, "".join(PIECES))
+    assert (report["model"], report["model_in_file"], report["answer"]) == ("parrot", name, "".join(RESPONSE_TOKENS))
 
 
 @pytest.mark.parametrize("number", [float, lambda digits: int(float(digits))])

@@ -27,7 +27,7 @@ from reference_nodes.cli.run_command import Shower
 from reference_nodes.text._session_stats import Generation, drafter_list, summary
 from reference_nodes.text.vocabulary import Vocabulary
 
-TM1 = "tm-1:v=512,s=7"
+TEST_MODEL = "tm-1:v=512,s=7"
 
 
 @pytest.fixture(autouse=True)
@@ -36,7 +36,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "home"
 
 
-def usage(*argv: str) -> int:
+def parser_exit_code(*argv: str) -> int:
     """Return argparse's exit code."""
     with pytest.raises(SystemExit) as caught:
         main(argv)
@@ -63,7 +63,7 @@ def test_missing_model_is_a_one_line_error_everywhere(capsys: pytest.CaptureFixt
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_every_command_explains_itself_with_examples(command: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert usage(command, "--help") == 0
+    assert parser_exit_code(command, "--help") == 0
     text = capsys.readouterr().out
     assert "examples:" in text
     assert f"dsdp {command}" in text.split("examples:")[1]
@@ -71,14 +71,14 @@ def test_every_command_explains_itself_with_examples(command: str, capsys: pytes
 
 @pytest.mark.parametrize("command", ["up", "serve", "run", "chat"])
 def test_long_help_starts_with_everyday_options(command, capsys) -> None:
-    assert usage(command, "--help") == 0
+    assert parser_exit_code(command, "--help") == 0
     first, _, rest = capsys.readouterr().out.partition("\noptions:\n")[2].partition("\n\n")
     assert "--model" in first and first.count("\n  -") <= 10 and "\nnetworking:\n  --" in rest
 
 
 def test_the_overview_names_every_command(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    assert usage("--help") == 0
+    assert parser_exit_code("--help") == 0
     text = capsys.readouterr().out
     assert all(text.count(f"\n  {name} ") == 1 for name in COMMANDS)
     assert "\neveryday commands:\n  up " in text and max(map(len, text.splitlines())) <= 80
@@ -105,7 +105,7 @@ def test_the_overview_names_every_command(capsys: pytest.CaptureFixture[str], mo
 def test_a_wrong_command_line_is_refused_with_the_reason(
     argv: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert usage(*argv) == 2
+    assert parser_exit_code(*argv) == 2
     assert message in capsys.readouterr().err
 
 
@@ -141,8 +141,8 @@ def test_sampling_becomes_integers() -> None:
         (["status", "--no-mdns"], 1, "`dsdp up` starts a cluster here"),
         (["pull", "gpt-9"], 1, "no model 'gpt-9' to pull; known: smollm2"),
         (["demo", "--model", "nonsense"], 1, "neither a known model nor an existing path"),
-        (["demo", "--model", TM1, "--drafters", ","], 2, "give a number, or names"),
-        (["demo", "--model", TM1, "--temperature", "-1"], 2, "temperature = -1.0"),
+        (["demo", "--model", TEST_MODEL, "--drafters", ","], 2, "give a number, or names"),
+        (["demo", "--model", TEST_MODEL, "--temperature", "-1"], 2, "temperature = -1.0"),
         (["demo", "--model", "tm-1:v=3", "--drafters", "0"], 1, "must be in 8.."),
         (["bench", "speed", "--prompts", "none.jsonl"], 2, "cannot read prompts from none.jsonl"),
     ],
@@ -187,14 +187,14 @@ def test_the_version_needs_no_packages() -> None:
 
 
 def test_an_unknown_option_shows_the_commands_own_usage(capsys: pytest.CaptureFixture[str]) -> None:
-    assert usage("run", "hi", "--colour") == 2
+    assert parser_exit_code("run", "hi", "--colour") == 2
     message = capsys.readouterr().err
     assert message.startswith("usage: dsdp run") and "unrecognized arguments: --colour" in message
 
 
 @pytest.mark.parametrize("wrong", ["-1", "nan", "inf", "soon"])
 def test_invalid_duration_is_rejected(wrong: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert usage("run", "hi", f"--wait={wrong}") == 2
+    assert parser_exit_code("run", "hi", f"--wait={wrong}") == 2
     assert "use a number of seconds, 0 or more" in capsys.readouterr().err
 
 
@@ -284,8 +284,8 @@ def test_a_file_without_prompts_is_refused(tmp_path: Path) -> None:
 
 
 def test_tm1_text_is_token_ids() -> None:
-    vocabulary = Vocabulary(f"{TM1},a=1")
-    assert (vocabulary.name, vocabulary.size) == (TM1, 512)
+    vocabulary = Vocabulary(f"{TEST_MODEL},a=1")
+    assert (vocabulary.name, vocabulary.size) == (TEST_MODEL, 512)
     ids = vocabulary.encode(Prompt("ab"))
     assert ids == [4 + 97, 4 + 98]
     stream = vocabulary.stream()
@@ -304,12 +304,12 @@ def test_a_drafter_has_no_text_of_its_own() -> None:
 @pytest.mark.parametrize(
     ("text", "model", "names"),
     [
-        ("0", TM1, []),
+        ("0", TEST_MODEL, []),
         ("2", "smollm2", ["smollm2:q4", "ngram"]),
         ("4", "smollm2", ["smollm2:q4", "ngram", "ngram:3-1", "smollm2:q4"]),
         ("1", "some/model.gguf", ["ngram"]),
         ("ngram, smollm2-draft", "smollm2", ["ngram", "smollm2-draft"]),
-        ("tm-1:v=512,s=7,a=52429,d=1,ngram", TM1, ["tm-1:v=512,s=7,a=52429,d=1", "ngram"]),
+        ("tm-1:v=512,s=7,a=52429,d=1,ngram", TEST_MODEL, ["tm-1:v=512,s=7,a=52429,d=1", "ngram"]),
     ],
 )
 def test_drafters_are_a_number_or_names(text: str, model: str, names: list[str]) -> None:
@@ -385,7 +385,7 @@ def test_text_is_coloured_by_who_proposed_it(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.delenv("NO_COLOR", raising=False)
     monkeypatch.setenv("FORCE_COLOR", "1")
     out = io.StringIO()
-    shower = Shower(Vocabulary(TM1), Painter(out))
+    shower = Shower(Vocabulary(TEST_MODEL), Painter(out))
     shower((11, 12, 13), bytes([0, 1, 2]))
     shower.finish()
     assert shower.text == "11 12 13"

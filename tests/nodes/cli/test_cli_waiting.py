@@ -15,6 +15,7 @@ class Terminal(io.StringIO):
         return True
 
 
+# Waiting(queue position, prefilled tokens, prompt tokens). None means that the wait is over.
 UPDATES = (Waiting(3, 0, 6000), Waiting(1, 0, 6000), Waiting(0, 64, 6000), Waiting(0, 128, 6000), None, None)
 
 
@@ -42,6 +43,7 @@ def test_file_gets_one_line_per_queue_position() -> None:
     ]
 
 
+# Prints a response to stdout in two chunks, with status and log lines on stderr before, between and after them.
 SCRIPT = """
 import logging
 from dsdproto.roles.client import Waiting

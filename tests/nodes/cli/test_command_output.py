@@ -33,6 +33,7 @@ from tests.nodes.control.up_cluster import Swarm, in_swarm
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, drafter, in_trio
 
 RELEASED = Path(__file__).parents[2] / "released" / "status-0.3.0.json"
+# The `dsdp up` section of a status document: nothing in progress, no error, and no failover if a machine dies.
 UP_STATUS = {
     "model": TARGET,
     "why": "first",
@@ -43,6 +44,8 @@ UP_STATUS = {
 
 
 class FakeController:
+    """A stub for a node's ``dsdp up`` controller, which reports a fixed status and cannot change the model."""
+
     def document(self) -> dict[str, Any]:
         return UP_STATUS
 
@@ -64,8 +67,8 @@ def released() -> list[Any]:
     return list(json.loads(RELEASED.read_text("utf-8")))
 
 
-async def run_cli(capsys: pytest.CaptureFixture[str], node: Node, *words: str) -> str:
-    await trio.to_thread.run_sync(main, [*words, "--peer", str(node.address)])
+async def run_cli(capsys: pytest.CaptureFixture[str], node: Node, *argv: str) -> str:
+    await trio.to_thread.run_sync(main, [*argv, "--peer", str(node.address)])
     return "".join(capsys.readouterr())
 
 
@@ -162,12 +165,12 @@ async def test_doctor_calls_a_machine_by_its_name(
 async def test_status_names_missing_members_and_lost_models(
     testbed: LiveCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async def status(*words: str) -> tuple[int, str]:
-        code = await trio.to_thread.run_sync(main, ["status", *words, "--peer", str(leader.address)])
+    async def status(*argv: str) -> tuple[int, str]:
+        code = await trio.to_thread.run_sync(main, ["status", *argv, "--peer", str(leader.address)])
         return code, capsys.readouterr().out
 
     async with open_node(testbed.config(Role.LEADER)) as leader, trio.open_nursery() as nursery:
-        assert [(await status(*words))[0] for words in ([], ["--check"])] == [0, 1]
+        assert [(await status(*argv))[0] for argv in ([], ["--check"])] == [0, 1]
         two, three = [
             await BackgroundNode.start(nursery, testbed.config(Role.VERIFIER, target=model, peers=(leader.address,)))
             for model in (TARGET, "tm-1:v=512,s=8")

@@ -206,7 +206,7 @@ def test_a_leader_that_is_not_there_is_named(dsdp: Start, capsys: pytest.Capture
 
 @pytest.mark.slow
 def test_killed_and_stopped_drafters_change_no_token(tmp_path: Path) -> None:
-    terms = contract(400, 0.8)
+    request = contract(400, 0.8)
 
     async def scenario() -> None:
         members = members_for(TARGET, [drafter(1), drafter(2), drafter(3)])
@@ -222,10 +222,10 @@ def test_killed_and_stopped_drafters_change_no_token(tmp_path: Path) -> None:
                 if before < 200 <= seen:
                     os.kill(stopped, signal.SIGSTOP)
 
-            done = await generate(cluster.node, terms, leader=cluster.leader, show=inject_faults)
-            assert tuple(done.tokens) == target_only(terms)
+            done = await generate(cluster.node, request, leader=cluster.leader, show=inject_faults)
+            assert tuple(done.tokens) == target_only(request)
             os.kill(stopped, signal.SIGCONT)
-            again = await generate(cluster.node, terms, leader=cluster.leader)
+            again = await generate(cluster.node, request, leader=cluster.leader)
             assert again.tokens == done.tokens
 
     trio.run(with_timeout, scenario)

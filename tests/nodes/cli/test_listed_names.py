@@ -38,11 +38,12 @@ from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
 
+# Ways to name a model: a hub repository, a built-in alias, a GGUF file on the hub, a local folder or a local GGUF file.
 KINDS = ["hub", "short", "hub-gguf", "folder", "gguf"]
-every_model = pytest.mark.parametrize("typed", [kind + form for kind in KINDS for form in ("", Q4)], indirect=True)
+every_model = pytest.mark.parametrize("typed", [kind + suffix for kind in KINDS for suffix in ("", Q4)], indirect=True)
 
 
-def in_cache(cache: Path, repository: str) -> Path:
+def make_hub_snapshot(cache: Path, repository: str) -> Path:
     folder = cache / f"models--{repository.replace('/', '--')}"
     (folder / "refs").mkdir(parents=True)
     (folder / "refs" / "main").write_text("0" * 40)
@@ -65,13 +66,13 @@ def serve_once(name):
 
 @pytest.fixture
 def typed(request, tmp_path):
-    """What a user has typed for a model that this machine has served once."""
+    """The ``--model`` argument, as a user would type it, of a model that this machine has served once."""
     kind, cache = request.param.removesuffix(Q4), tmp_path / "cache"
     if kind in ("hub", "short"):
         name = "acme/tiny" if kind == "hub" else "smollm2-360m"
-        shutil.copytree(write_folder(tmp_path / "source"), in_cache(cache, ALIASES.get(name, name)), dirs_exist_ok=True)
+        shutil.copytree(write_folder(tmp_path / "source"), make_hub_snapshot(cache, ALIASES.get(name, name)), dirs_exist_ok=True)
     elif kind == "hub-gguf":
-        write_gguf(in_cache(cache, "acme/tiny-GGUF") / "tiny-F32.gguf")
+        write_gguf(make_hub_snapshot(cache, "acme/tiny-GGUF") / "tiny-F32.gguf")
         name = "acme/tiny-GGUF:f32"
     else:
         name = str(write_folder(tmp_path / "my.model") if kind == "folder" else write_gguf(tmp_path / "my.model.gguf"))
@@ -80,7 +81,7 @@ def typed(request, tmp_path):
     return name
 
 
-def spellings_of(typed):
+def all_names_of(typed):
     """All spellings of that model: as typed, in `dsdp models`, and in `dsdp status` and the APIs."""
     files = locate(typed)
     stored = [each.name for each in _model_info.stored() if served_name(each.name) == files.name]
@@ -90,7 +91,7 @@ def spellings_of(typed):
 @pytest.mark.usual("hub", "short:q4", "hub-gguf:q4", "folder:q4", "gguf")
 @every_model
 def test_each_spelling_names_the_same_files_in_each_command(typed, tmp_path, capsys):
-    files, names = locate(typed), spellings_of(typed)
+    files, names = locate(typed), all_names_of(typed)
     assert locate(on_disk()[files.name]) == files
     shutil.copytree(tmp_path, backup := tmp_path.with_name(f"{tmp_path.name}-backup"))
     for name in names:
@@ -112,7 +113,7 @@ async def test_each_name_works_in_each_api(typed, tmp_path):
     async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=typed)) as node:
         server = await node.nursery.start(serve_http, node, HttpOptions(port=0))
         assert [each["id"] for each in (await ask(server, "GET", "/v1/models"))[2]["data"]] == [served]
-        for name in spellings_of(typed):
+        for name in all_names_of(typed):
             chat = {"model": name, "messages": [{"role": "user", "content": "Hi"}]}
             for path, body in {
                 "/v1/completions": {"model": name, "prompt": "Hi", "max_tokens": 1},
@@ -124,13 +125,13 @@ async def test_each_name_works_in_each_api(typed, tmp_path):
                 status, _, answer = await ask(server, "POST", path, body)
                 assert (status, answer.get("model")) == (200, served), (path, name, answer)
             assert (await ask(server, "POST", "/api/show", {"model": name}))[0] == 200
-            words = ["run", "Hi", "-n", "1", "--model", name, "--peer", node.address]
-            assert await trio.to_thread.run_sync(main, words) == 0, name
+            argv = ["run", "Hi", "-n", "1", "--model", name, "--peer", node.address]
+            assert await trio.to_thread.run_sync(main, argv) == 0, name
 
 
 @pytest.mark.parametrize("typed", ["folder", "gguf:q4"], indirect=True)
 def test_pulling_a_local_model_reports_its_path(typed, capsys):
-    for name in spellings_of(typed):
+    for name in all_names_of(typed):
         assert main(["pull", name]) == 0 and typed.removesuffix(Q4) in capsys.readouterr().out
 
 
@@ -203,7 +204,7 @@ def test_ollama_model_keeps_its_name_and_its_file(tmp_path, monkeypatch):
 
 
 def test_registered_folder_is_not_chosen_as_a_draft_model(tmp_path):
-    write_folder(in_cache(tmp_path / "cache", "acme/tiny"))
+    write_folder(make_hub_snapshot(tmp_path / "cache", "acme/tiny"))
     assert main(["pull", str(write_folder(tmp_path / "private"))]) == 0
     assert list(relatives(locate("acme/tiny"))) == ["acme/tiny"]
 
@@ -222,7 +223,7 @@ def test_letter_case_does_not_matter(typed):
 
 @in_trio
 async def test_hub_model_is_announced_as_the_cluster_spells_it(tmp_path):
-    write_gguf(in_cache(tmp_path / "cache", "Acme/Tiny") / "Tiny-F32.gguf")
+    write_gguf(make_hub_snapshot(tmp_path / "cache", "Acme/Tiny") / "Tiny-F32.gguf")
     assert locate("acme/tiny").name == "acme/tiny:Tiny-F32.gguf"
     node = SimpleNamespace(upkeep=ControllerStub("acme/tiny", ["Acme/Tiny", "acme/tiny"]))
     assert await loadable(node) == [await full_name(node, "Acme/Tiny", [])] == ["acme/tiny"]
@@ -231,7 +232,7 @@ async def test_hub_model_is_announced_as_the_cluster_spells_it(tmp_path):
 @pytest.mark.parametrize("second", ["F16", "Q4_K_M"])
 @in_trio
 async def test_abbreviation_does_not_follow_the_loaded_file(second, tmp_path):
-    snapshot = in_cache(tmp_path / "cache", "acme/e")
+    snapshot = make_hub_snapshot(tmp_path / "cache", "acme/e")
     names = [f"acme/e:{write_bert_gguf(snapshot / f'e-{kind}.gguf').name}" for kind in ("Q8_0", second)]
     expected = names[1] if second == "Q4_K_M" else None
     assert getattr(find_model("acme/e", stored_models()), "name", None) == expected
@@ -246,7 +247,7 @@ async def test_abbreviation_does_not_follow_the_loaded_file(second, tmp_path):
 
 
 def test_link_is_served_under_its_own_name(tmp_path):
-    snapshot = write_folder(in_cache(tmp_path / "cache", "acme/tiny"))
+    snapshot = write_folder(make_hub_snapshot(tmp_path / "cache", "acme/tiny"))
     links = [tmp_path / "mine.v1", tmp_path / "cache" / "mine.v1"]
     for link in links:
         link.symlink_to(snapshot)
@@ -260,7 +261,7 @@ def test_link_is_served_under_its_own_name(tmp_path):
 
 @pytest.mark.parametrize("moved", ["", "blobs"])
 def test_remove_follows_a_repository_to_another_disk(moved, tmp_path):
-    snapshot = in_cache(tmp_path / "cache", "acme/tiny")
+    snapshot = make_hub_snapshot(tmp_path / "cache", "acme/tiny")
     root = snapshot.parents[1]
     (root / "blobs").mkdir()
     size = write_gguf(root / "blobs" / "abc").stat().st_size

@@ -20,6 +20,7 @@ from tests.support.tiny_hf import write_folder, write_tokenizer
 
 @pytest.fixture
 def empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start with an empty model store and hub cache."""
     from huggingface_hub import constants
 
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))

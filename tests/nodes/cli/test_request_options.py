@@ -37,7 +37,7 @@ OPTIONS = {
     "--drafters": "3",
     "--followers": "2",
     "--wait": "41",
-    "--patience": "17",
+    "--patience": "17",  # Seconds allowed for resuming an interrupted response.
     "--commit": "quorum",
 }
 CLIENT_ONLY = {"--stop", "--quiet", "--name", "--home", "--peer", "--interface", "--no-mdns", "--help"}
@@ -49,7 +49,7 @@ IMAGES = {"--image", "--image-detail"}
 RUN_ONLY = {"--raw": [], "--json": [], "--schema": ["a.json"], "--receipt": ["a.json"], "--prompts": ["a.txt"]}
 
 
-class Keyboard(io.StringIO):
+class TtyInput(io.StringIO):
     def isatty(self) -> bool:
         return True
 
@@ -65,17 +65,18 @@ class RecordedRequests:
     sessions: list[dict[str, Any]]
     """arguments of ``open_session``"""
 
-    async def command(self, *words: str) -> int:
-        sys.stdin = Keyboard("Hi\n" if words[0] == "run" else "")
+    async def command(self, *argv: str) -> int:
+        sys.stdin = TtyInput("Hi\n" if argv[0] == "run" else "")
         where = ["--home", str(self.testbed.home), "--name", self.name, *(f"--peer={peer}" for peer in self.peers)]
-        return await trio.to_thread.run_sync(main, [*words, *where])
+        return await trio.to_thread.run_sync(main, [*argv, *where])
 
 
 Serve = Callable[..., Any]
 
 
 @pytest.fixture
-def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve:
+def open_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve:
+    """A context manager factory that runs a cluster, and records the requests at its leaders and the client."""
     testbed, opens, sessions = LiveCluster.create(tmp_path), list[Open](), list[dict[str, Any]]()
     leader_open, client_open = opening.open_session, _response.open_session
     monkeypatch.setattr(opening, "open_session", lambda *all: (opens.append(all[2]), leader_open(*all))[1])
@@ -113,7 +114,7 @@ def test_no_option_is_without_a_test(command: str) -> None:
 
 
 @in_trio
-async def test_options_reach_the_cluster(served: Serve, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_options_reach_the_cluster(open_cluster: Serve, capsys: pytest.CaptureFixture[str]) -> None:
     contract = replace(
         make_contract(vocabulary(), prompt("Be short.", "Hi"), max_tokens=9, model=TARGET),
         sampling=Sampling(method=Method.COUPLED, temperature=32768, top_k=7, top_p=49152, seed=2**64 - 1),
@@ -122,27 +123,27 @@ async def test_options_reach_the_cluster(served: Serve, capsys: pytest.CaptureFi
     )
     expected = " ".join(map(str, target_only(contract)))
     stop = " ".join(expected.split()[4:6])
-    async with served(3) as recorded:
-        for way, words in INVOCATIONS.items():
+    async with open_cluster(3) as recorded:
+        for invocation, argv in INVOCATIONS.items():
             given = [word for pair in OPTIONS.items() for word in pair]
-            assert await recorded.command(*words, *given, "--stop", stop, "--quiet") == 0
+            assert await recorded.command(*argv, *given, "--stop", stop, "--quiet") == 0
             received, session = recorded.opens.pop(), recorded.sessions.pop()
-            assert (received.contract, received.max_drafters, received.followers) == (contract, 3, 2), way
-            assert received.retention_s == (None if way == "run" else 86400), way
-            assert (session["wait"], session["patience"]) == (41, 17), way
+            assert (received.contract, received.max_drafters, received.followers) == (contract, 3, 2), invocation
+            assert received.retention_s == (None if invocation == "run" else 86400), invocation
+            assert (session["wait"], session["patience"]) == (41, 17), invocation
             out, err = capsys.readouterr()
-            assert (out.replace("> ", ""), err) == (expected.partition(stop)[0] + "\n", ""), way
+            assert (out.replace("> ", ""), err) == (expected.partition(stop)[0] + "\n", ""), invocation
 
-            assert await recorded.command(*words, "-q", "-n", "2", "--followers", "0", "--drafters", "0") == 0
-            assert (recorded.opens[-1].max_drafters, recorded.opens[-1].followers) == (0, None), way
+            assert await recorded.command(*argv, "-q", "-n", "2", "--followers", "0", "--drafters", "0") == 0
+            assert (recorded.opens[-1].max_drafters, recorded.opens[-1].followers) == (0, None), invocation
             capsys.readouterr()
 
 
 @in_trio
-async def test_only_chats_without_sampling_options_get_chat_defaults(served: Serve) -> None:
-    async with served() as recorded:
-        for words in (["run"], ["chat", "Hi"], ["chat", "Hi", "--seed", "0"], ["run", "Hi"]):
-            assert await recorded.command(*words, "--stop", " ") == 0
+async def test_only_chats_without_sampling_options_get_chat_defaults(open_cluster: Serve) -> None:
+    async with open_cluster() as recorded:
+        for argv in (["run"], ["chat", "Hi"], ["chat", "Hi", "--seed", "0"], ["run", "Hi"]):
+            assert await recorded.command(*argv, "--stop", " ") == 0
         first, second, seeded, single = (received.contract for received in recorded.opens)
     for chat in (first, second):
         assert (chat.sampling.temperature, chat.sampling.top_k) == (45875, 40)
@@ -155,22 +156,22 @@ async def test_only_chats_without_sampling_options_get_chat_defaults(served: Ser
 
 @pytest.mark.parametrize(("voters", "profile"), [(1, CommitProfile.SOLO), (3, CommitProfile.QUORUM)])
 @in_trio
-async def test_auto_takes_a_quorum_where_there_are_three_voters(served: Serve, voters: int, profile: int) -> None:
-    async with served(voters) as recorded:
-        for words in INVOCATIONS.values():
-            assert await recorded.command(*words, "-n", "2", "--commit", "auto") == 0
+async def test_auto_takes_a_quorum_where_there_are_three_voters(open_cluster: Serve, voters: int, profile: int) -> None:
+    async with open_cluster(voters) as recorded:
+        for argv in INVOCATIONS.values():
+            assert await recorded.command(*argv, "-n", "2", "--commit", "auto") == 0
         assert [received.contract.commit_profile for received in recorded.opens] == [profile] * len(INVOCATIONS)
 
 
 @in_trio
-async def test_unavailable_option_is_rejected_by_name(served: Serve, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_unavailable_option_is_rejected_by_name(open_cluster: Serve, capsys: pytest.CaptureFixture[str]) -> None:
     other = "tm-1:v=512,s=8"  # with the vocabulary of the one that is served
-    async with served() as recorded:
-        for way, words in INVOCATIONS.items():
-            assert await recorded.command(*words, "--model", other) != 0
-            assert other in capsys.readouterr().err, way
+    async with open_cluster() as recorded:
+        for invocation, argv in INVOCATIONS.items():
+            assert await recorded.command(*argv, "--model", other) != 0
+            assert other in capsys.readouterr().err, invocation
             # Only the leader knows all of its verifiers, so the refusal comes from there.
-            assert recorded.opens.pop().contract.model == other, way
+            assert recorded.opens.pop().contract.model == other, invocation
         for option in RUN_ONLY.keys() - {"--prompts"}:
             assert await recorded.command("run", option, *RUN_ONLY[option]) == 2
             assert option in capsys.readouterr().err
@@ -179,26 +180,26 @@ async def test_unavailable_option_is_rejected_by_name(served: Serve, capsys: pyt
         assert not recorded.opens
 
 
-@pytest.mark.parametrize("way", INVOCATIONS)
-def test_network_options_are_applied(way: str, tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
+@pytest.mark.parametrize("invocation", INVOCATIONS)
+def test_network_options_are_applied(invocation: str, tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
     testbed = LiveCluster.create(tmp_path)
-    monkeypatch.setattr(sys, "stdin", Keyboard("Hi\n"))
-    words = [*INVOCATIONS[way], "--home", str(tmp_path), "--name", testbed.identity().name, "--interface", "nowhere0"]
-    assert main(words) == 1 and "nowhere0" in capsys.readouterr().err
-    assert main([*words, "--no-mdns", "--wait", "0"]) == 1 and "within 0 s" in capsys.readouterr().err
+    monkeypatch.setattr(sys, "stdin", TtyInput("Hi\n"))
+    argv = [*INVOCATIONS[invocation], "--home", str(tmp_path), "--name", testbed.identity().name, "--interface", "nowhere0"]
+    assert main(argv) == 1 and "nowhere0" in capsys.readouterr().err
+    assert main([*argv, "--no-mdns", "--wait", "0"]) == 1 and "within 0 s" in capsys.readouterr().err
 
 
 @in_trio
-async def test_run_asks_for_more_tokens_than_the_context_holds(served: Serve, capsys: Any) -> None:
+async def test_run_asks_for_more_tokens_than_the_context_holds(open_cluster: Serve, capsys: Any) -> None:
     """The limit is in the contract, and so in receipts, as it was typed."""
-    async with served() as recorded:
+    async with open_cluster() as recorded:
         assert await recorded.command("run", "Hi", "--raw", "--json", "--stop", " ", "-n", str(2**32 - 1)) == 0
         assert recorded.opens[0].contract.max_tokens == 2**32 - 1
         assert json.loads(capsys.readouterr().out)["finish"] == "stop_string"
 
 
 @in_trio
-async def test_python_has_the_same_counts(served: Serve) -> None:
+async def test_python_api_passes_drafter_follower_and_quorum_options(open_cluster: Serve) -> None:
     def use(recorded: RecordedRequests) -> None:
         with dsdp.connect(*recorded.peers, home=recorded.testbed.home, name=recorded.name) as cluster:
             cluster.stream("Hi", max_tokens=2).read()
@@ -208,7 +209,7 @@ async def test_python_has_the_same_counts(served: Serve) -> None:
                 with pytest.raises(dsdp.Error, match=f"{next(iter(wrong))} = "):
                     cluster.stream("Hi", **wrong)
 
-    async with served(3) as recorded:
+    async with open_cluster(3) as recorded:
         await trio.to_thread.run_sync(use, recorded)
         received = [(each.max_drafters, each.followers, each.contract.commit_profile) for each in recorded.opens]
         assert received == [(8, 1, CommitProfile.SOLO), (1, None, CommitProfile.QUORUM), (0, 1, CommitProfile.SOLO)]

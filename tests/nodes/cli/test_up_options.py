@@ -68,8 +68,8 @@ class Machine:
         on_started()
         return 0
 
-    def up(self, *words: str, code: int = 0) -> argparse.Namespace:
-        exit_code = main(["up", *words])
+    def up(self, *argv: str, code: int = 0) -> argparse.Namespace:
+        exit_code = main(["up", *argv])
         self.output = "".join(self._capsys.readouterr())
         assert exit_code == code, self.output
         return self.args
@@ -89,14 +89,14 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
     return made
 
 
-def fail() -> None:
+def raise_listen_error() -> None:
     raise NodeError("cannot listen on port 7300.")
 
 
 def test_each_option_is_saved_and_can_be_forgotten(machine: Machine) -> None:
     plain = machine.up()
     actions = savable_options(make_parser(["up"]).parse_args(["up"]).parser)
-    assert not machine.file.exists() and not plain.typed
+    assert not machine.file.exists() and not plain.typed  # No option came from the command line.
     for key, value in SAMPLE_OPTIONS.items():
         dest = actions[key].dest
         first = machine.up(f"--{key}", *([value] if value else []))
@@ -120,22 +120,22 @@ def test_explicit_default_overrides_saved_option(machine: Machine) -> None:
 
 def test_the_former_name_of_assist_prefill_works_everywhere(machine: Machine) -> None:
     assert machine.up("--read-prompts").read_prompts and machine.saved_options() == {"assist-prefill": True}
-    for words, after in (
+    for argv, after in (
         ([], {"read-prompts": True}),
         (["--assist-prefill"], {"assist-prefill": True}),
         (["--forget", "assist-prefill"], {}),
         (["--forget", "read-prompts"], {}),
     ):
         machine.file.write_text("read-prompts = true\n")
-        args = machine.up(*words)
+        args = machine.up(*argv)
         assert machine.saved_options() == after and args.read_prompts == bool(after)
         assert args.kept["options"] == ({"assist-prefill": True, "read-prompts": True} if after else {})
 
 
 def test_a_key_is_never_shown(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_API_KEY", "newer")
-    for words in (["--api-key", "s3cret"], []):
-        args = machine.up(*words)
+    for argv in (["--api-key", "s3cret"], []):
+        args = machine.up(*argv)
         assert args.api_key == "s3cret" and "s3cret" not in machine.output + str(args.kept)
     assert "$DSDP_API_KEY is ignored, because --api-key is saved" in machine.output
     assert os.name == "nt" or stat.S_IMODE(machine.file.stat().st_mode) == 0o600
@@ -208,7 +208,7 @@ def test_invalid_toml_is_preserved_until_reset(machine: Machine) -> None:
 
 def test_a_start_that_fails_keeps_nothing(machine: Machine) -> None:
     machine.up("--port", "7300")
-    machine.on_start = fail
+    machine.on_start = raise_listen_error
     machine.up("--model", "typo", "--peer", "a:1", code=1)
     assert (
         machine.saved_options() == {"port": 7300}
@@ -219,11 +219,11 @@ def test_a_start_that_fails_keeps_nothing(machine: Machine) -> None:
 @in_trio
 async def test_join_saves_network_options_and_drops_the_old_model(machine: Machine, tmp_path: Path) -> None:
     await trio.to_thread.run_sync(machine.up, "--model", "tm-1", "--threads", "2")
-    machine.on_start = fail
+    machine.on_start = raise_listen_error
     async with offering(trust.init_cluster(cluster_dir(tmp_path / "other"), "other")) as (token, _):
         await trio.to_thread.run_sync(lambda: machine.up(token.encode(), "--interface", "typo0", code=1))
-        words = token.encode(), "--peer", "a:1", "--interface", "127.0.0.1", "--port", "7300"
-        args = await trio.to_thread.run_sync(lambda: machine.up(*words, code=1))
+        argv = token.encode(), "--peer", "a:1", "--interface", "127.0.0.1", "--port", "7300"
+        args = await trio.to_thread.run_sync(lambda: machine.up(*argv, code=1))
     assert args.model is None and "not saved, because the start failed: --port 7300" in machine.output
     assert machine.saved_options() == {"threads": 2, "peer": ["a:1"], "interface": ["127.0.0.1"]}
 

@@ -14,9 +14,10 @@ from reference_nodes.text.catalogue import Catalogue
 from tests.nodes.control.up_cluster import in_swarm
 from tests.support.live_nodes import TARGET
 
-OTHER = "tm-1:v=256,s=3"
-THIRD = "tm-1:v=512,s=4"
-SOURCES = {name: name for name in (TARGET, OTHER, THIRD)}
+SECOND_MODEL = "tm-1:v=256,s=3"
+THIRD_MODEL = "tm-1:v=512,s=4"
+# The test models that a machine can load on demand, as {served name: location}.
+SOURCES = {name: name for name in (TARGET, SECOND_MODEL, THIRD_MODEL)}
 
 
 @in_swarm
@@ -28,7 +29,7 @@ async def test_busy_models_take_turns_in_one_slot(swarm, monkeypatch: pytest.Mon
 
     async def poll(name):
         while True:
-            await catalogue.find(name)
+            await catalogue.find(name)  # Waits until the model is loaded.
             await swarm.ask(one, name)
             if turns[-1:] != [name]:
                 turns.append(name)
@@ -40,7 +41,7 @@ async def test_busy_models_take_turns_in_one_slot(swarm, monkeypatch: pytest.Mon
             nursery.start_soon(poll, name)
         await swarm.until(lambda: len(turns) == 5, 60)
         nursery.cancel_scope.cancel()
-    assert turns == [TARGET, OTHER, THIRD, TARGET, OTHER]
+    assert turns == [TARGET, SECOND_MODEL, THIRD_MODEL, TARGET, SECOND_MODEL]
 
 
 @in_swarm
@@ -51,7 +52,7 @@ async def test_abandoned_request_evicts_nothing(swarm, monkeypatch: pytest.Monke
     await trio.sleep(1)
     await swarm.ask(one)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(Catalogue(one.node).find, OTHER)
+        nursery.start_soon(Catalogue(one.node).find, SECOND_MODEL)
         await swarm.until(lambda: one.state.loading, 2)
         nursery.cancel_scope.cancel()
     await trio.sleep(3 * _targets.EVICTION_DELAY_S)
@@ -64,15 +65,15 @@ async def test_keep_alive_reaches_the_machine_with_the_model(swarm, monkeypatch:
     monkeypatch.setattr(_targets, "IDLE_UNLOAD_S", 10.0)
     monkeypatch.setattr(_keep_alive, "IDLE_UNLOAD_S", 10.0)
     one = await swarm.up(sources=SOURCES)
-    two = await swarm.up(room=ModelCapacity())
+    two = await swarm.up(room=ModelCapacity())  # It has no memory for the default model.
     await trio.sleep(3)
     start = time.time()
-    await Catalogue(two.node).find(OTHER)
+    await Catalogue(two.node).find(SECOND_MODEL)
     await trio.sleep(1)
-    assert start < expiries(two.node)[OTHER] < time.time() + 12
-    two.node.reports.request_keep_alive(OTHER, inf)
+    assert start < expiries(two.node)[SECOND_MODEL] < time.time() + 12
+    two.node.reports.request_keep_alive(SECOND_MODEL, inf)
     two.node.reports.request_keep_alive(TARGET, 0)
     await trio.sleep(20)
-    assert one.serves == {TARGET, OTHER}
-    assert await unload(two.node, OTHER)
+    assert one.serves == {TARGET, SECOND_MODEL}
+    assert await unload(two.node, SECOND_MODEL)
     assert one.serves == {TARGET}

@@ -39,6 +39,7 @@ def test_change_wins_at_any_clock_and_its_failure_undoes_nothing(own, other, clo
     ],
 )
 def test_next_stamp(highest, clock, stamp):
+    """A version stamp follows Unix time, and jumps by ``ERA`` if the highest one is over 60 s in the future."""
     assert next_stamp(highest, clock) == stamp
 
 

@@ -24,34 +24,35 @@ from reference_nodes.control._settings import UpSettings
 from reference_nodes.network._peer_reports import Peer
 from tests.support.wire_samples import HELLO, instances
 
-OWN = replace(HELLO, node_id=b"o" * 32, roles=(int(Role.CLIENT), int(Role.VOTER)))
-SAVED = SavedState(RoleAssignment((Role.VOTER,), None, None, "it votes"), wish=DesiredModel(5, "m"), asked={})
+LOCAL_HELLO = replace(HELLO, node_id=b"o" * 32, roles=(int(Role.CLIENT), int(Role.VOTER)))
+# A machine that only votes, was started without options, and knows "m" as the cluster's desired model.
+VOTER_STATE = SavedState(RoleAssignment((Role.VOTER,), None, None, "it votes"), wish=DesiredModel(5, "m"), asked={})
 
 
-def received(report: m.PeerReport) -> m.PeerReport:
+def wire_round_trip(report: m.PeerReport) -> m.PeerReport:
     (frame,) = FrameDecoder().feed(encode_message(0, report))
     return decode_message(frame)
 
 
 def actions_for(peers: list[Peer]) -> list[e.Action]:
     """Show a running Reconciler one peer after another, a minute apart."""
-    reconciler = Reconciler(id_text(OWN.node_id), UpSettings(), SAVED)
+    reconciler = Reconciler(id_text(LOCAL_HELLO.node_id), UpSettings(), VOTER_STATE)
     (restore,) = reconciler.handle(e.Start(), 0.0)
     reconciler.handle(e.Done(restore), 0.0)
-    actions = reconciler.handle(e.Observed(OWN), 0.0)
+    actions = reconciler.handle(e.Observed(LOCAL_HELLO), 0.0)
     for minute, peer in enumerate(peers, 1):
-        actions += reconciler.handle(e.Observed(OWN, (peer,)), 60.0 * minute)
+        actions += reconciler.handle(e.Observed(LOCAL_HELLO, (peer,)), 60.0 * minute)
         _status.document(reconciler.state, str)
     return actions
 
 
 @given(st.lists(instances(m.PeerReport), min_size=1, max_size=2))
 @example([m.PeerReport()])
-def test_any_report_is_survived_and_that_of_a_drafter_changes_nothing(reports: list[m.PeerReport]) -> None:
-    assert [received(report) for report in reports] == reports
-    for action in actions_for([Peer(HELLO, received(report)) for report in reports]):
+def test_arbitrary_reports_cause_no_crash_and_drafter_reports_are_ignored(reports: list[m.PeerReport]) -> None:
+    assert [wire_round_trip(report) for report in reports] == reports
+    for action in actions_for([Peer(HELLO, wire_round_trip(report)) for report in reports]):
         if isinstance(action, e.Publish):
             validate(action.report)
     drafter = replace(HELLO, roles=(int(Role.DRAFTER),))
-    limited = [Peer(drafter, authorized(received(report), drafter.roles), True) for report in reports]
+    limited = [Peer(drafter, authorized(wire_round_trip(report), drafter.roles), True) for report in reports]
     assert repr(actions_for(limited)) == repr(actions_for([]))

@@ -22,23 +22,24 @@ from reference_nodes.network._peer_reports import Peer
 from reference_nodes.sessions import NoLeader
 
 NOW = 1000
-A, B, C = DesiredModel(10, "a"), DesiredModel(20, "b"), DesiredModel(30, "c")
+MODEL_A, MODEL_B, MODEL_C = DesiredModel(10, "a"), DesiredModel(20, "b"), DesiredModel(30, "c")
 VERIFIER_ROLES = (Role.LEADER, Role.VERIFIER, Role.VOTER)
-FIRST = SavedState(RoleAssignment(VERIFIER_ROLES, "b", None, ""), wish=B, keeps=True, asked={"model": "b"})
-VOTER = SavedState(RoleAssignment((Role.VOTER,), None, None, ""), asked={})
-HANGS = object()
+# The machine that created the cluster with `--model b`, which it holds permanently.
+CREATOR_STATE = SavedState(RoleAssignment(VERIFIER_ROLES, "b", None, ""), wish=MODEL_B, keeps=True, asked={"model": "b"})
+VOTER_STATE = SavedState(RoleAssignment((Role.VOTER,), None, None, ""), asked={})
+HANGS = object()  # Marks a request that never completes.
 
 
 def model(name, role=Role.VERIFIER, span=e.ALL):
     return e.Model(e.Source(name, name), role, span, vocabulary=_offer(role, name, 0).vocabulary_digest)
 
 
-def typed(name, **more):
+def cli_settings(name, **more):
     """Return the settings for a model named on the command line."""
     return {"model": name, "typed": frozenset({"model"}), **more}
 
 
-def member(desired, previous=None, abandoned=0, *, serves=False, loads=False):
+def make_peer(desired, previous=None, abandoned=0, *, serves=False, loads=False):
     """A peer without free memory. With ``abandoned=None``, it runs version 0.5.0."""
     report = m.NodeReport(
         desired=to_wire(desired),
@@ -64,7 +65,7 @@ class Driver:
         self.log = []
         self.now = 0.0
         self.send(e.Start(NOW))
-        self.roles = {Role.CLIENT, *self.state.opening.roles}
+        self.roles = {Role.CLIENT, *self.state.opening.roles}  # The roles at startup.
 
     def send(self, event):
         for action in self.reconciler.handle(event, self.now):
@@ -75,6 +76,7 @@ class Driver:
                     self.send(e.Done(action, error=result) if isinstance(result, Exception) else e.Done(action, result))
 
     def run(self, seconds, *peers):
+        """Advance the clock by ``seconds``, and report these peers to the Reconciler each second."""
         starts = self.reconciler.observed is None and Role.VERIFIER in self.roles
         initial = (model(self.state.opening.model),) if starts else ()
         for _ in range(seconds):
@@ -118,15 +120,15 @@ def table(names, rows):
     "saved, settings, desired",
     {
         "default after a restore": (SavedState(), {}, DesiredModel(1, "smollm2")),
-        "first choice": (SavedState(), typed("a"), DesiredModel(NOW, "a")),
-        "damaged state": (SavedState(), typed("a", recovering=True), DesiredModel(2, "a")),
-        "plain restart": (FIRST, {"model": "b"}, B),
-        "same model typed": (FIRST, typed("b"), B),
-        "other model typed": (FIRST, typed("a"), DesiredModel(NOW, "a")),
-        "repeated command": (replace(FIRST, typed_model="a"), typed("a"), B),
-        "repeated model, new roles": (replace(FIRST, typed_model="a"), typed("a", roles=VERIFIER_ROLES), B),
-        "edited file": (FIRST, {"model": "a"}, DesiredModel(NOW, "a")),
-        "stale file": (replace(FIRST, stale_option=True), {"model": "a"}, B),
+        "first choice": (SavedState(), cli_settings("a"), DesiredModel(NOW, "a")),
+        "damaged state": (SavedState(), cli_settings("a", recovering=True), DesiredModel(2, "a")),
+        "plain restart": (CREATOR_STATE, {"model": "b"}, MODEL_B),
+        "same model typed": (CREATOR_STATE, cli_settings("b"), MODEL_B),
+        "other model typed": (CREATOR_STATE, cli_settings("a"), DesiredModel(NOW, "a")),
+        "repeated command": (replace(CREATOR_STATE, typed_model="a"), cli_settings("a"), MODEL_B),
+        "repeated model, new roles": (replace(CREATOR_STATE, typed_model="a"), cli_settings("a", roles=VERIFIER_ROLES), MODEL_B),
+        "edited file": (CREATOR_STATE, {"model": "a"}, DesiredModel(NOW, "a")),
+        "stale file": (replace(CREATOR_STATE, stale_option=True), {"model": "a"}, MODEL_B),
     },
 )
 def test_only_a_users_change_creates_a_version(saved, settings, desired):
@@ -135,9 +137,9 @@ def test_only_a_users_change_creates_a_version(saved, settings, desired):
     assert state.opening.model == desired.model
 
 
-@table("had, stamp", {"replaced here": ("aa", NOW), "replaced on another machine": ("bb", B.stamp)})
+@table("had, stamp", {"replaced here": ("aa", NOW), "replaced on another machine": ("bb", MODEL_B.stamp)})
 def test_different_files_are_a_change_only_if_replaced_here(had, stamp):
-    saved = replace(FIRST, wish=replace(B, weights="aa"), weights=had)
+    saved = replace(CREATOR_STATE, wish=replace(MODEL_B, weights="aa"), weights=had)
     driver = Driver(saved, {e.Identify: e.Source("b", "b", "bb")}, first=True)
     assert driver.state.saved.wish.stamp == stamp
 
@@ -145,44 +147,45 @@ def test_different_files_are_a_change_only_if_replaced_here(had, stamp):
 @table(
     "own, peer, expected",
     {
-        "newer commit": ((A,), member(B), (B,)),
-        "older commit": ((B,), member(A), (B,)),
-        "guess": ((A,), member(DesiredModel(0, "z")), (A,)),
-        "change loading": ((A,), member(B, A, loads=True), (A, B)),
-        "change served": ((A,), member(B, A, serves=True), (B,)),
-        "change fails, predecessor from the peer": ((), member(B, A), (A, None, 20)),
-        "later change failed elsewhere": ((B,), member(A, None, 30), (B, None, 30)),
-        "abandoned here, served elsewhere": ((A, None, 20), member(B), (B, None, 20)),
-        "abandoned change returns": ((A, None, 20), member(B, A), (A, None, 20)),
-        "0.5.0 changes the model": ((A,), member(B, None, None, serves=True), (B,)),
-        "0.5.0 is stuck": ((A, None, 20), member(B, None, None), (DesiredModel(21, "a"), None, 20)),
-        "0.5.0 is loading": ((A, None, 20), member(B, None, None, loads=True), (A, None, 20)),
-        "0.5.0 served an earlier change": ((A, None, 30), member(B, None, None, serves=True), (B, None, 30)),
+        "newer commit": ((MODEL_A,), make_peer(MODEL_B), (MODEL_B,)),
+        "older commit": ((MODEL_B,), make_peer(MODEL_A), (MODEL_B,)),
+        "guess": ((MODEL_A,), make_peer(DesiredModel(0, "z")), (MODEL_A,)),
+        "change loading": ((MODEL_A,), make_peer(MODEL_B, MODEL_A, loads=True), (MODEL_A, MODEL_B)),
+        "change served": ((MODEL_A,), make_peer(MODEL_B, MODEL_A, serves=True), (MODEL_B,)),
+        "change fails, predecessor from the peer": ((), make_peer(MODEL_B, MODEL_A), (MODEL_A, None, 20)),
+        "later change failed elsewhere": ((MODEL_B,), make_peer(MODEL_A, None, 30), (MODEL_B, None, 30)),
+        "abandoned here, served elsewhere": ((MODEL_A, None, 20), make_peer(MODEL_B), (MODEL_B, None, 20)),
+        "abandoned change returns": ((MODEL_A, None, 20), make_peer(MODEL_B, MODEL_A), (MODEL_A, None, 20)),
+        "0.5.0 changes the model": ((MODEL_A,), make_peer(MODEL_B, None, None, serves=True), (MODEL_B,)),
+        "0.5.0 is stuck": ((MODEL_A, None, 20), make_peer(MODEL_B, None, None), (DesiredModel(21, "a"), None, 20)),
+        "0.5.0 is loading": ((MODEL_A, None, 20), make_peer(MODEL_B, None, None, loads=True), (MODEL_A, None, 20)),
+        "0.5.0 served an earlier change": ((MODEL_A, None, 30), make_peer(MODEL_B, None, None, serves=True), (MODEL_B, None, 30)),
     },
 )
 def test_replication(own, peer, expected):
-    driver = Driver(VOTER.with_register(ModelRegister(*own)))
+    """``own`` and ``expected`` are (committed model, pending model, stamp of the last abandoned change)."""
+    driver = Driver(VOTER_STATE.with_register(ModelRegister(*own)))
     driver.run(20, peer)
     assert driver.state.saved.register == ModelRegister(*expected)
 
 
 def test_download_continues_when_a_peer_gives_up():
-    driver = Driver(FIRST.with_register(ModelRegister(B, C)), {e.Fetch: HANGS}, first=True)
+    driver = Driver(CREATOR_STATE.with_register(ModelRegister(MODEL_B, MODEL_C)), {e.Fetch: HANGS}, first=True)
     driver.run(1)
-    driver.run(20, member(B, None, C.stamp))
-    assert driver.state.saved.register == ModelRegister(B, C)
+    driver.run(20, make_peer(MODEL_B, None, MODEL_C.stamp))
+    assert driver.state.saved.register == ModelRegister(MODEL_B, MODEL_C)
 
 
 @table("limited, adopted", {"unrestricted": (False, "a"), "restricted": (True, None)})
 def test_new_machine_adopts_a_served_model(limited, adopted):
-    driver = Driver(VOTER)
-    driver.run(1, Peer(member(A, serves=True).hello, m.PeerReport(), limited))
+    driver = Driver(VOTER_STATE)
+    driver.run(1, Peer(make_peer(MODEL_A, serves=True).hello, m.PeerReport(), limited))
     assert driver.state.model == adopted
 
 
 @table("step, cancelled", {"download": (e.Fetch, True), "load": (e.Load, True), "switch": (e.Switch, False)})
 def test_newer_change_cancels_any_step_but_a_switch(step, cancelled):
-    driver = Driver(FIRST.with_register(ModelRegister(B, C)), {step: HANGS}, first=True)
+    driver = Driver(CREATOR_STATE.with_register(ModelRegister(MODEL_B, MODEL_C)), {step: HANGS}, first=True)
     driver.run(1)
     (request,) = [action for _, action in driver.log if isinstance(action, step)]
     driver.send(e.ModelRequested(e.Source("d", "d"), NOW))
@@ -200,19 +203,19 @@ NO_LEADER = NoLeader("no leader was found.")
 @table(
     "saved, settings, failure, roles",
     {
-        "model missing": (FIRST, {"first": True}, {e.Identify: OFFLINE}, VERIFIER_ROLES),
+        "model missing": (CREATOR_STATE, {"first": True}, {e.Identify: OFFLINE}, VERIFIER_ROLES),
         "restored while offline": (SavedState(), {"first": True}, {e.ChooseRoles: OFFLINE}, FOUNDER),
-        "pinned verifier": (replace(FIRST, pinned=True), {}, {e.Restore: OFFLINE}, VERIFIER_ROLES),
-        "pinned stage": (replace(FIRST, pinned=True, part=STAGE), {}, {e.Restore: OFFLINE}, STAGE.roles),
+        "pinned verifier": (replace(CREATOR_STATE, pinned=True), {}, {e.Restore: OFFLINE}, VERIFIER_ROLES),
+        "pinned stage": (replace(CREATOR_STATE, pinned=True, part=STAGE), {}, {e.Restore: OFFLINE}, STAGE.roles),
         "state lost, cluster off": (SavedState(), {"recovering": True}, {e.ChooseRoles: NO_LEADER}, DRAFTER_ROLES),
-        "new roles, cluster off": (VOTER, {"roles": DRAFTER_ROLES}, {e.ChooseRoles: NO_LEADER}, DRAFTER_ROLES),
+        "new roles, cluster off": (VOTER_STATE, {"roles": DRAFTER_ROLES}, {e.ChooseRoles: NO_LEADER}, DRAFTER_ROLES),
     },
 )
 def test_start_without_models_and_recover(saved, settings, failure, roles):
     driver = Driver(saved, failure, **settings)
     assert set(driver.state.opening.roles) <= {Role.LEADER, Role.VOTER}
     assert driver.problems() == ["started-without-models"]
-    driver.run(30, member(B, serves=True))
+    driver.run(30, make_peer(MODEL_B, serves=True))
     assert driver.roles == {Role.CLIENT, *roles}
     assert driver.state.part.roles == roles
     assert driver.problems() == []
@@ -221,8 +224,8 @@ def test_start_without_models_and_recover(saved, settings, failure, roles):
 @table(
     "saved, settings, error",
     {
-        "new model": (FIRST, typed("a", first=True), OFFLINE),
-        "new engine": (FIRST, {"new_options": True}, OFFLINE),
+        "new model": (CREATOR_STATE, cli_settings("a", first=True), OFFLINE),
+        "new engine": (CREATOR_STATE, {"new_options": True}, OFFLINE),
         "join": (SavedState(), {"joining": True}, NO_LEADER),
     },
 )
@@ -233,7 +236,7 @@ def test_start_fails_while_the_user_can_correct_it(saved, settings, error):
 
 def test_repeated_options_need_no_cluster():
     saved = SavedState(
-        RoleAssignment(DRAFTER_ROLES, "b", "ngram", ""), wish=B, asked={"model": "b", "roles": "drafter,voter"}
+        RoleAssignment(DRAFTER_ROLES, "b", "ngram", ""), wish=MODEL_B, asked={"model": "b", "roles": "drafter,voter"}
     )
     driver = Driver(
         saved, {e.ChooseRoles: NO_LEADER}, model="b", roles=DRAFTER_ROLES, typed=frozenset({"model", "roles"})
@@ -242,7 +245,7 @@ def test_repeated_options_need_no_cluster():
 
 
 def test_download_is_retried_with_backoff():
-    driver = Driver(FIRST, {e.Fetch: OFFLINE}, first=True)
+    driver = Driver(CREATOR_STATE, {e.Fetch: OFFLINE}, first=True)
     driver.send(e.OpenFailed(OFFLINE))
     driver.roles = {Role.CLIENT, *driver.state.opening.roles}
     driver.run(1100)
@@ -267,6 +270,6 @@ def test_assign_roles(loaded, first, pinned, roles):
 
 def test_upgrade_renames_a_model_that_is_served_through_a_link():
     weights = "ab" * 32
-    saved = replace(FIRST, wish=DesiredModel(20, "folder", weights), sources={"folder": "b"}, weights=weights)
+    saved = replace(CREATOR_STATE, wish=DesiredModel(20, "folder", weights), sources={"folder": "b"}, weights=weights)
     driver = Driver(saved, {e.Identify: e.Source("b", "link", weights)}, first=True)
     assert driver.state.model == "link"

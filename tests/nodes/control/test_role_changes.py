@@ -1,4 +1,4 @@
-"""``dsdp up`` nodes change their role assignments at run time. Real nodes, with TM-1 and a virtual clock."""
+"""``dsdp up`` nodes change their role assignments at run time. Real nodes, with a test model and a virtual clock."""
 
 from __future__ import annotations
 
@@ -36,34 +36,35 @@ from tests.nodes.control.up_cluster import DRAFTER, Swarm, in_swarm
 from tests.support.live_nodes import TARGET, contract, target_only
 from tests.support.scripted_model import write_scripted_model
 
-OTHER, THIRD = "tm-1:v=256,s=3", "tm-1:v=512,s=4"
+SECOND_MODEL, THIRD_MODEL = "tm-1:v=256,s=3", "tm-1:v=512,s=4"
 DRAFT = f"{TARGET},a=52429,d=1"
-STAGE, VERIFIER = (Role.VOTER, Role.STAGE), (Role.LEADER, Role.VERIFIER, Role.VOTER)
+STAGE_ROLES, VERIFIER_ROLES = (Role.VOTER, Role.STAGE), (Role.LEADER, Role.VERIFIER, Role.VOTER)
 RECOVERY_S = GRACE + 10
 """Seconds allowed from a crash to the next response."""
 
 
 @in_swarm
-async def test_with_three_machines_another_one_leads_and_the_first_may_die(swarm: Swarm) -> None:
+async def test_three_machine_cluster_survives_loss_of_the_first(swarm: Swarm) -> None:
+    """The second machine has no memory for the model. The third loads it as a standby, and takes over mid-stream."""
     one, two = await swarm.up(), await swarm.up(room=ModelCapacity())
-    await trio.sleep(GRACE + AGREE)
+    await trio.sleep(GRACE + AGREE)  # Outlast the failover delay and the time for which a plan must be stable.
     assert not two.assignments and "requires three machines" in one.controller.document()["survival"]["text"]
-    three = await swarm.up(seconds=0.9)
+    three = await swarm.up(seconds=0.9)  # Time per forward pass.
     await swarm.until(lambda: one.safe and two.safe, RECOVERY_S + AGREE)
     assert three.roles == set(FOUNDER) and "if the other machine with the model fails" in three.assignments[0].why
     await swarm.ask(three, quorum=True)
     # Only its reported speed is low. tests/lab/test_home_network.py routes between machines that really differ.
     assert three.node.host.machine.roles[Role.LEADER].preferred[0] == one.node.node_id
-    terms = replace(contract(200), commit_profile=CommitProfile.QUORUM)
-    async with open_session(two.node, terms, leader=one.node.node_id) as session:
+    request = replace(contract(200), commit_profile=CommitProfile.QUORUM)
+    async with open_session(two.node, request, leader=one.node.node_id) as session:
         async for _ in session:
             if session.tokens and one in swarm.running:
                 await swarm.kill(one)
     assert (
-        tuple(session.tokens) == target_only(terms) and three.node.host.machine.roles[Role.LEADER].totals.takeovers == 1
+        tuple(session.tokens) == target_only(request) and three.node.host.machine.roles[Role.LEADER].totals.takeovers == 1
     )
     await swarm.restart(one)
-    await trio.sleep(SETTLE + AGREE)
+    await trio.sleep(SETTLE + AGREE)  # Long enough for unneeded layers to be unloaded.
     assert [len(each.assignments) for each in (one, two, three)] == [0, 0, 1]
 
 
@@ -80,14 +81,14 @@ async def test_equal_machine_loads_the_target_and_keeps_it_while_busy(swarm: Swa
 @in_swarm
 async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swarm) -> None:
     capacity = ModelCapacity(False, 8, 8)
-    one, two = await swarm.up(room=capacity, layers="0:8"), await swarm.up(STAGE, room=capacity, layers="8:16")
+    one, two = await swarm.up(room=capacity, layers="0:8"), await swarm.up(STAGE_ROLES, room=capacity, layers="8:16")
     three = await swarm.up(room=capacity)
     await swarm.until(lambda: one.serves and one.state.room, 5)
     await swarm.ask(three)
     assert "no other machine can run the model" in one.controller.document()["survival"]["text"]
     await swarm.kill(two)
     await swarm.until(lambda: three.assignments, RECOVERY_S)
-    assert (three.assignments[0].roles, three.assignments[0].layers) == (STAGE, "8:16")
+    assert (three.assignments[0].roles, three.assignments[0].layers) == (STAGE_ROLES, "8:16")
     assert load_state(three.identity.directory).part == three.assignments[0]
     await trio.sleep(GRACE)
     await swarm.ask(three)
@@ -101,7 +102,7 @@ async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swar
 @in_swarm
 async def test_model_is_split_again_after_head_failure(swarm: Swarm) -> None:
     one = await swarm.up(room=ModelCapacity(False, 10, 10), layers="0:10")
-    two = await swarm.up(STAGE, room=ModelCapacity(False, 10, 12), layers="10:16")
+    two = await swarm.up(STAGE_ROLES, room=ModelCapacity(False, 10, 12), layers="10:16")
     three = await swarm.up(room=ModelCapacity(False, 5, 6))
     await swarm.until(lambda: one.serves and three.state.room, 5)
     await swarm.kill(one)
@@ -114,7 +115,7 @@ async def test_model_is_split_again_after_head_failure(swarm: Swarm) -> None:
 @in_swarm
 async def test_head_restarts_for_a_stage_with_less_context(swarm: Swarm) -> None:
     capacity = ModelCapacity(False, 8, 8)
-    one, two = await swarm.up(room=capacity, layers="0:8"), await swarm.up(STAGE, room=capacity, layers="8:16")
+    one, two = await swarm.up(room=capacity, layers="0:8"), await swarm.up(STAGE_ROLES, room=capacity, layers="8:16")
     three = await swarm.up(room=capacity)
     object.__setattr__(three.compute, "cache_tokens", 1024)
     await swarm.until(lambda: one.serves, 5)
@@ -129,7 +130,7 @@ async def test_head_restarts_for_a_stage_with_less_context(swarm: Swarm) -> None
 async def test_slow_machine_is_benchmarked_only_before_it_opens(swarm: Swarm) -> None:
     one, two = await swarm.up(seconds=0.1), await swarm.up(seconds=2.0)
     await trio.sleep(GRACE + AGREE)
-    await one.controller.wish(OTHER)
+    await one.controller.wish(SECOND_MODEL)  # Change the cluster's model.
     one.seconds = 1.0
     await trio.sleep(GRACE)
     assert two.state.speed.seconds == pytest.approx(20.0)
@@ -137,14 +138,14 @@ async def test_slow_machine_is_benchmarked_only_before_it_opens(swarm: Swarm) ->
     await swarm.kill(two)
     two.seconds = 1.0
     await swarm.restart(two)
-    await swarm.until(lambda: two.serves == {OTHER}, RECOVERY_S)
+    await swarm.until(lambda: two.serves == {SECOND_MODEL}, RECOVERY_S)
 
 
 @in_swarm
 async def test_overrated_third_machine_becomes_a_drafting_standby(swarm: Swarm) -> None:
     await swarm.up(seconds=0.1)
     await swarm.up(room=ModelCapacity())
-    three = await swarm.up(VERIFIER, seconds=0.1, found=DraftResults.of(TARGET, [("ngram", 1.5)], tried=True))
+    three = await swarm.up(VERIFIER_ROLES, seconds=0.1, found=DraftResults.of(TARGET, [("ngram", 1.5)], tried=True))
     await trio.sleep(60)
     assert [(assignment.roles, assignment.why[:16]) for assignment in three.assignments] == [
         (FOUNDER, "it takes over if")
@@ -167,7 +168,7 @@ async def test_faster_machine_takes_over_between_responses(swarm: Swarm) -> None
 @in_swarm
 async def test_pinned_roles_do_not_change(swarm: Swarm) -> None:
     one, two = await swarm.up(), await swarm.up(why=AS_ASKED)
-    other = await swarm.up(VERIFIER, why=AS_ASKED)
+    other = await swarm.up(VERIFIER_ROLES, why=AS_ASKED)
     await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
     await swarm.kill(one)
     await swarm.kill(other)
@@ -178,10 +179,10 @@ async def test_pinned_roles_do_not_change(swarm: Swarm) -> None:
 @in_swarm
 async def test_pinned_verifier_follows_the_clusters_model(swarm: Swarm) -> None:
     one = await swarm.up(why=AS_ASKED)
-    await one.controller.wish(OTHER)
-    await swarm.until(lambda: one.serves == {OTHER}, 2 * SETTLE)
+    await one.controller.wish(SECOND_MODEL)
+    await swarm.until(lambda: one.serves == {SECOND_MODEL}, 2 * SETTLE)
     assert [(assignment.roles, assignment.model, assignment.why) for assignment in one.assignments] == [
-        (FOUNDER, OTHER, AS_ASKED)
+        (FOUNDER, SECOND_MODEL, AS_ASKED)
     ]
 
 
@@ -190,29 +191,29 @@ async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm:
     one, two, three = await swarm.up(), await swarm.up(room=ModelCapacity()), await swarm.up()
     await swarm.until(lambda: one.safe, RECOVERY_S + AGREE)
     old = weakref.ref(one.models.get(Role.VERIFIER, TARGET).backend)
-    write_request(two.identity.directory, OTHER)
-    await swarm.until(lambda: OTHER in one.serves, 10)
-    await swarm.ask(two, OTHER)
-    await swarm.until(lambda: one.serves == three.serves == {OTHER}, 2 * SETTLE)
+    write_request(two.identity.directory, SECOND_MODEL)
+    await swarm.until(lambda: SECOND_MODEL in one.serves, 10)
+    await swarm.ask(two, SECOND_MODEL)
+    await swarm.until(lambda: one.serves == three.serves == {SECOND_MODEL}, 2 * SETTLE)
     drafts = {offer.vocabulary_size for each in swarm.running for offer in each.node.hello.models}
-    assert drafts == {256} and (await Catalogue(two.node).find(None)).name == OTHER
+    assert drafts == {256} and (await Catalogue(two.node).find(None)).name == SECOND_MODEL
     assert [len(each.assignments) for each in (one, two, three)] == [1, 1, 2]
     gc.collect()
     assert old() is None, "the old model was not freed"
     await swarm.kill(one)
     await swarm.restart(one)
-    assert one.serves == {OTHER}
+    assert one.serves == {SECOND_MODEL}
 
 
 @in_swarm
 async def test_lost_default_model_is_not_substituted(swarm):
-    one, two = await swarm.up(), await swarm.up(room=ModelCapacity(), sources={OTHER: OTHER})
+    one, two = await swarm.up(), await swarm.up(room=ModelCapacity(), sources={SECOND_MODEL: SECOND_MODEL})
     catalogue = Catalogue(two.node)
     await trio.sleep(AGREE)
-    await catalogue.find(OTHER)
+    await catalogue.find(SECOND_MODEL)
     await swarm.kill(one)
     await trio.sleep(GRACE)
-    assert catalogue.offers().keys() == {OTHER}
+    assert catalogue.offers().keys() == {SECOND_MODEL}
     for load in (False, True):
         with pytest.raises(RequestError) as refused:
             await catalogue.find(None, load=load)
@@ -247,20 +248,20 @@ async def test_a_failed_download_is_retried_when_its_source_returns(swarm, monke
 async def test_request_loads_a_local_model_temporarily(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_targets, "IDLE_UNLOAD_S", 30.0)
     monkeypatch.setattr(_keep_alive, "IDLE_UNLOAD_S", 30.0)
-    one, two = await swarm.up(), await swarm.up(room=ModelCapacity(), sources={OTHER: OTHER})
+    one, two = await swarm.up(), await swarm.up(room=ModelCapacity(), sources={SECOND_MODEL: SECOND_MODEL})
     async with open_node(
         swarm.testbed.config(Role.CLIENT, host=None, peers=(one.node.address, two.node.address))
     ) as node:
         catalogue = Catalogue(node)
         await trio.sleep(AGREE)
-        assert await catalogue.loadable() == [OTHER]
+        assert await catalogue.loadable() == [SECOND_MODEL]
         with pytest.raises(RequestError, match="is not served here"):
-            await catalogue.find(THIRD)
-        assert (await catalogue.find(OTHER)).name == OTHER and two.serves == {OTHER}
+            await catalogue.find(THIRD_MODEL)
+        assert (await catalogue.find(SECOND_MODEL)).name == SECOND_MODEL and two.serves == {SECOND_MODEL}
         assert (await catalogue.find(None)).name == TARGET
     await trio.sleep(1)
     for member in (one, two):
-        await swarm.ask(member, OTHER)
+        await swarm.ask(member, SECOND_MODEL)
     await swarm.until(lambda: one.node.loaded[Role.DRAFTER].offer.vocabulary_size == 256, 20)
     await swarm.until(lambda: two.roles == set(DRAFTER), 40)
     await swarm.until(lambda: one.node.loaded[Role.DRAFTER].offer.vocabulary_size == 512, 5)
@@ -269,11 +270,11 @@ async def test_request_loads_a_local_model_temporarily(swarm: Swarm, monkeypatch
 
 @in_swarm
 async def test_a_client_does_not_wait_for_a_model_that_a_plain_verifier_serves(swarm: Swarm) -> None:
-    one = await swarm.up(sources={OTHER: OTHER})
+    one = await swarm.up(sources={SECOND_MODEL: SECOND_MODEL})
     async with open_node(swarm.testbed.config(Role.CLIENT, host=None, peers=(one.node.address,))) as client:
         await trio.sleep(AGREE)
-        assert await Catalogue(client).loadable() == [OTHER]
-        async with open_node(swarm.testbed.config(Role.VERIFIER, target=OTHER, peers=(one.node.address,))):
+        assert await Catalogue(client).loadable() == [SECOND_MODEL]
+        async with open_node(swarm.testbed.config(Role.VERIFIER, target=SECOND_MODEL, peers=(one.node.address,))):
             await trio.sleep(AGREE)
             assert await Catalogue(client).loadable() == []
 
@@ -284,10 +285,10 @@ async def test_idle_model_is_evicted(swarm: Swarm, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(_runner, "bytes_of", lambda files, compute: sizes.get(files.options[-3:], 0))
     monkeypatch.setattr(_runner, "capacity", lambda: 100)
     large = "tm-1:v=512,s=5"
-    one = await swarm.up(sources={name: name for name in (TARGET, OTHER, THIRD, large)})
+    one = await swarm.up(sources={name: name for name in (TARGET, SECOND_MODEL, THIRD_MODEL, large)})
     catalogue = Catalogue(one.node)
     await trio.sleep(1)
-    for name, loaded in ((OTHER, {TARGET, OTHER}), (THIRD, {OTHER, THIRD}), (None, {THIRD, TARGET})):
+    for name, loaded in ((SECOND_MODEL, {TARGET, SECOND_MODEL}), (THIRD_MODEL, {SECOND_MODEL, THIRD_MODEL}), (None, {THIRD_MODEL, TARGET})):
         target = await catalogue.find(name)
         assert one.serves == loaded
         async with trio.open_nursery() as nursery:
@@ -297,12 +298,12 @@ async def test_idle_model_is_evicted(swarm: Swarm, monkeypatch: pytest.MonkeyPat
         await swarm.ask(one, target.name)
     with pytest.raises(RequestError, match=r"cannot be loaded: .* needs .* of memory"):
         await catalogue.find(large)
-    assert one.serves == {THIRD, TARGET}, "no model was evicted needlessly"
+    assert one.serves == {THIRD_MODEL, TARGET}, "no model was evicted needlessly"
 
 
 @in_swarm
 async def test_unavailable_model_changes_nothing(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
-    one = await swarm.up(sources={OTHER: OTHER})
+    one = await swarm.up(sources={SECOND_MODEL: SECOND_MODEL})
     for model in ("no-such-model", "ngram"):
         with pytest.raises(ModelError):
             await one.controller.wish(model)
@@ -310,7 +311,7 @@ async def test_unavailable_model_changes_nothing(swarm: Swarm, monkeypatch: pyte
     monkeypatch.setattr(_runner, "load_verifier", lambda *_, **__: 1 / 0)
     await trio.sleep(1)
     with pytest.raises(RequestError, match="cannot be loaded: ZeroDivisionError"):
-        await Catalogue(one.node).find(OTHER)
+        await Catalogue(one.node).find(SECOND_MODEL)
     await swarm.ask(one)
 
 
@@ -321,12 +322,12 @@ async def test_a_change_that_fails_to_load_is_undone_on_all_machines(
     one, two = await swarm.up(), await swarm.up(room=ModelCapacity())
     await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
     monkeypatch.setattr(_runner, "load_verifier", lambda *_, **__: 1 / 0)
-    await two.controller.wish(OTHER)
-    await swarm.until(lambda: one.state.model == OTHER, 5)
+    await two.controller.wish(SECOND_MODEL)
+    await swarm.until(lambda: one.state.model == SECOND_MODEL, 5)
     await swarm.kill(two)
     await swarm.restart(two)  # The machine that asked for the change still undoes it after a restart.
     await swarm.until(lambda: one.state.model == two.state.model == TARGET, 3 * AGREE)
-    assert "ZeroDivisionError" in two.controller.document()["refused"][OTHER]
+    assert "ZeroDivisionError" in two.controller.document()["refused"][SECOND_MODEL]
     await trio.sleep(2 * SETTLE)
     await swarm.ask(two)
     assert not one.assignments and not two.assignments and load_state(two.identity.directory).rollback is None
@@ -338,12 +339,12 @@ async def test_failed_save_is_reported_and_retried(swarm: Swarm, monkeypatch: py
     one.state.saved = replace(one.state.saved, asked={"model": TARGET})
     with monkeypatch.context() as disk:
         disk.setattr(_controller, "change_options", Mock(side_effect=OSError(28, "No space left on device")))
-        await one.controller.wish(OTHER)
+        await one.controller.wish(SECOND_MODEL)
         await trio.sleep(AGREE)
         assert list(one.node.problems) == ["state-not-saved"]
         assert load_state(one.identity.directory).stale_option
     await swarm.until(lambda: not one.node.problems, 10)
-    assert read_options(one.identity.directory) == {"model": OTHER}
+    assert read_options(one.identity.directory) == {"model": SECOND_MODEL}
 
 
 @in_swarm
@@ -382,7 +383,7 @@ def test_only_a_member_with_all_roles_changes_the_model(tmp_path, monkeypatch, l
         if limited:
             spki = spki_of(identity.key.public_key())
             identity = renew_identity(identity, issue(testbed.cluster, spki, "low", roles=frozenset({Role.DRAFTER})))
-        claim = replace(one.node.placement, desired=messages.DesiredModel(stamp=1 << 40, name=OTHER), holds=None)
+        claim = replace(one.node.placement, desired=messages.DesiredModel(stamp=1 << 40, name=SECOND_MODEL), holds=None)
         if released:
             features = assembly.features_of
             monkeypatch.setattr(assembly, "features_of", lambda *x: tuple(set(features(*x)) - {Feature.PLACEMENT}))
@@ -391,7 +392,7 @@ def test_only_a_member_with_all_roles_changes_the_model(tmp_path, monkeypatch, l
             other.placement, other.upkeep = claim, Mock(document=lambda: {"facts": to_facts(claim)})
             await trio.sleep(AGREE)
             assert [bool(peer.report) for peer in one.state.seen.peers] == [True]
-            assert one.state.model == (TARGET if limited else OTHER)
+            assert one.state.model == (TARGET if limited else SECOND_MODEL)
 
     run(tmp_path, monkeypatch)
 
@@ -426,7 +427,7 @@ async def test_a_folder_of_the_same_name_replaces_the_model_everywhere(swarm: Sw
     for folder in (old, new):
         folder.mkdir(parents=True)
         write_scripted_model(folder, [f"I am {folder.parent.name}."])
-    one, two = await swarm.up(), await swarm.up(VERIFIER, why=AS_ASKED, sources={"parrot": str(old)})
+    one, two = await swarm.up(), await swarm.up(VERIFIER_ROLES, why=AS_ASKED, sources={"parrot": str(old)})
     catalogue = Catalogue(one.node)
     await one.controller.wish(str(old))
     await swarm.until(lambda: "parrot" in one.serves & two.serves, 5)

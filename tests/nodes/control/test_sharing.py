@@ -19,7 +19,7 @@ from reference_nodes.text.catalogue import Target
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.tiny_gguf import write_gguf
 
-TYPED = frozenset({"model", "draft_model"})
+COMMAND_LINE_OPTIONS = frozenset({"model", "draft_model"})
 
 
 @pytest.fixture
@@ -42,13 +42,14 @@ def gguf(tmp_path, monkeypatch):
     ],
 )
 def test_only_a_new_choice_is_consent(tmp_path, options, configured, agreed):
-    settings = replace(UpSettings(str(tmp_path / "my.gguf"), typed=TYPED), **options)
+    """Naming a local model on the command line consents to sharing it, unless the last start already had it."""
+    settings = replace(UpSettings(str(tmp_path / "my.gguf"), typed=COMMAND_LINE_OPTIONS), **options)
     assert consent_given(settings, SavedState(asked={"model": configured})) == (
         {"model": settings.model} if agreed else {}
     )
 
 
-def lookup(directory, settings, location, *roles):
+def make_weights_lookup(directory, settings, location, *roles):
     state = NodeState("me", settings, SavedState())
     state.models = [e.Model(e.Source(location, "my"), role, e.ALL, 0, b"") for role in roles]
     node = SimpleNamespace(weights=WeightsServer())
@@ -57,29 +58,29 @@ def lookup(directory, settings, location, *roles):
 
 
 def test_a_private_target_is_shared_while_served_and_with_consent(tmp_path, gguf):
-    settings = UpSettings(gguf, typed=TYPED)
+    settings = UpSettings(gguf, typed=COMMAND_LINE_OPTIONS)
     with pytest.raises(ModelError, match="--share-weights on"):
-        lookup(tmp_path, settings, gguf, Role.VERIFIER)("my")
+        make_weights_lookup(tmp_path, settings, gguf, Role.VERIFIER)("my")
     save_consent(tmp_path, settings, SavedState())
-    assert lookup(tmp_path, settings, gguf, Role.VERIFIER, Role.DRAFTER)("my").is_target
-    assert lookup(tmp_path, settings, gguf, Role.VERIFIER)(gguf) is None
-    assert lookup(tmp_path, settings, gguf)("my") is None
-    assert lookup(tmp_path, replace(settings, share_weights="off"), gguf, Role.VERIFIER)("my") is None
+    assert make_weights_lookup(tmp_path, settings, gguf, Role.VERIFIER, Role.DRAFTER)("my").is_target
+    assert make_weights_lookup(tmp_path, settings, gguf, Role.VERIFIER)(gguf) is None
+    assert make_weights_lookup(tmp_path, settings, gguf)("my") is None
+    assert make_weights_lookup(tmp_path, replace(settings, share_weights="off"), gguf, Role.VERIFIER)("my") is None
     with pytest.raises(ModelError):
-        lookup(tmp_path, replace(settings, share_weights="on"), gguf, Role.DRAFTER)("my")
+        make_weights_lookup(tmp_path, replace(settings, share_weights="on"), gguf, Role.DRAFTER)("my")
 
 
 def test_guests_get_a_private_model_only_if_it_was_named_as_draft_model(tmp_path, gguf):
     assert _may_offer("smollm2:q4", NodeConfig())
     assert _may_offer(gguf, NodeConfig(draft=gguf))
     assert not _may_offer(gguf, NodeConfig())
-    config = NodeConfig(identity=SimpleNamespace(directory=tmp_path), draft=gguf, upkept=True)
+    config = NodeConfig(identity=SimpleNamespace(directory=tmp_path), draft=gguf, upkept=True)  # Run by `dsdp up`.
     for options, offered in [
         ({"model": gguf}, False),
         ({"draft_model": gguf}, True),
         ({"share_weights": "off"}, False),
     ]:
-        save_consent(tmp_path, UpSettings(typed=TYPED, **options), SavedState())
+        save_consent(tmp_path, UpSettings(typed=COMMAND_LINE_OPTIONS, **options), SavedState())
         assert _may_offer(gguf, config) is offered
 
 

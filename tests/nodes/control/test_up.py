@@ -14,10 +14,12 @@ from reference_nodes.control._assignment import MAX_DRAFTS, Costs, DraftCost, Ro
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._saved_state import FILE, SavedState, load_state, save_draft_model, save_state
 
+# DraftCost(acceptance rate, seconds per draft token).
 NGRAM, SMALL = DraftCost(0.1, 1e-5), DraftCost(0.84, 0.005)
 
 
 def test_good_and_quick_drafts_make_a_drafter() -> None:
+    # Costs(seconds per token in the cluster, seconds per token here, cost of an extra batch row, draft models).
     assignment = decide("big", Costs(0.02, 0.02, 0.05, {"ngram": NGRAM, "small": SMALL}))
     assert (assignment.roles, assignment.model, assignment.draft_model) == ((Role.DRAFTER, Role.VOTER), "big", "small")
     assert "small takes 5.0 ms per token here with 84% acceptance" in assignment.why
@@ -34,16 +36,17 @@ def test_useless_drafts_make_a_second_verifier() -> None:
         assert decide("big", Costs(0.02, 0.02, 0.05, drafts)).roles == (Role.VERIFIER, Role.VOTER)
 
 
-def test_a_third_machine_adds_drafts_or_verifies_where_several_ask() -> None:
+def test_third_machine_drafts_if_it_adds_speedup_and_verifies_under_load() -> None:
     drafts = {"alike": DraftCost(0.8, 0.005), "else": DraftCost(0.5, 0.005)}
-    costs = Costs(0.02, 0.02, 0.05, drafts, added={"alike": 1.0, "else": 1.3})
+    costs = Costs(0.02, 0.02, 0.05, drafts, added={"alike": 1.0, "else": 1.3})  # Speedup over current drafters.
     assignment = decide("big", costs)
     assert (assignment.roles, assignment.draft_model) == ((Role.DRAFTER, Role.VOTER), "else")
     assert "which is better than alike" in assignment.why and "about 1.3 times as fast" in assignment.why
+    # Other sessions use half of the cluster's verifier.
     assert decide("big", replace(costs, crowd=0.5)).roles == (Role.VERIFIER, Role.VOTER)
-    nothing = replace(costs, added={"alike": 1.0, "else": 1.0})
-    assert decide("big", nothing).roles == (Role.VERIFIER, Role.VOTER)
-    assert decide("big", replace(nothing, here=inf)).roles == (Role.VOTER,)
+    no_gain = replace(costs, added={"alike": 1.0, "else": 1.0})
+    assert decide("big", no_gain).roles == (Role.VERIFIER, Role.VOTER)
+    assert decide("big", replace(no_gain, here=inf)).roles == (Role.VOTER,)
 
 
 def test_machine_too_small_for_the_target_still_drafts() -> None:

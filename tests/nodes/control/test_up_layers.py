@@ -36,11 +36,12 @@ from tests.support.live_nodes import TARGET, in_trio
 from tests.support.tiny_llama import SMALL, free_memory, write_model
 from tests.support.wire_samples import HELLO
 
-HEAD = {"group": {"model": "tm-1:v=512,s=7", "here": [0, 6]}}
+# The status of a pipeline head that holds layers 0 to 5 of the 16-layer test model.
+HEAD_STATUS = {"group": {"model": "tm-1:v=512,s=7", "here": [0, 6]}}
 
 
 @pytest.mark.parametrize(
-    ("held", "max_layers", "taken"),
+    ("cluster_ranges", "max_layers", "expected"),
     [
         ([], 24, (0, 24)), ([], 10, (0, 10)),
         ([(0, 10)], 24, (10, 24)), ([(0, 10)], 8, (10, 18)), ([(0, 10), (18, 24)], 9, (10, 18)),
@@ -50,18 +51,18 @@ HEAD = {"group": {"model": "tm-1:v=512,s=7", "here": [0, 6]}}
     ],
 )  # fmt: skip
 def test_missing_layers_come_first_then_a_spare(
-    held: list[tuple[int, int]], max_layers: int, taken: tuple[int, int] | None
+    cluster_ranges: list[tuple[int, int]], max_layers: int, expected: tuple[int, int] | None
 ) -> None:
-    assert choose(24, held, lambda first: min(24, first + max_layers)) == taken
+    assert choose(24, cluster_ranges, lambda first: min(24, first + max_layers)) == expected
 
 
 def test_reports_apply_only_to_their_model() -> None:
     files = locate("tm-1:v=512,s=7")
     other = {"stage": {"model": "tm-1:v=4096,s=0", "layers": [6, 9]}}
     assert layers_here(files, []) is None
-    assert layers_here(files, [HEAD, other, {"error": {}}]) == "6:16"
-    assert layers_here(files, [HEAD, {"stage": {"model": "tm-1:v=512,s=7", "layers": [6, 9]}}]) == "9:16"
-    report = {"group": HEAD["group"] | {"elsewhere": [[6, 8], [8, 11]]}}
+    assert layers_here(files, [HEAD_STATUS, other, {"error": {}}]) == "6:16"
+    assert layers_here(files, [HEAD_STATUS, {"stage": {"model": "tm-1:v=512,s=7", "layers": [6, 9]}}]) == "9:16"
+    report = {"group": HEAD_STATUS["group"] | {"elsewhere": [[6, 8], [8, 11]]}}
     assert layers_here(files, [report]) == "11:16", "a head also reports the layers of its stages"
 
 
@@ -69,7 +70,7 @@ def test_layers_fit_as_far_as_memory_goes(tmp_path: Path, monkeypatch: pytest.Mo
     files = locate(str(write_model(tmp_path / "model", SMALL)))
     layer_bytes = 2 * (128 * (128 + 64 + 64 + 128) + 3 * 128 * 352)  # sixteen bits a weight
     free_memory(monkeypatch, 2.2 * layer_bytes)
-    assert fitting(files, 1) == 3
+    assert fitting(files, 1) == 3  # Starting at layer 1, the range 1:3 fits.
     assert fitting(files, 0) == 1, "the output head needs memory too"
     free_memory(monkeypatch, layer_bytes / 2)
     with pytest.raises(ModelError, match="this machine has too little memory for any layer"):
@@ -79,8 +80,8 @@ def test_layers_fit_as_far_as_memory_goes(tmp_path: Path, monkeypatch: pytest.Mo
 # ---------------------------------------------------------------- dsdp up
 
 
-def up(*words: str) -> argparse.Namespace:
-    return make_parser().parse_args(["up", "--no-http", "--no-mdns", *words])
+def parse_up_args(*argv: str) -> argparse.Namespace:
+    return make_parser().parse_args(["up", "--no-http", "--no-mdns", *argv])
 
 
 @pytest.fixture
@@ -93,7 +94,7 @@ def small_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 @in_trio
 async def test_the_first_machine_takes_what_fits(small_memory: str) -> None:
-    args = up("--model", small_memory, "--draft-model", "ngram")
+    args = parse_up_args("--model", small_memory, "--draft-model", "ngram")
     membership = await enter(home_of(args), args.name, None)
     settings = UpSettings(small_memory, "ngram", first=True)
     assignment, _ = await Preparation(settings, membership.identity, (), None).run(ChooseRoles(""))
@@ -108,7 +109,7 @@ async def test_the_first_machine_takes_what_fits(small_memory: str) -> None:
 
 @in_trio
 async def test_next_machine_takes_missing_layers(small_memory: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    args = up("--model", small_memory)
+    args = parse_up_args("--model", small_memory)
     membership = replace(await enter(home_of(args), args.name, None), cluster=None)
     name = name_of(locate(small_memory))
     head = {"group": {"model": name, "here": [0, 1], "missing": "layers 1 to 2 are missing"}}

@@ -33,31 +33,31 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "home"
 
 
-def clusters(home: Path) -> list[bytes]:
+def cluster_ids(home: Path) -> list[bytes]:
     """Return the cluster ids of the node and the client."""
     return [trust.load_identity(home, name).cluster_id for name in (DEFAULT_NAME, CLIENT_NAME)]
 
 
 async def assert_join_refused(home: Path, token: JoinToken, text: str) -> None:
-    before = clusters(home)
+    before = cluster_ids(home)
     with pytest.raises(AlreadyThere, match=text):
         await enter(home, DEFAULT_NAME, token.encode())
-    assert clusters(home) == before and not (home / KEPT).exists()
+    assert cluster_ids(home) == before and not (home / KEPT).exists()  # Nothing was archived.
 
 
 @in_trio
 async def test_empty_cluster_is_left_for_another(home: Path, other: trust.Cluster) -> None:
-    created = await enter(home, DEFAULT_NAME, None)
+    created = await enter(home, DEFAULT_NAME, None)  # Without a token, this creates a cluster.
     own = created.identity
     async with offering(other) as (token, _):
         membership = await enter(home, DEFAULT_NAME, token.encode())
-    assert (membership.how, membership.cluster, clusters(home)) == ("joined", None, [other.cluster_id] * 2)
+    assert (membership.how, membership.cluster, cluster_ids(home)) == ("joined", None, [other.cluster_id] * 2)
     archive = home / KEPT / own.cluster_id.hex()[:8]
     assert membership.notes == (
         f"left the cluster created on this machine, which nobody had joined; it is archived in {archive}",
     )
     assert trust.load_cluster(archive / "cluster").cluster_id == own.cluster_id
-    assert clusters(archive) == [own.cluster_id] * 2 and not cluster_dir(home).exists()
+    assert cluster_ids(archive) == [own.cluster_id] * 2 and not cluster_dir(home).exists()
     assert sorted(path.name for path in home.iterdir()) == [KEPT, "nodes"]
     again = await enter(home, DEFAULT_NAME, None)
     assert (again.how, again.identity.node_id) == ("known", membership.identity.node_id)
@@ -84,7 +84,7 @@ async def test_failed_join_changes_nothing(home: Path, other: trust.Cluster) -> 
     async with offering(other, used=False) as (_, _):
         with pytest.raises(JoinError):
             await enter(home, DEFAULT_NAME, token.encode())
-    assert clusters(home) == [own, own] and sorted(path.name for path in home.iterdir()) == ["cluster", "nodes"]
+    assert cluster_ids(home) == [own, own] and sorted(path.name for path in home.iterdir()) == ["cluster", "nodes"]
 
 
 @in_trio
@@ -98,7 +98,7 @@ async def test_repeated_join_command(home: Path, other: trust.Cluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "text"),
+    ("argv", "text"),
     [
         (["--model", "acme/none"], "acme/none is not downloaded, and HF_HUB_OFFLINE prevents downloading it"),
         (["--model", "nowhere.gguf"], "neither a known model nor an existing path"),
@@ -107,9 +107,9 @@ async def test_repeated_join_command(home: Path, other: trust.Cluster) -> None:
     ],
 )
 def test_unavailable_model_starts_nothing(
-    home: Path, words: list[str], text: str, capsys: pytest.CaptureFixture[str]
+    home: Path, argv: list[str], text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["up", "--no-http", *words]) == 1
+    assert main(["up", "--no-http", *argv]) == 1
     assert text in capsys.readouterr().err
     assert not cluster_dir(home).exists() and not (home / "nodes").exists()
 
@@ -124,8 +124,8 @@ async def test_unavailable_model_does_not_spend_the_token(
     home: Path, other: trust.Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with offering(other) as (token, outcome):
-        words = ["up", "--no-http", "--roles", "drafter", "--draft-model", "acme/none", token.encode()]
-        assert await trio.to_thread.run_sync(main, words) == 1
+        argv = ["up", "--no-http", "--roles", "drafter", "--draft-model", "acme/none", token.encode()]
+        assert await trio.to_thread.run_sync(main, argv) == 1
         assert "acme/none is not downloaded" in capsys.readouterr().err and not outcome
         assert (await enter(home, DEFAULT_NAME, token.encode())).how == "joined"
 

@@ -27,7 +27,7 @@ from tests.support.releases import RELEASES, ROOT, unpack
 from tests.support.scripted_model import write_scripted_model
 
 pytestmark = pytest.mark.slow
-DRAFTER = {"roles": ["drafter", "voter"], "model": TARGET, "draft_model": "ngram", "why": "a trial", "layers": None}
+DRAFTER_ASSIGNMENT = {"roles": ["drafter", "voter"], "model": TARGET, "draft_model": "ngram", "why": "a trial", "layers": None}
 
 
 def until(check, seconds=90):
@@ -39,6 +39,8 @@ def until(check, seconds=90):
 
 
 class Machine:
+    """A ``dsdp up`` subprocess with its own data directory and ports."""
+
     def __init__(self, home: Path, *options: str) -> None:
         self.home, self.process = home, None
         self.program = ["-m", "reference_nodes.cli.main"]
@@ -48,9 +50,9 @@ class Machine:
         self.options = ["--no-mdns", "--interface", "127.0.0.1", "--port", str(port), "--unattended", *options]
         self.options += [] if "--no-http" in options else ["--http", str(self.http)]
 
-    def command(self, *words: str, source: Path = ROOT) -> dict:
+    def command(self, *argv: str, source: Path = ROOT) -> dict:
         env = os.environ | {"DSDP_HOME": str(self.home), "HF_HOME": str(self.home / "hf"), "HF_HUB_OFFLINE": "1"}
-        return {"args": [sys.executable, *self.program, *words], "cwd": source, "env": env}
+        return {"args": [sys.executable, *self.program, *argv], "cwd": source, "env": env}
 
     def start(self, source: Path = ROOT) -> Machine:
         with (self.home / "log").open("w") as log:
@@ -72,14 +74,15 @@ class Machine:
             return False
         return response.is_success and response.json().get("problems", []) == problems
 
-    def up(self, *words: str) -> tuple[int, str]:
-        done = subprocess.run(**self.command("up", *words), capture_output=True, text=True, timeout=120, check=False)
+    def up(self, *argv: str) -> tuple[int, str]:
+        done = subprocess.run(**self.command("up", *argv), capture_output=True, text=True, timeout=120, check=False)
         return done.returncode, done.stdout + done.stderr
 
     def status(self) -> dict:
         return trio.run(ask_status, self.address, load_identity(self.home, CLIENT_NAME))
 
     def answer(self) -> str | None:
+        """Request a short chat completion. Return its text, or None on an HTTP error."""
         body = {"messages": [{"role": "user", "content": "hi"}], "max_tokens": 8, "temperature": 0}
         url = f"http://127.0.0.1:{self.http}/v1/chat/completions"
         response = httpx.post(url, json=body, timeout=60, trust_env=False)
@@ -97,7 +100,7 @@ def machine(tmp_path: Path):
         create_identity(cluster, home, CLIENT_NAME)
         if made:
             create_identity(cluster, home, DEFAULT_NAME)
-            saved = {"v": 1, "part": DRAFTER, "peers": [made[0].address], "asked": {}}
+            saved = {"v": 1, "part": DRAFTER_ASSIGNMENT, "peers": [made[0].address], "asked": {}}
             (node_dir(home) / "up.json").write_text(json.dumps(saved))
         made.append(Machine(home, *options))
         return made[-1]

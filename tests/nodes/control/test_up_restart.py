@@ -28,12 +28,12 @@ from reference_nodes.node import open_node
 from reference_nodes.paths import node_dir
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 
-OTHER = "tm-1:v=256,s=3"
+OTHER_MODEL = "tm-1:v=256,s=3"
 
 
-async def start(home: Path, *words: str, joined: bool = False) -> tuple[SavedState, bool]:
+async def start(home: Path, *argv: str, joined: bool = False) -> tuple[SavedState, bool]:
     """Return the state after startup, and whether the node will request a model change."""
-    args = make_parser().parse_args(["up", "--home", str(home), "--no-http", "--no-mdns", *words])
+    args = make_parser().parse_args(["up", "--home", str(home), "--no-http", "--no-mdns", *argv])
     options = Options(args, lambda args: None)
     identity = (await enter(home, args.name, None)).identity
     settings = replace(settings_of(args), first=not joined)
@@ -46,13 +46,15 @@ async def start(home: Path, *words: str, joined: bool = False) -> tuple[SavedSta
 @in_trio
 async def test_the_first_machine_keeps_its_model_until_another_is_named(tmp_path: Path) -> None:
     first, _ = await start(tmp_path, "--model", TARGET)
+    # The cluster's desired model has a version stamp, and this machine holds it permanently.
     assert first.wish and first.wish.stamp and first.wish.model == TARGET and first.keeps
-    for words in ((), ("--forget", "model"), ("--draft-model", "ngram")):
-        again, _ = await start(tmp_path, *words)
-        assert again.part and (again.part.model, again.wish, again.keeps) == (TARGET, first.wish, True), words
-    change_options(node_dir(tmp_path, "default"), {"model": OTHER})  # as a person edits the file
+    for argv in ((), ("--forget", "model"), ("--draft-model", "ngram")):
+        again, _ = await start(tmp_path, *argv)
+        # The saved role assignment has the same model as before.
+        assert again.part and (again.part.model, again.wish, again.keeps) == (TARGET, first.wish, True), argv
+    change_options(node_dir(tmp_path, "default"), {"model": OTHER_MODEL})  # as a person edits the file
     edited, _ = await start(tmp_path)
-    assert edited.part and edited.wish and edited.wish > first.wish and edited.part.model == edited.wish.model == OTHER
+    assert edited.part and edited.wish and edited.wish > first.wish and edited.part.model == edited.wish.model == OTHER_MODEL
 
 
 @in_trio
@@ -80,34 +82,34 @@ async def test_joining_machine_that_cannot_download_only_votes(tmp_path, monkeyp
 @in_trio
 async def test_roles_are_fixed_until_they_are_forgotten(tmp_path: Path) -> None:
     await start(tmp_path, "--model", TARGET, "--roles", "leader,verifier")
-    for words, roles in (((), (Role.LEADER, Role.VERIFIER)), (("--forget", "roles"), FOUNDER)):
-        state, _ = await start(tmp_path, *words)
+    for argv, roles in (((), (Role.LEADER, Role.VERIFIER)), (("--forget", "roles"), FOUNDER)):
+        state, _ = await start(tmp_path, *argv)
         assert state.part and (state.part.roles, state.part.model) == (roles, TARGET)
 
 
 @in_trio
 async def test_a_second_node_with_a_model_of_its_own_does_not_change_the_clusters(tmp_path: Path) -> None:
     await start(tmp_path, "--model", TARGET)
-    second, _ = await start(tmp_path, "--name", "second", "--model", OTHER)
+    second, _ = await start(tmp_path, "--name", "second", "--model", OTHER_MODEL)
     assert second.wish and not second.wish.stamp and second.keeps
 
 
-@pytest.mark.parametrize("keeps", [False, True])
+@pytest.mark.parametrize("permanent", [False, True])
 @in_trio
-async def test_missing_model_is_fatal_only_if_newly_named(tmp_path: Path, keeps: bool) -> None:
+async def test_missing_model_is_fatal_only_if_newly_named(tmp_path: Path, permanent: bool) -> None:
     identity = (await enter(tmp_path, "default", None)).identity
     assignment = RoleAssignment((Role.LEADER, Role.VERIFIER, Role.VOTER), str(tmp_path / "gone"), None, "it stands by")
-    save_state(identity.directory, SavedState(assignment, keeps=keeps, asked={"model": None}))
+    save_state(identity.directory, SavedState(assignment, keeps=permanent, asked={"model": None}))
     controller = Controller(identity, UpSettings(), print)
-    opening = await controller.prepare(Preparation(UpSettings(), identity, (), None).run)
-    assert opening.roles == (Role.VOTER,)
+    startup_assignment = await controller.prepare(Preparation(UpSettings(), identity, (), None).run)
+    assert startup_assignment.roles == (Role.VOTER,)
     assert load_state(identity.directory).part == assignment
     with pytest.raises(ModelError):
         await start(tmp_path, "--model", str(tmp_path / "typo"))
 
 
 @pytest.mark.parametrize(
-    ("roles", "draft", "layers", "joined", "keeps"),
+    ("roles", "draft", "layers", "joined", "permanent"),
     [
         (["leader", "drafter", "verifier", "voter"], "ngram", None, False, True),
         (["drafter", "voter"], "ngram", None, True, False),
@@ -117,7 +119,7 @@ async def test_missing_model_is_fatal_only_if_newly_named(tmp_path: Path, keeps:
 )
 @in_trio
 async def test_state_of_0_3_0_starts_unchanged(
-    tmp_path: Path, roles: list[str], draft: str | None, layers: str | None, joined: bool, keeps: bool
+    tmp_path: Path, roles: list[str], draft: str | None, layers: str | None, joined: bool, permanent: bool
 ) -> None:
     directory = (await enter(tmp_path, "default", None)).identity.directory
     released = json.loads((Path(__file__).parents[2] / "released" / "up-0.3.0.json").read_text())
@@ -125,13 +127,13 @@ async def test_state_of_0_3_0_starts_unchanged(
     (directory / FILE).write_text(json.dumps(released))
     before = load_state(directory)
     state, _ = await start(tmp_path, joined=joined)
-    assert (state.part, state.peers, state.found, state.keeps) == (before.part, before.peers, before.found, keeps)
+    assert (state.part, state.peers, state.found, state.keeps) == (before.part, before.peers, before.found, permanent)
     if "drafter" in roles and joined:
         assert state.wish is None, "it learns the model from its peers"
     else:
         assert state.wish and state.wish.model == TARGET and bool(state.wish.stamp) != joined
     if joined and state.wish:
-        state, requests_change = await start(tmp_path, "--model", OTHER, joined=True)
+        state, requests_change = await start(tmp_path, "--model", OTHER_MODEL, joined=True)
         assert requests_change and state.part == before.part, "it serves as before until the other model answers"
 
 
@@ -144,7 +146,7 @@ async def test_a_joined_machine_with_pinned_roles_takes_the_clusters_model(tmp_p
         assignment, _ = await Preparation(settings, testbed.identity(), (peer,), None)._choose_from_options(TARGET)
         return assignment.model
 
-    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=OTHER)) as first:
-        assert [await model_for(role, first.address) for role in (Role.VERIFIER, Role.DRAFTER)] == [OTHER] * 2
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, target=OTHER_MODEL)) as first:
+        assert [await model_for(role, first.address) for role in (Role.VERIFIER, Role.DRAFTER)] == [OTHER_MODEL] * 2
     async with open_node(testbed.config(Role.LEADER)) as without_model:
         assert await model_for(Role.VERIFIER, without_model.address) == TARGET

@@ -1,6 +1,6 @@
 """Run several ``dsdp up`` machines in one process, on loopback and a virtual clock.
 
-TM-1 takes no memory and no time, so each machine has a mock capacity and speed.
+The test model takes no memory and no time, so each machine has a mock capacity and speed.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from reference_nodes.trust import NodeIdentity
 from tests.support.live_nodes import PROMPT, TARGET, LiveCluster, target_only, vocabulary
 
 LAYERS = 16
-WHOLE = ModelCapacity(whole=True)
+FITS_WHOLE_MODEL = ModelCapacity(whole=True)
 DRAFTER = (Role.DRAFTER, Role.VOTER)
-STEP = 0.25
+CLOCK_STEP_S = 0.25
 """Seconds by which the clock advances when all tasks are idle. Heartbeats time out after four seconds."""
 
 
@@ -45,6 +45,7 @@ class Member:
     identity: NodeIdentity
     first: bool
     room: ModelCapacity
+    """how much of the model fits in its memory"""
     seconds: float | None
     """its forward pass time; None if it is never measured, so that no machine loads the model for speed"""
     compute: Compute = field(default_factory=Compute)
@@ -52,6 +53,7 @@ class Member:
     """history of its role assignments"""
     messages: list[str] = field(default_factory=list)
     safe: bool = False
+    """whether it last reported that responses survive the loss of any one machine"""
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     node: Node = field(init=False)
     controller: Controller = field(init=False)
@@ -81,47 +83,55 @@ class Member:
 
 
 class Swarm:
+    """A test cluster whose machines can be started, killed and restarted."""
+
     def __init__(self, home: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> None:
         self.testbed, self.nursery = LiveCluster.create(home), nursery
         self.running: list[Member] = []
         monkeypatch.setattr(_runner, "room_for", self._capacity)
         self.forecasts = 0
-        monkeypatch.setattr(_initial_roles, "forward_here", self._forecast)
+        monkeypatch.setattr(_initial_roles, "forward_here", self._benchmark)
         monkeypatch.setattr(_runner.Runner, "forward_times", lambda runner: self._forward_times(runner))
 
-    def _of(self, compute: Compute) -> Member:
+    def _member_for(self, compute: Compute) -> Member:
         return next(each for each in self.running if each.compute is compute)
 
     def _capacity(self, model: str, compute: Compute) -> tuple[ModelCapacity, int]:
-        room = self._of(compute).room
-        return room, 1 if room.whole else LAYERS
+        capacity = self._member_for(compute).room
+        return capacity, 1 if capacity.whole else LAYERS
 
-    def _forecast(self, model, compute, say) -> Forward:
+    def _benchmark(self, model, compute, log) -> Forward:
         self.forecasts += 1
         return Forward(self._starting.seconds or inf, ())
 
     def _forward_times(self, runner) -> dict[str, float]:
-        seconds = self._of(runner._compute).seconds
+        seconds = self._member_for(runner._compute).seconds
         return dict.fromkeys(runner.models.verifiers, seconds) if seconds else {}
 
     async def up(
         self,
         roles: tuple[Role, ...] = DRAFTER,
         *,
-        room: ModelCapacity = WHOLE,
+        room: ModelCapacity = FITS_WHOLE_MODEL,
         layers: str | None = None,
         seconds: float | None = None,
         why: str = "its trial says so",
         **more: Any,
     ) -> Member:
-        """Start a new machine with this role assignment. ``more`` sets other fields of its saved state."""
+        """Start a new machine with this role assignment.
+
+        :param room: how much of the model fits in its memory.
+        :param seconds: its forward pass time, or None if unmeasured.
+        :param why: the reason for the assignment. ``AS_ASKED`` pins the roles.
+        :param more: other fields of its saved state.
+        """
         first = not self.testbed.num_identities
         member = Member(self.testbed.identity(), first, room, seconds)
         assignment = RoleAssignment(FOUNDER if first else roles, TARGET, None, why, layers)
         assignment = replace(assignment, draft_model="ngram" if Role.DRAFTER in assignment.roles else None)
-        keeps = first or layers is not None or (why == AS_ASKED and Role.VERIFIER in roles)
+        permanent = first or layers is not None or (why == AS_ASKED and Role.VERIFIER in roles)
         state = SavedState(
-            assignment, wish=DesiredModel(int(first), TARGET), sources={TARGET: TARGET}, keeps=keeps, asked={}
+            assignment, wish=DesiredModel(int(first), TARGET), sources={TARGET: TARGET}, keeps=permanent, asked={}
         )
         save_state(member.identity.directory, replace(state, pinned=why == AS_ASKED, **more))
         await self.restart(member)
@@ -154,12 +164,12 @@ class Swarm:
                 await trio.sleep_forever()
         self.running.remove(member)
 
-    async def until(self, holds: Callable[[], object], seconds: float) -> None:
+    async def until(self, condition: Callable[[], object], seconds: float) -> None:
         """Wait for a condition, for at most ``seconds`` of virtual time."""
         end = trio.current_time() + seconds
-        while not holds():
+        while not condition():
             assert trio.current_time() < end, [(each.roles, each.messages) for each in self.running]
-            await trio.sleep(STEP)
+            await trio.sleep(CLOCK_STEP_S)
 
     async def ask(self, member: Member, model: str = TARGET, *, quorum: bool = False) -> None:
         """Generate a response, and assert that it equals the target-only output."""
@@ -180,7 +190,7 @@ class Swarm:
             if limiter.borrowed_tokens or computing or any(host._writer.is_writing for host in hosts):
                 await wait_all_tasks_blocked(0.001)
             else:
-                clock.jump(STEP)
+                clock.jump(CLOCK_STEP_S)
 
 
 def in_swarm(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:

@@ -40,7 +40,7 @@ def keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def writers(keys: Path) -> list[int]:
+def secret_counts(keys: Path) -> list[int]:
     """For each connection, how many of its ends wrote the secret."""
     return list(Counter(line for line in keys.read_text().splitlines() if line.startswith("CLIENT_TRAFFIC")).values())
 
@@ -59,7 +59,7 @@ async def test_both_ends_of_a_link_log_keys(
 
         nursery.start_soon(dial)
         await (await TlsTransport(testbed.identity()).accept(await listener.accept())).stream.aclose()
-    assert writers(keys) == [2] and not open_to_others(keys)
+    assert secret_counts(keys) == [2] and not open_to_others(keys)
     (warning,) = caplog.messages
     assert str(keys) in warning and "prompts" in warning and "OTHER USERS" not in warning
 
@@ -69,7 +69,7 @@ async def test_both_ends_of_a_join_log_keys(testbed: LiveCluster, keys: Path, ca
     async with trio.open_nursery() as nursery:
         start_join = partial(nursery.start_soon, partial(join, base=testbed.home / "new"))
         await offer(testbed.cluster, ["127.0.0.1"], on_token=start_join)
-    assert writers(keys) == [2] and "join token" in caplog.text
+    assert secret_counts(keys) == [2] and "join token" in caplog.text
 
 
 def test_key_log_is_off_by_default(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
@@ -80,7 +80,7 @@ def test_key_log_is_off_by_default(monkeypatch: pytest.MonkeyPatch, caplog: pyte
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="files have no modes")
-def test_a_file_that_is_there_keeps_its_lines_and_its_mode(keys: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_existing_key_log_keeps_its_content_and_mode(keys: Path, caplog: pytest.LogCaptureFixture) -> None:
     keys.write_text("of a browser\n")
     keys.chmod(0o644)
     tls.join_client_context()
@@ -116,7 +116,7 @@ def test_a_file_that_cannot_be_written_is_refused(
     assert '"code": "key-log"' in capsys.readouterr().out
 
 
-def test_a_file_that_is_lost_later_ends_no_node(keys: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_deleted_key_log_is_not_fatal(keys: Path, caplog: pytest.LogCaptureFixture) -> None:
     tls.join_client_context()
     shutil.rmtree(keys.parent)
     assert tls.join_client_context().keylog_filename is None and "will be missing" in caplog.text

@@ -45,14 +45,14 @@ RELEASED = Path(__file__).parents[2] / "released"
 
 
 @pytest.fixture
-def silent() -> Iterator[str]:
+def silent_address() -> Iterator[str]:
     """An address that accepts connections but never responds."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
 @asynccontextmanager
-async def up(config: NodeConfig) -> AsyncIterator[Node]:
+async def open_node_with_address_exchange(config: NodeConfig) -> AsyncIterator[Node]:
     assert config.identity is not None
     async with open_node(config) as node:
         node.nursery.start_soon(maintain_addresses, node, config.identity.directory, config.peers, ())
@@ -72,7 +72,7 @@ async def probe_until_reply(*values: Any) -> AsyncIterator[object]:
         yield found
 
 
-def known_to(node: Node) -> KnownAddresses:
+def saved_addresses(node: Node) -> KnownAddresses:
     assert node.identity is not None
     return load_known(node.identity.directory)
 
@@ -81,35 +81,37 @@ def known_to(node: Node) -> KnownAddresses:
 async def test_three_nodes_meet_and_two_of_them_meet_again_without_the_first(tmp_path: Path) -> None:
     testbed = LiveCluster.create(tmp_path)
     async with AsyncExitStack() as stack:
-        first = await stack.enter_async_context(up(testbed.config(Role.LEADER, Role.VOTER)))
-        second = await stack.enter_async_context(up(testbed.config(Role.VOTER, peers=(first.address,))))
-        await until(lambda: known_to(first).nodes)
-        third = await stack.enter_async_context(up(testbed.config(Role.VOTER, peers=(first.address,))))
-        await until(lambda: all(len(known_to(node).nodes) == 2 for node in (first, second, third)))
-        assert known_to(third).nodes == {node_id_text(node.node_id): (node.address,) for node in (first, second)}
-        assert (known_to(third).own, known_to(third).named) == ((third.address,), (first.address,))
+        first = await stack.enter_async_context(open_node_with_address_exchange(testbed.config(Role.LEADER, Role.VOTER)))
+        second = await stack.enter_async_context(open_node_with_address_exchange(testbed.config(Role.VOTER, peers=(first.address,))))
+        await until(lambda: saved_addresses(first).nodes)
+        third = await stack.enter_async_context(open_node_with_address_exchange(testbed.config(Role.VOTER, peers=(first.address,))))
+        await until(lambda: all(len(saved_addresses(node).nodes) == 2 for node in (first, second, third)))
+        assert saved_addresses(third).nodes == {node_id_text(node.node_id): (node.address,) for node in (first, second)}
+        # It also saves its listen address and its --peer values.
+        assert (saved_addresses(third).own, saved_addresses(third).named) == ((third.address,), (first.address,))
         assert third.identity is not None
-        save_known(third.identity.directory, replace(known_to(third), reached=(str(second.address),)))
+        # Pretend that it joined through the second node.
+        save_known(third.identity.directory, replace(saved_addresses(third), reached=(str(second.address),)))
         before = replace(third.config, port=third.port or 0, peers=())
     # The second one comes back at another address.
-    async with up(before) as third, up(replace(second.config, peers=())) as second:
-        await until(lambda: known_to(third).reached == (second.address,))
-        assert known_to(third).nodes[node_id_text(second.node_id)] == (second.address,)
-        assert known_to(third).named == () and third.peers.dialing() == [], "the address is already known"
+    async with open_node_with_address_exchange(before) as third, open_node_with_address_exchange(replace(second.config, peers=())) as second:
+        await until(lambda: saved_addresses(third).reached == (second.address,))
+        assert saved_addresses(third).nodes[node_id_text(second.node_id)] == (second.address,)
+        assert saved_addresses(third).named == () and third.peers.dialing() == [], "the address is already known"
         third.peers.barred = SimpleNamespace(refusal=lambda node: "revoked" * (node == first.node_id))
         await third.peers.tell_change()
-        await until(lambda: len(known_to(third).nodes) == 1)
+        await until(lambda: len(saved_addresses(third).nodes) == 1)
 
 
 @in_trio
 async def test_commands_use_saved_addresses(
-    tmp_path: Path, silent: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, silent_address: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     testbed = LiveCluster.create(tmp_path / "there")
     own, client = (create_identity(testbed.cluster, tmp_path, name) for name in ("default", "client"))
     async with open_node(testbed.config(Role.LEADER, hosts=("127.0.0.2",))) as leader:
         twice = (str(leader.address), f"127.0.0.2:{leader.port}")
-        save_known(own.directory, KnownAddresses(own=(silent,), named=("no..name:1",), nodes={"leader": twice}))
+        save_known(own.directory, KnownAddresses(own=(silent_address,), named=("no..name:1",), nodes={"leader": twice}))
         config, _ = await asking_config(client, (), (), False)
         async with open_node(config) as client_node:
             assert await client_node.leader_link(None, 60) == 1

@@ -35,11 +35,11 @@ from reference_nodes.network.meter import FrameMeter
 from reference_nodes.network.transport import Opened, WireCount
 from tests.support.live_nodes import contract
 
-HEARTBEAT = 1.0
+HEARTBEAT_S = 1.0
 
 
 def hello(name: str, *roles: Role) -> Hello:
-    limits = Limits(max_payload=1 << 20, max_channels=64, heartbeat_ms=int(1000 * HEARTBEAT))
+    limits = Limits(max_payload=1 << 20, max_channels=64, heartbeat_ms=int(1000 * HEARTBEAT_S))
     return _testing.hello(name, roles, features=(1, 3, 5), limits=limits)
 
 
@@ -49,7 +49,7 @@ def attach(number: int) -> Attach:
 
 @dataclass
 class FakeHost:
-    """Takes what a link posts, unless its mailbox is ``full``."""
+    """Records the events that a link posts. If ``full`` is an event, posting blocks until it is set."""
 
     events: list[Event] = field(default_factory=list)
     full: trio.Event | None = None
@@ -80,6 +80,8 @@ class FakeHost:
 
 @dataclass
 class FakeOwner:
+    """A peer manager that records links going up and down. A non-empty ``refusal`` rejects them with that reason."""
+
     refusal: str = ""
     up: list[Link] = field(default_factory=list)
     down: list[Link] = field(default_factory=list)
@@ -94,7 +96,7 @@ class FakeOwner:
         self.down.append(link)
 
 
-class Bench:
+class LinkHarness:
     """An accepting link under test, whose remote end the test controls."""
 
     def __init__(self, *, refusal: str = "", **options: Any) -> None:
@@ -138,17 +140,17 @@ class Bench:
             continue
 
 
-def on_bench(**options: Any) -> Callable[..., Callable[[], None]]:
+def with_link_harness(**options: Any) -> Callable[..., Callable[[], None]]:
     """Run the test beside the link's :meth:`Link.run` on a virtual clock that jumps when all are idle."""
 
-    def decorate(test: Callable[[Bench], Awaitable[None]]) -> Callable[[], None]:
+    def decorate(test: Callable[[LinkHarness], Awaitable[None]]) -> Callable[[], None]:
         def run() -> None:
             async def main() -> None:
-                bench = Bench(**options)
+                harness = LinkHarness(**options)
                 with trio.fail_after(10_000):
                     async with trio.open_nursery() as nursery:
-                        nursery.start_soon(bench.link.run, bench.owner)
-                        await test(bench)
+                        nursery.start_soon(harness.link.run, harness.owner)
+                        await test(harness)
                         nursery.cancel_scope.cancel()
 
             trio.run(main, clock=MockClock(autojump_threshold=0))
@@ -160,8 +162,8 @@ def on_bench(**options: Any) -> Callable[..., Callable[[], None]]:
     return decorate
 
 
-@on_bench()
-async def test_a_link_comes_up_and_carries_messages(bench: Bench) -> None:
+@with_link_harness()
+async def test_a_link_comes_up_and_carries_messages(bench: LinkHarness) -> None:
     await bench.up()
     assert bench.owner.up == [bench.link] and bench.link.peer_id == b"far".ljust(32, b"\0")
     await bench.attach()
@@ -171,8 +173,8 @@ async def test_a_link_comes_up_and_carries_messages(bench: Bench) -> None:
     assert (received.link, received.channel, received.message) == (1, 2, Attached(model="m"))
 
 
-@on_bench()
-async def test_queued_frames_share_a_write(bench: Bench) -> None:
+@with_link_harness()
+async def test_queued_frames_share_a_write(bench: LinkHarness) -> None:
     await bench.up()
     writes: list[int] = []
     send_all = bench.near.send_all
@@ -189,8 +191,8 @@ async def test_queued_frames_share_a_write(bench: Bench) -> None:
     assert bench.link.queued == 0
 
 
-@on_bench(max_outbound=2000)
-async def test_a_peer_that_does_not_read_is_cut_off(bench: Bench) -> None:
+@with_link_harness(max_outbound=2000)
+async def test_a_peer_that_does_not_read_is_cut_off(bench: LinkHarness) -> None:
     await bench.up()
     stuck = trio.Event()
 
@@ -214,27 +216,27 @@ async def test_a_peer_that_does_not_read_is_cut_off(bench: Bench) -> None:
 
 @pytest.mark.parametrize("seed", range(8))
 def test_garbage_ends_the_link_with_a_reason(seed: int) -> None:
-    @on_bench()
-    async def run(bench: Bench) -> None:
-        await bench.up()
-        await bench.far.send_all(b"\0\0\5\6\0\0\0\0" + random.Random(seed).randbytes(500))
-        down = await bench.host.until(LinkDown)
+    @with_link_harness()
+    async def run(harness: LinkHarness) -> None:
+        await harness.up()
+        await harness.far.send_all(b"\0\0\5\6\0\0\0\0" + random.Random(seed).randbytes(500))
+        down = await harness.host.until(LinkDown)
         assert down.reason.startswith("this side refused the peer: ")
-        last = await bench.pump()
+        last = await harness.pump()
         assert isinstance(last[-1], LinkDown) and "the peer reports" in last[-1].reason
 
     run()
 
 
-@on_bench()
-async def test_a_lost_stream_is_a_link_down(bench: Bench) -> None:
+@with_link_harness()
+async def test_a_lost_stream_is_a_link_down(bench: LinkHarness) -> None:
     await bench.up()
     await bench.far.aclose()
     assert (await bench.host.until(LinkDown)).reason == "connection lost"
 
 
-@on_bench()
-async def test_goodbye_follows_queued_frames(bench: Bench) -> None:
+@with_link_harness()
+async def test_goodbye_follows_queued_frames(bench: LinkHarness) -> None:
     await bench.up()
     bench.link.send(2, attach(2))
     bench.link.close("enough")
@@ -246,49 +248,49 @@ async def test_goodbye_follows_queued_frames(bench: Bench) -> None:
     assert (await bench.host.until(LinkDown)).reason == "enough"
 
 
-@on_bench()
-async def test_silence_is_noticed_and_pings_measure(bench: Bench) -> None:
+@with_link_harness()
+async def test_silence_is_noticed_and_pings_measure(bench: LinkHarness) -> None:
     await bench.up()
     start = trio.current_time()
     await bench.pump()  # a PING, answered
-    assert trio.current_time() - start == pytest.approx(HEARTBEAT)
+    assert trio.current_time() - start == pytest.approx(HEARTBEAT_S)
     await trio.testing.wait_all_tasks_blocked()
     assert bench.link.rtt == pytest.approx(0.0)
     answered = trio.current_time()
     down = await bench.host.until(LinkDown)
     assert "HEARTBEAT_TIMEOUT" in down.reason
-    assert trio.current_time() - answered == pytest.approx(4 * HEARTBEAT)
+    assert trio.current_time() - answered == pytest.approx(4 * HEARTBEAT_S)
 
 
-@on_bench()
-async def test_reply_during_a_stall_counts(bench: Bench) -> None:
+@with_link_harness()
+async def test_reply_during_a_stall_counts(bench: LinkHarness) -> None:
     """Repeat thirty times, because Trio schedules the two tasks in random order."""
     await bench.up()
     for _ in range(30):
         bench.peer.receive(await bench.far.receive_some(1 << 20), trio.current_time())
         bench.near.receive_stream.put_data(bench.peer.data_to_send())  # PONG
-        trio.lowlevel.current_clock().jump(10 * HEARTBEAT)
+        trio.lowlevel.current_clock().jump(10 * HEARTBEAT_S)
         await trio.testing.wait_all_tasks_blocked()
         assert bench.link.reason == ""
 
 
-@on_bench(handshake_seconds=3.0)
-async def test_silent_peer_is_disconnected(bench: Bench) -> None:
+@with_link_harness(handshake_seconds=3.0)
+async def test_silent_peer_is_disconnected(bench: LinkHarness) -> None:
     while await bench.far.receive_some(1 << 16):
         continue
     assert trio.current_time() >= 3.0 and "HANDSHAKE_TIMEOUT" in bench.link.reason
     assert bench.host.events == []
 
 
-@on_bench(refusal="not wanted here")
-async def test_a_refused_link_never_reaches_the_machines(bench: Bench) -> None:
+@with_link_harness(refusal="not wanted here")
+async def test_a_refused_link_never_reaches_the_machines(bench: LinkHarness) -> None:
     while not bench.peer.closed:
         await bench.pump()
     assert bench.link.reason == "not wanted here" and bench.host.events == []
 
 
-@on_bench()
-async def test_a_refusal_of_one_channel_leaves_the_link(bench: Bench) -> None:
+@with_link_harness()
+async def test_a_refusal_of_one_channel_leaves_the_link(bench: LinkHarness) -> None:
     await bench.up()
     await bench.attach()
     bench.link.refuse(2, PeerError(ErrorCode.PROPOSAL_INVALID, "D-4", "no"))
@@ -297,8 +299,8 @@ async def test_a_refusal_of_one_channel_leaves_the_link(bench: Bench) -> None:
     assert bench.peer.open and bench.link.up
 
 
-@on_bench()
-async def test_requests_that_come_together_cost_one_document(bench: Bench) -> None:
+@with_link_harness()
+async def test_requests_that_come_together_cost_one_document(bench: LinkHarness) -> None:
     """A voter with many sessions takes milliseconds to build it, and a peer may send 128 requests at once."""
     await bench.up()
     for _ in range(100):
@@ -311,8 +313,8 @@ async def test_requests_that_come_together_cost_one_document(bench: Bench) -> No
     assert len(answers) == 100 and bench.documents == 1
 
 
-@on_bench()
-async def test_status_is_asked_and_answered(bench: Bench) -> None:
+@with_link_harness()
+async def test_status_is_asked_and_answered(bench: LinkHarness) -> None:
     await bench.up()
     bench.peer.send(0, StatusRequest())
     await bench.far.send_all(bench.peer.data_to_send())
@@ -331,8 +333,8 @@ async def test_status_is_asked_and_answered(bench: Bench) -> None:
     assert answers == ["{}"]
 
 
-@on_bench()
-async def test_a_full_mailbox_stops_the_reader(bench: Bench) -> None:
+@with_link_harness()
+async def test_a_full_mailbox_stops_the_reader(bench: LinkHarness) -> None:
     """Back pressure: nothing more is read while the node cannot take it; the peer's bytes wait in the network."""
     await bench.up()
     await bench.attach()

@@ -57,24 +57,25 @@ def reset(node: Node) -> None:
 
 
 @pytest.mark.usual("asked2-True-fall_silent", "asked0-False-reset")
-@pytest.mark.parametrize("cut", [fall_silent, reset])
+@pytest.mark.parametrize("disconnect", [fall_silent, reset])
 @pytest.mark.parametrize(("asked", "receipt"), [(SAMPLED, False), (PENALISED, False), (SAMPLED, True)])
 @in_trio
-async def test_the_text_is_the_same_after_two_cuts(tmp_path: Path, asked: Contract, receipt: bool, cut) -> None:
+async def test_output_is_unchanged_after_two_disconnects(tmp_path: Path, asked: Contract, receipt: bool, disconnect) -> None:
+    """Run the contract ``asked`` undisturbed, then with two disconnects and a 30 s reconnect timeout."""
     testbed = LiveCluster.create(tmp_path)
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as cloud:
         home = testbed.config(Role.CLIENT, Role.DRAFTER, draft=drafter(1), peers=(str(cloud.address),))
         async with open_node(home) as laptop:
-            async with open_session(laptop, asked, max_drafters=0) as uncut:
-                await uncut.finish()
+            async with open_session(laptop, asked, max_drafters=0) as baseline:
+                await baseline.finish()
             gate, items = VerdictGate(cloud), []
             stops = [len(PROMPT) + 8, len(PROMPT) + 20]
             gate.stop(stops.pop(0))
 
-            async def cut_twice() -> None:
+            async def disconnect_twice() -> None:
                 for next_stop in (*stops, None):
                     await gate.stopped()
-                    cut(laptop)
+                    disconnect(laptop)
                     await gate.until(lambda: not gate.leader.sessions)
                     gate.go(next_stop)
 
@@ -82,10 +83,10 @@ async def test_the_text_is_the_same_after_two_cuts(tmp_path: Path, asked: Contra
                 trio.open_nursery() as nursery,
                 open_session(laptop, asked, receipt=receipt, cut_for=30) as session,
             ):
-                nursery.start_soon(cut_twice)
+                nursery.start_soon(disconnect_twice)
                 items = [item async for item in session]
     blocks = [item for item in items if isinstance(item, Committed)]
-    assert tuple(token for block in blocks for token in block.tokens) == session.tokens == uncut.tokens
+    assert tuple(token for block in blocks for token in block.tokens) == session.tokens == baseline.tokens
     assert [type(item) for item in items if isinstance(item, Started | Interrupted | Resumed)] == [
         *(Started, Interrupted, Resumed, Interrupted, Resumed)
     ]
@@ -98,6 +99,7 @@ async def test_the_text_is_the_same_after_two_cuts(tmp_path: Path, asked: Contra
 @pytest.mark.parametrize("ending", ["another leader", "nobody", "enough", "goodbye"])
 @in_trio
 async def test_a_leader_that_does_not_come_back(tmp_path: Path, ending: str) -> None:
+    """Another leader resumes the stream. It fails if none appears, the client cancels, or the leader left cleanly."""
     testbed = LiveCluster.create(tmp_path)
     async with trio.open_nursery() as nursery:
         first = await BackgroundNode.start(nursery, testbed.config(Role.LEADER, Role.VERIFIER))

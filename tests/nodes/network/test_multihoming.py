@@ -25,13 +25,13 @@ from tests.support.live_nodes import LiveCluster, in_trio
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.sampled_from([0, 0.25, 0.5, 30]), st.booleans()), max_size=5))
-def test_a_slow_address_delays_the_others_briefly_and_nothing_leaks(plan):
+def test_a_slow_address_delays_the_others_briefly_and_nothing_leaks(attempts):
     connections = set()
 
     async def attempt(index):
-        delay, works = plan[index]
+        delay, succeeds = attempts[index]
         await trio.sleep(delay)
-        if not works:
+        if not succeeds:
             raise NodeError("refused")
         connections.add(index)
         return index
@@ -41,13 +41,13 @@ def test_a_slow_address_delays_the_others_briefly_and_nothing_leaks(plan):
 
     clock = MockClock(autojump_threshold=0)
     errors = []
-    winner = trio.run(first_success, range(len(plan)), attempt, errors.append, discard, clock=clock)
-    if bounds := [index * ATTEMPT_DELAY_S + delay for index, (delay, works) in enumerate(plan) if works]:
+    winner = trio.run(first_success, range(len(attempts)), attempt, errors.append, discard, clock=clock)
+    if bounds := [index * ATTEMPT_DELAY_S + delay for index, (delay, succeeds) in enumerate(attempts) if succeeds]:
         assert connections == {winner[1]}
         assert clock.current_time() <= min(bounds)
     else:
         assert winner is None
-        assert len(errors) == len(plan)
+        assert len(errors) == len(attempts)
 
 
 def test_every_address_is_used_and_link_local_ones_come_last():

@@ -61,7 +61,7 @@ def testbed(tmp_path):
     return LiveCluster.create(tmp_path)
 
 
-async def take_links(stack, node, identity):
+async def open_links_until_refused(stack, node, identity):
     """Open links until one is refused, and return how many came up."""
     count = 0
     with suppress(NodeError):
@@ -75,7 +75,7 @@ async def take_links(stack, node, identity):
 async def test_a_drafter_gets_few_links(testbed):
     async with open_node(testbed.config(*ROLES)) as node, AsyncExitStack() as stack:
         assert (
-            await take_links(stack, node, restricted_identity(testbed, Role.DRAFTER)) == _link_limits.MAX_WORKER_LINKS
+            await open_links_until_refused(stack, node, restricted_identity(testbed, Role.DRAFTER)) == _link_limits.MAX_WORKER_LINKS
         )
         for link in node.links_to():
             link._connection.rtt = 0.001
@@ -87,11 +87,11 @@ async def test_a_full_node_serves_probes_guests_and_its_owner(testbed, monkeypat
     monkeypatch.setattr(_link_limits, "RESERVED_LINKS", 1)
     async with guest_server(testbed.config(*ROLES)) as home:
         home.node.peers._max_links = 8
-        take = partial(take_links, home.stack, home.node)
+        open_links = partial(open_links_until_refused, home.stack, home.node)
         with monkeypatch.context() as remote:
             remote.setattr(_link_limits, "_is_local", lambda *_: False)
-            assert [await take(restricted_identity(testbed, Role.CLIENT)) for _ in range(5)] == [4, 2, 1, 1, 0]
-            assert [await take(testbed.identity()) for _ in range(2)] == [1, 0]
+            assert [await open_links(restricted_identity(testbed, Role.CLIENT)) for _ in range(5)] == [4, 2, 1, 1, 0]
+            assert [await open_links(testbed.identity()) for _ in range(2)] == [1, 0]
         assert (await (await home.client()).get("/dsdp/alive")).status_code == 200
         assert (await home.link(await home.key())).connection.peer.node_id == home.node.node_id
         assert len((await ask_status(home.node.address, testbed.identity()))["links"]) == 10

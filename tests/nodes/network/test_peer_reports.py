@@ -64,10 +64,11 @@ def test_any_status_gives_a_valid_report_that_can_be_planned_with(path: tuple[st
 
 
 def test_a_limited_node_cannot_change_the_number_of_layers() -> None:
+    """A peer with a role-restricted certificate counts only as a stage within the model, with no spare capacity."""
     me = Machine("me", (0, 8), room=ModelCapacity(False, 8, 8))
     stage = replace(sample(m.ModelOffer), role=int(Role.STAGE), name="m")
     head = m.PeerReport(head=m.HeadReport(model="m", layers=500, own=400, complete=1))
-    for offered, report, holds in (
+    for offered, report, expected_layers in (
         ((8, 16), None, (8, 16)),
         ((8, 99), None, None),
         ((0, 16), None, None),
@@ -75,7 +76,7 @@ def test_a_limited_node_cannot_change_the_number_of_layers() -> None:
     ):
         peer = Peer(replace(HELLO, models=(replace(stage, layers=offered),)), report, limited=True)
         (_, other), layers = machines_of(me, 16, [peer], DESIRED)
-        assert (layers, other.holds, other.room) == (16, holds, ModelCapacity())
+        assert (layers, other.holds, other.room) == (16, expected_layers, ModelCapacity())
 
 
 def test_a_brief_report_keeps_the_last_addresses_and_load():

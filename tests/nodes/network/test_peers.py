@@ -19,7 +19,7 @@ from reference_nodes.network.peers import Peers, Redial, useful
 from reference_nodes.network.transport import Opened, WireCount
 from reference_nodes.network.txt import Description
 
-LOW, HIGH = b"\x01" * 32, b"\x02" * 32
+LOW_ID, HIGH_ID = b"\x01" * 32, b"\x02" * 32
 
 
 @dataclass
@@ -43,18 +43,18 @@ class FakeLink:
         self.closed = reason
 
 
-def peers_of(node_id: bytes, **more: Any) -> Peers:
+def make_peers(node_id: bytes, **more: Any) -> Peers:
     async def never(*values: Any) -> Any:
         raise AssertionError("not dialed in this test")
 
     return Peers(node_id, (int(Role.LEADER),), more.pop("dial", never), never, never, **more)  # type: ignore[arg-type]
 
 
-def decide(own: bytes, other: bytes, first_dialed: bool, second_dialed: bool) -> list[int]:
+def surviving_links(own: bytes, other: bytes, first_dialed: bool, second_dialed: bool) -> list[int]:
     """Numbers of the links that are left when a second one comes up."""
 
     async def main() -> list[int]:
-        peers = peers_of(own)
+        peers = make_peers(own)
         first, second = FakeLink(1, Peer(other), first_dialed), FakeLink(2, Peer(other), second_dialed)
         assert peers.admit(first) == ""  # type: ignore[arg-type]
         refusal = peers.admit(second)  # type: ignore[arg-type]
@@ -67,21 +67,21 @@ def decide(own: bytes, other: bytes, first_dialed: bool, second_dialed: bool) ->
 @pytest.mark.parametrize("low_dialed_first", [True, False])
 def test_when_both_dialed_both_keep_the_link_of_the_lower_id(low_dialed_first: bool) -> None:
     """Link 1 is what both ends saw first; each end must come to the same decision."""
-    at_low = decide(LOW, HIGH, low_dialed_first, not low_dialed_first)
-    at_high = decide(HIGH, LOW, not low_dialed_first, low_dialed_first)
+    at_low = surviving_links(LOW_ID, HIGH_ID, low_dialed_first, not low_dialed_first)
+    at_high = surviving_links(HIGH_ID, LOW_ID, not low_dialed_first, low_dialed_first)
     assert at_low == at_high == ([1] if low_dialed_first else [2])
 
 
 @pytest.mark.parametrize("dialed", [True, False])
 def test_when_one_dialed_twice_the_newer_link_stays(dialed: bool) -> None:
-    assert decide(LOW, HIGH, dialed, dialed) == [2]
+    assert surviving_links(LOW_ID, HIGH_ID, dialed, dialed) == [2]
 
 
 def test_two_processes_of_one_identity_are_two_peers() -> None:
     async def main() -> None:
-        peers = peers_of(LOW)
-        assert peers.admit(FakeLink(1, Peer(HIGH, b"one"), False)) == ""  # type: ignore[arg-type]
-        assert peers.admit(FakeLink(2, Peer(HIGH, b"two"), False)) == ""  # type: ignore[arg-type]
+        peers = make_peers(LOW_ID)
+        assert peers.admit(FakeLink(1, Peer(HIGH_ID, b"one"), False)) == ""  # type: ignore[arg-type]
+        assert peers.admit(FakeLink(2, Peer(HIGH_ID, b"two"), False)) == ""  # type: ignore[arg-type]
         assert list(peers.links) == [1, 2]
 
     trio.run(main)
@@ -89,7 +89,7 @@ def test_two_processes_of_one_identity_are_two_peers() -> None:
 
 def test_a_node_that_is_not_the_announced_one_is_refused() -> None:
     async def main() -> None:
-        refusal = peers_of(LOW).admit(FakeLink(1, Peer(HIGH), True, expected=b"\x03" * 32))  # type: ignore[arg-type]
+        refusal = make_peers(LOW_ID).admit(FakeLink(1, Peer(HIGH_ID), True, expected=b"\x03" * 32))  # type: ignore[arg-type]
         assert "announced" in refusal
 
     trio.run(main)
@@ -104,7 +104,7 @@ def test_redialing_backs_off_with_jitter_up_to_a_cap() -> None:
         raise Refused(f"{host}:{port} refused the connection.")
 
     async def main() -> None:
-        peers = peers_of(LOW, dial=dial, redial=Redial(1.0, 8.0), rng=random.Random(5))
+        peers = make_peers(LOW_ID, dial=dial, redial=Redial(1.0, 8.0), rng=random.Random(5))
         async with trio.open_nursery() as nursery:
             await nursery.start(peers.run)
             peers.dial_static("10.0.0.1", 7)
@@ -141,8 +141,8 @@ def test_a_link_that_lived_resets_the_back_off() -> None:
         return Opened(Stream(), None, None, None)  # type: ignore[arg-type]
 
     async def main() -> None:
-        peers = peers_of(LOW, dial=dial, redial=Redial(1.0, 64.0), rng=random.Random(5))
-        peers._make_link = lambda number, opened, dialer, address: Short(number, Peer(HIGH), dialer)  # type: ignore
+        peers = make_peers(LOW_ID, dial=dial, redial=Redial(1.0, 64.0), rng=random.Random(5))
+        peers._make_link = lambda number, opened, dialer, address: Short(number, Peer(HIGH_ID), dialer)  # type: ignore
         async with trio.open_nursery() as nursery:
             await nursery.start(peers.run)
             peers.dial_static("10.0.0.1", 7)
@@ -171,12 +171,12 @@ def test_an_address_with_another_node_is_tried_once_and_the_next_one_counts() ->
 
     async def dial(host: str, port: int) -> Any:
         attempts.append(host)
-        return Opened(Stream(), None, None, HIGH if host == "10.0.0.2" else LOW)  # type: ignore[arg-type]
+        return Opened(Stream(), None, None, HIGH_ID if host == "10.0.0.2" else LOW_ID)  # type: ignore[arg-type]
 
     async def main() -> None:
-        peers = peers_of(LOW, dial=dial, rng=random.Random(5))
-        peers._make_link = lambda number, opened, dialer, address: Long(number, Peer(HIGH), dialer)  # type: ignore
-        description = Description(HIGH, bytes(8), bytes(16), (int(Role.DRAFTER),))
+        peers = make_peers(LOW_ID, dial=dial, rng=random.Random(5))
+        peers._make_link = lambda number, opened, dialer, address: Long(number, Peer(HIGH_ID), dialer)  # type: ignore
+        description = Description(HIGH_ID, bytes(8), bytes(16), (int(Role.DRAFTER),))
         async with trio.open_nursery() as nursery:
             await nursery.start(peers.run)
             peers.discovered(Found(PeerAddress("forged", description, ("172.17.0.1",), 7)))

@@ -23,16 +23,16 @@ def contexts(tmp_path_factory):
 
 
 class PartialWriter(trio.abc.Stream):
-    """A transport of which ``send_nowait`` takes at most ``room`` bytes in all, as a full socket would."""
+    """A transport of which ``send_nowait`` takes at most ``capacity`` bytes in all, as a full socket would."""
 
-    def __init__(self, stream: trio.abc.Stream, room: int) -> None:
+    def __init__(self, stream: trio.abc.Stream, capacity: int) -> None:
         self.stream = stream
-        self.room = room
+        self.capacity = capacity
         self.refused = 0
 
     def send_nowait(self, data: bytes) -> int:
-        sent = min(len(data), self.room)
-        self.room -= sent
+        sent = min(len(data), self.capacity)
+        self.capacity -= sent
         self.refused += len(data) - sent
         self.stream.put_data(data[:sent])
         return sent
@@ -99,21 +99,21 @@ async def test_both_directions_at_once_whatever_the_sizes(contexts):
             nursery.start_soon(receive, end)
 
 
-@pytest.mark.parametrize("room", [0, 1, 50, 1 << 20])
+@pytest.mark.parametrize("capacity", [0, 1, 50, 1 << 20])
 @pytest.mark.trio
-async def test_partial_writes_keep_their_order(contexts, room):
+async def test_partial_writes_keep_their_order(contexts, capacity):
     near, far = memory_stream_pair()
-    narrow = PartialWriter(near.send_stream, 0)
-    narrow.receive_some = near.receive_some
-    client, server = await pair(contexts, narrow, far)
+    partial_writer = PartialWriter(near.send_stream, 0)
+    partial_writer.receive_some = near.receive_some
+    client, server = await pair(contexts, partial_writer, far)
     near.send_stream.put_data = lambda data: far.receive_stream.put_data(data)
-    narrow.room = room
-    assert client.send_nowait(b"first") is (room >= 50)
-    assert client.send_nowait(b"second") is (room > 50)
+    partial_writer.capacity = capacity
+    assert client.send_nowait(b"first") is (capacity >= 50)
+    assert client.send_nowait(b"second") is (capacity > 50)
     await client.flush()
     await client.send_all(b"third")
     assert await read(server, 16) == b"firstsecondthird"
-    assert bool(narrow.refused) is (room <= 50)
+    assert bool(partial_writer.refused) is (capacity <= 50)
 
 
 @pytest.mark.trio

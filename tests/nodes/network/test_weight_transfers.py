@@ -48,6 +48,7 @@ class Cluster:
         self._nursery = nursery
 
     def share(self, name, path, *roles, is_target=True, extra=None):
+        """Start a node that serves the model at ``path``. ``roles`` restricts its certificate; ``extra`` adds files."""
         folder, gguf = (path, None) if path.is_dir() else (open_gguf(path, self.testbed.home / "derived")[0], path)
         model = server.SharedModel(name, _peers.shared_files(folder, gguf) | (extra or {}), is_target)
         config = (
@@ -56,7 +57,7 @@ class Cluster:
             else self.testbed.config(Role.CLIENT)
         )
         node = trio.from_thread.run(self._nursery.start, self._serve, config)
-        node.weights.lookup = lambda asked: model
+        node.weights.lookup = lambda requested_name: model
         self.nodes.append(node)
         return node
 
@@ -119,6 +120,7 @@ def disconnect(data):
 
 
 def fail_at(source, chunk, fault, path, index, data):
+    """Apply ``fault`` to one chunk from one source, and pass all other chunks through."""
     return fault(data) if (path, index) == (source, chunk) else data
 
 

@@ -37,7 +37,7 @@ def test_idle_actor_handles_an_item_inline() -> None:
     async def test(actor: Actor[Any], done: list[Any]) -> None:
         await actor.put("x")
         assert done == ["x"]
-        assert actor.take("y") and done == ["x", "y"]
+        assert actor.take("y") and done == ["x", "y"]  # The non-blocking variant succeeds while the actor is idle.
 
     run_with_actor(test)
 
@@ -47,18 +47,18 @@ def test_events_are_handled_in_order() -> None:
     count = 3 * BURST
 
     async def test(actor: Actor[Any], done: list[Any]) -> None:
-        async def putter(name: str) -> None:
+        async def producer(name: str) -> None:
             for number in range(count):
                 await actor.put((name, number))
                 if number % 7 == 0:
                     await trio.lowlevel.checkpoint()
 
-        # Until its next turn, the actor handles nothing inline.
+        # While an item that the actor posted to itself is pending, it handles nothing inline.
         actor.put_own("own")
         assert not actor.take("refused")
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(putter, "a")
-            nursery.start_soon(putter, "b")
+            nursery.start_soon(producer, "a")
+            nursery.start_soon(producer, "b")
             await trio.lowlevel.checkpoint()
             await actor.put(lambda: actor.put_own("later"))
         await wait_all_tasks_blocked()
@@ -69,7 +69,7 @@ def test_events_are_handled_in_order() -> None:
     run_with_actor(test, capacity=4)
 
 
-def test_an_item_of_its_own_is_taken_after_others_had_a_turn() -> None:
+def test_self_posted_item_yields_to_other_tasks() -> None:
     async def test(actor: Actor[Any], done: list[Any]) -> None:
         await actor.put(lambda: actor.put_own("own"))
         assert done == []

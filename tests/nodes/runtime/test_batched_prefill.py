@@ -20,19 +20,20 @@ def model(tmp_path_factory):
         yield f"{write_model(folder / 'model', SMALL)}:q4"
 
 
-def decode_beside_a_prefill(model, seed, batches):
+def decode_beside_a_prefill(model, seed, batching):
     """Return the results of all jobs, and how many forward passes they took."""
     rng, loaded = random.Random(seed), load_verifier(model, compute=ONE_THREAD)
     assert loaded.backend.batches_prefill
-    loaded.backend.batches_prefill = batches
+    loaded.backend.batches_prefill = batching
     prompt, text = (tuple(rng.choices(range(4, 512), k=count)) for count in (40, 5))
     results, prefilled = [], 0
     while prefilled < len(prompt) - 1:
         drafts = rng.choices(range(4, 512), k=rng.randrange(4))
         tree = item("a", text, drafts, [rng.randint(0, node) for node in range(len(drafts))], sampling=sampling(0.8))
         done = loaded.executor.run(VerifyWork((tree,), PrefillItem("b", prompt[:-1], rng.randint(1, 12)), ()))
+        # Sampled paths, prefill progress, previously cached positions, and decode rows.
         results.append((done.walks, done.prefilled, done.had, done.rows - done.batched_prefill))
-        assert done.batched_prefill == batches * (done.prefilled - prefilled)
+        assert done.batched_prefill == batching * (done.prefilled - prefilled)
         text, prefilled = text + done.walks[0].tokens, done.prefilled
     forwards = loaded.backend.counters.forwards
     results.append(loaded.executor.run(VerifyWork((item("b", prompt, (), ()),), None, ())).walks)
@@ -45,7 +46,7 @@ def test_batching_halves_the_forward_passes_and_changes_no_result(model, seed):
     assert batched == separate and before == 2 * after
 
 
-def test_an_invalid_item_fails_alone(model):
+def test_invalid_item_does_not_fail_its_batch(model):
     executor = load_verifier(model, compute=ONE_THREAD).executor
     work = VerifyWork((item("a", (5, 6), (), ()),), PrefillItem("b", (7, 8, 9), 8), ())
     done = executor.run(replace(work, prefill=PrefillItem("b", (7, 10**6), 8)))

@@ -17,7 +17,7 @@ from tests.nodes.control.up_cluster import in_swarm
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
 
-SMALL = Compute(cache_tokens=64, threads=1)
+SMALL_COMPUTE = Compute(cache_tokens=64, threads=1)
 PREFILL = VerifyWork((), PrefillItem("s", (1, 2, 3), 3), ())
 
 
@@ -30,10 +30,10 @@ def home(tmp_path, monkeypatch):
 def test_truncated_weights_fail_the_jobs_of_every_role(tmp_path):
     name = str(write_folder(tmp_path / "tiny"))
     jobs = [
-        (load_verifier(name, compute=SMALL), PREFILL),
-        (load_drafter(name, compute=SMALL), DraftWork((), ())),
-        (load_some(name, ":1", print, SMALL), PREFILL),
-        (load_some(name, "1:", print, SMALL), VacateWork()),
+        (load_verifier(name, compute=SMALL_COMPUTE), PREFILL),
+        (load_drafter(name, compute=SMALL_COMPUTE), DraftWork((), ())),
+        (load_some(name, ":1", print, SMALL_COMPUTE), PREFILL),  # A pipeline head.
+        (load_some(name, "1:", print, SMALL_COMPUTE), VacateWork()),  # A pipeline stage.
     ]
     os.truncate(tmp_path / "tiny" / "model.safetensors", 0)
     for loaded, work in jobs:
@@ -54,7 +54,7 @@ def test_overwrite_during_a_job_is_detected(tmp_path):
 
 def test_replaced_or_deleted_weights_keep_working(tmp_path):
     old, new = (write_folder(tmp_path / str(seed), seed) / "model.safetensors" for seed in range(2))
-    executor = load_verifier(str(old.parent), compute=SMALL).executor
+    executor = load_verifier(str(old.parent), compute=SMALL_COMPUTE).executor
     for change in (new.replace, os.unlink):
         change(old)
         assert executor.run(PREFILL).prefilled == 3

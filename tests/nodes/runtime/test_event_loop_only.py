@@ -13,29 +13,29 @@ from tests.nodes.runtime.test_host import PROPOSAL, ROLE, Rig, Work, run_until_f
 JOBS = 50
 
 
-async def start_jobs(rig, on_result):
+async def start_jobs(harness, on_result):
     """Start a chain of jobs in worker threads. The loop has nothing else to do, so it sleeps during each."""
 
-    def answer(event):
+    def on_computed(event):
         on_result()
         return [Compute(event.job + 1, None) if event.job + 1 < JOBS else Deliver("done")]
 
-    rig.script.answers = {Received: lambda event: [Compute(0, None)], Computed: answer}
-    rig.host.executors[ROLE] = Work(str)
-    await rig.host.post(PROPOSAL)
+    harness.script.answers = {Received: lambda event: [Compute(0, None)], Computed: on_computed}
+    harness.host.executors[ROLE] = Work(str)
+    await harness.host.post(PROPOSAL)
 
 
-async def run_jobs(rig, on_result):
-    await start_jobs(rig, on_result)
-    await rig.until(1)
+async def run_jobs(harness, on_result):
+    await start_jobs(harness, on_result)
+    await harness.until(1)
 
 
 def test_a_state_machine_can_call_trio_for_every_job_result():
     times = []
 
-    async def test(rig):
-        await run_jobs(rig, lambda: times.append(trio.current_time()))
-        assert threading.get_ident() not in rig.host.executors[ROLE].threads
+    async def test(harness):
+        await run_jobs(harness, lambda: times.append(trio.current_time()))
+        assert threading.get_ident() not in harness.host.executors[ROLE].threads
 
     run_with_host(test)
     assert len(times) == JOBS
@@ -45,11 +45,11 @@ def test_guest_mode_stays_on_the_host_loops_thread():
     threads = []
 
     async def guest():
-        rig = Rig()
+        harness = Rig()
         async with trio.open_nursery() as nursery:
-            await nursery.start(rig.host.run)
-            await rig.up()
-            await run_jobs(rig, lambda: threads.append(threading.get_ident()))
+            await nursery.start(harness.host.run)
+            await harness.up()
+            await run_jobs(harness, lambda: threads.append(threading.get_ident()))
             nursery.cancel_scope.cancel()
 
     async def main():
@@ -69,8 +69,8 @@ def test_sys_exit_in_a_signal_handler_ends_the_program():
     def leave(*_):
         raise SystemExit(3)
 
-    async def test(rig):
-        await run_jobs(rig, lambda: signal.raise_signal(signal.SIGUSR1))
+    async def test(harness):
+        await run_jobs(harness, lambda: signal.raise_signal(signal.SIGUSR1))
 
     previous = signal.signal(signal.SIGUSR1, leave)
     try:
@@ -86,8 +86,8 @@ def test_a_bug_while_a_result_is_handled_ends_the_host(where):
     def bug(*arguments):
         raise KeyError(where)
 
-    async def test(rig):
-        rig.host._deliver = bug
-        await start_jobs(rig, bug if where == "machine" else list)
+    async def test(harness):
+        harness.host._deliver = bug
+        await start_jobs(harness, bug if where == "machine" else list)
 
     assert isinstance(run_until_failure(test).__cause__, KeyError)

@@ -20,8 +20,8 @@ from dsdproto.wire.messages import Sampling
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
 
-OPTIONS = "v=64,s=3"
-MODEL = TestModel.parse(f"tm-1:{OPTIONS}")
+MODEL_OPTIONS = "v=64,s=3"  # Vocabulary size and seed of TM-1, the deterministic test model.
+MODEL = TestModel.parse(f"tm-1:{MODEL_OPTIONS}")
 PROMPT = (5, 9, 2)
 
 
@@ -29,9 +29,9 @@ def sampling(temperature: float = 0.0, seed: int = 7) -> Sampling:
     return Sampling(method=int(Method.COUPLED), temperature=round(temperature * 65536), top_k=0, top_p=65536, seed=seed)
 
 
-def stream(prompt: tuple[int, ...], count: int, chosen: Sampling) -> list[int]:
+def reference_tokens(prompt: tuple[int, ...], count: int, params: Sampling) -> list[int]:
     """Return the target-only output."""
-    sampler = CoupledSampler(SamplingParameters(chosen.temperature), chosen.seed)
+    sampler = CoupledSampler(SamplingParameters(params.temperature), params.seed)
     context, tokens = context_of(prompt), []
     for position in range(len(prompt), len(prompt) + count):
         tokens.append(sampler.choose(MODEL.row(context), position).token)
@@ -47,42 +47,43 @@ def item(
 
 
 def verify(executor: VerifyExecutor, *items: ScoreItem) -> tuple[Walked | str, ...]:
+    """Return each item's last accepted tree node and output tokens, or its error message."""
     return executor.run(VerifyWork(items, None, ())).walks
 
 
 @pytest.mark.parametrize("temperature", [0.0, 0.8])
-def test_the_walk_takes_the_true_path_through_a_tree(temperature: float) -> None:
-    chosen = sampling(temperature)
-    a, b, c = stream(PROMPT, 3, chosen)
+def test_verification_accepts_the_matching_tree_path(temperature: float) -> None:
+    params = sampling(temperature)
+    a, b, c = reference_tokens(PROMPT, 3, params)
     wrong = (a + 1) % 64
     # Nodes: 1 wrong, 2 a, 3 below wrong, 4 b below a.
-    tree = item("s", PROMPT, (wrong, a, b, b), (0, 0, 1, 2), sampling=chosen)
-    (walked,) = verify(VerifyExecutor(tm1_target(OPTIONS)), tree)
-    assert isinstance(walked, Walked)
-    assert (walked.accepted, walked.tokens) == (4, (a, b, c))
+    tree = item("s", PROMPT, (wrong, a, b, b), (0, 0, 1, 2), sampling=params)
+    (result,) = verify(VerifyExecutor(tm1_target(MODEL_OPTIONS)), tree)
+    assert isinstance(result, Walked)
+    assert (result.accepted, result.tokens) == (4, (a, b, c))
 
 
 def test_no_drafts_yields_one_token() -> None:
-    (walked,) = verify(VerifyExecutor(tm1_target(OPTIONS)), item("s", PROMPT, (), ()))
-    assert isinstance(walked, Walked)
-    assert (walked.accepted, list(walked.tokens)) == (0, stream(PROMPT, 1, sampling()))
+    (result,) = verify(VerifyExecutor(tm1_target(MODEL_OPTIONS)), item("s", PROMPT, (), ()))
+    assert isinstance(result, Walked)
+    assert (result.accepted, list(result.tokens)) == (0, reference_tokens(PROMPT, 1, sampling()))
 
 
 def test_limit_and_stop_tokens_end_the_walk_on_the_path() -> None:
-    a, b, _ = stream(PROMPT, 3, sampling())
-    executor = VerifyExecutor(tm1_target(OPTIONS))
-    (walked,) = verify(executor, item("s", PROMPT, (a, b), (0, 1), limit=1))
-    assert isinstance(walked, Walked) and (walked.accepted, walked.tokens) == (1, (a,))
-    (walked,) = verify(executor, item("s", PROMPT, (a, b), (0, 1), stop_tokens=(b,)))
-    assert isinstance(walked, Walked) and (walked.accepted, walked.tokens) == (2, (a, b))
+    a, b, _ = reference_tokens(PROMPT, 3, sampling())
+    executor = VerifyExecutor(tm1_target(MODEL_OPTIONS))
+    (result,) = verify(executor, item("s", PROMPT, (a, b), (0, 1), limit=1))
+    assert isinstance(result, Walked) and (result.accepted, result.tokens) == (1, (a,))
+    (result,) = verify(executor, item("s", PROMPT, (a, b), (0, 1), stop_tokens=(b,)))
+    assert isinstance(result, Walked) and (result.accepted, result.tokens) == (2, (a, b))
 
 
 def test_one_bad_item_does_not_spoil_the_batch() -> None:
-    executor = VerifyExecutor(tm1_target(OPTIONS))
+    executor = VerifyExecutor(tm1_target(MODEL_OPTIONS))
     walks = verify(executor, item("a", PROMPT, (), ()), item("b", (1, 99), (), ()), item("c", (7,), (), ()))
-    assert isinstance(walks[0], Walked) and list(walks[0].tokens) == stream(PROMPT, 1, sampling())
+    assert isinstance(walks[0], Walked) and list(walks[0].tokens) == reference_tokens(PROMPT, 1, sampling())
     assert isinstance(walks[1], str) and "99" in walks[1]
-    assert isinstance(walks[2], Walked) and list(walks[2].tokens) == stream((7,), 1, sampling())
+    assert isinstance(walks[2], Walked) and list(walks[2].tokens) == reference_tokens((7,), 1, sampling())
 
 
 class _NanTarget(Tm1Target):
@@ -94,14 +95,14 @@ class _NanTarget(Tm1Target):
         return rows
 
 
-def test_a_row_that_no_token_can_be_chosen_from_fails_its_item_alone() -> None:
+def test_nan_logits_fail_only_their_item() -> None:
     walks = verify(VerifyExecutor(_NanTarget(MODEL)), item("nan", PROMPT, (), ()), item("fine", PROMPT, (), ()))
     assert isinstance(walks[0], str) and "NaN" in walks[0]
     assert isinstance(walks[1], Walked)
 
 
 def test_prefill_release_and_rows() -> None:
-    backend = tm1_target(OPTIONS)
+    backend = tm1_target(MODEL_OPTIONS)
     executor = VerifyExecutor(backend)
     prompt = tuple(range(20))
     done = executor.run(VerifyWork((), PrefillItem("s", prompt, 8), ()))
@@ -131,7 +132,7 @@ class ForcingGrammar:
 
 
 def test_grammar_returns_its_forced_prefix() -> None:
-    done = VerifyExecutor(tm1_target(OPTIONS), grammars=[ForcingGrammar()]).run(GrammarWork("bound", 0, b"", ()))
+    done = VerifyExecutor(tm1_target(MODEL_OPTIONS), grammars=[ForcingGrammar()]).run(GrammarWork("bound", 0, b"", ()))
     assert isinstance(done.matcher, ForcingGrammar) and done.begins == (7, 8, 9)
 
 
@@ -141,10 +142,10 @@ def expand(executor: DraftExecutor, *items: ExpandItem):  # type: ignore[no-unty
 
 @pytest.mark.parametrize("temperature", [0.0, 0.8])
 def test_perfect_drafter_matches_the_target(temperature: float) -> None:
-    chosen = sampling(temperature)
-    a, b, c = stream(PROMPT, 3, chosen)
-    request = ExpandItem("s", PROMPT, (a, b), (0, 1), (0, 1, 2), chosen, 3)
-    (nodes,) = expand(DraftExecutor(tm1_draft(OPTIONS)), request)
+    params = sampling(temperature)
+    a, b, c = reference_tokens(PROMPT, 3, params)
+    request = ExpandItem("s", PROMPT, (a, b), (0, 1), (0, 1, 2), params, 3)
+    (nodes,) = expand(DraftExecutor(tm1_draft(MODEL_OPTIONS)), request)
     assert [children[0].token for children in nodes] == [a, b, c]
     for children in nodes:
         assert len(children) == 3

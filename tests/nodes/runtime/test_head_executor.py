@@ -1,4 +1,4 @@
-"""Executors of a split target: the head pauses for its stages' rows, and results match the unsplit model."""
+"""Pipeline-parallel executors: the head waits for its stages' activations, and results match the unsplit model."""
 
 from __future__ import annotations
 
@@ -31,24 +31,25 @@ from reference_nodes.runtime.executors import VerifyExecutor
 from tests.support.tiny_llama import SMALL, write_model
 
 SAMPLING = Sampling(method=0, temperature=52429, top_k=40, top_p=62259, seed=42)
-SLOTS_AND_CONTEXT = 2000, 1000
+SLOTS_AND_CONTEXT = 2000, 1000  # KV cache size and context length, in tokens.
 
 
 @pytest.fixture
-def tm1() -> tuple[HeadExecutor, list[StageExecutor]]:
+def pipeline() -> tuple[HeadExecutor, list[StageExecutor]]:
+    """The 16-layer test model, split into a head and two stages."""
     files = locate("tm-1:s=5")
     return build_pipeline(files, 5, range(5, 6), range(6, 16))
 
 
 def build_pipeline(
-    files: ModelFiles, first: int, *parts: range, room: tuple[int, int] = SLOTS_AND_CONTEXT
+    files: ModelFiles, head_layers: int, *stage_ranges: range, cache_limits: tuple[int, int] = SLOTS_AND_CONTEXT
 ) -> tuple[HeadExecutor, list[StageExecutor]]:
-    head = HeadExecutor(load_head(files, first, ONE_THREAD))
-    stages = [StageExecutor(load_stage(files, part, ONE_THREAD)) for part in parts]
-    for stage, part in zip(stages, parts):
-        assert stage.run(SeatWork(part.start, part.stop, *room)) is None
+    head = HeadExecutor(load_head(files, head_layers, ONE_THREAD))
+    stages = [StageExecutor(load_stage(files, layers, ONE_THREAD)) for layers in stage_ranges]
+    for stage, layers in zip(stages, stage_ranges):
+        assert stage.run(SeatWork(layers.start, layers.stop, *cache_limits)) is None
     digests = [digest for stage in stages for digest in stage.backend.held.digests]
-    head.assemble(digests, len(parts), *room)
+    head.assemble(digests, len(stage_ranges), *cache_limits)
     return head, stages
 
 
@@ -58,28 +59,28 @@ def item(session: str, prefix: tuple[int, ...], *draft: int) -> ScoreItem:
 
 def run_to_completion(head: HeadExecutor, stages: list[StageExecutor], work: VerifyWork) -> tuple[VerifyDone, int]:
     """Return the result, and how often the head waited for a stage."""
-    found, wanted = head.run(work), 0
+    found, num_waits = head.run(work), 0
     while isinstance(found, RowsWanted):
-        done, wanted = stages[found.part].run(found.work), wanted + 1
+        done, num_waits = stages[found.part].run(found.work), num_waits + 1
         assert isinstance(done, LayersDone)
         found = head.run(RowsGiven(done.rows, forward=found.forward))
-    return found, wanted
+    return found, num_waits
 
 
 def without_times(done: VerifyDone) -> Any:
     return done.walks, done.prefilled, done.rows
 
 
-def test_results_match_the_unsplit_model(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
-    whole = VerifyExecutor(load_target(locate("tm-1:s=5")))
+def test_results_match_the_unsplit_model(pipeline: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+    unsplit = VerifyExecutor(load_target(locate("tm-1:s=5")))
     stream: tuple[int, ...] = (7, 8, 9)
     for turn in range(6):
         prefill = PrefillItem("late", tuple(range(1, 80)), 30) if turn < 3 else None
         work = VerifyWork((item("a", stream, 5, 6), item("b", stream[:2])), prefill, ())
-        done, wanted = run_to_completion(*tm1, work)
-        assert without_times(done) == without_times(whole.run(work)) and wanted == (4 if prefill else 2)
+        done, num_waits = run_to_completion(*pipeline, work)
+        assert without_times(done) == without_times(unsplit.run(work)) and num_waits == (4 if prefill else 2)
         stream += done.walks[0].tokens  # type: ignore[union-attr]
-    assert tm1[0].backend is not None and tm1[0].backend.profile == whole.backend.profile
+    assert pipeline[0].backend is not None and pipeline[0].backend.profile == unsplit.backend.profile
 
 
 @pytest.mark.slow
@@ -97,8 +98,8 @@ def test_forwards_that_overlap(tmp_path: Path, seed: int) -> None:
     """
     rng, longest, drafts = Random(seed), 40, 5
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
-    head, stages = build_pipeline(files, 2, range(2, 4), room=(2 * (longest + drafts), 100))
-    whole = VerifyExecutor(load_target(files))
+    head, stages = build_pipeline(files, 2, range(2, 4), cache_limits=(2 * (longest + drafts), 100))
+    unsplit = VerifyExecutor(load_target(files))
     streams, running = {key: (ord(key), 2, 3) for key in "abc"}, dict[str, tuple[VerifyWork, RowsWanted]]()
     while any(len(stream) < longest - drafts for stream in streams.values()):
         idle = [key for key, stream in streams.items() if key not in running and len(stream) < longest - drafts]
@@ -115,13 +116,13 @@ def test_forwards_that_overlap(tmp_path: Path, seed: int) -> None:
         if isinstance(found, RowsWanted):
             running[key] = work, found
         else:
-            assert without_times(found)[0] == without_times(whole.run(work))[0]
+            assert without_times(found)[0] == without_times(unsplit.run(work))[0]
             streams[key] += found.walks[0].tokens  # type: ignore[union-attr]
     assert head.backend is not None and head.backend.counters.evictions
 
 
-def test_a_part_that_is_gone_is_asked_for_once_in_a_job(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
-    head, stages = tm1
+def test_lost_stage_is_called_once_per_job(pipeline: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+    head, stages = pipeline
     work = VerifyWork((item("a", (1, 2)), item("b", (3, 4))), PrefillItem("c", (5, 6), 9), ())
     assert isinstance(head.run(work), RowsWanted)
     done = head.run(RowsGiven(b"", error="layers 5 to 6 lay on paul, which is gone", forward=1))
@@ -130,8 +131,8 @@ def test_a_part_that_is_gone_is_asked_for_once_in_a_job(tm1: tuple[HeadExecutor,
     assert not isinstance(run_to_completion(head, stages, work)[0].walks[0], str), "the next job asks again"
 
 
-def test_abandoned_job_ends(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
-    head, _ = tm1
+def test_abandoned_job_ends(pipeline: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+    head, _ = pipeline
     of_other_tests = set(threading.enumerate())
     for number, session in enumerate("ab", start=1):
         wanted = head.run(VerifyWork((item(session, (1, 2)),), None, ()))
@@ -141,15 +142,15 @@ def test_abandoned_job_ends(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> No
     assert [job.is_alive() for job in jobs] == [False, False]
 
 
-def test_a_grammar_opens_while_rows_are_wanted(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
-    head, _ = tm1
+def test_grammar_job_runs_while_waiting_for_a_stage(pipeline: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+    head, _ = pipeline
     assert isinstance(head.run(VerifyWork((item("a", (1, 2)),), None, ())), RowsWanted)
     assert "table" in head.run(GrammarWork("table/1", 0, b"no table", ())).error
     head.close()
 
 
-def test_stage_reports_errors(tm1: tuple[HeadExecutor, list[StageExecutor]]) -> None:
-    stage = tm1[1][0]
+def test_stage_reports_errors(pipeline: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+    stage = pipeline[1][0]
     assert "outside 0 to 1999" in str(stage.run(LayersWork((2000,), (2000,), bytes(8))))
     assert "7 bytes for 1 rows, which take 8" in str(stage.run(LayersWork((1,), (1,), bytes(7))))
     assert isinstance(stage.run(LayersWork((1999,), (1999,), bytes(8))), LayersDone)

@@ -47,7 +47,7 @@ PROPOSAL = Received(1, 2, Propose(position=1, base=bytes(16), tokens=(1,)))
 
 
 @dataclass
-class Script:
+class ScriptedRole:
     """A role machine that answers each kind of event with the effects that the test gave."""
 
     answers: dict[type, Callable[[Any], list[Effect]]] = field(default_factory=dict)
@@ -60,7 +60,7 @@ class Script:
 
 
 @dataclass
-class Port:
+class RecordingLink:
     done: list[Any] = field(default_factory=list)
 
     def send(self, channel: int, message: Any) -> None:
@@ -77,36 +77,37 @@ class Rig:
     """A host with one scripted role on one link."""
 
     def __init__(self, **options: Any) -> None:
-        self.script = Script()
-        self.port = Port()
+        self.script = ScriptedRole()
+        self.port = RecordingLink()
         self.items: list[Any] = []
-        self.got = trio.Event()
+        self.delivered = trio.Event()
         machine = NodeMachine(HELLO, {ROLE: self.script})
         machine.owners[(1, 2)] = ROLE
         self.host = Host(machine, deliver=self._deliver, **options)
 
     def _deliver(self, item: Any) -> None:
         self.items.append(item)
-        self.got.set()
-        self.got = trio.Event()
+        self.delivered.set()
+        self.delivered = trio.Event()
 
     async def up(self) -> None:
         await self.host.link_up(self.port, LinkUp(1, HELLO, frozenset(), False))
 
     async def until(self, count: int) -> list[Any]:
+        """Wait until ``count`` items have been delivered, and return them."""
         while len(self.items) < count:
-            await self.got.wait()
+            await self.delivered.wait()
         return self.items
 
 
 def run_with_host(test: Callable[[Rig], Any], **options: Any) -> None:
     async def main() -> None:
-        rig = Rig(**options)
+        harness = Rig(**options)
         with trio.fail_after(1000):
             async with trio.open_nursery() as nursery:
-                await nursery.start(rig.host.run)
-                await rig.up()
-                await test(rig)
+                await nursery.start(harness.host.run)
+                await harness.up()
+                await test(harness)
                 nursery.cancel_scope.cancel()
 
     trio.run(main)
@@ -117,19 +118,19 @@ def run_until_failure(test: Callable[[Rig], Any], **options: Any) -> HostFailed:
     caught: list[HostFailed] = []
 
     async def main() -> None:
-        rig = Rig(**options)
+        harness = Rig(**options)
 
         async def host() -> None:
             try:
-                await rig.host.run()
+                await harness.host.run()
             except HostFailed as error:
                 caught.append(error)
 
         with trio.fail_after(60):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(host)
-                await rig.up()
-                await test(rig)
+                await harness.up()
+                await test(harness)
 
     trio.run(main)
     (error,) = caught
@@ -137,45 +138,45 @@ def run_until_failure(test: Callable[[Rig], Any], **options: Any) -> HostFailed:
 
 
 def test_effects_are_performed_in_order_and_for_live_links_alone() -> None:
-    async def test(rig: Rig) -> None:
+    async def test(harness: Rig) -> None:
         error = PeerError(ErrorCode.PROPOSAL_INVALID, "D-4", "no")
         message = PROPOSAL.message
-        rig.script.answers[Received] = lambda event: [
+        harness.script.answers[Received] = lambda event: [
             Send(1, 2, message),
             Send(9, 2, message),
             Refuse(1, 4, error),
             CloseLink(1, "enough"),
             Deliver("done"),
         ]
-        await rig.host.post(PROPOSAL)
-        await rig.until(1)
-        assert rig.port.done == [("send", 2, message), ("refuse", 4, error.code), ("close", "enough")]
-        await rig.host.post(LinkDown(1, "gone"))
-        await rig.host.post(PROPOSAL)
-        rig.script.answers[LinkUp] = lambda event: [Deliver("again")]
-        await rig.up()
-        await rig.until(2)
-        assert len(rig.port.done) == 3
+        await harness.host.post(PROPOSAL)
+        await harness.until(1)
+        assert harness.port.done == [("send", 2, message), ("refuse", 4, error.code), ("close", "enough")]
+        await harness.host.post(LinkDown(1, "gone"))
+        await harness.host.post(PROPOSAL)
+        harness.script.answers[LinkUp] = lambda event: [Deliver("again")]
+        await harness.up()
+        await harness.until(2)
+        assert len(harness.port.done) == 3
 
     run_with_host(test)
 
 
 def test_waiter_resumes_after_its_message_is_handled() -> None:
-    async def test(rig: Rig) -> None:
+    async def test(harness: Rig) -> None:
         handled: list[int] = []
 
         async def listen(seen: int) -> None:
-            await rig.host.until_message(seen)
-            handled.append(rig.script.events.count(PROPOSAL))
+            await harness.host.until_message(seen)
+            handled.append(harness.script.events.count(PROPOSAL))
 
         async with trio.open_nursery() as nursery:
             for seen in (0, 0, 1):
                 nursery.start_soon(listen, seen)
-            await rig.host.post(LinkUp(2, HELLO, frozenset(), False))
+            await harness.host.post(LinkUp(2, HELLO, frozenset(), False))
             for expected in ([], [1, 1]):
                 await wait_all_tasks_blocked()
                 assert handled == expected
-                await rig.host.post(PROPOSAL)
+                await harness.host.post(PROPOSAL)
         await listen(1)  # what came before the wait counts
         assert handled == [1, 1, 2, 2]
 
@@ -192,14 +193,14 @@ def test_the_node_of_an_engine_sleeps_until_drafts_come() -> None:
             self.count += 1
 
     async def test() -> None:
-        rig, steps = Rig(), Steps()
-        service = SimpleNamespace(sessions={0: b""}, publish=lambda machine: published.append(rig.host.messages))
+        harness, steps = Rig(), Steps()
+        service = SimpleNamespace(sessions={0: b""}, publish=lambda machine: published.append(harness.host.messages))
         async with trio.open_nursery() as nursery:
-            await nursery.start(rig.host.run)
-            await rig.up()
-            nursery.start_soon(process._watch, service, SimpleNamespace(host=rig.host))
+            await nursery.start(harness.host.run)
+            await harness.up()
+            nursery.start_soon(process._watch, service, SimpleNamespace(host=harness.host))
             for _ in range(3):
-                await rig.host.post(PROPOSAL)
+                await harness.host.post(PROPOSAL)
                 await trio.sleep(process.POLL_INTERVAL_S / 4)
             assert published == [1]
             await trio.sleep(2 * process.POLL_INTERVAL_S)
@@ -214,7 +215,7 @@ def test_the_node_of_an_engine_sleeps_until_drafts_come() -> None:
 
 def test_timers_replace_cancel_and_fire_in_order() -> None:
     async def test() -> None:
-        rig = Rig()
+        harness = Rig()
         start = trio.current_time()
 
         def set_timers(event: Any) -> list[Effect]:
@@ -226,12 +227,12 @@ def test_timers_replace_cancel_and_fire_in_order() -> None:
                 CancelTimer("c"),
             ]
 
-        rig.script.answers[LinkUp] = lambda event: set_timers(event) if event.link == 1 else []
-        rig.script.answers[TimerFired] = lambda event: [Deliver((event.key, trio.current_time() - start))]
+        harness.script.answers[LinkUp] = lambda event: set_timers(event) if event.link == 1 else []
+        harness.script.answers[TimerFired] = lambda event: [Deliver((event.key, trio.current_time() - start))]
         async with trio.open_nursery() as nursery:
-            await nursery.start(rig.host.run)
-            await rig.up()
-            fired = await rig.until(2)
+            await nursery.start(harness.host.run)
+            await harness.up()
+            fired = await harness.until(2)
             nursery.cancel_scope.cancel()
         assert [key for key, _ in fired] == ["b", "a"]
         assert [at for _, at in fired] == [pytest.approx(2), pytest.approx(4)]
@@ -242,13 +243,13 @@ def test_timers_replace_cancel_and_fire_in_order() -> None:
 def test_messages_that_come_together_are_taken_before_a_timer_that_the_first_sets() -> None:
     """This lets a verifier batch a VERIFY with the preceding FOLLOW."""
 
-    async def test(rig: Rig) -> None:
-        rig.script.answers[Received] = lambda event: [SetTimer("now", trio.current_time()), Deliver("message")]
-        rig.script.answers[TimerFired] = lambda event: [Deliver("timer")]
+    async def test(harness: Rig) -> None:
+        harness.script.answers[Received] = lambda event: [SetTimer("now", trio.current_time()), Deliver("message")]
+        harness.script.answers[TimerFired] = lambda event: [Deliver("timer")]
         await wait_all_tasks_blocked()
         events: deque[Any] = deque([PROPOSAL, PROPOSAL])
-        assert rig.host.take(events) and not events
-        assert await rig.until(3) == ["message", "message", "timer"]
+        assert harness.host.take(events) and not events
+        assert await harness.until(3) == ["message", "message", "timer"]
 
     run_with_host(test)
 
@@ -279,14 +280,14 @@ class Work:
 def test_compute_comes_back_as_computed(inline: bool) -> None:
     work = Work(lambda number: 100 // number, inline)
 
-    async def test(rig: Rig) -> None:
-        rig.script.answers[Received] = lambda event: [Compute(7, 5), Deliver("after")]
-        rig.script.answers[Computed] = lambda event: [Deliver((event.job, event.result, event.error))]
-        await rig.host.post(PROPOSAL)
-        assert await rig.until(2) == ["after", (7, 20, None)]
-        rig.script.answers[Received] = lambda event: [Compute(8, 0)]
-        await rig.host.post(PROPOSAL)
-        (*_, (job, result, error)) = await rig.until(3)
+    async def test(harness: Rig) -> None:
+        harness.script.answers[Received] = lambda event: [Compute(7, 5), Deliver("after")]
+        harness.script.answers[Computed] = lambda event: [Deliver((event.job, event.result, event.error))]
+        await harness.host.post(PROPOSAL)
+        assert await harness.until(2) == ["after", (7, 20, None)]
+        harness.script.answers[Received] = lambda event: [Compute(8, 0)]
+        await harness.host.post(PROPOSAL)
+        (*_, (job, result, error)) = await harness.until(3)
         assert (job, result) == (8, None) and "ZeroDivisionError" in error
         assert (threading.get_ident() in work.threads) is inline
 
@@ -296,15 +297,15 @@ def test_compute_comes_back_as_computed(inline: bool) -> None:
 def test_the_core_task_runs_on_while_a_job_computes() -> None:
     release = threading.Event()
 
-    async def test(rig: Rig) -> None:
-        rig.script.answers[Received] = lambda event: [Compute(1, None)]
-        rig.script.answers[Computed] = lambda event: [Deliver("computed")]
-        rig.script.answers[LinkDown] = lambda event: [Deliver("meanwhile")]
-        await rig.host.post(PROPOSAL)
-        await rig.host.post(LinkDown(1, "gone"))
-        assert await rig.until(1) == ["meanwhile"]
+    async def test(harness: Rig) -> None:
+        harness.script.answers[Received] = lambda event: [Compute(1, None)]
+        harness.script.answers[Computed] = lambda event: [Deliver("computed")]
+        harness.script.answers[LinkDown] = lambda event: [Deliver("meanwhile")]
+        await harness.host.post(PROPOSAL)
+        await harness.host.post(LinkDown(1, "gone"))
+        assert await harness.until(1) == ["meanwhile"]
         release.set()
-        assert await rig.until(2) == ["meanwhile", "computed"]
+        assert await harness.until(2) == ["meanwhile", "computed"]
 
     run_with_host(test, executors={ROLE: Work(lambda work: release.wait(60))})
 
@@ -312,23 +313,23 @@ def test_the_core_task_runs_on_while_a_job_computes() -> None:
 def test_side_job_runs_concurrently() -> None:
     release = threading.Event()
 
-    async def test(rig: Rig) -> None:
-        rig.script.answers[Received] = lambda event: [Compute(1, "long"), Compute(2, "next"), Compute(3, "", True)]
-        rig.script.answers[Computed] = lambda event: [Deliver(event.job)]
-        await rig.host.post(PROPOSAL)
-        assert await rig.until(1) == [3]
+    async def test(harness: Rig) -> None:
+        harness.script.answers[Received] = lambda event: [Compute(1, "long"), Compute(2, "next"), Compute(3, "", True)]
+        harness.script.answers[Computed] = lambda event: [Deliver(event.job)]
+        await harness.host.post(PROPOSAL)
+        assert await harness.until(1) == [3]
         release.set()
-        assert await rig.until(3) == [3, 1, 2]
+        assert await harness.until(3) == [3, 1, 2]
 
     run_with_host(test, executors={ROLE: Work(lambda work: work and release.wait(60))})
 
 
 def test_job_without_an_executor_fails() -> None:
-    async def test(rig: Rig) -> None:
-        rig.script.answers[Received] = lambda event: [Compute(1, None)]
-        rig.script.answers[Computed] = lambda event: [Deliver(event.error)]
-        await rig.host.post(PROPOSAL)
-        assert "no executor" in (await rig.until(1))[0]
+    async def test(harness: Rig) -> None:
+        harness.script.answers[Received] = lambda event: [Compute(1, None)]
+        harness.script.answers[Computed] = lambda event: [Deliver(event.error)]
+        await harness.host.post(PROPOSAL)
+        assert "no executor" in (await harness.until(1))[0]
 
     run_with_host(test)
 
@@ -352,19 +353,19 @@ class Disk:
 def test_nothing_that_waits_for_a_record_happens_before_it_is_stored() -> None:
     disk = Disk()
 
-    async def test(rig: Rig) -> None:
+    async def test(harness: Rig) -> None:
         count = iter(range(100))
-        rig.script.answers[Received] = lambda event: [
+        harness.script.answers[Received] = lambda event: [
             Persist(number := next(count), (Deliver(f"stored {number}"),)),
             Deliver(f"at once {number}"),
         ]
         for _ in range(3):
-            await rig.host.post(PROPOSAL)
+            await harness.host.post(PROPOSAL)
             await trio.lowlevel.checkpoint()
-        assert await rig.until(3) == ["at once 0", "at once 1", "at once 2"]
+        assert await harness.until(3) == ["at once 0", "at once 1", "at once 2"]
         assert disk.batches == []
         disk.gate.set()
-        assert (await rig.until(6))[3:] == ["stored 0", "stored 1", "stored 2"]
+        assert (await harness.until(6))[3:] == ["stored 0", "stored 1", "stored 2"]
         assert [record for batch in disk.batches for record in batch] == [(ROLE, 0), (ROLE, 1), (ROLE, 2)]
         # The first record was written alone, and those that arrived meanwhile as one batch.
         assert len(disk.batches) == 2
@@ -375,10 +376,10 @@ def test_nothing_that_waits_for_a_record_happens_before_it_is_stored() -> None:
 def test_a_memory_journal_stores_at_once() -> None:
     journal = MemoryJournal(keep=2)
 
-    async def test(rig: Rig) -> None:
-        rig.script.answers[Received] = lambda event: [Persist("x", (Deliver("stored"),)), Deliver("next")]
-        await rig.host.post(PROPOSAL)
-        assert await rig.until(2) == ["stored", "next"]
+    async def test(harness: Rig) -> None:
+        harness.script.answers[Received] = lambda event: [Persist("x", (Deliver("stored"),)), Deliver("next")]
+        await harness.host.post(PROPOSAL)
+        assert await harness.until(2) == ["stored", "next"]
         assert (journal.stored, list(journal.recent)) == (1, [(ROLE, "x")])
 
     run_with_host(test, journal=journal)
@@ -388,9 +389,9 @@ def test_a_journal_that_cannot_store_ends_the_node() -> None:
     disk = Disk(fault=OSError(28, "No space left on device"))
     disk.gate.set()
 
-    async def test(rig: Rig) -> None:
-        rig.script.answers[Received] = lambda event: [Persist("x", (Deliver("never"),))]
-        await rig.host.post(PROPOSAL)
+    async def test(harness: Rig) -> None:
+        harness.script.answers[Received] = lambda event: [Persist("x", (Deliver("never"),))]
+        await harness.host.post(PROPOSAL)
 
     error = run_until_failure(test, journal=disk)
     assert "No space left" in str(error) and isinstance(error.__cause__, OSError)
@@ -400,9 +401,9 @@ def test_a_bug_in_a_machine_ends_the_node_loudly(caplog: pytest.LogCaptureFixtur
     def bug(event: Any) -> list[Effect]:
         raise KeyError("oops")
 
-    async def test(rig: Rig) -> None:
-        rig.script.answers[Received] = bug
-        await rig.host.post(PROPOSAL)
+    async def test(harness: Rig) -> None:
+        harness.script.answers[Received] = bug
+        await harness.host.post(PROPOSAL)
 
     error = run_until_failure(test)
     assert "KeyError" in str(error) and isinstance(error.__cause__, KeyError)
@@ -413,12 +414,12 @@ def test_shutdown_releases_all_waiters() -> None:
     def bug(event: Any) -> list[Effect]:
         raise KeyError("oops")
 
-    async def test(rig: Rig) -> None:
-        rig.script.answers[Received] = bug
-        await rig.host.post(PROPOSAL)
+    async def test(harness: Rig) -> None:
+        harness.script.answers[Received] = bug
+        await harness.host.post(PROPOSAL)
         with pytest.raises(trio.BrokenResourceError):
             for _ in range(10_000):
-                await rig.host.post(PROPOSAL)
+                await harness.host.post(PROPOSAL)
 
     run_until_failure(test, mailbox=4)
 
@@ -427,11 +428,11 @@ def test_uncaught_peer_error_affects_only_that_peer() -> None:
     def fault(event: Any) -> list[Effect]:
         raise PeerError(ErrorCode.PROPOSAL_INVALID, "D-4", "nonsense")
 
-    async def test(rig: Rig) -> None:
-        rig.script.answers[Received] = fault
-        await rig.host.post(PROPOSAL)
-        await rig.host.call(lambda machine, now: [])
-        assert rig.port.done == [("refuse", 2, ErrorCode.PROPOSAL_INVALID)]
+    async def test(harness: Rig) -> None:
+        harness.script.answers[Received] = fault
+        await harness.host.post(PROPOSAL)
+        await harness.host.call(lambda machine, now: [])
+        assert harness.port.done == [("refuse", 2, ErrorCode.PROPOSAL_INVALID)]
 
     run_with_host(test)
 
@@ -440,11 +441,11 @@ def test_a_callers_mistake_comes_back_to_the_caller() -> None:
     def mistake(machine: NodeMachine, now: float) -> list[Effect]:
         raise LocalError("not like that")
 
-    async def test(rig: Rig) -> None:
+    async def test(harness: Rig) -> None:
         with pytest.raises(LocalError, match="not like that"):
-            await rig.host.call(mistake)
-        await rig.host.call(lambda machine, now: [Deliver("still here")])
-        assert rig.items == ["still here"]
+            await harness.host.call(mistake)
+        await harness.host.call(lambda machine, now: [Deliver("still here")])
+        assert harness.items == ["still here"]
 
     run_with_host(test)
 
@@ -453,22 +454,22 @@ def test_the_mailbox_is_bounded() -> None:
     """While the host is blocked, senders wait at the limit and nothing is lost."""
 
     async def test() -> None:
-        rig = Rig(mailbox=3)
+        harness = Rig(mailbox=3)
         put = 0
 
         async def putter() -> None:
             nonlocal put
             for _ in range(10):
-                await rig.host.post(PROPOSAL)
+                await harness.host.post(PROPOSAL)
                 put += 1
 
-        rig.script.answers[Received] = lambda event: [Deliver("x")]
+        harness.script.answers[Received] = lambda event: [Deliver("x")]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(putter)
             await wait_all_tasks_blocked()
-            assert (put, rig.host.waiting) == (3, 3)
-            await nursery.start(rig.host.run)
-            await rig.until(10)
+            assert (put, harness.host.waiting) == (3, 3)
+            await nursery.start(harness.host.run)
+            await harness.until(10)
             nursery.cancel_scope.cancel()
 
     trio.run(test)

@@ -10,7 +10,7 @@ from dsdplab.profile.document import ProfileError
 from dsdplab.profile.overhead import LEAST, SESSIONS, Served, Span, drafter_costs, verifier_costs
 from dsdproto.registry import Role
 from dsdproto.roles.work import DraftDone, DraftWork, ExpandItem, VerifyDone, VerifyWork
-from reference_nodes.runtime.job_trace import AT_ONCE, Job, JobTrace, TraceError, read_jobs
+from reference_nodes.runtime.job_trace import AT_ONCE as LINES_PER_WRITE, Job, JobTrace, TraceError, read_jobs
 
 EXPAND = ExpandItem("s", (1, 2, 3), (7,), (0,), (0, 1), None, 2)
 
@@ -74,13 +74,13 @@ def test_lines_are_written_in_batches_and_flushed_on_close(tmp_path):
     path = tmp_path / "jobs.jsonl"
     trace = JobTrace(path, lambda: 0)
     traced = trace.wrap(Role.DRAFTER, Model())
-    for _ in range(AT_ONCE + 1):
+    for _ in range(LINES_PER_WRITE + 1):
         traced.run(DraftWork((EXPAND,), ()))
-    assert len(read_jobs(path)) == AT_ONCE
+    assert len(read_jobs(path)) == LINES_PER_WRITE
     trace.close()
-    assert len(read_jobs(path)) == AT_ONCE + 1
+    assert len(read_jobs(path)) == LINES_PER_WRITE + 1
     traced.run(DraftWork((EXPAND,), ()))  # a thread that was still at work
-    assert len(read_jobs(path)) == AT_ONCE + 1
+    assert len(read_jobs(path)) == LINES_PER_WRITE + 1
 
 
 def test_a_trace_that_cannot_be_written_or_read_is_refused(tmp_path):

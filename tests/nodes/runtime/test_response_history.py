@@ -31,16 +31,16 @@ from reference_nodes.runtime.offers import load_drafter
 from tests.support.live_nodes import TARGET, LiveCluster, drafter, in_trio
 
 SEED = 5
-OURS, THEIRS = b"o" * 32, b"t" * 32
-LEADER, OTHER = 1, 2
+OUR_DOMAIN, OTHER_DOMAIN = b"o" * 32, b"t" * 32
+LEADER_LINK, OTHER_LEADER_LINK = 1, 2
 
 
-def secret(number: int) -> tuple[int, ...]:
+def random_response(number: int) -> tuple[int, ...]:
     return tuple(random.Random(SEED + number).sample(range(4, 250), 20))
 
 
 class DrafterHarness:
-    """A TM-1 drafter with two leaders, on a manual clock."""
+    """A test-model drafter with two leaders, on a manual clock."""
 
     def __init__(self, model: str = drafter(1)) -> None:
         self._loaded = load_drafter(model, TARGET)
@@ -48,7 +48,7 @@ class DrafterHarness:
         self.done: list[Any] = []
         """messages and work"""
         self.timers: dict[Any, float] = {}
-        for link in (LEADER, OTHER):
+        for link in (LEADER_LINK, OTHER_LEADER_LINK):
             self.handle(LinkUp(link, _testing.hello(f"leader {link}", [Role.LEADER], []), frozenset(Feature), False))
 
     def handle(self, first: Event) -> None:
@@ -63,17 +63,17 @@ class DrafterHarness:
                 elif isinstance(effect, SetTimer):
                     self.timers[effect.key] = effect.at
 
-    def session(self, domain: bytes | None, answer: Sequence[int], link: int = LEADER) -> list[Any]:
+    def session(self, domain: bytes | None, answer: Sequence[int], link: int = LEADER_LINK) -> list[Any]:
         """Return the drafter's jobs and messages for a session whose target generates ``answer`` token by token."""
         offer, self.done, self._channel = self._loaded.offer, [], self._channel + 2
-        terms = _testing.contract((1, 2, 3), 100, (offer.vocabulary_size, offer.vocabulary_digest))
-        attach = Attach(session=bytes(16), contract=terms, committed=(), credit=8, window=1, width=1, domain=domain)
+        contract = _testing.contract((1, 2, 3), 100, (offer.vocabulary_size, offer.vocabulary_digest))
+        attach = Attach(session=bytes(16), contract=contract, committed=(), credit=8, window=1, width=1, domain=domain)
         steps = [Advance(position=4 + at, ref=0, tokens=(token,)) for at, token in enumerate(answer)]
         for message in (attach, *steps, Detach(reason=0)):
             self.handle(Received(link, self._channel, message))
         return self.done
 
-    def count_hits(self, domain: bytes | None, answer: Sequence[int], link: int = LEADER) -> int:
+    def count_hits(self, domain: bytes | None, answer: Sequence[int], link: int = LEADER_LINK) -> int:
         """Return how many tokens of ``answer`` are proposed at the right position."""
         proposals = [each for each in self.session(domain, answer, link) if isinstance(each, Propose)]
         proposed = {(each.position - 3 + at, token) for each in proposals for at, token in enumerate(each.tokens)}
@@ -86,23 +86,23 @@ class DrafterHarness:
 def test_history_is_isolated_by_leader_and_domain() -> None:
     harness = DrafterHarness()
     for _ in range(12):
-        harness.session(OURS, secret(0))
-        harness.session(None, secret(1))
-    assert harness.count_hits(OURS, secret(0)) >= 12, f"seed {SEED}"
+        harness.session(OUR_DOMAIN, random_response(0))
+        harness.session(None, random_response(1))
+    assert harness.count_hits(OUR_DOMAIN, random_response(0)) >= 12, f"seed {SEED}"
     others = (
-        harness.count_hits(THEIRS, secret(0)),
-        harness.count_hits(None, secret(0)),
-        harness.count_hits(OURS, secret(0), OTHER),
+        harness.count_hits(OTHER_DOMAIN, random_response(0)),
+        harness.count_hits(None, random_response(0)),
+        harness.count_hits(OUR_DOMAIN, random_response(0), OTHER_LEADER_LINK),
     )
-    assert max(*others, harness.count_hits(None, secret(1))) <= 2, f"seed {SEED}"
+    assert max(*others, harness.count_hits(None, random_response(1))) <= 2, f"seed {SEED}"
 
 
-@pytest.mark.parametrize("answer", [secret(0), (7, 8, 9, 7, 8, 10, 7, 8, 11, 7, 8, 12, 7, 8, 13)])
+@pytest.mark.parametrize("answer", [random_response(0), (7, 8, 9, 7, 8, 10, 7, 8, 11, 7, 8, 12, 7, 8, 13)])
 def test_a_lookup_drafts_from_memory_where_it_finds_nothing_or_a_shorter_match(answer: tuple[int, ...]) -> None:
     harness = DrafterHarness("ngram")
-    assert harness.count_hits(OURS, answer) < len(answer) / 2
-    assert harness.count_hits(OURS, answer) >= len(answer) - 1, f"seed {SEED}"
-    assert harness.count_hits(THEIRS, answer) < len(answer) / 2
+    assert harness.count_hits(OUR_DOMAIN, answer) < len(answer) / 2
+    assert harness.count_hits(OUR_DOMAIN, answer) >= len(answer) - 1, f"seed {SEED}"
+    assert harness.count_hits(OTHER_DOMAIN, answer) < len(answer) / 2
 
 
 def test_domains_are_isolated() -> None:
@@ -110,24 +110,24 @@ def test_domains_are_isolated() -> None:
 
     def ours(*theirs: Sequence[int]) -> list[Any]:
         harness = DrafterHarness()
-        harness.session(OURS, secret(0)[:10])
+        harness.session(OUR_DOMAIN, random_response(0)[:10])
         for answer in theirs:
-            harness.session(THEIRS, answer)
-            harness.session(OURS, answer, OTHER)
-        return harness.session(OURS, secret(0))
+            harness.session(OTHER_DOMAIN, answer)
+            harness.session(OUR_DOMAIN, answer, OTHER_LEADER_LINK)
+        return harness.session(OUR_DOMAIN, random_response(0))
 
-    assert ours() == ours(secret(0), secret(0), secret(0)) == ours(secret(1), secret(2) * 4)
+    assert ours() == ours(random_response(0), random_response(0), random_response(0)) == ours(random_response(1), random_response(2) * 4)
 
 
 def test_responses_expire_while_idle() -> None:
     harness = DrafterHarness()
-    harness.session(OURS, secret(0))
+    harness.session(OUR_DOMAIN, random_response(0))
     harness.now = 10.0
-    harness.session(OURS, secret(1))
-    for left in ([secret(1)], []):
+    harness.session(OUR_DOMAIN, random_response(1))
+    for left in ([random_response(1)], []):
         harness.now = harness.timers.pop(FORGET)
         harness.handle(TimerFired(FORGET))
-        assert [answer for shelf in harness.drafter.remembered.shelves.values() for _, answer in shelf.answers] == left
+        assert [answer for store in harness.drafter.remembered.shelves.values() for _, answer in store.answers] == left
     assert (
         harness.now == 10.0 + RESPONSE_TTL_S and FORGET not in harness.timers and not harness.drafter.remembered.shelves
     )
@@ -185,7 +185,7 @@ async def test_owner_controls_whose_responses_are_stored(tmp_path: Path, policy:
                 assert answer.json()["usage"]["completion_tokens"] == 9
         machine = node.host.machine.roles[Role.DRAFTER]
         assert isinstance(machine, Drafter) and len(machine.remembered.shelves) == num_histories
-        assert all(len(answer) == 9 for shelf in machine.remembered.shelves.values() for _, answer in shelf.answers)
+        assert all(len(answer) == 9 for store in machine.remembered.shelves.values() for _, answer in store.answers)
 
 
 @pytest.mark.parametrize("words", [["up", "--no-http"], ["serve", "--roles", "leader"]])

@@ -46,16 +46,17 @@ def mutations(text, rng):
             yield before + new + after
 
 
-def read(dialect, in_reasoning, pieces, streamed=()):
+def parse_output(dialect, in_reasoning, chunks, streamed=()):
+    """Parse text chunks in a model's output format, and return (reasoning, content, tool calls)."""
     reasoning_formats, calls = [dialect.thought] if dialect.thought else [], Calls()
     reader = Reader(reasoning_formats, in_reasoning, dialect.forms(), TOOLS, streamed=streamed, expect_thought=True)
-    spans = [*(span for piece in pieces for span in reader.push(piece)), *reader.finish()]
+    spans = [*(span for chunk in chunks for span in reader.push(chunk)), *reader.finish()]
     for span in spans:
         calls.add(span.kind, span.text)
     return *thought_and_text(spans), calls.all()
 
 
-def valid(calls):
+def calls_with_valid_json(calls):
     for call in calls:
         with suppress(ValueError):
             yield call.name, json.loads(call.arguments)
@@ -77,17 +78,17 @@ def test_a_damaged_marker_never_gives_a_wrong_call(name, seeds):
             "tool_calls": [{"function": {"name": tool, "arguments": arguments}} for tool, arguments in intended],
         }
         intact = template.as_it_is([QUESTION, turn], TOOLS).removeprefix(prompt).partition(DONE)[0]
-        assert list(valid(read(dialect, in_reasoning, [intact])[2])) == intended
+        assert list(calls_with_valid_json(parse_output(dialect, in_reasoning, [intact])[2])) == intended
         for text in mutations(intact, rng):
             where = f"seed {seed}: {text!r}"
-            reasoning, content, calls = read(dialect, in_reasoning, [text])
-            delivered = list(valid(calls))
+            reasoning, content, calls = parse_output(dialect, in_reasoning, [text])
+            delivered = list(calls_with_valid_json(calls))
             assert len(delivered) == len(calls) and delivered == [each for each in intended if each in delivered], where
             for number in re.findall(r"7\d{3}", intact):
                 assert number in f"{reasoning}{content}{delivered}", f"a value vanished; {where}"
-            pieces = re.findall(f"(?s).{{1,{rng.randint(1, 9)}}}", text)
-            assert read(dialect, in_reasoning, pieces) == (reasoning, content, calls), where
+            chunks = re.findall(f"(?s).{{1,{rng.randint(1, 9)}}}", text)
+            assert parse_output(dialect, in_reasoning, chunks) == (reasoning, content, calls), where
             # With eager_input_streaming, a malformed call has already begun, and ends as invalid JSON.
-            _, eager_content, eager_calls = read(dialect, in_reasoning, pieces, streamed=None)
-            assert all(call in intended for call in valid(eager_calls)), where
+            _, eager_content, eager_calls = parse_output(dialect, in_reasoning, chunks, streamed=None)
+            assert all(call in intended for call in calls_with_valid_json(eager_calls)), where
             assert REASONING not in content + eager_content, where

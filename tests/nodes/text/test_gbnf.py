@@ -22,7 +22,7 @@ END = 257
 BYTES = LLTokenizer("byte")
 LETTERS = 'ab.-]^&"\\/ \nжé😀'
 ESCAPES = dict(zip('\n"\\]-^é😀', (r"\n", r"\"", r"\\", r"\]", r"\x2d", r"\x5e", r"\u00e9", r"\U0001F600")))
-NAMES = ("root", "start", "A", "a", "a-b")
+RULE_NAMES = ("root", "start", "A", "a", "a-b")
 
 
 @pytest.fixture(scope="module")
@@ -32,18 +32,18 @@ def llama(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LlamaTokens]:
     found.close()
 
 
-def compiled(grammar: str) -> LLMatcher:
+def compile_gbnf(grammar: str) -> LLMatcher:
     return build(BYTES, GrammarKind.LARK, as_lark(grammar).encode())
 
 
-def ours(matcher: LLMatcher, text: str) -> tuple[bool, bool]:
+def match_with_llguidance(matcher: LLMatcher, text: str) -> tuple[bool, bool]:
     """Return whether the text is a valid prefix, and whether it is a complete match."""
     state, data = matcher.deep_copy(), list(text.encode())
     is_prefix = state.try_consume_tokens(data) == len(data)
     return is_prefix, is_prefix and state.is_accepting()
 
 
-def theirs(llama: LlamaTokens, grammar: str, text: str) -> tuple[bool, bool]:
+def match_with_llama_cpp(llama: LlamaTokens, grammar: str, text: str) -> tuple[bool, bool]:
     data = text.encode()
     count = llama.count_accepted(grammar, [*data, END])
     assert count is not None, "llama.cpp rejected the grammar"
@@ -52,7 +52,7 @@ def theirs(llama: LlamaTokens, grammar: str, text: str) -> tuple[bool, bool]:
 
 def random_grammar(rng: random.Random) -> str:
     """Each rule's first alternative refers only to later rules, so every valid prefix can be completed."""
-    names = NAMES[: rng.randint(1, len(NAMES))]
+    names = RULE_NAMES[: rng.randint(1, len(RULE_NAMES))]
 
     def letter() -> str:
         found = rng.choice(LETTERS[: rng.choice((3, 3, len(LETTERS)))])
@@ -92,13 +92,13 @@ def compare_random_grammars(llama: LlamaTokens, seeds: range) -> None:
         grammar = random_grammar(rng)
         if llama.count_accepted(grammar, ()) is None:
             continue  # llama.cpp cannot repeat an expression that may be empty.
-        matcher, compared = compiled(grammar), compared + 1
+        matcher, compared = compile_gbnf(grammar), compared + 1
         for _ in range(3):
             text = ""
             for _ in range(6):
-                results = {letter: theirs(llama, grammar, text + letter) for letter in ("", *LETTERS)}
+                results = {letter: match_with_llama_cpp(llama, grammar, text + letter) for letter in ("", *LETTERS)}
                 for letter, expected in results.items():
-                    assert ours(matcher, text + letter) == expected, f"seed {seed}: {text + letter!r} in\n{grammar}"
+                    assert match_with_llguidance(matcher, text + letter) == expected, f"seed {seed}: {text + letter!r} in\n{grammar}"
                 if not (onward := [letter for letter, (is_prefix, _) in results.items() if letter and is_prefix]):
                     break
                 text += rng.choice(onward[: rng.choice((3, len(onward)))])
@@ -129,12 +129,12 @@ def test_many_random_grammars_match_llama_cpp(llama: LlamaTokens) -> None:
     ],
 )
 def test_texts_that_a_greedy_lexer_would_miss(llama: LlamaTokens, grammar: str, text: str) -> None:
-    assert ours(compiled(grammar), text) == theirs(llama, grammar, text) == (True, True)
+    assert match_with_llguidance(compile_gbnf(grammar), text) == match_with_llama_cpp(llama, grammar, text) == (True, True)
 
 
 def test_extensions_of_0_3_0_are_accepted() -> None:
     grammar = 'root ::= sum_of\n  | "\\."\nsum_of ::= sum_of "+" [0-9] | [0-9]'
-    assert [ours(compiled(grammar), text)[1] for text in ("1+2+3", ".", "+")] == [True, True, False]
+    assert [match_with_llguidance(compile_gbnf(grammar), text)[1] for text in ("1+2+3", ".", "+")] == [True, True, False]
     assert as_lark('  start: "a"') == '  start: "a"'
 
 
@@ -169,6 +169,6 @@ PIECES = st.sampled_from([*'"[]()|*+?{},.^-\\#<\n a0ж', " ::= ", "root", r"\x4"
 @given(pieces=st.lists(PIECES, max_size=12))
 def test_any_text_is_a_grammar_for_the_engine_or_refused(pieces: list[str]) -> None:
     try:
-        compiled("root ::= " + "".join(pieces))
+        compile_gbnf("root ::= " + "".join(pieces))
     except GbnfError as error:
         assert "line" in str(error) or "rule" in str(error)

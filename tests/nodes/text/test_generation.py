@@ -27,7 +27,7 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
 
 
 @asynccontextmanager
-async def node_of(testbed: LiveCluster) -> AsyncIterator[Node]:
+async def open_single_node(testbed: LiveCluster) -> AsyncIterator[Node]:
     async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, host=None)) as node:
         yield node
 
@@ -37,41 +37,41 @@ async def test_a_stop_string_ends_text_and_tokens_together(testbed: LiveCluster)
     words = [str(token) for token in target_only(CONTRACT)]
     stop = f"{words[20]} {words[21]}"
     chunks: list[str] = []
-    shown: list[int] = []
+    streamed_tokens: list[int] = []
 
-    def say(pieces: Sequence[Piece]) -> None:
+    def on_text(pieces: Sequence[Piece]) -> None:
         chunks.extend(text for text, _ in pieces)
 
-    async with node_of(testbed) as node:
-        done = await generate(
+    async with open_single_node(testbed) as node:
+        result = await generate(
             node,
             CONTRACT,
             stream=Vocabulary(TARGET).stream(),
             stops=[stop],
-            say=say,
-            show=lambda tokens, origins: shown.extend(tokens),
+            say=on_text,
+            show=lambda tokens, origins: streamed_tokens.extend(tokens),
         )
     whole = " ".join(words)
-    assert done.text == "".join(chunks) == whole[: whole.index(stop)]
-    assert done.stopped and tuple(done.tokens) == tuple(shown) == target_only(CONTRACT)[:22]
+    assert result.text == "".join(chunks) == whole[: whole.index(stop)]
+    assert result.stopped and tuple(result.tokens) == tuple(streamed_tokens) == target_only(CONTRACT)[:22]
     # The leader reports its actual work, which slightly exceeds what was needed.
-    assert done.finish is Finish.CLOSED and 22 <= done.rounds < LENGTH
-    assert 0 < done.first <= done.last <= done.seconds
+    assert result.finish is Finish.CLOSED and 22 <= result.rounds < LENGTH
+    assert 0 < result.first <= result.last <= result.seconds  # Times of the first token, the last token and the end.
 
 
 @in_trio
 async def test_early_stop_returns_committed_tokens(testbed: LiveCluster) -> None:
     seen: list[int] = []
-    async with node_of(testbed) as node:
-        done = await generate(
+    async with open_single_node(testbed) as node:
+        result = await generate(
             node, CONTRACT, show=lambda tokens, origins: seen.extend(tokens), enough=lambda: len(seen) >= 10
         )
-    assert 10 <= len(done.tokens) < LENGTH and done.tokens == seen == list(target_only(CONTRACT)[: len(seen)])
-    assert (done.text, done.stopped, done.finish) == ("", False, Finish.CLOSED)
+    assert 10 <= len(result.tokens) < LENGTH and result.tokens == seen == list(target_only(CONTRACT)[: len(seen)])
+    assert (result.text, result.stopped, result.finish) == ("", False, Finish.CLOSED)
 
 
 def test_stall_lasts_until_the_next_token() -> None:
-    done = Generation()
+    result = Generation()
     items = [
         (0.1, Started("m", b"", "p")),
         (0.5, Committed(0, (7, 8), None)),
@@ -83,9 +83,9 @@ def test_stall_lasts_until_the_next_token() -> None:
         (2.6, Completed(Finish.LENGTH, None)),
     ]
     for now, item in items:
-        done.note(item, now)
-    (stall,) = done.stalls
+        result.note(item, now)
+    (stall,) = result.stalls
     assert stall.document() == {
         "at_token": 2, "reason": "lost", "view": 2, "resumed_after_s": 1.0, "stall_s": 2.0
     }  # fmt: skip
-    assert (done.tokens, done.origins, done.first, done.last, done.seconds) == ([7, 8, 9], b"\0\0\1", 0.5, 2.5, 2.6)
+    assert (result.tokens, result.origins, result.first, result.last, result.seconds) == ([7, 8, 9], b"\0\0\1", 0.5, 2.5, 2.6)

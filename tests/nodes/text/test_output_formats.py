@@ -31,9 +31,9 @@ from tests.nodes.text.test_schema_enforcement import random_schema, random_strin
 from tests.support.families import DONE, FAMILIES, UNKNOWN_FAMILY, Family, RandomTokenizer, write_family
 from tests.support.random_responses import QUESTION, Sample, sample
 
-Read = tuple[str, str, list[tuple[str, Any]]]
+ParsedOutput = tuple[str, str, list[tuple[str, Any]]]
 """(reasoning, content, tool calls)."""
-OWN_NOTATION = ("Qwen 3.5", "GLM 4.7", "Gemma 4", "LFM 2.5")
+NON_JSON_FAMILIES = ("Qwen 3.5", "GLM 4.7", "Gemma 4", "LFM 2.5")
 """Families whose arguments are not JSON, one of each kind."""
 
 
@@ -51,13 +51,13 @@ class Model:
     def _prompt(self, request: Request) -> list[int]:
         return self.vocabulary.encode_chat(request.messages, request.tools)
 
-    def read(self, request: Request, tokens: list[int]) -> Read:
+    def parse(self, request: Request, tokens: list[int]) -> ParsedOutput:
         vocabulary = self.vocabulary
         reader = reader_for(request, vocabulary, self._prompt(request))
-        pieces = OutputDecoder(vocabulary.stream(), request.stop, reader, vocabulary.specials)
-        parts = pieces.sort(tokens) + pieces.end()
+        decoder = OutputDecoder(vocabulary.stream(), request.stop, reader, vocabulary.specials)
+        parts = decoder.sort(tokens) + decoder.end()
         reasoning, text = ("".join(text for text, _ in pieces_of(parts, kind)) for kind in (Kind.THOUGHT, Kind.TEXT))
-        return reasoning, text, [(call.name, json.loads(call.arguments)) for call in pieces.calls.all()]
+        return reasoning, text, [(call.name, json.loads(call.arguments)) for call in decoder.calls.all()]
 
     def matcher(self, request: Request) -> LibraryMatcher:
         found = parameters_of(request, Target("m", self.vocabulary, 4096, True, "any"), self._prompt(request))
@@ -75,7 +75,7 @@ class Model:
         """Return random allowed tokens, or None if unfinished. Favors delimiters, so that strings end."""
         spelled = [self.vocabulary.bytes_of(token) for token in range(self.vocabulary.size)]
         weights = [30 if data[:1] in b"<>/'\"]}\n" else 1 if data.isascii() else 0.1 for data in spelled]
-        marks = [self.tokenize(mark, rng) for mark in ("\n</parameter>", "</think>")]
+        closing_tags = [self.tokenize(mark, rng) for mark in ("\n</parameter>", "</think>")]
         stream: list[int] = []
         while len(stream) < 400:
             allowed = np.flatnonzero(matcher.allowed(stream)).tolist()
@@ -83,7 +83,7 @@ class Model:
                 return [*stream, self.end]
             more = rng.choices(allowed, [weights[token] for token in allowed])
             try:
-                matcher.allowed([*stream, *(mark := rng.choice(marks))])
+                matcher.allowed([*stream, *(mark := rng.choice(closing_tags))])
                 stream += mark if rng.random() < 0.3 else more
             except GrammarError:
                 stream += more
@@ -112,11 +112,11 @@ def test_every_format_is_detected_from_its_template(model: Callable[[str], Model
     dialects = {name: model(name).vocabulary.dialect for name in FAMILIES}
     found = {name: (each.calls.name, each.known, each.thought is not None) for name, each in dialects.items()}
     assert found == {name: (family.form, True, bool(family.thought)) for name, family in FAMILIES.items()}
-    assert [form.name for form in CALLS if form not in [each.calls for each in dialects.values()]] == ["JSON"]
+    assert [call_format.name for call_format in CALLS if call_format not in [each.calls for each in dialects.values()]] == ["JSON"]
 
 
 @pytest.mark.parametrize(
-    ("template", "special", "form", "strange"),
+    ("template", "special", "call_format", "unsupported"),
     [
         (UNKNOWN_FAMILY.template, "", "JSON", True),
         ("{{ tools }} Call within <tool_call></tool_call>. {{ messages[0].content }}", "", "Hermes", False),
@@ -126,10 +126,10 @@ def test_every_format_is_detected_from_its_template(model: Callable[[str], Model
     ],
 )
 def test_templates_that_write_no_known_call(
-    tmp_path: Path, template: str, special: str, form: str, strange: bool
+    tmp_path: Path, template: str, special: str, call_format: str, unsupported: bool
 ) -> None:
     dialect = Vocabulary(write_family(tmp_path / "m", Family("", "", special=special), template)).dialect
-    assert (dialect.calls.name, dialect.known, dialect.strange) == (form, False, strange)
+    assert (dialect.calls.name, dialect.known, dialect.strange) == (call_format, False, unsupported)
 
 
 # ---------------------------------------------------------------- parsing and grammars
@@ -138,11 +138,11 @@ def test_templates_that_write_no_known_call(
 def check_round_trip(model: Model, family: Family, seeds: range) -> None:
     for seed in seeds:
         rng = random.Random(seed)
-        demanded = seed % 2 == 1
-        response = sample(family, rng, demanded)
-        request = make_request(response.tools, tool_choice="required" if demanded else "auto")
+        call_required = seed % 2 == 1
+        response = sample(family, rng, call_required)
+        request = make_request(response.tools, tool_choice="required" if call_required else "auto")
         written = response.written(model.vocabulary)
-        assert model.read(request, model.tokenize(written, rng)) == (
+        assert model.parse(request, model.tokenize(written, rng)) == (
             response.thought,
             response.words,
             response.calls,
@@ -152,7 +152,7 @@ def check_round_trip(model: Model, family: Family, seeds: range) -> None:
         )
         # The grammar expects a special token's text as ordinary tokens, but here it would encode as that token.
         spelled = any(token in json.dumps(response.calls) for token in family.special.split())
-        assert not demanded or spelled or model.allows(request, written), (seed, written)
+        assert not call_required or spelled or model.allows(request, written), (seed, written)
 
 
 @pytest.mark.parametrize("name", FAMILIES)
@@ -178,13 +178,13 @@ def check_against_jsonschema(model: Model, seeds: range) -> None:
         except (RequestError, GrammarStuck):
             continue  # explicitly rejected, or unsatisfiable
         if tokens is not None:
-            ((_, arguments),), ended = model.read(request, tokens)[2], ended + 1
+            ((_, arguments),), ended = model.parse(request, tokens)[2], ended + 1
             schema = offered["function"]["parameters"]
             assert Draft202012Validator(schema).is_valid(arguments), (seed, schema, model.vocabulary.whole(tokens))
     assert ended > len(seeds) / 5
 
 
-@pytest.mark.parametrize("name", OWN_NOTATION)
+@pytest.mark.parametrize("name", NON_JSON_FAMILIES)
 def test_grammar_output_is_a_valid_call(model: Callable[[str], Model], name: str) -> None:
     check_against_jsonschema(model(name), range(25))
 
@@ -192,7 +192,7 @@ def test_grammar_output_is_a_valid_call(model: Callable[[str], Model], name: str
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", FAMILIES)
 def test_grammar_output_is_a_valid_call_at_scale(model: Callable[[str], Model], name: str) -> None:
-    check_against_jsonschema(model(name), range(25, 1500 if name in OWN_NOTATION else 100))
+    check_against_jsonschema(model(name), range(25, 1500 if name in NON_JSON_FAMILIES else 100))
 
 
 @pytest.mark.parametrize("name", ["Qwen 3", "Qwen 3.5", "Gemma 4", "Ministral 3", "gpt-oss", "Llama 3.1"])
@@ -210,7 +210,7 @@ def test_strict_tool_leaves_text_and_reasoning_free(model: Callable[[str], Model
     assert family.between is None or subject.allows(free, written("So.", 7))
 
 
-@pytest.mark.parametrize("name", OWN_NOTATION)
+@pytest.mark.parametrize("name", NON_JSON_FAMILIES)
 def test_common_schemas_are_enforced_in_each_notation(model: Callable[[str], Model], name: str) -> None:
     node = {"properties": {"of": {"type": "array", "items": {"$ref": "#/$defs/node"}, "maxItems": 1}}, "type": "object"}
     for schema, good, bad in (

@@ -20,12 +20,13 @@ SCHEMA = {"properties": PROPERTIES, "$defs": {"word": {"type": "string"}}}
 TOOLS = [{"function": {"name": "f", "parameters": SCHEMA}}, {"function": {"name": "a:b"}}]
 
 
-def read(*pieces: str, cut: bool = False, **options: Any) -> tuple[str, str, list[Call]]:
+def parse(*chunks: str, cut: bool = False, **options: Any) -> tuple[str, str, list[Call]]:
+    """Parse chunks with all known formats, and return (reasoning, content, tool calls)."""
     reader, calls = Reader(THOUGHTS, False, CALLS, TOOLS, **options), Calls()
-    spans = [*(span for piece in pieces for span in reader.push(piece)), *reader.finish(cut)]
+    spans = [*(span for chunk in chunks for span in reader.push(chunk)), *reader.finish(cut)]
     for kind, text, at in spans:
         calls.add(kind, text)
-        assert kind not in (Kind.TEXT, Kind.THOUGHT) or "".join(pieces).startswith(text, at)
+        assert kind not in (Kind.TEXT, Kind.THOUGHT) or "".join(chunks).startswith(text, at)
     return *thought_and_text(spans), calls.all()
 
 
@@ -70,16 +71,16 @@ def hermes(arguments: str) -> str:
     ],
 )  # fmt: skip
 def test_arguments(output: str, arguments: str) -> None:
-    assert read(output) == read(*output) == ("", "", [Call("f", arguments)])
+    assert parse(output) == parse(*output) == ("", "", [Call("f", arguments)])
 
 
 def test_several_calls() -> None:
     one = '{"name": "f", "parameters": {}}'
     for output in (f"{one}; {one}", f"[{one}, {one}]", f"<tool_call>[{one}, {one}]</tool_call>", xml() + xml()):
-        assert read(*output) == ("", "", [Call("f", "{}")] * 2)
-        assert read(*output, one=True) == ("", "", [Call("f", "{}")])
+        assert parse(*output) == ("", "", [Call("f", "{}")] * 2)
+        assert parse(*output, one=True) == ("", "", [Call("f", "{}")])
     kimi = "<|tool_calls_section_begin|><|tool_call_begin|>functions.a:b:0<|tool_call_argument_begin|>{}"
-    assert read(kimi)[2] == [Call("a:b", "{}")]
+    assert parse(kimi)[2] == [Call("a:b", "{}")]
 
 
 @pytest.mark.parametrize(
@@ -90,7 +91,7 @@ def test_several_calls() -> None:
     ],
 )  # fmt: skip
 def test_call_lookalikes_stay_text(output: str) -> None:
-    assert read(*output) == ("", output, [])
+    assert parse(*output) == ("", output, [])
 
 
 def test_non_call_json_is_not_buffered() -> None:
@@ -100,15 +101,15 @@ def test_non_call_json_is_not_buffered() -> None:
 
 @pytest.mark.parametrize("call", [xml(s="ab", n="12"), hermes('{"n": 12}'), "<|tool_call_start|>[f(n=12, s='a')]"])
 def test_a_cut_call_is_never_text_and_never_lacks_an_argument(call: str) -> None:
-    (whole,) = read(call)[2]
+    (whole,) = parse(call)[2]
     for length in range(call.index(">") + 2, len(call)):
-        _, text, calls = read("So. " + call[:length], cut=True)
+        _, text, calls = parse("So. " + call[:length], cut=True)
         assert text == "So. ", length
         assert calls in ([], [whole]) or (calls[0].cut and not calls[0].arguments.endswith("}")), length
 
 
 def test_truncated_call_is_invalid_json() -> None:
-    (call,) = read(xml(n="1").replace("</function>", "<parameter s>a</parameter>"))[2]
+    (call,) = parse(xml(n="1").replace("</function>", "<parameter s>a</parameter>"))[2]
     assert not call.cut
     with pytest.raises(json.JSONDecodeError):
         json.loads(call.arguments)
@@ -126,35 +127,35 @@ def test_truncated_call_is_invalid_json() -> None:
 def test_a_call_with_a_damaged_tag_is_recovered(old: str, new: str) -> None:
     first, second = xml(s="a.txt", any="one"), xml(s="b.txt", any="two")
     for rest in ("", "\n" + second, "\nDone."):
-        assert read(*f"So.\n{first.replace(old, new)}{rest}") == read(f"So.\n{first}{rest}")
+        assert parse(*f"So.\n{first.replace(old, new)}{rest}") == parse(f"So.\n{first}{rest}")
 
 
 @pytest.mark.parametrize(
     "value", ["<parameter>\n1\n</parameter>\n<b>", "</function>\n</tool_call>\nx", "a <", "x <parameter=s>"]
 )
 def test_tags_within_an_intact_value_stay(value: str) -> None:
-    assert read(*xml(s=value)) == ("", "", [Call("f", json.dumps({"s": value}))])
+    assert parse(*xml(s=value)) == ("", "", [Call("f", json.dumps({"s": value}))])
 
 
 def test_under_a_grammar_nothing_is_recovered() -> None:
     value = "a\n<parameter=n>\n1"
-    assert read(xml(s=value), lenient=False)[2] == [Call("f", json.dumps({"s": value}))]
+    assert parse(xml(s=value), lenient=False)[2] == [Call("f", json.dumps({"s": value}))]
 
 
 @pytest.mark.parametrize("output", [xml(s="a", n="b").replace("=n", "=s"), hermes('{"s": a b}')])
 def test_a_malformed_call_is_text_unless_it_is_streamed(output: str) -> None:
-    assert read(*output, streamed=()) == ("", output, [])
+    assert parse(*output, streamed=()) == ("", output, [])
     with pytest.raises(json.JSONDecodeError):
-        json.loads(read(output)[2][0].arguments)
+        json.loads(parse(output)[2][0].arguments)
 
 
 def test_call_counts_only_at_the_end_of_unclosed_reasoning() -> None:
     call, delivered = xml(n="1"), [Call("f", '{"n": 1}')]
-    assert read(*f"<think>Hm.{call}\n") == ("Hm.", "", delivered)
-    assert read(*f"<think>{xml(n='2')} No.{call}") == (f"{xml(n='2')} No.", "", delivered)
-    assert read(*f"<think>Hm.{call}</think>Yes.") == (f"Hm.{call}", "Yes.", [])
-    assert read(*f"<think>Hm.{call} Or") == (f"Hm.{call} Or", "", [])
-    assert read(*f"<think>Hm.{call}", cut=True) == (f"Hm.{call}", "", [])
+    assert parse(*f"<think>Hm.{call}\n") == ("Hm.", "", delivered)
+    assert parse(*f"<think>{xml(n='2')} No.{call}") == (f"{xml(n='2')} No.", "", delivered)
+    assert parse(*f"<think>Hm.{call}</think>Yes.") == (f"Hm.{call}", "Yes.", [])
+    assert parse(*f"<think>Hm.{call} Or") == (f"Hm.{call} Or", "", [])
+    assert parse(*f"<think>Hm.{call}", cut=True) == (f"Hm.{call}", "", [])
 
 
 @pytest.mark.parametrize("properties", [{"s": {}}, {"s": {}, "n": {}}, {}])
@@ -184,11 +185,11 @@ def test_lone_end_tag_closes_reasoning_unless_quoted() -> None:
 def test_harmony_headers_do_not_leak() -> None:
     reasoning, final = "<|channel|>analysis<|message|>Hm.<|end|><|start|>assistant", "<|channel|>final<|message|>Yes."
     for stray in ("<|channel|>commentary to=assistant", "<|channel|>commentary"):
-        assert read(*stray + reasoning + final) == read(*reasoning + stray + final) == ("Hm.", "Yes.", [])
+        assert parse(*stray + reasoning + final) == parse(*reasoning + stray + final) == ("Hm.", "Yes.", [])
     for tag in ("<|channel|>", "<|message|>", "<|end|>", "<|start|>"):
-        assert read(*(reasoning + final).replace(tag, "")) == ("Hm.", "Yes.", []), tag
+        assert parse(*(reasoning + final).replace(tag, "")) == ("Hm.", "Yes.", []), tag
     call = "<|channel|>commentary to=functions.f <|constrain|>JSON<|message|>{}"
-    assert read(*reasoning + call) == ("Hm.", "", [Call("f", "{}")])
+    assert parse(*reasoning + call) == ("Hm.", "", [Call("f", "{}")])
 
 
 MARKS = sorted({*(mark for form in CALLS for mark in form.marks()), *(each.begin for each in THOUGHTS), "</think>"})
@@ -199,7 +200,7 @@ PARTS = st.sampled_from([*MARKS, *"f{}[](),:=\"'\\\n 1s", '<|"|>', '{"name": "f"
 @given(st.lists(PARTS, max_size=14), st.booleans(), st.booleans(), st.booleans())
 def test_parsing_is_independent_of_chunking(parts: list[str], cut: bool, atomic: bool, expect: bool) -> None:
     text, options = "".join(parts), {"cut": cut, "streamed": () if atomic else None, "expect_thought": expect}
-    assert read(text, **options) == read(*text, **options) == read(*parts, **options)
+    assert parse(text, **options) == parse(*text, **options) == parse(*parts, **options)
 
 
 @pytest.mark.parametrize(
@@ -217,7 +218,7 @@ def test_work_is_linear(monkeypatch: pytest.MonkeyPatch, before: str, unit: str)
         real(self, end, sink)
 
     monkeypatch.setattr(_cursor.Cursor, "_pass", counting)
-    read(before, *[unit] * 20)
+    parse(before, *[unit] * 20)
     short, passed[0] = passed[0], 0
-    read(before, *[unit] * 200)
+    parse(before, *[unit] * 200)
     assert passed[0] <= 12 * short

@@ -33,7 +33,7 @@ def request_with(budget, **fields):
 
 
 @asynccontextmanager
-async def serving(folder, family):
+async def serve_family(folder, family):
     """Yield a scripted model, and a function that returns its complete answer to a request."""
     model = ScriptedModel(folder, FAMILIES[family])
     testbed = LiveCluster.create(folder / "testbed")
@@ -59,7 +59,7 @@ async def serving(folder, family):
 
 
 @pytest.mark.parametrize("family", REASONERS)
-def test_the_cut_does_not_depend_on_blocks(tmp_path, family):
+def test_truncation_is_independent_of_token_chunking(tmp_path, family):
     model = ScriptedModel(tmp_path, FAMILIES[family])
     vocabulary = model.vocabulary
     prompt = vocabulary.encode_chat([QUESTION])
@@ -68,25 +68,25 @@ def test_the_cut_does_not_depend_on_blocks(tmp_path, family):
     for limit in range(32):
         tokens = model.set_response(written, random.Random(limit))
         request = request_with(limit)
-        whole, single = (ReasoningBudget(request, vocabulary, reader_for(request, vocabulary, prompt)) for _ in "ab")
-        assert whole.take(tokens) == sum(single.take([token]) for token in tokens), f"seed {limit}"
-        assert whole.exhausted or limit > 5
-        if whole.exhausted:
-            whole.close(999, again=False)
-            whole.take(vocabulary.encode_more("Yes."))
-        pieces = OutputDecoder(vocabulary.stream(), (), reader_for(request, vocabulary, prompt), vocabulary.specials)
-        parts = pieces.sort(whole.tokens) + pieces.end()
+        batched, per_token = (ReasoningBudget(request, vocabulary, reader_for(request, vocabulary, prompt)) for _ in "ab")
+        assert batched.take(tokens) == sum(per_token.take([token]) for token in tokens), f"seed {limit}"
+        assert batched.exhausted or limit > 5
+        if batched.exhausted:
+            batched.close(999, again=False)
+            batched.take(vocabulary.encode_more("Yes."))
+        decoder = OutputDecoder(vocabulary.stream(), (), reader_for(request, vocabulary, prompt), vocabulary.specials)
+        parts = decoder.sort(batched.tokens) + decoder.end()
         truncated, text = ("".join(part.text for part in parts if part.kind == kind) for kind in ("thought", "text"))
         assert reasoning.startswith(truncated) and text == "Yes.", f"seed {limit}"
-        assert pieces.thought_tokens <= limit + 2 * truncated.endswith(("日", "本")), f"seed {limit}"
+        assert decoder.thought_tokens <= limit + 2 * truncated.endswith(("日", "本")), f"seed {limit}"
 
 
 @pytest.mark.usual("Qwen 3.5")
 @pytest.mark.parametrize("family", ["Qwen 3.5", "gpt-oss"])
 @in_trio
-async def test_text_schemas_and_calls_follow_the_cut(tmp_path, family):
+async def test_text_json_and_tool_calls_follow_truncated_reasoning(tmp_path, family):
     schema = {"response_format": {"type": "json_object"}}
-    async with serving(tmp_path, family) as (model, ask):
+    async with serve_family(tmp_path, family) as (model, ask):
         for fields, text, calls in (
             ({"stream": True}, REASONING, []),
             ({"speculative": {"enabled": False}}, REASONING, []),
@@ -116,7 +116,7 @@ async def test_text_schemas_and_calls_follow_the_cut(tmp_path, family):
 
 @in_trio
 async def test_other_limits_still_hold(tmp_path):
-    async with serving(tmp_path, "Ministral 3") as (model, ask):
+    async with serve_family(tmp_path, "Ministral 3") as (model, ask):
         for budget, fields, expected in (
             (0, {}, ("", "Cut.", "stop", 9)),
             (2, {"commit": "quorum"}, ("01", "Cut.", "stop", 11)),

@@ -25,14 +25,14 @@ from reference_nodes.text._structured_output import schema_text
 from reference_nodes.text.errors import RequestError
 from tests.models.test_grammars import GrammarFixture, accepts, matches_schema, tongue
 
-__all__ = ["tongue"]
+__all__ = ["tongue"]  # The fixture for a grammar engine with a tiny vocabulary.
 
-KINDS = ("null", "boolean", "integer", "number", "string", "array", "object")
+JSON_TYPES = ("null", "boolean", "integer", "number", "string", "array", "object")
 VALUES = (None, True, 0, 1, -7, 2.5, "", "a", "ab", "a;b|c", "-", "é", "a..b", " ", [], [1], ["a", "a"], {}, {"k": "a"},
           {"k": "b", "a": 1}, {"a": "x"}, {"ab": None}, 2**53, 1e-7)  # fmt: skip
 BOUNDS = (-(2**63), -3.4e38, -7, -0.5, 0, 0.1, 1, 2.5, 100, 2**53 + 1, 2**60, 2**63 - 1, 2**64 - 1, 1.79e308)
 EDGE_VALUES = (*VALUES, 0.1, -0.5, 100, 101, 2**53 + 2, 2**60 + 1, 2**63, -(2**63) - 1)
-ATOMS = ("a", "b", r"\.", "-", r"\-", "]", "{", r"\<", "é", ".", r"\d", r"\w", r"\s", r"\S", "[ab]", "[^a]", "[^|&&;]",
+REGEX_ATOMS = ("a", "b", r"\.", "-", r"\-", "]", "{", r"\<", "é", ".", r"\d", r"\w", r"\s", r"\S", "[ab]", "[^a]", "[^|&&;]",
          "[+--]", "[a~~b]", "[[:a]", r"[a[\]]", "[^]]", r"[\d.-]", r"[^\s]", r"[^\S]", r"\x2f", "(a|b;)",
          "(?:ab)")  # fmt: skip
 LOOKAHEADS = (
@@ -50,7 +50,7 @@ LOOKAHEADS = (
 
 def random_pattern(rng: random.Random) -> str:
     repeats = ("", "", "*", "+", "?", "{2}", "{1,2}", "+?")
-    body = "".join(rng.choice(ATOMS) + rng.choice(repeats) for _ in range(rng.randint(1, 3)))
+    body = "".join(rng.choice(REGEX_ATOMS) + rng.choice(repeats) for _ in range(rng.randint(1, 3)))
     begin = rng.choice(("", "^", "^", "^" + rng.choice(LOOKAHEADS), "^" + "".join(rng.sample(LOOKAHEADS, 2))))
     return begin + body + rng.choice(("", "$", "$", "$|^b$"))
 
@@ -64,7 +64,7 @@ def random_schema(rng: random.Random, depth: int = 0) -> Any:
         return {"properties": {"k": {"const": word}, "a": inner()}, **more}
 
     plain = {
-        "type": lambda: rng.choice((rng.choice(KINDS), rng.sample(KINDS, 2))),
+        "type": lambda: rng.choice((rng.choice(JSON_TYPES), rng.sample(JSON_TYPES, 2))),
         "enum": lambda: rng.sample(VALUES, 3),
         "pattern": lambda: random_pattern(rng),
         "multipleOf": lambda: rng.choice((2, 5, 0.5)),
@@ -85,7 +85,7 @@ def random_schema(rng: random.Random, depth: int = 0) -> Any:
     }
     if depth and rng.random() < 0.1:
         return rng.random() < 0.7
-    schema = {"type": rng.choice(KINDS)} if rng.random() < 0.5 else {}
+    schema = {"type": rng.choice(JSON_TYPES)} if rng.random() < 0.5 else {}
     for _ in range(rng.randint(1, 3)):
         makers = nested if depth < 2 and rng.random() < 0.5 else plain
         keyword = rng.choice(list(makers))
@@ -96,17 +96,17 @@ def random_schema(rng: random.Random, depth: int = 0) -> Any:
     return schema
 
 
-def check_against_jsonschema(tongue: GrammarFixture, seeds: range, make: Any = random_schema) -> None:
+def check_against_jsonschema(grammars: GrammarFixture, seeds: range, make: Any = random_schema) -> None:
     counts = Counter[str]()
     for seed in seeds:
         schema = make(random.Random(seed))
         try:
-            matcher = tongue.open_local(schema_text(schema, "schema"))
-            texts = [tongue.sample(matcher, 3 * seed + walk, most=40) for walk in range(3)]
+            matcher = grammars.open_local(schema_text(schema, "schema"))
+            texts = [grammars.sample(matcher, 3 * seed + walk, most=40) for walk in range(3)]
         except (RequestError, GrammarError):
             continue
         near = [json.dumps(value, ensure_ascii=False) for value in EDGE_VALUES]
-        texts += [text for text in near if accepts(tongue, matcher, text)]
+        texts += [text for text in near if accepts(grammars, matcher, text)]
         for text in filter(None, texts):
             counts["texts"] += 1
             with warnings.catch_warnings(action="ignore", category=FutureWarning):  # about `&&` in a character class

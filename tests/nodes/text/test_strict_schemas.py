@@ -16,7 +16,7 @@ from reference_nodes.text.keywords import schemas_in
 from tests.models.test_grammars import GrammarFixture, tongue
 from tests.nodes.text.test_structured_output import accepted_texts
 
-__all__ = ["tongue"]
+__all__ = ["tongue"]  # The fixture for a grammar engine with a tiny vocabulary.
 
 
 def valid_texts(schema: dict[str, Any], *texts: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Output grammars ("shapes"): JSON schemas, tool calls in a template's format, and reasoning before them."""
+"""Output grammars: JSON schemas, tool calls in a template's format, and reasoning before them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from reference_nodes.text._tool_grammars import (
 )
 from tests.models.test_grammars import STOP, GrammarFixture, tongue
 
-__all__ = ["tongue"]
+__all__ = ["tongue"]  # The fixture for a grammar engine with a tiny vocabulary.
 
 WEATHER = {
     "type": "object",
@@ -45,21 +45,21 @@ def tool(name: str, parameters: dict[str, Any]) -> dict[str, Any]:
 
 
 TOOLS = [tool("weather", WEATHER), tool("time", {"type": "object", "properties": {}})]
-RIGHT = '{"name": "weather", "arguments": {"city": "Oslo"}}'
-WRONG = '{"name": "weather", "arguments": {"testbed": "Oslo"}}'
-TIME = '{"name": "time", "arguments": {}}'
+VALID_CALL = '{"name": "weather", "arguments": {"city": "Oslo"}}'
+INVALID_CALL = '{"name": "weather", "arguments": {"testbed": "Oslo"}}'
+TIME_CALL = '{"name": "time", "arguments": {}}'
 
 
-def marked(call: str) -> str:
+def in_call_tags(call: str) -> str:
     return f"<tool_call>\n{call}\n</tool_call>"
 
 
-def accepted_texts(tongue: GrammarFixture, shape: OutputGrammar, texts: Iterable[str]) -> list[str]:
+def accepted_texts(engine: GrammarFixture, grammar: OutputGrammar, texts: Iterable[str]) -> list[str]:
     """Return the texts that the grammar accepts as complete responses."""
-    matcher, found = tongue.engine.open(shape.kind, shape.text.encode(), (STOP,)), []
+    matcher, found = engine.engine.open(grammar.kind, grammar.text.encode(), (STOP,)), []
     for text in texts:
         try:
-            if matcher.allowed(tongue.words(text))[STOP]:
+            if matcher.allowed(engine.words(text))[STOP]:
                 found.append(text)
         except GrammarError:
             continue
@@ -74,16 +74,16 @@ def test_vacuous_keywords_are_accepted(tongue: GrammarFixture) -> None:
         accepted_texts(tongue, json_shape({**schema, "uniqueItems": True}, ""), ())
 
 
-def test_calls_between_marks(tongue: GrammarFixture) -> None:
+def test_calls_in_tags(tongue: GrammarFixture) -> None:
     call_format = JsonCallStyle(marked=True, lines=True)
-    one, two, wrong = marked(RIGHT), f"{marked(RIGHT)}\n{marked(TIME)}", marked(WRONG)
+    one, two, wrong = in_call_tags(VALID_CALL), f"{in_call_tags(VALID_CALL)}\n{in_call_tags(TIME_CALL)}", in_call_tags(INVALID_CALL)
     texts = (one, two, wrong, "Hi", f"Hi {one}", f"Hi {wrong}", "a < b", f"{one} and so")
-    demanded, strict = ToolSettings(demanded=True), ToolSettings(strict=frozenset({"weather"}))
-    assert accepted_texts(tongue, tool_call_grammar(TOOLS, demanded, call_format, True, None), texts) == [one, two]
-    assert accepted_texts(tongue, tool_call_grammar(TOOLS, demanded, call_format, False, None), texts) == [one]
+    required, strict = ToolSettings(demanded=True), ToolSettings(strict=frozenset({"weather"}))
+    assert accepted_texts(tongue, tool_call_grammar(TOOLS, required, call_format, True, None), texts) == [one, two]
+    assert accepted_texts(tongue, tool_call_grammar(TOOLS, required, call_format, False, None), texts) == [one]
     assert accepted_texts(
-        tongue, tool_call_grammar(TOOLS, ToolSettings(True, "time"), call_format, True, None), [one, marked(TIME)]
-    ) == [marked(TIME)]
+        tongue, tool_call_grammar(TOOLS, ToolSettings(True, "time"), call_format, True, None), [one, in_call_tags(TIME_CALL)]
+    ) == [in_call_tags(TIME_CALL)]
     free = accepted_texts(tongue, tool_call_grammar(TOOLS, strict, call_format, True, None), texts)
     assert free == [one, two, "Hi", f"Hi {one}", "a < b", f"{one} and so"]
     answer = json_shape({"enum": ["yes"]}, "")
@@ -93,18 +93,18 @@ def test_calls_between_marks(tongue: GrammarFixture) -> None:
 
 
 def test_bare_calls(tongue: GrammarFixture) -> None:
-    texts, strict = (RIGHT, WRONG, TIME, "Hi {", '{"name": "yes"}'), ToolSettings(strict=frozenset({"weather"}))
+    texts, strict = (VALID_CALL, INVALID_CALL, TIME_CALL, "Hi {", '{"name": "yes"}'), ToolSettings(strict=frozenset({"weather"}))
     assert accepted_texts(
         tongue, tool_call_grammar(TOOLS, ToolSettings(True), JsonCallStyle(False), True, None), texts
-    ) == [RIGHT, TIME]
+    ) == [VALID_CALL, TIME_CALL]
     assert accepted_texts(tongue, tool_call_grammar(TOOLS, strict, JsonCallStyle(False), True, None), texts) == [
-        RIGHT,
-        TIME,
+        VALID_CALL,
+        TIME_CALL,
         "Hi {",
     ]
     answer = json_shape({"type": "object", "properties": {"name": {"const": "yes"}}, "required": ["name"]}, "")
     assert accepted_texts(tongue, tool_call_grammar(TOOLS, strict, JsonCallStyle(False), True, answer), texts) == [
-        RIGHT, TIME, '{"name": "yes"}'
+        VALID_CALL, TIME_CALL, '{"name": "yes"}'
     ]  # fmt: skip
 
 
@@ -125,7 +125,7 @@ def test_tools_fall_back_to_prompt_text() -> None:
 
 
 @pytest.mark.parametrize(
-    ("shape", "text"),
+    ("grammar", "text"),
     [
         (json_shape(WEATHER, ""), '{"city": "Oslo"}'),
         (regex_shape(r"a/b+\/", ""), "a/bb/"),
@@ -133,11 +133,11 @@ def test_tools_fall_back_to_prompt_text() -> None:
         (OutputGrammar(GrammarKind.LARK, 'start: "a" start? "start"', ""), "aastartstart"),
     ],
 )
-def test_models_may_think_first(tongue: GrammarFixture, shape: OutputGrammar, text: str) -> None:
+def test_models_may_think_first(tongue: GrammarFixture, grammar: OutputGrammar, text: str) -> None:
     variants = (text, f"<think>{{ a</think>\n\n{text}", f"hm </think>{text}", f"<think>{text}", f"</think>x{text}")
-    assert accepted_texts(tongue, shape, variants) == [text]
-    assert accepted_texts(tongue, with_reasoning_prefix(shape, begun=False), variants) == list(variants[:2])
-    assert accepted_texts(tongue, with_reasoning_prefix(shape, begun=True), variants) == list(variants[1:3])
+    assert accepted_texts(tongue, grammar, variants) == [text]
+    assert accepted_texts(tongue, with_reasoning_prefix(grammar, begun=False), variants) == list(variants[:2])
+    assert accepted_texts(tongue, with_reasoning_prefix(grammar, begun=True), variants) == list(variants[1:3])
 
 
 class Letters:
@@ -151,7 +151,7 @@ class Letters:
 
 
 @pytest.mark.parametrize(
-    ("output", "begun", "shown"),
+    ("output", "in_reasoning", "shown"),
     [
         ("<think>a {</think>\n\n{}\n", False, "{}\n"),
         ("a</think>{}", True, "{}"),
@@ -160,13 +160,13 @@ class Letters:
         ("<think>cut", False, ""),
     ],
 )
-def test_reasoning_is_excluded_from_the_response(output: str, begun: bool, shown: str) -> None:
-    stream = SkipReasoningStream(Letters(), begun)
+def test_reasoning_is_excluded_from_the_response(output: str, in_reasoning: bool, shown: str) -> None:
+    stream = SkipReasoningStream(Letters(), in_reasoning)
     assert "".join([*(stream.push([ord(letter)]) for letter in output), stream.finish()]) == shown
 
 
 @pytest.mark.parametrize(
-    ("output", "begun", "reasoning", "rest"),
+    ("output", "in_reasoning", "reasoning", "rest"),
     [
         ("<think>\nhm\n</think>\n\nYes.\n\nNo.", False, "hm\n", "Yes.\n\nNo."),
         ("\n<think></think>Yes.", False, "", "Yes."),
@@ -178,10 +178,10 @@ def test_reasoning_is_excluded_from_the_response(output: str, begun: bool, shown
         ("", False, "", ""),
     ],
 )
-def test_reasoning_is_separated_from_text(output: str, begun: bool, reasoning: str, rest: str) -> None:
-    for pieces in ([output], list(output)):
-        reader = ReasoningParser(begun)
-        found = [*map(reader.push, pieces), reader.finish()]
+def test_reasoning_is_separated_from_text(output: str, in_reasoning: bool, reasoning: str, rest: str) -> None:
+    for chunks in ([output], list(output)):
+        reader = ReasoningParser(in_reasoning)
+        found = [*map(reader.push, chunks), reader.finish()]
         assert ("".join(first for first, _ in found), "".join(last for _, last in found)) == (reasoning, rest)
 
 

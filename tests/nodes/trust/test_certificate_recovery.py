@@ -40,7 +40,7 @@ def laptop(testbed, tmp_path):
     return join_machine(testbed.cluster, tmp_path / "laptop")
 
 
-def aged(testbed, identity, days, **limits):
+def backdate_certificate(testbed, identity, days, **limits):
     """Give the identity a certificate that was issued ``days`` days ago."""
     key = spki_of(identity.key.public_key())
     return renew_identity(identity, issue(testbed.cluster, key, "laptop", now=utc_now() - timedelta(days), **limits))
@@ -50,7 +50,7 @@ def aged(testbed, identity, days, **limits):
 @pytest.mark.parametrize("machine", ["first", "laptop"])
 @in_trio
 async def test_a_command_renews_an_invalid_certificate(testbed, laptop, tmp_path, machine, days):
-    old = aged(testbed, laptop[1] if machine == "laptop" else testbed.identity(), days)
+    old = backdate_certificate(testbed, laptop[1] if machine == "laptop" else testbed.identity(), days)
     async with open_node(testbed.config(Role.VOTER)) as node:
         words = ["status", "--home", str(tmp_path / machine), "--name", old.name, "--peer", node.address, "--no-mdns"]
         assert await trio.to_thread.run_sync(main, words) == 0
@@ -60,7 +60,7 @@ async def test_a_command_renews_an_invalid_certificate(testbed, laptop, tmp_path
 @in_trio
 async def test_a_node_renews_the_idle_client_of_its_machine(testbed, laptop, monkeypatch):
     monkeypatch.setattr(renewal, "CLOCK_POLL_S", 0)
-    client = aged(testbed, laptop[1], 350)
+    client = backdate_certificate(testbed, laptop[1], 350)
     async with (
         open_node(testbed.config(Role.LEADER)) as first,
         open_node(testbed.config(Role.VOTER, identity=laptop[0], peers=(first.address,))) as node,
@@ -80,7 +80,7 @@ async def test_a_wrong_clock_at_the_ca_replaces_no_certificate(testbed, laptop, 
 
 
 def test_the_name_and_restrictions_are_preserved(testbed, laptop):
-    old = aged(testbed, laptop[1], 400, roles={Role.DRAFTER}, client_of=laptop[0].node_id)
+    old = backdate_certificate(testbed, laptop[1], 400, roles={Role.DRAFTER}, client_of=laptop[0].node_id)
     new = x509.load_der_x509_certificate(answer_recovery(testbed.cluster, recovery_request(old)).certificate)
     assert certificate_name(new) == "laptop"
     assert certified_roles(new) == {Role.DRAFTER}
@@ -97,7 +97,7 @@ def test_a_banned_node_and_its_client_are_refused(testbed, laptop, ban):
 
 @pytest.mark.parametrize("age", [0, -730])
 def test_a_revoked_node_is_still_refused_after_the_list_drops_it(testbed, laptop, monkeypatch, age):
-    node = aged(testbed, laptop[0], age)
+    node = backdate_certificate(testbed, laptop[0], age)
     revoke(testbed.cluster, node.node_id)
     for days in range(0, 1700, 100):
         revoke_nodes(testbed.cluster, [], time.time() + days * 86400)
@@ -109,7 +109,7 @@ def test_a_revoked_node_is_still_refused_after_the_list_drops_it(testbed, laptop
 
 def test_restored_ca_outlasts_certificates_issued_after_its_backup(testbed, laptop, tmp_path):
     back_up(testbed.cluster, tmp_path / "backup")
-    node = aged(testbed, laptop[0], -1000)
+    node = backdate_certificate(testbed, laptop[0], -1000)
     restored = restore(tmp_path / "backup", tmp_path / "second")
     revoke(restored, node.node_id)
     revoke_nodes(restored, [], node.expires.timestamp())
@@ -118,13 +118,13 @@ def test_restored_ca_outlasts_certificates_issued_after_its_backup(testbed, lapt
 
 @pytest.mark.parametrize("revoked", [False, True])
 def test_expired_member_waits_until_the_ca_responds(testbed, laptop, tmp_path, monkeypatch, revoked):
-    old = aged(testbed, laptop[0], 400)
+    old = backdate_certificate(testbed, laptop[0], 400)
     errors = [JoinUnreachable("it is off.")] * 2 + [JoinRefused("revoked.")] * revoked
 
     async def renew(identity, peers):
         if errors:
             raise errors.pop(0)
-        return aged(testbed, identity, 0)
+        return backdate_certificate(testbed, identity, 0)
 
     monkeypatch.setattr(renewal, "renew", renew)
     monkeypatch.setattr("reference_nodes.cli._enrolling.backoff", lambda failures: 0)
@@ -136,9 +136,9 @@ def test_expired_member_waits_until_the_ca_responds(testbed, laptop, tmp_path, m
 
 def test_a_certificate_of_an_older_ca_has_30_days(testbed, laptop, monkeypatch):
     monkeypatch.setattr(authority, "RECOVERABLE_URI", "dsdp:other")
-    assert answer_recovery(testbed.cluster, recovery_request(aged(testbed, laptop[0], 394)))
+    assert answer_recovery(testbed.cluster, recovery_request(backdate_certificate(testbed, laptop[0], 394)))
     with pytest.raises(PeerError, match="over 30 days"):
-        answer_recovery(testbed.cluster, recovery_request(aged(testbed, laptop[0], 396)))
+        answer_recovery(testbed.cluster, recovery_request(backdate_certificate(testbed, laptop[0], 396)))
 
 
 def test_other_keys_clusters_and_fleets_are_refused(testbed, laptop, tmp_path):

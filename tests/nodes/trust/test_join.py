@@ -69,6 +69,7 @@ class Clock:
 
 
 def request(token: JoinToken, key=None, **changes) -> Join:
+    """Return a valid JOIN message for the token, with ``changes`` applied."""
     key = key or trust.new_key()
     public = spki_of(key.public_key())
     fields = {

@@ -34,14 +34,14 @@ from tests.support.membership import fleet_machine, join_machine, new_fleet
 from tests.support.releases import RELEASES, unpack
 
 SAMPLES = json.loads((Path(__file__).parents[2] / "released/trust.json").read_text("utf-8"))
-"""By release: a spent token, and the files of :func:`homes_of` that hold no private key."""
+"""By release: a spent token, and the files of :func:`create_released_homes` that hold no private key."""
 STORES = json.loads((Path(__file__).parents[2] / "released/trust-0.5.0.json").read_text("utf-8"))
 """A backup without its private key, which is the number 1, and a later trust store with lists of two epochs."""
 CERTIFICATES = {name: x509.load_pem_x509_certificate(pem.encode()) for name, pem in STORES["certificates"].items()}
 DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
 
 
-def homes_of(version, root):
+def create_released_homes(version, root):
     """Let a release start a cluster in first/, admit lost/ and revoke it. Return its token, and its fleet's."""
     source, first = unpack(version, root / "source"), ["--home", str(root / "first"), "--json"]
 
@@ -63,14 +63,14 @@ def homes_of(version, root):
 @pytest.mark.parametrize("version", SAMPLES)
 def test_the_list_of_one_old_identity_binds_the_whole_machine(version, tmp_path):
     sample, old = SAMPLES[version], tmp_path / "nodes/default"
-    authority, lost = (x509.load_pem_x509_certificate(sample[name].encode()) for name in ("authority.pem", "node.pem"))
+    authority, revoked = (x509.load_pem_x509_certificate(sample[name].encode()) for name in ("authority.pem", "node.pem"))
     assert JoinToken.parse(sample["token"]).cluster == cluster_id_of(authority)
     old.mkdir(parents=True)
     for name in sample.keys() & {"revoked.json", "members.jsonl"}:
         (old / name).write_text(sample[name])
     assert [member.name for member in members(old)] == ["lost"] * (version != "0.1.0")
     for _ in range(2):  # The second time, the list comes from the trust store.
-        assert open_store(tmp_path / "nodes/client", authority).is_revoked(lost) == (version != "0.1.0")
+        assert open_store(tmp_path / "nodes/client", authority).is_revoked(revoked) == (version != "0.1.0")
         (old / "revoked.json").unlink(missing_ok=True)
 
 
@@ -78,17 +78,17 @@ def test_the_list_of_one_old_identity_binds_the_whole_machine(version, tmp_path)
 @pytest.mark.parametrize("version", RELEASES)
 @in_trio
 async def test_an_old_home_serves_and_survives_a_restore(version, tmp_path):
-    fleet = homes_of(version, tmp_path)[1]
-    lost = load_identity(tmp_path / "lost", "lost")
+    fleet = create_released_homes(version, tmp_path)[1]
+    revoked = load_identity(tmp_path / "lost", "lost")
     back_up(load_cluster(tmp_path / "first/cluster"), tmp_path / "backup")
     testbed = LiveCluster(tmp_path / "second", restore(tmp_path / "backup", tmp_path / "second"))
-    assert testbed.cluster.trust_store.is_revoked(lost.certificate) == (version != "0.1.0")
-    revoke(testbed.cluster, lost.node_id, undo=True)
+    assert testbed.cluster.trust_store.is_revoked(revoked.certificate) == (version != "0.1.0")
+    revoke(testbed.cluster, revoked.node_id, undo=True)
     async with open_node(testbed.config(Role.LEADER)) as second:
         config = testbed.config(Role.VOTER, identity=load_identity(tmp_path / "first"), peers=(second.address,))
         async with open_node(config) as first:
             await first.wait_for(Role.LEADER)
-            assert (await ask_status(second.address, lost))["links"]
+            assert (await ask_status(second.address, revoked))["links"]
             for number, node in enumerate((first, second) if fleet else ()):
                 token = replace(JoinToken.parse(fleet), addresses=(node.address,))
                 assert (await join(token, tmp_path / f"pod{number}")).in_fleet
@@ -104,7 +104,7 @@ async def test_fleet_revocation_on_an_old_node(version, tmp_path, capsys):
     )  # Its lists have epoch entries.
     fleet = new_fleet(testbed.cluster)[1]
     unlisted = fleet_machine(fleet, tmp_path / "unlisted")
-    fleet.seats(time.time() + 1000)
+    fleet.seats(time.time() + 1000)  # Listing the machines after their expiry deletes their records.
     listed = fleet_machine(fleet, tmp_path / "listed")
     new = join_machine(testbed.cluster, tmp_path / "new")[1]
     join_machine(testbed.cluster, tmp_path / "old")

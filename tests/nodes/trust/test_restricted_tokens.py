@@ -36,17 +36,18 @@ from tests.support.live_nodes import LiveCluster, contract, drafter, in_trio
 from tests.support.membership import join_request as request
 
 DRAFTER = frozenset({Role.DRAFTER})
-FLEET = TokenPolicy(DRAFTER, 2, timedelta(seconds=900))
+# A reusable token for up to two drafters, whose certificates last 900 s.
+FLEET_POLICY = TokenPolicy(DRAFTER, 2, timedelta(seconds=900))
 
 
-def create_token(testbed: LiveCluster, terms: TokenPolicy, address: str = "a:1", ttl: float = 3000) -> JoinToken:
+def create_token(testbed: LiveCluster, policy: TokenPolicy, address: str = "a:1", ttl: float = 3000) -> JoinToken:
     token = new_token(testbed.cluster, [address], time.time() + ttl)
-    store_token(testbed.cluster, token, terms, time.time())
+    store_token(testbed.cluster, token, policy, time.time())
     return token
 
 
-def reissue(testbed: LiveCluster, identity: NodeIdentity, **terms: Any) -> NodeIdentity:
-    return renew_identity(identity, issue(testbed.cluster, spki_of(identity.key.public_key()), "pod", **terms))
+def reissue(testbed: LiveCluster, identity: NodeIdentity, **options: Any) -> NodeIdentity:
+    return renew_identity(identity, issue(testbed.cluster, spki_of(identity.key.public_key()), "pod", **options))
 
 
 @pytest.mark.parametrize("scheme", ["", "ws://"])
@@ -97,7 +98,7 @@ async def test_uncertified_verifier_cannot_link_or_sign(tmp_path: Path, monkeypa
 
 def test_fleet_token_has_limits_and_survives_restarts_and_bad_secrets(tmp_path: Path) -> None:
     testbed, key, begin = LiveCluster.create(tmp_path), new_key(), time.time()
-    token = create_token(testbed, FLEET)
+    token = create_token(testbed, FLEET_POLICY)
 
     def join_at(seconds: float, attempt: Join) -> str:
         try:
@@ -151,10 +152,10 @@ async def test_fleet_machine_renews_rejoins_and_is_revoked_with_its_token(
         made = await dsdp("token", "--fleet", "2", "--roles", "drafter", "--advertise", str(first.address))
         identity = await join(made["token"], tmp_path / "pod")
         assert identity.in_fleet and identity.renew_before == timedelta(seconds=450) and not identity.expires_soon()
-        terms = {"roles": DRAFTER, "fleet": bytes.fromhex(made["fleet"]), "lifetime": timedelta(seconds=900)}
-        ended = reissue(testbed, identity, now=utc_now() - timedelta(hours=1), **terms)
+        options = {"roles": DRAFTER, "fleet": bytes.fromhex(made["fleet"]), "lifetime": timedelta(seconds=900)}
+        ended = reissue(testbed, identity, now=utc_now() - timedelta(hours=1), **options)
         assert not (await rejoin_if_overdue(ended, made["token"])).expires_soon()
-        due = reissue(testbed, identity, now=utc_now() - timedelta(seconds=500), **terms)
+        due = reissue(testbed, identity, now=utc_now() - timedelta(seconds=500), **options)
         config = testbed.config(Role.DRAFTER, identity=due, draft=drafter(1), peers=(str(first.address),))
         async with open_node(config) as node:
             while node.identity is due:
@@ -163,10 +164,10 @@ async def test_fleet_machine_renews_rejoins_and_is_revoked_with_its_token(
             listed = await dsdp("revoke")
             assert [(each["id"], each["joined"]) for each in listed["fleets"]] == [(made["fleet"], 1)]
             (record,) = load_tokens(testbed.cluster)
-            terms_file = (record.directory / "terms.json").rename(tmp_path / "aside")
+            policy_file = (record.directory / "terms.json").rename(tmp_path / "aside")
             attempt = Renew(name="pod", public_key=spki_of(identity.key.public_key()))
             assert Renewal(first, print).take(node.node_id, attempt).certificate is None
-            terms_file.rename(record.directory / "terms.json")
+            policy_file.rename(record.directory / "terms.json")
         await dsdp("revoke", "--fleet", made["fleet"][:4], "--no-mdns")
         assert set(read_revoked(testbed.cluster.directory).nodes) == {identity.node_id, fleet_entry(made["fleet"])}
         with pytest.raises(JoinRefused, match="not known here"):
@@ -179,5 +180,5 @@ async def test_expiry_error_reports_clock_skew(tmp_path: Path) -> None:
     async with open_node(testbed.config(Role.LEADER)) as first:
         with pytest.raises(Expired, match=r"clock is 1\d{3} s ahead"):
             await join(
-                create_token(testbed, FLEET, str(first.address)), tmp_path / "pod", clock=lambda: time.time() + 17 * 60
+                create_token(testbed, FLEET_POLICY, str(first.address)), tmp_path / "pod", clock=lambda: time.time() + 17 * 60
             )

@@ -66,10 +66,10 @@ def command(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch)
     return run
 
 
-async def ignoring_revocation(config, task_status):
+async def run_ignoring_revocation(config, task_status):
     """Run a node that ignores its own revocation, as a stolen machine might."""
     store = config.identity.trust_store
-    store.add = lambda edition: None
+    store.add = lambda revocation_list: None
     async with open_node(config) as node:
         task_status.started(node)
         await trio.sleep_forever()
@@ -77,37 +77,37 @@ async def ignoring_revocation(config, task_status):
 
 @in_trio
 async def test_a_revoked_node_stops_until_it_is_reinstated(testbed, caplog, monkeypatch) -> None:
-    lost, middle = remote_identity(testbed, "lost"), remote_identity(testbed, "middle")
+    stolen, middle = remote_identity(testbed, "lost"), remote_identity(testbed, "middle")
     async with (
         open_node(testbed.config(Role.LEADER, identity=middle)) as leader,
         open_node(testbed.config(Role.VERIFIER, peers=(leader.address,))),
     ):
-        config = testbed.config(Role.VOTER, identity=lost, peers=(leader.address,))
+        config = testbed.config(Role.VOTER, identity=stolen, peers=(leader.address,))
         with pytest.raises(NodeRevoked, match=r"this machine was revoked.*dsdp leave"):
             async with open_node(config):
                 await leader.wait_for(Role.VOTER)
-                revoke(testbed.cluster, lost.node_id)
+                revoke(testbed.cluster, stolen.node_id)
                 await trio.sleep_forever()
         with monkeypatch.context() as patch, pytest.raises(NodeRevoked):
             patch.setattr(revocation, "REINSTATE_WAIT_S", 0.05)
             async with open_node(config):
                 pytest.fail("a revoked node has started")
         assert check_identity(testbed.home / "lost", "lost")[1][0].code == "revoked"
-        assert caplog.text.count(f"lost ({short_node_id(lost.node_id)})") == 1
-        revoke(testbed.cluster, lost.node_id, undo=True)
+        assert caplog.text.count(f"lost ({short_node_id(stolen.node_id)})") == 1
+        revoke(testbed.cluster, stolen.node_id, undo=True)
         async with open_node(config) as back:
             await back.wait_for(Role.LEADER)
 
 
 @in_trio
 async def test_revocation_applies_to_all_local_identities(testbed, command, caplog) -> None:
-    lost, (node, client) = remote_identity(testbed, "lost"), join_machine(testbed.cluster, testbed.home / "two")
-    node.trust_store.add(revoke(testbed.cluster, lost.node_id))
+    stolen, (node, client) = remote_identity(testbed, "lost"), join_machine(testbed.cluster, testbed.home / "two")
+    node.trust_store.add(revoke(testbed.cluster, stolen.node_id))
     async with trio.open_nursery() as nursery:
-        thief = await nursery.start(ignoring_revocation, testbed.config(Role.LEADER, Role.VERIFIER, identity=lost))
-        async with open_node(testbed.config(Role.CLIENT, identity=client, host=None, peers=(thief.address,))) as asker:
-            await until(lambda: "revoked" in str(asker.peers.dialing()))
-            assert not asker.links_to()
+        thief = await nursery.start(run_ignoring_revocation, testbed.config(Role.LEADER, Role.VERIFIER, identity=stolen))
+        async with open_node(testbed.config(Role.CLIENT, identity=client, host=None, peers=(thief.address,))) as client_node:
+            await until(lambda: "revoked" in str(client_node.peers.dialing()))
+            assert not client_node.links_to()
         with pytest.raises(NodeRevoked, match="the node at"):
             await ask_status(thief.address, client)
         assert (await probe("127.0.0.1", thief.port, client)).code == "peer-revoked"
@@ -117,7 +117,7 @@ async def test_revocation_applies_to_all_local_identities(testbed, command, capl
         async with open_node(testbed.config(Role.VOTER, identity=node)) as voter:
             for _ in range(3):
                 with pytest.raises(NodeError):
-                    await ask_status(voter.address, lost)
+                    await ask_status(voter.address, stolen)
         assert len(caplog.messages) == 1 and "refused lost" in caplog.text
         nursery.cancel_scope.cancel()
 
@@ -129,7 +129,7 @@ async def test_fleet_revocation_closes_links_after_slots_expire(testbed, command
     config = testbed.config(Role.LEADER, Role.VERIFIER, identity=remote_identity(testbed, "two"))
     async with open_node(config) as two, trio.open_nursery() as nursery:
         config = testbed.config(Role.VERIFIER, identity=pod, peers=(two.address,))
-        rented = await nursery.start(ignoring_revocation, config)
+        rented = await nursery.start(run_ignoring_revocation, config)
         await rented.wait_for(Role.LEADER)
         # By hand, because a node closes a state link that it does not need.
         stream = await tls.connect("127.0.0.1", two.port, pod, alpn=ALPN_STATE)
@@ -177,19 +177,19 @@ async def test_another_member_takes_over_from_a_backup(testbed, command) -> None
 
 @in_trio
 async def test_command_lists_unreached_nodes_and_fails_without_effect(testbed, command) -> None:
-    lost, asleep = (join_machine(testbed.cluster, testbed.home / name)[0] for name in ("lost", "asleep"))
+    stolen, asleep = (join_machine(testbed.cluster, testbed.home / name)[0] for name in ("lost", "asleep"))
     for _ in range(2):
         code, report = await command(testbed.home, "revoke", "lost", "--no-mdns")
         assert (code, report["confirmed"], [each["name"] for each in report["unreached"]]) == (1, [], ["asleep"])
         assert "no node confirmed" in report["error"]["text"] and testbed.cluster.trust_store.is_revoked(
-            lost.certificate
+            stolen.certificate
         )
     async with open_node(testbed.config(Role.LEADER, identity=asleep)) as awake:
         for args, expected in ((["asleep", "--undo"], 1), (["lost"], 0), (["lost"], 1)):
             code, report = await command(testbed.home, "revoke", *args, "--peer", awake.address)
             assert (code, report["number"], report["told"]) == (expected, 1, 1)
             assert ("nothing changed" in str(report.get("error"))) == bool(expected)
-    assert asleep.trust_store.is_revoked(lost.certificate)
+    assert asleep.trust_store.is_revoked(stolen.certificate)
 
 
 @in_trio
@@ -262,10 +262,10 @@ async def test_response_cut_by_revocation_is_incomplete(testbed) -> None:
         def read():
             with connect(leader.address, home=testbed.home / "lost") as cluster:
                 for _ in cluster.stream("hi", max_tokens=4000):
-                    node.trust_store.add(edition)
+                    node.trust_store.add(revocation_list)
 
         # The leader must not learn of the revocation, or it would end the session first.
         back_up(testbed.cluster, testbed.home / "backup")
-        edition = revoke(restore(testbed.home / "backup", testbed.home / "second"), node.node_id)
+        revocation_list = revoke(restore(testbed.home / "backup", testbed.home / "second"), node.node_id)
         with pytest.raises(NodeRevoked):
             await trio.to_thread.run_sync(read)

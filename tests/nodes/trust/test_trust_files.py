@@ -64,6 +64,7 @@ def test_a_fleet_needs_one_entry_and_a_full_list_changes_nothing(cluster, tmp_pa
         revoke_fleet(cluster, fleets[2].id, time.time())
     store = cluster.trust_store
     assert [store.is_revoked(pod.certificate) for pod in pods] == [True, True, False]
+    # The third fleet token remains, with its one enrolled machine.
     assert [len(fleet.seats(time.time())) for fleet in fleet_tokens(cluster)] == [1]
 
 
@@ -91,8 +92,8 @@ def test_a_directory_that_was_copied_back_builds_on_the_newest_list(cluster, tmp
     revoke(cluster, IDS[0])
     shutil.rmtree(cluster.directory)
     shutil.copytree(tmp_path / "copy", cluster.directory)
-    edition = revoke(cluster, IDS[1])
-    assert (edition.number, edition.nodes) == (2, tuple(IDS[:2]))
+    revocation_list = revoke(cluster, IDS[1])
+    assert (revocation_list.number, revocation_list.nodes) == (2, tuple(IDS[:2]))
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 2), (1, 1), (2, 1)])
@@ -103,8 +104,8 @@ def test_a_restored_authority_cannot_drop_a_revocation_that_it_has_not_seen(clus
     for signer, node in zip([cluster] * before + [restored] * after, IDS):
         member.add(revoke(signer, node))
     assert stored_entries(tmp_path / "member", cluster) == set(IDS[: before + after])
-    for edition in member.editions:
-        restored.trust_store.add(edition)
+    for revocation_list in member.editions:
+        restored.trust_store.add(revocation_list)
     member.add(revoke(restored, IDS[0], undo=True))
     assert len(member.editions) == 1 and member.entries == set(IDS[1 : before + after])
 
@@ -112,13 +113,13 @@ def test_a_restored_authority_cannot_drop_a_revocation_that_it_has_not_seen(clus
 @pytest.mark.parametrize("reserved", [True, False])
 def test_a_revocation_holds_on_a_full_disk(cluster, tmp_path, monkeypatch, caplog, reserved):
     node, client = join_machine(cluster, tmp_path / "member")
-    store, editions = node.trust_store, [revoke(cluster, each) for each in IDS[:2]]
+    store, revocation_lists = node.trust_store, [revoke(cluster, each) for each in IDS[:2]]
     if reserved:
         store.reserve_space()
     with monkeypatch.context() as patch:
         patch.setattr(disk, "write_new", disk_full)
-        for edition in editions:
-            store.add(edition)
+        for revocation_list in revocation_lists:
+            store.add(revocation_list)
         assert client.trust_store.entries == set(IDS[:2])
         assert stored_entries(tmp_path / "member", cluster) == set(IDS[:2] if reserved else ())
     assert caplog.text.count("cannot save") == (not reserved)
@@ -127,11 +128,11 @@ def test_a_revocation_holds_on_a_full_disk(cluster, tmp_path, monkeypatch, caplo
 
 
 def test_forged_lists_are_ignored_and_logged_once(cluster, caplog):
-    edition, store = revoke(cluster, IDS[0]), cluster.trust_store
+    revocation_list, store = revoke(cluster, IDS[0]), cluster.trust_store
     store.refresh()
     for number in range(1, 5):
-        store.add(replace(edition, number=number, nodes=()))
-    assert store.editions == (edition,) and len(caplog.messages) == 1
+        store.add(replace(revocation_list, number=number, nodes=()))
+    assert store.editions == (revocation_list,) and len(caplog.messages) == 1
 
 
 @pytest.mark.parametrize("kind", ["in memory", "stored", "fleet"])

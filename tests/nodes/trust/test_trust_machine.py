@@ -75,6 +75,8 @@ class Process:
 
 
 class Link:
+    """A mock link that asks the process to admit a peer, and queues the messages that are sent on it."""
+
     alpn, expected, dialer, name, address = ALPN, None, True, "peer", "a:1"
 
     def __init__(self, process, identity):
@@ -82,7 +84,7 @@ class Link:
         self.number, self.lived, self.outbox = next(NUMBERS), False, []
         self.peer = SimpleNamespace(node_id=self.peer_id, instance=self.number, roles=(Role.LEADER,))
         process.peers._open.add(self)
-        self.up = self.lived = not process.peers.admit(self)
+        self.up = self.lived = not process.peers.admit(self)  # An empty refusal reason admits the link.
 
     def send(self, channel, message):
         self.outbox.append(message)
