@@ -18,7 +18,7 @@ def chain(*tokens: int) -> PrefixChain:
     return PrefixChain.for_contract(b"contract", tokens)
 
 
-def name(*tokens: int) -> tuple[int, bytes]:
+def prefix_id(*tokens: int) -> tuple[int, bytes]:
     """Return the position and short digest that identify this prefix."""
     return len(tokens), chain(*tokens).short
 
@@ -38,7 +38,8 @@ def paths(t: DraftTrie, base: tuple[int, ...] = ()) -> dict[tuple[int, ...], int
     return out
 
 
-def causes(tally: Counter) -> dict[str, int]:
+def waste_by_cause(tally: Counter) -> dict[str, int]:
+    """Sum wasted-token counts, keyed by (source, cause), over all sources."""
     out: Counter[str] = Counter()
     for (_, cause), n in tally.items():
         out[str(cause)] += n
@@ -61,11 +62,11 @@ def check_accounting(t: DraftTrie) -> None:
 
 def test_chains_and_trees_share_their_nodes():
     t = trie()
-    first = t.graft(*name(), [1, 2, 3], None, "a")
-    second = t.graft(*name(), [1, 2, 4, 9], [0, 1, 2, 0], "b")
-    assert (first.added, second.added) == (3, 2) and causes(second.waste) == {"duplicate": 2}
+    first = t.graft(*prefix_id(), [1, 2, 3], None, "a")  # Insert drafter a's tokens. No parents means a chain.
+    second = t.graft(*prefix_id(), [1, 2, 4, 9], [0, 1, 2, 0], "b")
+    assert (first.added, second.added) == (3, 2) and waste_by_cause(second.waste) == {"duplicate": 2}
     assert set(paths(t)) == {(1,), (1, 2), (1, 2, 3), (1, 2, 4), (9,)}
-    node = t.find(*name(1, 2))
+    node = t.find(*prefix_id(1, 2))
     assert node.sources == ["a", "b"] and node.digest == chain(1, 2).digest and node.position == 2
     assert t.node(node.id) is node
     assert t.find(3, chain(1, 2).short) is None and t.find(2, chain(1, 2).digest) is node
@@ -74,46 +75,46 @@ def test_chains_and_trees_share_their_nodes():
 
 def test_a_drafter_may_extend_what_another_one_drafted():
     t = trie(7)
-    t.graft(*name(7), [1, 2], None, "a")
-    assert t.graft(*name(7, 1), [5], None, "b").added == 1
+    t.graft(*prefix_id(7), [1, 2], None, "a")
+    assert t.graft(*prefix_id(7, 1), [5], None, "b").added == 1
     assert set(paths(t)) == {(1,), (1, 2), (1, 5)}
 
 
 def test_commit_keeps_the_subtree_and_counts_pruned_nodes():
     t = trie()
-    t.graft(*name(), [1, 2, 3, 4], None, "a")
-    t.graft(*name(), [1, 8, 2, 7, 3], [0, 1, 1, 3, 3], "b")
+    t.graft(*prefix_id(), [1, 2, 3, 4], None, "a")
+    t.graft(*prefix_id(), [1, 8, 2, 7, 3], [0, 1, 1, 3, 3], "b")
     result = t.commit([1, 2])
     assert result.origins == (("a", "b"), ("a", "b")) and result.accepted == Counter(a=2)
-    assert causes(result.waste) == {"wrong": 1}
+    assert waste_by_cause(result.waste) == {"wrong": 1}
     assert (t.position, t.digest) == (2, chain(1, 2).digest)
     assert set(paths(t)) == {(3,), (3, 4), (7,)}
     assert t.confirmed == Counter(a=2, b=2)
     check_accounting(t)
     result = t.commit([9])
-    assert result.origins == ((),) and causes(result.waste) == {"wrong": 3} and len(t) == 0
+    assert result.origins == ((),) and waste_by_cause(result.waste) == {"wrong": 3} and len(t) == 0
     check_accounting(t)
-    assert causes(t.waste) == {"duplicate": 3, "wrong": 4}
+    assert waste_by_cause(t.waste) == {"duplicate": 3, "wrong": 4}
 
 
 def test_draft_of_a_token_the_target_generated_counts_as_late():
     t = trie()
-    t.graft(*name(), [1], None, "a")
-    t.graft(*name(1), [2, 3], None, "b")
+    t.graft(*prefix_id(), [1], None, "a")
+    t.graft(*prefix_id(1), [2, 3], None, "b")
     result = t.commit([1, 2], accepted=1)
     assert result.origins == (("a",), ()) and result.accepted == Counter(a=1)
-    assert causes(result.waste) == {"late": 1} and set(paths(t)) == {(3,)}
+    assert waste_by_cause(result.waste) == {"late": 1} and set(paths(t)) == {(3,)}
     check_accounting(t)
 
 
 def test_graft_returns_the_nodes_of_its_tokens():
     t = trie(max_nodes=3, max_ahead=3)
-    assert t.graft(*name(), [1, 2], None, "a").nodes == (1, 2)
+    assert t.graft(*prefix_id(), [1, 2], None, "a").nodes == (1, 2)
     t.commit([1])
     # already committed, duplicate of a live node, new, and too deep
-    assert t.graft(*name(), [1, 2, 3, 4, 5], None, "b").nodes == (None, 2, 3, 4, None)
-    assert t.graft(*name(1), [7, 8], None, "c", [255, 255]).nodes == (None, None)  # evicted at once
-    assert t.graft(*name(1, 9), [7], None, "c").nodes == (None,)  # parked
+    assert t.graft(*prefix_id(), [1, 2, 3, 4, 5], None, "b").nodes == (None, 2, 3, 4, None)
+    assert t.graft(*prefix_id(1), [7, 8], None, "c", [255, 255]).nodes == (None, None)  # evicted at once
+    assert t.graft(*prefix_id(1, 9), [7], None, "c").nodes == (None,)  # parked
     assert set(t.children(None)) == {2} and set(t.children(2)) == {3} and t.children(99) == {}
     check_accounting(t)
 
@@ -121,90 +122,90 @@ def test_graft_returns_the_nodes_of_its_tokens():
 def test_a_late_proposal_still_serves_beyond_the_root():
     t = trie()
     t.commit([1, 2, 3])
-    result = t.graft(*name(1), [2, 3, 4, 5, 9, 9], [0, 1, 2, 3, 1, 0], "a")
-    assert result.added == 2 and causes(result.waste) == {"stale": 2, "wrong": 2}
+    result = t.graft(*prefix_id(1), [2, 3, 4, 5, 9, 9], [0, 1, 2, 3, 1, 0], "a")
+    assert result.added == 2 and waste_by_cause(result.waste) == {"stale": 2, "wrong": 2}
     assert set(paths(t)) == {(4,), (4, 5)}
-    assert causes(t.graft(*name(1, 7), [3], None, "a").waste) == {"wrong": 1}
-    assert causes(t.graft(3, chain(1, 2, 4).short, [3], None, "a").waste) == {"wrong": 1}
+    assert waste_by_cause(t.graft(*prefix_id(1, 7), [3], None, "a").waste) == {"wrong": 1}
+    assert waste_by_cause(t.graft(3, chain(1, 2, 4).short, [3], None, "a").waste) == {"wrong": 1}
     check_accounting(t)
 
 
 def test_proposal_older_than_history_is_stale():
     t = trie(history=2)
     t.commit([1, 2, 3])
-    assert causes(t.graft(*name(), [1, 2, 3, 4], None, "a").waste) == {"stale": 4}
-    assert t.graft(*name(1), [2, 3, 4], None, "a").added == 1
+    assert waste_by_cause(t.graft(*prefix_id(), [1, 2, 3, 4], None, "a").waste) == {"stale": 4}
+    assert t.graft(*prefix_id(1), [2, 3, 4], None, "a").added == 1
     t = trie(history=0)
     t.commit([1])
-    assert causes(t.graft(*name(), [1, 2], None, "a").waste) == {"stale": 2}
+    assert waste_by_cause(t.graft(*prefix_id(), [1, 2], None, "a").waste) == {"stale": 2}
     check_accounting(t)
 
 
 def test_reordered_proposals_wait_for_their_base():
     t = trie()
-    early = t.graft(*name(1, 2), [3], None, "a")
+    early = t.graft(*prefix_id(1, 2), [3], None, "a")
     assert (early.added, early.parked, t.parked) == (0, 1, 1)
-    assert t.graft(*name(1, 2, 3), [4], None, "a").parked == 1
+    assert t.graft(*prefix_id(1, 2, 3), [4], None, "a").parked == 1
     check_accounting(t)
-    assert t.graft(*name(), [1, 2], None, "b").revived == 2
+    assert t.graft(*prefix_id(), [1, 2], None, "b").revived == 2
     assert set(paths(t)) == {(1,), (1, 2), (1, 2, 3), (1, 2, 3, 4)} and t.parked == 0
     check_accounting(t)
 
 
 def test_a_commit_brings_the_base_or_shows_that_it_was_wrong():
     t = trie()
-    t.graft(*name(1, 2), [3], None, "a")
-    t.graft(*name(1, 9), [4, 5], None, "a")
+    t.graft(*prefix_id(1, 2), [3], None, "a")
+    t.graft(*prefix_id(1, 9), [4, 5], None, "a")
     result = t.commit([1, 2])
-    assert result.revived == 1 and causes(result.waste) == {"wrong": 2} and set(paths(t)) == {(3,)}
+    assert result.revived == 1 and waste_by_cause(result.waste) == {"wrong": 2} and set(paths(t)) == {(3,)}
     check_accounting(t)
 
 
 def test_pending_proposals_are_bounded():
     t = trie(max_parked=2)
     for n in range(3):
-        t.graft(*name(9, n), [3, 4], None, "a")
-    assert t.parked == 4 and causes(t.waste) == {"orphan": 2}
+        t.graft(*prefix_id(9, n), [3, 4], None, "a")
+    assert t.parked == 4 and waste_by_cause(t.waste) == {"orphan": 2}
     check_accounting(t)
     t = trie(max_parked=0)
-    result = t.graft(*name(9), [3], None, "a")
-    assert result.parked == 0 and causes(result.waste) == {"orphan": 1}
+    result = t.graft(*prefix_id(9), [3], None, "a")
+    assert result.parked == 0 and waste_by_cause(result.waste) == {"orphan": 1}
     check_accounting(t)
 
 
 def test_nothing_grows_further_ahead_than_the_bound():
     t = trie(max_ahead=3)
-    assert causes(t.graft(*name(), [1, 2, 3, 4, 5], None, "a").waste) == {"too_deep": 2}
-    assert causes(t.graft(*name(1, 2, 3, 4), [5], None, "a").waste) == {"too_deep": 1}
+    assert waste_by_cause(t.graft(*prefix_id(), [1, 2, 3, 4, 5], None, "a").waste) == {"too_deep": 2}
+    assert waste_by_cause(t.graft(*prefix_id(1, 2, 3, 4), [5], None, "a").waste) == {"too_deep": 1}
     t.commit([1])
-    assert t.graft(*name(1, 2, 3), [4, 5], None, "a").added == 1
+    assert t.graft(*prefix_id(1, 2, 3), [4, 5], None, "a").added == 1
     check_accounting(t)
 
 
 def test_the_least_likely_leaves_go_first_and_the_newest_among_equals():
     t = trie(max_nodes=4)
-    t.graft(*name(), [1, 2, 3], None, "a", [10, 10, 10])
-    result = t.graft(*name(), [7, 8, 9], None, "b", [15, 0, 15])
-    assert result.added == 3 and causes(result.waste) == {"evicted": 2}
+    t.graft(*prefix_id(), [1, 2, 3], None, "a", [10, 10, 10])
+    result = t.graft(*prefix_id(), [7, 8, 9], None, "b", [15, 0, 15])
+    assert result.added == 3 and waste_by_cause(result.waste) == {"evicted": 2}
     assert set(paths(t)) == {(1,), (7,), (7, 8), (1, 2)}  # path costs 10, 15, 15, 20; gone: 30, 30
     check_accounting(t)
-    t.graft(*name(), [5], None, "c", [255])
+    t.graft(*prefix_id(), [5], None, "c", [255])
     assert (5,) not in paths(t)
     check_accounting(t)
 
 
 def test_the_best_subtree_is_greedy_by_path_cost():
     t = trie()
-    t.graft(*name(), [1, 2, 3], None, "a", [10, 30, 0])
-    t.graft(*name(), [7, 8], None, "a", [20, 5])
+    t.graft(*prefix_id(), [1, 2, 3], None, "a", [10, 30, 0])
+    t.graft(*prefix_id(), [7, 8], None, "a", [20, 5])
     tree = t.best_subtree(3)
     assert tree.tokens == (1, 7, 8) and tree.parents == (0, 0, 2) and tree.position == 0
     assert t.best_subtree(10, 1).tokens == (1, 7) and t.best_subtree(0).tokens == ()
     assert t.best_subtree(10).tokens == (1, 7, 8, 2, 3)
-    below = t.best_subtree(10, base=t.find(*name(1)).id)
+    below = t.best_subtree(10, base=t.find(*prefix_id(1)).id)
     assert (below.position, below.digest, below.tokens) == (1, chain(1).digest, (2, 3))
-    assert t.best_subtree(10, 1, t.find(*name(1)).id).tokens == (2,)
-    node = t.find(*name(1)).id
+    assert t.best_subtree(10, 1, t.find(*prefix_id(1)).id).tokens == (2,)
+    node = t.find(*prefix_id(1)).id
     t.commit([1])
     assert t.best_subtree(10, base=node).tokens == (2, 3)
     t.commit([2])
@@ -214,20 +215,20 @@ def test_the_best_subtree_is_greedy_by_path_cost():
 
 def test_the_least_cost_that_any_source_gave_counts():
     t = trie()
-    t.graft(*name(), [1], None, "bad", [41])
-    t.graft(*name(), [2], None, "good", [30])
+    t.graft(*prefix_id(), [1], None, "bad", [41])
+    t.graft(*prefix_id(), [2], None, "good", [30])
     assert t.best_subtree(1).tokens == (2,)
-    t.graft(*name(), [1], None, "good", [2])
+    t.graft(*prefix_id(), [1], None, "good", [2])
     assert t.best_subtree(1).tokens == (1,)
-    t.graft(*name(), [1], None, "worse", [90])
-    assert t.find(*name(1)).sources == ["bad", "good", "worse"] and t.find(*name(1)).cost == 2
+    t.graft(*prefix_id(), [1], None, "worse", [90])
+    assert t.find(*prefix_id(1)).sources == ["bad", "good", "worse"] and t.find(*prefix_id(1)).cost == 2
 
 
 def test_the_end_of_the_session_leaves_nothing():
     t = trie()
-    t.graft(*name(), [1, 2], None, "a")
-    t.graft(*name(9, 9), [1, 2, 3], None, "b")
-    assert causes(t.close()) == {"unverified": 5} and len(t) == t.parked == 0
+    t.graft(*prefix_id(), [1, 2], None, "a")
+    t.graft(*prefix_id(9, 9), [1, 2, 3], None, "b")
+    assert waste_by_cause(t.close()) == {"unverified": 5} and len(t) == t.parked == 0
     check_accounting(t)
 
 
@@ -252,7 +253,7 @@ def test_malformed_proposals_are_refused_and_not_counted(arguments, why):
 
 def test_malformed_commits_change_nothing():
     t = trie()
-    t.graft(*name(), [1], None, "a")
+    t.graft(*prefix_id(), [1], None, "a")
     with pytest.raises(TrieError, match="token -1"):
         t.commit([1, -1])
     with pytest.raises(TrieError, match=r"`accepted` is 2, but must be in 0\.\.1,"):
@@ -319,7 +320,7 @@ def play(t: DraftTrie, steps, naive: Naive | None = None) -> None:
             tokens = [token for token, _, _ in tree]
             parents = [pick % (n + 1) for n, (_, pick, _) in enumerate(tree)]
             before = t.parked
-            result = t.graft(*name(*base), tokens, parents, source, [cost for _, _, cost in tree])
+            result = t.graft(*prefix_id(*base), tokens, parents, source, [cost for _, _, cost in tree])
             own = sum(n for (s, _), n in result.waste.items() if s == source)
             awoken = t.parked != before + result.parked  # parked proposals were grafted, so their waste counts too
             pressed = awoken or result.waste[source, Waste.EVICTED] or result.waste[source, Waste.ORPHAN]
@@ -344,7 +345,7 @@ def play(t: DraftTrie, steps, naive: Naive | None = None) -> None:
             assert set(paths(t, committed)) == naive.paths
             assert t.parked == sum(len(proposed) for _, proposed in naive.waiting)
         for path, node_id in paths(t, committed).items():
-            node = t.find(*name(*path))
+            node = t.find(*prefix_id(*path))
             assert node is not None and node.id == node_id and node.digest == chain(*path).digest
 
 

@@ -16,15 +16,16 @@ from dsdproto.wire.messages import Assign, Assigned, Release, Verify
 from tests.support.simulated_cluster import contract, hello, offer
 
 
-class Bench:
+class VerifierHarness:
     """One verifier with a mock model that tracks the computed length of each session."""
 
     def __init__(self, positions: int) -> None:
         model = offer(Role.VERIFIER, "m")
         limits = {"max_sessions": 3, "max_waiting": 9, "positions": positions}
+        # The model can reuse the prefixes of ended sessions, and share a prefix between sessions.
         config = VerifierConfig(model, max_nodes=0, keeps=True, shares=True, **limits)  # type: ignore[arg-type]
         self.verifier = Verifier(config)
-        self.held: dict[object, int] = {}
+        self.cached_lengths: dict[object, int] = {}
         self.job: tuple[int, VerifyWork] | None = None
         self.ready: list[int] = []
         self.now, self.positions = 0.0, positions
@@ -49,24 +50,24 @@ class Bench:
             return
         (number, work), self.job = self.job, None
         for key in work.release:
-            self.held.pop(key, None)
+            self.cached_lengths.pop(key, None)
         for old, new in work.adopt:
-            assert old in self.held, "a released state was reused"
-            self.held[new] = self.held.pop(old)
+            assert old in self.cached_lengths, "a released state was reused"
+            self.cached_lengths[new] = self.cached_lengths.pop(old)
         for source, new, length in work.share:
-            assert self.held[source] >= length, "the shared prefix is longer than its source"
-            self.held[new] = length
+            assert self.cached_lengths[source] >= length, "the shared prefix is longer than its source"
+            self.cached_lengths[new] = length
         prefilled = None
         if work.prefill is not None:
-            prefilled = min(self.held.get(work.prefill.session, 0) + work.prefill.budget, len(work.prefill.prefix))
-            self.held[work.prefill.session] = prefilled
+            prefilled = min(self.cached_lengths.get(work.prefill.session, 0) + work.prefill.budget, len(work.prefill.prefix))
+            self.cached_lengths[work.prefill.session] = prefilled
         for item in work.score:
-            self.held[item.session] = len(item.prefix)
-        assert sum(self.held.values()) <= self.positions
+            self.cached_lengths[item.session] = len(item.prefix)
+        assert sum(self.cached_lengths.values()) <= self.positions
         self.now += 0.1
         for key, session in self.verifier.queue.admission.inside.items():
             planned = {new for _, new in self.verifier.memory.adopt} | {new for _, new, _ in self.verifier.memory.share}
-            assert key in planned or session.cached <= self.held.get(key, 0), "the model lacks cached positions"
+            assert key in planned or session.cached <= self.cached_lengths.get(key, 0), "the model lacks cached positions"
         self.handle(Computed(number, VerifyDone(tuple(Walked(0, (1,), 0) for _ in work.score), prefilled, 1, 0.1)))
 
 
@@ -79,39 +80,39 @@ RELEASED_IN_PREFILL = [("assign", 2), ("compute", 0), ("compute", 0), ("release"
 @example([*RELEASED_IN_PREFILL, ("assign", 5), ("release", 0), ("assign", 3), ("assign", 3)], 300)
 @settings(max_examples=200, deadline=None)
 def test_model_holds_no_untracked_state(steps: list[tuple[str, int]], positions: int) -> None:
-    bench, live, channel = Bench(positions), {}, 0
-    for what, number in steps:
-        match what:
+    harness, live, channel = VerifierHarness(positions), {}, 0
+    for action, number in steps:
+        match action:
             case "assign":
                 channel += 1
                 prompt = (*range(80 + 40 * (number % 3)), number % 2)
-                terms = contract(prompt, max_tokens=30)
-                assign = Assign(session=bytes(16), contract=terms, committed=(), domain=b"d" * 32)
-                bench.handle(Received(1, channel, assign))
-                live[channel] = [chain_of(terms), 0]
-            case "verify" if bench.ready:
-                chosen = bench.ready[number % len(bench.ready)]
-                session = bench.verifier.sessions.get((1, chosen))
+                session_contract = contract(prompt, max_tokens=30)
+                assign = Assign(session=bytes(16), contract=session_contract, committed=(), domain=b"d" * 32)
+                harness.handle(Received(1, channel, assign))
+                live[channel] = [chain_of(session_contract), 0]
+            case "verify" if harness.ready:
+                chosen = harness.ready[number % len(harness.ready)]
+                session = harness.verifier.sessions.get((1, chosen))
                 if session is not None and session.pending is None and not session.in_job and not session.ended:
                     base = short_digest(session.chain.digest)
                     verify = Verify(round=session.round + 1, position=session.chain.position, base=base, tokens=())
-                    bench.handle(Received(1, chosen, verify))
+                    harness.handle(Received(1, chosen, verify))
             case "release" if live:
                 chosen = sorted(live)[number % len(live)]
                 del live[chosen]
-                bench.handle(Received(1, chosen, Release()))
+                harness.handle(Received(1, chosen, Release()))
             case "compute":
-                bench.compute()
+                harness.compute()
     for chosen in live:
-        bench.handle(Received(1, chosen, Release()))
-    while bench.job is not None:
-        bench.compute()
+        harness.handle(Received(1, chosen, Release()))
+    while harness.job is not None:
+        harness.compute()
     # Adopted state stays under its old key until the next job.
-    known = {left.key for left in bench.verifier.memory.cache.kept} | {old for old, _ in bench.verifier.memory.adopt}
-    assert set(bench.held) <= known
-    bench.now += RETENTION_S + 1
-    bench.handle(Received(1, channel + 1, Release()))
-    while bench.job is not None:
-        bench.compute()
-    assert not bench.held and not bench.verifier.sessions and not bench.verifier.memory.cache.kept
-    assert not bench.verifier.memory.allocated
+    known = {left.key for left in harness.verifier.memory.cache.kept} | {old for old, _ in harness.verifier.memory.adopt}
+    assert set(harness.cached_lengths) <= known
+    harness.now += RETENTION_S + 1
+    harness.handle(Received(1, channel + 1, Release()))
+    while harness.job is not None:
+        harness.compute()
+    assert not harness.cached_lengths and not harness.verifier.sessions and not harness.verifier.memory.cache.kept
+    assert not harness.verifier.memory.allocated

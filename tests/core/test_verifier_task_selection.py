@@ -1,4 +1,4 @@
-"""A verifier's task selection: waiting sessions come before followers, and selection has no side effects."""
+"""A verifier's task selection: requests come before standby sessions (followers), and it has no side effects."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from dsdproto.effects import Key
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.batching import Fifo
 from dsdproto.roles.verifier._task_selection import Task, next_task
-from dsdproto.roles.verifier.followers import PIECE, QUIET, Followers
+from dsdproto.roles.verifier.followers import PIECE as FOLLOWER_CHUNK_TOKENS, QUIET as IDLE_AFTER_S, Followers
 from dsdproto.roles.verifier.session import Session
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Verify
@@ -20,22 +20,23 @@ PROMPT = tuple(range(100))
 
 def session(channel: int, cached: int, requesting: bool = False) -> Session:
     """Return a session with a prefix of 100 positions, of which ``cached`` are computed."""
-    terms = contract(PROMPT)
-    made = Session((1, channel), terms, chain_of(terms), 0.0, 64, cached=cached)
-    made.pending = Verify(round=1, position=100, base=made.chain.short, tokens=()) if requesting else None
-    return made
+    session_contract = contract(PROMPT)
+    result = Session((1, channel), session_contract, chain_of(session_contract), 0.0, 64, cached=cached)
+    result.pending = Verify(round=1, position=100, base=result.chain.short, tokens=()) if requesting else None
+    return result
 
 
 class Verifier:
     """A stub with only the verifier state that task selection reads."""
 
-    def __init__(self, *inside: Session, follows: tuple[Session, ...] = ()) -> None:
-        self.inside = {each.key: each for each in inside}
+    def __init__(self, *admitted: Session, follows: tuple[Session, ...] = ()) -> None:
+        self.inside = {each.key: each for each in admitted}
         self.followers: Followers[Session] = Followers()
         for each in follows:
             assert self.followers.take(each, [], Admission(64, None))
 
     def next(self, waiting: Collection[Key] = (), last: Key | None = None, now: float = 10.0) -> Task | None:
+        """Select a task. ``waiting`` sessions wait for a shared prefill, and ``last`` got the previous chunk."""
         queue = [each for each in self.inside.values() if each.pending is not None]
         before = pickle.dumps((queue, self.inside, self.followers))
         found = next_task(queue, self.inside, self.followers, waiting, Fifo(64), 64, last, now)
@@ -56,31 +57,31 @@ def test_request_with_a_mostly_uncached_prefix_is_prefilled_first() -> None:
 
 
 def test_shared_prefill_is_not_duplicated() -> None:
-    prefilling, waits = session(1, 0), session(3, 0)
-    assert Verifier(prefilling, waits).next(waiting={waits.key}, last=prefilling.key) == Task([], prefill=prefilling)
-    assert Verifier(waits).next(waiting={waits.key}) is None
+    prefilling, blocked = session(1, 0), session(3, 0)
+    assert Verifier(prefilling, blocked).next(waiting={blocked.key}, last=prefilling.key) == Task([], prefill=prefilling)
+    assert Verifier(blocked).next(waiting={blocked.key}) is None
 
 
 def test_followers_have_low_priority_but_do_not_starve() -> None:
-    requesting, follows = session(1, 99, True), session(3, 20)
-    verifier = Verifier(requesting, follows=(follows,))
+    requesting, standby = session(1, 99, True), session(3, 20)
+    verifier = Verifier(requesting, follows=(standby,))
     (follower,) = verifier.followers.all.values()
     verifier.followers.worked(1.0, now=0.0)  # followers have used up their time share
-    verifier.followers.asked = 10.0
+    verifier.followers.asked = 10.0  # time of the last VERIFY
     assert verifier.next() == Task([requesting])
-    assert verifier.next(now=100.0) == Task(prefill=follows, follower=follower)
+    assert verifier.next(now=100.0) == Task(prefill=standby, follower=follower)
     del verifier.inside[requesting.key]
-    assert verifier.next(now=10.0 + QUIET / 2) is None
-    assert verifier.next(now=10.0 + QUIET) == Task(prefill=follows, follower=follower)
+    assert verifier.next(now=10.0 + IDLE_AFTER_S / 2) is None
+    assert verifier.next(now=10.0 + IDLE_AFTER_S) == Task(prefill=standby, follower=follower)
 
 
 def test_follower_checks_tokens_after_prefill() -> None:
-    follows = session(3, 20)
-    verifier = Verifier(follows=(follows,))
+    standby = session(3, 20)
+    verifier = Verifier(follows=(standby,))
     (follower,) = verifier.followers.all.values()
-    follower.check = 60
-    assert verifier.next() == Task(prefill=follows, follower=follower)
-    follows.cached = 59
+    follower.check = 60  # From this position on, tokens are verified and not only prefilled.
+    assert verifier.next() == Task(prefill=standby, follower=follower)
+    standby.cached = 59
     task = verifier.next()
     assert task is not None and task.follower is follower and task.prefill is None
-    assert task.check is not None and task.check.tokens == PROMPT[60 : 60 + PIECE]
+    assert task.check is not None and task.check.tokens == PROMPT[60 : 60 + FOLLOWER_CHUNK_TOKENS]

@@ -30,13 +30,13 @@ pytestmark = [
 ]
 
 ROOT, MODEL = Path(__file__).parents[2], "qwen"
-PAGE = section("http.md", "Coding agents")
-SETTINGS = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE.replace("MODEL=MODEL", f"MODEL={MODEL}"), re.M | re.S))
-FILES = {
-    path: SETTINGS[kind].replace("MODEL", MODEL)
-    for path, kind in re.findall(r"in `~/(\S+\.(toml|json))`", PAGE)
+DOCS_SECTION = section("http.md", "Coding agents")
+CODE_BLOCKS = dict(re.findall(r"^```(\w+)\n(.*?)^```", DOCS_SECTION.replace("MODEL=MODEL", f"MODEL={MODEL}"), re.M | re.S))
+CONFIG_FILES = {
+    path: CODE_BLOCKS[kind].replace("MODEL", MODEL)
+    for path, kind in re.findall(r"in `~/(\S+\.(toml|json))`", DOCS_SECTION)
 }  # fmt: skip
-COMMANDS = {"claude": f"{SETTINGS['sh'].strip()} --print", "codex": "codex exec", "opencode": "opencode run"}
+COMMANDS = {"claude": f"{CODE_BLOCKS['sh'].strip()} --print", "codex": "codex exec", "opencode": "opencode run"}
 
 
 def write_model(folder: Path) -> None:
@@ -55,9 +55,9 @@ def write_model(folder: Path) -> None:
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     folder = tmp_path_factory.mktemp("agents")
     write_model(folder / MODEL)
-    (about := folder / "script-1.dist-info").mkdir()
-    (about / "METADATA").write_text("Metadata-Version: 2.1\nName: script\nVersion: 1\n")
-    (about / "entry_points.txt").write_text("[dsdp.engines]\nscript = tests.http.file_reader\n")
+    (dist_info := folder / "script-1.dist-info").mkdir()
+    (dist_info / "METADATA").write_text("Metadata-Version: 2.1\nName: script\nVersion: 1\n")
+    (dist_info / "entry_points.txt").write_text("[dsdp.engines]\nscript = tests.http.file_reader\n")
     with open_namespaces(("a",), None) as lan, contextlib.ExitStack() as stack:
         run("ip", "-n", lan.namespace("a"), "link", "delete", "eth0")
         machines = Machines(lan, folder, stack)
@@ -71,13 +71,13 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
 @pytest.mark.parametrize("agent", COMMANDS)
 def test_an_agent_carries_out_a_tool_call(machine: Machines, tmp_path: Path, agent: str) -> None:
     home, project = tmp_path / "home", tmp_path / "project"
-    for path, text in FILES.items():
+    for path, text in CONFIG_FILES.items():
         (home / path).parent.mkdir(parents=True)
         (home / path).write_text(text)
     run("git", "init", str(project))
     (project / "note.txt").write_text("The password is marzipan.\n")
     path = os.pathsep.join([str(Path(sys.prefix, "node_modules", ".bin")), os.environ["PATH"]])
-    bare = shlex.join(["env", "-i", f"HOME={home}", f"PATH={path}"])
-    line = f"cd {project} && {bare} {COMMANDS[agent]} 'What is in {project}/note.txt ?'"
+    clean_env = shlex.join(["env", "-i", f"HOME={home}", f"PATH={path}"])
+    line = f"cd {project} && {clean_env} {COMMANDS[agent]} 'What is in {project}/note.txt ?'"
     output = machine.shell("a", line, {}).ends()
     assert "I found MARZIPAN." in output and "think>" not in output and "<tool_call>" not in output, output

@@ -20,7 +20,7 @@ from tests.support.http_node import ControllerStub
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 from tests.support.scripted_model import write_scripted_model
 
-OTHER = "other"
+UNLOADED_MODEL = "other"
 
 
 @pytest.fixture(scope="module")
@@ -29,13 +29,13 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
 
 
 @pytest.fixture
-def waiting(monkeypatch: pytest.MonkeyPatch) -> trio.MemoryReceiveChannel[str]:
-    """Make :data:`OTHER` load forever. The returned channel receives "begins" and "ends" for each wait."""
+def load_events(monkeypatch: pytest.MonkeyPatch) -> trio.MemoryReceiveChannel[str]:
+    """Make :data:`UNLOADED_MODEL` load forever. The returned channel receives "begins" and "ends" for each wait."""
     sender, receiver = trio.open_memory_channel[str](100)
     find = Catalogue.find
 
-    async def slowly(catalogue: Catalogue, name: str | None, *, load: bool = True) -> Target:
-        if name == OTHER and load:
+    async def find_blocking(catalogue: Catalogue, name: str | None, *, load: bool = True) -> Target:
+        if name == UNLOADED_MODEL and load:
             sender.send_nowait("begins")
             try:
                 await trio.sleep_forever()
@@ -43,61 +43,61 @@ def waiting(monkeypatch: pytest.MonkeyPatch) -> trio.MemoryReceiveChannel[str]:
                 sender.send_nowait("ends")
         return await find(catalogue, name, load=load)
 
-    monkeypatch.setattr(Catalogue, "find", slowly)
+    monkeypatch.setattr(Catalogue, "find", find_blocking)
     return receiver
 
 
 @in_trio
 async def test_models_are_listed_and_looked_at_without_being_loaded(
-    testbed: LiveCluster, waiting: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    testbed: LiveCluster, load_events: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = write_scripted_model(tmp_path / OTHER, ["Hi"])
+    folder = write_scripted_model(tmp_path / UNLOADED_MODEL, ["Hi"])
     monkeypatch.setattr(_model_info, "stored", lambda: [_model_info.Stored(str(folder), 0, folder)])
     async with serve_node(testbed) as (node, server):
-        node.upkeep = controller = ControllerStub(TARGET, [OTHER, "third"])
+        node.upkeep = controller = ControllerStub(TARGET, [UNLOADED_MODEL, "third"])
 
         async def names(path: str) -> list[str]:
             return [model["name"] for model in (await ask(server, "GET", path))[2]["models"]]
 
         found = (await ask(server, "GET", "/v1/models"))[2]["data"]
         states = [(model["id"], model["status"]["value"]) for model in found]
-        assert states == [(TARGET, "loaded"), (OTHER, "unloaded"), ("third", "unloaded")]
-        assert (await ask(server, "GET", f"/v1/models/{OTHER}"))[2] == found[1]
+        assert states == [(TARGET, "loaded"), (UNLOADED_MODEL, "unloaded"), ("third", "unloaded")]
+        assert (await ask(server, "GET", f"/v1/models/{UNLOADED_MODEL}"))[2] == found[1]
         assert (await ask(server, "GET", "/v1/models/none"))[0] == 404
-        shown = (await ask(server, "POST", "/api/show", {"model": f"{OTHER}:latest"}))[2]
-        assert shown["model_info"] == {"general.architecture": "dsdp", "general.basename": OTHER}
+        shown = (await ask(server, "POST", "/api/show", {"model": f"{UNLOADED_MODEL}:latest"}))[2]
+        assert shown["model_info"] == {"general.architecture": "dsdp", "general.basename": UNLOADED_MODEL}
         assert "tools" in shown["capabilities"]
         assert (await ask(server, "POST", "/api/show", {"model": "third"}))[2]["capabilities"] == ["completion"]
-        counted = await ask(server, "POST", "/v1/messages/count_tokens", {"model": OTHER, "messages": [HELLO]})
+        counted = await ask(server, "POST", "/v1/messages/count_tokens", {"model": UNLOADED_MODEL, "messages": [HELLO]})
         assert counted[2]["input_tokens"] > 0
-        for name, status in ((OTHER, 200), ("third", 200), ("none", 404)):
+        for name, status in ((UNLOADED_MODEL, 200), ("third", 200), ("none", 404)):
             assert (await ask(server, "POST", "/api/generate", {"model": name, "keep_alive": 0}))[0] == status
         controller.model = "third"
-        assert (await names("/api/tags"), await names("/api/ps")) == (["third", TARGET, OTHER], [TARGET])
+        assert (await names("/api/tags"), await names("/api/ps")) == (["third", TARGET, UNLOADED_MODEL], [TARGET])
         controller.model = "loading"
-        assert await names("/api/tags") == ["loading", TARGET, OTHER, "third"]
-        assert waiting.statistics().current_buffer_used == 0
+        assert await names("/api/tags") == ["loading", TARGET, UNLOADED_MODEL, "third"]
+        assert load_events.statistics().current_buffer_used == 0
 
 
 @in_trio
 async def test_waiting_for_a_model_is_nonblocking_and_cancellable(
-    testbed: LiveCluster, waiting: Any, monkeypatch: pytest.MonkeyPatch
+    testbed: LiveCluster, load_events: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_generation, "HUGE_BYTES", 0)
     async with serve_node(testbed) as (node, server):
-        node.upkeep = ControllerStub(TARGET, [OTHER])
-        body = json.dumps({"model": OTHER, "messages": [HELLO]}).encode()
+        node.upkeep = ControllerStub(TARGET, [UNLOADED_MODEL])
+        body = json.dumps({"model": UNLOADED_MODEL, "messages": [HELLO]}).encode()
         streams = []
         with trio.fail_after(60):
             for _ in range(_generation.HUGE_AT_ONCE + 1):
                 streams.append(await trio.open_tcp_stream("127.0.0.1", int(server.address.rpartition(":")[2])))
                 head = f"POST {CHAT} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
                 await streams[-1].send_all(head.encode() + body)
-                assert await waiting.receive() == "begins"
+                assert await load_events.receive() == "begins"
             assert (await ask(server, "POST", CHAT, {"model": TARGET, "messages": [HELLO], "max_tokens": 1}))[0] == 200
             for stream in streams:
                 await stream.aclose()
-                assert await waiting.receive() == "ends"
+                assert await load_events.receive() == "ends"
 
 
 @in_trio
@@ -108,15 +108,15 @@ async def test_only_the_owner_changes_the_clusters_model(testbed: LiveCluster) -
             status, _, answer = await ask(server, "POST", "/dsdp/wish", {"name": name}, x_api_key=key)
             return status, answer and answer["error"]["code"]
 
-        assert await select_model(OTHER) == (409, "model_fixed")
-        node.upkeep = controller = ControllerStub(TARGET, [OTHER])
-        assert await select_model(OTHER, "secret") == (403, "page_key_needed")
+        assert await select_model(UNLOADED_MODEL) == (409, "model_fixed")
+        node.upkeep = controller = ControllerStub(TARGET, [UNLOADED_MODEL])
+        assert await select_model(UNLOADED_MODEL, "secret") == (403, "page_key_needed")
         assert [(await select_model(name))[0] for name in (" ", 1, "none")] == [
             400,
             400,
             409,
         ] and controller.model == TARGET
-        assert await select_model(OTHER) == (202, "") and controller.model == OTHER
+        assert await select_model(UNLOADED_MODEL) == (202, "") and controller.model == UNLOADED_MODEL
 
 
 def test_every_short_name_is_suggested() -> None:

@@ -24,6 +24,7 @@ def gemma(tmp_path_factory):
 
 
 def last_prompt(clients):
+    """Return the decoded text of the last prompt that the mock model received."""
     return clients.actor.vocabulary.whole(clients.actor.target.prompt)
 
 

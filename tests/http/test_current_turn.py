@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from reference_nodes.text._truncation import truncate
 
-CONTEXT = 400
-LIMIT = 300
+CONTEXT_TOKENS = 400
+PROMPT_BUDGET = 300
 
 
 def message(role, length, **fields):
@@ -17,7 +17,7 @@ def message(role, length, **fields):
 
 def count_tokens(messages):
     count = sum(4 + len(each["content"]) for each in messages)
-    return count if count < CONTEXT else inf
+    return count if count < CONTEXT_TOKENS else inf
 
 
 LENGTHS = st.integers(1, 120)
@@ -32,17 +32,17 @@ TURNS = st.tuples(QUESTIONS, st.lists(TOOL_STEPS, max_size=2)).map(lambda turn: 
 def test_the_current_turn_stays_whole_if_it_fits(earlier, current):
     system = [message("system", 10)]
     chat = [*system, *(each for turn in earlier for each in (*turn, message("assistant", 20))), *current]
-    kept = truncate(chat, count_tokens, LIMIT, LIMIT, CONTEXT)
+    kept = truncate(chat, count_tokens, PROMPT_BUDGET, PROMPT_BUDGET, CONTEXT_TOKENS)
     if count_tokens(system + current) < inf:
         assert kept[0] == system[0] and kept[-len(current) :] == current
-        assert count_tokens(kept) <= max(LIMIT, count_tokens(system + current))
+        assert count_tokens(kept) <= max(PROMPT_BUDGET, count_tokens(system + current))
 
 
 def test_current_turn_may_use_the_response_budget():
     turn = [message("user", 320), message("user", 9)]
-    assert truncate([message("user", 9), message("assistant", 9), *turn], count_tokens, LIMIT, LIMIT, CONTEXT) == turn
+    assert truncate([message("user", 9), message("assistant", 9), *turn], count_tokens, PROMPT_BUDGET, PROMPT_BUDGET, CONTEXT_TOKENS) == turn
 
 
 def test_a_turn_that_cannot_fit_loses_its_first_messages():
     turn = [message("user", 500), message("user", 9)]
-    assert truncate(turn, count_tokens, LIMIT, LIMIT, CONTEXT) == turn[1:]
+    assert truncate(turn, count_tokens, PROMPT_BUDGET, PROMPT_BUDGET, CONTEXT_TOKENS) == turn[1:]

@@ -25,7 +25,7 @@ from tests.http.test_guests import guest_server
 from tests.support.live_nodes import LiveCluster, in_trio
 
 CLIENT, GUEST, OTHER_GUEST = Caller("client", 1), Caller("guest", 1), Caller("guest", 2)
-two_addresses = pytest.mark.skipif(sys.platform == "darwin", reason="only 127.0.0.1 is there")
+needs_second_loopback_address = pytest.mark.skipif(sys.platform == "darwin", reason="only 127.0.0.1 is there")
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ async def begin_post(stream, path, key="none", length=9):
     return int((await stream.receive_some()).split()[1])
 
 
-@two_addresses
+@needs_second_loopback_address
 @in_trio
 async def test_a_full_api_serves_probes_the_owner_and_another_address(config):
     async with guest_server(config, api_key="key") as site:
@@ -63,7 +63,7 @@ async def test_a_full_api_serves_probes_the_owner_and_another_address(config):
         assert (await busy[0].receive_some()).startswith(b"HTTP/1.1 200")
 
 
-@two_addresses
+@needs_second_loopback_address
 @in_trio
 async def test_anonymous_caller_evicts_only_its_own_requests(config):
     async with guest_server(config) as site:

@@ -37,39 +37,39 @@ APIS: dict[str, tuple[Any, dict[str, Any], Any]] = {
     "infill": (Infilling, {"prompt": "a"}, None),
 }
 """Each API's adapter, its smallest body, and the official client's request type."""
-LABELS = {
+METADATA_FIELDS = {
     "user", "safety_identifier", "metadata", "store", "service_tier", "prompt_cache_key", "id", "status", "signature",
 }  # fmt: skip
 """The manual lists these as accepted and discarded."""
 
 
-def read(api: str, **fields: Any) -> Request:
+def parse_request(api: str, **fields: Any) -> Request:
     adapter, base, _ = APIS[api]
     return adapter().read(base | fields)
 
 
-def outcome(api: str, body: dict[str, Any]) -> Request | None:
+def try_parse(api: str, body: dict[str, Any]) -> Request | None:
     try:
-        return read(api, **body)
+        return parse_request(api, **body)
     except ApiError:
         return None
 
 
-def is_reported(request: Request, place: JsonPath) -> bool:
-    path = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in place)[1:]
+def is_reported(request: Request, field_path: JsonPath) -> bool:
+    path = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in field_path)[1:]
     names = [name.partition(":")[0] for name in request.ignored]
     return any(f"{path}.".startswith((f"{name}.", f"{name}[")) for name in names)
 
 
-def has_no_effect(body: dict[str, Any], request: Request, place: JsonPath) -> bool:
-    """Return whether a field is a label, or concerns a tool that the client itself withholds or has loaded."""
-    if LABELS & set(place) or place[-2:] in (("json_schema", "name"), ("format", "name")):
+def has_no_effect(body: dict[str, Any], request: Request, field_path: JsonPath) -> bool:
+    """Return whether a field is metadata, or concerns a tool that the client itself withholds or has loaded."""
+    if METADATA_FIELDS & set(field_path) or field_path[-2:] in (("json_schema", "name"), ("format", "name")):
         return True
     withheld = "tool_choice" in body or any(tool.get("defer_loading") for tool in body.get("tools", ()))
-    return ("tools" in place and withheld and not request.tools) or place[-2:] == ("definition", "defer_loading")
+    return ("tools" in field_path and withheld and not request.tools) or field_path[-2:] == ("definition", "defer_loading")
 
 
-def in_context(body: dict[str, Any]) -> dict[str, Any]:
+def add_prerequisites(body: dict[str, Any]) -> dict[str, Any]:
     """Add what a field needs in order to have an effect."""
     if "tool_choice" in body:
         return body | {"tools": [TOOL]}
@@ -91,13 +91,13 @@ def test_no_change_to_an_official_clients_request_goes_unnoticed(api: str, strid
     unknown_values = cycle(["a", 7, False, ["a"], {"a": 1}, {}, ""])
     unnoticed = {}
     num_accepted = 0
-    for body in map(in_context, list(variants(APIS[api][2]))[::stride]):
-        request = outcome(api, body)
+    for body in map(add_prerequisites, list(variants(APIS[api][2]))[::stride]):
+        request = try_parse(api, body)
         if request is None:
             continue
         num_accepted += 1
-        for place, value in walk_json(body):
-            if isinstance(value, list) or has_no_effect(body, request, place) or is_reported(request, place):
+        for field_path, value in walk_json(body):
+            if isinstance(value, list) or has_no_effect(body, request, field_path) or is_reported(request, field_path):
                 continue
             if isinstance(value, dict):
                 new = value | {"zzz": next(unknown_values)}
@@ -105,8 +105,8 @@ def test_no_change_to_an_official_clients_request_goes_unnoticed(api: str, strid
                 new = value + "z"
             else:
                 new = not value if isinstance(value, bool) else value * 2
-            if new != value and outcome(api, replace_at(body, place, new)) == request:
-                unnoticed[place] = body[place[0]]
+            if new != value and try_parse(api, replace_at(body, field_path, new)) == request:
+                unnoticed[field_path] = body[field_path[0]]
     assert not unnoticed, "\n".join(map(str, unnoticed.items()))
     assert num_accepted > 20
 
@@ -134,7 +134,7 @@ def test_every_route_reports_or_rejects_an_unknown_field(side: Any, name: str) -
     ],
 )
 def test_a_field_is_reported_once_by_the_clients_path(api: str, fields: dict[str, Any], path: str) -> None:
-    assert read(api, **fields).ignored == (path,)
+    assert parse_request(api, **fields).ignored == (path,)
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ def test_a_field_is_reported_once_by_the_clients_path(api: str, fields: dict[str
 )
 def test_unsupported_content_and_contradictions_are_rejected(api: str, fields: dict[str, Any], param: str) -> None:
     with pytest.raises(ApiError) as caught:
-        read(api, **fields)
+        parse_request(api, **fields)
     assert caught.value.param == param
 
 
@@ -183,7 +183,7 @@ def test_unsupported_content_and_contradictions_are_rejected(api: str, fields: d
     ],
 )
 def test_neutral_values_and_agreeing_aliases(api: str, fields: dict[str, Any], redundant: dict[str, Any]) -> None:
-    assert read(api, **fields, **redundant) == read(api, **fields)
+    assert parse_request(api, **fields, **redundant) == parse_request(api, **fields)
 
 
 @pytest.mark.parametrize(
@@ -202,7 +202,7 @@ def test_neutral_values_and_agreeing_aliases(api: str, fields: dict[str, Any], r
     ],
 )
 def test_reasoning_controls(api: str, fields: dict[str, Any], enabled: bool | None, budget: int | None) -> None:
-    request = read(api, **fields)
+    request = parse_request(api, **fields)
     assert request.variables.get("enable_thinking") is enabled
     assert (request.reasoning_budget, request.ignored) == (budget, ())
 
@@ -227,9 +227,9 @@ def test_sillytavern_request(api: str) -> None:
         ([], "banned_strings logit_bias"),
         (["a"], "stop stopping_strings dry_sequence_breakers samplers"),
     ]
-    request = read(api, **{name: value for value, names in names_by_value for name in names.split()})
+    request = parse_request(api, **{name: value for value, names in names_by_value for name in names.split()})
     assert (request.max_tokens, request.seed, request.stop) == (9, 5, ("a",))
-    assert request.parameters == read(api, repeat_penalty=1.2, repeat_last_n=512, min_p=0).parameters
+    assert request.parameters == parse_request(api, repeat_penalty=1.2, repeat_last_n=512, min_p=0).parameters
 
 
 def test_codex_additional_tools_and_agent_messages() -> None:
@@ -241,13 +241,13 @@ def test_codex_additional_tools_and_agent_messages() -> None:
         {"type": "tool_search_call", "call_id": "1", "execution": "client", "arguments": {"query": "abc"}},
         {"type": "tool_search_output", "call_id": "1", "tools": [TOOL]},
     ]
-    request = read("responses", input=items)
+    request = parse_request("responses", input=items)
     assert [tool["function"]["name"] for tool in request.tools] == ["n.exec", "abc"]
     assert [each["content"] for each in request.messages] == ["Message from a to b:\nTask:\nCount.", "", "Loaded: abc"]
     assert request.ignored == ()
     task["encrypted_content"] = "gAAAAABo"
     with pytest.raises(ApiError, match="encrypted by another provider"):
-        read("responses", input=items)
+        parse_request("responses", input=items)
 
 
 def test_claude_code_tool_changes() -> None:
@@ -257,7 +257,7 @@ def test_claude_code_tool_changes() -> None:
         {"type": "tool_addition", "tool": {"type": "tool_reference", "name": "added"}},
         {"type": "tool_addition", "tool": {"type": "tool_definition", "definition": TOOL | {"description": "new"}}},
     ]
-    request = read("messages", tools=tools, messages=[USER, {"role": "system", "content": blocks}])
+    request = parse_request("messages", tools=tools, messages=[USER, {"role": "system", "content": blocks}])
     functions = [tool["function"] for tool in request.tools]
     assert [(each["name"], each["description"]) for each in functions] == [("abc", "new"), ("added", "")]
     assert (request.messages, request.ignored) == ((USER,), ())
@@ -265,5 +265,5 @@ def test_claude_code_tool_changes() -> None:
 
 def test_a_temporary_system_message_ends_at_the_next_user_message() -> None:
     old, new = ({"role": "system", "content": text, "clear_at": "next_user_message"} for text in ("old", "new"))
-    request = read("messages", messages=[USER, old, {"role": "assistant", "content": "a"}, USER, new])
+    request = parse_request("messages", messages=[USER, old, {"role": "assistant", "content": "a"}, USER, new])
     assert [message["content"] for message in request.messages] == ["hello", "a", "hello", "new"]

@@ -65,20 +65,21 @@ def side(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpS
 
 
 def all_changes() -> list[tuple[str, JsonPath, Any]]:
+    """Return (body name, field path, replacement value) for every field and edge value."""
     return [
-        (name, place, odd) for name, (_, body) in BODIES.items() for place, _ in walk_json(body) for odd in EDGE_VALUES
+        (name, field_path, edge_value) for name, (_, body) in BODIES.items() for field_path, _ in walk_json(body) for edge_value in EDGE_VALUES
     ]
 
 
 def check_no_server_errors(side: HttpSide, changes: list[tuple[str, JsonPath, Any]]) -> None:
-    faults = []
+    failures = []
     with httpx.Client(base_url=side.address, timeout=120, trust_env=False) as client:
-        for name, place, new in changes:
+        for name, field_path, new in changes:
             path, body = BODIES[name]
-            answer = client.post(path, content=json.dumps(replace_at(body, place, new)))
+            answer = client.post(path, content=json.dumps(replace_at(body, field_path, new)))
             if answer.status_code not in (200, 400, 404) or '"internal"' in answer.text:
-                faults.append(f"{name} {place} = {new!a:.60}: {answer.status_code} {answer.text:.200}")
-    assert not faults, "\n".join(faults[:40])
+                failures.append(f"{name} {field_path} = {new!a:.60}: {answer.status_code} {answer.text:.200}")
+    assert not failures, "\n".join(failures[:40])
 
 
 def test_sample_bodies_are_valid_and_cover_every_endpoint(side: HttpSide) -> None:
@@ -112,7 +113,7 @@ APIS: dict[str, Callable[[], Api]] = {
 }  # fmt: skip
 """The web UI's endpoints are tested separately."""
 FILLERS = ("a ", " ", "\n", "[", "[^]", "(", "(?=", "\\", '"\\', "/\\", "a?", "`a`", "{1", "</s>", "é", "<tool_call>")
-PARSED = ("pattern", "regex", "grammar", "guided_json", "$ref", "arguments", "prompt")
+PARSED_FIELDS = ("pattern", "regex", "grammar", "guided_json", "$ref", "arguments", "prompt")
 """Fields that are parsed character by character."""
 Meter = Callable[[Callable[[], object]], float]
 
@@ -144,11 +145,11 @@ def enlarge(value: Any, filler: str, size: int) -> Any:
 
 def all_growths() -> list[tuple[str, JsonPath, Any, str]]:
     return [
-        (name, place, value, filler)
+        (name, field_path, value, filler)
         for name, (path, body) in BODIES.items()
-        for place, value in walk_json(body)
+        for field_path, value in walk_json(body)
         if path in APIS and isinstance(value, str | list | dict)
-        for filler in (FILLERS if place[-1:] and place[-1] in PARSED else FILLERS[: 1 + isinstance(value, list)])
+        for filler in (FILLERS if field_path[-1:] and field_path[-1] in PARSED_FIELDS else FILLERS[: 1 + isinstance(value, list)])
     ]
 
 
@@ -184,10 +185,10 @@ def check_linear_cost(
     target: Target, growths: list[tuple[str, JsonPath, Any, str]], size: int, meters: dict[Meter, float]
 ) -> None:
     """``meters`` maps each cost measure to its noise floor."""
-    faults = []
-    for name, place, value, filler in growths:
+    failures = []
+    for name, field_path, value, filler in growths:
         path, body = BODIES[name]
-        small, large = (json.dumps(replace_at(body, place, enlarge(value, filler, each))) for each in (size, 10 * size))
+        small, large = (json.dumps(replace_at(body, field_path, enlarge(value, filler, each))) for each in (size, 10 * size))
         for meter, noise_floor in meters.items() if len(large) <= MAX_BODY else ():
             large_cost = meter(work := partial(prepare, target, path, large.encode()))
             if meter is seconds and noise_floor < large_cost < 1 and not work():
@@ -195,8 +196,8 @@ def check_linear_cost(
             if large_cost > noise_floor and large_cost > 15 * (
                 small_cost := meter(partial(prepare, target, path, small.encode()))
             ):
-                faults.append(f"{name} {place} with {filler!r}: {meter.__name__} {small_cost:g}, then {large_cost:g}")
-    assert not faults, "\n".join(faults)
+                failures.append(f"{name} {field_path} with {filler!r}: {meter.__name__} {small_cost:g}, then {large_cost:g}")
+    assert not failures, "\n".join(failures)
 
 
 @pytest.mark.slow

@@ -44,7 +44,7 @@ class UserThread:
 
     def __getattr__(self, name: str) -> Any:
         owner = self._person if hasattr(self._person, name) else self._person.browser
-        return lambda *words, **more: trio.to_thread.run_sync(partial(getattr(owner, name), *words, **more))
+        return lambda *args, **kwargs: trio.to_thread.run_sync(partial(getattr(owner, name), *args, **kwargs))
 
 
 @dataclass
@@ -84,7 +84,7 @@ def target_ms(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 @asynccontextmanager
 async def visit(folder: Path, browser: Browser, tiny: bool = True) -> AsyncIterator[Visit]:
-    """Visit a node without a local drafter. With ``tiny`` it has a model that a browser can run; otherwise TM-1."""
+    """Visit a node without a local drafter. With ``tiny`` it has a model that a browser can run; otherwise a mock."""
     model = str(write_model(folder / "model"))
     models = {"target": model, "draft": model} if tiny else {}
     async with open_node(LiveCluster.create(folder).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, **models)) as node:
@@ -106,8 +106,8 @@ async def test_a_browser_reads_the_code_and_drafts(tmp_path: Path, chromium: Bro
         await phone.click("Download and draft")
         await phone.sees(READY_TO_DRAFT)
         await phone.ask("hello", 16, temperature=0.8, seed=5)
-        text, mine = await phone.answer()
-        assert mine and "% drafted by this device" in await phone.text()
+        text, drafted_text = await phone.answer()
+        assert drafted_text and "% drafted by this device" in await phone.text()
         await phone.ask("hello", 16, temperature=0.8, seed=5, drafts=False)
         assert await phone.answer() == (text, "")
         assert await phone.js("document.documentElement.scrollWidth <= innerWidth")

@@ -68,21 +68,24 @@ class GuestServer:
     stack: AsyncExitStack
 
     async def client(self, key: str | None = None, *, at_page: bool = False) -> httpx.AsyncClient:
+        """Return a client for the node's guest port, or with ``at_page`` for the port of the API and web UI."""
         base = self.side.address if at_page else f"http://{self.node.address}"
         headers = {} if key is None else {"Authorization": f"Bearer {key}"}
-        made = httpx.AsyncClient(base_url=base, headers=headers, trust_env=False, verify=False, timeout=None)
-        return await self.stack.enter_async_context(made)
+        client = httpx.AsyncClient(base_url=base, headers=headers, trust_env=False, verify=False, timeout=None)
+        return await self.stack.enter_async_context(client)
 
     async def owner(self) -> httpx.AsyncClient:
         return await self.client(self.side.page_key, at_page=True)
 
     async def enter(self, ticket: str, name: str = "phone") -> httpx.Response:
+        """Redeem an invitation ticket for a guest key."""
         return await (await self.client()).post("/dsdp/guest/enter", json={"ticket": ticket, "name": name})
 
     async def ticket(self) -> str:
         return (await (await self.owner()).post("/dsdp/guests", json={})).json()["address"].partition("#ticket=")[2]
 
     async def key(self, name: str = "phone") -> str:
+        """Invite a new guest, and return its API key."""
         return (await self.enter(await self.ticket(), name)).json()["key"]
 
     async def link(self, key: str, *roles: Role, target: str | None = None) -> ScriptedPeer | int:
@@ -106,8 +109,8 @@ class GuestServer:
 @asynccontextmanager
 async def guest_server(config: NodeConfig, **options: Any) -> AsyncIterator[GuestServer]:
     async with open_node(config) as node, AsyncExitStack() as stack:
-        side = await node.nursery.start(serve_http, node, HttpOptions(port=0, **{"public_url": PUBLIC, **options}))
-        yield GuestServer(node, side, stack)
+        http = await node.nursery.start(serve_http, node, HttpOptions(port=0, **{"public_url": PUBLIC, **options}))
+        yield GuestServer(node, http, stack)
 
 
 async def watch(client: httpx.AsyncClient, condition: Any = lambda event: True) -> dict[str, Any]:

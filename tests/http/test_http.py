@@ -63,7 +63,7 @@ def client_of(http: HttpSide, key: str = "none") -> openai.AsyncOpenAI:
 
 
 def expected_text(max_tokens: int, temperature: float = 0.0, seed: int = 0, messages: Any = MESSAGES) -> str:
-    """Return the target-only output. TM-1 renders tokens as their ids."""
+    """Return the target-only output. The test model renders tokens as their ids."""
     vocabulary = Vocabulary(TARGET)
     contract = make_contract(
         (vocabulary.size, vocabulary.digest),
@@ -77,7 +77,7 @@ def expected_text(max_tokens: int, temperature: float = 0.0, seed: int = 0, mess
 
 
 @in_trio
-async def test_chat_matches_the_target_alone(testbed: LiveCluster) -> None:
+async def test_chat_matches_target_only_decoding(testbed: LiveCluster) -> None:
     async with serve_node(testbed) as (_, http), client_of(http) as client:
         answer = await client.chat.completions.create(
             model=TARGET, messages=MESSAGES, max_tokens=30, temperature=0.8, seed=5

@@ -43,7 +43,7 @@ async def test_every_client_sees_cluster_loss_mid_response(testbed: LiveCluster)
             server = await start_http(node)
             await node.wait_for(Role.LEADER)
             gate = VerdictGate(leader.node)
-            gate.stop(40)
+            gate.stop(40)  # Pause generation at position 40.
             errors: list[Exception] = []
 
             async def listen(error: type[Exception], create: Any, task_status: Any) -> None:
@@ -74,14 +74,14 @@ async def test_every_client_sees_cluster_loss_mid_response(testbed: LiveCluster)
             gate.go()
 
 
-async def silence() -> AsyncIterator[Item]:
+async def stalled_stream() -> AsyncIterator[Item]:
     yield await trio.sleep_forever()
 
 
 @in_trio
 async def test_silence_is_filled_with_keepalives(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     silent = itertools.cycle([True, False])
-    monkeypatch.setattr(ResponseStream, "__aiter__", lambda answer: silence() if next(silent) else answer)
+    monkeypatch.setattr(ResponseStream, "__aiter__", lambda answer: stalled_stream() if next(silent) else answer)
     monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.001)
     expected = expected_text(9, messages=HELLO)
     async with (

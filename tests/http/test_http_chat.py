@@ -19,23 +19,23 @@ from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_mode
 
 pytestmark = pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install")
 
-PIECES = [
+RESPONSE_TOKENS = [
     "Two **ways**:\n\n", "1. `sorted` ", "gives a *new* list\n", "2. `sort` does not\n\n",
     "```python\n", "def top(items):\n", "    return sorted(items)  # new\n", "```\n\n",
     "| way | new |\n", "|---|--:|\n", "| `sorted` | yes |\n\n",
     "See [the guide](https://docs.python.org/3/) ", "<script>alert(1)</script> ", "![a cat](https://example.org/c.png)",
 ]  # fmt: skip
 RELEASED = Path(__file__).parents[1] / "released"
-ENDED = "document.querySelector('#now > li.answer:last-child:not(.open)')"
+RESPONSE_DONE_JS = "document.querySelector('#now > li.answer:last-child:not(.open)')"
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     home = tmp_path_factory.mktemp("chat")
-    model = write_tool_model(home / "parrot", PIECES)
+    model = write_tool_model(home / "parrot", RESPONSE_TOKENS)
     (model / "generation_config.json").write_text('{"temperature": 0.25, "top_k": 1}')
-    with http_server(home / "testbed", str(model)) as side:
-        yield side
+    with http_server(home / "testbed", str(model)) as running:
+        yield running
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +67,7 @@ def page(server: HttpSide, chromium: Browser) -> Iterator[Browser]:
 def ask(page: Browser, text: str = "How do I sort?") -> None:
     page.type("#question", text)
     page.press("Enter")
-    page.until(ENDED)
+    page.until(RESPONSE_DONE_JS)
 
 
 def click(page: Browser, within: str, text: str) -> None:
@@ -100,7 +100,7 @@ def test_response_renders_as_markdown(page: Browser) -> None:
 
 
 def render(page: Browser, units: object) -> str:
-    """Return the HTML that the page renders for these units."""
+    """Return the HTML that the page renders for these parsed Markdown fragments."""
     return page.js(f"""(async () => {{
         const written = new (await import("/page/written.js")).Written((_, text) => text);
         written.show(0, {json.dumps(units)});
@@ -140,7 +140,7 @@ def test_sampling_follows_the_model_unless_settings_are_saved(page: Browser, ser
     assert sampling_sent() == [0.25, 1, 1, 1, None]
     page.js("""localStorage.setItem("dsdp.settings", '{"seed": "3"}')""")  # as 0.5.0 saved it
     page.visit(server.address)
-    page.until(ENDED)
+    page.until(RESPONSE_DONE_JS)
     assert sampling_sent() == [0, None, None, None, 3]
 
 
@@ -193,7 +193,7 @@ def test_a_chat_and_settings_survive_a_reload(page: Browser, server: HttpSide) -
 def test_messages_can_branch(page: Browser) -> None:
     ask(page)
     click(page, ".answer", "Regenerate")
-    page.until(ENDED)
+    page.until(RESPONSE_DONE_JS)
     assert texts(page, ".answer .actions span") == ["‹2 of 2›"]
     page.js("document.querySelector('.answer .actions [aria-label=\"Previous version\"]').click()")
     assert texts(page, ".answer .actions span") == ["‹1 of 2›"]
@@ -202,7 +202,7 @@ def test_messages_can_branch(page: Browser) -> None:
     page.js("document.querySelector('.editing textarea').select()")
     page.type(".editing textarea", "And a tuple?")
     page.press("Enter")
-    page.until(ENDED)
+    page.until(RESPONSE_DONE_JS)
     assert texts(page, ".question > p") == ["And a tuple?"]
     page.js("document.querySelector('.question [aria-label=\"Previous version\"]').click()")
     assert texts(page, ".question > p") == ["How do I sort?"] and len(texts(page, ".text")) == 1
@@ -214,7 +214,7 @@ def test_reasoning_settings_are_sent(page: Browser) -> None:
     for mode, expected in (("", (None, 5)), ("on", (True, 5)), ("off", (False, 0))):
         page.js(f"document.getElementById('reasoning').value = {mode!r}; window.sent = null")
         ask(page)
-        page.until(f"sent && {ENDED}")
+        page.until(f"sent && {RESPONSE_DONE_JS}")
         request = read_chat(page.js("sent"))
         assert (request.variables.get("enable_thinking"), request.reasoning_budget) == expected
 
@@ -225,7 +225,7 @@ def test_truncated_response_can_continue(page: Browser) -> None:
     assert texts(page, ".code-keyword") == ["def"] and "Max tokens reached" in texts(page, ".answer footer")[0]
     page.js("document.getElementById('longest').value = ''")
     click(page, ".answer", "Continue")
-    page.until(ENDED)
+    page.until(RESPONSE_DONE_JS)
     assert texts(page, ".code-keyword") == ["def", "return"] and len(texts(page, ".text")) == 1
     assert texts(page, ".text a") == ["the guide (docs.python.org)", "a cat (example.org)"]
 
@@ -247,7 +247,7 @@ def test_chat_continues_past_the_context_limit(page: Browser, server: HttpSide) 
     ask(page, f"Two {half}")
     assert texts(page, ".left-out") == []
     click(page, "#now .offer", "Drop old messages")
-    page.until(f"{ENDED}?.querySelector('.note')")
+    page.until(f"{RESPONSE_DONE_JS}?.querySelector('.note')")
     assert (
         "the first 2 messages" in texts(page, ".note")[0]
         and CONTEXT_LENGTH / 2 + 30 < used() < CONTEXT_LENGTH / 2 + 100
@@ -260,7 +260,7 @@ def test_chat_continues_past_the_context_limit(page: Browser, server: HttpSide) 
     assert [text[:3] for text in texts(page, ".left-out > p")] == ["One", "Nev", "Two"]
     # Retrying the rejected message keeps the messages after it.
     click(page, ".answer:has(.offer)", "Regenerate")
-    page.until(ENDED)
+    page.until(RESPONSE_DONE_JS)
     page.js("document.querySelector('#now [aria-label=\"Previous version\"]').click()")
     assert len(texts(page, ".question")) == 5
 
@@ -334,7 +334,7 @@ def test_chats_move_to_another_browser_with_their_files(page: Browser, server: H
     click(page, ".offer", "Edit message")
     click(page, ".editing", "Remove")
     click(page, ".editing", "Send")
-    page.until(f"{ENDED}?.querySelector('.code')")
+    page.until(f"{RESPONSE_DONE_JS}?.querySelector('.code')")
     assert [message["content"] for message in page.js("sent.messages")[::2]] == [sent, "And this?"]
     page.js("URL.createObjectURL = (blob) => { window.written = blob.text(); return 'blob:none'; }")
     page.js("HTMLAnchorElement.prototype.click = () => {}")
@@ -385,7 +385,7 @@ def check_chats_intact(page: Browser, chats: list[Any]) -> None:
     for chat in chats:
         names = "[...document.querySelectorAll('#chat-list .name span')]"
         page.js(f"{names}.find((name) => name.textContent === {json.dumps(chat['title'])}).click()")
-        page.until(f"document.querySelector('.question > p')?.textContent === {json.dumps(chat['title'])} && {ENDED}")
+        page.until(f"document.querySelector('.question > p')?.textContent === {json.dumps(chat['title'])} && {RESPONSE_DONE_JS}")
         runs = chat["messages"][-1]["runs"]
         if any("**" in text for text, _ in runs):
             page.until("document.querySelector('#now .text strong')")
@@ -431,6 +431,6 @@ def test_errors_are_shown_and_can_be_retried(page: Browser) -> None:
     page.js("window.fetch = window.kept")
     click(page, ".answer", "Regenerate")
     page.until("document.querySelector('.code-keyword')")
-    page.until(ENDED)
+    page.until(RESPONSE_DONE_JS)
     assert texts(page, ".code-keyword") == ["def", "return"]
     assert len(texts(page, ".answer .actions button")) == 2  # no branch: there was no other answer

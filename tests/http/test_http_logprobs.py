@@ -63,14 +63,14 @@ def test_logprobs_match_target_logits(client: openai.OpenAI, model: Path) -> Non
     assert len(choice.logprobs.content) > 15
 
     streamed: list[Any] = []
-    words = []
+    deltas = []
     for chunk in client.chat.completions.create(**request, stream=True):
         (part,) = chunk.choices
         if part.delta.content:
             assert part.logprobs is not None
-            words.append(part.delta.content)
+            deltas.append(part.delta.content)
         streamed += (part.logprobs and part.logprobs.content) or []
-    assert streamed == choice.logprobs.content and "".join(words) == choice.message.content
+    assert streamed == choice.logprobs.content and "".join(deltas) == choice.message.content
 
 
 def test_completions_return_logprobs(client: openai.OpenAI) -> None:

@@ -49,7 +49,7 @@ See [x][1] and *more* &amp; \\*this\\*, and \\(x^2\\) below $y$.
 
 
 def visible_text(unit: object) -> str:
-    """Return the visible text of a tree."""
+    """Return the visible text of a node: a string, [offset, text], or [tag, attributes and children...]."""
     if isinstance(unit, str):
         return unit
     assert isinstance(unit, list)
@@ -58,8 +58,8 @@ def visible_text(unit: object) -> str:
     return "".join(visible_text(child) for child in unit[1:] if not isinstance(child, dict))
 
 
-def write(text: str, size: int) -> tuple[IncrementalMarkdown, list[Unit]]:
-    """Feed the text in chunks. Return the parser, and the units of a page that applied only its updates."""
+def feed_chunks(text: str, size: int) -> tuple[IncrementalMarkdown, list[Unit]]:
+    """Feed the text in chunks. Return the parser, and the fragments of a page that applied only its updates."""
     parser, page = IncrementalMarkdown(), list[Unit]()
     for begin in range(0, len(text), size):
         changed = parser.push(text[begin : begin + size])
@@ -69,7 +69,7 @@ def write(text: str, size: int) -> tuple[IncrementalMarkdown, list[Unit]]:
     return parser, page
 
 
-def end(parser: IncrementalMarkdown, page: list[Unit]) -> list[Unit]:
+def finish_parse(parser: IncrementalMarkdown, page: list[Unit]) -> list[Unit]:
     changed = parser.finish()
     if changed is not None:
         page[changed:] = parser.units[changed:]
@@ -78,21 +78,21 @@ def end(parser: IncrementalMarkdown, page: list[Unit]) -> list[Unit]:
 
 @pytest.mark.parametrize("size", [1, 3, 8, 5000])
 def test_incremental_parse_matches_full_parse(size: int) -> None:
-    parser, page = write(TEXT, size)
+    parser, page = feed_chunks(TEXT, size)
     before = len(page)
-    assert end(parser, page) == units_of(TEXT)
+    assert finish_parse(parser, page) == units_of(TEXT)
     assert len(page) == before  # only the URL at the end was unknown
 
 
 def test_text_spans_keep_their_offsets() -> None:
-    wide = TEXT.encode("utf-16-le")
+    utf16 = TEXT.encode("utf-16-le")
 
     def check(tree: object) -> int:
         if not isinstance(tree, list):
             return 0
         if isinstance(tree[0], int):
-            there = wide[2 * tree[0] :].decode("utf-16-le")
-            assert there.startswith((tree[1], "&amp;", "\\*"))
+            source = utf16[2 * tree[0] :].decode("utf-16-le")
+            assert source.startswith((tree[1], "&amp;", "\\*"))
             return 1
         return sum(map(check, tree[1:]))
 

@@ -28,9 +28,10 @@ BILLING = {"type": "text", "text": "x-anthropic-billing-header: cc_version=2.1.3
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
+    """A server whose mock model, "parrot", always responds with the tokens in ``PIECES``."""
     home = tmp_path_factory.mktemp("messages")
-    with http_server(home / "testbed", str(write_tool_model(home / "parrot", PIECES)), api_key="k") as side:
-        yield side
+    with http_server(home / "testbed", str(write_tool_model(home / "parrot", PIECES)), api_key="k") as running:
+        yield running
 
 
 @pytest.fixture(scope="module")

@@ -34,10 +34,10 @@ from tests.support.tiny_hf import write_folder
 pytestmark = pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install")
 
 MESSAGES = [{"role": "user", "content": "Count."}]
-LAST_REPLY = "document.querySelector('#now > li:last-child .text p')"
-ENDED = "document.querySelector('.answer:not(.open)')"
-ROWS = "[...document.querySelectorAll('#models li')].map((row) => row.textContent)"
-TEXT = "document.getElementById('%s').textContent"
+LAST_REPLY_JS = "document.querySelector('#now > li:last-child .text p')"
+RESPONSE_DONE_JS = "document.querySelector('.answer:not(.open)')"
+MODEL_ROWS_JS = "[...document.querySelectorAll('#models li')].map((row) => row.textContent)"
+TEXT_BY_ID_JS = "document.getElementById('%s').textContent"
 CAN_RESUME_JS = """(async () => {
     const { all } = await import("/page/store.js");
     return (await all()).some(({ messages }) => messages.at(-1).answer);
@@ -107,19 +107,19 @@ async def test_colored_chat_survives_drafter_failure(testbed: LiveCluster, chrom
         gate.stop(0)
         await page.ask("Count.")
         await gate.until(lambda: any(isinstance(event.message, Propose) for event in gate.seen))
-        gate.go(40)
+        gate.go(40)  # Resume generation, and pause it again at position 40.
         await gate.stopped()
         await page.until("document.querySelector('.answer.open .who-1')")
         await guest.leave()
         await page.until("document.getElementById('events').textContent.includes('disconnected')")
         gate.go()
-        await page.until(ENDED)
-        assert await page.js(f"{LAST_REPLY}.textContent") == expected_text(60, messages=MESSAGES)
+        await page.until(RESPONSE_DONE_JS)
+        assert await page.js(f"{LAST_REPLY_JS}.textContent") == expected_text(60, messages=MESSAGES)
         assert "% drafted by " in await page.js("document.querySelector('.answer footer').textContent")
         # The chat survives a reload, including its colors, and can be continued.
         await page.reload(server.address)
-        await page.until(f"{ENDED} && {LAST_REPLY}?.querySelector('.who-1')")
-        assert await page.js(f"{LAST_REPLY}.textContent") == expected_text(60, messages=MESSAGES)
+        await page.until(f"{RESPONSE_DONE_JS} && {LAST_REPLY_JS}?.querySelector('.who-1')")
+        assert await page.js(f"{LAST_REPLY_JS}.textContent") == expected_text(60, messages=MESSAGES)
         assert await page.js("document.querySelectorAll('.answer .who-1').length") > 0
         await page.ask("More.", 20)
         await page.until("document.querySelectorAll('.answer:not(.open)').length === 2")
@@ -128,7 +128,7 @@ async def test_colored_chat_survives_drafter_failure(testbed: LiveCluster, chrom
             {"role": "assistant", "content": expected_text(60, messages=MESSAGES)},
             {"role": "user", "content": "More."},
         ]
-        assert await page.js(f"{LAST_REPLY}.textContent") == expected_text(20, messages=history)
+        assert await page.js(f"{LAST_REPLY_JS}.textContent") == expected_text(20, messages=history)
         assert page.console_errors() == []
 
 
@@ -146,15 +146,15 @@ async def test_reasoning_is_collapsed_stored_and_continued(tmp_path: Path, chrom
             " two.<|end|><|start|>assistant<|channel|>final<|message|>Y",
         )
         await page.ask("Think.", len(actor.set_response(first)))
-        await page.until(ENDED)
+        await page.until(RESPONSE_DONE_JS)
         assert await page.js(seen) == [False, "<b>One", ""]
         for previous, more in ((first, second), (first + second, f"es.{DONE}")):
             await page.js(f"document.getElementById('longest').value = {len(actor.set_response(more))}")
             await page.js(click_continue)
-            await page.until(ENDED)
+            await page.until(RESPONSE_DONE_JS)
             assert actor.vocabulary.whole(actor.target.prompt).endswith(f"assistant:{previous}")
         await page.reload(actor.side.address)
-        await page.until(ENDED)
+        await page.until(RESPONSE_DONE_JS)
         assert await page.js(seen) == [False, "<b>One two.", "Yes."]
         assert page.console_errors() == []
 
@@ -176,10 +176,10 @@ async def test_a_takeover_is_shown_as_it_happens(tmp_path: Path, chromium: Brows
         await page.until("document.querySelector('.answer .note')")
         for gate in gates:
             gate.go()
-        await page.until(ENDED)
+        await page.until(RESPONSE_DONE_JS)
         notes = await page.js("[...document.querySelectorAll('.answer .note')].map((note) => note.textContent)")
         assert "A machine was lost" in notes[0] and notes[-1] == "Resumed."
-        assert await page.js(f"{LAST_REPLY}.textContent") == expected_text(60, messages=MESSAGES)
+        assert await page.js(f"{LAST_REPLY_JS}.textContent") == expected_text(60, messages=MESSAGES)
 
 
 @in_trio
@@ -196,8 +196,8 @@ async def test_response_survives_a_page_reload(testbed: LiveCluster, chromium: B
         await page.until("document.querySelector('.answer.open .text p')")
         (before,) = gate.leader.sessions
         gate.go()
-        await page.until(ENDED)
-        assert await page.js(f"{LAST_REPLY}.textContent") == expected_text(60, messages=MESSAGES)
+        await page.until(RESPONSE_DONE_JS)
+        assert await page.js(f"{LAST_REPLY_JS}.textContent") == expected_text(60, messages=MESSAGES)
         # The user switches to another chat and back.
         gate.stop(30)
         await page.ask("More.", 50)
@@ -216,7 +216,7 @@ async def test_response_survives_a_page_reload(testbed: LiveCluster, chromium: B
             {"role": "assistant", "content": expected_text(60, messages=MESSAGES)},
             {"role": "user", "content": "More."},
         ]
-        assert await page.js(f"{LAST_REPLY}.textContent") == expected_text(50, messages=history)
+        assert await page.js(f"{LAST_REPLY_JS}.textContent") == expected_text(50, messages=history)
         # A response that the server has dropped can be regenerated.
         gone = await page.js(
             "(async () => (await fetch('/dsdp/chat/x')).status + (await (await fetch('/dsdp/chat/x')).text()))()"
@@ -241,7 +241,7 @@ async def test_text_is_escaped_and_response_can_be_stopped(testbed: LiveCluster,
         session.push(Waiting(place=3, computed=0, of=0))
         await page.until("document.querySelector('.answer footer').textContent === 'waiting, 2 before you'")
         await page.press("Escape")
-        await page.until(ENDED)
+        await page.until(RESPONSE_DONE_JS)
         while gate.leader.sessions:
             await trio.testing.wait_all_tasks_blocked()
         gate.go()
@@ -277,7 +277,7 @@ async def test_model_download_selection_and_fallback_links(
             await page.until("document.getElementById('model').textContent")
             await page.js("document.getElementById('model').click()")
             await page.until("!document.getElementById('fetch').hidden && document.querySelector('#models li')")
-            assert await page.js(ROWS) == [f"{TARGET}Selected"]
+            assert await page.js(MODEL_ROWS_JS) == [f"{TARGET}Selected"]
             await page.js("document.querySelector('#suggested button:last-child').click()")
             assert await page.js("document.getElementById('fetch-name').value") == "smollm2-1.7b"
             for name, expected in (("tiny", "no model 'tiny' to pull"), ("acme/tiny", "acme/tiny has been downloaded")):
@@ -288,27 +288,27 @@ async def test_model_download_selection_and_fallback_links(
             await page.until("document.getElementById('models-text').textContent.includes('acme/tiny')")
             refused = "(async () => (await fetch('/dsdp/models', {method: 'POST', body: '{}'})).status)()"
             assert await page.js(refused) == 403
-            assert (await page.js(ROWS))[1].endswith("Copy")
+            assert (await page.js(MODEL_ROWS_JS))[1].endswith("Copy")
             # Under `dsdp up`, one click selects a model or makes it the cluster's default.
             apis = {"two": "http://192.0.2.2:7180/v1", "three": "http://127.0.0.1:7180/v1", "four": None}
             node.upkeep = controller = ControllerStub(TARGET, ["acme/tiny"], dict(apis))
-            await page.until(f"{ROWS}[1]?.includes('loads on demand')")
-            assert await page.js(TEXT % "quorum-text") == "Try to continue if a machine fails"
-            assert await page.js(TEXT % "quorum-needs") == "No other machine has the model."
+            await page.until(f"{MODEL_ROWS_JS}[1]?.includes('loads on demand')")
+            assert await page.js(TEXT_BY_ID_JS % "quorum-text") == "Try to continue if a machine fails"
+            assert await page.js(TEXT_BY_ID_JS % "quorum-needs") == "No other machine has the model."
             selected = "import('/page/settings.js').then(({ settings }) => settings().model)"
             assert await page.js(selected) == TARGET
             await page.js("document.querySelector('#models li:last-child button').click()")
             assert (await page.js(selected), controller.model) == ("acme/tiny", TARGET)
             controller.trouble, controller.safe = "<b>The disk is full.", True
             await page.js("document.querySelector('#models li:last-child button:last-child').click()")
-            await page.until(f"{TEXT % 'doing'} === 'This machine is loading acme/tiny …'")
-            assert [await page.js(TEXT % name) for name in ("trouble", "quorum-text")] == [
+            await page.until(f"{TEXT_BY_ID_JS % 'doing'} === 'This machine is loading acme/tiny …'")
+            assert [await page.js(TEXT_BY_ID_JS % name) for name in ("trouble", "quorum-text")] == [
                 controller.trouble,
                 "Continue if a machine fails",
             ]
             await page.until("document.getElementById('target').value === ''")
             controller.model = TARGET  # set by another machine; the page no longer has its own selection
-            await page.until(f"{TEXT % 'model'} === {json.dumps(TARGET)}")
+            await page.until(f"{TEXT_BY_ID_JS % 'model'} === {json.dumps(TARGET)}")
             assert await page.js(selected) == TARGET
     await page.until("!document.getElementById('lost').hidden")
     links = await page.js("[...document.querySelectorAll('#lost li')].map((item) => item.innerHTML)")
@@ -380,7 +380,7 @@ async def test_ui_supports_phones_dark_mode_and_keyboard(testbed: LiveCluster, c
     async with serve_node(testbed) as (_, server):
         await page.open(server.page, 320, 640, True)
         await page.ask("Count. " * 30)
-        await page.until(ENDED)
+        await page.until(RESPONSE_DONE_JS)
         await page.js("document.getElementById('settings').open = true")
         assert await page.js("document.documentElement.scrollWidth <= innerWidth")
         assert await page.js("document.querySelector('#question').getBoundingClientRect().bottom <= innerHeight")

@@ -21,7 +21,7 @@ from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, in_tri
 from tests.support.scripted_model import write_scripted_model
 
 PROGRAMS = [json.loads(line) for line in (Path(__file__).parent / "programs.jsonl").read_text("utf-8").splitlines()]
-"""`demands` names the field that constrains the response format."""
+"""Recorded requests. The optional key `demands` names the field that constrains the response format."""
 HELLO = {"role": "user", "content": "hello"}
 CHAT = "/v1/chat/completions"
 

@@ -26,7 +26,7 @@ def chat(**fields: Any) -> Any:
     return read_chat({"messages": [HELLO], **fields})
 
 
-def refusal(read: Any, *values: Any, **fields: Any) -> ApiError:
+def expect_api_error(read: Any, *values: Any, **fields: Any) -> ApiError:
     with pytest.raises(ApiError) as caught:
         read(*values, **fields)
     return caught.value
@@ -76,7 +76,7 @@ def test_unsupported_fields_are_rejected_unless_neutral(name: str) -> None:
     for value in (*NO_OP_VALUES[name], None):
         chat(**{name: value})
     for value in (3, "other", [1], {"type": "json_object"}):
-        assert refusal(chat, **{name: value}).param == name
+        assert expect_api_error(chat, **{name: value}).param == name
 
 
 def test_unknown_fields_are_ignored_or_rejected() -> None:
@@ -84,22 +84,22 @@ def test_unknown_fields_are_ignored_or_rejected() -> None:
     assert found.ignored == ("session_id", "features", "muse")
     assert (found.max_tokens, found.sampling.top_k, found.stop) == (None, 0, ("x",))
     for name, value, meant in (("topk", 3, "`top_k`"), ("stops", "x", "`stop`"), ("max_new_tokens", 5, "`max_tokens`")):
-        assert meant in str(refusal(chat, **{name: value}))
-    assert refusal(chat, warmth=0.5).param == "warmth", "an unknown numeric field may affect sampling"
-    assert "33 unknown fields" in str(refusal(chat, **{f"x{number}": "y" for number in range(33)}))
-    assert refusal(read_completion, {"prompt": "x", "tools": []}).param == "tools"
+        assert meant in str(expect_api_error(chat, **{name: value}))
+    assert expect_api_error(chat, warmth=0.5).param == "warmth", "an unknown numeric field may affect sampling"
+    assert "33 unknown fields" in str(expect_api_error(chat, **{f"x{number}": "y" for number in range(33)}))
+    assert expect_api_error(read_completion, {"prompt": "x", "tools": []}).param == "tools"
 
 
 def test_variables_of_the_chat_template() -> None:
     assert chat(thinking={"type": "disabled"}).variables == {"enable_thinking": False, "thinking": False}
     found = chat(reasoning_effort="low", enable_thinking=True, chat_template_kwargs={"thinking": "x", "a": 1})
     assert found.variables == {"reasoning_effort": "low", "enable_thinking": True, "thinking": "x", "a": 1}
-    assert refusal(chat, chat_template_kwargs={"messages": []}).param == "chat_template_kwargs.messages"
+    assert expect_api_error(chat, chat_template_kwargs={"messages": []}).param == "chat_template_kwargs.messages"
 
 
 def test_booleans_and_numbers_are_distinct() -> None:
-    assert refusal(chat, n=True).param == "n"
-    assert refusal(read_completion, {"prompt": "x", "logprobs": 0}).param == "logprobs"
+    assert expect_api_error(chat, n=True).param == "n"
+    assert expect_api_error(read_completion, {"prompt": "x", "logprobs": 0}).param == "logprobs"
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,7 @@ def test_booleans_and_numbers_are_distinct() -> None:
     ],
 )
 def test_a_refusal_names_the_field(fields: dict[str, Any], param: str) -> None:
-    error = refusal(chat, **fields)
+    error = expect_api_error(chat, **fields)
     assert (error.status, error.param) == (400, param)
     assert error.document["error"]["type"] == "invalid_request_error"
 
@@ -149,7 +149,7 @@ def test_prompts_are_text_or_ids(prompt: Any, taken: Any) -> None:
 
 @pytest.mark.parametrize("prompt", [None, ["x", "y"], [[1], [2]], [1, "x"], [-1], [True], 3, {"a": 1}])
 def test_other_prompts_are_refused(prompt: Any) -> None:
-    assert refusal(read_completion, {"prompt": prompt}).param == "prompt"
+    assert expect_api_error(read_completion, {"prompt": prompt}).param == "prompt"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
@@ -159,11 +159,11 @@ def test_json_as_editors_save_it(encoding: str) -> None:
 
 @pytest.mark.parametrize("body", [b"", b"{", b"\xff\xfe\x00", b'{"a": NaN}', b'{"a": 1, "a": 2}', b"[" * 100_000])
 def test_invalid_json_is_rejected(body: bytes) -> None:
-    assert refusal(read_json, body).code == "invalid_json"
+    assert expect_api_error(read_json, body).code == "invalid_json"
 
 
 def test_another_encoding_is_named_as_the_cause() -> None:
-    assert "not in UTF-8: byte 0xe9 at position 7" in str(refusal(read_json, '{"a": "é"}'.encode("cp1252")))
+    assert "not in UTF-8: byte 0xe9 at position 7" in str(expect_api_error(read_json, '{"a": "é"}'.encode("cp1252")))
 
 
 FIELDS = st.sampled_from(
@@ -315,7 +315,7 @@ def test_programs_and_same_origin_pages_are_allowed(headers: dict[str, str]) -> 
     ],
 )
 def test_cross_origin_pages_are_rejected(headers: dict[str, str]) -> None:
-    assert refusal(Access(page_key="p").check, headers).status == 403
+    assert expect_api_error(Access(page_key="p").check, headers).status == 403
     Access(page_key="p").check(headers | {"authorization": "Bearer p"})
 
 
@@ -325,10 +325,10 @@ def test_keys() -> None:
     for key in ("user", "owner"):
         access.check(with_key(key))
     for headers in (LOCAL_HEADERS, with_key("é"), with_key(""), LOCAL_HEADERS | {"authorization": "Basic user"}):
-        assert refusal(access.check, headers).status == 401
+        assert expect_api_error(access.check, headers).status == 401
     access.check_change(with_key("owner"))
-    assert refusal(access.check_change, with_key("user")).status == 403
-    assert refusal(Access().check_change, with_key("")).status == 403
+    assert expect_api_error(access.check_change, with_key("user")).status == 403
+    assert expect_api_error(Access().check_change, with_key("")).status == 403
 
 
 def test_non_loopback_address_needs_a_key() -> None:

@@ -25,9 +25,10 @@ REQUEST: Any = {"model": "parrot", "input": "hello", "temperature": 0}
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
+    """A server whose mock model, "parrot", always responds with the tokens in ``PIECES``."""
     home = tmp_path_factory.mktemp("responses")
-    with http_server(home / "testbed", str(write_tool_model(home / "parrot", PIECES))) as side:
-        yield side
+    with http_server(home / "testbed", str(write_tool_model(home / "parrot", PIECES))) as running:
+        yield running
 
 
 @pytest.fixture(scope="module")

@@ -25,9 +25,9 @@ CALL_JSON = '{"name": "weather", "arguments": {"city": "Oslo"}}'
 OSLO = Call("weather", '{"city": "Oslo"}')
 
 
-def read(*pieces: str) -> tuple[str, list[Call]]:
+def parse_output(*chunks: str) -> tuple[str, list[Call]]:
     reader = CallReader([WEATHER])
-    return "".join([*map(reader.push, pieces), reader.finish()]), reader.calls
+    return "".join([*map(reader.push, chunks), reader.finish()]), reader.calls
 
 
 @pytest.mark.parametrize(
@@ -48,8 +48,8 @@ def read(*pieces: str) -> tuple[str, list[Call]]:
     ],
 )
 def test_tool_calls_are_separated_from_text(answer: str, text: str, calls: list[Call]) -> None:
-    assert read(answer) == (text, calls)
-    assert read(*answer) == (text, calls)
+    assert parse_output(answer) == (text, calls)
+    assert parse_output(*answer) == (text, calls)
 
 
 def test_a_client_that_takes_one_call_gets_the_first() -> None:
@@ -64,21 +64,21 @@ def test_a_client_that_takes_one_call_gets_the_first() -> None:
     assert read_chat(body | {"parallel_tool_calls": False}).one_call and not read_chat(body).one_call
 
 
-PARTS = st.sampled_from(["<tool_call>", "</tool_call>", CALL_JSON, "\n", "{", "[", "]", "text ", "<", "é"])
+FRAGMENTS = st.sampled_from(["<tool_call>", "</tool_call>", CALL_JSON, "\n", "{", "[", "]", "text ", "<", "é"])
 
 
 @settings(deadline=None, max_examples=80)
-@given(st.lists(PARTS, max_size=7), st.data())
+@given(st.lists(FRAGMENTS, max_size=7), st.data())
 def test_parsing_is_independent_of_chunking(parts: list[str], data: st.DataObject) -> None:
     text = "".join(parts)
-    cuts = sorted(data.draw(st.lists(st.integers(0, len(text)), max_size=5)))
-    assert read(*(text[a:b] for a, b in zip([0, *cuts], [*cuts, len(text)]))) == read(text)
+    split_points = sorted(data.draw(st.lists(st.integers(0, len(text)), max_size=5)))
+    assert parse_output(*(text[a:b] for a, b in zip([0, *split_points], [*split_points, len(text)]))) == parse_output(text)
 
 
 @settings(deadline=None, max_examples=60)
 @given(st.text(max_size=40))
 def test_text_without_a_call_is_left_as_it_is(text: str) -> None:
-    assert read(*text) == (text, [])
+    assert parse_output(*text) == (text, [])
 
 
 def test_a_conversation_with_tools_is_read_as_templates_want_it() -> None:

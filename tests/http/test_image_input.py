@@ -68,9 +68,9 @@ def home(tmp_path_factory):
 def served(home, shared_encoder):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DSDP_HOME", str(home))
-        with run_http_node(home, str(write_vision_model(home / "tiny", TEMPLATE + REASONING))) as (testbed, node, side):
+        with run_http_node(home, str(write_vision_model(home / "tiny", TEMPLATE + REASONING))) as (testbed, node, running):
             create_identity(testbed.cluster, home, CLIENT_NAME)
-            yield node.address, side
+            yield node.address, running
 
 
 @pytest.fixture(scope="module")
@@ -111,7 +111,7 @@ def data_url(data):
     return f"data:image/png;base64,{b64(data)}"
 
 
-def block(data):
+def anthropic_image_block(data):
     return {"type": "image", "source": {"type": "base64", "media_type": "image/png", "data": b64(data)}}
 
 
@@ -139,7 +139,7 @@ def test_official_clients_send_the_same_prompt(server, encoder, contracts):
         item = user({"type": "input_image", "image_url": data_url(data), "detail": "auto"})
         outputs = [client.responses.create(model="tiny", input=[item], max_output_tokens=6, temperature=0).output_text]
     with anthropic.Anthropic(base_url=server.address, api_key="none") as client:
-        fields = {"model": "tiny", "messages": [user(block(data))]}
+        fields = {"model": "tiny", "messages": [user(anthropic_image_block(data))]}
         outputs.append(client.messages.create(**fields, max_tokens=6, extra_body={"temperature": 0}).content[0].text)
         assert client.messages.count_tokens(**fields).input_tokens == done.usage.prompt_tokens
     with ollama.Client(server.address) as client:
@@ -190,7 +190,7 @@ def test_long_chat_encodes_only_recent_images(http, encoder, contracts):
 
 def tool_results(data):
     """Yield (path, body, what `dsdp-ignored` lists for a text-only model) for each API."""
-    result = {"type": "tool_result", "tool_use_id": "a", "content": [block(data)]}
+    result = {"type": "tool_result", "tool_use_id": "a", "content": [anthropic_image_block(data)]}
     yield "/v1/messages", {"system": "Hi", "messages": [user(result)]}, "messages[0].content[0]:image"
     output = {"type": "function_call_output", "output": [{"type": "input_image", "image_url": data_url(data)}]}
     yield "/v1/responses", {"input": [user(), output]}, "input[1]:input_image"
@@ -211,8 +211,8 @@ def test_tool_results_have_images(http, contracts):
 
 def test_text_only_model_encodes_nothing(tmp_path, encoder):
     with (
-        http_server(tmp_path / "testbed", str(write_tool_model(tmp_path / "parrot", ["Yes."]))) as side,
-        httpx.Client(base_url=side.address, timeout=120, trust_env=False) as http,
+        http_server(tmp_path / "testbed", str(write_tool_model(tmp_path / "parrot", ["Yes."]))) as running,
+        httpx.Client(base_url=running.address, timeout=120, trust_env=False) as http,
     ):
         response = chat(http, image_message(b"a"))
         assert (response.status_code, response.json()["error"]["code"]) == (400, "images_unsupported")
@@ -238,7 +238,7 @@ def test_vision_capability_needs_an_encoder(http, monkeypatch, state):
          "`messages[0].content[0].source.url` is a URL"),
         ("/v1/responses", {"input": [user({"type": "input_image", "file_id": "a"})]},
          "`input[0].content[0].file_id` is not supported"),
-        ("/v1/messages", {"system": "Hi", "messages": [user(block(DAMAGED))]},
+        ("/v1/messages", {"system": "Hi", "messages": [user(anthropic_image_block(DAMAGED))]},
          "`messages[0].content[0].source.data`: the file is not an image"),
         ("/api/generate", {"images": ["photo.png"]}, "`images[0]` is not valid base64"),
         ("/api/generate", {"images": [""]}, "`images[0]` is empty"),

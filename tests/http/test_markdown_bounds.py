@@ -72,8 +72,8 @@ def test_steps_and_bytes_grow_with_the_text(name: str) -> None:
     small, large = PATHOLOGICAL[name](160), PATHOLOGICAL[name](1600)
     as_json(small)  # warm up imports and compilation
     written: list[bytes] = []
-    few, many = (count_calls(lambda text=text: written.append(as_json(text))) for text in (small, large))
-    assert many <= 15 * few + 10 * len(large)
+    small_calls, large_calls = (count_calls(lambda text=text: written.append(as_json(text))) for text in (small, large))
+    assert large_calls <= 15 * small_calls + 10 * len(large)
     assert len(written[1]) <= _incremental_markdown.MIN_BYTES + _incremental_markdown.CHARACTER_BYTES * len(large)
 
 
@@ -170,12 +170,12 @@ async def test_nothing_is_begun_for_a_client_that_has_gone(monkeypatch: pytest.M
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     home = tmp_path_factory.mktemp("bounds")
-    with http_server(home / "testbed", str(write_tool_model(home / "parrot", ["*Hello*", " there"]))) as side:
-        yield side
+    with http_server(home / "testbed", str(write_tool_model(home / "parrot", ["*Hello*", " there"]))) as running:
+        yield running
 
 
-def send(side: HttpSide, path: str, body: object) -> HTTPConnection:
-    link = HTTPConnection(side.address.removeprefix("http://"))
+def send(running: HttpSide, path: str, body: object) -> HTTPConnection:
+    link = HTTPConnection(running.address.removeprefix("http://"))
     link.request("POST", path, json.dumps(body))
     return link
 

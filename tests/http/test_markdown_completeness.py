@@ -33,7 +33,7 @@ FRAGMENTS = (
     *("> " * 20, "- " * 20, "[" * 40, "*" * 120, "\nN. ", "N) "),
 )  # fmt: skip
 """W, N and C are placeholders for a word, a number and a Chinese character, each unique within a text."""
-MARKED = re.compile(r"w\d{4}|(?<!w)7\d{4}|[一-龥]")
+UNIQUE_MARKER = re.compile(r"w\d{4}|(?<!w)7\d{4}|[一-龥]")
 
 
 def random_markdown(rng: random.Random, fragments: int) -> str:
@@ -43,22 +43,22 @@ def random_markdown(rng: random.Random, fragments: int) -> str:
     return re.sub("[WNC]", lambda found: forms[found[0]](next(numbers)), "".join(rng.choices(some, k=fragments)))
 
 
-def parts(tree: Any, attributes: tuple[str, ...]) -> Iterator[str]:
+def iter_text(tree: Any, attributes: tuple[str, ...]) -> Iterator[str]:
     if isinstance(tree, str):
         yield tree
     elif isinstance(tree, dict):
         yield from (f" {tree[name].lower()} " for name in attributes if name in tree)
     elif tree is not None:
         for child in tree[1:]:
-            yield from parts(child, attributes)
+            yield from iter_text(child, attributes)
 
 
 def page_text(units: list[Unit], attributes: tuple[str, ...] = ()) -> str:
-    """Return the text of these units, and the values of the attributes named in ``attributes``."""
-    return "".join(part for _, holder, node in units for tree in (holder, node) for part in parts(tree, attributes))
+    """Return the text of these parsed fragments, and the values of the attributes named in ``attributes``."""
+    return "".join(part for _, parent, node in units for tree in (parent, node) for part in iter_text(tree, attributes))
 
 
-def check(seed: int, fragments: int) -> None:
+def check_random_document(seed: int, fragments: int) -> None:
     rng = random.Random(seed)
     text = random_markdown(rng, rng.randint(1, fragments))
     parser, rendered, end = IncrementalMarkdown(), list[Unit](), 0
@@ -67,12 +67,12 @@ def check(seed: int, fragments: int) -> None:
         if changed is not None:
             rendered[changed:] = parser.units[changed:]
         shown = page_text(rendered, TEXT_ATTRIBUTES) + page_text(rendered)
-        lost = [word for word in MARKED.findall(text[:end]) if word not in shown]
+        lost = [word for word in UNIQUE_MARKER.findall(text[:end]) if word not in shown]
         assert not lost, f"seed {seed}: {lost} of {text[:end]!r}"
 
-    longest = rng.choice((2, 8, 50, 1000)) + len(text) // 50
+    max_chunk = rng.choice((2, 8, 50, 1000)) + len(text) // 50
     while end < len(text):
-        begin, end = end, end + rng.randint(1, longest)
+        begin, end = end, end + rng.randint(1, max_chunk)
         apply_update(parser.push(text[begin:end]))
     apply_update(parser.finish())
     assert rendered == units_of(text), f"seed {seed}"
@@ -82,14 +82,14 @@ def check(seed: int, fragments: int) -> None:
 @pytest.mark.parametrize("first", range(0, 100, 25))
 def test_no_word_is_lost(first: int) -> None:
     for seed in range(first, first + 25):
-        check(seed, 40 if seed % 30 else 500)
+        check_random_document(seed, 40 if seed % 30 else 500)
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("first", range(1000, 7000, 2000))
 def test_no_word_of_many_texts_is_lost(first: int) -> None:
     for seed in range(first, first + 2000):
-        check(seed, 60 if seed % 20 else 2000)
+        check_random_document(seed, 60 if seed % 20 else 2000)
 
 
 def tags(text: str) -> list[str]:

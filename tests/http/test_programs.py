@@ -104,8 +104,8 @@ def test_anthropic(address: str) -> None:
 def test_ollama(address: str) -> None:
     import ollama
 
-    client, form = ollama.Client(host=address), Person.model_json_schema()
-    request: Any = {"model": MODEL, "messages": MESSAGES, "options": GREEDY, "format": form}
+    client, schema = ollama.Client(host=address), Person.model_json_schema()
+    request: Any = {"model": MODEL, "messages": MESSAGES, "options": GREEDY, "format": schema}
     assert Person.model_validate_json(client.chat(**request).message.content or "") == ANN
     pieces = [piece.message.content or "" for piece in client.chat(**request, stream=True)]
     assert Person.model_validate_json("".join(pieces)) == ANN

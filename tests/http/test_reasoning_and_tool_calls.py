@@ -52,8 +52,8 @@ class Clients:
 
 @contextmanager
 def clients_of(folder: Path, family: Family) -> Iterator[Clients]:
-    with serve_scripted_model(folder, family) as actor, httpx.Client(base_url=actor.side.address, timeout=120) as http:
-        yield Clients(actor, http)
+    with serve_scripted_model(folder, family) as model, httpx.Client(base_url=model.side.address, timeout=120) as http:
+        yield Clients(model, http)
 
 
 @pytest.fixture(scope="module")

@@ -29,7 +29,7 @@ from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_mode
 
 HELLO = {"role": "user", "content": "hello"}
 SYSTEM = {"role": "system", "content": "be kind"}
-LONG = [{"role": role, "content": "the hello " * 40} for _ in range(30) for role in ("user", "assistant")]
+LONG_HISTORY = [{"role": role, "content": "the hello " * 40} for _ in range(30) for role in ("user", "assistant")]
 
 
 @pytest.fixture(scope="module")
@@ -39,8 +39,8 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.fixture(scope="module")
 def server(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
-    with http_server(tmp_path_factory.mktemp("testbed"), model, api_key="k") as side:
-        yield side
+    with http_server(tmp_path_factory.mktemp("testbed"), model, api_key="k") as running:
+        yield running
 
 
 @pytest.fixture(scope="module")
@@ -55,16 +55,16 @@ def client(server: HttpSide) -> Iterator[httpx.Client]:
 @pytest.mark.parametrize(
     ("path", "body", "off"),
     [
-        ("/api/chat", {"messages": [*LONG, HELLO], "options": {"num_predict": 1}}, {"truncate": False}),
-        ("/v1/responses", {"input": [*LONG, HELLO], "truncation": "auto", "max_output_tokens": 1},
+        ("/api/chat", {"messages": [*LONG_HISTORY, HELLO], "options": {"num_predict": 1}}, {"truncate": False}),
+        ("/v1/responses", {"input": [*LONG_HISTORY, HELLO], "truncation": "auto", "max_output_tokens": 1},
          {"truncation": None}),
-        ("/v1/chat/completions", {"messages": [*LONG, HELLO], "truncation": "auto", "max_tokens": 1, "n": 2},
+        ("/v1/chat/completions", {"messages": [*LONG_HISTORY, HELLO], "truncation": "auto", "max_tokens": 1, "n": 2},
          {"truncation": "disabled"}),
     ],
 )  # fmt: skip
 def test_old_turns_are_dropped_when_allowed(client: httpx.Client, path: str, body: Any, off: Any) -> None:
     answer = client.post(path, json=body)
-    assert answer.status_code == 200 and 0 < int(answer.headers["dsdp-truncated"]) < len(LONG)
+    assert answer.status_code == 200 and 0 < int(answer.headers["dsdp-truncated"]) < len(LONG_HISTORY)
     refusal = client.post(path, json=body | off)
     assert refusal.status_code == 400 and f"holds {CONTEXT_LENGTH}" in refusal.text
 
@@ -88,7 +88,7 @@ def test_truncation_keeps_whole_turns_and_leaves_room_for_the_response(
 
 
 def test_fitting_chat_is_kept_and_oversized_last_turn_is_rejected(model: str) -> None:
-    request = read_chat({"messages": [HELLO, {"role": "assistant", "content": "so"}, LONG[0]], "truncation": "auto"})
+    request = read_chat({"messages": [HELLO, {"role": "assistant", "content": "so"}, LONG_HISTORY[0]], "truncation": "auto"})
     length = length_of(Target("parrot", Vocabulary(model), CONTEXT_LENGTH, True), request)
     assert build_prompt(Target("parrot", Vocabulary(model), length * 4 // 3, True), request).left_out == 0
     assert build_prompt(Target("parrot", Vocabulary(model), length + 1, True), request).left_out == 2
@@ -97,7 +97,7 @@ def test_fitting_chat_is_kept_and_oversized_last_turn_is_rejected(model: str) ->
 
 
 def test_count_tokens_accepts_overlong_chats_that_end_with_the_assistant(client: httpx.Client, model: str) -> None:
-    for messages in (LONG[:2], LONG, LONG * 4):
+    for messages in (LONG_HISTORY[:2], LONG_HISTORY, LONG_HISTORY * 4):
         counted = client.post("/v1/messages/count_tokens", json={"messages": messages}).json()["input_tokens"]
         assert counted == pytest.approx(len(Vocabulary(model).encode_chat(messages)), abs=len(messages) // 50)
 
@@ -178,7 +178,7 @@ def test_one_of_thousands_of_words_is_chosen(client: httpx.Client) -> None:
 def test_grammar_is_freed_while_kv_cache_is_kept(client: httpx.Client) -> None:
     for number in range(6):
         assert client.post(
-            "/v1/chat/completions", json={"messages": LONG[:1], "guided_regex": "[ab]", "cache_salt": str(number)}
+            "/v1/chat/completions", json={"messages": LONG_HISTORY[:1], "guided_regex": "[ab]", "cache_salt": str(number)}
         ).is_success
     gc.collect()
     assert sum(type(each) is WorkerMatcher for each in gc.get_objects()) <= 2, "the last ones may not be released yet"
@@ -223,7 +223,7 @@ def test_costly_work_is_isolated_and_skipped_after_disconnect() -> None:
 
 
 def test_each_api_reports_cached_tokens(client: httpx.Client) -> None:
-    history = [*LONG[:2], HELLO]
+    history = [*LONG_HISTORY[:2], HELLO]
 
     def ask(path: str, **body: Any) -> Any:
         return client.post(path, json={"cache_salt": "cached", "temperature": 0, **body}).raise_for_status().json()

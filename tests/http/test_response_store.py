@@ -35,7 +35,8 @@ class Node:
         self.nursery = nursery
 
 
-async def begin(store: ResponseStore) -> ResponseBuffer:
+async def start_response(store: ResponseStore) -> ResponseBuffer:
+    """Add a response that keeps generating until the store cancels it."""
     response = ResponseBuffer()
     store.begin(response, trio.sleep_forever)
     await trio.testing.wait_all_tasks_blocked()
@@ -46,10 +47,10 @@ async def begin(store: ResponseStore) -> ResponseBuffer:
 async def test_unread_response_expires() -> None:
     async with trio.open_nursery() as nursery:
         store = ResponseStore(Node(nursery))  # type: ignore[arg-type]
-        response, read = await begin(store), await begin(store)
+        response, watched = await start_response(store), await start_response(store)
 
         async def listen() -> None:
-            async for _ in read.events(1e9):
+            async for _ in watched.events(1e9):
                 pass
 
         nursery.start_soon(listen)
@@ -58,7 +59,7 @@ async def test_unread_response_expires() -> None:
         await trio.sleep(0.3 * UNREAD_SECONDS)
         with pytest.raises(ApiError, match="was not read for") as found:
             store.find(response.name)
-        assert found.value.status == 404 and response.over and store.find(read.name) is read
+        assert found.value.status == 404 and response.over and store.find(watched.name) is watched
         nursery.cancel_scope.cancel()
 
 
@@ -66,9 +67,9 @@ async def test_unread_response_expires() -> None:
 async def test_full_store_evicts_the_oldest_response() -> None:
     async with trio.open_nursery() as nursery:
         store = ResponseStore(Node(nursery))  # type: ignore[arg-type]
-        first = await begin(store)
+        first = await start_response(store)
         await trio.sleep(1)
-        others = [await begin(store) for _ in range(MAX_RESPONSES)]
+        others = [await start_response(store) for _ in range(MAX_RESPONSES)]
         await trio.testing.wait_all_tasks_blocked()
         with pytest.raises(ApiError):
             store.find(first.name)
@@ -80,7 +81,7 @@ async def test_full_store_evicts_the_oldest_response() -> None:
 async def test_concurrent_responses_each_evict_an_entry() -> None:
     async with trio.open_nursery() as nursery:
         store, responses = ResponseStore(Node(nursery)), [ResponseBuffer() for _ in range(3 * MAX_RESPONSES)]  # type: ignore[arg-type]
-        with responses[0].seat():
+        with responses[0].seat():  # Register a reader, which protects this response from eviction.
             for response in responses:
                 store.begin(response, trio.sleep_forever)
         await trio.testing.wait_all_tasks_blocked()

@@ -20,7 +20,7 @@ async def connected():
         await trio.testing.open_stream_to_socket_listener(listener) as client,
         await listener.accept() as server,
     ):
-        server.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_SNDBUF, PIECE)
+        server.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_SNDBUF, PIECE)  # room for one send chunk
         yield SendTimeoutStream(server), client
 
 

@@ -52,17 +52,17 @@ def test_spread_gives_quartiles() -> None:
 
 
 @pytest.mark.parametrize("temperature", [0.0, 0.8])
-def test_decoding_alone_is_the_target_itself(temperature: float) -> None:
-    terms = contract(30, temperature)
-    assert decode_alone(tm1_target(TARGET.partition(":")[2]), terms).tokens == target_only(terms)
+def test_baseline_matches_target_only_decoding(temperature: float) -> None:
+    request = contract(30, temperature)
+    assert decode_alone(tm1_target(TARGET.partition(":")[2]), request).tokens == target_only(request)
 
 
-def test_decoding_alone_stops_where_a_stream_would() -> None:
-    free = target_only(contract(30))
-    terms = argparse.Namespace(**{name: getattr(contract(30), name) for name in ("prompt", "sampling", "max_tokens")})
-    terms.stop_tokens = (free[9],)
-    expected = free[: free.index(free[9]) + 1]
-    assert decode_alone(tm1_target(TARGET.partition(":")[2]), terms).tokens == expected
+def test_baseline_stops_at_a_stop_token() -> None:
+    unstopped = target_only(contract(30))
+    request = argparse.Namespace(**{name: getattr(contract(30), name) for name in ("prompt", "sampling", "max_tokens")})
+    request.stop_tokens = (unstopped[9],)
+    expected = unstopped[: unstopped.index(unstopped[9]) + 1]
+    assert decode_alone(tm1_target(TARGET.partition(":")[2]), request).tokens == expected
 
 
 def test_the_first_difference_is_found() -> None:
@@ -102,7 +102,7 @@ def test_truncation_requires_a_single_file(tmp_path: Path) -> None:
 # ---------------------------------------------------------------- the exchange of the wire benchmark
 
 
-def test_rounds_are_chains_of_eight_that_the_target_walks_down() -> None:
+def test_each_round_accepts_a_prefix_of_eight_drafts() -> None:
     played = rounds(500, 0.8)
     position = len(exchange.PROMPT)
     for item in played:
@@ -196,8 +196,8 @@ def test_bench_identity_compares_every_stream(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_bench_identity_sees_a_difference(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def another(backend: object, terms: object) -> object:
-        done = decode_alone(backend, terms)  # type: ignore[arg-type]
+    def another(backend: object, request: object) -> object:
+        done = decode_alone(backend, request)  # type: ignore[arg-type]
         return type(done)((*done.tokens[:5], done.tokens[5] ^ 1, *done.tokens[6:]), done.seconds)
 
     monkeypatch.setattr("dsdplab.bench.identity.decode_alone", another)
@@ -238,7 +238,7 @@ def test_bench_state_moves_a_session_and_compares_its_logits() -> None:
     assert "Seconds to the first token of a question of 40 tokens" in state_text(report) and not report["llamacpp"]
 
 
-class Slow(Target):
+class SlowTarget(Target):
     """A target that takes 2 ms to prefill a position, and 1 ms to import or export a KV block."""
 
     def took(self, work: VerifyWork) -> float:
@@ -248,7 +248,7 @@ class Slow(Target):
 
 
 def test_bench_state_reuses_a_cached_system_prompt() -> None:
-    first, second = [Slow(load_verifier("tm-1:v=512,s=7")) for _ in range(2)]
+    first, second = [SlowTarget(load_verifier("tm-1:v=512,s=7")) for _ in range(2)]
     prefix = PrefixTimings(960, 1.0)
     contracts = questions_of(contract_of(Vocabulary("tm-1:v=512,s=7"), 960 + 2 * QUESTION))
     assert [len(each.prompt) for each in contracts] == [960 + QUESTION] * 2

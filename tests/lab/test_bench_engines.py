@@ -43,14 +43,15 @@ Forward = Callable[[Sequence[int]], None]
 def test_all_engines_get_the_same_weights(tmp_path: Path) -> None:
     files = ModelFiles("llama", "tiny", write_random(tmp_path / "tiny", TINY))
     ids = np.random.default_rng(5).integers(0, TINY.vocabulary, 40).tolist()
-    own = load_target(files, 512, 512)
+    builtin = load_target(files, 512, 512)
     other = open_target(ensure_gguf(files, tmp_path, "BF16"), "tiny", Compute(threads=1), 512, 512)
     request = TreeRequest("s", ids[:1], ids[1:], range(len(ids) - 1))
-    ours, theirs = (np.stack([t.score([request])[0].row(node) for node in range(len(ids))]) for t in (own, other))
+    ours, theirs = (np.stack([t.score([request])[0].row(node) for node in range(len(ids))]) for t in (builtin, other))
     assert np.abs(ours - theirs).max() < 0.1 * ours.std()
 
 
-def test_every_cell_is_measured(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_engine_and_batch_size_is_measured(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    """The built-in engine and llama.cpp are each timed with 4-bit and 16-bit weights."""
     monkeypatch.setitem(random_llama.SIZES, "tiny", TINY)
     assert main(["bench", "engines", "--models", "tiny", "--rounds", "3", "--threads", "1", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
@@ -67,8 +68,8 @@ def test_every_cell_is_measured(monkeypatch: pytest.MonkeyPatch, capsys: pytest.
 def test_forward_computes_the_requested_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     computed: list[list[tuple[int, int]]] = []  # per engine: (ids received, rows computed)
 
-    def counting(make: Callable[..., Forward]) -> Callable[..., Forward]:
-        def made(backend: Any, prefix: list[int]) -> Forward:
+    def with_row_counts(make: Callable[..., Forward]) -> Callable[..., Forward]:
+        def make_counted(backend: Any, prefix: list[int]) -> Forward:
             forward, spans = make(backend, prefix), list[tuple[int, int]]()
             computed.append(spans)
 
@@ -79,11 +80,11 @@ def test_forward_computes_the_requested_rows(monkeypatch: pytest.MonkeyPatch) ->
 
             return count
 
-        return made
+        return make_counted
 
     monkeypatch.setitem(random_llama.SIZES, "tiny", TINY)
     for name in ("_scoring", "_drafting"):
-        monkeypatch.setattr(_engine_adapters, name, counting(getattr(_engine_adapters, name)))
+        monkeypatch.setattr(_engine_adapters, name, with_row_counts(getattr(_engine_adapters, name)))
     rounds = 3
     found = bench_engines(["tiny"], rounds, [1])
     assert len(computed) == len(found["models"]["tiny"]["threads"]["1"]) >= 4

@@ -18,15 +18,16 @@ from dsdpmodels.cores import physical_cores
 from reference_nodes.cli.main import main
 from reference_nodes.errors import UsageError
 
-MODEL = "tm-1@14,2,0.5"
+MODEL = "tm-1@14,2,0.5"  # the test model, with simulated ms per pass, per extra row and per prefilled token
 
 
-def answer(seconds, origins=bytes(9), tokens=range(9)):
+def fake_response(seconds, origins=bytes(9), tokens=range(9)):
+    """Return a response that took ``seconds`` to decode. ``origins`` is nonzero for each drafted token."""
     return SimpleNamespace(tokens=list(tokens), origins=origins, first=1.0, last=1.0 + seconds, rate=9 / (1 + seconds))
 
 
-def row(answers, alone):
-    return summarize(Setup("drafts", None, None, answers=answers), Setup("alone", None, None, answers=alone))
+def summary_row(answers, baseline):
+    return summarize(Setup("drafts", None, None, answers=answers), Setup("alone", None, None, answers=baseline))
 
 
 @pytest.fixture
@@ -35,19 +36,19 @@ def no_drafter_list(monkeypatch):
 
 
 def test_drafts_in_the_first_block_do_not_count_as_decoding():
-    assert decode_rate(answer(2.0)) == 4.0
-    assert decode_rate(answer(2.0, origins=b"\1\1\0" + bytes(6))) == 3.0
+    assert decode_rate(fake_response(2.0)) == 4.0
+    assert decode_rate(fake_response(2.0, origins=b"\1\1\0" + bytes(6))) == 3.0
 
 
 def test_the_speedup_is_the_geometric_mean_over_questions(no_drafter_list):
-    found = row([answer(0.25), answer(1.0)], [answer(1.0), answer(1.0)])
+    found = summary_row([fake_response(0.25), fake_response(1.0)], [fake_response(1.0), fake_response(1.0)])
     assert (found["speedup"], found["speedups"], found["identical"]) == (2.0, [4.0, 1.0], True)
-    assert not row([answer(1.0, tokens=range(1, 10))], [answer(1.0)])["identical"]
+    assert not summary_row([fake_response(1.0, tokens=range(1, 10))], [fake_response(1.0)])["identical"]
 
 
 def test_single_block_responses_are_rejected(no_drafter_list):
     with pytest.raises(UsageError, match="too short to time"):
-        row([answer(0.0)], [answer(1.0)])
+        summary_row([fake_response(0.0)], [fake_response(1.0)])
 
 
 @pytest.mark.parametrize(("other_seconds", "share", "fit"), [(1.0, 0.025, True), (4.0, 0.1, False)])
@@ -121,5 +122,5 @@ def test_cluster_prints_a_table_for_a_running_node(monkeypatch, tmp_path):
 
     lines = trio.run(measure).stdout.decode().splitlines()
     assert "2 questions" in lines[0] and "other work took" in lines[-1]
-    alone, drafted = (next(line for line in lines if name in line) for name in ("target alone", "with drafts"))
-    assert alone.split()[-2:] == ["yes", "-"] and "yes" in drafted and "tm-1" in drafted
+    baseline, drafted = (next(line for line in lines if name in line) for name in ("target alone", "with drafts"))
+    assert baseline.split()[-2:] == ["yes", "-"] and "yes" in drafted and "tm-1" in drafted

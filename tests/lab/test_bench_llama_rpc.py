@@ -22,7 +22,7 @@ from tests.support.tiny_llama import SMALL, write_model
 
 pytestmark = pytest.mark.slow
 
-STAGE = """
+RPC_SERVER_STUB = """
 import socket, sys
 with socket.create_server(("127.0.0.1", int(sys.argv[sys.argv.index("-p") + 1]))) as server:
     while True:
@@ -30,7 +30,7 @@ with socket.create_server(("127.0.0.1", int(sys.argv[sys.argv.index("-p") + 1]))
             while data := link.recv(1024):
                 link.sendall(data)
 """
-SERVER = """
+LLAMA_SERVER_STUB = """
 import json, socket, sys
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
@@ -69,21 +69,22 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(llama_rpc, "write_gguf", lambda path, *_: path.touch())  # the stubs never read it
     folder = tmp_path / "bin"
     folder.mkdir()
-    write_program(folder / "rpc-server", STAGE)
-    write_program(folder / "llama-server", SERVER)
+    write_program(folder / "rpc-server", RPC_SERVER_STUB)
+    write_program(folder / "llama-server", LLAMA_SERVER_STUB)
     return folder
 
 
 def test_rpc_layer_split_matches_ours(programs: Path, tmp_path: Path) -> None:
+    """Split 24 layers over one to three machines, and check tokens per second, relayed bytes and server options."""
     files = locate(str(write_folder(tmp_path / "model")))
     with open_rpc_models(Programs.find(programs), files, [cuts(24, number) for number in (1, 2, 3)]) as found:
         assert [each.pace([1, 2], 7, 0.0) for each in found] == [20.0] * 3
         assert [[relay.count for relay in each.relays] for each in found] == [[], [14], [14, 14]]
-    given = [json.loads(line) for line in (programs / "given").read_text().splitlines()][2:]  # after two trials
-    assert {each["--flash-attn"] for each in given} == {"on"}, "the faster setting"
-    assert [each["-ngl"] for each in given] == ["0", "13", "17"], "the output head counts as a layer"
-    assert [each.get("--tensor-split") for each in given] == [None, "13", "8,9"]
-    assert {(each["-t"], each["-tb"]) for each in given} == {("1", "1")}
+    options = [json.loads(line) for line in (programs / "given").read_text().splitlines()][2:]  # after two trials
+    assert {each["--flash-attn"] for each in options} == {"on"}, "the faster setting"
+    assert [each["-ngl"] for each in options] == ["0", "13", "17"], "the output head counts as a layer"
+    assert [each.get("--tensor-split") for each in options] == [None, "13", "8,9"]
+    assert {(each["-t"], each["-tb"]) for each in options} == {("1", "1")}
 
 
 def test_split_benchmark_includes_rpc_baseline(programs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,8 +96,8 @@ def test_split_benchmark_includes_rpc_baseline(programs: Path, tmp_path: Path, m
         assert cell["llamacpp_tokens_per_s"]["median"] == 20.0
         ours = cell["drafted_tokens_per_s"]["median"]
         assert cell["over_llamacpp"]["median"] == pytest.approx(ours / 20.0, abs=0.001)
-        alone = cell["alone_tokens_per_s"]["median"]
-        assert cell["alone_over_llamacpp"]["median"] == pytest.approx(alone / 20.0, abs=0.001)
+        undrafted = cell["alone_tokens_per_s"]["median"]
+        assert cell["alone_over_llamacpp"]["median"] == pytest.approx(undrafted / 20.0, abs=0.001)
     assert "llama.cpp's RPC, tokens/s" in split_text(found)
 
 

@@ -21,8 +21,8 @@ def test_one_family_through_its_engines(capsys: pytest.CaptureFixture[str]) -> N
     pytest.importorskip("xllamacpp")
     assert main(["bench", "models", "--only", "gemma2", "--tokens", "6", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
-    own, llama_cpp, torch = found["models"]
-    assert "gemma2" in own["refused"].lower()
+    builtin, llama_cpp, torch = found["models"]
+    assert "gemma2" in builtin["refused"].lower()
     for item in (llama_cpp, torch):
         assert item["promised"] and item["identical"] == item["positions"] == 24
         assert item["as_transformers"] >= 22  # llama.cpp keeps its cache in float16
@@ -40,9 +40,9 @@ def test_unknown_names_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
 def test_the_check_finds_bits_that_depend_on_the_batch() -> None:
     target = tm1_target("v=64")
     prompts = np.random.default_rng(1).integers(0, 64, (4, 20)).tolist()
-    alone = [decode(target, prompt, 10) for prompt in prompts]
-    assert identical_positions(target, alone) == 40
-    honest = target.score
+    baselines = [decode(target, prompt, 10) for prompt in prompts]
+    assert identical_positions(target, baselines) == 40
+    original_score = target.score
 
     class Off:
         """The last bits of a row change with the number of nodes."""
@@ -53,8 +53,8 @@ def test_the_check_finds_bits_that_depend_on_the_batch() -> None:
         def row(self, node: int) -> np.ndarray:
             return self._rows.row(node) + np.float32(len(self._rows) > 4) * np.float32(1e-3)
 
-    def off(requests: Sequence[TreeRequest]) -> list[Off]:
-        return [Off(rows) for rows in honest(requests)]
+    def perturbed_score(requests: Sequence[TreeRequest]) -> list[Off]:
+        return [Off(rows) for rows in original_score(requests)]
 
-    target.score = off  # type: ignore[method-assign, assignment]
-    assert identical_positions(target, alone) < 20
+    target.score = perturbed_score  # type: ignore[method-assign, assignment]
+    assert identical_positions(target, baselines) < 20

@@ -28,11 +28,11 @@ from tests.support.tiny_hf import tokenizer_json, write_folder, write_tokenizer
 
 pytestmark = pytest.mark.slow
 
-NO_BROWSER = pytest.mark.skipif(chromium.find_chromium() is None, reason="there is no Chromium: see .ci/install")
-PROMPT, TOKENS, FORWARD = 20, 24, 0.2
+needs_chromium = pytest.mark.skipif(chromium.find_chromium() is None, reason="there is no Chromium: see .ci/install")
+PROMPT_TOKENS, OUTPUT_TOKENS, FORWARD_S = 20, 24, 0.2
 
 
-def counting(text: Sequence[int]) -> Candidates:
+def draft_next_integer(text: Sequence[int]) -> Candidates:
     """Draft for a target that counts upwards, getting every fourth token wrong."""
     return Candidates(np.array([text[-1] + (1 if len(text) % 4 else 2)], np.int32), np.zeros(1, np.float32))
 
@@ -40,22 +40,23 @@ def counting(text: Sequence[int]) -> Candidates:
 def replay(draft_token: float = 0.02, prompt_token: float = 0.005) -> dict[Setting, list[TimedResponse]]:
     """Replay one response with these browser latencies, in seconds. Pass time does not depend on the row count."""
     target = load_verifier("tm-1:v=512,s=7")
-    terms = contract(tuple(range(PROMPT)), TOKENS, (target.offer.vocabulary_size, target.offer.vocabulary_digest))
-    forwards = Profile("verifier", "", {}, (Step(1, 1, 32, (FORWARD,) * 3, 1),), (Prefill(PROMPT, 0, (0.4,) * 3, 1),))
-    recording = Recording(target.files, target.offer, [terms], [tuple(range(PROMPT, PROMPT + TOKENS))], forwards)
-    tab, native = Engine(counting, Times([draft_token], [prompt_token])), Engine(counting, Times([0.008], [0.002]))
+    request = contract(tuple(range(PROMPT_TOKENS)), OUTPUT_TOKENS, (target.offer.vocabulary_size, target.offer.vocabulary_digest))
+    forwards = Profile("verifier", "", {}, (Step(1, 1, 32, (FORWARD_S,) * 3, 1),), (Prefill(PROMPT_TOKENS, 0, (0.4,) * 3, 1),))
+    recording = Recording(target.files, target.offer, [request], [tuple(range(PROMPT_TOKENS, PROMPT_TOKENS + OUTPUT_TOKENS))], forwards)
+    tab, native = Engine(draft_next_integer, Times([draft_token], [prompt_token])), Engine(draft_next_integer, Times([0.008], [0.002]))
     return replay_all(recording, tab, native, (5, 400), lambda stage, done, total: None)
 
 
 def speedups(**tab: float) -> dict[str, float]:
+    """Return the simulated speedup from a browser drafter, keyed by round-trip time in milliseconds."""
     return dict(report.summarize_replays(replay(**tab), (5, 400), [""])["speedup_apart"])
 
 
 def test_replays_use_the_measured_latencies() -> None:
     replays = replay()
-    assert all(answer.tokens == list(range(PROMPT, PROMPT + TOKENS)) for (answer,) in replays.values())
+    assert all(answer.tokens == list(range(PROMPT_TOKENS, PROMPT_TOKENS + OUTPUT_TOKENS)) for (answer,) in replays.values())
     found = report.summarize_replays(replays, (5, 400), [""])
-    assert found["replays"]["target_alone"]["ms_per_token"]["median"] == pytest.approx(1e3 * FORWARD, rel=0.02)
+    assert found["replays"]["target_alone"]["ms_per_token"]["median"] == pytest.approx(1e3 * FORWARD_S, rel=0.02)
     # No round can bring more than three drafts and the target's own token.
     assert 2 < found["speedup_apart"]["5"] <= 4 and 2 < found["tokens_per_round"]["5"] <= 4
     assert found["speedup_apart"]["400"] < found["speedup_apart"]["5"]
@@ -87,19 +88,19 @@ def test_missing_chromium_is_reported(monkeypatch: pytest.MonkeyPatch, capsys: p
     assert "needs a Chromium" in capsys.readouterr().err
 
 
-def tiny(folder: Path, seed: int = 0) -> str:
+def write_tiny_model(folder: Path, seed: int = 0) -> str:
     return str(write_folder(folder, seed, max_position_embeddings=1024, eos_token_id=None))
 
 
-def command(model: str, draft: str, *more: str) -> int:
-    few = ["--max-prompts", "1", "--max-tokens", "24", "--rtt", "5"]
-    return main(["bench", "phone", "--model", model, "--draft-model", draft, *few, *more])
+def run_benchmark(model: str, draft: str, *more: str) -> int:
+    short_run = ["--max-prompts", "1", "--max-tokens", "24", "--rtt", "5"]
+    return main(["bench", "phone", "--model", model, "--draft-model", draft, *short_run, *more])
 
 
-@NO_BROWSER
+@needs_chromium
 def test_a_real_tab_drafts_the_targets_own_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    model = tiny(tmp_path / "model")
-    assert command(model, model, "--json") == 0
+    model = write_tiny_model(tmp_path / "model")
+    assert run_benchmark(model, model, "--json") == 0
     found = json.loads(capsys.readouterr().out)
     assert found["identical"] and found["texts"]["replayed"] == {"answers": 4, "same_text": 4}
     assert all(found["texts"][name]["accepted"] > 0 for name in ("greedy", "sampled"))
@@ -108,26 +109,26 @@ def test_a_real_tab_drafts_the_targets_own_text(tmp_path: Path, capsys: pytest.C
     assert "Speedups are simulated" in report.phone_text(found)
 
 
-@NO_BROWSER
+@needs_chromium
 def test_benchmark_fails_on_mismatch_or_no_drafts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("dsdplab.bench._phone.decode_alone", lambda backend, terms: Alone((1, 2, 3), 0.0))
+    monkeypatch.setattr("dsdplab.bench._phone.decode_alone", lambda backend, request: Alone((1, 2, 3), 0.0))
     monkeypatch.setattr("dsdplab.bench._phone.live.LEADER", LeaderConfig(max_drafters=0))
-    model = tiny(tmp_path / "model")
-    assert command(model, model) == 1
+    model = write_tiny_model(tmp_path / "model")
+    assert run_benchmark(model, model) == 1
     stderr = capsys.readouterr().err
     assert "NOT THE SAME TEXT as the target alone: 1 of 1 sampled answers" in stderr
     assert "no draft of the tab was accepted in the greedy answers" in stderr
 
 
-@NO_BROWSER
+@needs_chromium
 def test_unsupported_draft_model_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    model, other = tiny(tmp_path / "model"), tiny(tmp_path / "other")
+    model, other = write_tiny_model(tmp_path / "model"), write_tiny_model(tmp_path / "other")
     words = tokenizer_json()["model"]
     words["vocab"]["x"] = words["vocab"].pop("!")
     write_tokenizer(Path(other), model=words)
-    assert command(model, other) == 2
+    assert run_benchmark(model, other) == 2
     assert "different vocabularies" in capsys.readouterr().err
-    assert command(model, model, "--max-tokens", "2000") == 2
+    assert run_benchmark(model, model, "--max-tokens", "2000") == 2
     assert "has a context of 1024 tokens" in capsys.readouterr().err

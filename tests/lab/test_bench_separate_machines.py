@@ -58,7 +58,7 @@ def plan(**more: object) -> Plan:
     return Plan(TARGET, (drafter(1, 0.95),), **{**defaults, **more})  # type: ignore[arg-type]
 
 
-def test_figures_come_by_distance_and_class() -> None:
+def test_results_are_grouped_by_rtt_and_prompt_class() -> None:
     found = bench_apart(plan(), PROMPTS, no_progress, clock=ticking_clock())
     json.dumps(found)
     assert found["identical"] and not differing(found)
@@ -76,10 +76,10 @@ def test_figures_come_by_distance_and_class() -> None:
 
 
 def test_output_mismatch_is_flagged(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    def another(*given: Any) -> list[tuple[int, ...]]:
+    def decode_with_wrong_token(*given: Any) -> list[tuple[int, ...]]:
         return [(*tokens[:-1], tokens[-1] ^ 1) for tokens in decode_side_by_side(*given)]
 
-    monkeypatch.setattr("dsdplab.bench._separate_machines.decode_side_by_side", another)
+    monkeypatch.setattr("dsdplab.bench._separate_machines.decode_side_by_side", decode_with_wrong_token)
     args = ["--model", TARGET, "--drafters", drafter(1), "--max-prompts", "2", "--max-tokens", "12"]
     assert main(["bench", "speed", "--apart", "--layers-times", "1", *args, "--json"]) == 1
     output = capsys.readouterr()
@@ -97,12 +97,12 @@ def test_report_weighs_classes_equally_and_has_sampled_and_history_runs() -> Non
     prompts = [*PROMPTS, Prompt("call", kind="tools"), Prompt("hello", kind="chat")]
     more = {"rtts": (0.5,), "temperature": 0.7, "earlier": (Prompt("before"),)}
     found = bench_apart(plan(**more), prompts, no_progress, clock=ticking_clock())
-    (greedy,), (sampled,), (remembering,) = (found[key] for key in ("cells", "cells_sampled", "cells_remembering"))
+    (greedy,), (sampled,), (with_history,) = (found[key] for key in ("cells", "cells_sampled", "cells_remembering"))
     classes = [greedy["speedup_by_class"][kind] for kind in ("words", "sums", "tools", "chat")]
     assert found["headline"]["speedup"] == pytest.approx(np.prod(classes) ** 0.25, abs=0.001)
     assert found["identical"] and found["headline"]["chat"] == classes[-1]
     assert sampled["temperature"] == 0.7 and sampled["tokens_per_round"] != greedy["tokens_per_round"]
-    assert (remembering["prompts"], remembering["earlier_tokens"]) == (1, 40)
+    assert (with_history["prompts"], with_history["earlier_tokens"]) == (1, 40)
     assert all(words in apart_text(found) for words in ("network is simulated", "T = 0.7", "remembering 40 tokens"))
 
 

@@ -35,9 +35,9 @@ def test_servers_take_turns_on_the_same_uncached_requests(urls, monkeypatch, cap
     sent = []
     ask = ChatConnection.ask
 
-    async def record(line, **fields):
-        sent.append((line._url.geturl(), json.dumps(fields["messages"])))
-        return await ask(line, **fields)
+    async def record(connection, **fields):
+        sent.append((connection._url.geturl(), json.dumps(fields["messages"])))
+        return await ask(connection, **fields)
 
     monkeypatch.setattr(ChatConnection, "ask", record)
     monkeypatch.setattr(_machine_load, "_other_seconds", lambda: 1000.0 * len(sent))  # The servers' own work.

@@ -20,24 +20,27 @@ pytestmark = pytest.mark.slow
 
 
 def test_each_stage_adds_compute_time_and_a_round_trip() -> None:
+    """Run 1 and 3 stages at 0 and 20 ms RTT, with 8 undrafted tokens as the baseline. Replace a stage at token 600."""
     plan = Plan(TARGET, (drafter(1, 0.95),), (1, 3), (0.0, 20.0), max_tokens=24, few=8, lost=(600,))
     found = json.loads(json.dumps(bench_split(plan, [Prompt("one"), Prompt("two")], lambda *_: None, ticking_clock())))
     assert found["identical_fraction"] == 1.0
     token_ms = {(cell["parts"], cell["rtt_ms"]): 1000 / cell["alone_tokens_per_s"]["median"] for cell in found["cells"]}
     assert token_ms[1, 20] == pytest.approx(token_ms[1, 0], abs=0.1), "nothing crosses a link"
+    # Each of the two extra stages adds a fixed node overhead, here converted to milliseconds.
     assert token_ms[3, 0] == pytest.approx(token_ms[1, 0] + 2000 * HOP, abs=0.1)
     assert token_ms[3, 20] == pytest.approx(token_ms[3, 0] + 40, abs=0.1)
     far = found["cells"][-1]
     assert far["drafted_tokens_per_s"]["median"] > 1.5 * far["alone_tokens_per_s"]["median"], (
         "drafts offset the latency"
     )
-    (lost,) = found["lost"]
+    (failover,) = found["lost"]
     # The replay has three chunks of at most 256 rows, and each takes as long as one forward pass.
-    assert lost["pause_s"] - lost["usual_s"] == pytest.approx(3 * HOP, abs=0.002)
+    assert failover["pause_s"] - failover["usual_s"] == pytest.approx(3 * HOP, abs=0.002)
     assert "2 of 2" in split_text(found) and "600" in split_text(found) and found["memory"] == []
 
 
-def test_all_layers_have_a_machine() -> None:
+def test_layers_are_split_evenly() -> None:
+    """Also checks the layer ranges from which the splits for 1, 2 and 3 machines can all be assembled."""
     assert cuts(24, 1) == [range(24)]
     assert cuts(16, 3) == [range(5), range(5, 11), range(11, 16)]
     assert pieces(24, [1, 2, 3]) == [range(8), range(8, 12), range(12, 16), range(16, 24)]

@@ -30,23 +30,24 @@ def test_each_question_has_a_grammar_and_a_seed(requests: list[Question]) -> Non
 
 @pytest.mark.model
 def test_responses_are_validated_against_schemas(requests: list[Question]) -> None:
-    legs = requests[0]
-    assert [legs.is_right(text) for text in ("3", "4", "three", "3 ", "")] == [True, False, False, True, False]
+    numeric = requests[0]
+    assert [numeric.is_right(text) for text in ("3", "4", "three", "3 ", "")] == [True, False, False, True, False]
     call = next(question for question in requests if question.kind == "tools")
     right = {"city": "Oslo", "number_of_days": 3, "temperature_unit": "celsius"}
     for arguments, valid in ((right, True), ({**right, "number_of_days": 99}, False), ({}, False)):
         assert call.is_right(json.dumps({"name": "get_weather_forecast", "arguments": arguments})) is valid
     assert not call.is_right(json.dumps({"name": "get_weather", "arguments": right}))
-    assert len(call.whole_schema["anyOf"]) == 4 and legs.whole_schema == legs.schema
+    assert len(call.whole_schema["anyOf"]) == 4 and numeric.whole_schema == numeric.schema
 
 
 def test_report_compares_with_llama_cpp() -> None:
-    alone = BaselineResponse((1, 2, 3), seconds=3.0, first=1.0)
-    way = Way("no drafter")
-    way.add(alone, Generation(tokens=[1, 2, 3], first=0.5, last=1.0, seconds=1.0))
+    """Three tokens in 1 s against llama.cpp's 2 s is a speedup of 2. There is none if llama.cpp did not run."""
+    target_only = BaselineResponse((1, 2, 3), seconds=3.0, first=1.0)
+    results = Way("no drafter")
+    results.add(target_only, Generation(tokens=[1, 2, 3], first=0.5, last=1.0, seconds=1.0))
     baseline = LlamaBaseline("an address")
     baseline.add(2.0, 3, right=True)
-    assert way.over(baseline) == 2.0 and way.over(LlamaBaseline(None)) is None
+    assert results.over(baseline) == 2.0 and results.over(LlamaBaseline(None)) is None
     assert baseline.document()["tokens_per_second"] == 1.5 and LlamaBaseline(None).document() == {
         "not_run": "--no-llamacpp"
     }

@@ -25,7 +25,7 @@ from tests.support.simulated_cluster import contract
 
 pytestmark = pytest.mark.slow
 
-DEVICE = "14,2,2.5"
+DEVICE = "14,2,2.5"  # milliseconds per forward pass, per extra row and per prefilled token
 
 
 class Clock:

@@ -25,6 +25,7 @@ NO_FAULTS = Bounds(crashes=0, drops=0, timeouts=0)
 
 
 def test_without_faults_every_order_of_events_leads_to_the_end():
+    """Every terminal state has a complete stream."""
     report = explore(NO_FAULTS)
     assert report.finished and not report.violations
     assert report.ends and report.complete == report.ends
@@ -50,6 +51,7 @@ def test_each_node_incarnation_generates_distinct_tokens():
 
 
 def test_node_copies_are_equal_and_independent():
+    """Two nodes restored from one snapshot have the same state fingerprint, until one of them takes a step."""
     search = Exploration(NO_FAULTS)
     search.run(max_states=500)
     freezer: Freezer = search.freezer
@@ -89,13 +91,13 @@ class StaleViewVoter(Voter):
 class RepliesFirst(Voter):
     """Replies before persisting (violates Q-10 or Q-20)."""
 
-    said: type = Vote
+    early_reply_type: type = Vote
 
     def handle(self, event: Any, now: float) -> list[Effect]:
         effects: list[Effect] = []
         for effect in super().handle(event, now):
             if isinstance(effect, Persist):
-                early = [e for e in effect.then if isinstance(e, Send) and type(e.message) is self.said]
+                early = [e for e in effect.then if isinstance(e, Send) and type(e.message) is self.early_reply_type]
                 effects += early
                 effect = Persist(effect.record, tuple(e for e in effect.then if e not in early))
             effects.append(effect)
@@ -103,11 +105,11 @@ class RepliesFirst(Voter):
 
 
 class VotesFirst(RepliesFirst):
-    said = Vote
+    early_reply_type = Vote
 
 
 class PromisesFirst(RepliesFirst):
-    said = Enlisted
+    early_reply_type = Enlisted
 
 
 def adopt_the_worst(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,9 +118,9 @@ def adopt_the_worst(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def worst(self: Ballot, chain: Any) -> int | None:
         reports = {member.node_id: member.report for member in self.enlisted}
-        least = min(reports.values(), key=lambda report: (report.view, report.height))
+        worst_report = min(reports.values(), key=lambda report: (report.view, report.height))
         for member in self.enlisted:
-            member.report = least
+            member.report = worst_report
         try:
             return adopt(self, chain)
         finally:
@@ -134,6 +136,7 @@ def count_one_vote(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 InjectedBug = type[Voter] | Callable[[pytest.MonkeyPatch], None]
+# (bug, search bounds that expose it, invariants that it may violate)
 BUGS: list[tuple[InjectedBug, Bounds, set[str]]] = [
     (VotesFirst, NO_FAULTS, {"stored-first"}),
     (PromisesFirst, NO_FAULTS, {"stored-first"}),

@@ -1,4 +1,4 @@
-"""The distillation tools: prompts, writing text, shortlist, training, file format, and the shipped draft."""
+"""The distillation tools: prompts, training data, vocabulary shortlist, training, file format and shipped draft."""
 
 from __future__ import annotations
 
@@ -63,18 +63,25 @@ def target(tmp_path_factory):
     return path
 
 
-TRUNK = 2
-LIMITS = Limits(answer=12, turn=8, prompt=24)
+SHARED_LAYERS = 2  # leading layers that the draft model takes unchanged from the target
+LIMITS = Limits(answer=12, turn=8, prompt=24)  # maximum tokens per response, generated user turn and prompt
 
 
-def student_of(target, layers=(2, 3)):
-    embedding, state = initial_state(target, TRUNK, list(layers))
-    student = Student(draft_config(target, TRUNK + len(layers)), TRUNK)
+def make_student(target, layers=(2, 3)):
+    embedding, state = initial_state(target, SHARED_LAYERS, list(layers))
+    student = Student(draft_config(target, SHARED_LAYERS + len(layers)), SHARED_LAYERS)
     student.load_own(state)
     return student, embedding
 
 
-def writer_of(target, headers=(), lanes=3, rows=7, stop=2, taps=(TRUNK,), limits=LIMITS, **more):
+def make_generator(target, headers=(), lanes=3, rows=7, stop=2, taps=(SHARED_LAYERS,), limits=LIMITS, **more):
+    """Return a generator of training data: the target's responses, with their hidden states.
+
+    :param headers: prompt prefixes that are computed once.
+    :param lanes: concurrent sequences.
+    :param rows: maximum tokens per forward pass.
+    :param taps: layer counts after which hidden states are captured.
+    """
     weights = read_weights(target)
     model = Llama(read_config(target), weights, Writer.slots(headers, limits, lanes), limits.total)
     head = Head(model, model.head_weight(weights))
@@ -89,16 +96,16 @@ def random_jobs(count, seed, temperature=1.0):
     ]
 
 
-def shards_of(target, folder, seed=3):
+def write_shards(target, folder, seed=3):
     """Two shards of the target's own text: one to train on, one held out."""
     folder.mkdir(exist_ok=True)
-    for n, rows in shards(writer_of(target).write(iter(random_jobs(12, seed))), set(), 6, 12):
-        save_shard(folder / f"shard-{n:05d}.safetensors", rows, [TRUNK])
+    for n, rows in shards(make_generator(target).write(iter(random_jobs(12, seed))), set(), 6, 12):
+        save_shard(folder / f"shard-{n:05d}.safetensors", rows, [SHARED_LAYERS])
 
 
-def rows_of(target, folder, **more):
-    shards_of(target, folder)
-    rows = Rows([folder], TRUNK, 2, **more)
+def make_dataset(target, folder, **more):
+    write_shards(target, folder)
+    rows = Rows([folder], SHARED_LAYERS, 2, **more)
     rows.refresh()
     return rows
 
@@ -202,7 +209,7 @@ def test_tapped_hidden_states_match_full_and_truncated_models(target):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("taps", [[2, 2], [0], [4], [3, 1]])
-def test_taps_must_ascend_inside_the_model(target, taps):
+def test_captured_layers_must_ascend_inside_the_model(target, taps):
     with pytest.raises(ValueError, match="must ascend"):
         Tapped(Llama(read_config(target), read_weights(target), 8, 8), taps, 5)
 
@@ -210,31 +217,31 @@ def test_taps_must_ascend_inside_the_model(target, taps):
 @pytest.mark.slow
 def test_rows_are_batch_invariant(target):
     jobs = random_jobs(9, 1, 0.0) + [replace(job, key=job.key + 9) for job in random_jobs(9, 2)]
-    together = {job.key: row for job, row in writer_of(target, headers=[[5, 6]]).write(iter(jobs))}
-    assert sorted(together) == list(range(18))
+    batched = {job.key: row for job, row in make_generator(target, headers=[[5, 6]]).write(iter(jobs))}
+    assert sorted(batched) == list(range(18))
     for job in jobs:
-        ((_, alone),) = writer_of(target, lanes=1, rows=2).write(iter([job]))
-        row = together[job.key]
-        assert row.tokens.tolist() == alone.tokens.tolist() and row.prompt == len(job.ids)
-        assert np.array_equal(row.hidden, alone.hidden) and np.array_equal(row.taps, alone.taps)
+        ((_, unbatched),) = make_generator(target, lanes=1, rows=2).write(iter([job]))
+        row = batched[job.key]
+        assert row.tokens.tolist() == unbatched.tokens.tolist() and row.prompt == len(job.ids)
+        assert np.array_equal(row.hidden, unbatched.hidden) and np.array_equal(row.taps, unbatched.taps)
 
 
 def test_greedy_rows_agree_with_transformers_and_end_at_the_stop_token(target):
     from transformers import LlamaForCausalLM
 
     reference = LlamaForCausalLM.from_pretrained(target, dtype=torch.float32).eval()
-    free = {job.key: row for job, row in writer_of(target, stop=-1).write(iter(random_jobs(5, 4, 0.0)))}
+    free = {job.key: row for job, row in make_generator(target, stop=-1).write(iter(random_jobs(5, 4, 0.0)))}
     for row in free.values():
         tokens = torch.from_numpy(row.tokens).long()
         with torch.no_grad():
             out = reference.model(tokens[None], output_hidden_states=True)
             best = reference.lm_head(out.last_hidden_state[0, row.prompt - 1 : -1]).argmax(-1)
         assert np.allclose(out.last_hidden_state[0, :-1], row.hidden[:-1], atol=2e-1)
-        assert np.allclose(out.hidden_states[TRUNK][0, :-1], row.taps[0, :-1], atol=2e-1, rtol=1e-2)
+        assert np.allclose(out.hidden_states[SHARED_LAYERS][0, :-1], row.taps[0, :-1], atol=2e-1, rtol=1e-2)
         assert best.tolist() == row.tokens[row.prompt :].tolist()
         assert len(row.tokens) - row.prompt == LIMITS.answer
     stop = int(free[0].tokens[-4])
-    for job, row in writer_of(target, stop=stop).write(iter(random_jobs(5, 4, 0.0))):
+    for job, row in make_generator(target, stop=stop).write(iter(random_jobs(5, 4, 0.0))):
         assert row.tokens.tolist() == free[job.key].tokens.tolist()[: len(row.tokens)]
         assert stop not in row.tokens[row.prompt : -1]
         assert row.tokens[-1] == stop or len(row.tokens) == len(free[job.key].tokens)
@@ -250,7 +257,7 @@ def test_generated_user_turns_are_answered_or_dropped(target):
         return len(turn) % 2 == 0
 
     kept = 0
-    for _, row in writer_of(target, [[5, 6]], stop=2, limits=limits, keep_turn=even).write(iter(jobs)):
+    for _, row in make_generator(target, [[5, 6]], stop=2, limits=limits, keep_turn=even).write(iter(jobs)):
         if row is not None:
             kept += 1
             turn = row.tokens[2 : row.prompt - 3].tolist()
@@ -260,9 +267,9 @@ def test_generated_user_turns_are_answered_or_dropped(target):
 
 
 @pytest.mark.slow
-def test_a_writer_refuses_what_does_not_fit(target):
+def test_generator_rejects_long_prompts_and_small_caches(target):
     with pytest.raises(ValueError, match="must have 1 to 24"):
-        list(writer_of(target).write(iter([Job(0, [5] * 25)])))
+        list(make_generator(target).write(iter([Job(0, [5] * 25)])))
     model = Llama(read_config(target), read_weights(target), 10, 36)
     with pytest.raises(ValueError, match="need 36 cache slots"):
         Writer(Tapped(model, [1], 4), Head(model, model.embedding), 2, [7], [], LIMITS, lanes=1)
@@ -288,7 +295,7 @@ def test_shortlist_takes_the_most_frequent_and_sorts_them():
 
 
 def test_rows_separate_shards_and_mark_responses(target, tmp_path):
-    rows, held = rows_of(target, tmp_path), Rows([tmp_path], TRUNK, 2, held=True)
+    rows, held = make_dataset(target, tmp_path), Rows([tmp_path], SHARED_LAYERS, 2, held=True)
     assert rows.refresh() == held.refresh() == 6, "a shard is read once"
     assert rows.answer_tokens() == sum(len(r.tokens) - r.prompt for r in rows.rows)
     batch = next(rows.epoch(random.Random(0), 10_000))
@@ -301,8 +308,8 @@ def test_rows_separate_shards_and_mark_responses(target, tmp_path):
         assert torch.equal(batch.hidden[b, :n], row.hidden[:-1].float())
 
 
-def test_shards_without_the_trunks_tap_are_named(target, tmp_path):
-    shards_of(target, tmp_path)
+def test_shard_without_the_needed_hidden_states_is_reported(target, tmp_path):
+    write_shards(target, tmp_path)
     with pytest.raises(ValueError, match=r"shard-00001\.safetensors has no tap3"):
         Rows([tmp_path], 3, 2).refresh()
 
@@ -310,10 +317,10 @@ def test_shards_without_the_trunks_tap_are_named(target, tmp_path):
 @pytest.mark.slow
 def test_training_lowers_the_loss_and_the_average_follows(target, tmp_path):
     torch.manual_seed(0)
-    student, embedding = student_of(target, layers=(0, 1))
+    student, embedding = make_student(target, layers=(0, 1))
     plan = Plan(steps=40, rate=5e-3, warm=2, round_from=0.5)
     trainer = Trainer(student, embedding[:48], plan)
-    batch = next(rows_of(target, tmp_path).epoch(random.Random(1), 400))
+    batch = next(make_dataset(target, tmp_path).epoch(random.Random(1), 400))
     before = {n: t.clone() for n, t in student.own_state().items()}
     parts = [trainer.train_step(batch, n / 40) for n in range(40)]
     assert parts[-1]["soft"] < 0.8 * parts[0]["soft"]
@@ -321,7 +328,7 @@ def test_training_lowers_the_loss_and_the_average_follows(target, tmp_path):
     for n, t in student.own_state().items():
         assert not torch.equal(before[n], t), n
         assert not torch.equal(trainer.average[n], t), n
-    name = f"model.layers.{TRUNK}.mlp.up_proj.weight"
+    name = f"model.layers.{SHARED_LAYERS}.mlp.up_proj.weight"
     assert torch.equal(averaged(trainer).own_state()[name], rounded(trainer.average[name]))
 
 
@@ -339,7 +346,7 @@ def test_rounding_is_what_the_engine_computes_with():
 
 
 def test_served_weights_restores_full_precision_on_exit(target):
-    student, _ = student_of(target)
+    student, _ = make_student(target)
     before = [p.data.clone() for p in student.matrices()]
     with served_weights(student):
         assert all(torch.equal(p.data, rounded(b)) for p, b in zip(student.matrices(), before))
@@ -358,16 +365,17 @@ def test_rate_warms_up_then_falls():
 
 
 def test_walk_counts_rounds():
+    """Simulate rounds of up to four drafts. Results are (drafted, accepted, rounds)."""
     agree = [True, True, True, False, True, True, False, True]
-    sure = [True] * 8
+    confident = [True] * 8
     # From 1: drafts 2 and 3 right, 4th wrong -> 2 of 4; the target adds index 3. From 4: 2 of 4; from 7: 1 of 1.
-    assert walk(agree, sure, 4) == (9, 5, 3)
+    assert walk(agree, confident, 4) == (9, 5, 3)
     assert walk(agree, [False] * 8, 4) == (0, 0, 7)
-    assert walk([True], sure, 4) == (0, 0, 0)
+    assert walk([True], confident, 4) == (0, 0, 0)
 
 
 def test_measure_counts_ranks_and_rounds(target, tmp_path):
-    row = rows_of(target, tmp_path).rows[0]
+    row = make_dataset(target, tmp_path).rows[0]
     answer = row.tokens[row.prompt :].numpy()
     best = np.stack([answer, answer + 1, answer + 2], 1)
     best[0] = best[0][[1, 0, 2]]
@@ -377,7 +385,7 @@ def test_measure_counts_ranks_and_rounds(target, tmp_path):
     assert result["w4@0.0"]["acceptance"] == 1.0 and result["w8@0.5"]["drafted"] == 0
 
 
-class Successor:
+class NextIdDrafter:
     """A drafter that expects every token to be followed by the next higher id, over even ids or over all."""
 
     def __init__(self, ids):
@@ -398,7 +406,7 @@ class Successor:
 @pytest.mark.parametrize("ids", [None, np.arange(0, VOCAB, 2, dtype=np.int32)])
 def test_served_drafts_cover_every_response_token(ids):
     row = TrainingRow(torch.tensor([9, 3, 4, 5, 6, 9]), torch.zeros(6, 1), torch.zeros(6, 1), 2)
-    draft = Successor(ids)
+    draft = NextIdDrafter(ids)
     (prediction,) = served_guesses(draft, [row])
     (request,) = draft.seen
     assert (request.prefix, request.tokens) == ([9, 3], [4, 5, 6])
@@ -414,20 +422,20 @@ def test_served_drafts_cover_every_response_token(ids):
 
 
 def test_milliseconds_drafts_a_chain_of_its_own_choices():
-    draft = Successor(None)
+    draft = NextIdDrafter(None)
     assert milliseconds(draft, [3, 4], 5) > 0
     assert [r.tokens for r in draft.seen][-1] == [5, 6, 7, 8, 9]
     assert all(r.nodes == [len(r.tokens)] for r in draft.seen) and draft.released == ["timing"]
 
 
 def test_a_draft_of_all_the_targets_layers_is_always_right(target, tmp_path):
-    student, embedding = student_of(target)
+    student, embedding = make_student(target)
     ids = torch.arange(VOCAB)
-    rows_of(target, tmp_path)
+    make_dataset(target, tmp_path)
     limits = replace(LIMITS, answer=10)
-    greedy = [row for _, row in writer_of(target, limits=limits, stop=-1).write(iter(random_jobs(4, 8, 0.0)))]
-    save_shard(tmp_path / "shard-00020.safetensors", greedy, [TRUNK])
-    held = Rows([tmp_path], TRUNK, 2, held=True)
+    greedy = [row for _, row in make_generator(target, limits=limits, stop=-1).write(iter(random_jobs(4, 8, 0.0)))]
+    save_shard(tmp_path / "shard-00020.safetensors", greedy, [SHARED_LAYERS])
+    held = Rows([tmp_path], SHARED_LAYERS, 2, held=True)
     held.refresh()
     rows = held.rows[-4:]
     result = measure(rows, student_guesses(student.eval(), embedding, ids, rows))
@@ -439,23 +447,23 @@ def test_a_draft_of_all_the_targets_layers_is_always_right(target, tmp_path):
 
 
 def save_student(target, directory):
-    student, embedding = student_of(target)
+    student, embedding = make_student(target)
     short = torch.arange(0, VOCAB, 2)
-    save_draft(directory, student.config, TRUNK, student.own_state(), short, "T", "00" * 32)
+    save_draft(directory, student.config, SHARED_LAYERS, student.own_state(), short, "T", "00" * 32)
     return student, embedding, short
 
 
 def test_a_draft_survives_saving_and_loading(target, tmp_path):
     student, _, short = save_student(target, tmp_path)
     config, state, shortlist = load_draft(tmp_path)
-    shared = shared_names(config, TRUNK)
+    shared = shared_names(config, SHARED_LAYERS)
     assert config["dsdp_draft"] == {
         "format": 1, "target": "T", "target_sha256": "00" * 32, "shared": shared, "shortlist": VOCAB // 2,
     }  # fmt: skip
-    assert shared[0] == EMBEDDING and len(shared) == 1 + 9 * TRUNK and trunk_of(config) == TRUNK
-    assert config["tie_word_embeddings"] is True and config["num_hidden_layers"] == TRUNK + 2
+    assert shared[0] == EMBEDDING and len(shared) == 1 + 9 * SHARED_LAYERS and trunk_of(config) == SHARED_LAYERS
+    assert config["tie_word_embeddings"] is True and config["num_hidden_layers"] == SHARED_LAYERS + 2
     assert shortlist.tolist() == short.tolist()
-    other = Student(config, TRUNK)
+    other = Student(config, SHARED_LAYERS)
     other.load_own({n: t.float() for n, t in state.items()})
     for n, t in student.own_state().items():
         assert torch.equal(t.bfloat16().float(), other.own_state()[n])

@@ -45,7 +45,7 @@ class Node:
     def __init__(self, world):
         self.world, self.results, self.owed = world, [], 0.0
 
-    def _computed(self, life, done):
+    def _computed(self, incarnation, done):
         self.results.append((self.world.now, done.result.seconds))
 
 
@@ -89,14 +89,15 @@ def test_no_slowdown_without_contention():
 def test_slowdown_scales_with_memory_traffic():
     world, machine = World(), SharedMachine()
     nodes = [Node(world), Node(world)]
-    for node, reads in zip(nodes, (0.25, 1.0)):
-        machine.begin(_Job(node, Computed((Role.DRAFTER, 1), DraftDone((), 1.0)), 0, 1.0, 1.0, 0.0, 2.0, reads))
+    for node, memory_share in zip(nodes, (0.25, 1.0)):
+        machine.begin(_Job(node, Computed((Role.DRAFTER, 1), DraftDone((), 1.0)), 0, 1.0, 1.0, 0.0, 2.0, memory_share))
     world.run()
     # The second goes on 1.25 times as slowly for 1.25 s; the first, half as fast, has 0.375 s left by then.
     assert [node.results[0][0] for node in nodes] == [pytest.approx(1.625), pytest.approx(1.25)]
 
 
 def test_a_prompt_reads_the_weights_once_and_computes():
+    """Check (slowdown under contention, share of time spent reading weights) for a prefill and a decode step."""
     steps, contended = (step(3, 1, 128, 0.02),), (step(3, 1, 128, 0.03),)
     table = Table(Profile("verifier", "m", {}, steps, (Prefill(64, 0, (0.1, 0.1, 0.1), 3),), {}, "d", contended))
     device = SharedDevice(table, table)
@@ -116,7 +117,7 @@ def test_message_cost_is_charged_at_job_end():
     world, machine, node = World(), SharedMachine(), Node(World())
     node.world = world
     machine.begin(_Job(node, Computed((Role.DRAFTER, 1), DraftDone((), 2.0)), 0, 2.0, 2.0, 0.0, 1.0))
-    world.at(1.0, lambda: setattr(node, "owed", 0.5))
+    world.at(1.0, lambda: setattr(node, "owed", 0.5))  # seconds of message handling, not yet charged
     world.run()
     assert node.results == [(pytest.approx(2.5), pytest.approx(2.5))] and node.owed == 0.0
 
@@ -127,7 +128,7 @@ def test_relaying_delays_jobs_without_a_free_core():
         nodes = [Node(world), Node(world)]
         for node, work in zip(nodes, (2.0, 4.0)):
             machine.begin(_Job(node, Computed((Role.DRAFTER, 1), DraftDone((), work)), 0, work, work, 0.0, 1.0))
-        world.at(1.0, machine.passed)
+        world.at(1.0, machine.passed)  # A message is relayed while both jobs run.
         world.at(3.0, machine.passed)  # one of two computes: the other core is free
         world.run()
         assert [node.results[0][0] for node in nodes] == [pytest.approx(2.0 + late), pytest.approx(4.0 + late)]
@@ -296,6 +297,7 @@ def test_contention_costs_time(folder):
 
 
 def run_of(*decodes, seconds=2.0):
+    """Return a run with one 11-token request for each decode time, in seconds."""
     return Run(tuple(Request(n, 11, 0.5, decode, 4) for n, decode in enumerate(decodes)), seconds)
 
 
@@ -316,8 +318,8 @@ def test_live_runs_come_back_as_they_were_saved(tmp_path):
     path = tmp_path / LIVE_FILE
     cells = [Cell(0.04, 4, [run_of(1.0), run_of(2.0)])]
     save_live(path, {**METADATA, "repeat": 2}, cells)
-    about, loaded = load_live(path)
-    assert about["base_rtt"] == 0.001 and about["repeat"] == 2
+    metadata, loaded = load_live(path)
+    assert metadata["base_rtt"] == 0.001 and metadata["repeat"] == 2
     assert (loaded[0].rtt, loaded[0].sessions, loaded[0].live) == (0.04, 4, cells[0].live)
 
 

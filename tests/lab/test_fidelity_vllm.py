@@ -24,9 +24,9 @@ from dsdplab.profile.record import ABSENT, StreamRecord, write_records
 from reference_nodes.cli.main import main
 from tests.support.vllm_stubs import Engine32, config, install_stubs, params, write_tokenizer
 
-FORWARD, DRAFT, PROMPT = 0.030, 0.004, 0.1
+FORWARD_S, DRAFT_S, PREFILL_S = 0.030, 0.004, 0.1
 """Seconds per vLLM step (with or without drafts), per draft token, and added to a step by a prefill."""
-TOKENS, DRAFTS = 20, 4
+TOKENS, DRAFTS_PER_STEP = 20, 4
 
 
 def constant_deciles(seconds: float) -> tuple[float, float, float]:
@@ -38,11 +38,11 @@ def folder(tmp_path: Path) -> Callable[..., Path]:
     """Write the files of a synthetic model pair. The drafter misses once every ``wrong`` tokens."""
 
     def write(wrong: int = 0, streams: int = 2) -> Path:
-        step = Step(1, 1, 64, constant_deciles(FORWARD), 9)
-        Profile("verifier", "t", {}, (step,), (Prefill(29, 0, constant_deciles(PROMPT), 9),)).save(
+        step = Step(1, 1, 64, constant_deciles(FORWARD_S), 9)
+        Profile("verifier", "t", {}, (step,), (Prefill(29, 0, constant_deciles(PREFILL_S), 9),)).save(
             tmp_path / VERIFIER_FILE
         )
-        steps = tuple(Step(rows, 1, 64, constant_deciles(rows * DRAFT), 9) for rows in (1, 2))
+        steps = tuple(Step(rows, 1, 64, constant_deciles(rows * DRAFT_S), 9) for rows in (1, 2))
         Profile("drafter", "d", {}, steps, ()).save(tmp_path / DRAFTER_FILE)
         ranks = tuple(ABSENT if wrong and at % wrong == wrong - 1 else 0 for at in range(TOKENS))
         line = StreamRecord(1, "t", "d", 0.0, 30, TOKENS, 3, ranks, ((1, 200, 220),) * TOKENS)
@@ -67,50 +67,50 @@ def folder(tmp_path: Path) -> Callable[..., Path]:
     ],
 )
 def test_forwards_take_the_drafts_that_are_there(folder: Callable[..., Path], rtt: float, forwards: int) -> None:
-    run = predict_engine(Setting(folder(), 0.0, drafts=DRAFTS), rtt, 1, 1)
+    run = predict_engine(Setting(folder(), 0.0, drafts=DRAFTS_PER_STEP), rtt, 1, 1)
     assert [request.number for request in run.requests] == [0, 1]
     for request in run.requests:
         assert (request.tokens, request.rounds) == (TOKENS, forwards)
-        assert request.first == pytest.approx(PROMPT + FORWARD)
-        assert request.decode == pytest.approx((forwards - 1) * FORWARD)
-    assert run.seconds == pytest.approx(2 * (PROMPT + forwards * FORWARD))
+        assert request.first == pytest.approx(PREFILL_S + FORWARD_S)
+        assert request.decode == pytest.approx((forwards - 1) * FORWARD_S)
+    assert run.seconds == pytest.approx(2 * (PREFILL_S + forwards * FORWARD_S))
 
 
 def test_wrong_draft_ends_acceptance(folder: Callable[..., Path]) -> None:
     # Tokens 4, 8, 12, ... are never drafted. The drafter restarts one pass after each miss, so that pass has no drafts
     # and yields one token. The next pass yields the rest of the four.
-    run = predict_engine(Setting(folder(wrong=4), 0.0, drafts=DRAFTS), 0.0, 1, 1)
+    run = predict_engine(Setting(folder(wrong=4), 0.0, drafts=DRAFTS_PER_STEP), 0.0, 1, 1)
     assert [request.rounds for request in run.requests] == [1 + 1 + 1 + 4 * 2] * 2
 
 
 def test_without_a_drafter_in_time_each_forward_brings_a_token(folder: Callable[..., Path]) -> None:
-    run = predict_engine(Setting(folder(), 0.0, drafts=DRAFTS), 2.0, 1, 1)
+    run = predict_engine(Setting(folder(), 0.0, drafts=DRAFTS_PER_STEP), 2.0, 1, 1)
     assert [request.rounds for request in run.requests] == [TOKENS] * 2
 
 
 def test_requests_share_forwards(folder: Callable[..., Path]) -> None:
-    run = predict_engine(Setting(folder(streams=3), 0.0, drafts=DRAFTS), 0.0, 2, 1)
+    run = predict_engine(Setting(folder(streams=3), 0.0, drafts=DRAFTS_PER_STEP), 0.0, 2, 1)
     assert [request.number for request in run.requests] == [0, 1, 2]
-    together, _, alone = run.requests
-    assert together.first == pytest.approx(59 / 29 * PROMPT + FORWARD)  # two prompts of 30, and one row is the step's
-    assert alone.first == pytest.approx(PROMPT + FORWARD)
-    assert run.seconds == pytest.approx(together.first + together.decode + alone.first + alone.decode)
+    batched, _, unbatched = run.requests
+    assert batched.first == pytest.approx(59 / 29 * PREFILL_S + FORWARD_S)  # 2 x 30 tokens, less the step's row
+    assert unbatched.first == pytest.approx(PREFILL_S + FORWARD_S)
+    assert run.seconds == pytest.approx(batched.first + batched.decode + unbatched.first + unbatched.decode)
 
 
 def test_drafts_batched_with_a_prompt_cost_prefill_rate(folder: Callable[..., Path]) -> None:
     where = folder()
     short, long = (StreamRecord(1, "t", "d", 0.0, 30, n, 3, (0,) * n, ((1, 200, 220),) * n) for n in (7, 40))
     write_records(where / RECORD_FILE, [short, long, short])
-    *_, late = predict_engine(Setting(where, 0.0, drafts=DRAFTS), 0.0, 2, 1).requests
-    assert late.first == pytest.approx(FORWARD + (29 + 1 + DRAFTS) / 29 * PROMPT)
+    *_, late = predict_engine(Setting(where, 0.0, drafts=DRAFTS_PER_STEP), 0.0, 2, 1).requests
+    assert late.first == pytest.approx(FORWARD_S + (29 + 1 + DRAFTS_PER_STEP) / 29 * PREFILL_S)
 
 
 def test_the_same_files_give_the_same_report(folder: Callable[..., Path], capsys: pytest.CaptureFixture[str]) -> None:
     where = folder()
-    predicted = predict_engine(Setting(where, 0.0, drafts=DRAFTS), 0.06, 1, 0)
+    predicted = predict_engine(Setting(where, 0.0, drafts=DRAFTS_PER_STEP), 0.06, 1, 0)
     slower = [Request(each.number, each.tokens, each.first * 2, each.decode, 10) for each in predicted.requests]
-    about = {"engine": "vLLM 0.32.0", "drafts_per_step": DRAFTS, "base_rtt": 0.0, "passing": 0.0, "cores": 2}
-    save_live(where / LIVE_FILE, about, [Cell(0.06, 1, [Run(tuple(slower), predicted.seconds)])])
+    metadata = {"engine": "vLLM 0.32.0", "drafts_per_step": DRAFTS_PER_STEP, "base_rtt": 0.0, "passing": 0.0, "cores": 2}
+    save_live(where / LIVE_FILE, metadata, [Cell(0.06, 1, [Run(tuple(slower), predicted.seconds)])])
     found = predict_all(where)
     (cell,) = found["cells"]
     assert (cell["tpot_error"], cell["throughput_error"], cell["ttft_error"]) == (0.0, 0.0, -0.5)
@@ -185,7 +185,7 @@ def test_engine_steps_implement_the_profile_interface() -> None:
 
 
 def test_a_slow_step_counts() -> None:
-    engine = SimpleNamespace(say=lambda *_, **terms: {"paces": [9.0, 0.07] + [0.01] * (terms["max_tokens"] - 2)})
+    engine = SimpleNamespace(say=lambda *_, **options: {"paces": [9.0, 0.07] + [0.01] * (options["max_tokens"] - 2)})
     assert EngineStepper(engine, "m", [1]).step(1, 1, 64) == pytest.approx(0.02)  # type: ignore[arg-type]
 
 
@@ -210,7 +210,7 @@ def test_synthetic_drafts_are_opt_in(tmp_path: Path, monkeypatch: pytest.MonkeyP
     with install_stubs(monkeypatch):
         from dsdplab.bench._vllm_synthetic import Proposer
 
-        proposer = Proposer(config(write_tokenizer(tmp_path), DRAFTS, {"peers": ["127.0.0.1:1"], "max_drafters": 0}))
+        proposer = Proposer(config(write_tokenizer(tmp_path), DRAFTS_PER_STEP, {"peers": ["127.0.0.1:1"], "max_drafters": 0}))
         engine = Engine32(proposer, [1, 2, 3])
         assert engine.step([5]) == []
         engine.request.sampling_params = params(extra_args={"made_up": [3]})
@@ -252,7 +252,7 @@ class MockVllm:
     def wait(self) -> MockVllm:
         return self
 
-    def say(self, prompts: list[Any], max_tokens: int, clients: int = 1, **terms: Any) -> dict[str, Any]:
+    def say(self, prompts: list[Any], max_tokens: int, clients: int = 1, **options: Any) -> dict[str, Any]:
         times = [0.01, 0.01 * max_tokens, max_tokens]
         seconds = 0.01 * max_tokens * len(prompts) / clients
         tokens, paces = [[7] * max_tokens for _ in prompts], [0.01] * max_tokens

@@ -28,6 +28,7 @@ REQUESTS = [Request(tokens=32)] * 6
 
 
 def times(machines, requests=REQUESTS, seed=0, verifier=None):
+    """Return the seconds that each response takes, and check its tokens."""
     network = HomeNetwork(machines, seed, verifier)
     seconds = [network.ask(request) for request in requests]
     for number, (request, text) in enumerate(zip(requests, network.texts)):
@@ -43,7 +44,9 @@ def verifier_of(network, request):
     return rounds.index(max(rounds))
 
 
-SECOND = {
+# (machine, minimum speedup from adding it). A machine's first arguments are relative speed and RTT in seconds.
+# Each load change is (response index, seconds into that response, CPU share left).
+SECOND_MACHINE_CASES = {
     "equal": (Machine(rtt=0.0005), 1.05),
     "twice as fast": (Machine(2.0, 0.0005), 1.8),
     "faster, but distant": (Machine(1.4, 0.25), 0.97),
@@ -53,9 +56,9 @@ SECOND = {
 }
 
 
-@pytest.mark.parametrize("name", SECOND)
+@pytest.mark.parametrize("name", SECOND_MACHINE_CASES)
 def test_a_second_machine(name):
-    second, min_speedup = SECOND[name]
+    second, min_speedup = SECOND_MACHINE_CASES[name]
     assert sum(times([FIRST])) / sum(times([FIRST, second])) >= min_speedup
 
 
@@ -88,6 +91,7 @@ def test_drafting_returns_to_a_machine_that_recovers(busy_from):
 
 @pytest.mark.parametrize("speeds", [(1.0, 0.11), (0.11, 1.0)], ids=["other", "own"])
 def test_a_slow_machine_only_stands_by(speeds):
+    """The slow machine runs no more passes than one speed probe takes."""
     network = HomeNetwork([Machine(speed) for speed in speeds])
     network.wait(30.0)
     counters = network.verifiers[speeds.index(0.11)].counters
@@ -97,6 +101,7 @@ def test_a_slow_machine_only_stands_by(speeds):
 
 
 def test_load_from_another_leader_diverts_a_session():
+    """The leader's local verifier reports two running sessions, so the request goes to the other machine."""
     network = HomeNetwork([FIRST, Machine()])
     network.wait(20.0)
     on_capacity(network.leader, LOCAL_NEAR, Capacity(role=int(Role.VERIFIER), sessions=2, room=6), network.now)

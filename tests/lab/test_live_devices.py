@@ -29,18 +29,18 @@ from tests.support.tiny_llama import SMALL, write_model
 
 pytestmark = pytest.mark.slow
 
-FORWARD = 0.01
+FORWARD_S = 0.01
 """Seconds per forward pass."""
 
 
 def ticking_clock() -> Callable[[], float]:
-    """Return a clock that advances by :data:`FORWARD` on each call."""
+    """Return a clock that advances by :data:`FORWARD_S` on each call."""
     ticks = count()
-    return lambda: next(ticks) * FORWARD
+    return lambda: next(ticks) * FORWARD_S
 
 
-def live(**changes: Any) -> dict[str, Any]:
-    """The small scenario with TM-1 on both devices."""
+def live_scenario(**changes: Any) -> dict[str, Any]:
+    """The small scenario with the deterministic test model on both devices."""
     gpu = {"kind": "live", "model": TARGET, "overhead": 0.0, "per_session": 0.0, "per_message": 0.0}
     cpu = gpu | {"model": drafter(1, 0.9), "scale": 0.1}
     table = small(device={"gpu": gpu, "cpu": cpu}, duration=3.0)
@@ -52,21 +52,21 @@ def live(**changes: Any) -> dict[str, Any]:
 
 
 def test_clock_advances_by_real_forward_times() -> None:
-    alone = {"kind": "closed", "clients": 1, "prompt": 1, "output": 20}
+    single_client = {"kind": "closed", "clients": 1, "prompt": 1, "output": 20}
     rows: list[Any] = []
     report = run(
-        parse(live(workload=alone, drafting={"drafters": 0})), on_row=rows.append, models=LiveModels(ticking_clock())
+        parse(live_scenario(workload=single_client, drafting={"drafters": 0})), on_row=rows.append, models=LiveModels(ticking_clock())
     )
     # One forward pass per token plus one round trip. One-token prompts need no prefill.
     first = rows[0]
     assert (first.status, first.tokens, first.rounds) == ("done", 20, 20)
-    assert first.tpot == pytest.approx(FORWARD)
-    assert first.ttft == pytest.approx(FORWARD + 0.01)
+    assert first.tpot == pytest.approx(FORWARD_S)
+    assert first.ttft == pytest.approx(FORWARD_S + 0.01)
     assert report["verifiers.rows_per_forward"] == 1.0
 
 
 def test_runs_with_the_same_clock_are_identical() -> None:
-    first, again = (run(parse(live()), models=LiveModels(ticking_clock())) for _ in range(2))
+    first, again = (run(parse(live_scenario()), models=LiveModels(ticking_clock())) for _ in range(2))
     assert first.figures == again.figures
     assert first["requests.done"] > 0 and first["speculation.acceptance"] > 0.5
     assert first["speculation.tokens_per_round"] > 1.5
@@ -74,13 +74,13 @@ def test_runs_with_the_same_clock_are_identical() -> None:
 
 
 def test_device_scale_multiplies_time_per_token() -> None:
-    table = live(drafting={"drafters": 0}, duration=8.0)
+    table = live_scenario(drafting={"drafters": 0}, duration=8.0)
     usual = run(parse(table), models=LiveModels(ticking_clock()))
     slow = run(parse(table, ["device.gpu.scale=3"]), models=LiveModels(ticking_clock()))
     assert slow["latency.tpot.mean"] == pytest.approx(3 * usual["latency.tpot.mean"], rel=0.02)
 
 
-def computed(report: Any) -> int:
+def prefilled_positions(report: Any) -> int:
     """Return the number of prefilled positions."""
     return report["verifiers.prefilled_positions"] + report["verifiers.prefix_positions_in_scores"]
 
@@ -88,19 +88,19 @@ def computed(report: Any) -> int:
 def test_nodes_share_a_model_and_not_their_sessions() -> None:
     # Each target has a local leader, so both use the same session keys.
     workload = {"kind": "closed", "clients": 4, "prompt": 24, "output": 30}
-    table = live(workload=workload, duration=1.0, drain=9.0, drafting={"drafters": 0})
+    table = live_scenario(workload=workload, duration=1.0, drain=9.0, drafting={"drafters": 0})
     table["group"][0]["count"] = table["group"][1]["count"] = 2
     report = run(parse(table), models=LiveModels(ticking_clock()))
     assert report["requests.done"] == report["requests.arrived"] >= 8
     # The last position of a prompt belongs to the first score.
-    assert computed(report) == 23 * report["requests.arrived"]
+    assert prefilled_positions(report) == 23 * report["requests.arrived"]
 
 
 def test_model_state_is_cleared_between_runs(tmp_path: Path) -> None:
     model = str(write_model(tmp_path / "model", SMALL))
     models = LiveModels(ticking_clock())
     run(
-        parse(live(duration=0.3, drafting={"drafters": 0}), [f"device.gpu.model={model}", "device.cpu.model=ngram"]),
+        parse(live_scenario(duration=0.3, drafting={"drafters": 0}), [f"device.gpu.model={model}", "device.cpu.model=ngram"]),
         models=models,
     )
     backend: Any = models.target(Live(model), "here").backend
@@ -110,7 +110,7 @@ def test_model_state_is_cleared_between_runs(tmp_path: Path) -> None:
 
 
 def test_a_node_comes_back_with_an_empty_memory() -> None:
-    table = live(fault=[{"kind": "kill", "who": "target-0", "at": 0.5, "length": 0.2}], patience={"retries": 8})
+    table = live_scenario(fault=[{"kind": "kill", "who": "target-0", "at": 0.5, "length": 0.2}], patience={"retries": 8})
     report = run(parse(table), models=LiveModels(ticking_clock()), paired=False)
     assert report["faults.strikes"] == {"kill": 1}
     assert report["requests.done"] > 0
@@ -147,7 +147,7 @@ roles = ["client"]
 def test_questions_of_a_file_are_asked_in_turn(tmp_path: Path) -> None:
     (tmp_path / "questions.jsonl").write_text('{"prompt": "one"}\n{"prompt": "four"}\n')
     prompt = {"kind": "prompts", "file": "questions.jsonl"}
-    table = live(workload={"kind": "closed", "clients": 1, "prompt": prompt, "output": 5}, duration=0.5)
+    table = live_scenario(workload={"kind": "closed", "clients": 1, "prompt": prompt, "output": 5}, duration=0.5)
     rows: list[Any] = []
     run(parse(table, folder=str(tmp_path)), on_row=rows.append, models=LiveModels(ticking_clock()))
     assert [row.prompt for row in rows[:4]] == [3, 4, 3, 4]
@@ -202,7 +202,7 @@ def test_request_without_response_is_an_error() -> None:
 )
 def test_invalid_scenario_is_rejected(setting: str, path: str, text: str) -> None:
     with pytest.raises(ScenarioError) as caught:
-        parse(live(), [setting])
+        parse(live_scenario(), [setting])
     assert caught.value.path == path
     assert text in caught.value.text
 
@@ -220,7 +220,7 @@ def test_invalid_scenario_is_rejected(setting: str, path: str, text: str) -> Non
 )
 def test_a_model_that_cannot_take_part_is_refused(setting: str, path: str, text: str) -> None:
     with pytest.raises(ScenarioError) as caught:
-        run(parse(live(), [setting]), models=LiveModels(ticking_clock()))
+        run(parse(live_scenario(), [setting]), models=LiveModels(ticking_clock()))
     assert caught.value.path == path
     assert text in caught.value.text
 

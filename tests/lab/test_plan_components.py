@@ -172,7 +172,7 @@ def test_series_keeps_its_sums_when_windows_become_wider() -> None:
 # ---------------------------------------------------------------- acceptance and oracles
 
 
-def share(process: object, rank: int, sessions: int = 50, length: int = 400) -> float:
+def rank_frequency(process: object, rank: int, sessions: int = 50, length: int = 400) -> float:
     return sum(
         process.rank_at(session, position)[0] == rank for session in range(sessions) for position in range(length)
     ) / (sessions * length)
@@ -180,9 +180,9 @@ def share(process: object, rank: int, sessions: int = 50, length: int = 400) -> 
 
 def test_iid_acceptance_has_its_rates() -> None:
     process = IidProcess((0.7, 0.2), 17)
-    assert share(process, 0) == pytest.approx(0.7, abs=0.01)
-    assert share(process, 1) == pytest.approx(0.2, abs=0.01)
-    assert share(process, NONE) == pytest.approx(0.1, abs=0.01)
+    assert rank_frequency(process, 0) == pytest.approx(0.7, abs=0.01)
+    assert rank_frequency(process, 1) == pytest.approx(0.2, abs=0.01)
+    assert rank_frequency(process, NONE) == pytest.approx(0.1, abs=0.01)
     assert process.rank_at(3, 5)[1] == scores_of((0.7, 0.2)) == (8, 37, 255)
 
 

@@ -33,6 +33,7 @@ def test_the_choice_beats_the_obvious_one_with_other_seeds(name: str) -> None:
     requirements = replace(load_spec(name), duration=8.0)
     planned = plan(requirements, seeds=(1,))
     found, naive = (value_of(requirements, choice, (21, 22)) for choice in (planned.choice, planned.obvious))
+    # The goal's flag says whether higher values are better.
     assert found > naive if GOALS[requirements.goal][1] else found < naive
     printed = commands(requirements, planned.choice)
     assert printed
@@ -43,7 +44,7 @@ def test_the_choice_beats_the_obvious_one_with_other_seeds(name: str) -> None:
 def test_oversized_target_is_split_into_simulated_stages() -> None:
     requirements = load_spec("office")
     requirements = replace(requirements, model=replace(requirements.model, memory=90.0))
-    assert cuts_of(requirements) == (("centre-0", 0, 28), ("closet-0", 28, 32))
+    assert cuts_of(requirements) == (("centre-0", 0, 28), ("closet-0", 28, 32))  # (machine, start layer, end layer)
     found = list(choices(requirements))
     assert [choice.drafters for choice in found] == [(), ("desk",)]
     assert commands(requirements, found[0]) == [

@@ -15,7 +15,7 @@ from tests.lab.test_plan_run import small
 pytestmark = pytest.mark.slow
 
 
-def quorum(**changes: Any) -> dict[str, Any]:
+def quorum_scenario(**changes: Any) -> dict[str, Any]:
     """Three members that vote, one client that drafts."""
     table = small(commit="quorum", duration=30.0)
     table["group"][0] |= {"count": 3, "roles": ["leader", "verifier", "voter"], "sync": 0.002}
@@ -27,13 +27,13 @@ def quorum(**changes: Any) -> dict[str, Any]:
 def test_killed_leader_costs_a_solo_stream_and_not_one_of_a_quorum() -> None:
     fault = [{"kind": "kill", "who": "target-0", "at": 2.0, "length": 3.0}]
     in_turn = [fault[0] | {"who": f"target-{index}", "at": 2.0 + 5.0 * index} for index in range(3)]
-    replicated = run(parse(quorum(fault=in_turn)), paired=False)
+    replicated = run(parse(quorum_scenario(fault=in_turn)), paired=False)
     assert replicated["requests.failed"] == 0 and replicated["requests.resumed"] >= 1
     assert replicated["requests.done"] > 5
     solo = run(parse(small(fault=fault, workload={"kind": "closed", "clients": 1, "output": 300})))
     assert solo["requests.failed"] >= 1
     assert solo["faults.cost.failed"] == solo["requests.failed"]
-    assert solo["faults.strikes"] == {"kill": 1}
+    assert solo["faults.strikes"] == {"kill": 1}  # injected faults by kind
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_rows_export_to_csv_and_parquet_names_its_dependency(tmp_path: Path) -> 
     assert table.num_rows == len(lines) - 1 and table.column_names == list(COLUMNS)
 
 
-def leaving(**state: Any) -> dict[str, Any]:
+def drain_scenario(**state: Any) -> dict[str, Any]:
     """Return a scenario with long sequences, a leader, and two verifiers that each leave once."""
     table = small(duration=20.0, drafting={"drafters": 0}, state=state)
     table["device"]["gpu"] = {"kind": "affine", "base": 0.02, "per_prefill": 0.0005}
@@ -180,7 +180,7 @@ def leaving(**state: Any) -> dict[str, Any]:
 
 
 def test_draining_verifiers_transfer_sessions_and_state() -> None:
-    fetched, computed = (run(parse(leaving(move=move)), paired=False) for move in ("both", "compute"))
+    fetched, computed = (run(parse(drain_scenario(move=move)), paired=False) for move in ("both", "compute"))
     for report in (fetched, computed):
         assert report["faults.strikes"] == {"leave": 2} and report["requests.failed"] == 0
     assert computed["verifiers.fetched_positions"] == 0 < 3000 < fetched["verifiers.fetched_positions"]
@@ -190,7 +190,7 @@ def test_draining_verifiers_transfer_sessions_and_state() -> None:
 
 
 def test_live_verifiers_have_no_state_to_move() -> None:
-    table = leaving(move="both")
+    table = drain_scenario(move="both")
     table["device"]["gpu"] = {"kind": "live", "model": "tm-1:v=512,s=7"}
     with pytest.raises(ScenarioError, match=r"state\.move"):
         parse(table)

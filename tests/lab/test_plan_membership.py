@@ -53,7 +53,7 @@ def test_sessions_move_to_a_verifier_that_joins_until_both_have_as_many() -> Non
 
 def test_draining_group_migrates_its_sessions() -> None:
     table = cluster(duration=30.0)
-    table["group"][1] |= {"count": 2, "leave": 10.0, "apart": 5.0}
+    table["group"][1] |= {"count": 2, "leave": 10.0, "apart": 5.0}  # They drain at 10 s and 15 s.
     table["group"][2]["join"] = 0.0
     table["workload"]["clients"] = 2
     rows: list[Row] = []
@@ -70,7 +70,7 @@ def arrival_times(rows: list[Row], node: str) -> list[float]:
 
 
 @pytest.mark.parametrize("kind", ["closed", "poisson"])
-def test_clients_ask_while_their_node_is_there(kind: str) -> None:
+def test_clients_send_requests_only_between_join_and_leave(kind: str) -> None:
     table = cluster(duration=50.0, drain=10.0)
     table["group"] = [
         {"name": "gate", "count": 1, "roles": ["client", "leader", "verifier"], "device": "card"},

@@ -22,7 +22,7 @@ TINY = Scale(targets=1, seconds=5.0, warmup=0.5)
 
 
 @pytest.fixture
-def small(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_fleet(monkeypatch: pytest.MonkeyPatch) -> None:
     """Four drafters for each target, short answers."""
     monkeypatch.setattr(inputs, "DRAFTERS", (80,))
     monkeypatch.setattr(inputs, "OUTPUT", {"kind": "lognormal", "median": 30, "sigma": 0.1})
@@ -37,6 +37,7 @@ def make_result(throughput: float, tpot: float = 0.05, goodput: float = 100.0) -
 
 
 def test_grid_matches_the_paper() -> None:
+    """The experiment matrix has each of the paper's (drafter count, RTT, draft window policy) combinations."""
     cells = paper.grid(quick=False)
     assert len(cells) == len(set(cells))
     for drafters in (600, 1000):
@@ -68,7 +69,7 @@ def test_scenario_of_a_cell_is_the_papers_fleet() -> None:
 
 
 @pytest.mark.slow
-def test_same_cell_twice_is_the_same_and_policies_differ(small: None) -> None:
+def test_same_cell_twice_is_the_same_and_policies_differ(small_fleet: None) -> None:
     cells = [Cell(80, 0.01, policy) for policy in ("alone", "static4", "awc", "ours")]
     first = paper.run_cells(cells, TINY, seed=1)
     again = paper.run_cells(cells[1:2], TINY, seed=1)
@@ -195,7 +196,7 @@ def test_sweep_of_one_setting_prefers_windows_where_they_pay() -> None:
 
 @pytest.mark.slow
 def test_command_prints_the_ratios(
-    small: None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    small_fleet: None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cells = [Cell(80, 0.01, policy) for policy in ("alone", "static4", "awc", "ours")]
     monkeypatch.setattr(paper, "grid", lambda quick: cells)

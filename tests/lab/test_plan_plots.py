@@ -11,7 +11,7 @@ import pytest
 
 from dsdplab.simulator.plan import ScenarioError
 from dsdplab.simulator.plan.axes import Axis
-from dsdplab.simulator.plan.plots import over
+from dsdplab.simulator.plan.plots import over as plot_sweep
 from dsdplab.simulator.plan.plots_runs import courses, curve_of, distributions, mean_of, pooled, waste
 from dsdplab.simulator.plan.results import Point, Results, Run
 from dsdplab.simulator.plan.sketch import Sketch
@@ -39,17 +39,17 @@ slo = {ttft = 0.5, tpot = 0.2}
 """
 
 
-def sketch(*values: float) -> dict[str, Any]:
+def quantile_sketch(*values: float) -> dict[str, Any]:
     made = Sketch()
     for value in values:
         made.add(value)
     return made.as_json()
 
 
-def figures(speed: float = 50.0, late: float = 0.1, series: list[float] | None = None) -> dict[str, Any]:
+def make_metrics(speed: float = 50.0, late: float = 0.1, series: list[float] | None = None) -> dict[str, Any]:
     made = {
         "throughput": {"tokens_per_second": speed},
-        "latency": {name: sketch(0.1, 0.2, 0.3, 0.4) for name in ("ttft", "tpot", "itl", "e2e")},
+        "latency": {name: quantile_sketch(0.1, 0.2, 0.3, 0.4) for name in ("ttft", "tpot", "itl", "e2e")},
         "speculation": {"acceptance_of_drafted": 0.6, "waste": {"wrong": 0.4 - late, "late": late, "stale": 0.0}},
     }
     if series is not None:
@@ -62,7 +62,7 @@ def sweep_results(rtts: tuple[str, ...] = ("0.0", "0.05", "0.1"), windows: tuple
     """Two seeds at each point; speed 100 + 10 n at the n-th round-trip time, plus 1 for the second seed."""
     points = tuple(
         Point(
-            {"link.rtt": rtt, "window": window}, [Run(seed, "d", figures(100.0 + 10.0 * n + seed)) for seed in (0, 1)]
+            {"link.rtt": rtt, "window": window}, [Run(seed, "d", make_metrics(100.0 + 10.0 * n + seed)) for seed in (0, 1)]
         )
         for n, rtt in enumerate(rtts)
         for window in windows
@@ -76,17 +76,17 @@ def style() -> Any:
         yield
 
 
-def names_of(figure: Any) -> list[str]:
+def legend_labels(figure: Any) -> list[str]:
     return [text.get_text() for legend in figure.legends for text in legend.get_texts()]
 
 
 # ---------------------------------------------------------------- over a parameter
 
 
-def test_over_has_a_line_for_each_combination_and_a_band_over_seeds() -> None:
-    figure = over(sweep_results())
+def test_sweep_plot_has_a_line_per_combination_and_a_confidence_band() -> None:
+    figure = plot_sweep(sweep_results())
     left, right = figure.axes
-    assert [line.get_label() for line in left.lines] == ["static, size=4", "adaptive"] == names_of(figure)
+    assert [line.get_label() for line in left.lines] == ["static, size=4", "adaptive"] == legend_labels(figure)
     assert list(left.lines[0].get_xdata()) == [0.0, 0.05, 0.1]
     assert list(left.lines[0].get_ydata()) == pytest.approx([100.5, 110.5, 120.5])
     assert (left.get_xlabel(), left.get_ylabel()) == ("round trip (s)", "tokens per second")
@@ -99,35 +99,35 @@ def test_over_has_a_line_for_each_combination_and_a_band_over_seeds() -> None:
 
 
 def test_best_points_get_a_ring_the_smallest_latency_and_the_largest_throughput() -> None:
-    left, right = over(sweep_results(), best=True).axes
+    left, right = plot_sweep(sweep_results(), best=True).axes
     for axis, best in ((left, max), (right, min)):
         rings = [line for line in axis.lines if line.get_fillstyle() == "none"]
         lines = [line for line in axis.lines if line not in rings]
         assert [list(ring.get_ydata()) for ring in rings] == [[best(line.get_ydata())] for line in lines]
-    assert names_of(over(sweep_results(), best=True)) == names_of(over(sweep_results()))
+    assert legend_labels(plot_sweep(sweep_results(), best=True)) == legend_labels(plot_sweep(sweep_results()))
 
 
-def test_over_names_draws_points_and_not_lines() -> None:
-    (axis,) = over(sweep_results(), ["throughput.tokens_per_second"], "window").axes
+def test_categorical_axis_has_points_and_no_lines() -> None:
+    (axis,) = plot_sweep(sweep_results(), ["throughput.tokens_per_second"], "window").axes
     assert [tick.get_text() for tick in axis.get_xticklabels()] == ["static,\nsize=4", "adaptive"]
     assert len(axis.containers) == 3 and all(line.get_linestyle() == "None" for line in axis.lines)
 
 
 def test_wide_parameters_get_a_logarithmic_axis() -> None:
-    assert over(sweep_results(("0.001", "0.01", "0.1"))).axes[0].get_xscale() == "log"
-    assert over(sweep_results()).axes[0].get_xscale() == "linear"
+    assert plot_sweep(sweep_results(("0.001", "0.01", "0.1"))).axes[0].get_xscale() == "log"
+    assert plot_sweep(sweep_results()).axes[0].get_xscale() == "linear"
 
 
-def test_over_refuses_what_it_cannot_draw() -> None:
+def test_invalid_sweep_plot_is_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"window\.size was not swept, .*; swept keys: link\.rtt, window"):
-        over(sweep_results(), x="window.size")
+        plot_sweep(sweep_results(), x="window.size")
     with pytest.raises(ScenarioError, match=r"did you mean 'latency\.tpot\.p99'"):
-        over(sweep_results(), ["latency.tpot.p9"])
+        plot_sweep(sweep_results(), ["latency.tpot.p9"])
     many = tuple(f"{n}" for n in range(9))
     with pytest.raises(ScenarioError, match="9 lines are too many, at most 8"):
-        over(sweep_results(many), x="window")
+        plot_sweep(sweep_results(many), x="window")
     with pytest.raises(ScenarioError, match="nothing was swept"):
-        over(only(sweep_results(), ["link.rtt=0", "window=adaptive"]))
+        plot_sweep(only(sweep_results(), ["link.rtt=0", "window=adaptive"]))
 
 
 def test_only_picks_points_by_value_or_short_name() -> None:
@@ -145,13 +145,13 @@ def test_only_picks_points_by_value_or_short_name() -> None:
 
 
 def test_waste_is_a_stack_of_shares_that_fills_the_bar() -> None:
-    (axis,) = waste({"one": figures(late=0.1), "two": figures(late=0.3)}).axes
+    (axis,) = waste({"one": make_metrics(late=0.1), "two": make_metrics(late=0.3)}).axes
     stacks = {bars.get_label().partition(":")[0]: bars for bars in axis.containers}
     assert list(stacks) == ["accepted", "wrong", "late"]  # nothing was stale
     assert [bar.get_width() for bar in stacks["late"]] == pytest.approx([10.0, 30.0])
     assert [bar.get_x() for bar in stacks["late"]] == pytest.approx([90.0, 70.0])
     assert [tick.get_text() for tick in axis.get_yticklabels()] == ["one", "two"]
-    nothing = figures() | {"speculation": {"acceptance_of_drafted": None, "waste": {"late": None}}}
+    nothing = make_metrics() | {"speculation": {"acceptance_of_drafted": None, "waste": {"late": None}}}
     with pytest.raises(ScenarioError, match="no completed response had draft tokens"):
         waste({"none": nothing})
 
@@ -164,10 +164,10 @@ def test_every_cause_of_the_protocol_has_a_name_in_the_figure() -> None:
 
 
 def test_seeds_of_a_point_are_taken_together() -> None:
-    mean = mean_of([figures(late=0.1, series=[3.0]), figures(late=0.3, series=[5.0, 7.0])])
+    mean = mean_of([make_metrics(late=0.1, series=[3.0]), make_metrics(late=0.3, series=[5.0, 7.0])])
     assert mean["speculation"]["waste"]["late"] == pytest.approx(0.2)
     assert mean["series"]["tokens_per_second"] == [1.0, None, 4.0, 7.0]
-    alone = figures()
+    alone = make_metrics()
     assert mean_of([alone]) is alone
 
 
@@ -188,7 +188,7 @@ def test_percentiles_of_a_sketch_are_its_quantiles() -> None:
 def test_curves_are_distribution_functions() -> None:
     assert curve_of([(3.0, 1.0), (1.0, 1.0), (2.0, 2.0)]) == [(1.0, 0.25), (2.0, 0.75), (3.0, 1.0)]
     # A run of three values counts three times as much as one of one.
-    both = pooled([sketch(0.1, 0.1, 0.1), sketch(0.9)])
+    both = pooled([quantile_sketch(0.1, 0.1, 0.1), quantile_sketch(0.9)])
     assert max(share for value, share in both if value < 0.5) == pytest.approx(0.75)
 
 
@@ -200,7 +200,7 @@ def test_distributions_have_a_panel_for_each_latency_and_the_slo() -> None:
     assert list(line.get_xdata()) == [100.0, 100.0, 300.0] and list(line.get_ydata()) == [0.0, 0.5, 1.0]
     assert left.get_xlabel() == "TTFT (ms)" and right.get_xlabel() == "end-to-end latency (s)"
     assert list(left.lines[2].get_xdata()) == [200.0, 200.0] and left.texts[0].get_text() == "SLO"
-    assert names_of(figure) == ["a", "b"] and not right.texts
+    assert legend_labels(figure) == ["a", "b"] and not right.texts
     with pytest.raises(ScenarioError, match="ttfb has no distribution; there are ttft, tpot, itl, e2e"):
         distributions(curves, ["ttfb"])
     with pytest.raises(ScenarioError, match="tpot: there is no value"):
@@ -213,7 +213,7 @@ def test_distributions_have_a_panel_for_each_latency_and_the_slo() -> None:
 
 
 def test_time_series_points_are_centered_in_their_windows() -> None:
-    figure = courses({"run": figures(series=[3.0])})
+    figure = courses({"run": make_metrics(series=[3.0])})
     speed, _, ttft, tpot = figure.axes
     # The second window has no value.
     assert list(speed.lines[0].get_xdata()) == [1.0, 5.0] and list(speed.lines[0].get_ydata()) == [1.0, 3.0]
@@ -221,9 +221,9 @@ def test_time_series_points_are_centered_in_their_windows() -> None:
     assert speed.get_xlim() == (0.0, 6.0)
     assert (speed.get_xlabel(), tpot.get_xlabel()) == ("", "simulated time (s)")
     with pytest.raises(ScenarioError, match="run it with --set series=1"):
-        courses({"run": figures()})
+        courses({"run": make_metrics()})
     with pytest.raises(ScenarioError, match="speed has no time series"):
-        courses({"run": figures(series=[])}, ["speed"])
+        courses({"run": make_metrics(series=[])}, ["speed"])
 
 
 # ---------------------------------------------------------------- files
@@ -231,7 +231,7 @@ def test_time_series_points_are_centered_in_their_windows() -> None:
 
 def test_files_are_of_their_kinds_and_the_same_each_time(tmp_path: Path) -> None:
     for turn in ("a", "b"):
-        written = save(waste({"one": figures()}, "column"), tmp_path / turn, ("pdf", "svg", "png"))
+        written = save(waste({"one": make_metrics()}, "column"), tmp_path / turn, ("pdf", "svg", "png"))
         assert [path.name for path in written] == [f"{turn}.pdf", f"{turn}.svg", f"{turn}.png"]
     for kind, magic in (("pdf", b"%PDF"), ("svg", b"<?xml"), ("png", b"\x89PNG")):
         body = (tmp_path / f"a.{kind}").read_bytes()
@@ -239,7 +239,7 @@ def test_files_are_of_their_kinds_and_the_same_each_time(tmp_path: Path) -> None
 
 
 def test_legend_breaks_where_names_are_long() -> None:
-    figure = over(sweep_results())
+    figure = plot_sweep(sweep_results())
     figure.legends.clear()
     figure.axes[0].lines[0].set_label("x" * 80)
     add_legend(figure, figure.axes[0])
@@ -247,7 +247,7 @@ def test_legend_breaks_where_names_are_long() -> None:
 
 
 def test_sources_are_distinguished(tmp_path: Path) -> None:
-    report = figures() | {"settings": {"slo": {"ttft": 0.5, "tpot": 0.0}}}
+    report = make_metrics() | {"settings": {"slo": {"ttft": 0.5, "tpot": 0.0}}}
     (tmp_path / "r.json").write_text(json.dumps(report))
     (tmp_path / "r.csv").write_text("status,ttft,tpot,e2e\ndone,0.2,0.1,1\nfailed,,,\ndone,0.1,,1\n")
     run, rows = (read_source(tmp_path / name) for name in ("r.json", "r.csv"))
@@ -255,7 +255,7 @@ def test_sources_are_distinguished(tmp_path: Path) -> None:
     assert rows.curves["r"]["ttft"] == [(0.1, 0.5), (0.2, 1.0)] and rows.curves["r"]["tpot"] == [(0.1, 1.0)]
     both = joined([("r.json", run), ("r.csv", rows)])
     assert list(both.curves) == ["r.json", "r.csv"] and list(both.runs) == ["r.json"] and both.limits == {}
-    faulty = report | {"faults": {"without": figures(late=0.0)}}
+    faulty = report | {"faults": {"without": make_metrics(late=0.0)}}
     (tmp_path / "f.json").write_text(json.dumps(faulty))
     assert list(read_source(tmp_path / "f.json").runs) == ["with faults", "without"]
 

@@ -77,6 +77,7 @@ def test_drafter_reproduces_accepted_lengths(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_our_closed_loop_and_break_even_are_the_published_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each simulated result is within tolerance of the published one, with no known deviation to explain."""
     monkeypatch.setattr(published, "ROUND_TRIPS", {10: 107.99, 50: 539.62})
     rows = [*published.closed_loop(), *published.remote_drafts()]
     assert len(rows) == 6 and all(row.within and not row.reason for row in rows)

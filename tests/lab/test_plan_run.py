@@ -92,7 +92,7 @@ def test_memory_does_not_grow_with_simulated_time() -> None:
     assert after - before < 0.5 * (last - first)
 
 
-def test_target_alone_takes_a_forward_a_token() -> None:
+def test_target_only_decoding_takes_one_pass_per_token() -> None:
     report = run(parse(small(window={"kind": "static", "size": 0})))
     assert report["speculation.tokens_per_round"] == 1.0
     # The 31 positions of the prompt before its last are a forward of their own; each block is half a round trip away.

@@ -16,7 +16,7 @@ from tests.lab.test_plan_run import small
 SHARED_PREFIXES = {"count": 2, "tokens": 1000}
 
 
-def assistants(**changes: Any) -> dict[str, Any]:
+def shared_prefix_scenario(**changes: Any) -> dict[str, Any]:
     """Two client nodes, four users, and two 1,000-token system prompts that each take a second to prefill."""
     table = small(duration=15.0, shared=SHARED_PREFIXES, drafting={"drafters": 0})
     table["device"]["gpu"] = {"kind": "affine", "base": 0.03, "per_prefill": 0.001}
@@ -32,20 +32,20 @@ def prefilled(report: Report) -> int:
 
 @pytest.mark.slow
 def test_system_prompt_is_prefilled_once_and_isolated() -> None:
-    shared, per_client = run(parse(assistants())), run(parse(assistants(shared=SHARED_PREFIXES | {"among": "client"})))
+    shared, per_client = run(parse(shared_prefix_scenario())), run(parse(shared_prefix_scenario(shared=SHARED_PREFIXES | {"among": "client"})))
     for report, times in ((shared, 2), (per_client, 4)):
         own = 25 * report["requests.arrived"]
         assert times * 1000 <= prefilled(report) < times * 1000 + own
         assert report["verifiers.reused_positions"] >= 1000 * (report["requests.done"] - times)
-    alone = run(parse(assistants(shared={}, workload=assistants()["workload"] | {"prompt": 1020})))
-    assert alone["latency.ttft.p50"] > 0.9 > 3 * shared["latency.ttft.p50"]
+    unshared = run(parse(shared_prefix_scenario(shared={}, workload=shared_prefix_scenario()["workload"] | {"prompt": 1020})))
+    assert unshared["latency.ttft.p50"] > 0.9 > 3 * shared["latency.ttft.p50"]
 
 
 def test_prompts_have_their_system_prompt_in_common_and_nothing_else() -> None:
-    scenario = parse(assistants())
+    scenario = parse(shared_prefix_scenario())
     requests = list(Workload(scenario, 3).arrivals())
     assert {request.prompt for request in requests} == {1020}
-    assert {request.front for request in requests} == {(0, 1000), (1, 1000)}
+    assert {request.front for request in requests} == {(0, 1000), (1, 1000)}  # (system prompt index, its length)
     prompts = [(request.front, Planned().of(request, False).prompt) for request in requests]
     for number, (prefix, prompt) in enumerate(prompts):
         for other_prefix, other in prompts[:number]:
@@ -54,7 +54,7 @@ def test_prompts_have_their_system_prompt_in_common_and_nothing_else() -> None:
 
 
 def test_live_devices_reject_shared_prefixes() -> None:
-    table = assistants()
+    table = shared_prefix_scenario()
     table["device"] = {name: {"kind": "live", "model": "smollm2"} for name in ("gpu", "cpu")}
     table["acceptance"] = {}
     with pytest.raises(ScenarioError, match=r"shared\.count"):
@@ -66,14 +66,14 @@ def test_live_devices_reject_shared_prefixes() -> None:
 
 def test_shared_positions_count_once_and_stay_as_long_as_anybody_has_them() -> None:
     memory = KvMemory()
-    memory.keep("a", 100)
+    memory.keep("a", 100)  # Set the session's cached length.
     memory.share("a", "b", 60)
     memory.keep("b", 90)
     memory.share("b", "c", 70)
     assert (memory.held("b"), memory.held("c"), memory.used) == (90, 70, 130)
     memory.forget("a")
     assert memory.used == 90
-    memory.adopt("b", "d")
+    memory.adopt("b", "d")  # Rename b to d.
     memory.keep("d", 65)
     assert (memory.held("b"), memory.held("d"), memory.used) == (0, 65, 70)
     memory.forget("c")

@@ -29,9 +29,9 @@ from dsdplab.simulator.plan.theory import (
 from dsdproto.policy.windows import MOST, break_even, optimal_window, tokens_per_round
 
 TOLERANCE = 0.02
-LONG = 150_000
+SEQUENCE_LENGTH = 150_000
 """Length of the acceptance sequence whose mean is compared with a closed form."""
-RTT, DRAFT, VERIFY = 0.01, 0.005, 0.03
+RTT_S, DRAFT_S, VERIFY_S = 0.01, 0.005, 0.03
 
 
 def scenario(acceptance: float, size: int, tokens: int, **overrides: Any) -> dict[str, Any]:
@@ -43,16 +43,16 @@ def scenario(acceptance: float, size: int, tokens: int, **overrides: Any) -> dic
         "device": {
             "gpu": {
                 "kind": "affine",
-                "base": overrides.get("verify", VERIFY),
+                "base": overrides.get("verify", VERIFY_S),
                 "per_row": overrides.get("per_row", 0.0),
             },
-            "cpu": {"kind": "affine", "base": overrides.get("draft", DRAFT)},
+            "cpu": {"kind": "affine", "base": overrides.get("draft", DRAFT_S)},
         },
         "group": [
             {"name": "target", "count": 1, "roles": ["leader", "verifier"], "device": "gpu"},
             {"name": "edge", "count": 1, "roles": ["client", "drafter"], "device": "cpu"},
         ],
-        "link": [{"between": ["edge", "target"], "rtt": overrides.get("rtt", RTT)}],
+        "link": [{"between": ["edge", "target"], "rtt": overrides.get("rtt", RTT_S)}],
         "workload": {"kind": "closed", "clients": 1, "prompt": 32, "output": tokens},
         "acceptance": {"default": {"kind": "iid", "rates": [acceptance]}},
         "window": {"kind": "static", "size": size, "ahead": overrides.get("ahead", 0)},
@@ -70,23 +70,23 @@ def simulate(acceptance: float, size: int, tokens: int, **overrides: Any) -> Rep
 def acceptance_sequence(acceptance: float) -> Callable[[int], bool]:
     """Return the acceptance sequence of the simulator's first session, as a predicate on positions."""
     process = process_of(Iid((acceptance,)), "default", 1, Path())
-    return [process.rank_at(0, position)[0] == 0 for position in range(LONG)].__getitem__
+    return [process.rank_at(0, position)[0] == 0 for position in range(SEQUENCE_LENGTH)].__getitem__
 
 
-def mean_of(acceptance: float, size: int, tokens: int) -> float:
+def expected_tokens_per_round(acceptance: float, size: int, tokens: int) -> float:
     """Return the tokens per round that the acceptance sequence implies for a response."""
     return tokens / rounds_needed(acceptance_sequence(acceptance), tokens, size)
 
 
 # ---------------------------------------------------------------- tokens per round
 
-ACCEPTANCES, SIZES = (0.3, 0.6, 0.8, 0.95), (1, 2, 4, 8)
+ACCEPTANCES, WINDOW_SIZES = (0.3, 0.6, 0.8, 0.95), (1, 2, 4, 8)
 
 
 @pytest.mark.usual("0.8")
 @pytest.mark.parametrize("acceptance", ACCEPTANCES)
 def test_rounds_match_the_acceptance_sequence(acceptance: float) -> None:
-    for size in SIZES:
+    for size in WINDOW_SIZES:
         report = simulate(acceptance, size, 200)
         assert report["speculation.rounds"] == rounds_needed(acceptance_sequence(acceptance), 200, size), size
 
@@ -94,17 +94,17 @@ def test_rounds_match_the_acceptance_sequence(acceptance: float) -> None:
 @pytest.mark.usual("0.8")
 @pytest.mark.parametrize("acceptance", ACCEPTANCES)
 def test_mean_tokens_per_round_matches_the_closed_form(acceptance: float) -> None:
-    for size in SIZES:
-        rounds = rounds_needed(acceptance_sequence(acceptance), LONG, size)
-        assert LONG / rounds == pytest.approx(tokens_per_round(acceptance, size), rel=TOLERANCE / 2), size
+    for size in WINDOW_SIZES:
+        rounds = rounds_needed(acceptance_sequence(acceptance), SEQUENCE_LENGTH, size)
+        assert SEQUENCE_LENGTH / rounds == pytest.approx(tokens_per_round(acceptance, size), rel=TOLERANCE / 2), size
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("size", WINDOW_SIZES)
 @pytest.mark.parametrize("acceptance", ACCEPTANCES)
 def test_tokens_per_round_are_the_closed_form(acceptance: float, size: int) -> None:
     # One answer of 1,000 tokens after another.
-    seconds = 12_000 * (RTT + size * DRAFT + VERIFY)
+    seconds = 12_000 * (RTT_S + size * DRAFT_S + VERIFY_S)
     report = simulate(acceptance, size, 1000, duration=seconds, drain=0.0)
     assert report["speculation.rounds"] > 10_000
     assert report["speculation.tokens_per_round"] == pytest.approx(tokens_per_round(acceptance, size), rel=TOLERANCE)
@@ -116,14 +116,14 @@ def test_a_window_is_full_however_unlikely_its_drafts() -> None:
     report = run(parse(table))
     # All but the last rounds of a response have four drafts, and no wait for drafts times out.
     assert report["speculation.nodes_per_round"] > 3.9
-    assert report["latency.itl.max"] < 2 * (RTT + 4 * DRAFT + VERIFY)
+    assert report["latency.itl.max"] < 2 * (RTT_S + 4 * DRAFT_S + VERIFY_S)
 
 
 def test_time_per_token_is_a_round_over_its_tokens() -> None:
     for acceptance, size in ((0.6, 2), (0.8, 4), (0.95, 8)):
         report = simulate(acceptance, size, 600, per_row=0.001)
-        verify = VERIFY + (1 + size) * 0.001
-        closed = synchronous_time_per_token(acceptance, size, RTT, DRAFT, verify)
+        verify = VERIFY_S + (1 + size) * 0.001
+        closed = synchronous_time_per_token(acceptance, size, RTT_S, DRAFT_S, verify)
         # The first round's time is that to the first token.
         rounds = rounds_needed(acceptance_sequence(acceptance), 600, size) - 1
         expected = closed * tokens_per_round(acceptance, size) * rounds / 599
@@ -150,7 +150,7 @@ def speeds(setting: tuple[float, ...], sizes: list[int], tokens: int) -> dict[in
     return out
 
 
-def formula(setting: tuple[float, ...], acceptance: float) -> int:
+def closed_form_window(setting: tuple[float, ...], acceptance: float) -> int:
     _, rtt, draft, base, per_row = setting
     return optimal_window(acceptance, kappa_of(rtt, draft, base, per_row))
 
@@ -158,7 +158,7 @@ def formula(setting: tuple[float, ...], acceptance: float) -> int:
 @pytest.mark.usual("setting2")
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_closed_form_window_is_a_local_optimum(setting: tuple[float, ...]) -> None:
-    best = formula(setting, setting[0])
+    best = closed_form_window(setting, setting[0])
     assert 0 < best < MOST
     found = speeds(setting, [max(best - 2, 1), best, best + 2], 500)
     assert found[best] >= (1 - TOLERANCE) * max(found.values()), found
@@ -166,7 +166,7 @@ def test_closed_form_window_is_a_local_optimum(setting: tuple[float, ...]) -> No
 
 def test_window_is_nothing_where_drafts_cost_more_than_they_bring() -> None:
     setting = (0.3, 0.0, 0.03, 0.03, 0.0)
-    assert formula(setting, 0.3) == 0
+    assert closed_form_window(setting, 0.3) == 0
     found = speeds(setting, [0, 1, 2], 300)
     assert max(found, key=found.__getitem__) == 0, found
 
@@ -175,42 +175,42 @@ def test_window_is_nothing_where_drafts_cost_more_than_they_bring() -> None:
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_window_sweep_peaks_at_the_closed_form(setting: tuple[float, ...]) -> None:
     found = speeds(setting, list(range(1, MOST + 1)), 3000)  # without drafts there is no round trip to wait for
-    assert found[formula(setting, setting[0])] >= (1 - TOLERANCE) * max(found.values()), found
+    assert found[closed_form_window(setting, setting[0])] >= (1 - TOLERANCE) * max(found.values()), found
 
 
 # ---------------------------------------------------------------- break-even
 
 
-BREAK_EVEN = [(0.8, 3), (0.9, 4), (0.95, 8)]
+BREAK_EVEN = [(0.8, 3), (0.9, 4), (0.95, 8)]  # (acceptance rate, window size)
 
 
 def break_even_rtt(acceptance: float, size: int, tokens: int, **overrides: Any) -> float:
     """Return the RTT at which drafting breaks even. Time per token is linear in the RTT."""
     near, far = (simulate(acceptance, size, tokens, rtt=rtt, **overrides)["latency.tpot.mean"] for rtt in (0.0, 0.1))
-    return 0.1 * (VERIFY - near) / (far - near)
+    return 0.1 * (VERIFY_S - near) / (far - near)
 
 
 def test_target_alone_takes_a_forward_a_token_however_far_the_client() -> None:
     for rtt in (0.0, 0.1):
-        assert simulate(0.8, 0, 60, rtt=rtt)["latency.tpot.mean"] == pytest.approx(VERIFY)
+        assert simulate(0.8, 0, 60, rtt=rtt)["latency.tpot.mean"] == pytest.approx(VERIFY_S)
 
 
 @pytest.mark.usual("0.9-4")
 @pytest.mark.parametrize(("acceptance", "size"), BREAK_EVEN)
 def test_break_even_round_trip_matches_the_acceptance_sequence(acceptance: float, size: int) -> None:
-    expected = VERIFY * mean_of(acceptance, size, 600) - VERIFY - size * DRAFT
+    expected = VERIFY_S * expected_tokens_per_round(acceptance, size, 600) - VERIFY_S - size * DRAFT_S
     assert break_even_rtt(acceptance, size, 600) == pytest.approx(expected, rel=TOLERANCE)
 
 
 def test_mean_break_even_matches_the_closed_form() -> None:
     for acceptance, size in BREAK_EVEN:
-        expected = VERIFY * mean_of(acceptance, size, LONG) - VERIFY - size * DRAFT
-        assert expected == pytest.approx(break_even(acceptance, size, VERIFY, DRAFT, VERIFY), rel=TOLERANCE), size
+        expected = VERIFY_S * expected_tokens_per_round(acceptance, size, SEQUENCE_LENGTH) - VERIFY_S - size * DRAFT_S
+        assert expected == pytest.approx(break_even(acceptance, size, VERIFY_S, DRAFT_S, VERIFY_S), rel=TOLERANCE), size
 
 
 # ---------------------------------------------------------------- draft-ahead
 
-AHEAD = [
+DRAFT_AHEAD_CASES = [
     # window, round trip, draft, verify: the drafter is slower, the verifier is, both alike; near and far
     (1, 0.023, 0.005, 0.006),
     (2, 0.084, 0.01, 0.022),
@@ -223,7 +223,7 @@ AHEAD = [
 @pytest.mark.slow
 @pytest.mark.parametrize("acceptance", [0.8, 0.95])
 def test_draft_ahead_time_matches_the_acceptance_sequence(acceptance: float) -> None:
-    for size, rtt, draft, verify in AHEAD:
+    for size, rtt, draft, verify in DRAFT_AHEAD_CASES:
         report = simulate(acceptance, size, 300, rtt=rtt, draft=draft, verify=verify, ahead=64)
         course = draft_ahead_course(acceptance_sequence(acceptance), 300, size, rtt, draft, verify)
         assert report["speculation.rounds"] == course.rounds, size
@@ -234,10 +234,10 @@ def test_draft_ahead_time_matches_the_acceptance_sequence(acceptance: float) -> 
 @pytest.mark.slow
 def test_mean_blockwise_draft_ahead_matches_the_closed_form() -> None:
     for acceptance in (0.6, 0.8, 0.95):
-        for size, rtt, draft, verify in AHEAD:
-            course = draft_ahead_course(acceptance_sequence(acceptance), LONG, size, rtt, draft, verify)
+        for size, rtt, draft, verify in DRAFT_AHEAD_CASES:
+            course = draft_ahead_course(acceptance_sequence(acceptance), SEQUENCE_LENGTH, size, rtt, draft, verify)
             expected = ahead_time_in_blocks(acceptance, size, rtt, draft, verify)
-            assert course.seconds / LONG == pytest.approx(expected, rel=TOLERANCE / 2), (acceptance, size)
+            assert course.seconds / SEQUENCE_LENGTH == pytest.approx(expected, rel=TOLERANCE / 2), (acceptance, size)
 
 
 def test_usual_estimate_of_draft_ahead_holds_where_blocks_are_soon_full() -> None:
@@ -253,7 +253,7 @@ def test_usual_estimate_of_draft_ahead_holds_where_blocks_are_soon_full() -> Non
 # ---------------------------------------------------------------- capacity
 
 
-def saturated(acceptance: float, size: int, draft: float, verify: float, *, alone: bool) -> Report:
+def run_saturated(acceptance: float, size: int, draft: float, verify: float, *, alone: bool) -> Report:
     """Saturate a verifier that runs one session per pass. With ``alone``, it also does the drafting."""
     clients = round(2 * capacity_gain(size, draft, verify)) + 3
     target, edge = ["leader", "verifier"], ["client"]
@@ -277,7 +277,7 @@ def saturated(acceptance: float, size: int, draft: float, verify: float, *, alon
 )
 def test_saturated_verifier_capacity_matches_theory(size: int, draft: float, verify: float) -> None:
     """With one slot and one session per pass there is no batching gain, so the bound is tight."""
-    apart, alone = (saturated(0.8, size, draft, verify, alone=alone) for alone in (False, True))
+    apart, alone = (run_saturated(0.8, size, draft, verify, alone=alone) for alone in (False, True))
     assert apart["verifiers.utilisation"] > 0.99
     # Compare rounds instead of tokens, because the runs reach different positions in their responses.
     rounds = [report["speculation.rounds"] / report["counted.seconds"] for report in (apart, alone)]

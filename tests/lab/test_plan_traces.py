@@ -13,11 +13,11 @@ from dsdplab.simulator.plan import ScenarioError
 from dsdplab.simulator.plan._columns import BadCell, counts, times
 from dsdplab.simulator.plan.traces import read_trace
 
-AZURE, OWN = "TIMESTAMP;ContextTokens;GeneratedTokens\n", "arrival_ms;prompt_tokens;target_tokens\n"
+AZURE_HEADER, NATIVE_HEADER = "TIMESTAMP;ContextTokens;GeneratedTokens\n", "arrival_ms;prompt_tokens;target_tokens\n"
 
 
 def azure(first: str, second: str) -> str:
-    return f"{AZURE}{first};700;50\n{second};1200;7\n"
+    return f"{AZURE_HEADER}{first};700;50\n{second};1200;7\n"
 
 
 @pytest.mark.parametrize(
@@ -29,9 +29,9 @@ def azure(first: str, second: str) -> str:
         azure("30/11/2023 23:59:58", "01/12/2023 00:00:00.5"),
         azure("05/10/2024 00:00:01", "05/10/2024 00:00:03.5"),
         azure("2023/11/16 8:15:46", "2023/11/16 8:15:48.5"),
-        f"sep=;\nRequests of May;;\n\n{OWN}0;700;50\n;;\n2500;1200;7\n",
-        f"{OWN}0,0;700,00;50\n2.500,0;1.200;7\n",
-        f"{OWN}0;700.000;50\n2 500;1200.000;7\n",
+        f"sep=;\nRequests of May;;\n\n{NATIVE_HEADER}0;700;50\n;;\n2500;1200;7\n",
+        f"{NATIVE_HEADER}0,0;700,00;50\n2.500,0;1.200;7\n",
+        f"{NATIVE_HEADER}0;700.000;50\n2 500;1200.000;7\n",
         '"","Target_Tokens","arrival_ms","prompt_tokens"\n1,50,0,700\n2,7,"2,500","1,200"\n',
         "Timestamp\tRequest tokens\tResponse tokens\n0.125\t700\t50\n2.625\t1200\t7\n",
         "Timestamp,Request tokens,Response tokens\n1.125,700,50\n3.625,1200,7\n",
@@ -55,9 +55,9 @@ def test_resaved_trace_gives_the_same_requests(text: str, tmp_path: Path) -> Non
         (azure("11/16/2023 18:15", "11/16/2023 18:15"), "line 2: .* which is a time without seconds"),
         (azure("45246,7609", "45246,7610"), "line 2: TIMESTAMP holds spreadsheet day numbers"),
         (azure("05/10/2024 10:00:00", "05/11/2024 10:00:00"), "line 3: .* day and month cannot be told apart"),
-        (f"{OWN}500;700;50\n2.500;1200;7\n", "line 3: arrival_ms is '2.500', which may have a decimal or"),
-        (f"{OWN}0,5;700;50\n1,5;700;50\nx;1200;7\n", "line 4: arrival_ms is 'x', which is not a number"),
-        (OWN.replace(";", ",") + "12,5,700,50\n", "line 2: 4 columns, but the header has 3"),
+        (f"{NATIVE_HEADER}500;700;50\n2.500;1200;7\n", "line 3: arrival_ms is '2.500', which may have a decimal or"),
+        (f"{NATIVE_HEADER}0,5;700;50\n1,5;700;50\nx;1200;7\n", "line 4: arrival_ms is 'x', which is not a number"),
+        (NATIVE_HEADER.replace(";", ",") + "12,5,700,50\n", "line 2: 4 columns, but the header has 3"),
         ("TIMESTAMP;ContextTokens\n2023-11-16;700\n", "line 2: GeneratedTokens is missing"),
         ("when;in;out\n1;2;3\n", "line 1: it is neither a JSON object nor a header row"),
     ],

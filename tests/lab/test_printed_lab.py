@@ -25,7 +25,8 @@ PLACEHOLDER = re.compile(r"\b[A-Z]{2,}\b|\.\.\.")
 """A placeholder, which a command quoted in a sentence may contain."""
 TOO_SLOW = re.compile(r"sim paper(?! --quick)")
 """The full run prints nothing until its first cell finishes. `--quick` produces the same tables."""
-LINES = [
+# Commands from code blocks and help texts, and inline mentions in the guides that have no placeholder.
+DOCUMENTED_COMMANDS = [
     each
     for each in sorted(all_lines(messages=False), key=lambda each: each.line)
     if runner_of(each.line) == LAB
@@ -80,7 +81,7 @@ class Workspace:
         for name in re.findall(r"[\w-]+\.(?:jsonl?|csv)\b", re.sub(OUTPUT_OPTION + r"\S+", "", line)):
             if not (folder / name).exists():
                 writers = [
-                    each for each in [*LINES, *SETUP_COMMANDS] if re.search(OUTPUT_OPTION + re.escape(name), each.line)
+                    each for each in [*DOCUMENTED_COMMANDS, *SETUP_COMMANDS] if re.search(OUTPUT_OPTION + re.escape(name), each.line)
                 ]
                 assert writers, f"no printed command writes {name}"
                 writers.sort(key=lambda each: page_of(each) == "help")  # a guide builds on another guide
@@ -111,7 +112,7 @@ def workspace(tmp_path_factory: pytest.TempPathFactory) -> Workspace:
     return Workspace(tmp_path_factory.mktemp("printed"))
 
 
-@pytest.mark.parametrize("printed", LINES, ids=lambda each: each.line)
+@pytest.mark.parametrize("printed", DOCUMENTED_COMMANDS, ids=lambda each: each.line)
 def test_commands_work_as_printed(workspace: Workspace, printed: Printed) -> None:
     code, output = workspace.run(printed, page_of(printed))
     # Ctrl-C can arrive when a command is already exiting, and Python then reports it itself.

@@ -31,11 +31,11 @@ class Spy:
     """An executor that records its jobs."""
 
     def __init__(self, inner):
-        self.inner, self.backend, self.works = inner, inner.backend, []
+        self.inner, self.backend, self.jobs = inner, inner.backend, []
 
     def run(self, work):
         done = self.inner.run(work)
-        self.works.append((work, done))
+        self.jobs.append((work, done))
         return done
 
 
@@ -53,7 +53,7 @@ def test_a_verifier_step_has_the_rows_and_the_progress_of_a_session(rows, sessio
     stepper, spy = stepper_with_spy("verifier")
     for _ in range(4):
         stepper.step(rows, sessions, context)
-        work, done = spy.works[-1]
+        work, done = spy.jobs[-1]
         assert len(work.score) == sessions and work.prefill is None
         assert sum(1 + len(item.tokens) for item in work.score) == rows
         for item, walk in zip(work.score, done.walks):
@@ -65,9 +65,9 @@ def test_a_verifier_step_has_the_rows_and_the_progress_of_a_session(rows, sessio
 def test_verifier_steps_continue_the_stream():
     stepper, spy = stepper_with_spy("verifier")
     stepper.step(4, 1, 16)
-    (before,), (walk,) = spy.works[-1][0].score, spy.works[-1][1].walks
+    (before,), (walk,) = spy.jobs[-1][0].score, spy.jobs[-1][1].walks
     stepper.step(6, 1, 16)
-    assert spy.works[-1][0].score[0].prefix == before.prefix + walk.tokens
+    assert spy.jobs[-1][0].score[0].prefix == before.prefix + walk.tokens
 
 
 @pytest.mark.parametrize(("rows", "sessions", "context"), DRAFTER.steps)
@@ -76,7 +76,7 @@ def test_draft_step_expands_the_requested_nodes(rows, sessions, context):
     prefixes = set()
     for _ in range(4):
         stepper.step(rows, sessions, context)
-        work, done = spy.works[-1]
+        work, done = spy.jobs[-1]
         assert len(work.expand) == sessions
         assert sum(len(item.nodes) for item in work.expand) == rows
         assert [len(children) for children in done.children] == [len(item.nodes) for item in work.expand]
@@ -88,11 +88,11 @@ def test_long_measurement_restarts_its_steps():
     stepper, spy = stepper_with_spy("drafter")
     for _ in range(120):
         stepper.step(2, 1, 8)
-    assert max(len(item.prefix) for work, _ in spy.works for item in work.expand) <= 8 + 48
+    assert max(len(item.prefix) for work, _ in spy.jobs for item in work.expand) <= 8 + 48
     stepper, spy = stepper_with_spy("verifier")
     for _ in range(60):
         stepper.step(8, 1, 8)
-    assert max(len(item.prefix) for work, _ in spy.works for item in work.score) <= 8 + 48
+    assert max(len(item.prefix) for work, _ in spy.jobs for item in work.score) <= 8 + 48
 
 
 @pytest.mark.parametrize("role", ["verifier", "drafter"])
@@ -125,12 +125,12 @@ class RowCounter:
 def test_prefill_computes_only_the_requested_rows():
     stepper, spy = stepper_with_spy("verifier")
     assert stepper.prefill(16, 32) >= 0
-    first, second, release = spy.works
+    first, second, release = spy.jobs
     assert first[1].prefilled == 32 and second[1].prefilled == 48
     assert second[0].prefill.budget == 16 and release[0].release == ("prefill",)
     stepper, spy = stepper_with_spy("drafter")
     stepper.prefill(16, 0)
-    assert len(spy.works[0][0].expand[0].prefix) == 16 and spy.works[1][0].release == ("prefill",)
+    assert len(spy.jobs[0][0].expand[0].prefix) == 16 and spy.jobs[1][0].release == ("prefill",)
 
 
 def test_backend_errors_propagate():

@@ -30,20 +30,21 @@ def drafter(agreement):
     return f"tm-1:v=512,s=7,a={agreement},d=1"
 
 
-def recorded(agreement=52429, temperature=0.0, tokens=60, width=3, seed=5):
+def make_record(agreement=52429, temperature=0.0, tokens=60, width=3, seed=5):
+    """Return (record, contract) for a test drafter that matches the target with probability ``agreement`` / 65536."""
     target, draft = load_verifier(TARGET), load_drafter(drafter(agreement), TARGET)
     (contract,) = contracts(Vocabulary(TARGET), [Prompt("recorded")], tokens, temperature, seed)
     return record_stream(target.executor, draft.executor, contract, width, (TARGET, "d")), contract
 
 
 def test_a_drafter_that_always_agrees_is_always_first():
-    record, _ = recorded(agreement=65536)
-    assert set(record.ranks) == {0} and record.acceptance == record.among == 1.0
+    record, _ = make_record(agreement=65536)
+    assert set(record.ranks) == {0} and record.acceptance == record.among == 1.0  # top-1 and top-k hit rates
 
 
 @pytest.mark.parametrize("temperature", [0.0, 0.8])
-def test_ranks_are_where_the_target_s_tokens_stand(temperature):
-    record, contract = recorded(temperature=temperature, tokens=60)
+def test_record_has_a_valid_rank_for_each_target_token(temperature):
+    record, contract = make_record(temperature=temperature, tokens=60)
     assert record.tokens == len(record.ranks) == len(record.scores) <= 60
     assert record.temperature == pytest.approx(temperature, abs=1e-4)
     assert record.prompt_tokens == len(contract.prompt)
@@ -57,7 +58,7 @@ def test_a_record_is_of_the_target_s_own_stream():
     from dsdplab.simulator.tables import TableDrafter
     from dsdproto.roles.work import DraftWork, ExpandItem
 
-    record, contract = recorded(temperature=0.8, tokens=30)
+    record, contract = make_record(temperature=0.8, tokens=30)
     model = TestModel.parse(drafter(52429))
     stream = alone(
         contract.__class__(**{name: getattr(contract, name) for name in contract.__slots__} | {"stop_tokens": ()}),
@@ -73,12 +74,12 @@ def test_a_record_is_of_the_target_s_own_stream():
 
 
 def test_the_same_seed_gives_the_same_record():
-    assert recorded(temperature=0.8)[0] == recorded(temperature=0.8)[0]
-    assert recorded(temperature=0.8)[0] != recorded(temperature=0.8, seed=6)[0]
+    assert make_record(temperature=0.8)[0] == make_record(temperature=0.8)[0]
+    assert make_record(temperature=0.8)[0] != make_record(temperature=0.8, seed=6)[0]
 
 
 def test_a_record_ends_where_the_stream_does():
-    record, _ = recorded(tokens=7)
+    record, _ = make_record(tokens=7)
     assert record.tokens == 7
     target, draft = load_verifier(TARGET), load_drafter("ngram", TARGET)
     (contract,) = contracts(Vocabulary(TARGET), [Prompt("x")], 5, 0.0, 0)
@@ -93,7 +94,7 @@ def test_a_record_ends_where_the_stream_does():
 
 
 def test_records_come_back_as_they_were_written(tmp_path):
-    records = [recorded()[0], recorded(agreement=39322)[0]]
+    records = [make_record()[0], make_record(agreement=39322)[0]]
     path = tmp_path / "r.jsonl"
     write_records(path, records)
     assert read_records(path) == records

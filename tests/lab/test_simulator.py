@@ -57,15 +57,15 @@ def world() -> FaultyWorld:
     return FaultyWorld(random.Random(1), Conditions(heartbeat=1.0, redial=0.25, redial_longest=0.5))
 
 
-def add(world: FaultyWorld, name: str, **options: Any) -> Recorder:
+def add_node(world: FaultyWorld, name: str, **options: Any) -> Recorder:
     recorder = Recorder()
     machine = NodeMachine(_hello(name, (Role.VOTER, Role.LEADER), (), 0), {Role.VOTER: recorder})
     world.add(SimNode(name, machine, **options))
     return recorder
 
 
-def pair(world: FaultyWorld, jitter: float = 0.0) -> tuple[Recorder, Recorder]:
-    a, b = add(world, "a"), add(world, "b")
+def connected_pair(world: FaultyWorld, jitter: float = 0.0) -> tuple[Recorder, Recorder]:
+    a, b = add_node(world, "a"), add_node(world, "b")
     world.join("b", "a", DELAY, jitter)
     return a, b
 
@@ -86,7 +86,7 @@ def run_until(world: FaultyWorld, time: float) -> None:
     world.now = time
 
 
-def heights(recorder: Recorder) -> list[int]:
+def received_heights(recorder: Recorder) -> list[int]:
     return [event.message.height for event in recorder.got(Received)]
 
 
@@ -94,29 +94,29 @@ def heights(recorder: Recorder) -> list[int]:
 
 
 def test_jitter_does_not_reorder_within_a_connection(world: FaultyWorld) -> None:
-    a, b = pair(world, jitter=0.5)
+    a, b = connected_pair(world, jitter=0.5)
     for height in range(1, 21):
         send_commit(world, "b", b, b"a", height)
     run_until(world, 2.0)
-    assert heights(a) == list(range(1, 21))
+    assert received_heights(a) == list(range(1, 21))
 
 
 def test_blocked_path_delays_messages_and_keeps_order(world: FaultyWorld) -> None:
-    a, b = pair(world)
+    a, b = connected_pair(world)
     world.block("b", "a")
     send_commit(world, "b", b, b"a", 1)
     send_commit(world, "b", b, b"a", 2)
     run_until(world, 0.5)
-    assert heights(a) == []
+    assert received_heights(a) == []
     world.unblock("b", "a")
     send_commit(world, "b", b, b"a", 3)
     run_until(world, 0.6)
-    assert heights(a) == [1, 2, 3]
+    assert received_heights(a) == [1, 2, 3]
     assert not a.got(LinkDown)
 
 
 def test_receiver_times_out_first_and_notifies_the_sender(world: FaultyWorld) -> None:
-    a, b = pair(world)
+    a, b = connected_pair(world)
     world.block("b", "a")
     run_until(world, 0.99)
     assert not a.got(LinkDown) and not b.got(LinkDown)
@@ -133,16 +133,16 @@ def test_receiver_times_out_first_and_notifies_the_sender(world: FaultyWorld) ->
 
 
 def test_messages_of_a_broken_connection_do_not_arrive_in_the_next_one(world: FaultyWorld) -> None:
-    a, b = pair(world)
+    a, b = connected_pair(world)
     send_commit(world, "b", b, b"a", 1)
     world.reset(world.links[0], "cut")
     run_until(world, 2.0)
-    assert heights(a) == [] and len(a.got(LinkUp)) == 2
+    assert received_heights(a) == [] and len(a.got(LinkUp)) == 2
 
 
 def test_a_storm_loses_repeats_and_reorders_only_the_commit_plane(world: FaultyWorld) -> None:
     world.conditions = Conditions(loss=0.3, duplicate=0.3, reorder=0.5, late=0.1)
-    a, b = pair(world)
+    a, b = connected_pair(world)
     world.storm = True
     for height in range(1, 201):
         send_commit(world, "b", b, b"a", height)
@@ -164,20 +164,20 @@ def test_a_storm_loses_repeats_and_reorders_only_the_commit_plane(world: FaultyW
 
 
 def test_paused_node_gets_queued_events_on_resume(world: FaultyWorld) -> None:
-    a, b = pair(world)
+    a, b = connected_pair(world)
     world.nodes["a"].perform([SetTimer((Role.VOTER, "late"), 0.1)])
     world.pause("a")
     send_commit(world, "b", b, b"a", 1)
     run_until(world, 0.5)
-    assert heights(a) == []
+    assert received_heights(a) == []
     world.resume("a")
-    assert heights(a) == [1]
+    assert received_heights(a) == [1]
     assert [type(event).__name__ for _, event in a.seen][-2:] == ["Received", "TimerFired"]
     assert not b.got(LinkDown), "0.5 s are less than a heartbeat"
 
 
 def test_a_long_pause_costs_the_connection(world: FaultyWorld) -> None:
-    a, b = pair(world)
+    a, b = connected_pair(world)
     world.pause("a")
     run_until(world, 1.5)
     assert b.got(LinkDown) and not a.got(LinkDown)
@@ -188,7 +188,7 @@ def test_a_long_pause_costs_the_connection(world: FaultyWorld) -> None:
 
 @pytest.mark.parametrize(("silent", "notice"), [(False, DELAY), (True, 1.0)])
 def test_peers_of_a_dead_node(world: FaultyWorld, silent: bool, notice: float) -> None:
-    _, b = pair(world)
+    _, b = connected_pair(world)
     world.kill("a", 0, silent)
     run_until(world, notice - 0.001)
     assert not b.got(LinkDown)
@@ -197,7 +197,7 @@ def test_peers_of_a_dead_node(world: FaultyWorld, silent: bool, notice: float) -
 
 
 def test_restarted_node_has_fresh_state(world: FaultyWorld) -> None:
-    _, b = pair(world)
+    _, b = connected_pair(world)
     world.nodes["a"].perform([SetTimer((Role.VOTER, "old"), 0.5)])
     world.kill("a", 0, silent=False)
     again = Recorder()
@@ -209,7 +209,7 @@ def test_restarted_node_has_fresh_state(world: FaultyWorld) -> None:
 
 def test_records_become_durable_in_order_and_a_crash_loses_the_last_ones(world: FaultyWorld) -> None:
     disk = Disk(lambda: 0.1)
-    a = add(world, "a", disk=disk)
+    a = add_node(world, "a", disk=disk)
     node = world.nodes["a"]
 
     def persist(*names: str) -> None:
@@ -232,7 +232,7 @@ def test_records_become_durable_in_order_and_a_crash_loses_the_last_ones(world: 
 
 
 def test_clocks_run_at_their_own_rate(world: FaultyWorld) -> None:
-    a = add(world, "a", clock=Clock(offset=100.0, rate=2.0))
+    a = add_node(world, "a", clock=Clock(offset=100.0, rate=2.0))
     world.nodes["a"].perform([SetTimer((Role.VOTER, "t"), 103.0)])
     run_until(world, 5.0)
     assert [now for now, _ in a.seen] == [103.0]
@@ -241,7 +241,7 @@ def test_clocks_run_at_their_own_rate(world: FaultyWorld) -> None:
 
 
 def test_unhandled_effect_is_an_error(world: FaultyWorld) -> None:
-    add(world, "a")
+    add_node(world, "a")
     with pytest.raises(LocalError, match="cannot perform str: unknown action type"):
         world.nodes["a"].perform(["not an effect"])  # type: ignore[list-item]
     world.nodes["a"].perform([Send(99, 1, Release())])  # a link that is gone: nothing happens
@@ -280,17 +280,17 @@ def test_table_lookups_match_the_real_executors(seed: int) -> None:
     for number in range(20):
         prefix = tuple(rng.randrange(16) for _ in range(rng.randint(1, 6)))
         tokens, parents = tree(rng, target, prefix, rng.randint(0, 6))
-        terms = sampling(rng)
-        score = ScoreItem(number, prefix, tuple(tokens), tuple(parents), terms, (), rng.randint(1, 4))
+        sampling_params = sampling(rng)
+        score = ScoreItem(number, prefix, tuple(tokens), tuple(parents), sampling_params, (), rng.randint(1, 4))
         assert table.run(VerifyWork((score,), None, ())).walks == verify.run(VerifyWork((score,), None, ())).walks
         nodes = tuple(sorted({rng.randint(0, len(tokens)) for _ in range(2)}))
-        item = ExpandItem(number, prefix, tuple(tokens), tuple(parents), nodes, terms, rng.randint(1, 3))
+        item = ExpandItem(number, prefix, tuple(tokens), tuple(parents), nodes, sampling_params, rng.randint(1, 3))
         assert rows.run(DraftWork((item,), ())).children == expand.run(DraftWork((item,), ())).children
 
 
 def test_table_output_matches_target_only_decoding() -> None:
-    terms = contract(max_tokens=25, temperature=0.8, seed=3)
-    assert alone(terms, TestModel(vocabulary=512, seed=7)) == alone_elsewhere(terms)
+    session_contract = contract(max_tokens=25, temperature=0.8, seed=3)
+    assert alone(session_contract, TestModel(vocabulary=512, seed=7)) == alone_elsewhere(session_contract)
     with pytest.raises(LocalError, match="only streams of up to"):
         alone(contract(max_tokens=LONGEST + 1), TestModel())
 
@@ -310,8 +310,8 @@ def test_seeds_cover_all_scenario_kinds() -> None:
 
 
 def test_a_chart(world: FaultyWorld) -> None:
-    _, b = pair(world)
-    add(world, "c")
+    _, b = connected_pair(world)
+    add_node(world, "c")
     world.trace.clear()
     send_commit(world, "b", b, b"a", 3)
     run_until(world, 0.25)

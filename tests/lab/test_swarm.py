@@ -25,8 +25,8 @@ from dsdplab.simulator.scenario import (
     FaultKind,
     Numerics,
     Scenario,
-    draw,
-    followed,
+    draw as random_scenario,
+    followed as with_followers,
 )
 from dsdplab.simulator.shrink import shrink
 from dsdplab.simulator.swarm import scenario_of, sweep
@@ -80,7 +80,7 @@ def test_a_swarm_of_quorum_sessions() -> None:
 
 def test_a_swarm_of_solo_sessions() -> None:
     for seed in range(1, 61):
-        outcome = run(draw(seed, CommitProfile.SOLO))
+        outcome = run(random_scenario(seed, CommitProfile.SOLO))
         assert outcome.violation is None, diagnostics(outcome)
 
 
@@ -88,11 +88,11 @@ def test_a_swarm_whose_texts_have_a_grammar() -> None:
     """Also with penalties. Drafts, kills, takeovers and followers change no token, including forced ones."""
     forced = 0
     for seed in range(1, 41):
-        drawn = draw(seed)
-        scenario = replace(followed(drawn) if seed % 2 else drawn, constrained=True)
+        drawn = random_scenario(seed)
+        scenario = replace(with_followers(drawn) if seed % 2 else drawn, constrained=True)
         outcome = run(scenario)
         assert outcome.violation is None, diagnostics(outcome)
-        verdicts = [what for _, kind, _, _, what in outcome.trace if isinstance(what, Verdict)]
+        verdicts = [message for _, kind, _, _, message in outcome.trace if isinstance(message, Verdict)]
         forced += sum(verdict.forced is not None for verdict in verdicts)
     assert forced > 10
 
@@ -137,7 +137,7 @@ def test_timer_below_clock_precision_does_not_livelock() -> None:
 
 def test_every_message_survives_the_codec() -> None:
     for seed in range(1, 21):
-        scenario = draw(seed)
+        scenario = random_scenario(seed)
         coded = run(replace(scenario, conditions=replace(scenario.conditions, codec=True)))
         assert coded.trace == run(scenario).trace, f"seed {seed}"
 
@@ -148,8 +148,8 @@ def test_every_message_survives_the_codec() -> None:
 def test_same_seed_gives_the_same_run() -> None:
     digests = set()
     for seed in range(400, 420):
-        digest = run(draw(seed)).digest()
-        assert digest == run(draw(seed)).digest(), f"seed {seed}"
+        digest = run(random_scenario(seed)).digest()
+        assert digest == run(random_scenario(seed)).digest(), f"seed {seed}"
         digests.add(digest)
     assert len(digests) == 20
 
@@ -171,7 +171,7 @@ def test_a_seed_is_the_same_run_in_another_process() -> None:
         ).stdout.split()
         for hash_seed in ("1", "2")
     ]
-    assert digests[0] == digests[1] == [run(draw(seed)).digest() for seed in range(500, 508)]
+    assert digests[0] == digests[1] == [run(random_scenario(seed)).digest() for seed in range(500, 508)]
 
 
 # ---------------------------------------------------------------- bugs are found
@@ -204,7 +204,7 @@ def test_injected_bug_is_removed_on_context_exit() -> None:
 
 def test_shrinking_keeps_the_check_and_drops_what_does_not_matter() -> None:
     with planted("minority-commits"):
-        first = next(outcome for outcome in map(run, map(draw, range(1, 50))) if outcome.violation is not None)
+        first = next(outcome for outcome in map(run, map(random_scenario, range(1, 50))) if outcome.violation is not None)
         smaller = shrink(first)
     assert smaller.violation is not None and first.violation is not None
     assert smaller.violation.check == first.violation.check == "durability"

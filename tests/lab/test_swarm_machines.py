@@ -12,7 +12,7 @@ from dsdplab.simulator.mutants import planted
 from dsdplab.simulator.swarm import sweep
 from reference_nodes.cli.main import main
 
-CAUGHT = {
+INJECTED_BUGS = {
     "lost-layers-are-not-taken": (2, "answers"),
     "everybody-has-room": (1, "room"),
     "nobody-stands-by": (44, "second-copy"),
@@ -26,7 +26,7 @@ CAUGHT = {
     "failed-option-write-is-forgotten": (120, "model"),
     "stamps-omit-sleep": (15, "model"),
 }
-"""Planted bugs, a seed that catches each, and the check."""
+"""Mutant id -> (a seed that catches it, id of the invariant that it violates)."""
 
 
 def test_sample_of_seeds_passes() -> None:
@@ -47,15 +47,15 @@ def test_twenty_thousand_seeds() -> None:
     assert not sweep(range(1, 20_001), jobs=os.cpu_count() or 1, machines=True).found
 
 
-@pytest.mark.parametrize("name", CAUGHT)
-def test_a_broken_plan_is_caught(name: str) -> None:
-    seed, check = CAUGHT[name]
+@pytest.mark.parametrize("name", INJECTED_BUGS)
+def test_injected_placement_bug_is_caught(name: str) -> None:
+    seed, check = INJECTED_BUGS[name]
     with planted(name):
         violation = play(seed).violation
     assert violation is not None and violation.check == check
 
 
-def test_believing_a_limited_node_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trusting_reports_beyond_a_nodes_roles_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dsdplab.simulator._placement.limited.authorized", lambda report, roles: report)
     assert play(1).violation.check == "limited"
 
@@ -79,6 +79,6 @@ def test_the_command_replays_a_seed(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_the_command_explains_a_violation(capsys: pytest.CaptureFixture[str]) -> None:
     name = "lost-layers-are-not-taken"
-    assert main(["sim", "swarm", "--mutant", name, "--seeds", str(CAUGHT[name][0]), "--jobs", "1"]) == 1
+    assert main(["sim", "swarm", "--mutant", name, "--seeds", str(INJECTED_BUGS[name][0]), "--jobs", "1"]) == 1
     text = capsys.readouterr().out
     assert "answers: the cluster did not recover" in text and "a joins with" in text and "the limit is 55 s" in text

@@ -26,9 +26,9 @@ HEARTBEAT_MS = 500
 """for the nodes and the client; a peer times out after four intervals"""
 AGREEMENT = 0.7
 """per-token probability that a drafter matches the target"""
-FORWARD = 0.02
+FORWARD_S = 0.02
 """Seconds per target forward pass, like SmolLM2 on a CPU, so that drafts arrive in time."""
-SLOW = 1.5
+SLOW_FORWARD_S = 1.5
 """Seconds per forward pass while a test waits for something other than tokens."""
 
 
@@ -163,7 +163,7 @@ class Cluster:
             self.lan,
             machine,
             "tests.lan.reader" if machine == READER else "tests.lan.member",
-            {"config": self._config(machine), "forward": FORWARD},
+            {"config": self._config(machine), "forward": FORWARD_S},
             self.watch,
             self.home / f"{machine}.log",
         )
@@ -222,11 +222,11 @@ class Cluster:
     @contextmanager
     def slow(self) -> Iterator[None]:
         """Slow down generation within the block, so that the stream outlasts fault detection."""
-        for seconds in (SLOW, FORWARD):
+        for seconds in (SLOW_FORWARD_S, FORWARD_S):
             for machine in NODES:
                 if not self.processes[machine].ended:
                     self.processes[machine].send_command(do="forward", seconds=seconds)
-            if seconds == SLOW:
+            if seconds == SLOW_FORWARD_S:
                 yield
 
     # ------------------------------------------------------------ links
@@ -264,9 +264,9 @@ class Cluster:
     def open(self, leader: str, *, tokens: int, temperature: float = 0.8) -> Stream:
         """Open a session with this leader."""
         number = next(self._names)
-        terms = contract(number, tokens, temperature)
+        contract_fields = contract(number, tokens, temperature)
         stream = Stream(self, f"s{number}", expected_tokens(number, tokens, temperature))
-        self.reader.send_command(do="open", name=stream.name, contract=terms, leader=self.ids[leader])
+        self.reader.send_command(do="open", name=stream.name, contract=contract_fields, leader=self.ids[leader])
         return stream
 
     def status(self) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Headless Firefox on a LAN machine, with the subset of the Chromium driver's API that :class:`Person` uses."""
+"""Headless Firefox on a LAN machine, with the subset of the Chromium driver's API that ``BrowserUser`` uses."""
 
 from __future__ import annotations
 

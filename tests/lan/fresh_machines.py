@@ -16,7 +16,7 @@ from tests.lan.processes import DIE_WITH_PARENT, HANG_TIMEOUT_S
 from tests.lan.terminals import Machines
 
 ROOT = Path(__file__).resolve().parents[2]
-LIMITS = ("memory.max", "memory.limit_in_bytes")
+MEMORY_LIMIT_FILES = ("memory.max", "memory.limit_in_bytes")
 """The memory limit files of cgroup v2 and v1."""
 
 
@@ -51,8 +51,8 @@ class FreshMachines(Machines):
 
     def serve_hub(self, folder: Path, stack: contextlib.ExitStack) -> None:
         for machine in self.lan.machines:
-            serving = sys.executable, "-m", "tests.support.hub_server", str(folder)
-            command = [*DIE_WITH_PARENT, *self.lan.command(machine), *serving]
+            hub_command = sys.executable, "-m", "tests.support.hub_server", str(folder)
+            command = [*DIE_WITH_PARENT, *self.lan.command(machine), *hub_command]
             hub = stack.enter_context(
                 subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
             )
@@ -63,26 +63,26 @@ class FreshMachines(Machines):
                 "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_TELEMETRY": "1", "HF_HUB_DISABLE_XET": "1",
             }  # fmt: skip
 
-    def run(self, machine: str, *words: str, text: str = "") -> str:
+    def run(self, machine: str, *argv: str, text: str = "") -> str:
         """Run any program, and return its output."""
         environment = {**os.environ, **self.environment[machine], "PYTHONPATH": str(ROOT)}
         done = subprocess.run(
-            [*self.command(machine), *words],
+            [*self.command(machine), *argv],
             env=environment,
             input=text,
             capture_output=True,
             text=True,
             timeout=HANG_TIMEOUT_S,
         )
-        assert done.returncode == 0, f"{words}: {done.stderr}"
+        assert done.returncode == 0, f"{argv}: {done.stderr}"
         return done.stdout
 
     def ask(self, machine: str, api: str, model: str, tokens: int) -> tuple[str, int]:
         """Request an explanation over HTTP. Return the response and its number of drafted tokens."""
         question = {"role": "user", "content": "Explain in a few sentences why the sky is blue."}
         body = json.dumps({"model": model, "max_tokens": tokens, "temperature": 0, "messages": [question]})
-        words = ["curl", "-sS", f"{api}/chat/completions", "-H", "Content-Type: application/json", "-d", body]
-        answer = json.loads(self.run(machine, *words))
+        argv = ["curl", "-sS", f"{api}/chat/completions", "-H", "Content-Type: application/json", "-d", body]
+        answer = json.loads(self.run(machine, *argv))
         assert "choices" in answer, answer
         drafted = answer["usage"]["completion_tokens_details"]["accepted_prediction_tokens"]
         return answer["choices"][0]["message"]["content"], drafted
@@ -105,7 +105,7 @@ def _group(folder: Path, size: int) -> Path | None:
     except OSError:
         return None
     with contextlib.suppress(OSError):
-        for limit in (folder / name for name in LIMITS):
+        for limit in (folder / name for name in MEMORY_LIMIT_FILES):
             if limit.exists():
                 limit.write_text(str(size))
                 return folder

@@ -17,7 +17,7 @@ from tests.lan.lan import Delay
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Machines
 
-ROUND_TRIP = 0.04
+ROUND_TRIP_S = 0.04
 SITES = {"laptop": ("home", "192.168.1", "203.0.113.77"), "cloud": ("provider", "172.31.0", "203.0.113.5")}
 """For each machine: its router, its subnet and the router's public address."""
 HOSTS = "127.0.0.1 localhost\n203.0.113.5 llm.example.com\n192.168.1.1 proxy.example.com\n"
@@ -35,7 +35,7 @@ def load_target(*_, **__):
 
 loading.load_target = load_target
 """
-"""Startup code that keeps a laptop from loading TM-1, which is so cheap that it would otherwise run locally."""
+"""Startup code that keeps a laptop from loading the test model, which is cheap enough to run locally."""
 
 
 class Internet(Machines):
@@ -90,7 +90,7 @@ class Internet(Machines):
 def open_internet(folder: Path) -> Iterator[Internet]:
     """Yield the network, with empty data directories in ``folder``. All commands are stopped on exit."""
     names = ("home", "provider", *SITES)
-    with open_namespaces(names, Delay(ROUND_TRIP / 2)) as lan, contextlib.ExitStack() as stack:
+    with open_namespaces(names, Delay(ROUND_TRIP_S / 2)) as lan, contextlib.ExitStack() as stack:
         internet = Internet(lan, folder, stack)
         internet.build()
         yield internet

@@ -139,8 +139,8 @@ class Kubelet:
         (root := self._machines.folder / f"root-{machine}").mkdir()
         variables = self._variables(container, name)
         sandbox = Sandbox(root, volume_dir, IMAGE.place, spec["securityContext"]["runAsUser"], variables)
-        words = expanded([*container.get("command", ["dsdp"]), *container["args"]], variables)
-        terminal = self.run(machine, *sandbox.command(), *words)
+        argv = expanded([*container.get("command", ["dsdp"]), *container["args"]], variables)
+        terminal = self.run(machine, *sandbox.command(), *argv)
         self.pods[name] = Pod(workload, name, self._machines.lan.ip(machine), sandbox, terminal)
         self.publish()
         return self.pods[name]

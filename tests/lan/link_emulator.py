@@ -1,4 +1,4 @@
-"""Slow cables in user space, for kernels without netem: ``python -m tests.lan.link_emulator JSON`` in the switch's
+"""Link delay in user space, for kernels without netem: ``python -m tests.lan.link_emulator JSON`` in the switch's
 namespace.
 
 For each port P two TAP devices, ``P`` and ``P-far``; a frame that goes in at one comes out at the other after

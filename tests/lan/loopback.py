@@ -20,12 +20,12 @@ import trio
 from tests.lan.lan import Delay, Lan
 
 HOST = "127.0.0.1"
-CHUNK = 1 << 16
-BUFFER = 64
+CHUNK_BYTES = 1 << 16
+BUFFER_CHUNKS = 64
 """chunks in flight per direction"""
-PACKET = 1448
+PACKET_BYTES = 1448
 """bytes per packet, for simulating loss"""
-RETRANSMISSION = 0.2
+RETRANSMISSION_S = 0.2
 """Linux's minimum retransmission timeout, in seconds."""
 
 
@@ -48,10 +48,10 @@ class _Route:
 
     def seconds(self, size: int) -> float:
         """Draw the delay of a chunk of ``size`` bytes."""
-        late = self._delay.seconds + self._rng.uniform(-1, 1) * self._delay.jitter
-        lost = self.loss and any(self._rng.random() < self.loss for _ in range(math.ceil(size / PACKET)))
+        delay_s = self._delay.seconds + self._rng.uniform(-1, 1) * self._delay.jitter
+        lost = self.loss and any(self._rng.random() < self.loss for _ in range(math.ceil(size / PACKET_BYTES)))
         self.lost += bool(lost)
-        return late + RETRANSMISSION if lost else late
+        return delay_s + RETRANSMISSION_S if lost else delay_s
 
     def busy(self, size: int) -> float:
         """Return the seconds for which ``size`` bytes occupy their connection."""
@@ -70,7 +70,7 @@ class LoopbackLan(Lan):
         self._listeners: dict[tuple[str, str], socket.socket] = {}
         self._ports: dict[tuple[str, str], int] = {}
         self._servers: dict[str, int] = {}
-        self._cuts: set[tuple[str, str]] = set()
+        self._blocked_routes: set[tuple[str, str]] = set()
         self._unplugged: set[str] = set()
         for pair in self._routes:
             listener = self._listeners[pair] = socket.create_server((HOST, 0))
@@ -96,7 +96,7 @@ class LoopbackLan(Lan):
     # ------------------------------------------------------------ faults
 
     def cut(self, source: str, target: str) -> None:
-        self._cuts.add((source, target))
+        self._blocked_routes.add((source, target))
         self._apply()
 
     def unplug(self, machine: str) -> None:
@@ -115,7 +115,7 @@ class LoopbackLan(Lan):
         return sum(route.lost for route in self._routes.values())
 
     def heal(self) -> None:
-        self._cuts.clear()
+        self._blocked_routes.clear()
         self._unplugged.clear()
         self.lose(0.0)
         self._apply()
@@ -123,7 +123,7 @@ class LoopbackLan(Lan):
     def _apply(self) -> None:
         def change() -> None:
             for pair, route in self._routes.items():
-                route.set_open(pair not in self._cuts and not self._unplugged & set(pair))
+                route.set_open(pair not in self._blocked_routes and not self._unplugged & set(pair))
 
         self._in_loop(change)
 
@@ -179,14 +179,14 @@ async def _wait_open(*routes: _Route) -> None:
 
 async def _relay(source: trio.SocketStream, sink: trio.SocketStream, route: _Route, both: trio.CancelScope) -> None:
     """Relay one direction until EOF. A broken connection also cancels the other direction."""
-    send, receive = trio.open_memory_channel[tuple[float, bytes | None]](BUFFER)
+    send, receive = trio.open_memory_channel[tuple[float, bytes | None]](BUFFER_CHUNKS)
 
     async def read() -> None:
         last = 0.0
         data: bytes | None = b"?"
         while data:
             try:
-                data = await source.receive_some(CHUNK)
+                data = await source.receive_some(CHUNK_BYTES)
             except trio.BrokenResourceError:
                 data = None
             size = len(data or b"")

@@ -3,7 +3,7 @@
 JSON fields:
 
 - ``config``: the fields of NodeConfig (see :func:`reference_nodes.node.config_of`).
-- ``forward``: seconds per forward pass. TM-1 takes microseconds, which leaves no time to inject a fault.
+- ``forward``: seconds per forward pass. The test model takes microseconds, which leaves no time to inject a fault.
 - ``reads`` (optional): seconds to prefill 64 positions.
 - ``errs`` (optional): export corrupted KV state.
 - ``deferred`` (optional): report ``imported``, and start the node only at the first command.
@@ -52,21 +52,21 @@ class SlowExecutor:
 
     def set_latency(self, forward: float) -> None:
         """Set the seconds per forward pass. A running pass finishes immediately."""
-        hurry, self._interrupt, self._forward = self._interrupt, threading.Event(), forward
-        hurry.set()
+        previous, self._interrupt, self._forward = self._interrupt, threading.Event(), forward
+        previous.set()
 
 
 class SlowPrefillExecutor(SlowExecutor):
     """An executor that also simulates prefill latency, and reports the time taken."""
 
-    def __init__(self, executor: Executor, forward: float, reads: float) -> None:
+    def __init__(self, executor: Executor, forward: float, prefill_s: float) -> None:
         super().__init__(executor, forward)
-        self._reads = reads
+        self._prefill_s = prefill_s
 
     def run(self, work: VerifyWork) -> VerifyDone:
         item, took = work.prefill, self._forward if work.score else 0.0
         if item is not None and not item.blocks:
-            pause = self._reads * item.budget / PREFILL_CHUNK
+            pause = self._prefill_s * item.budget / PREFILL_CHUNK
             self._interrupt.wait(pause)
             took += pause
         done = super().run(work)

@@ -29,8 +29,8 @@ PREFIX = "dsdp-lan"
 PORT = 7171
 """used by every server, since each machine has its own ports"""
 SUBNET = "10.77.0"
-CHAIN = ("bridge", "faults", "pass")
-CABLE = "tests.lan.link_emulator"
+NFT_CHAIN = ("bridge", "faults", "pass")
+LINK_EMULATOR_MODULE = "tests.lan.link_emulator"
 
 
 class LanError(RuntimeError):
@@ -68,7 +68,7 @@ class NamespaceLan(Lan):
         super().__init__(machines)
         self.name = name
         self.switch = f"{name}-switch"
-        self._cuts: set[tuple[str, str]] = set()
+        self._blocked_routes: set[tuple[str, str]] = set()
         self._loss = 0.0
 
     def namespace(self, machine: str) -> str:
@@ -94,7 +94,7 @@ class NamespaceLan(Lan):
     # ------------------------------------------------------------ faults
 
     def cut(self, source: str, target: str) -> None:
-        self._cuts.add((source, target))
+        self._blocked_routes.add((source, target))
         self._apply()
 
     def unplug(self, machine: str) -> None:
@@ -108,12 +108,12 @@ class NamespaceLan(Lan):
         self._apply()
 
     def lost(self) -> int:
-        listing = json.loads(run("ip", "netns", "exec", self.switch, "nft", "-j", "list", "chain", *CHAIN))
+        listing = json.loads(run("ip", "netns", "exec", self.switch, "nft", "-j", "list", "chain", *NFT_CHAIN))
         parts = [part for item in listing["nftables"] for part in item.get("rule", {}).get("expr", ())]
         return sum(part["counter"]["packets"] for part in parts if "counter" in part)
 
     def heal(self) -> None:
-        self._cuts.clear()
+        self._blocked_routes.clear()
         self._loss = 0.0
         self._apply()
         for machine in self.machines:
@@ -121,7 +121,7 @@ class NamespaceLan(Lan):
 
     def _apply(self) -> None:
         """All rules at once: nft replaces them in one transaction."""
-        rules = [f'iifname "{source}" oifname "{target}" drop' for source, target in sorted(self._cuts)]
+        rules = [f'iifname "{source}" oifname "{target}" drop' for source, target in sorted(self._blocked_routes)]
         if self._loss:
             rules.append(f"numgen random mod 10000 < {round(10000 * self._loss)} counter drop")
         script = "table bridge faults { chain pass { type filter hook forward priority 0; }; }\n"
@@ -160,7 +160,7 @@ class NamespaceLan(Lan):
             "jitter": delay.jitter / 2,
             "byte": 1 / delay.rate,
         }
-        command = ["ip", "netns", "exec", self.switch, sys.executable, "-m", CABLE, json.dumps(document)]
+        command = ["ip", "netns", "exec", self.switch, sys.executable, "-m", LINK_EMULATOR_MODULE, json.dumps(document)]
         process = stack.enter_context(
             subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         )

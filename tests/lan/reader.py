@@ -29,7 +29,7 @@ from reference_nodes.node import Node, config_of, open_node
 from tests.lan.member import report_links
 from tests.lan.probe import commands, emit
 
-ANSWER_SECONDS = 5.0
+STATUS_TIMEOUT_S = 5.0
 
 
 def contract_of(document: dict[str, Any]) -> Contract:
@@ -40,10 +40,10 @@ def contract_of(document: dict[str, Any]) -> Contract:
     return make_contract((size, bytes.fromhex(digest)), sampling=sampling, **values)
 
 
-async def read(node: Node, name: str, contract: Contract, leader: str | None, followers: int) -> None:
-    wanted = None if leader is None else parse_node_id(leader)
+async def stream_session(node: Node, name: str, contract: Contract, leader: str | None, followers: int) -> None:
+    leader_id = None if leader is None else parse_node_id(leader)
     try:
-        async with open_session(node, contract, leader=wanted, followers=followers) as session:
+        async with open_session(node, contract, leader=leader_id, followers=followers) as session:
             async for item in session:
                 match item:
                     case Committed(position, tokens):
@@ -62,7 +62,7 @@ async def status(node: Node, name: str) -> None:
 
     async def ask(link: Link) -> None:
         try:
-            with trio.move_on_after(ANSWER_SECONDS):
+            with trio.move_on_after(STATUS_TIMEOUT_S):
                 documents[node_id_text(link.peer_id)] = json.loads(await link.ask_status())
         except trio.EndOfChannel:
             return
@@ -81,7 +81,7 @@ async def serve(options: dict[str, Any]) -> None:
             match command:
                 case {"do": "open", "name": name, "contract": contract, "leader": leader}:
                     followers = command.get("followers", 0)
-                    nursery.start_soon(read, node, name, contract_of(contract), leader, followers)
+                    nursery.start_soon(stream_session, node, name, contract_of(contract), leader, followers)
                 case {"do": "status", "name": name}:
                     nursery.start_soon(status, node, name)
         nursery.cancel_scope.cancel()

@@ -15,7 +15,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 READ_ONLY_PATHS = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc", sys.base_prefix, sys.prefix, str(ROOT))
 """Host paths that are mounted read-only at the same location."""
-BUILD = r"""
+SETUP_SCRIPT = r"""
 set -e
 root=$1 kept=$2 place=$3 user=$4; shift 4
 mount -t tmpfs none "$root"
@@ -44,14 +44,14 @@ class Sandbox:
     """The configuration of a sandbox.
 
     :param root: an empty folder.
-    :param kept: the persistent folder.
-    :param place: its mount point in the sandbox.
+    :param volume: the persistent folder.
+    :param mount_point: its mount point in the sandbox.
     :param user: a numeric user id without a name.
     """
 
     root: Path
     kept: Path
-    place: str
+    mount_point: str
     user: int
     environment: Mapping[str, str]
 
@@ -60,5 +60,5 @@ class Sandbox:
         variables = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1", **self.environment}
         clean = ("env", "-i", *(f"{name}={value}" for name, value in variables.items()))
         paths = dict.fromkeys(READ_ONLY_PATHS)
-        unshare = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", BUILD, "sh")
-        return (*unshare, str(self.root), str(self.kept), self.place, str(self.user), *paths, "--", *clean)
+        unshare = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", SETUP_SCRIPT, "sh")
+        return (*unshare, str(self.root), str(self.kept), self.mount_point, str(self.user), *paths, "--", *clean)

@@ -25,11 +25,11 @@ DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
 class Terminal:
     """One command on one machine, as a person sees it."""
 
-    def __init__(self, command: Sequence[str], environment: Mapping[str, str], line: str, typed: str = "") -> None:
-        """``line`` labels error messages. ``typed`` is written to stdin, which is then closed."""
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str], line: str, stdin_text: str = "") -> None:
+        """``line`` labels error messages. ``stdin_text`` is written to stdin, which is then closed."""
         self.line = line
         self.lines: list[str] = []
-        self.over = False
+        self.over = False  # whether the output has reached EOF
         self.watch = Watch()
         self._process = subprocess.Popen(
             [*DIE_WITH_PARENT, *command],
@@ -42,7 +42,7 @@ class Terminal:
         )
         assert self._process.stdin is not None
         with self._process.stdin as stdin, contextlib.suppress(BrokenPipeError):
-            stdin.write(typed)
+            stdin.write(stdin_text)
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
@@ -67,13 +67,13 @@ class Terminal:
     def shows(self, pattern: str, seconds: float = HANG_TIMEOUT_S) -> str:
         """Wait for output that matches ``pattern``. Return the match, or its first group."""
 
-        def look() -> str | None:
+        def find_match() -> str | None:
             found = re.search(pattern, "".join(self.lines))
             assert found or not self.over, f"the command exited without printing {pattern!r}"
             return found and (found[1] if found.groups() else found[0])
 
         try:
-            return str(self.watch.until(look, pattern, seconds))
+            return str(self.watch.until(find_match, pattern, seconds))
         except AssertionError as error:
             raise AssertionError(f"{error}; `{self.line}` said:\n{''.join(self.lines)}") from None
 
@@ -122,18 +122,19 @@ class Machines:
         return self.lan.command(machine)
 
     def type(self, machine: str, line: str) -> Terminal:
+        """Start a `dsdp` command line on ``machine``."""
         return self.start(self.command(machine), line, self.environment[machine])
 
     def start(self, command: Sequence[str], line: str, environment: Mapping[str, str] | None = None) -> Terminal:
         """Run a command line with a custom prefix. It is stopped at teardown."""
-        (program, *words) = shlex.split(line, comments=True)
+        (program, *argv) = shlex.split(line, comments=True)
         assert program == "dsdp"
-        return self.begun(Terminal([*command, *DSDP, *words], environment or {}, line))
+        return self.begun(Terminal([*command, *DSDP, *argv], environment or {}, line))
 
-    def shell(self, machine: str, line: str, environment: Mapping[str, str], typed: str = "") -> Terminal:
+    def shell(self, machine: str, line: str, environment: Mapping[str, str], stdin_text: str = "") -> Terminal:
         """Run a command line in a shell."""
         command = [*self.command(machine), "sh", "-c", line]
-        return self.begun(Terminal(command, self.environment[machine] | dict(environment), line, typed))
+        return self.begun(Terminal(command, self.environment[machine] | dict(environment), line, stdin_text))
 
     def begun(self, terminal: Any) -> Any:
         """Register a terminal to be stopped at teardown."""

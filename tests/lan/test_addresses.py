@@ -65,7 +65,7 @@ def pair(home: Path) -> Iterator[Pair]:
                 process.close()
 
 
-SERVES: dict[str, Any] = {"roles": ["leader", "verifier"], "target": TARGET, "follow": ["eth0"]}
+SERVER_CONFIG: dict[str, Any] = {"roles": ["leader", "verifier"], "target": TARGET, "follow": ["eth0"]}
 
 
 @pytest.mark.slow
@@ -73,7 +73,7 @@ def test_a_new_lease_is_followed(tmp_path: Path) -> None:
     from tests.lan.namespaces import run
 
     with pair(tmp_path) as both:
-        both.start("a", host=both.lan.ip("a"), **SERVES)
+        both.start("a", host=both.lan.ip("a"), **SERVER_CONFIG)
         both.start("b", roles=["client"], host=None)
         both.until_linked()
         machine = both.lan.namespace("a")
@@ -92,7 +92,7 @@ def test_an_interface_that_gets_its_address_late_is_used_then(tmp_path: Path) ->
         machine = both.lan.namespace("a")
         run("ip", "-n", machine, "address", "flush", "dev", "eth0")
         both.start("b", roles=["client"], host=None)
-        both.start("a", host=None, **SERVES)
+        both.start("a", host=None, **SERVER_CONFIG)
         assert both.processes["a"].expect("ready")["port"] is None
         run("ip", "-n", machine, "address", "add", "10.77.0.50/24", "dev", "eth0")
         both.until_linked()

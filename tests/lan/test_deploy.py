@@ -25,7 +25,7 @@ pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network
 class Deployment:
     """How one deployment file runs the program."""
 
-    words: Sequence[str]
+    argv: Sequence[str]
     environment: Mapping[str, str]
     place: str
     stop: signal.Signals
@@ -48,15 +48,15 @@ def service_deployment() -> Deployment:
     unit = (ROOT / "deploy" / "dsdp.service").read_text("utf-8")
     found = dict(line.split("=", 1) for line in unit.splitlines() if "=" in line and not line.startswith("#"))
     assert found["ProtectSystem"] == "strict" and found["DynamicUser"] == "yes"
-    program, *words = shlex.split(found["ExecStart"])
+    program, *argv = shlex.split(found["ExecStart"])
     assert program.endswith("/dsdp")
     environment = dict(word.split("=", 1) for word in shlex.split(found["Environment"]))
     return Deployment(
-        words, {"HOME": "/", **environment}, f"/var/lib/{found['StateDirectory']}", signal.Signals[found["KillSignal"]]
+        argv, {"HOME": "/", **environment}, f"/var/lib/{found['StateDirectory']}", signal.Signals[found["KillSignal"]]
     )
 
 
-def end(terminal: Terminal, number: signal.Signals) -> str:
+def stop_service(terminal: Terminal, number: signal.Signals) -> str:
     """Stop the program as Docker and systemd do: signal it directly. It is the only child of ``unshare``."""
     pid = terminal.pid
     while children := Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
@@ -73,14 +73,14 @@ def test_service_runs_and_restarts(machines: Machines, deployment: Deployment) -
     (volume := machines.folder / "kept").mkdir()
     sandbox = Sandbox(root, volume, deployment.place, 61_234, deployment.environment)
     prefix = [*machines.command("one"), *sandbox.command()]
-    first = machines.start(prefix, shlex.join(["dsdp", *deployment.words, "--model", TARGET]))
+    first = machines.start(prefix, shlex.join(["dsdp", *deployment.argv, "--model", TARGET]))
     first.shows(r"API +http")
     shown = "".join(first.lines)
     assert "dsdp-join-" not in shown and "key=" not in shown, "secrets must not reach the journal"
     answer = machines.start(prefix, f"dsdp run 'Say hi' -m {TARGET} -n 10").ends()
     assert "10, ended by length" in answer
-    end(first, deployment.stop)
+    stop_service(first, deployment.stop)
     assert {path.stat().st_uid for path in volume.rglob("*")} == {61_234}
-    again = machines.start(prefix, shlex.join(["dsdp", *deployment.words]))
+    again = machines.start(prefix, shlex.join(["dsdp", *deployment.argv]))
     assert again.shows(r"reason .*") == re.search(r"reason .*", shown)[0]  # type: ignore[index]
-    end(again, deployment.stop)
+    stop_service(again, deployment.stop)

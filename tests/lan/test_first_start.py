@@ -27,13 +27,13 @@ pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network
 
 ECHO = "acme/echo"
 LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
-RELATIVES = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
-PIECES = [f" word{number}" for number in range(9)]
+DRAFT_CANDIDATES = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
+RESPONSE_TOKENS = [f" word{number}" for number in range(9)]
 TOKENS = 60
 EXPECTED_TEXT = " ".join(f"word{number % 9}" for number in range(TOKENS))
 LOAD_TIMEOUT_S = 1200.0
 """Timeout in seconds for downloading and loading several gigabytes."""
-CONNECT = f"""
+CLIENT_SCRIPT = f"""
 import dsdp
 with dsdp.connect() as cluster:
     answer = cluster.stream("Explain in a few sentences why the sky is blue.", max_tokens={TOKENS})
@@ -85,7 +85,7 @@ def start(machines: HubMachines, model: str) -> str:
 
 @pytest.mark.slow
 def test_first_start_with_only_a_hub_model_name(machines: HubMachines, tmp_path: Path) -> None:
-    write_scripted_model(tmp_path / "hub" / ECHO, PIECES, endless=True)
+    write_scripted_model(tmp_path / "hub" / ECHO, RESPONSE_TOKENS, endless=True)
     make_heavy(tmp_path / "hub" / ECHO, 2, 160_000)  # so that drafting helps even on a busy machine
     with contextlib.ExitStack() as stack:
         machines.serve_hub(tmp_path / "hub", stack)
@@ -95,7 +95,7 @@ def test_first_start_with_only_a_hub_model_name(machines: HubMachines, tmp_path:
         for machine in ("one", "two"):
             output = machines.run(machine, *DSDP, "chat", "-n", str(TOKENS), "-t", "0", text="Hello\n")
             assert output == f"{EXPECTED_TEXT}\n"
-        output, count = machines.run("two", sys.executable, "-c", CONNECT).splitlines()
+        output, count = machines.run("two", sys.executable, "-c", CLIENT_SCRIPT).splitlines()
         assert output == EXPECTED_TEXT and int(count) > 0
 
 
@@ -103,7 +103,7 @@ def test_first_start_with_only_a_hub_model_name(machines: HubMachines, tmp_path:
 @pytest.mark.alone
 @pytest.mark.skipif(snapshot(HubName(LARGE)) is None, reason=f"{LARGE} is not on this machine: dsdp pull {LARGE}")
 def test_first_start_with_a_real_model(machines: HubMachines, tmp_path: Path) -> None:
-    for name in (LARGE, *RELATIVES):
+    for name in (LARGE, *DRAFT_CANDIDATES):
         if (found := snapshot(HubName(name))) is not None:
             (tmp_path / "hub" / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / "hub" / name).symlink_to(found)
@@ -112,7 +112,7 @@ def test_first_start_with_a_real_model(machines: HubMachines, tmp_path: Path) ->
         machines.serve_hub(tmp_path / "hub", stack)
         text, accepted = machines.ask("one", start(machines, LARGE), "smollm2-1.7b", TOKENS)
         assert "scatter" in text and accepted > TOKENS // 4
-        assert "scatter" in machines.run("two", sys.executable, "-c", CONNECT)
+        assert "scatter" in machines.run("two", sys.executable, "-c", CLIENT_SCRIPT)
         status = json.loads(machines.run("two", *DSDP, "status", "--peer", "10.77.0.1:7171", "--json"))
         (leader,) = (node for node in status["nodes"] if "leader" in node)
         assert sum(each["accepted"] for each in leader["leader"]["totals"]["drafters"]) > TOKENS // 2

@@ -47,8 +47,8 @@ def test_the_commands_for_manual_roles_work_as_printed(machines: Machines) -> No
     serving, token = [], ""
     for name, command in steps:
         machine = "one" if name == "big" else "two"
-        typed = command.replace("smollm2:q4", drafter(1)).replace("smollm2-1.7b", TARGET).replace("TOKEN", token)
-        terminal = machines.type(machine, typed)
+        command_line = command.replace("smollm2:q4", drafter(1)).replace("smollm2-1.7b", TARGET).replace("TOKEN", token)
+        terminal = machines.type(machine, command_line)
         if command == "dsdp token":
             token = terminal.shows(r"dsdp join (\S+)")
         elif " serve " in command:

@@ -62,9 +62,9 @@ class Probes:
 @pytest.fixture(scope="module", params=kinds())
 def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Probes]:
     with open_lan(request.param, MACHINES) as lan:
-        talk = Probes(lan, tmp_path_factory.mktemp("probes"))
-        yield talk
-        talk.close()
+        started = Probes(lan, tmp_path_factory.mktemp("probes"))
+        yield started
+        started.close()
 
 
 @pytest.fixture
@@ -122,14 +122,14 @@ def test_lost_packets_are_retransmitted(probes: Probes) -> None:
 @pytest.mark.parametrize("kind", kinds())
 def test_a_delay_holds_in_each_direction(kind: str, tmp_path: Path) -> None:
     with open_lan(kind, MACHINES, delay=Delay(0.04, 0.01)) as lan:
-        talk = Probes(lan, tmp_path)
+        started = Probes(lan, tmp_path)
         try:
-            talk.assert_connected()
-            assert min(talk.arrives(*pair) for pair in (("a", "b"), ("b", "a")) for _ in range(5)) >= 0.03
+            started.assert_connected()
+            assert min(started.arrives(*pair) for pair in (("a", "b"), ("b", "a")) for _ in range(5)) >= 0.03
             lan.cut("a", "c")
-            word = talk.send("a", "c")
-            talk.arrives("a", "b")
-            talk.arrives("b", "c")
-            assert talk.latency("c", word) is None
+            word = started.send("a", "c")
+            started.arrives("a", "b")
+            started.arrives("b", "c")
+            assert started.latency("c", word) is None
         finally:
-            talk.close()
+            started.close()

@@ -27,6 +27,7 @@ def test_verifier_crash_with_a_follower(kind: str, tmp_path: Path) -> None:
         while True:
             stream.more(WARMUP_TOKENS)
             (session,) = cluster.status(LEADER)["leader"]["sessions"]
+            # Wait until the standby verifier is less than one KV block behind.
             if any(follower["lacks"] < STATE_BLOCK for follower in session["followers"]):
                 break
         cluster.processes[FIRST].kill()
@@ -67,7 +68,7 @@ def test_state_crosses_a_slow_link(kind: str, tmp_path: Path) -> None:
 
 @pytest.mark.alone
 def test_source_sends_corrupt_state(kind: str, tmp_path: Path) -> None:
-    """One wrong bit with a matching digest fails the seam check, so the prefix is recomputed."""
+    """One wrong bit with a matching digest fails the check of the last position, so the prefix is recomputed."""
     with open_verifiers(kind, tmp_path, errs=True) as cluster:
         stream = cluster.open(TOKENS)
         stream.until(WARMUP_TOKENS)

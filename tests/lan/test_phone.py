@@ -27,11 +27,11 @@ pytestmark = [
     needs("zbarimg"),
 ]
 
-LARGE, SMALL = 400_008, 40_000
+TARGET_MLP_WIDTH, DRAFT_MLP_WIDTH = 400_008, 40_000
 """Widths of the MLPs. The first has no four-bit form, so the target is not its own draft model."""
 CHUNK_BYTES = 4 << 20
 """The download chunk size. The draft model has two full chunks and a partial one."""
-REAL = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
+REAL_MODELS = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
 NO_OWN_DRAFTER = "--roles leader,verifier,voter"
 """The tab shares the server's cores here, so the planner may rightly prefer a drafter of the server to it."""
 SAMPLED = {"temperature": 0.8, "seed": 7}
@@ -46,8 +46,8 @@ new MutationObserver(() => (drafted += document.getElementById("device-line").te
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
     folder = tmp_path_factory.mktemp("home")
-    write_model(folder / "hub" / "acme" / "large", LARGE)
-    write_model(folder / "hub" / "acme" / "small", SMALL)
+    write_model(folder / "hub" / "acme" / "large", TARGET_MLP_WIDTH)
+    write_model(folder / "hub" / "acme" / "small", DRAFT_MLP_WIDTH)
     with open_home(folder) as home:
         home.type("server", "dsdp pull acme/small").ends()
         home.up(f"--model acme/large {NO_OWN_DRAFTER}")
@@ -179,10 +179,10 @@ def test_phone_drafts_in_firefox(home: Home) -> None:
         assert home.received() - before < CHUNK_BYTES / 4
 
 
-@pytest.mark.skipif(not all(snapshot(HubName(name)) for name in REAL), reason=f"needs dsdp pull for each of {REAL}")
+@pytest.mark.skipif(not all(snapshot(HubName(name)) for name in REAL_MODELS), reason=f"needs dsdp pull for each of {REAL_MODELS}")
 def test_phone_drafts_with_real_models(tmp_path_factory: pytest.TempPathFactory) -> None:
     folder = tmp_path_factory.mktemp("real")
-    for name in REAL:
+    for name in REAL_MODELS:
         (folder / "hub" / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / "hub" / name).symlink_to(str(snapshot(HubName(name))))
     with open_home(folder) as home:

@@ -30,15 +30,15 @@ pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network
 
 MACHINES = ("one", "two", "three")
 REAL, SMALL = "HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct"
-HEAVY, PIECES = "acme/heavy", [f" word{number}" for number in range(9)]
-"""A model with six layers of 61 MB. TM-1 needs no memory, so it would never be split."""
+HEAVY, RESPONSE_TOKENS = "acme/heavy", [f" word{number}" for number in range(9)]
+"""A model with six layers of 61 MB. The test model needs no memory, so it would never be split."""
 LOAD_TIMEOUT_S = 600.0
 """Timeout in seconds for downloading, loading and benchmarking a model."""
 API = "http://127.0.0.1:7180/v1"
 NO_MULTICAST = "table bridge quiet { chain pass { type filter hook forward priority 0; udp dport 5353 drop; }; }"
 JOIN = r"(dsdp up dsdp-join-\S+)"
 QUESTION = '"Tell a long story about a lighthouse keeper." -t 0'
-real = [
+real_model_marks = [
     pytest.mark.slow,
     pytest.mark.skipif(
         not all(snapshot(HubName(name)) for name in (REAL, SMALL)), reason=f"dsdp pull {REAL}; dsdp pull {SMALL}"
@@ -76,7 +76,7 @@ def start_cluster(folder: Path, model: str, memory: Mapping[str, int] | None = N
         stack.callback(shutil.rmtree, folder, ignore_errors=True)  # gigabytes; pytest would keep them for three runs
         machines = FreshMachines(stack.enter_context(open_namespaces(MACHINES, None)), folder, stack, memory)
         if model == HEAVY:
-            write_scripted_model(folder / "hub" / HEAVY, PIECES, endless=True)
+            write_scripted_model(folder / "hub" / HEAVY, RESPONSE_TOKENS, endless=True)
             make_heavy(folder / "hub" / HEAVY, 6, 160_000)
         if model.startswith(REAL):
             (folder / "hub" / REAL).parent.mkdir(parents=True)
@@ -96,7 +96,7 @@ def kill(terminal: Terminal) -> None:
     ("model", "tokens", "other"),
     [
         (TARGET, 600, "tm-1:v=256,s=3"),
-        pytest.param(REAL, 100, SMALL, marks=[*real, pytest.mark.alone]),  # Status reports a busy machine.
+        pytest.param(REAL, 100, SMALL, marks=[*real_model_marks, pytest.mark.alone]),  # Status reports a busy machine.
     ],
 )
 def test_response_survives_first_machine_and_model_can_change(
@@ -146,7 +146,7 @@ def test_clients_learn_alternates_and_ui_changes_the_model(tmp_path: Path) -> No
 
 
 @pytest.mark.alone  # A verifier does not wait for a busy helper.
-@pytest.mark.parametrize("model", [pytest.param(REAL, marks=real)])
+@pytest.mark.parametrize("model", [pytest.param(REAL, marks=real_model_marks)])
 def test_assisted_prefill_does_not_change_output(tmp_path: Path, model: str) -> None:
     with start_cluster(tmp_path, model) as runner:
 
@@ -180,7 +180,7 @@ def test_assisted_prefill_does_not_change_output(tmp_path: Path, model: str) -> 
 
 @pytest.mark.slow
 @pytest.mark.alone
-@pytest.mark.parametrize(("model", "memory"), [(HEAVY, 420_000_000), pytest.param(REAL, 780_000_000, marks=real)])
+@pytest.mark.parametrize(("model", "memory"), [(HEAVY, 420_000_000), pytest.param(REAL, 780_000_000, marks=real_model_marks)])
 def test_drafter_takes_over_layers_of_a_dead_machine(tmp_path: Path, model: str, memory: int) -> None:
     with start_cluster(tmp_path, model, dict.fromkeys(MACHINES, memory)) as runner:
 
@@ -204,7 +204,7 @@ def test_drafter_takes_over_layers_of_a_dead_machine(tmp_path: Path, model: str,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", [f"{TARGET}@40,2,2.5", pytest.param(REAL, marks=real)])
+@pytest.mark.parametrize("model", [f"{TARGET}@40,2,2.5", pytest.param(REAL, marks=real_model_marks)])
 def test_probe_under_load_is_provisional(tmp_path: Path, model: str) -> None:
     with start_cluster(tmp_path, model) as runner:
         runner.join("two")
@@ -218,7 +218,7 @@ def test_probe_under_load_is_provisional(tmp_path: Path, model: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", [TARGET, pytest.param(REAL, marks=real)])
+@pytest.mark.parametrize("model", [TARGET, pytest.param(REAL, marks=real_model_marks)])
 def test_without_multicast_a_restart_another_address_and_a_third_machine(tmp_path: Path, model: str) -> None:
     with start_cluster(tmp_path, f"{model} --max-context 777 --port 7300") as runner:
         machines, lan, one = runner.machines, runner.machines.lan, runner.first

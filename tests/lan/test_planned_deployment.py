@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
 ]
-SLOW_TARGET = f"{TARGET}@30,0.5,0.5"
+SLOW_TARGET = f"{TARGET}@30,0.5,0.5"  # simulated ms per pass, per extra row and per prefilled token
 DEPLOYMENT_TOML = f"""
 duration = 4.0
 goal = "latency"
@@ -68,7 +68,7 @@ def test_the_commands_of_a_plan_start_what_was_planned(
 
 @pytest.mark.parametrize("name", examples())
 def test_the_commands_of_ready_plans_start_them(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """As printed, but with TM-1 in place of their models, which no namespace can fetch."""
+    """As printed, but with the test model in place of their models, which no namespace can fetch."""
     assert main(["sim", "plan", name]) == 0
     printed = re.sub(r"--model \S+", f"--model {SLOW_TARGET}", capsys.readouterr().out)
     printed = re.sub(r"--roles drafter.*", f"--roles drafter --draft-model {drafter(1)}", printed)

@@ -93,22 +93,23 @@ def test_commands_work_as_printed(machines: Machines) -> None:
     homes = Homes(machines.folder, machines.folder / "one", machines.folder / "two")
     (machines.folder / "key.txt").write_text("a-key-that-is-long-enough\n")
     failures = {}
+    # Select the complete command lines that are assigned to this test.
     lines = {each.line for each in all_lines() if each.whole and {runner_of(part) for part in parts(each)} == {TYPED}}
     assert len(lines) > 30
     for line in sorted(lines):
         command = next((words[1] for part in line.split(" && ") if (words := words_of(part))[0] == "dsdp"), "")
         home = homes.for_command(command, line)
-        typed = re.split(r" \| ", substitute_examples(line))[0].replace("/var/lib/dsdp", str(home))
-        typed = re.sub(r" (key\.txt|cluster\.backup|drafter-home)", rf" {machines.folder}/\1", typed)
+        command_line = re.split(r" \| ", substitute_examples(line))[0].replace("/var/lib/dsdp", str(home))
+        command_line = re.sub(r" (key\.txt|cluster\.backup|drafter-home)", rf" {machines.folder}/\1", command_line)
         if line == "dsdp revoke aebagb":  # The next line revokes the same machine, and the cluster remembers.
-            typed += f" && {typed} --undo"
+            command_line += f" && {command_line} --undo"
         if "TOKEN" in line or "dsdp-join-" in line:
-            typed = re.sub(r"TOKEN|dsdp-join-\S+", token(), typed)
+            command_line = re.sub(r"TOKEN|dsdp-join-\S+", token(), command_line)
         environment = {
             "DSDP_HOME": str(home), "HOME": str(home), "PATH": f"{machines.folder}/bin:/usr/sbin:/usr/bin:/bin",
         }  # fmt: skip
         try:
-            run_line(machines, typed, environment)
+            run_line(machines, command_line, environment)
         except AssertionError as error:
             failures[line] = str(error)[-600:]
     assert failures == {}, json.dumps(failures, indent=1)

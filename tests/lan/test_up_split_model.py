@@ -29,8 +29,8 @@ MACHINES = ("one", "two", "three")
 HEAVY, LAYERS, MLP_WIDTH = "acme/heavy", 6, 160_000
 """Its layers take 61 MB each."""
 LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
-RELATIVES = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
-PIECES = [f" word{number}" for number in range(40)]
+DRAFT_CANDIDATES = ("HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct")
+RESPONSE_TOKENS = [f" word{number}" for number in range(40)]
 """More tokens than `dsdp up` generates to evaluate draft models, so none repeats and `ngram` predicts none."""
 TOKENS = 30
 LOAD_TIMEOUT_S = 1200.0
@@ -38,7 +38,7 @@ LOAD_TIMEOUT_S = 1200.0
 
 
 @dataclass(frozen=True, slots=True)
-class Joined:
+class SplitCluster:
     """Three machines on which `dsdp up` runs."""
 
     machines: FreshMachines
@@ -52,7 +52,7 @@ class Joined:
 
 
 @contextlib.contextmanager
-def start_cluster(folder: Path, model: str, served: str, memory: int, last: str = "") -> Iterator[Joined]:
+def start_cluster(folder: Path, model: str, served: str, memory: int, last: str = "") -> Iterator[SplitCluster]:
     """Start one machine, and join two more with the command that it prints.
 
     :param served: the name under which the model is served.
@@ -72,14 +72,14 @@ def start_cluster(folder: Path, model: str, served: str, memory: int, last: str 
         third = machines.type("three", first.shows(r"(?s)joined .*(dsdp up dsdp-join-\S+)") + last)
         third.shows("reason", LOAD_TIMEOUT_S)
         first.shows(r"linked .* at 10\.77\.0\.3:", LOAD_TIMEOUT_S)
-        yield Joined(machines, (first, second, third), served)
+        yield SplitCluster(machines, (first, second, third), served)
 
 
 def test_split_with_a_small_model(tmp_path: Path) -> None:
     """The third machine has nothing to do, and takes over from the second one."""
-    write_scripted_model(tmp_path / "hub" / HEAVY, PIECES, endless=True)
+    write_scripted_model(tmp_path / "hub" / HEAVY, RESPONSE_TOKENS, endless=True)
     make_heavy(tmp_path / "hub" / HEAVY, LAYERS, MLP_WIDTH)
-    expected = "".join(PIECES[:TOKENS]).strip()
+    expected = "".join(RESPONSE_TOKENS[:TOKENS]).strip()
     with start_cluster(tmp_path, HEAVY, HEAVY, 420_000_000, " --draft-model ngram") as cluster:
         _, second, third = cluster.terminals
         third.shows("reason .* holds layers 3 to 5 of the 6 .* on standby in case their machine leaves")
@@ -90,7 +90,7 @@ def test_split_with_a_small_model(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(snapshot(HubName(LARGE)) is None, reason=f"{LARGE} is not on this machine: dsdp pull {LARGE}")
 def test_split_with_a_real_model(tmp_path: Path) -> None:
-    for name in (LARGE, *RELATIVES):
+    for name in (LARGE, *DRAFT_CANDIDATES):
         if (found := snapshot(HubName(name))) is not None:
             (tmp_path / "hub" / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / "hub" / name).symlink_to(found)

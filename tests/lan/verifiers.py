@@ -15,8 +15,8 @@ from tests.lan.processes import Process, Watch, tails
 from tests.lan.reader import contract_of
 from tests.support.live_nodes import TARGET, target_only, vocabulary
 
-LEADER, FIRST, SECOND, READER = MACHINES = ("l", "v", "w", "r")
-ROLES = {LEADER: "leader", FIRST: "verifier", SECOND: "verifier", READER: "client"}
+LEADER, FIRST, SECOND, CLIENT = MACHINES = ("l", "v", "w", "r")
+ROLES = {LEADER: "leader", FIRST: "verifier", SECOND: "verifier", CLIENT: "client"}
 PROMPT = [token % 500 for token in range(7, 4007)]
 FORWARD_S = 0.02
 PREFILL_S = 0.01
@@ -34,7 +34,7 @@ class Verifiers:
 
     @property
     def reader(self) -> Process:
-        return self.processes[READER]
+        return self.processes[CLIENT]
 
     def tails(self) -> str:
         return tails(list(self.processes.values()))
@@ -50,11 +50,11 @@ class Verifiers:
             "roles": [ROLES[machine]],
             "host": None,
         }
-        if machine != READER:
+        if machine != CLIENT:
             config["host"], config["port"] = self.lan.listen(machine)
         if ROLES[machine] == "verifier":
             config["target"] = TARGET
-        module = "tests.lan.reader" if machine == READER else "tests.lan.member"
+        module = "tests.lan.reader" if machine == CLIENT else "tests.lan.member"
         document = {
             "config": config,
             "forward": FORWARD_S,
@@ -74,17 +74,17 @@ class Verifiers:
         process = self.processes[machine]
         line = process.expect("ready")
         self.ids[machine] = line["node"]
-        if machine != READER:
+        if machine != CLIENT:
             self.lan.listening(machine, line["port"])
 
     def open(self, tokens: int, followers: int = 0) -> Stream:
         """A `solo` session with a long prompt."""
         size, digest = vocabulary()
-        terms = {"vocabulary": [size, digest.hex()], "prompt": PROMPT, "max_tokens": tokens, "seed": 1}
-        terms |= {"temperature": 0.8}
-        stream = Stream(self, f"s{next(self._names)}", target_only(contract_of(terms)), len(PROMPT))
+        contract_fields = {"vocabulary": [size, digest.hex()], "prompt": PROMPT, "max_tokens": tokens, "seed": 1}
+        contract_fields |= {"temperature": 0.8}
+        stream = Stream(self, f"s{next(self._names)}", target_only(contract_of(contract_fields)), len(PROMPT))
         leader = self.ids[LEADER]
-        self.reader.send_command(do="open", name=stream.name, contract=terms, leader=leader, followers=followers)
+        self.reader.send_command(do="open", name=stream.name, contract=contract_fields, leader=leader, followers=followers)
         return stream
 
     def status(self, machine: str) -> dict[str, Any]:
@@ -115,7 +115,7 @@ def open_verifiers(kind: str, home: Path, delay: Delay | None = None, *, errs: b
             found.spawn(SECOND)  # On a busy machine, its imports take longer than a whole stream.
             found.start(LEADER)
             found.start(FIRST, errs=errs)
-            found.start(READER)
+            found.start(CLIENT)
             found.processes[SECOND].expect("imported")
             yield found
         finally:

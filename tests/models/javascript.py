@@ -39,7 +39,7 @@ def lay_out(folder: Path, image: Image) -> list[Call]:
 
 
 def write_job(folder: Path, manifest: Any, calls: Sequence[Call], kind: str | None = None) -> Path:
-    """`kind`: None leaves the choice to the engine."""
+    """Write the calls to run. `kind` selects the WebAssembly build, and None leaves the choice to the engine."""
     (folder / "job").write_text(json.dumps({"manifest": manifest, "kind": kind, "calls": calls}))
     return folder
 

@@ -26,14 +26,14 @@ SHAPE = {
 }  # fmt: skip
 WINDOWS = {"sliding_window": 32, "layer_types": ["sliding_attention", "full_attention"] * 2}
 # Gates with three or six values per row leave a remainder after the last full vector, like real ones with 48.
-DELTA = {
+GATED_DELTANET = {
     "layer_types": ["linear_attention", "full_attention"] * 2, "linear_key_head_dim": 16, "linear_value_head_dim": 24,
     "linear_num_key_heads": 3, "linear_num_value_heads": 6,
 }  # fmt: skip
 MROPE = {"rope_type": "default", "rope_theta": 1e7, "partial_rotary_factor": 0.5, "mrope_section": [3, 3, 2]}
-QWEN = DELTA | {"rope_parameters": MROPE}
+QWEN = GATED_DELTANET | {"rope_parameters": MROPE}
 EXPERTS = {"num_experts": 5, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
-SHARED = EXPERTS | {"shared_expert_intermediate_size": 32}
+SHARED_EXPERTS = EXPERTS | {"shared_expert_intermediate_size": 32}
 ROUTED = {"n_routed_experts": 5, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
 MAMBA = {"mamba_n_heads": 8, "mamba_d_head": 16, "mamba_d_state": 24, "mamba_chunk_size": 16}
 GEMMA = WINDOWS | {"global_head_dim": 64, "final_logit_softcapping": 30.0, "vocab_size_per_layer_input": VOCABULARY}
@@ -78,79 +78,79 @@ def fp8(block: int | None) -> Callable[[Tensors], tuple[Tensors, dict[str, Any]]
 
 
 @dataclass(frozen=True)
-class Kind:
+class Spec:
     family: str
     text: dict[str, Any] = field(default_factory=dict)
     """text config fields in addition to `SHAPE`"""
-    around: dict[str, Any] | None = None
+    outer_config: dict[str, Any] | None = None
     """the outer config of a vision model"""
     quantise: Callable[[Tensors], tuple[Tensors, dict[str, Any]]] | None = None
 
 
 HYBRIDS = {
-    "qwen3.8-27b": Kind("qwen3_5", QWEN, {"vision_config": QWEN_TOWER}),
-    "qwen3.6-35b-a3b": Kind("qwen3_5_moe", QWEN | SHARED, {"vision_config": QWEN_TOWER}),
-    "lfm2.5-8b-a1b": Kind("lfm2_moe", EXPERTS | {"layer_types": ["conv", "full_attention"] * 2, "num_dense_layers": 1}),
-    "nemotron-3-nano": Kind("nemotron_h", ROUTED | {
+    "qwen3.8-27b": Spec("qwen3_5", QWEN, {"vision_config": QWEN_TOWER}),
+    "qwen3.6-35b-a3b": Spec("qwen3_5_moe", QWEN | SHARED_EXPERTS, {"vision_config": QWEN_TOWER}),
+    "lfm2.5-8b-a1b": Spec("lfm2_moe", EXPERTS | {"layer_types": ["conv", "full_attention"] * 2, "num_dense_layers": 1}),
+    "nemotron-3-nano": Spec("nemotron_h", ROUTED | {
         "hybrid_override_pattern": "ME*EME", "num_hidden_layers": 6, "mamba_num_heads": 6, "mamba_head_dim": 16,
         "ssm_state_size": 24, "n_groups": 2, "moe_shared_expert_intermediate_size": 32, "chunk_size": 16,
     }),
-    "granite-4.0-h": Kind("granitemoehybrid", MAMBA | {
+    "granite-4.0-h": Spec("granitemoehybrid", MAMBA | {
         "layer_types": ["mamba", "attention"] * 2, "num_local_experts": 4, "shared_intermediate_size": 32,
         "attention_multiplier": 0.2, "position_embedding_type": "nope", "head_dim": 16,
     }),
-    "qwen3.8-flash-next": Kind("qwen4_exp", QWEN | SHARED | {
+    "qwen3.8-flash-next": Spec("qwen4_exp", QWEN | SHARED_EXPERTS | {
         "hc_lowrank": 16, "indexer_n_heads": 8, "indexer_kv_heads": 1, "indexer_head_dim": 32, "indexer_budget": 32,
         "indexer_compress_ratio": 4, "ple_layer_ids": [1], "ngram_vocab_size_base": 200, "split_ngram_parts": 2,
     }, {"vision_config": QWEN_TOWER}),
-    "inkling-2-mini": Kind("inkling2", ROUTED | {
+    "inkling-2-mini": Spec("inkling2", ROUTED | {
         "layer_types": ["hybrid_sliding", "hybrid"] * 2, "unpadded_vocab_size": VOCABULARY, "swa_head_dim": 32,
         "swa_num_attention_heads": 4, "swa_num_key_value_heads": 2, "sliding_window_size": 32, "rel_extent": 48,
         "log_scaling_n_floor": 40, "n_layers_per_attn_res_block": 2, "intermediate_size": 32,
     }, {"vision_config": TOWER | {"text_hidden_size": WIDTH}}),
-    "falcon-h1": Kind("falcon_h1", MAMBA | {"mamba_d_ssm": 128, "lm_head_multiplier": 0.5}),
-    "mamba-2": Kind("mamba2", {"num_heads": 4, "state_size": 24, "n_groups": 2, "chunk_size": 16}),
+    "falcon-h1": Spec("falcon_h1", MAMBA | {"mamba_d_ssm": 128, "lm_head_multiplier": 0.5}),
+    "mamba-2": Spec("mamba2", {"num_heads": 4, "state_size": 24, "n_groups": 2, "chunk_size": 16}),
 }  # fmt: skip
 OTHERS = {
-    "gemma-4-26b-a4b": Kind("gemma4", LARGE_GEMMA | {
+    "gemma-4-26b-a4b": Spec("gemma4", LARGE_GEMMA | {
         "enable_moe_block": True, "num_experts": 5, "top_k_experts": 2, "moe_intermediate_size": 32,
     }, {"vision_config": GEMMA_TOWER}),
-    "gemma-4-31b": Kind("gemma4", LARGE_GEMMA, {"vision_config": GEMMA_TOWER}),
+    "gemma-4-31b": Spec("gemma4", LARGE_GEMMA, {"vision_config": GEMMA_TOWER}),
     # The square root of this width scales an embedding. As in the real model it is an integer, so it is exact.
-    "gemma-4-e4b": Kind("gemma4", GEMMA | {"hidden_size_per_layer_input": 64, "num_kv_shared_layers": 2}, {
+    "gemma-4-e4b": Spec("gemma4", GEMMA | {"hidden_size_per_layer_input": 64, "num_kv_shared_layers": 2}, {
         "vision_config": GEMMA_TOWER,
         "audio_config": {"hidden_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2, "output_proj_dims": 32},
     }),
-    "gemma-3-12b": Kind("gemma3", WINDOWS, {
+    "gemma-3-12b": Spec("gemma3", WINDOWS, {
         "vision_config": TOWER | {"image_size": 28, "patch_size": 14}, "mm_tokens_per_image": 4,
     }),
-    "gpt-oss-20b": Kind("gpt_oss", WINDOWS | {
+    "gpt-oss-20b": Spec("gpt_oss", WINDOWS | {
         "num_local_experts": 4, "num_experts_per_tok": 2, "max_position_embeddings": 131072,
     }, None, mxfp4),
-    "devstral-small-2": Kind("mistral3", {"model_type": "ministral3", "max_position_embeddings": 262144}, {
+    "devstral-small-2": Spec("mistral3", {"model_type": "ministral3", "max_position_embeddings": 262144}, {
         "vision_config": TOWER | {"model_type": "pixtral", "head_dim": 16},
     }, fp8(None)),
-    "qwen3.6-35b-a3b-fp8": Kind("qwen3_5_moe", QWEN | SHARED, {"vision_config": QWEN_TOWER}, fp8(16)),
-    "muse-glimmer-30b": Kind("muse_glimmer", WINDOWS, {
+    "qwen3.6-35b-a3b-fp8": Spec("qwen3_5_moe", QWEN | SHARED_EXPERTS, {"vision_config": QWEN_TOWER}, fp8(16)),
+    "muse-glimmer-30b": Spec("muse_glimmer", WINDOWS, {
         "vision_config": TOWER, "out_hidden_size": 128, "projector_hidden_size": 32,
     }),
-    "glm-4.7-flash": Kind("glm4_moe_lite", ROUTED | {
+    "glm-4.7-flash": Spec("glm4_moe_lite", ROUTED | {
         "num_key_value_heads": 4, "kv_lora_rank": 32, "q_lora_rank": 32, "qk_rope_head_dim": 32, "qk_nope_head_dim": 16,
         "v_head_dim": 32,
     }),
-    "laguna-xs": Kind("laguna", WINDOWS | SHARED),
-    "qwen3-coder-30b": Kind("qwen3_moe", EXPERTS),
-    "qwen3-8b": Kind("qwen3"),
-    "qwen2.5-coder-7b": Kind("qwen2"),
-    "llama-3.1-8b": Kind("llama"),
+    "laguna-xs": Spec("laguna", WINDOWS | SHARED_EXPERTS),
+    "qwen3-coder-30b": Spec("qwen3_moe", EXPERTS),
+    "qwen3-8b": Spec("qwen3"),
+    "qwen2.5-coder-7b": Spec("qwen2"),
+    "llama-3.1-8b": Spec("llama"),
 }  # fmt: skip
 KINDS = HYBRIDS | OTHERS
 WHOLE_ONLY = ("qwen3.8-flash-next", "inkling-2-mini", "gemma-4-e4b")
 """These cannot be split, because their layers pass on more than one hidden state."""
 
 
-def _auto(kind: Kind) -> Any:
-    return AutoModelForCausalLM if kind.around is None else AutoModelForImageTextToText
+def _auto(kind: Spec) -> Any:
+    return AutoModelForCausalLM if kind.outer_config is None else AutoModelForImageTextToText
 
 
 def write(name: str, folder: Path, seed: int = 1, **changes: Any) -> Path:
@@ -160,7 +160,7 @@ def write(name: str, folder: Path, seed: int = 1, **changes: Any) -> Path:
     """
     kind = KINDS[name]
     text = SHAPE | kind.text | changes
-    fields = copy.deepcopy(text if kind.around is None else {"text_config": text, **kind.around})
+    fields = copy.deepcopy(text if kind.outer_config is None else {"text_config": text, **kind.outer_config})
     torch.manual_seed(seed)
     with quietly(), warnings.catch_warnings():
         warnings.simplefilter("ignore")

@@ -26,8 +26,8 @@ class Layout:
     splitter: str
     keys: Mapping[str, Any]
     """keys under the family's prefix, in addition to `COMMON_KEYS`"""
-    layers: list[str]
-    top: str = "token_embd.:512x256 output_norm.:256 output.:512x256"
+    layers: list[str]  # the tensors of each layer
+    top: str = "token_embd.:512x256 output_norm.:256 output.:512x256"  # tensors outside the layers
     wide: Mapping[str, list[int]] = field(default_factory=dict)
     """keys that are lists of 64-bit numbers"""
 

@@ -15,12 +15,12 @@ from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.packing import MICROSCALED
 
 HEIGHTS = (*range(1, 14), 17, 35)
-"""Each height of a tile, several tiles, and more rows than a chunk."""
+"""Input row counts that cover each GEMM tile height, several tiles, and more than one chunk of rows."""
 COLUMNS, K_DEPTH = 128, 2304
 
 
 def k_quant(bits: int, rng: np.random.Generator, rows: int = COLUMNS) -> Blocks:
-    """Random bytes with finite scales. All q of the first row are the largest, and those of the second the least."""
+    """Return random K-quant blocks with finite scales. Row 0 has the largest codes, and row 1 the smallest."""
     name, kind = next(each for each in K_QUANTS.items() if each[1].bits == bits)
     data = rng.integers(0, 256, (rows, K_DEPTH // 256, kind.size), np.uint8)
     data[0], data[1, :, :96] = 255, 0
@@ -38,12 +38,12 @@ def mxfp4_weights(rng: np.random.Generator, rows: int, depth: int) -> Blocks:
 
 
 def operands(bits: int | str, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
-    """Return float32 [35, depth] and packed weights. The depth exceeds a strip, and at 16 bits ends mid-block."""
+    """Return float32 inputs [35, K] and packed weights. K spans several cache blocks, and at 16 bits ends mid-block."""
     rng, depth = np.random.default_rng(seed), 392 if bits == 16 else K_DEPTH if bits in PLANES else 2080
     x = rng.standard_normal((max(HEIGHTS), depth), np.float32)
     x[0], x[2], x[3, ::2] = 1, -1, 0
     sizes = 10.0 ** rng.integers(-7, 1, (COLUMNS, 1))
-    steps = (rng.standard_normal((2, COLUMNS, depth // 32)) * sizes).astype(np.float16)
+    scales = (rng.standard_normal((2, COLUMNS, depth // 32)) * sizes).astype(np.float16)
     if bits == 16:
         weights = rng.standard_normal((COLUMNS, depth), np.float32)
         weights[0], weights[9] = 1.9921875, -1.9921875
@@ -56,8 +56,8 @@ def operands(bits: int | str, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
     q = rng.integers(low, high + 1, (COLUMNS, depth // 32, 32))
     q[0], q[9] = low, high
     if bits == 4:
-        return x, quantised.pack_blocks(q.astype(np.uint8), *steps, COLUMNS)
-    return x, matrix8.pack_q8(q.astype(np.int8), steps[0])
+        return x, quantised.pack_blocks(q.astype(np.uint8), *scales, COLUMNS)
+    return x, matrix8.pack_q8(q.astype(np.int8), scales[0])
 
 
 def run_gemm(gemm: Callable[..., None], x: np.ndarray, packed: np.ndarray) -> np.ndarray:

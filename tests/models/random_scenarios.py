@@ -10,13 +10,13 @@ import numpy as np
 from dsdpmodels.base import TreeRequest
 
 
-class Plain:
+class ReferenceDecoder:
     """A reference target without drafts or rollbacks. It recomputes any sequence that is not a pure extension."""
 
     def __init__(self, target: Any) -> None:
         self._target, self._last = target, dict[str, tuple[list[int], bytes]]()
 
-    def bits(self, key: str, text: list[int]) -> bytes:
+    def logit_bytes(self, key: str, text: list[int]) -> bytes:
         before, found = self._last.get(key, ([], b""))
         if text != before:
             if text[: len(before)] != before:
@@ -44,8 +44,9 @@ def run_scenario(
     """Run a random scenario, assert that all rows match, and return the number of rows compared.
 
     The `sessions` verify chains and trees, roll back and fork. The other `targets` follow them and take them over.
+    A sequence longer than `longest` tokens is rolled back. `meanwhile` is called before each batch is scored.
     """
-    rng, plain, compared = np.random.default_rng(seed), Plain(reference), 0
+    rng, plain, compared = np.random.default_rng(seed), ReferenceDecoder(reference), 0
 
     def random_tokens(count: int) -> list[int]:
         return rng.integers(0, reference.vocab_size, count).tolist()
@@ -84,7 +85,7 @@ def run_scenario(
         for request, scored in zip(requests, targets[active].score(requests)):
             node, text = 0, list(request.prefix)
             while True:
-                assert scored.row(node).tobytes() == plain.bits(request.key, text), f"seed {seed}, row {compared}"
+                assert scored.row(node).tobytes() == plain.logit_bytes(request.key, text), f"seed {seed}, row {compared}"
                 compared += 1
                 children = [at + 1 for at, parent in enumerate(request.parents) if parent == node]
                 if not children or rng.random() < 0.15:

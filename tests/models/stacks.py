@@ -22,7 +22,7 @@ from tests.models.popular_gguf import _tokenizer
 
 DENSE, MIXTURE = "qwen3_5_text", "qwen3_5_moe_text"
 FAMILIES = (DENSE, MIXTURE, "qwen3_moe", "mixtral")
-NORMS = ("pre_fc_norm_embedding", "pre_fc_norm_hidden", "norm")
+DRAFT_HEAD_NORMS = ("pre_fc_norm_embedding", "pre_fc_norm_hidden", "norm")
 TEXT = np.random.default_rng(5).integers(0, VOCABULARY, 75).tolist()
 
 
@@ -44,7 +44,7 @@ class Tiny:
         if self.family not in (DENSE, MIXTURE):
             return {}
         width, seeded = self.model.config.hidden_size, torch.Generator().manual_seed(2)
-        shapes = {"fc": (width, 2 * width)} | dict.fromkeys(NORMS, (width,))
+        shapes = {"fc": (width, 2 * width)} | dict.fromkeys(DRAFT_HEAD_NORMS, (width,))
         found = {f"{name}.weight": 0.08 * torch.randn(shape, generator=seeded) for name, shape in shapes.items()}
         found |= {f"layers.0.{name}": value for name, value in self._head_layer.state_dict().items()}
         return {f"mtp.{name}": value.bfloat16().float() for name, value in found.items()}
@@ -76,7 +76,7 @@ class Tiny:
     def head_logits(self, text: list[int], drafts: list[int], shift: int = 1) -> np.ndarray:
         """Return the draft head's logits after a text and some drafts, computed with transformers modules."""
         inner, norms = self.model.model, {}
-        for name in NORMS:
+        for name in DRAFT_HEAD_NORMS:
             norms[name] = copy.deepcopy(inner.norm)
             norms[name].weight.data = self.head[f"mtp.{name}.weight"]
         before = inner(input_ids=torch.tensor([text]), use_cache=False).last_hidden_state.roll(shift, 1)
@@ -104,6 +104,6 @@ def logits_of(target: Any, text: list[int] = TEXT) -> np.ndarray:
     return found
 
 
-def relative_error(found: np.ndarray, wanted: np.ndarray) -> float:
+def relative_error(found: np.ndarray, expected: np.ndarray) -> float:
     """Return the error without outlier rows, in which rounding makes a mixture pick another nearly tied expert."""
-    return float(np.quantile(np.linalg.norm(found - wanted, axis=-1) / np.linalg.norm(wanted, axis=-1), 0.8))
+    return float(np.quantile(np.linalg.norm(found - expected, axis=-1) / np.linalg.norm(expected, axis=-1), 0.8))

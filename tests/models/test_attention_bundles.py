@@ -28,20 +28,21 @@ SHAPE = SMALL | {"layers": 2, "head_dim": 128}
 def test_sessions_share_slots_and_diverge_at_any_position(
     tmp_path: Path, form: str, threads: int, heads: int, kv_heads: int
 ) -> None:
+    """Sessions fork near the kernel's block size and near its limit for grouping rows. `form` is the quantization."""
     folder = write_model(tmp_path, SHAPE | {"heads": heads, "kv_heads": kv_heads})
     files = ModelFiles("llama", "random", folder, form)
     rng = np.random.default_rng(SEED)
-    target, alone = load_target(files, compute=Compute("own", threads=threads)), SequentialDecoder(load_target(files))
+    target, reference = load_target(files, compute=Compute("own", threads=threads)), SequentialDecoder(load_target(files))
     text = rng.integers(0, 512, 5 * SPAN + 3).tolist()
     target.prefill("all", text, len(text))
     requests = []
-    for key, cut in enumerate(
+    for key, unshared in enumerate(
         (0, 1, SPAN, MAX_UNSHARED - 1, MAX_UNSHARED, MAX_UNSHARED + 1, 2, len(text) - SPAN + 1, len(text) - 1)
     ):
-        target.share(key, "all", len(text) - cut)
-        prefix = [*text[: len(text) - cut], *rng.integers(0, 512, rng.integers(1, 4)).tolist()]
+        target.share(key, "all", len(text) - unshared)
+        prefix = [*text[: len(text) - unshared], *rng.integers(0, 512, rng.integers(1, 4)).tolist()]
         requests.append(TreeRequest(key, prefix, *random_tree(rng, 512, 40 if key == 1 else 4)))
     for request, rows in zip(requests, target.score(requests)):
         for node in range(len(rows)):
             path = path_of(list(request.prefix), list(request.tokens), list(request.parents), node)
-            assert rows.row(node).tobytes() == alone.logits(path).tobytes(), f"seed {SEED}, session {request.key}"
+            assert rows.row(node).tobytes() == reference.logits(path).tobytes(), f"seed {SEED}, session {request.key}"

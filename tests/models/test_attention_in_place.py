@@ -27,7 +27,7 @@ DEFAULT_FAMILIES = ("gemma2", "gpt_oss")
 
 
 @pytest.fixture(autouse=True)
-def floats(monkeypatch: pytest.MonkeyPatch) -> None:
+def force_float32(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loading, "precision", lambda stored, device: torch.float32)
 
 
@@ -46,18 +46,18 @@ def tree_logits(draft: Any, length: int) -> np.ndarray:
     "name",
     [name if name in DEFAULT_FAMILIES else pytest.param(name, marks=pytest.mark.slow) for name in (*FAMILIES, *KINDS)],
 )
-def test_logits_are_those_of_the_other_attention(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logits_match_batch_invariant_attention(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     draft: Any = load_draft(files_of(name, tmp_path), ONE_THREAD, 900, 600)
-    wanted = tree_logits(draft, 70)
+    expected = tree_logits(draft, 70)
     draft._engine.model._cache.in_place = True
-    for wide in (_in_place.WIDE, 0):  # the second run copies the slots in use
-        monkeypatch.setattr(_in_place, "WIDE", wide)
+    for gather_threshold in (_in_place.WIDE, 0):  # the second run copies the slots in use
+        monkeypatch.setattr(_in_place, "WIDE", gather_threshold)
         monkeypatch.setattr(_in_place, "SPARSE", 0)
         draft.release("a"), draft.release("b")
-        assert (np.linalg.norm(tree_logits(draft, 70) - wanted, axis=1) < 1e-4 * np.linalg.norm(wanted, axis=1)).all()
+        assert (np.linalg.norm(tree_logits(draft, 70) - expected, axis=1) < 1e-4 * np.linalg.norm(expected, axis=1)).all()
 
 
-class Counting(TorchDispatchMode):
+class OpCounter(TorchDispatchMode):
     """Counts operations by name, and the elements of the largest tensor derived from the cache."""
 
     def __init__(self, cache: Any) -> None:
@@ -84,7 +84,7 @@ def test_one_call_for_each_layer_and_no_copy_of_the_cache(tmp_path: Path, monkey
     cache, layers, counts = draft._engine.model._cache, loading.layers_of(files.directory), {}
     draft.expand([ExpandRequest(key, TEXT[key:100]) for key in range(2)])
     for cache.in_place in (True, False):
-        with Counting(cache) as counted:
+        with OpCounter(cache) as counted:
             draft.expand([ExpandRequest(key, [*TEXT[key:100], 5 + cache.in_place], *TREE) for key in range(2)])
         counts[cache.in_place] = sum(n for name, n in counted.calls.items() if "attention" in name), counted.copied
     assert counts[True] == (layers, 0)

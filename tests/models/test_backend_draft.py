@@ -1,4 +1,4 @@
-"""Drafters: the Llama drafter on the shipped format and on ordinary models, prompt lookup, TM-1."""
+"""Drafters: the Llama drafter on the shipped format and on ordinary models, prompt lookup, and the test model."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from dsdpmodels.own.llama import Llama
 from dsdproto.testmodel import TestModel, context_of
 from tests.support.tiny_llama import SMALL, config_of, random_weights, write_model
 
-SHORTLIST = [3, 1, 400, 77, 5, 511, 260]
+SHORTLIST = [3, 1, 400, 77, 5, 511, 260]  # token ids in the draft model's reduced vocabulary
 
 
-def write_draft(directory: Path, layers: int = 2, **notes: object) -> ModelFiles:
+def write_draft(directory: Path, layers: int = 2, **metadata: object) -> ModelFiles:
     """A draft in the shipped format: the first layers of the small model of seed 1."""
     directory.mkdir(parents=True)
     own = {"format": 1, "target": "model", "shared": ["model.embed_tokens.weight"], "shortlist": len(SHORTLIST)}
-    config = config_of(SMALL | {"layers": layers}, dsdp_draft=own | notes)
+    config = config_of(SMALL | {"layers": layers}, dsdp_draft=own | metadata)
     (directory / "config.json").write_text(json.dumps(config))
     weights = random_weights(SMALL | {"layers": layers}, 1)
     del weights["model.embed_tokens.weight"]
@@ -61,7 +61,7 @@ def test_shipped_format_is_a_four_bit_llama_over_a_shortlist(pair: tuple[ModelFi
     weights = random_weights(SMALL | {"layers": 2}, 1)
     model = Llama(parse_config(config_of(SMALL | {"layers": 2}), "config"), weights, 64, 64, q4=True, version=1)
     head = from_bf16(model.head_weight(weights))  # so few ids are all scored by the exact weights
-    reference = LlamaDraft("whole", model, lambda states, met: [Candidates(None, head @ s) for s in states], 512)
+    reference = LlamaDraft("whole", model, lambda states, seen_ids: [Candidates(None, head @ s) for s in states], 512)
     rng = np.random.default_rng(0)
     prefix = [int(t) for t in rng.integers(0, 512, 20)]
     for _ in range(10):
@@ -78,7 +78,7 @@ def test_shipped_format_is_a_four_bit_llama_over_a_shortlist(pair: tuple[ModelFi
         prefix = [*prefix, *tokens[:1], 7]
 
 
-def test_a_trunk_comes_from_the_target(pair: tuple[ModelFiles, ModelFiles], tmp_path: Path) -> None:
+def test_shared_layers_are_loaded_from_the_target(pair: tuple[ModelFiles, ModelFiles], tmp_path: Path) -> None:
     """A draft whose first layers are shared is the draft that has a copy of them."""
     target, whole = pair
     assert target.path is not None and whole.path is not None
@@ -91,10 +91,10 @@ def test_a_trunk_comes_from_the_target(pair: tuple[ModelFiles, ModelFiles], tmp_
         del own[name]
     write_safetensors(part.path / "model.safetensors", own)
     request = ExpandRequest("s", [1, 2, 3])
-    with_trunk = only(load_draft(part, target).expand([request]))
+    with_shared_layers = only(load_draft(part, target).expand([request]))
     del copy["model.embed_tokens.weight"]
     write_safetensors(whole.path / "model.safetensors", copy)
-    assert np.array_equal(with_trunk.logits, only(load_draft(whole, target).expand([request])).logits)
+    assert np.array_equal(with_shared_layers.logits, only(load_draft(whole, target).expand([request])).logits)
 
 
 def test_only_the_nodes_asked_for_are_computed(pair: tuple[ModelFiles, ModelFiles]) -> None:

@@ -44,7 +44,7 @@ def quantised(value: np.ndarray, kind: str) -> np.ndarray:
     return quants.quantize(np.ascontiguousarray(value, np.float32), GGMLQuantizationType[kind])
 
 
-ROUNDED = {"Q4_K": 500, "Q6_K": 250}
+REQUANTIZED = {"Q4_K": 500, "Q6_K": 250}
 """Types that are requantized, with the ratio of the largest weight to the largest error."""
 
 
@@ -67,7 +67,7 @@ def data_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
 
 
-def product(x: np.ndarray, weight: Blocks, features: str | None = None) -> np.ndarray:
+def matmul(x: np.ndarray, weight: Blocks, features: str | None = None) -> np.ndarray:
     packing, columns = packing_of([weight]), padded(weight.shape[0])
     packed, out = packing.pack([weight], aligned), np.empty((len(x), columns), np.float32)
     gemm = compile_product(packing.bits, None if features is None else "", features).function("gemm")
@@ -101,12 +101,12 @@ def test_products_use_the_weights_of_the_file(
     allowed = 1e-4 * size @ sizes.T + 1e-6 * scale
     if kind.startswith("Q4"):
         allowed += size.max(1, keepdims=True) * sizes.sum(1) / 250  # values have eight bits
-    if kind in ROUNDED:
-        allowed += size.sum(1, keepdims=True) * sizes.max(1) / ROUNDED[kind]
-    found = product(x, weight)
+    if kind in REQUANTIZED:
+        allowed += size.sum(1, keepdims=True) * sizes.max(1) / REQUANTIZED[kind]
+    found = matmul(x, weight)
     assert (np.abs(found - x @ exact.T) <= allowed).all()
     some = int(rng.integers(0, rows))
-    assert np.array_equal(product(x[some : some + 1], weight)[0], found[some])  # whatever the number of rows
+    assert np.array_equal(matmul(x[some : some + 1], weight)[0], found[some])  # whatever the number of rows
 
 
 @pytest.mark.slow
@@ -116,9 +116,9 @@ def test_the_code_generation_does_not_matter(kind: str) -> None:
     x = rng.standard_normal((13, width)).astype(np.float32)
     data = quantised(rng.standard_normal((70, width)) * np.geomspace(1e-6, 100, 70)[:, None], kind)
     weight = Blocks(kind, data, width)  # scales from the smallest, denormal ones on
-    plain = product(x, weight, features="")
+    plain = matmul(x, weight, features="")
     for rows in range(1, 14):  # tiles of every height
-        assert np.array_equal(product(x[:rows], weight), plain[:rows]), rows
+        assert np.array_equal(matmul(x[:rows], weight), plain[:rows]), rows
 
 
 def test_the_largest_numbers_do_not_overflow() -> None:
@@ -126,7 +126,7 @@ def test_the_largest_numbers_do_not_overflow() -> None:
     x[1] = -1
     data = np.full((8, 2, 34), 0x80, np.uint8)  # every weight is -128
     data[..., :2] = np.array([1.0], np.float16).view(np.uint8)
-    assert product(x, Blocks("Q8_0", data.reshape(8, -1), 64)).tolist() == [[-8192] * 8, [8192] * 8, [-8192] * 8]
+    assert matmul(x, Blocks("Q8_0", data.reshape(8, -1), 64)).tolist() == [[-8192] * 8, [8192] * 8, [-8192] * 8]
 
 
 TOKENS = [int(token) for token in np.random.default_rng(1).integers(0, 256, 30)]
@@ -204,7 +204,7 @@ def test_a_file_of_floats_is_served_as_bfloat16(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("others", [{}, {"ffn_down": "Q8_0"}], ids=["Q4_0", "mixed Q4_0 and Q8_0"])
-def test_every_row_equals_decoding_alone(tmp_path: Path, others: dict[str, str]) -> None:
+def test_logits_match_sequential_decoding(tmp_path: Path, others: dict[str, str]) -> None:
     files = locate(str(write(tmp_path / "tiny.gguf", "Q4_0", **others)))
     assert campaign(load_target(files, cache_tokens=180), load_target(files), seed=1, rounds=8, longest=90) > 50
 

@@ -11,11 +11,11 @@ from dsdpmodels.base import ExpandRequest
 from dsdpmodels.files.hf_files import bf16_bits, from_bf16
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_draft
-from dsdpmodels.own.heads import Met, ShortHead, best_ids, common_ids
+from dsdpmodels.own.heads import Met as SeenTokens, ShortHead as ShortlistHead, best_ids, common_ids
 from tests.support.tiny_llama import SMALL, write_model
 
-IDS = np.arange(0, 5000, 2, dtype=np.int32)
-SEEN_IDS = np.array([7, 4999, 12, 301], np.int32)  # 12 is listed
+SHORTLIST = np.arange(0, 5000, 2, dtype=np.int32)
+SEEN_IDS = np.array([7, 4999, 12, 301], np.int32)  # ids in the prefix; only 12 is also in the shortlist
 
 
 class NoisyHead:
@@ -23,7 +23,7 @@ class NoisyHead:
 
     def __init__(self, exact: np.ndarray) -> None:
         rng = np.random.default_rng(1)
-        self._rows = (exact[:, IDS] + 0.1 * rng.standard_normal((len(exact), len(IDS)))).astype(np.float32)
+        self._rows = (exact[:, SHORTLIST] + 0.1 * rng.standard_normal((len(exact), len(SHORTLIST)))).astype(np.float32)
 
     def logits(self, hidden: np.ndarray) -> np.ndarray:
         return self._rows
@@ -34,13 +34,13 @@ def test_short_head_scores_top_and_seen_tokens_exactly() -> None:
     weight = bf16_bits(rng.standard_normal((5000, 16)))
     hidden = rng.standard_normal((2, 16)).astype(np.float32)
     exact = hidden @ from_bf16(weight).T
-    head = ShortHead(NoisyHead(exact), weight, IDS)  # type: ignore[arg-type]
+    head = ShortlistHead(NoisyHead(exact), weight, SHORTLIST)  # type: ignore[arg-type]
     for row, candidates in enumerate(head(hidden, [SEEN_IDS, SEEN_IDS[:0]])):
         assert candidates.ids is not None and (np.diff(candidates.ids) > 0).all()
         missed = {7, 301, 4999} if row == 0 else set()
         assert {int(i) for i in candidates.ids if i % 2} == missed
-        assert len(candidates.ids) == ShortHead.CANDIDATES + len(missed)
-        best = IDS[np.argsort(-exact[row][IDS])[:12]]
+        assert len(candidates.ids) == ShortlistHead.CANDIDATES + len(missed)
+        best = SHORTLIST[np.argsort(-exact[row][SHORTLIST])[:12]]
         exact_ids = np.array([*best, *sorted(missed)], np.int32)
         place = np.searchsorted(candidates.ids, exact_ids)
         assert np.array_equal(candidates.ids[place], exact_ids)
@@ -56,20 +56,20 @@ def test_a_list_shorter_than_the_candidates_is_taken_whole() -> None:
         def logits(self, states: np.ndarray) -> np.ndarray:
             return exact[:, [3, 5]]
 
-    (found,) = ShortHead(Few(), weight, np.array([3, 5], np.int32))(hidden, [np.array([4], np.int32)])  # type: ignore[arg-type]
+    (found,) = ShortlistHead(Few(), weight, np.array([3, 5], np.int32))(hidden, [np.array([4], np.int32)])  # type: ignore[arg-type]
     assert found.ids is not None and found.ids.tolist() == [3, 4, 5]
     np.testing.assert_allclose(found.logits, exact[0, 3:6], rtol=1e-5)
 
 
 def test_seen_tokens_are_the_newest_distinct_ids() -> None:
-    seen = Met()
+    seen = SeenTokens()
     assert sorted(seen.follow([5, 9, 5])) == [5, 9]
     assert sorted(seen.follow([5, 9, 5, 11])) == [5, 9, 11]
     assert sorted(seen.follow([5, 9])) == [5, 9, 11]  # a rollback keeps the ids seen so far
     assert sorted(seen.follow([5, 9, 2])) == [2, 5, 9, 11]
-    long = [5, 9, 2, *range(100, 100 + Met.MOST)]
-    assert sorted(seen.follow(long)) == list(range(100, 100 + Met.MOST))
-    assert sorted(seen.follow([*long, 5])) == [5, *range(101, 100 + Met.MOST)]
+    long = [5, 9, 2, *range(100, 100 + SeenTokens.MOST)]  # exceeds the capacity, which evicts the oldest ids
+    assert sorted(seen.follow(long)) == list(range(100, 100 + SeenTokens.MOST))
+    assert sorted(seen.follow([*long, 5])) == [5, *range(101, 100 + SeenTokens.MOST)]
 
 
 def test_common_ids_are_a_quarter_of_a_large_vocabulary() -> None:

@@ -221,12 +221,12 @@ def test_prefilled_rows_need_no_forward_pass(tmp_path: Path) -> None:
     assert (target.counters.forwards, target.counters.rows) == (1, 5)
 
 
-WIDE = {**SMALL, "vocab": 4096}
+LARGE_VOCAB = {**SMALL, "vocab": 4096}
 
 
 @pytest.mark.parametrize("options", ["", "q4"])
 def test_a_masked_row_has_the_bits_of_the_whole_one(tmp_path: Path, options: str) -> None:
-    files = ModelFiles("llama", "model", write_model(tmp_path, WIDE), options=options)
+    files = ModelFiles("llama", "model", write_model(tmp_path, LARGE_VOCAB), options=options)
     target = load_target(files, cache_tokens=64)
     (rows,) = target.score([TreeRequest("s", [1, 2, 3], [4], [0])])
     allowed = np.zeros(4096, bool)
@@ -259,7 +259,7 @@ class AlternatingGrammar:
 def test_masked_logits_are_skipped_without_changing_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, parameters: Parameters, temperature: int
 ) -> None:
-    target = load_target(ModelFiles("llama", "model", write_model(tmp_path, WIDE)), cache_tokens=200)
+    target = load_target(ModelFiles("llama", "model", write_model(tmp_path, LARGE_VOCAB)), cache_tokens=200)
     sampling = Sampling(method=int(Method.COUPLED), temperature=temperature, top_k=0, top_p=65536, seed=3)
 
     def generate(key: str) -> list[Walked | str]:

@@ -80,7 +80,7 @@ def tokens(count: int, seed: int = 1) -> list[int]:
         ("gpt_oss", "Q4_K", ONE_THREAD),
     ],
 )
-def test_every_row_equals_decoding_alone(folder: Path, family: str, kind: str, threads: Compute) -> None:
+def test_logits_match_sequential_decoding(folder: Path, family: str, kind: str, threads: Compute) -> None:
     path = write(folder, family, kind)
     target = target_of(path, threads, cells=1536)  # room for three of four sessions
     assert campaign(target, target_of(path), seed=1, rounds=5, longest=60) > 50

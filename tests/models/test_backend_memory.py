@@ -75,7 +75,7 @@ def test_the_tightest_group_around_the_process_counts(tmp_path, monkeypatch, ver
         monkeypatch.setattr(module, "folders", lambda controller: _cgroups.folders(controller, top, own))
     monkeypatch.setattr(_memory, "machine", lambda: _memory.Machine(8192 * MB, 0))
     assert memory.free_bytes() == memory.reachable_bytes() == 500 * MB, "the page cache counts as free"
-    assert cores.worth_starting() == 1
+    assert cores.worth_starting() == 1  # The CPU quota allows one worker process.
 
 
 def mock_cgroups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, files: dict[str, object]) -> None:

@@ -75,7 +75,7 @@ def test_build_without_mkldnn_uses_float32(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @families(*DEFAULT_FAMILIES)
-def test_rows_equal_decoding_alone(folders: Any, family: str) -> None:
+def test_logits_match_sequential_decoding(folders: Any, family: str) -> None:
     """Four sessions with random trees, prefill in odd chunks, rollbacks, evictions."""
     target = target_of(folders(family), cache_tokens=120)
     assert target.profile.identical
@@ -84,7 +84,7 @@ def test_rows_equal_decoding_alone(folders: Any, family: str) -> None:
 
 @pytest.mark.slow
 @families()
-def test_rows_equal_decoding_alone_at_length(folders: Any, family: str) -> None:
+def test_long_sequences_match_sequential_decoding(folders: Any, family: str) -> None:
     target = target_of(folders(family), cache_tokens=900)
     assert campaign(target, target_of(folders(family)), seed=3, rounds=12, longest=400) > 100
 
@@ -97,7 +97,7 @@ def test_grouped_query_attention_is_batch_invariant_with_threads(tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("threads", [2, 4])
-def test_rows_equal_decoding_alone_with_threads(folders: Any, threads: int) -> None:
+def test_threaded_logits_match_sequential_decoding(folders: Any, threads: int) -> None:
     """Threads split the matrix products, so identical bits require more rows."""
     several = Compute(threads=threads)
     target = target_of(folders("qwen3"), cache_tokens=180, compute=several)
@@ -110,8 +110,8 @@ def test_tokens_are_those_that_transformers_generates(folders: Any, family: str)
     """Over 300 positions: beyond the windows, and beyond one bucket of the attention."""
     prompt = np.random.default_rng(5).integers(0, VOCABULARY, 270).tolist()
     model = AutoModelForCausalLM.from_pretrained(folders(family)).eval()
-    wanted = model.generate(torch.tensor([prompt]), max_new_tokens=12, do_sample=False)[0, len(prompt) :].tolist()
-    assert greedy(target_of(folders(family)), prompt, 12) == wanted
+    expected = model.generate(torch.tensor([prompt]), max_new_tokens=12, do_sample=False)[0, len(prompt) :].tolist()
+    assert greedy(target_of(folders(family)), prompt, 12) == expected
 
 
 def test_vision_model_serves_text(tmp_path: Path) -> None:

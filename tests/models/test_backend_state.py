@@ -15,12 +15,12 @@ from dsdpmodels.loading import load_target
 from dsdpmodels.tm1 import tm1_target
 from tests.support.tiny_llama import ODD, SMALL, write_model
 
-BLOCK = 64
-Make = Callable[[], StateBackend]
+BLOCK = 64  # positions per exported block
+TargetFactory = Callable[[], StateBackend]
 
 
 @pytest.fixture(scope="module", params=["tm-1", "small", "odd", "q4"])
-def make(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Make:
+def make(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> TargetFactory:
     """Makes equal targets: the test model, and the built-in engine with and without shared keys, and in four bits."""
     if request.param == "tm-1":
         return lambda: tm1_target("v=256,s=3")
@@ -38,15 +38,15 @@ def logits(target: StateBackend, prefix: list[int], draft: tuple[int, ...] = (),
     return np.stack([rows.row(node) for node in range(len(draft) + 1)])
 
 
-def blocks_of(target: StateBackend, prefix: list[int], count: int) -> list[bytes]:
+def export_blocks(target: StateBackend, prefix: list[int], count: int) -> list[bytes]:
     target.prefill("source", prefix, len(prefix))  # type: ignore[attr-defined]
     return [target.export("source", prefix, BLOCK * number) for number in range(count)]
 
 
 @pytest.mark.parametrize("computed", [0, 64, 100, 128])
-def test_logits_after_adopting_have_the_bits_of_computed_ones(make: Make, computed: int) -> None:
+def test_imported_state_gives_identical_logits(make: TargetFactory, computed: int) -> None:
     prefix, reference = text(330), make()
-    blocks = blocks_of(reference, prefix, 5)
+    blocks = export_blocks(reference, prefix, 5)
     other = make()
     if computed:
         other.prefill("s", prefix, computed)  # type: ignore[attr-defined]
@@ -59,20 +59,20 @@ def test_logits_after_adopting_have_the_bits_of_computed_ones(make: Make, comput
 
 
 @pytest.mark.parametrize("length", [320, 319, 257, 256, 70, 1])
-def test_decoding_resumes_from_any_imported_position(make: Make, length: int) -> None:
+def test_decoding_resumes_from_any_imported_position(make: TargetFactory, length: int) -> None:
     """Also after a rollback into an imported block, which has no hidden states."""
     prefix, reference = text(320), make()
     other = make()
-    other.adopt("s", prefix, 0, blocks_of(reference, prefix, 5))
+    other.adopt("s", prefix, 0, export_blocks(reference, prefix, 5))
     known = tuple(prefix[length : length + 3])  # drafts that the cache seems to hold already
     assert np.array_equal(logits(other, prefix[:length], known), logits(reference, prefix[:length], known, "new"))
     assert np.array_equal(logits(other, prefix), logits(reference, prefix, (), "newer"))
 
 
-def test_adopted_state_is_shared_and_renamed_as_any(make: Make) -> None:
+def test_imported_state_can_be_shared_and_renamed(make: TargetFactory) -> None:
     prefix, reference = text(200), make()
     other = make()
-    other.adopt("s", prefix, 0, blocks_of(reference, prefix, 3))
+    other.adopt("s", prefix, 0, export_blocks(reference, prefix, 3))
     other.share("t", "s", 150)  # type: ignore[attr-defined]
     other.rename("s", "u")  # type: ignore[attr-defined]
     diverged = [*prefix[:150], 3, 4]
@@ -81,10 +81,10 @@ def test_adopted_state_is_shared_and_renamed_as_any(make: Make) -> None:
     assert np.array_equal(logits(other, prefix, (), "u"), logits(reference, prefix, (), "c"))
 
 
-def test_state_of_another_text_is_refused_at_the_seam(make: Make) -> None:
-    """Digests only verify transport. The seam check recomputes the last position to verify the content (ST-10)."""
+def test_state_of_another_text_is_rejected(make: TargetFactory) -> None:
+    """Digests only verify transport. An import recomputes the last position to verify the content (ST-10)."""
     prefix, other = text(300), make()
-    wrong = blocks_of(make(), [*prefix[:255], (prefix[255] + 1) % 200], 4)
+    wrong = export_blocks(make(), [*prefix[:255], (prefix[255] + 1) % 200], 4)
     other.prefill("s", prefix, 70)  # type: ignore[attr-defined]
     with pytest.raises(StateDiffers, match="position 255 "):
         other.adopt("s", prefix, BLOCK, wrong[1:])
@@ -92,9 +92,9 @@ def test_state_of_another_text_is_refused_at_the_seam(make: Make) -> None:
     assert np.array_equal(logits(other, prefix), logits(make(), prefix))
 
 
-def test_a_block_of_zeros_and_swapped_blocks_are_refused(make: Make) -> None:
+def test_a_block_of_zeros_and_swapped_blocks_are_refused(make: TargetFactory) -> None:
     prefix = text(260)
-    good = blocks_of(make(), prefix, 4)
+    good = export_blocks(make(), prefix, 4)
     for wrong in ([*good[:3], bytes(len(good[3]))], [good[1], good[0], good[3], good[2]]):
         other = make()
         with pytest.raises(StateDiffers):
@@ -102,9 +102,9 @@ def test_a_block_of_zeros_and_swapped_blocks_are_refused(make: Make) -> None:
         assert other.cached("s", prefix) == 0  # type: ignore[attr-defined]
 
 
-def test_invalid_state_export_and_import(make: Make) -> None:
+def test_invalid_state_export_and_import(make: TargetFactory) -> None:
     prefix, target = text(200), make()
-    good = blocks_of(target, prefix, 3)
+    good = export_blocks(target, prefix, 3)
     for key, of, start in (("nobody", prefix, 0), ("source", [1, *prefix[1:]], 0), ("source", [*prefix, *prefix], 192)):
         with pytest.raises(BadRequest, match="not computed"):
             target.export(key, of, start)
@@ -118,8 +118,8 @@ def test_a_block_of_another_text_among_good_ones_is_refused(tmp_path: Path) -> N
     """The last position attends to all before it. (That of the test model sees its neighbour alone.)"""
     files, prefix = ModelFiles("llama", "model", write_model(tmp_path, ODD)), text(256)
     target = load_target(files, cache_tokens=1024)
-    good = blocks_of(target, prefix, 4)  # type: ignore[arg-type]
-    other = blocks_of(target, text(256, 6), 4)  # type: ignore[arg-type]
+    good = export_blocks(target, prefix, 4)  # type: ignore[arg-type]
+    other = export_blocks(target, text(256, 6), 4)  # type: ignore[arg-type]
     with pytest.raises(StateDiffers):
         target.adopt("s", prefix, 0, [good[0], other[1], *good[2:]])  # type: ignore[attr-defined]
 
@@ -127,7 +127,7 @@ def test_a_block_of_another_text_among_good_ones_is_refused(tmp_path: Path) -> N
 def test_slots_are_freed(tmp_path: Path) -> None:
     files = ModelFiles("llama", "model", write_model(tmp_path, SMALL))
     target, prefix = load_target(files, cache_tokens=1024), text(200)
-    good = blocks_of(target, prefix, 3)  # type: ignore[arg-type]
+    good = export_blocks(target, prefix, 3)  # type: ignore[arg-type]
     target.release("source")
     target.adopt("s", prefix, 0, good)  # type: ignore[attr-defined]
     assert target.free_slots == 1024 - 192  # type: ignore[attr-defined]

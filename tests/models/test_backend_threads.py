@@ -35,9 +35,9 @@ def logits(shape: dict[str, int], q4: bool, threads: int, rows: int) -> np.ndarr
 @pytest.mark.parametrize("rows", [1, 5])
 def test_the_bits_are_the_same_for_any_number_of_threads(q4: bool, rows: int) -> None:
     shape = SMALL if q4 else ODD
-    alone = logits(shape, q4, 1, rows)
+    single_threaded = logits(shape, q4, 1, rows)
     for threads in (2, 3, 7):
-        assert np.array_equal(logits(shape, q4, threads, rows).view(np.uint32), alone.view(np.uint32)), threads
+        assert np.array_equal(logits(shape, q4, threads, rows).view(np.uint32), single_threaded.view(np.uint32)), threads
 
 
 @pytest.mark.parametrize(("requested", "used"), [(None, 3), (2, 2)])
@@ -47,8 +47,8 @@ def test_a_model_uses_all_cores_unless_a_number_is_given(monkeypatch, requested,
     assert model.threads == used
 
 
-def counting() -> Library:
-    """`count(counts, times, length, team)`: add 1 to each of `length` counts, `times` times one after the other."""
+def compile_counter_kernel() -> Library:
+    """`count(counts, times, length, pool)`: add 1 to each of `length` counts, `times` times one after the other."""
     module = ir.Module("counting")
     e = RangeEmitter(module, "add_one", [i64p])
     with e.loop(e.first, e.last) as i:
@@ -64,9 +64,9 @@ def counting() -> Library:
 
 
 @pytest.mark.parametrize("threads", [1, 2, 5])
-def test_every_part_is_done_once_and_before_the_next_step(threads: int) -> None:
+def test_each_work_item_runs_once_before_the_next_step(threads: int) -> None:
     """The counts have no lock, so a repeated, skipped or premature work item would change one."""
-    pool, count = ThreadPool(threads), counting().function("count")
+    pool, count = ThreadPool(threads), compile_counter_kernel().function("count")
     for length in (1, 2, 3, 19, 400):
         counts = np.zeros(length, np.int64)
         for _ in range(5):

@@ -1,6 +1,6 @@
 """Batch invariance: a tree node's logits depend only on its path, bit for bit.
 
-A campaign drives concurrent sessions through random trees, prefill chunks, batches, commits, rollbacks and releases, on
+Each test drives concurrent sessions through random trees, prefill chunks, batches, commits, rollbacks and releases, on
 a cache small enough to evict. Every row is compared with single-token decoding.
 """
 
@@ -57,7 +57,7 @@ def campaign(
 ) -> int:
     """Trees have up to `largest` tokens, prefixes about `longest`. Returns the number of rows compared, all equal."""
     rng = np.random.default_rng(seed)
-    alone = SequentialDecoder(reference)
+    sequential = SequentialDecoder(reference)
     sessions: dict[int, list[int]] = {}
     compared, slots = 0, target.free_slots
     for _ in range(rounds):
@@ -83,7 +83,7 @@ def campaign(
                 path = path_of(sessions[key], tokens, parents, int(node))
                 row = rows.row(int(node))
                 assert row.dtype == np.float32 and row.shape == (target.vocab_size,)
-                assert np.array_equal(row.view(np.uint32), alone.logits(path).view(np.uint32)), (path, node)
+                assert np.array_equal(row.view(np.uint32), sequential.logits(path).view(np.uint32)), (path, node)
                 compared += 1
             action = rng.random()
             if action < 0.7:  # commit one path and one more token
@@ -102,7 +102,7 @@ def campaign(
 @pytest.mark.usual("1-small", "1-odd")
 @pytest.mark.parametrize("shape", [SMALL, ODD], ids=["small", "odd"])
 @pytest.mark.parametrize("seed", [1, 2])
-def test_every_row_equals_decoding_alone(tmp_path: Path, shape: dict[str, int], seed: int) -> None:
+def test_logits_match_sequential_decoding(tmp_path: Path, shape: dict[str, int], seed: int) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, shape))
     target = load_target(files, cache_tokens=180)
     assert campaign(target, load_target(files), seed, rounds=12, longest=90) > 100
@@ -111,7 +111,7 @@ def test_every_row_equals_decoding_alone(tmp_path: Path, shape: dict[str, int], 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("seed", range(20))
-def test_every_row_equals_decoding_alone_at_length(tmp_path: Path, seed: int) -> None:
+def test_long_run_matches_sequential_decoding(tmp_path: Path, seed: int) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, ODD if seed % 2 else SMALL, seed))
     target = load_target(files, cache_tokens=[300, 1000, 20000][seed % 3])
     assert campaign(target, load_target(files), seed, rounds=60, largest=32) > 1000

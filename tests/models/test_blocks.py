@@ -74,8 +74,8 @@ def test_mixture_config_variants(tiny: TinyFactory, changes: dict[str, Any]) -> 
 def test_folders_as_they_are_published(tiny: TinyFactory, tmp_path: Path, name: str) -> None:
     """With a vision tower, and sizes that are not multiples of the vector width."""
     folder = popular_folders.write(name, tmp_path, **({"moe_intermediate_size": 64} if "a3b" in name else {}))
-    wanted = popular_folders.by_transformers(name, folder)(input_ids=popular_folders.torch.tensor([TEXT])).logits
-    assert relative_error(logits_of(target_of(locate(str(folder)))), wanted[0].detach().numpy()) < 3e-3
+    expected = popular_folders.by_transformers(name, folder)(input_ids=popular_folders.torch.tensor([TEXT])).logits
+    assert relative_error(logits_of(target_of(locate(str(folder)))), expected[0].detach().numpy()) < 3e-3
 
 
 @pytest.mark.parametrize(
@@ -84,9 +84,9 @@ def test_folders_as_they_are_published(tiny: TinyFactory, tmp_path: Path, name: 
 )
 def test_quantized_files_match_llama_cpp(tiny: TinyFactory, tmp_path: Path, kind: str, bits: int) -> None:
     files = locate(str(popular_gguf(tmp_path, "qwen3.6-35b-a3b", kind)))
-    own = target_of(files)
-    assert f"layers: {bits}-bit weights" in own.profile.dtype and f"head: {bits}-bit" in own.profile.dtype
-    assert relative_error(logits_of(own, TEXT[:24]), logits_of(target_of(files, engine="llama.cpp"), TEXT[:24])) < 0.15
+    builtin = target_of(files)
+    assert f"layers: {bits}-bit weights" in builtin.profile.dtype and f"head: {bits}-bit" in builtin.profile.dtype
+    assert relative_error(logits_of(builtin, TEXT[:24]), logits_of(target_of(files, engine="llama.cpp"), TEXT[:24])) < 0.15
 
 
 @pytest.mark.slow
@@ -133,7 +133,7 @@ def split_target(files: Any, seed: int) -> tuple[Any, Callable[[], None]]:
     ("family", "rows"),
     [(MIXTURE, 150), *(pytest.param(family, 10_000, marks=pytest.mark.campaign) for family in FAMILIES)],
 )
-def test_rows_are_those_of_the_target_alone(tiny: TinyFactory, family: str, rows: int) -> None:
+def test_logits_match_target_only_decoding(tiny: TinyFactory, family: str, rows: int) -> None:
     """A two-thread target and a split target with stage failures follow each other and take over."""
     files = tiny(family, **({} if family in (DENSE, MIXTURE) else {"num_hidden_layers": 4})).folder
     (split, drop_stage), reference = split_target(files, rows), target_of(files)
@@ -247,8 +247,8 @@ def test_the_draft_head_is_that_of_transformers_modules(tiny: TinyFactory, famil
         if key == "other":
             target.share(key, "s", 47)
         drafts, found = head_drafts(target, key, TEXT[:length])
-        wanted = np.stack([made.head_logits(TEXT[:length], drafts[:count]) for count in range(3)])
-        assert target.has_head and relative_error(found, wanted) < 0.01, (key, length)
+        expected = np.stack([made.head_logits(TEXT[:length], drafts[:count]) for count in range(3)])
+        assert target.has_head and relative_error(found, expected) < 0.01, (key, length)
     assert relative_error(found[0], made.head_logits(TEXT[:length], [], shift=0)) > 0.3
     assert target.guess("nobody", TEXT, 3, pytest.fail) == target.guess("s", TEXT, 3, pytest.fail) == []
 

@@ -20,11 +20,11 @@ from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import config_json, tokenizer_json, write_folder, write_tokenizer
 
 fast = settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
-odd_values = st.sampled_from([None, True, -1, 0, 2**70, 1.5, float("nan"), "", "x", [], [1], {}, {"a": 1}])
+edge_values = st.sampled_from([None, True, -1, 0, 2**70, 1.5, float("nan"), "", "x", [], [1], {}, {"a": 1}])
 
 
 @pytest.fixture(scope="module")
-def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def intact_models(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("whole")
     write_gguf(folder / "m.gguf")
     write_folder(folder / "m")
@@ -33,8 +33,8 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @fast
 @given(data=st.data())
-def test_a_gguf_file_with_a_few_other_bytes(whole: Path, tmp_path: Path, data: st.DataObject) -> None:
-    raw = bytearray((whole / "m.gguf").read_bytes())
+def test_gguf_with_corrupted_bytes(intact_models: Path, tmp_path: Path, data: st.DataObject) -> None:
+    raw = bytearray((intact_models / "m.gguf").read_bytes())
     for _ in range(data.draw(st.integers(1, 3))):
         at = data.draw(st.integers(0, 400) | st.integers(0, 12000))
         raw[at] = data.draw(st.sampled_from([0, 1, 255, 128, raw[at] ^ 1]))
@@ -51,8 +51,8 @@ def test_a_gguf_file_with_a_few_other_bytes(whole: Path, tmp_path: Path, data: s
 
 @fast
 @given(data=st.data())
-def test_a_safetensors_file_with_a_few_other_bytes(whole: Path, tmp_path: Path, data: st.DataObject) -> None:
-    raw = bytearray((whole / "m" / "model.safetensors").read_bytes())
+def test_safetensors_with_corrupted_bytes(intact_models: Path, tmp_path: Path, data: st.DataObject) -> None:
+    raw = bytearray((intact_models / "m" / "model.safetensors").read_bytes())
     for _ in range(data.draw(st.integers(1, 3))):
         at = data.draw(st.integers(0, 10) | st.integers(0, 2000))
         raw[at] = data.draw(st.sampled_from([*b'0129"{}[]:,-', 0, 255]))
@@ -66,7 +66,7 @@ def test_a_safetensors_file_with_a_few_other_bytes(whole: Path, tmp_path: Path, 
 
 
 @fast
-@given(field=st.sampled_from(sorted(config_json())), value=odd_values)
+@given(field=st.sampled_from(sorted(config_json())), value=edge_values)
 def test_a_configuration_with_another_value(tmp_path: Path, field: str, value: Any) -> None:
     (tmp_path / "config.json").write_text(json.dumps(config_json() | {field: value}))
     try:
@@ -78,7 +78,7 @@ def test_a_configuration_with_another_value(tmp_path: Path, field: str, value: A
 NESTED_JSON = "[" * 100_000
 
 
-def test_excessive_nesting_is_rejected(whole: Path, tmp_path: Path) -> None:
+def test_excessive_nesting_is_rejected(intact_models: Path, tmp_path: Path) -> None:
     """Python raises RecursionError here, which is not a ValueError."""
     (tmp_path / "config.json").write_text(NESTED_JSON)
     with pytest.raises(UnsupportedModel, match=r"config\.json: .*nested too deeply"):
@@ -97,9 +97,9 @@ def test_excessive_nesting_is_rejected(whole: Path, tmp_path: Path) -> None:
 
 
 @fast
-@given(section=st.sampled_from(sorted(tokenizer_json())), value=odd_values, about=st.dictionaries(
+@given(section=st.sampled_from(sorted(tokenizer_json())), value=edge_values, about=st.dictionaries(
     st.sampled_from(["chat_template", "added_tokens_decoder", "bos_token", "split_special_tokens"]),
-    odd_values))  # fmt: skip
+    edge_values))  # fmt: skip
 def test_a_tokenizer_with_other_values(tmp_path: Path, section: str, value: Any, about: dict[str, Any]) -> None:
     write_tokenizer(tmp_path, about, **{section: value})
     for read in (vocabulary, lambda path: Text(path).encode_chat([{"role": "user", "content": "hello"}])):

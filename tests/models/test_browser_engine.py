@@ -32,15 +32,15 @@ SEED = 7
 SHAPE = {"layers": 2, "hidden": 128, "heads": 2, "kv_heads": 1, "head_dim": 64, "intermediate": 256, "vocab": 4300}
 """The shape of the tiny GGUF files, so that all Llama models here share compiled kernels."""
 PADDED = SHAPE | {"hidden": 96, "heads": 6, "kv_heads": 2, "head_dim": 32, "intermediate": 2080}
-"""Rows with padding, three heads together, and a matrix that is deeper than a strip."""
+"""Padded rows, three query heads per KV head, and an inner dimension that spans several GEMM cache blocks."""
 NUM_COMMON, VOCAB_SIZE = 4096, 4250  # the embedding has rows that are no tokens
 TEXT = np.random.default_rng(SEED).integers(0, 256, 45).tolist()
-ENDS = (16, 17, 19, 22, 26, 31, 44, 45)  # end positions of the passes, covering every tile height
+PASS_ENDS = (16, 17, 19, 22, 26, 31, 44, 45)  # end positions of the passes, covering every tile height
 LLAMA3 = {"rope_type": "llama3", "rope_theta": 500.0, "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0}
 
 
 @pytest.fixture(autouse=True)
-def small_pieces_and_no_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+def small_chunks_and_empty_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     if "model" not in request.keywords:
         monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
         monkeypatch.setattr(_build, "CHUNK_BYTES", 1 << 19)
@@ -79,17 +79,17 @@ def gguf_of(path: Path, family: str, kind: str) -> str:
     return str(tiny_gguf.write_gguf(path / "tiny.gguf", family=family, layers=2, tensors=tensors | matrices, raw=raw))
 
 
-def native_logits(name: str, form: str = ":q4", packing: int | None = None) -> np.ndarray:
-    """[ENDS, vocabulary]."""
-    target = load_target(locate(name + form), cache_tokens=256, compute=Compute("own", threads=1, packing=packing))
+def native_logits(name: str, quant_suffix: str = ":q4", packing: int | None = None) -> np.ndarray:
+    """Return the native engine's logits at the end of each pass, as [passes, vocabulary]."""
+    target = load_target(locate(name + quant_suffix), cache_tokens=256, compute=Compute("own", threads=1, packing=packing))
     (rows,) = target.score([TreeRequest("s", TEXT[:1], TEXT[1:], range(len(TEXT) - 1))])
-    return np.stack([rows.row(end - 1) for end in ENDS])
+    return np.stack([rows.row(end - 1) for end in PASS_ENDS])
 
 
 def forward_calls(size: int, text: Sequence[int] = TEXT) -> list[Call]:
     """Return calls that run the text in scattered slots, and fetch all logits after each pass."""
     slots, calls = np.random.default_rng(SEED).permutation(100).tolist(), []
-    for first, end in zip((0, *ENDS), ENDS):
+    for first, end in zip((0, *PASS_ENDS), PASS_ENDS):
         calls += [("forward", text[first:end], slots[:end]), ("likeliest", size, list(range(size)))]
     return calls
 
@@ -103,8 +103,8 @@ def logits_in(results: Sequence[Any]) -> np.ndarray:
 
 
 def check_near(ours: np.ndarray, native: np.ndarray) -> None:
-    """These models magnify any rounding. Four bits move their logits by a third of their spread, and a tab's short
-    scales by a tenth of that.
+    """These models magnify any rounding. Four bits move their logits by a third of their spread, and the browser's
+    lower-precision scales by a tenth of that.
     """
     assert ours.shape == native.shape
     assert np.abs(ours - native).mean() < 0.05 * native.std(), f"seed {SEED}"

@@ -11,19 +11,20 @@ from tests.support.templates import CALLS, RESTRICTED, TEXT, each, refuse
 
 SYSTEM, USER, ANSWER = ({"role": role, "content": role[0].upper()} for role in ("system", "user", "assistant"))
 REMINDER = "<user><system-reminder>\nS\n</system-reminder>"
-HARMONY = "one call, text as reasoning"
+HARMONY = "one call, text as reasoning"  # name of the test template that resembles gpt-oss's format
 
 
-def calling(*names, arguments=None, ids=True, **fields):
+def tool_calls(*names, arguments=None, ids=True, **fields):
     calls = [{"id": name * ids, "function": {"name": name, "arguments": arguments or {}}} for name in names]
     return {"role": "assistant", "content": "", "tool_calls": calls, **fields}
 
 
-def result(name, key="tool_call_id"):
+def tool_result(name, key="tool_call_id"):
     return {"role": "tool", "content": name.upper(), key: name}
 
 
 def render(template, messages=(USER,), tools=None, **variables):
+    """Render a prompt. ``template`` is Jinja source, or the name of a test template with some restriction."""
     return ChatTemplate(RESTRICTED.get(template, template), {}, "m").render(messages, (), tools, variables)[0]
 
 
@@ -35,16 +36,16 @@ def render_schema(properties, template="walks schemas", **more):
 @pytest.mark.parametrize(
     ("ids", "later", "expected"),
     [
-        (True, [result("g"), result("f")], "<tool>F<tool>G"),
-        (False, [result("g", "name"), result("f", "name")], "<tool>F<tool>G"),
-        (True, [result("g", "other"), result("f")], "<tool>F<tool>G"),
-        (True, [result("g"), USER, result("f")], "<tool>F<tool>G<user>U"),
-        (True, [result("g")], "<tool>[no result]<tool>G"),
-        (True, [result("x"), result("f")], "<tool>F<tool>[no result]<tool>X"),
+        (True, [tool_result("g"), tool_result("f")], "<tool>F<tool>G"),
+        (False, [tool_result("g", "name"), tool_result("f", "name")], "<tool>F<tool>G"),
+        (True, [tool_result("g", "other"), tool_result("f")], "<tool>F<tool>G"),
+        (True, [tool_result("g"), USER, tool_result("f")], "<tool>F<tool>G<user>U"),
+        (True, [tool_result("g")], "<tool>[no result]<tool>G"),
+        (True, [tool_result("x"), tool_result("f")], "<tool>F<tool>[no result]<tool>X"),
     ],
 )
 def test_results_take_the_positions_of_their_calls(ids, later, expected):
-    assert render("none", [calling("f", "g", ids=ids), *later]) == "<assistant><call>f{}<call>g{}" + expected
+    assert render("none", [tool_calls("f", "g", ids=ids), *later]) == "<assistant><call>f{}<call>g{}" + expected
 
 
 @pytest.mark.parametrize(
@@ -55,18 +56,18 @@ def test_results_take_the_positions_of_their_calls(ids, later, expected):
         (HARMONY, [SYSTEM, USER, SYSTEM], "<system>S<user>U" + REMINDER),
         ("one system message", [SYSTEM, USER, SYSTEM], "<system>S<user>U" + REMINDER),
         ("needs a question", [SYSTEM], "<user>S"),
-        (HARMONY, [SYSTEM, calling("f", "g", content="A", reasoning="R"), result("f"), result("g")],
+        (HARMONY, [SYSTEM, tool_calls("f", "g", content="A", reasoning="R"), tool_result("f"), tool_result("g")],
          "<system>SR\n\nA<call>f{}<tool>F<call>g{}<tool>G"),
-        ("alternates", [SYSTEM, USER, calling("f"), result("f"), USER],
+        ("alternates", [SYSTEM, USER, tool_calls("f"), tool_result("f"), USER],
          "<system>S<user>U<assistant><call>f{}<tool>F<assistant>...<user>U"),
         ("alternates", [USER, {**ANSWER, "content": ""}, USER], "<user>U\n\nU"),
-        ("short ids, system last", [SYSTEM, USER, calling("f"), result("f")], "<user>S\n\nU<call>f{}<tool>F"),
-        ("none", [calling("f", arguments="{a")], '<assistant><call>f"{a"'),
-        ("object arguments", [calling("f", arguments="{a")], "<assistant><call>f[('arguments', '{a')]"),
-        ("no system, no tools", [SYSTEM, USER, calling("f"), result("f")],
+        ("short ids, system last", [SYSTEM, USER, tool_calls("f"), tool_result("f")], "<user>S\n\nU<call>f{}<tool>F"),
+        ("none", [tool_calls("f", arguments="{a")], '<assistant><call>f"{a"'),
+        ("object arguments", [tool_calls("f", arguments="{a")], "<assistant><call>f[('arguments', '{a')]"),
+        ("no system, no tools", [SYSTEM, USER, tool_calls("f"), tool_result("f")],
          '<user>S\n\nU<assistant><tool_call>\n{"name": "f", "arguments": {}}\n</tool_call>'
          "<user><tool_response>\nF\n</tool_response>"),
-        (each(refuse("m.role == 'tool' and not m.name") + TEXT + CALLS), [USER, result("x")],
+        (each(refuse("m.role == 'tool' and not m.name") + TEXT + CALLS), [USER, tool_result("x")],
          "<user>U<user><tool_response>\nX\n</tool_response>"),
     ],
 )  # fmt: skip
@@ -89,8 +90,8 @@ def test_a_loss_that_no_adapter_prevents_is_refused(template, reason):
 def test_the_nearest_reasoning_effort_is_used():
     template = refuse("reasoning_effort | default('low') not in ('low', 'medium', 'xhigh')")
     template += "{{ reasoning_effort }}" + each(TEXT)
-    for asked, used in {"minimal": "low", "medium": "medium", "high": "xhigh", "max": "xhigh"}.items():
-        assert render(template, reasoning_effort=asked) == f"{used}<user>U"
+    for requested, used in {"minimal": "low", "medium": "medium", "high": "xhigh", "max": "xhigh"}.items():
+        assert render(template, reasoning_effort=requested) == f"{used}<user>U"
     with pytest.raises(UnsupportedModel, match="refused"):
         render(template, reasoning_effort="hihg")
 
@@ -128,7 +129,7 @@ def test_references_do_not_expand_exponentially():
 
 
 def test_the_released_rewrites_still_work():
-    versions = list(legacy_rewrites.retold([SYSTEM, USER, USER, calling("f"), result("f")]))
+    versions = list(legacy_rewrites.retold([SYSTEM, USER, USER, tool_calls("f"), tool_result("f")]))
     roles = ["".join(message["role"][0] for message in version) for version in versions]
     assert (
         roles == ["suuat", "suat", "uat", "uau"] and len(versions[0][-1]["tool_call_id"]) == legacy_rewrites.ID_LETTERS

@@ -18,6 +18,7 @@ class Conversation:
 
     def __init__(self, seed):
         self.rng, self.serial = random.Random(seed), count()
+        # Expected markers: in any order, in order, and in text beside tool calls. `called` has ordered groups.
         self.anywhere, self.ordered, self.call_texts, self.messages, self.called = [], [], [], [], []
         self.tools = [self.tool() for _ in range(self.rng.randrange(3))]
         for role in self.rng.choices(["system", "developer"], k=self.rng.randrange(3)):

@@ -70,8 +70,8 @@ def test_control_tokens_are_whole_wherever_they_are_listed(tmp_path: Path, liste
         (tmp_path / listed).write_text(json.dumps(ids))
     found = encode_checked(tmp_path, [HELLO])
     assert [number for number in found if number in ids.values()] == list(ids.values())
-    typed = Text(tmp_path).encode_chat([{"role": "user", "content": "a<|im_end|>"}])
-    assert typed.count(ids["<|im_end|>"]) == 1, "a control token typed by a user stays text"
+    user_tokens = Text(tmp_path).encode_chat([{"role": "user", "content": "a<|im_end|>"}])
+    assert user_tokens.count(ids["<|im_end|>"]) == 1, "a control token typed by a user stays text"
 
 
 def test_control_tokens_that_only_the_older_file_has(tmp_path: Path) -> None:

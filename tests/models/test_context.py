@@ -33,7 +33,7 @@ from tests.support.tiny_hf import write_folder
 
 MB = 1 << 20
 TIMEOUT_S = 120.0
-STRETCHED = {"max_position_embeddings": 131072, "original_max_position_embeddings": 4096}
+EXTENDED_CONTEXT = {"max_position_embeddings": 131072, "original_max_position_embeddings": 4096}
 MISTRAL = {"architectures": ["MistralForCausalLM"], "model_type": "mistral"}
 
 
@@ -43,7 +43,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def long(tmp_path: Path) -> str:
+def long_model(tmp_path: Path) -> str:
     """A model for 131,072 tokens, each of which takes 768 bytes."""
     return str(write_folder(tmp_path / "long", max_position_embeddings=131072))
 
@@ -57,14 +57,14 @@ def offered_context(model: str, **options: Any) -> tuple[int, str]:
     return offer.max_context, context_text(node)
 
 
-def test_default_context_is_capped_by_the_model(long: str, tmp_path: Path) -> None:
-    assert offered_context(long) == (32768, "32,768 tokens; --max-context sets up to 131,072")
-    assert load_drafter(long).offer.max_context == 32768
+def test_default_context_is_capped_by_the_model(long_model: str, tmp_path: Path) -> None:
+    assert offered_context(long_model) == (32768, "32,768 tokens; --max-context sets up to 131,072")
+    assert load_drafter(long_model).offer.max_context == 32768
     short = str(write_folder(tmp_path / "short"))
     assert (
         offered_context(short) == offered_context(short, max_context=999) == (256, "256 tokens, the model's own limit")
     )
-    assert offered_context(long, cache_tokens=1256)[1].startswith("1,000 tokens, limited by --cache-tokens")
+    assert offered_context(long_model, cache_tokens=1256)[1].startswith("1,000 tokens, limited by --cache-tokens")
     assert offered_context("tm-1") == (16384, "16,384 tokens")
 
 
@@ -112,8 +112,8 @@ def test_rope_tables_have_bounded_peak_memory(monkeypatch: pytest.MonkeyPatch) -
     [
         ({"model_type": "qwen3_5", "text_config": {"max_position_embeddings": 262144}}, 262144),
         ({"model_type": "gpt2", "n_positions": 1024}, 1024),
-        ({**STRETCHED, "rope_scaling": {"type": "longrope"}}, 4096),
-        ({**STRETCHED, "rope_scaling": {"rope_type": "yarn"}}, 131072),
+        ({**EXTENDED_CONTEXT, "rope_scaling": {"type": "longrope"}}, 4096),
+        ({**EXTENDED_CONTEXT, "rope_scaling": {"rope_type": "yarn"}}, 131072),
         ({"max_position_embeddings": "long", "text_config": 3, "rope_scaling": []}, None),
         ([], None),
     ],
@@ -132,8 +132,8 @@ def test_the_models_own_limit_is_read_from_its_configuration(config: Any, own: i
         (131072, 32768, "supports at most 131072 tokens: shorten the prompt."),
     ],
 )
-def test_oversized_prompt_gets_advice(long: str, tokens: int, context: int, ends: str) -> None:
-    target = Target("long", Vocabulary(long), context, True)
+def test_oversized_prompt_gets_advice(long_model: str, tokens: int, context: int, ends: str) -> None:
+    target = Target("long", Vocabulary(long_model), context, True)
     request = replace(request_of(make_parser(["run"]).parse_args(["run"]), "hello"), prompt=(5,) * tokens)
     with pytest.raises(RequestError) as refused:
         prompt_of(target, request)
@@ -142,9 +142,9 @@ def test_oversized_prompt_gets_advice(long: str, tokens: int, context: int, ends
         assert len(prompt_of(replace(target, max_context=int(named)), request)) == tokens
 
 
-def test_advice_where_something_is_not_known(long: str) -> None:
-    assert context_advice(Path(long), 8192, None).endswith("`--max-context 131072`, the model's own limit.")
-    assert "supports at most" in context_advice(Path(long), 131072, None)
+def test_advice_where_something_is_not_known(long_model: str) -> None:
+    assert context_advice(Path(long_model), 8192, None).endswith("`--max-context 131072`, the model's own limit.")
+    assert "supports at most" in context_advice(Path(long_model), 131072, None)
     assert context_advice(None, 100, 300).endswith("`--max-context 512`, if the model allows that.")
 
 

@@ -23,7 +23,7 @@ from tests.models.test_batch_invariance import campaign
 from tests.support.tiny_gguf import TOKENS as GGUF_TOKENS
 from tests.support.tiny_gguf import family_tensors, write_gguf
 
-OTHERS = sorted(set(FAMILIES) - {"llama"})
+NON_LLAMA_FAMILIES = sorted(set(FAMILIES) - {"llama"})
 PROMPT = np.random.default_rng(0).integers(0, 256, 100).tolist()
 
 
@@ -62,7 +62,7 @@ def check_close(ours: np.ndarray, theirs: np.ndarray, share: float) -> None:
 
 
 @pytest.mark.usual("qwen2", "qwen3")
-@pytest.mark.parametrize("family", OTHERS)
+@pytest.mark.parametrize("family", NON_LLAMA_FAMILIES)
 def test_a_folder_is_computed_as_transformers_does(folders: Any, family: str) -> None:
     files = locate(str(folders(family)))
     assert (files.kind, files.refusal) == ("llama", "")
@@ -73,8 +73,8 @@ def test_a_folder_is_computed_as_transformers_does(folders: Any, family: str) ->
 
 @pytest.mark.usual("qwen3-four bits", "mistral-sixteen bits")
 @pytest.mark.parametrize("options", ["", ":q4"], ids=["sixteen bits", "four bits"])
-@pytest.mark.parametrize("family", OTHERS)
-def test_every_row_equals_decoding_alone(folders: Any, family: str, options: str) -> None:
+@pytest.mark.parametrize("family", NON_LLAMA_FAMILIES)
+def test_logits_match_sequential_decoding(folders: Any, family: str, options: str) -> None:
     files = locate(f"{folders(family)}{options}")
     target = load_target(files, cache_tokens=180, compute=Compute(threads=2))
     assert campaign(target, load_target(files, compute=Compute(threads=1)), seed=1, rounds=6, longest=90) > 50
@@ -90,7 +90,7 @@ def test_bits_do_not_depend_on_the_code_generation(folders: Any, family: str, mo
 
 
 @pytest.mark.usual("qwen3")
-@pytest.mark.parametrize("family", OTHERS)
+@pytest.mark.parametrize("family", NON_LLAMA_FAMILIES)
 def test_four_bits_stay_close(folders: Any, family: str) -> None:
     whole, four = (logits(load_target(locate(f"{folders(family)}{options}"))) for options in ("", ":q4"))
     assert 0.9 < np.corrcoef(whole.ravel(), four.ravel())[0, 1] < 0.999  # random weights lose most
@@ -98,7 +98,7 @@ def test_four_bits_stay_close(folders: Any, family: str) -> None:
 
 @pytest.mark.usual("qwen2-Q8_0")
 @pytest.mark.parametrize("kind", ["F16", "Q8_0", "Q4_0"])
-@pytest.mark.parametrize("family", OTHERS)
+@pytest.mark.parametrize("family", NON_LLAMA_FAMILIES)
 def test_a_gguf_file_is_computed_as_llama_cpp_does(tmp_path: Path, family: str, kind: str) -> None:
     pytest.importorskip("xllamacpp")
     files = locate(str(write_family(tmp_path / "tiny.gguf", family, kind)))
@@ -110,7 +110,7 @@ def test_a_gguf_file_is_computed_as_llama_cpp_does(tmp_path: Path, family: str, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["llama.cpp", "torch"])
-@pytest.mark.parametrize("family", OTHERS)
+@pytest.mark.parametrize("family", NON_LLAMA_FAMILIES)
 def test_other_engines_take_the_same_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folders: Any, family: str, engine: str
 ) -> None:
@@ -192,14 +192,14 @@ KNOWN = {
 """Fields that are applied, rejected or irrelevant to inference, as tested here and in test_hf_folders.py."""
 
 
-@pytest.mark.parametrize("family", OTHERS)
+@pytest.mark.parametrize("family", NON_LLAMA_FAMILIES)
 def test_no_field_of_transformers_is_forgotten(family: str) -> None:
     transformers = pytest.importorskip("transformers")
     own = set(transformers.AutoConfig.for_model(family).to_dict()) - set(transformers.PreTrainedConfig().to_dict())
     assert own <= KNOWN, "new config field: check whether the forward pass needs it"
 
 
-@pytest.mark.parametrize("family", OTHERS)
+@pytest.mark.parametrize("family", NON_LLAMA_FAMILIES)
 def test_omitted_fields_use_transformers_defaults(family: str) -> None:
     transformers = pytest.importorskip("transformers")
     usual = type(transformers.AutoConfig.for_model(family))

@@ -49,6 +49,7 @@ def home(tmp_path, monkeypatch):
 
 
 def driver_for(folder, engine="own", name="dense", **config):
+    """Return a harness for a drafter on a busy node. Its ``turn`` drafts for a prompt and returns the rows computed."""
     path, compute = model(folder, engine, name)
     driver = DrafterDriver(load_draft(locate(path), compute=compute), **config)
     driver.load_models(Role.DRAFTER, Role.VERIFIER)
@@ -204,11 +205,11 @@ async def test_a_node_uses_the_window_and_its_seeded_text_is_unchanged(tmp_path)
     path, compute = model(tmp_path, "own", "dense")
     roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER, Role.DRAFTER)
     sampling = SamplingParameters.from_floats(0.8)
-    terms = make_contract(vocabulary(path), DOCUMENT, max_tokens=8, sampling=sampling, seed=1)
+    session_contract = make_contract(vocabulary(path), DOCUMENT, max_tokens=8, sampling=sampling, seed=1)
     texts = []
     async with open_node(NodeConfig(roles, target=path, draft=path, plain_loopback=True, compute=compute)) as node:
         for drafters in (1, 0):
-            async with open_session(node, terms, max_drafters=drafters) as session:
+            async with open_session(node, session_contract, max_drafters=drafters) as session:
                 await session.finish()
             texts.append(session.tokens)
         while node.host.machine.roles[Role.DRAFTER].job is not None:

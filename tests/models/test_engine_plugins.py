@@ -18,20 +18,20 @@ from reference_nodes.cli.main import main
 from tests.support.manual import section
 from tests.support.tiny_hf import write_folder
 
-PAGE = section("extend.md", "Add an engine")
+DOCS_SECTION = section("extend.md", "Add an engine")
 TIMEOUT_S = 120.0
 
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Lay out the example as pip would, plus two broken engines, for this process and its children."""
-    blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
+    blocks = dict(re.findall(r"^```(\w+)\n(.*?)^```", DOCS_SECTION, re.MULTILINE | re.DOTALL))
     ((group, entries),) = tomllib.loads(blocks["toml"])["project"]["entry-points"].items()
     entries |= {"gone": "no_such_module", "half": "bigram_engine:Bigram", "own": "no_such_module"}
     folder = tmp_path / "site"
-    (about := folder / "bigram-1.dist-info").mkdir(parents=True)
-    (about / "METADATA").write_text("Metadata-Version: 2.1\nName: bigram\nVersion: 1\n")
-    (about / "entry_points.txt").write_text("\n".join([f"[{group}]", *map(" = ".join, entries.items())]))
+    (dist_info := folder / "bigram-1.dist-info").mkdir(parents=True)
+    (dist_info / "METADATA").write_text("Metadata-Version: 2.1\nName: bigram\nVersion: 1\n")
+    (dist_info / "entry_points.txt").write_text("\n".join([f"[{group}]", *map(" = ".join, entries.items())]))
     (folder / "bigram_engine.py").write_text(blocks["python"])
     monkeypatch.syspath_prepend(folder)
     monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep if "PYTHONPATH" in os.environ else None)
@@ -43,9 +43,9 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_the_example_serves_and_drafts(site: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model = write_folder(site / "tiny", eos_token_id=None)
     assert main(["init"]) == 0
-    words = ["serve", "--roles", "leader,verifier,drafter", "--model", str(model), "--draft-model", str(model)]
-    words += ["--engine", "bigram", "--host", "127.0.0.1", "--no-mdns", "--json", "--until-eof"]
-    command = [sys.executable, "-m", "reference_nodes.cli.main", *words]
+    argv = ["serve", "--roles", "leader,verifier,drafter", "--model", str(model), "--draft-model", str(model)]
+    argv += ["--engine", "bigram", "--host", "127.0.0.1", "--no-mdns", "--json", "--until-eof"]
+    command = [sys.executable, "-m", "reference_nodes.cli.main", *argv]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
         assert node.stdin is not None and node.stdout is not None
         ready = json.loads(node.stdout.readline())

@@ -33,15 +33,15 @@ SAMPLES = (
     "x=10000000; print(f'{x:,}')  \n\n  \n end  ",
     " ",
 )
-MARKS = "हिन्दी पाठ ไทย"
+COMBINING_MARKS = "हिन्दी पाठ ไทย"
 """Text with combining marks. llama.cpp's case-aware patterns omit them, unlike the models' own patterns."""
-CASED = {"tekken", "gpt-4o", "llama4", "kanana2", "minimax-m2", "talkie"}
+CASED = {"tekken", "gpt-4o", "llama4", "kanana2", "minimax-m2", "talkie"}  # case-aware pre-tokenizers
 UNCASED = {"cohere2moe", "tiny_aya", "kimi-k2"}
 """For these, llama.cpp also never splits before capitals."""
-NEWER = {"inkling2": "gpt-4o", "pixtral": "tekken"}
+NEWER_PRE_TOKENIZERS = {"inkling2": "gpt-4o", "pixtral": "tekken"}
 """Pre-tokenizers that the pinned llama.cpp lacks or gets wrong, mapped to the patterns that later builds use."""
 WORDS = "a e st The 's 'LL 'm 1 23 456 ٣ ½ . , ! / ( _ $ — € 🚲 字 中文 の テ 한 я ก é"
-PIECES = (*WORDS.split(), " ", " ", " ", "  ", "\n", "\n", "\r\n", "\t", "\u00a0")
+FRAGMENTS = (*WORDS.split(), " ", " ", " ", "  ", "\n", "\n", "\r\n", "\t", "\u00a0")
 
 
 @pytest.fixture(autouse=True)
@@ -53,7 +53,7 @@ def random_texts(seed: int, count: int, splitter: str = "") -> tuple[str, ...]:
     """Return random texts, avoiding input that llama.cpp splits differently from the model's own pattern."""
     rng = random.Random(seed)
     joiner = "" if splitter == "afmoe" else "\u200d"
-    pieces = PIECES if splitter in CASED | UNCASED else (*PIECES, "É", "\u0301", "ि", joiner)
+    pieces = FRAGMENTS if splitter in CASED | UNCASED else (*FRAGMENTS, "É", "\u0301", "ि", joiner)
     texts = ["".join(rng.choices(pieces, k=rng.randint(1, 24))) for _ in range(count)]
     if splitter in CASED | UNCASED:  # llama.cpp recognizes only ASCII lowercase letters
         texts = [re.sub(r"(?<=\w)The" if splitter in UNCASED else "(?<=[^ -~])The", "the", text) for text in texts]
@@ -66,7 +66,7 @@ def random_texts(seed: int, count: int, splitter: str = "") -> tuple[str, ...]:
 
 @cache
 def train_bpe(byte_level: bool, pairs: bool = False) -> tuple[list[str], list[str]]:
-    """Return (tokens, merges) that cross word boundaries, to expose every split. `pairs` uses pairs of `PIECES`."""
+    """Return (tokens, merges) that cross word boundaries, to expose every split. `pairs` uses `FRAGMENTS` pairs."""
     from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, trainers
 
     tokenizer = Tokenizer(models.BPE())
@@ -75,7 +75,7 @@ def train_bpe(byte_level: bool, pairs: bool = False) -> tuple[list[str], list[st
     else:
         tokenizer.normalizer = normalizers.Replace(" ", "▁")
     trainer = trainers.BpeTrainer(vocab_size=1500 if pairs else 900, show_progress=False, initial_alphabet=[])
-    texts = random_texts(0, 2000) if pairs else [*SAMPLES, MARKS, *(f"{text} {text}" for text in SAMPLES)]
+    texts = random_texts(0, 2000) if pairs else [*SAMPLES, COMBINING_MARKS, *(f"{text} {text}" for text in SAMPLES)]
     tokenizer.train_from_iterator(texts, trainer)
     merges = [" ".join(pair) for pair in json.loads(tokenizer.to_str())["model"]["merges"]]
     return ["".join(merge.split(" ")) for merge in merges], merges
@@ -139,9 +139,9 @@ def test_the_vocabulary_digests_are_those_of_the_specification(tmp_path: Path) -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("splitter", sorted(SPLITTERS.keys() - NEWER.keys() - UNCASED))
+@pytest.mark.parametrize("splitter", sorted(SPLITTERS.keys() - NEWER_PRE_TOKENIZERS.keys() - UNCASED))
 def test_words_are_cut_as_llama_cpp_cuts_them(tmp_path: Path, splitter: str) -> None:
-    compare(byte_level_file(tmp_path / "m.gguf", splitter), SAMPLES if splitter in CASED else (*SAMPLES, MARKS))
+    compare(byte_level_file(tmp_path / "m.gguf", splitter), SAMPLES if splitter in CASED else (*SAMPLES, COMBINING_MARKS))
 
 
 @pytest.mark.parametrize("count", [15, pytest.param(2000, marks=pytest.mark.campaign)])
@@ -153,7 +153,7 @@ def test_random_text_is_cut_as_llama_cpp_cuts_it(tmp_path: Path, splitter: str, 
 def test_pre_tokenizers_newer_than_pinned_llama_cpp() -> None:
     from tokenizers import Regex, pre_tokenizers
 
-    assert all(SPLITTERS[name] == SPLITTERS[other] for name, other in NEWER.items())
+    assert all(SPLITTERS[name] == SPLITTERS[other] for name, other in NEWER_PRE_TOKENIZERS.items())
     (kimi,) = SPLITTERS["kimi-k2"]
     words = pre_tokenizers.Split(Regex(kimi), "isolated").pre_tokenize_str("mixedCase中文a हिन्दी")
     assert [word for word, _ in words] == ["mixed", "Case", "中文", "a", " हिन्दी"]
@@ -238,7 +238,7 @@ def theirs(path: Path) -> Any:
 def test_byte_level_as_transformers_converts_it(tmp_path: Path, splitter: str) -> None:
     path = byte_level_file(tmp_path / "m.gguf", splitter)
     ours, reference = text_of(path), theirs(path)
-    for sample in (*SAMPLES, MARKS, "a<think>b<|end|>c"):
+    for sample in (*SAMPLES, COMBINING_MARKS, "a<think>b<|end|>c"):
         assert ours.encode(sample, begin=False) == reference.encode(sample, add_special_tokens=False), sample
 
 
@@ -246,7 +246,7 @@ def test_byte_level_as_transformers_converts_it(tmp_path: Path, splitter: str) -
 def test_sentencepiece_matches_transformers(tmp_path: Path, family: str) -> None:
     path = sentence_piece_file(tmp_path / "m.gguf", family)
     ours, reference = text_of(path), theirs(path)
-    for sample in (*SAMPLES, MARKS):
+    for sample in (*SAMPLES, COMBINING_MARKS):
         sample = sample.lstrip(" ")  # llama.cpp and transformers differ on leading spaces
         assert ours.encode(sample, begin=False) == reference.encode(sample, add_special_tokens=False), sample
 

@@ -38,7 +38,7 @@ PCI = """\
 
 
 @pytest.fixture(autouse=True)
-def bare(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
+def no_gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
     """A machine without a GPU and without engines for one."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -61,12 +61,12 @@ def mock_platform(monkeypatch: pytest.MonkeyPatch, name: str, *output: str) -> N
     found_gpus.cache_clear()
 
 
-def names() -> list[str]:
+def gpu_names() -> list[str]:
     return [str(gpu) for gpu in found_gpus()]
 
 
 def test_linux_detects_gpus_without_the_nvidia_driver(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    assert names() == [] and gpu_findings() == []
+    assert gpu_names() == [] and gpu_findings() == []
     cards = ("0x8086", "0x46a6"), ("0x1002", "0x744c", str(24 << 30)), ("0x10de", "0x2786"), ("0x1af4", "0x1050"), ()
     for number, values in enumerate(cards, 128):
         (device := tmp_path / f"renderD{number}" / "device").mkdir(parents=True)
@@ -75,9 +75,9 @@ def test_linux_detects_gpus_without_the_nvidia_driver(monkeypatch: pytest.Monkey
     (tmp_path / "pci.ids").write_text(PCI)
     monkeypatch.setattr(_gpus, "PCI_NAMES", (tmp_path / "none", tmp_path / "pci.ids"))
     mock_platform(monkeypatch, "linux")
-    assert names() == ["AMD Radeon RX 7900 XTX (24 GB)", "Intel GPU", "NVIDIA GeForce RTX 4070"]
+    assert gpu_names() == ["AMD Radeon RX 7900 XTX (24 GB)", "Intel GPU", "NVIDIA GeForce RTX 4070"]
     mock_platform(monkeypatch, "linux", RTX, "NVIDIA GB10, [N/A]", "No devices were found", "")
-    assert names() == ["AMD Radeon RX 7900 XTX (24 GB)", "NVIDIA GeForce RTX 4070 (12 GB)", "NVIDIA GB10", "Intel GPU"]
+    assert gpu_names() == ["AMD Radeon RX 7900 XTX (24 GB)", "NVIDIA GeForce RTX 4070 (12 GB)", "NVIDIA GB10", "Intel GPU"]
 
 
 def test_failing_or_hanging_tool_yields_no_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,7 +90,7 @@ def test_macos(monkeypatch: pytest.MonkeyPatch) -> None:
     for machine, found in (("arm64", ["Apple M2 Pro (16 GB)"]), ("x86_64", [])):
         monkeypatch.setattr(_gpus.platform, "machine", lambda machine=machine: machine)
         mock_platform(monkeypatch, "darwin", "Apple M2 Pro", str(16 << 30))
-        assert names() == found
+        assert gpu_names() == found
 
 
 def test_windows(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,7 +110,7 @@ def test_windows(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     monkeypatch.setitem(sys.modules, "winreg", registry)
     mock_platform(monkeypatch, "win32")
-    assert names() == ["AMD Radeon RX 6600 (8 GB)"]
+    assert gpu_names() == ["AMD Radeon RX 6600 (8 GB)"]
 
 
 @pytest.mark.parametrize(

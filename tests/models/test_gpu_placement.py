@@ -51,6 +51,7 @@ def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[SimpleNames
     monkeypatch.delenv(NO_GPU)
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(memory, "free_bytes", lambda: 64 * GB)
+    # Replace the GPU-versus-CPU benchmark, and record its calls.
     monkeypatch.setattr(_gpu_placement, "race", lambda *args: gpu.races.append(args) or gpu.times)
     for engine in (LLAMA_CPP, TORCH):
         monkeypatch.setitem(_engine_selection.FINDS_GPU, engine, lambda engine=engine: engine in gpu.engines)
@@ -114,6 +115,7 @@ def test_partial_offload_is_used_when_faster(remote: ModelFiles, gpu: Any, monke
     ):
         gpu.free = free
         found = choose(files, AUTO, LARGE)
+        # If nothing is offloaded, the engine must be told to stay on the CPU.
         assert (found.engine, round(found.on_gpu, 2), found.gpu_left) == (engine, share, not share)
         assert "GPU" in found.why
     gpu.free = 8 * GB

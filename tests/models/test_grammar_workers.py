@@ -13,7 +13,7 @@ from dsdpmodels.grammar._workers import BYTES, MAX_IDLE_WORKERS, Workers
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
 
-END = BYTES - 1
+STOP_TOKEN = BYTES - 1
 EXPLOSIVE_REGEX = "a?" * 60_000
 """The library allocates gigabytes for this pattern's first mask, and aborts if that fails."""
 EXPLOSIVE_LARK = 'start: p::0x0\np::_: "" %if is_ones([0:40])\n' + "".join(
@@ -27,7 +27,7 @@ def workers() -> Workers:
 
 
 def regex(workers: Workers, pattern: str) -> GrammarMatcher:
-    return workers.open(GrammarKind.REGEX, pattern.encode(), (END,))
+    return workers.open(GrammarKind.REGEX, pattern.encode(), (STOP_TOKEN,))
 
 
 def allowed_bytes(matcher: GrammarMatcher, text: str) -> bytes:
@@ -45,7 +45,7 @@ def test_every_kind_is_tried_with_its_first_mask(kind: GrammarKind, text: str) -
 
 def test_grammar_over_its_limit_mid_response_fails_alone(workers: Workers) -> None:
     other = regex(workers, "x[yz]")
-    late = workers.open(GrammarKind.LARK, EXPLOSIVE_LARK.replace("start:", "start: /[bc]{30}/").encode(), (END,))
+    late = workers.open(GrammarKind.LARK, EXPLOSIVE_LARK.replace("start:", "start: /[bc]{30}/").encode(), (STOP_TOKEN,))
     assert allowed_bytes(late, "b" * 9) == b"bc"
     with pytest.raises(OverBudget, match="50 ms of CPU time per token"):
         late.allowed(b"b" * 30)
@@ -78,7 +78,7 @@ def test_workers_are_reused_and_extra_idle_ones_exit() -> None:
     matchers.clear()
     idle = list(workers._workers)
     assert len(idle) == MAX_IDLE_WORKERS
-    assert regex(workers, "a{5}b").forced(b"") == [*b"aaaaab", END]
+    assert regex(workers, "a{5}b").forced(b"") == [*b"aaaaab", STOP_TOKEN]
     assert set(workers._workers) == set(idle)
 
 

@@ -32,7 +32,7 @@ from tests.support.tiny_hf import tokenizer_json, write_tokenizer
 
 SAMPLE = json.loads((Path(__file__).parents[1] / "json_schema" / "sample.json").read_text("utf-8"))
 STOP = 2
-PLAIN = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
+FIXED_WHITESPACE = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 
 
 class GrammarFixture:
@@ -48,7 +48,7 @@ class GrammarFixture:
         self.weights = np.array([8.0 if data in (b'"', b"}", b"]") else 0.1 + (data < b"\x80") for data in self.bytes])
 
     def open(self, schema: Any, kind: int = GrammarKind.JSON_SCHEMA) -> GrammarMatcher:
-        text = json.dumps({**schema, "x-guidance": PLAIN}) if isinstance(schema, dict) else schema
+        text = json.dumps({**schema, "x-guidance": FIXED_WHITESPACE}) if isinstance(schema, dict) else schema
         return self.engine.open(kind, text.encode(), (STOP,))
 
     @cached_property
@@ -123,7 +123,7 @@ SCHEMAS = st.recursive(
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(schema=SCHEMAS, seed=st.integers(0, 1000))
 def test_allowed_output_matches_the_schema(tongue: GrammarFixture, schema: dict[str, Any], seed: int) -> None:
-    text = tongue.sample(tongue.open_local(json.dumps({**schema, "x-guidance": PLAIN})), seed)
+    text = tongue.sample(tongue.open_local(json.dumps({**schema, "x-guidance": FIXED_WHITESPACE})), seed)
     assert text is None or matches_schema(text, schema), text
 
 

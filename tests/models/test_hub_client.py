@@ -34,17 +34,17 @@ NAME = "acme/tiny"
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     write_folder(tmp_path / "hub" / NAME)
-    machine(tmp_path / "here", monkeypatch)
+    switch_machine(tmp_path / "here", monkeypatch)
     with serve_hub(tmp_path / "hub") as server:
         yield server
 
 
 @pytest.fixture(autouse=True)
-def waits(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> list[float]:
+def retry_delays(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return allow_only(monkeypatch, hub.url)
 
 
-def machine(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def switch_machine(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Switch to a simulated machine whose files are in ``folder``."""
     monkeypatch.setenv("DSDP_HOME", str(folder / "home"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(folder / "cache"))
@@ -54,7 +54,7 @@ def pull_layer(name: str = NAME) -> ModelFiles:
     return obtain_layers(name, lambda files: range(1, 2))
 
 
-def answer_with(hub: Hub, method: str, file: str, *answers: Answer) -> None:
+def queue_responses(hub: Hub, method: str, file: str, *answers: Answer) -> None:
     """Queue responses for the next matching requests."""
     left = list(answers)
 
@@ -64,35 +64,36 @@ def answer_with(hub: Hub, method: str, file: str, *answers: Answer) -> None:
     hub.response_hook = rewrite
 
 
-def test_retry_after_is_honored(hub: Hub, waits: list[float], caplog: pytest.LogCaptureFixture) -> None:
+def test_retry_after_is_honored(hub: Hub, retry_delays: list[float], caplog: pytest.LogCaptureFixture) -> None:
     rate_limits = {"Retry-After": "30"}, {"RateLimit": '"resolvers";r=0;t=240'}, {"RateLimit": '"resolvers";r=9;t=240'}
-    answer_with(hub, "HEAD", SINGLE_FILE, *(Answer(429, headers) for headers in rate_limits))
-    assert pull_layer() and waits == [30, 240, 4]
+    queue_responses(hub, "HEAD", SINGLE_FILE, *(Answer(429, headers) for headers in rate_limits))
+    assert pull_layer() and retry_delays == [30, 240, 4]
     assert "acme/tiny: retrying the hub request in 30 s: the server returned 429 Too Many Requests" in caplog.text
-    answer_with(hub, "GET", SINGLE_FILE, Answer(429, {"Retry-After": "86400"}))
+    queue_responses(hub, "GET", SINGLE_FILE, Answer(429, {"Retry-After": "86400"}))
     with pytest.raises(ModelError, match="returned 429 Too Many Requests and asked to wait 86400 s"):
         pull(NAME)
-    assert len(waits) == 3
+    assert len(retry_delays) == 3
 
 
-def test_progress_resets_the_retry_count(hub: Hub, waits: list[float]) -> None:
+def test_progress_resets_the_retry_count(hub: Hub, retry_delays: list[float]) -> None:
     hub.response_hook = lambda request, answer: replace(answer, cut=50_000) if len(answer.body) > 50_000 else answer
-    assert pull(NAME) and waits == [1] * (hub.sent[SINGLE_FILE] // 50_000) and len(waits) > 5
+    assert pull(NAME) and retry_delays == [1] * (hub.sent[SINGLE_FILE] // 50_000) and len(retry_delays) > 5
 
 
-def test_failed_pull_reports_why(hub: Hub, waits: list[float], caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_pull_reports_why(hub: Hub, retry_delays: list[float], caplog: pytest.LogCaptureFixture) -> None:
     """A cached tokenizer is not a cached model. If the model is cached, a warning is enough."""
     locate_text(NAME)
     hub.broken = True
     with pytest.raises(ModelError, match=r"acme/tiny: cannot be downloaded from http\S+: the server returned 500 Int"):
         pull(NAME)
-    assert waits == [1, 2, 4, 8]
+    assert retry_delays == [1, 2, 4, 8]
     hub.broken = False
     files, hub.broken = pull(NAME), True
     assert pull(NAME) == files and "acme/tiny: using the cached copy" in caplog.text
 
 
 def test_expired_url_is_refreshed(hub: Hub, caplog: pytest.LogCaptureFixture) -> None:
+    """The hub redirects to a signed URL. The connection breaks after 100 kB, and the signature then expires."""
     def expire_url(request: Handler, answer: Answer) -> Answer:
         hub.signed += answer.cut is not None
         return answer
@@ -101,7 +102,7 @@ def test_expired_url_is_refreshed(hub: Hub, caplog: pytest.LogCaptureFixture) ->
     assert pull(NAME) and hub.signed and hub.sent[SINGLE_FILE] == (hub.folder / NAME / SINGLE_FILE).stat().st_size
     shutil.rmtree(constants.HF_HUB_CACHE)
     refusal = Answer(403, {"X-Error-Message": f"too old: http://me:word@store.example/file?{SIGNATURE}"})
-    answer_with(hub, "GET", "/store/", *[refusal] * 5)
+    queue_responses(hub, "GET", "/store/", *[refusal] * 5)
     with pytest.raises(ModelError, match=r"returned 403 Forbidden \(too old: http://store\.example/file\)$"):
         pull(NAME)
     assert "403" in caplog.text and SIGNATURE not in caplog.text
@@ -241,7 +242,7 @@ def test_weights_are_known_by_their_content(hub: Hub, tmp_path: Path, monkeypatc
         (write_folder(top / NAME, seed) / "README.md").write_text(f"version {number}")
         (top / "acme/gguf").mkdir()
         gguf = write_gguf(top / "acme/gguf/tiny.gguf", seed=seed)
-        machine(tmp_path / f"machine{number}", monkeypatch)
+        switch_machine(tmp_path / f"machine{number}", monkeypatch)
         (folder,) = {weights_id(files) for files in (pull_layer(), pull(NAME), locate(str(top / NAME)))}
         (file,) = {weights_id(files) for files in (pull_layer("acme/gguf"), locate(str(gguf)))}
         found.append({folder, file})
@@ -286,7 +287,7 @@ def test_all_requests_go_through_a_proxy(hub: Hub, proxies: Callable[..., None])
     ],
 )
 def test_a_proxy_that_does_not_work_is_one_line(
-    proxies: Callable[..., None], waits: list[float], monkeypatch: pytest.MonkeyPatch, proxy: str, message: str
+    proxies: Callable[..., None], retry_delays: list[float], monkeypatch: pytest.MonkeyPatch, proxy: str, message: str
 ) -> None:
     monkeypatch.setitem(sys.modules, "socksio", None)
     with socket.socket() as closed:
@@ -294,7 +295,7 @@ def test_a_proxy_that_does_not_work_is_one_line(
         proxies(ALL_PROXY=proxy.format(f"127.0.0.1:{closed.getsockname()[1]}"))
         with pytest.raises(ModelError, match=message) as caught:
             pull(NAME)
-    assert "word" not in str(caught.value) and not waits
+    assert "word" not in str(caught.value) and not retry_delays
 
 
 def test_invalid_socks_proxy(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,11 +34,11 @@ from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import random_tensors, write_folder
 
 SEED = 1
-SECOND = "2" * 40
+SECOND_COMMIT = "2" * 40
 NAME, GGUF = "acme/tiny", "acme/tiny-GGUF"
-PART = "model-00001-of-00002.safetensors"
-PAGE = b"<html><body>This mirror is being serviced. Come back later.</body></html>" * 20
-FOREVER = 1000
+FIRST_SHARD = "model-00001-of-00002.safetensors"
+MAINTENANCE_PAGE = b"<html><body>This mirror is being serviced. Come back later.</body></html>" * 20
+FOREVER = 1000  # a number of consecutive faults that outlasts all retries
 
 
 def other_range(answer: Answer, moved: int, longer: int) -> Answer:
@@ -67,12 +67,12 @@ TRANSIENT_FAULTS: dict[str, Callable[[Handler, Answer], Answer]] = {
     "cut": lambda request, answer: replace(answer, cut=len(answer.body) // 2 or -1),
     "silent": lambda request, answer: replace(answer, cut=-1, stalls=True),
     "stalls": lambda request, answer: replace(answer, cut=len(answer.body) // 2 or -1, stalls=request.command == "GET"),
-    "page": lambda request, answer: Answer(200, {"Content-Type": "text/html", "ETag": '"page"'}, PAGE),
-    "page without a length": lambda request, answer: Answer(200, {}, PAGE[:100], chunked=True),
+    "page": lambda request, answer: Answer(200, {"Content-Type": "text/html", "ETag": '"page"'}, MAINTENANCE_PAGE),
+    "page without a length": lambda request, answer: Answer(200, {}, MAINTENANCE_PAGE[:100], chunked=True),
     "403 for a file": for_file_content(lambda request, answer: Answer(403)),
-    "HTML in a range response": for_file_content(lambda request, answer: replace(answer, body=PAGE[:100])),
-    "too short": for_file_content(lambda request, answer: replace(answer, body=PAGE[:100], chunked=True)),
-    "too long": for_file_content(lambda request, answer: replace(answer, body=PAGE + answer.body, chunked=True)),
+    "HTML in a range response": for_file_content(lambda request, answer: replace(answer, body=MAINTENANCE_PAGE[:100])),
+    "too short": for_file_content(lambda request, answer: replace(answer, body=MAINTENANCE_PAGE[:100], chunked=True)),
+    "too long": for_file_content(lambda request, answer: replace(answer, body=MAINTENANCE_PAGE + answer.body, chunked=True)),
     "missing final chunk": for_file_content(
         lambda request, answer: replace(answer, cut=len(answer.body), chunked=True)
     ),
@@ -98,7 +98,7 @@ def revisions(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     for seed, top in enumerate(found):
         folder, tensors = write_folder(top / NAME, seed, rope_theta=10000.0 + seed), random_tensors(seed)
         (folder / SINGLE_FILE).unlink()
-        places = {name: PART.replace("1-", "2-") if ".mlp." in name else PART for name in tensors}
+        places = {name: FIRST_SHARD.replace("1-", "2-") if ".mlp." in name else FIRST_SHARD for name in tensors}
         for part in set(places.values()):
             save_file({name: value for name, value in tensors.items() if places[name] == part}, folder / part)
         (folder / INDEX).write_text(json.dumps({"weight_map": places}))
@@ -112,6 +112,7 @@ def files_in(folder: Path) -> dict[str, bytes]:
 
 
 def whole(revisions: list[Path], fetch: bool) -> None:
+    """Download the full model (or only locate it), and assert that its files belong to one revision."""
     found = (pull if fetch else locate)(NAME).path
     assert found is not None and files_in(found) in [files_in(top / NAME) for top in revisions]
 
@@ -131,10 +132,10 @@ def gguf_text(revisions: list[Path], fetch: bool) -> None:
 def pinned(revisions: list[Path], fetch: bool) -> None:
     """One file of a known commit and digest, as the weights of smollm2 are fetched."""
     if fetch:
-        expected, folder = (revisions[0] / NAME / PART).read_bytes(), Path(constants.HF_HUB_CACHE)
+        expected, folder = (revisions[0] / NAME / FIRST_SHARD).read_bytes(), Path(constants.HF_HUB_CACHE)
         folder.mkdir(parents=True, exist_ok=True)
         with client.temporary_download(
-            HubName(NAME, PART), COMMIT, hashlib.sha256(expected).hexdigest(), folder, quiet
+            HubName(NAME, FIRST_SHARD), COMMIT, hashlib.sha256(expected).hexdigest(), folder, quiet
         ) as path:
             assert path.read_bytes() == expected
 
@@ -154,9 +155,9 @@ def layers(revisions: list[Path], fetch: bool) -> None:
         assert not fetch or not hub_layers.missing(folder, range(1, 2))
 
 
-Kind = Callable[[list[Path], bool], None]
+DownloadCheck = Callable[[list[Path], bool], None]
 """Downloads files or only inspects the cache, and asserts that they belong to one revision."""
-KINDS: tuple[Kind, ...] = (whole, gguf, gguf_text, pinned, layers)
+DOWNLOAD_CHECKS: tuple[DownloadCheck, ...] = (whole, gguf, gguf_text, pinned, layers)
 
 
 def inject_fault(request: Handler, answer: Answer) -> Answer:
@@ -165,7 +166,7 @@ def inject_fault(request: Handler, answer: Answer) -> Answer:
 
 
 @dataclass
-class Rig:
+class FaultHarness:
     hub: Hub
     revisions: list[Path]
     folder: Path
@@ -184,10 +185,10 @@ class Rig:
         request.headers["X-Fault"] = fault or "none"
         if fault in REVISION_CHANGES:
             kept = self.hub.revisions if fault != "replaced" or "/store/" in request.url.path else {}
-            self.hub.revisions = kept | {SECOND: self.revisions[1]}
+            self.hub.revisions = kept | {SECOND_COMMIT: self.revisions[1]}
             self.hub.squashed |= {COMMIT} if fault == "squashed" else set()
 
-    def run(self, kind: Kind, store: bool, plan: Mapping[int, str]) -> int:
+    def run(self, kind: DownloadCheck, store: bool, plan: Mapping[int, str]) -> int:
         """Download with these faults, and again without. Return the first attempt's request count."""
         print(kind.__name__, f"store={store}", dict(list(plan.items())[:6]))
         shutil.rmtree(self.folder, ignore_errors=True)
@@ -205,7 +206,7 @@ class Rig:
                 kind(self.revisions, True)
         return count
 
-    def _try(self, kind: Kind) -> str:
+    def _try(self, kind: DownloadCheck) -> str:
         try:
             kind(self.revisions, True)
             return ""
@@ -220,9 +221,9 @@ class Rig:
 
 
 @pytest.fixture
-def rig(
+def harness(
     revisions: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> Iterator[Rig]:
+) -> Iterator[FaultHarness]:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "run" / "home"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "run" / "cache"))
     monkeypatch.setattr(hub_layers, "BEGINNING", 500)
@@ -231,7 +232,7 @@ def rig(
     monkeypatch.setattr("os.fsync", lambda handle: None)
     with serve_hub(revisions[0]) as hub:
         allow_only(monkeypatch, hub.url)
-        found = Rig(hub, revisions, tmp_path / "run")
+        found = FaultHarness(hub, revisions, tmp_path / "run")
         hub.response_hook = inject_fault
         hooks = get_session().event_hooks["request"]
         hooks.append(found.before)
@@ -246,31 +247,31 @@ def plan_of(fault: str, point: int, times: int) -> dict[int, str]:
     return dict.fromkeys(range(point, point + times), fault)
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_some_requests_fail_in_some_way(rig: Rig, kind: Kind) -> None:
+@pytest.mark.parametrize("kind", DOWNLOAD_CHECKS)
+def test_some_requests_fail_in_some_way(harness: FaultHarness, kind: DownloadCheck) -> None:
     print("seed", SEED)
-    rng, count = random.Random(SEED), rig.run(kind, False, {})
+    rng, count = random.Random(SEED), harness.run(kind, False, {})
     for point in rng.sample(range(count), min(count, 8)):
-        rig.run(kind, rng.random() < 0.5, plan_of(rng.choice(FAULTS), point, rng.choice((1, FOREVER))))
+        harness.run(kind, rng.random() < 0.5, plan_of(rng.choice(FAULTS), point, rng.choice((1, FOREVER))))
 
 
 @pytest.mark.slow
-def test_the_last_range_of_a_layer_fails_in_each_way(rig: Rig) -> None:
+def test_the_last_range_of_a_layer_fails_in_each_way(harness: FaultHarness) -> None:
     """No later digest check would detect it."""
-    last = rig.run(layers, False, {}) - 1
+    last = harness.run(layers, False, {}) - 1
     for fault in FAULTS:
-        assert rig.run(layers, False, plan_of(fault, last, 1)) > last, "the fault was never injected"
+        assert harness.run(layers, False, plan_of(fault, last, 1)) > last, "the fault was never injected"
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("store", [False, True])
-@pytest.mark.parametrize("kind", KINDS)
-def test_each_request_fails_in_each_way(rig: Rig, kind: Kind, store: bool) -> None:
-    count = rig.run(kind, store, {})
+@pytest.mark.parametrize("kind", DOWNLOAD_CHECKS)
+def test_each_request_fails_in_each_way(harness: FaultHarness, kind: DownloadCheck, store: bool) -> None:
+    count = harness.run(kind, store, {})
     for point, fault, times in product(range(count), FAULTS, (1, FOREVER)):
-        rig.run(kind, store, plan_of(fault, point, times))
+        harness.run(kind, store, plan_of(fault, point, times))
     print("seed", SEED)
     rng = random.Random(SEED)
     for _ in range(100):
         points = rng.sample(range(3 * count), rng.randint(2, 2 * count))
-        rig.run(kind, store, {point: rng.choice(FAULTS) for point in points})
+        harness.run(kind, store, {point: rng.choice(FAULTS) for point in points})

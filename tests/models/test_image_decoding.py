@@ -19,7 +19,7 @@ from dsdpmodels._vision._decode import READABLE, decode
 PICTURE = Image.open(io.BytesIO(draw_picture(0, (96, 64)))).convert("RGB")
 
 
-def saved(picture, kind, orientation=1, **options):
+def encode_image(picture, kind, orientation=1, **options):
     exif = Image.Exif()
     exif[ExifTags.Base.Orientation] = orientation
     file = io.BytesIO()
@@ -33,11 +33,11 @@ def png(width, height, depth=8, rows=b""):
     return b"\x89PNG\r\n\x1a\n" + b"".join((len(x) - 4).to_bytes(4) + x + zlib.crc32(x).to_bytes(4) for x in chunks)
 
 
-def assert_shows(data, expected):
+def assert_decodes_to(data, expected):
     assert np.abs(np.asarray(decode(data), int) - np.asarray(expected.convert("RGB"))).mean() < 2
 
 
-def refusal(function, data):
+def expect_image_error(function, data):
     with pytest.raises(ImageError) as caught:
         function(data)
     return caught.value
@@ -53,38 +53,38 @@ def decoder():
 @pytest.mark.parametrize("kind", ["JPEG", "PNG", "WEBP"])
 def test_exif_orientation(kind):
     for orientation in range(10):
-        data = saved(PICTURE, kind, orientation)
-        assert_shows(data, ImageOps.exif_transpose(Image.open(io.BytesIO(data))))
-    assert decode(saved(PICTURE, kind, 6)).size == (64, 96)
-    assert_shows(saved(PICTURE, kind, exif=b"Exif\0\0damaged metadata"), PICTURE)
+        data = encode_image(PICTURE, kind, orientation)
+        assert_decodes_to(data, ImageOps.exif_transpose(Image.open(io.BytesIO(data))))
+    assert decode(encode_image(PICTURE, kind, 6)).size == (64, 96)
+    assert_decodes_to(encode_image(PICTURE, kind, exif=b"Exif\0\0damaged metadata"), PICTURE)
 
 
 def test_transparency_is_flattened_onto_white():
     for kind, mode, color in [("PNG", "RGBA", (0, 0, 0, 64)), ("WEBP", "RGBA", (0, 0, 0, 64)), ("PNG", "LA", (0, 64))]:
-        assert decode(saved(Image.new(mode, (4, 4), color), kind)).getpixel((0, 0)) == (191, 191, 191)
+        assert decode(encode_image(Image.new(mode, (4, 4), color), kind)).getpixel((0, 0)) == (191, 191, 191)
     for kind, mode, key in [("GIF", "P", 0), ("PNG", "P", 0), ("PNG", "RGB", (0, 0, 0)), ("PNG", "I;16", 0)]:
-        assert decode(saved(Image.new(mode, (4, 4)), kind, transparency=key)).getpixel((0, 0)) == (255, 255, 255)
+        assert decode(encode_image(Image.new(mode, (4, 4)), kind, transparency=key)).getpixel((0, 0)) == (255, 255, 255)
 
 
 @pytest.mark.parametrize(("kind", "mode"), [("JPEG", "CMYK"), ("JPEG", "L"), ("PNG", "1"), ("BMP", "P")])
 def test_color_modes(kind, mode):
-    assert_shows(saved(PICTURE.convert(mode), kind), PICTURE.convert(mode))
+    assert_decodes_to(encode_image(PICTURE.convert(mode), kind), PICTURE.convert(mode))
 
 
 def test_16_bit_values_are_scaled():
     gray = PICTURE.convert("L")
-    assert_shows(saved(Image.fromarray(np.asarray(gray, np.uint16) * 257), "PNG"), gray)
+    assert_decodes_to(encode_image(Image.fromarray(np.asarray(gray, np.uint16) * 257), "PNG"), gray)
     rows = b"".join(b"\0" + (row * 256).astype(">u2").tobytes() for row in np.asarray(PICTURE, int))
-    assert_shows(png(*PICTURE.size, 16, rows), PICTURE)
+    assert_decodes_to(png(*PICTURE.size, 16, rows), PICTURE)
 
 
 @pytest.mark.parametrize("kind", ["GIF", "PNG", "WEBP", "MPO"])
 def test_first_frame_is_used(kind):
-    assert_shows(saved(PICTURE, kind, save_all=True, append_images=[ImageOps.invert(PICTURE)]), PICTURE)
+    assert_decodes_to(encode_image(PICTURE, kind, save_all=True, append_images=[ImageOps.invert(PICTURE)]), PICTURE)
 
 
 def test_video_after_a_motion_photo_is_ignored():
-    assert_shows(saved(PICTURE, "JPEG") + b"\0\0\0\x18ftypmp42" + bytes(99), PICTURE)
+    assert_decodes_to(encode_image(PICTURE, "JPEG") + b"\0\0\0\x18ftypmp42" + bytes(99), PICTURE)
 
 
 UNREADABLE = {
@@ -95,27 +95,27 @@ UNREADABLE = {
     "SVG": b'<?xml version="1.0"?>\n<svg/>',
     "TIFF": b"II*\0\x08\0\0\0",
     "PDF": b"%PDF-1.7",
-    "PostScript": saved(PICTURE, "EPS"),
+    "PostScript": encode_image(PICTURE, "EPS"),
     "unknown": b"",
-    "JPEG image is damaged": saved(PICTURE, "JPEG")[:-500],
+    "JPEG image is damaged": encode_image(PICTURE, "JPEG")[:-500],
 }
 
 
 @pytest.mark.parametrize("name", UNREADABLE)
 def test_unreadable_format_is_named(name):
-    error = refusal(decode, UNREADABLE[name])
+    error = expect_image_error(decode, UNREADABLE[name])
     assert error.reason == "invalid_image"
     assert name in str(error)
 
 
 @pytest.mark.parametrize("size", [(9000, 9000), (60000, 60000), (201, 1), (2, 401)])
 def test_size_is_checked_before_decoding(size):
-    assert refusal(decode, png(*size)).reason == "too_large"
+    assert expect_image_error(decode, png(*size)).reason == "too_large"
 
 
 def test_file_size_limit():
     with decoder() as encoder:
-        assert refusal(encoder.encode, bytes(MAX_FILE_BYTES + 1)).reason == "too_large"
+        assert expect_image_error(encoder.encode, bytes(MAX_FILE_BYTES + 1)).reason == "too_large"
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -123,7 +123,7 @@ def test_file_size_limit():
 @pytest.mark.parametrize("count", [200, 5000])
 def test_fuzzed_files(count, monkeypatch):
     monkeypatch.setattr("dsdpmodels._vision._decode.MAX_PIXELS", 10**6)
-    files = [saved(PICTURE, kind, 6) for kind in READABLE]
+    files = [encode_image(PICTURE, kind, 6) for kind in READABLE]
     outcomes = Counter()
     for seed in range(count):
         print("seed", seed)
@@ -143,7 +143,7 @@ def test_fuzzed_files(count, monkeypatch):
 @pytest.mark.parametrize(("kind", "mode"), [("JPEG", "RGB"), ("PNG", "RGBA")])
 def test_48_megapixels_fit_the_limits(kind, mode):
     with decoder() as encoder:
-        tile = encoder.encode(saved(Image.new(mode, (8064, 6048), "blue"), kind, 6, compress_level=1))
+        tile = encoder.encode(encode_image(Image.new(mode, (8064, 6048), "blue"), kind, 6, compress_level=1))
     assert tile.shape == (18 * 32, 13 * 32, 3)
     assert np.allclose(tile, (0, 0, 255), atol=2)
 
@@ -153,5 +153,5 @@ def test_48_megapixels_fit_the_limits(kind, mode):
 def test_decoder_recovers_from_an_exceeded_limit(limit, value, monkeypatch):
     monkeypatch.setattr(_encoder, limit, value)
     with decoder() as encoder:
-        assert refusal(encoder.encode, saved(Image.new("L", (8900, 8900)), "JPEG", 6)).reason == "too_large"
-        assert encoder.encode(saved(PICTURE, "PNG")).shape == (224, 320, 3)
+        assert expect_image_error(encoder.encode, encode_image(Image.new("L", (8900, 8900)), "JPEG", 6)).reason == "too_large"
+        assert encoder.encode(encode_image(PICTURE, "PNG")).shape == (224, 320, 3)

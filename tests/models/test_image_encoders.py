@@ -45,11 +45,11 @@ def tiny(tmp_path_factory):
     return cache(lambda name: TinyVision(name, tmp_path_factory.mktemp(name)))
 
 
-def rows_of(encoded):
+def embeddings_of(encoded):
     return np.concatenate([from_bf16(np.frombuffer(x.data, "<u2")).reshape(-1, x.hidden) for x in encoded.images])
 
 
-def distance(found, expected):
+def relative_error(found, expected):
     return np.linalg.norm(found - expected) / np.linalg.norm(expected)
 
 
@@ -77,7 +77,7 @@ def test_tokens_and_rows_equal_transformers(tiny, name):
             assert encoded.tokens == tokens, (size, detail)
             spans = [position for image in encoded.images for position in image.span]
             assert spans == [position for position, token in enumerate(tokens) if token == PLACEHOLDER]
-            assert np.allclose(rows_of(encoded), rows, rtol=2**-8, atol=1e-4 * rows.std()), (size, detail)
+            assert np.allclose(embeddings_of(encoded), rows, rtol=2**-8, atol=1e-4 * rows.std()), (size, detail)
 
 
 def test_high_detail_stays_within_the_protocol_limit():
@@ -98,7 +98,7 @@ def test_mtmd_matches_pytorch(tiny, name, tmp_path):
             expected = encode(Image.open(io.BytesIO(data)), detail)
             assert found.tokens == expected.tokens
             assert [(x.height, x.width) for x in found.images] == [(x.height, x.width) for x in expected.images]
-            print(error := distance(rows_of(found), rows_of(expected)))
+            print(error := relative_error(embeddings_of(found), embeddings_of(expected)))
             assert error < 0.01
 
 
@@ -159,8 +159,8 @@ def test_trained_mtmd_matches_pytorch(tmp_path):
     export_projector(files.path, tmp_path / "mmproj.gguf")
     data = draw_picture(0)
     with open_mmproj(tmp_path / "mmproj.gguf", files.path) as encoder:
-        found = rows_of(encoder.encode(data))
-    print(error := distance(found, rows_of(load_in_process(files)(Image.open(io.BytesIO(data)), "auto"))))
+        found = embeddings_of(encoder.encode(data))
+    print(error := relative_error(found, embeddings_of(load_in_process(files)(Image.open(io.BytesIO(data)), "auto"))))
     assert error < 0.01
 
 

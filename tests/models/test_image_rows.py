@@ -1,4 +1,4 @@
-"""Image embeddings ("rows") in the built-in engine: logits match transformers, and are batch invariant."""
+"""Image embeddings in the built-in engine: logits match transformers, and are batch invariant."""
 
 from __future__ import annotations
 
@@ -226,22 +226,22 @@ def test_malformed_prefixes_are_refused(tiny):
                 target.score([request])
 
 
-def wire(*rows):
+def encode_coordinates(*rows):
     return np.array(rows, ">u4").tobytes()
 
 
 def test_stage_refuses_invalid_coordinates(tiny):
     stage = load_stage(tiny("gemma-3").folder, range(2, 4), COMPUTE)
     rows = bytes(2 * 4 * HIDDEN)
-    valid = wire((0, 0, 0, 1), (1, 1, 1, 0))
+    valid = encode_coordinates((0, 0, 0, 1), (1, 1, 1, 0))
     for parents, coordinates, message in [
         ((0, 0), valid[:-1], "31 bytes"),
         ((0,), valid, "one parent per row"),
         ((0, 1), valid, "next rows"),
-        ((0, 0), wire((0, 0, 0, 2), (1, 1, 1, 1)), "next rows"),
-        ((0, 0), wire((0, 0, 0, 2), (1, 1, 1, 0)), "next rows"),
-        ((0, 0), wire((0, 700, 0, 0), (1, 1, 1, 0)), "beyond max_context"),
-        ((0, 0), wire((0, 0, 0, 2**32 - 1), (1, 1, 1, 0)), "beyond max_context"),
+        ((0, 0), encode_coordinates((0, 0, 0, 2), (1, 1, 1, 1)), "next rows"),
+        ((0, 0), encode_coordinates((0, 0, 0, 2), (1, 1, 1, 0)), "next rows"),
+        ((0, 0), encode_coordinates((0, 700, 0, 0), (1, 1, 1, 0)), "beyond max_context"),
+        ((0, 0), encode_coordinates((0, 0, 0, 2**32 - 1), (1, 1, 1, 0)), "beyond max_context"),
     ]:
         with pytest.raises(BadRequest, match=message):
             stage.compute((0, 1), parents, rows, coordinates=coordinates)
@@ -255,7 +255,7 @@ def test_stage_refuses_invalid_coordinates(tiny):
 def test_causal_stage_refuses_spans(tiny, name, message):
     stage = load_stage(tiny(name).folder, range(1, 2), COMPUTE)
     with pytest.raises(BadRequest, match=message):
-        stage.compute((0, 1), (0, 0), bytes(8 * HIDDEN), coordinates=wire((0, 0, 0, 1), (1, 1, 1, 0)))
+        stage.compute((0, 1), (0, 0), bytes(8 * HIDDEN), coordinates=encode_coordinates((0, 0, 0, 1), (1, 1, 1, 0)))
 
 
 @SLOW

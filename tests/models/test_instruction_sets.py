@@ -51,14 +51,15 @@ def emulated_dot(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value
     ],
 )
 def test_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch, bits: int, option: bool, avx512: bool) -> None:
+    """``option`` enables VNNI for weights below 8 bits, and the single-stream kernel for 16 bits."""
     vnni = bits < 8 and option
     if avx512 and not HOST_ISA.avx512 and not vnni:
         pytest.skip("this processor has no AVX-512")
     if vnni and not (HOST_ISA.vnni and avx512 <= HOST_ISA.avx512):
         monkeypatch.setattr(_x86, "_dot", emulated_dot)
     isa, module = X86(True, True, True, avx512, vnni), ir.Module("tiles")
-    kind = {4: Nibbles, 8: Bytes, 16: partial(Words, one_stream=option)}.get(bits, partial(Planes, bits))
-    product(module, kind(isa=isa))
+    kernel_class = {4: Nibbles, 8: Bytes, 16: partial(Words, one_stream=option)}.get(bits, partial(Planes, bits))
+    product(module, kernel_class(isa=isa))
     gemm, (x, packed) = Library(module).function("gemm"), operands(bits)
     expected = run_gemm(compile_product(bits, "", "").function("gemm"), x, packed)
     for rows in HEIGHTS:
@@ -72,5 +73,5 @@ def test_k_quants_match_the_gguf_package(bits: int) -> None:
     weights, x = k_quant(bits, np.random.default_rng(bits), COLUMNS - 3), operands(bits)[0]
     packed, plain = pack_planes(bits, [weights[:64], weights[64:]], aligned), weights.floats()
     found = run_gemm(compile_product(bits).function("gemm"), x, packed)
-    wanted, sizes = x @ plain.T, np.linalg.norm(x, axis=1)[:, None] * np.linalg.norm(plain, axis=1)
-    assert (np.abs(found[:, :-3] - wanted) <= 1e-3 * sizes).all() and not found[:, -3:].any()
+    expected, sizes = x @ plain.T, np.linalg.norm(x, axis=1)[:, None] * np.linalg.norm(plain, axis=1)
+    assert (np.abs(found[:, :-3] - expected) <= 1e-3 * sizes).all() and not found[:, -3:].any()

@@ -38,8 +38,8 @@ def target_of(path: Path, threads: int = 1, sessions: int | None = None, context
         if sessions is not None:
             model = Model(load_library(), path, PROCESSOR)
             each = model.footprint().session(*MIN_SAVED_STATES)
-            beside = 8192 * max(1, model.footprint().whole)
-            share = max(2 * (sessions - 0.9) * each, beside + (sessions - 0.9) * each)
+            kv_bytes = 8192 * max(1, model.footprint().whole)
+            share = max(2 * (sessions - 0.9) * each, kv_bytes + (sessions - 0.9) * each)
             patch.setattr(memory, "free_bytes", lambda: model.size + each + int(share / memory.SHARE))
         return open_target(path, path.stem, Compute(threads=threads), 8192, context)
 
@@ -48,10 +48,10 @@ def tokens(count: int, seed: int = 1) -> list[int]:
     return np.random.default_rng(seed).integers(0, VOCAB_SIZE, count).tolist()
 
 
-def prefill(target: LlamaCppTarget, key: str, text: Sequence[int], piece: int = 100) -> int:
+def prefill(target: LlamaCppTarget, key: str, text: Sequence[int], chunk: int = 100) -> int:
     """Prefill all but the last token, as a verifier does. Return the number of rows computed."""
     before = target.counters.rows
-    while target.prefill(key, text[:-1], piece) < len(text) - 1:
+    while target.prefill(key, text[:-1], chunk) < len(text) - 1:
         pass
     return target.counters.rows - before
 
@@ -72,7 +72,7 @@ class ReferenceDecoder:
 
     def __init__(self, path: Path) -> None:
         self._context = Model(load_library(), path, PROCESSOR).open(2048, 1, 31)
-        self._claims: dict[tuple[int, ...], np.ndarray] = {}
+        self._recorded: dict[tuple[int, ...], np.ndarray] = {}
         self.compared = 0
 
     def logits(self, text: Sequence[int]) -> np.ndarray:
@@ -80,26 +80,26 @@ class ReferenceDecoder:
         self._context.clear()
         found = []
         for start in range(0, len(text), 16):
-            piece = [*text[start : start + 16], 0, 0, 0][:16]
-            self._context.decode([Row(token, start + at, (0,), True) for at, token in enumerate(piece)])
-            found += [self._context.logits(at) for at in range(len(piece))]
+            chunk = [*text[start : start + 16], 0, 0, 0][:16]
+            self._context.decode([Row(token, start + at, (0,), True) for at, token in enumerate(chunk)])
+            found += [self._context.logits(at) for at in range(len(chunk))]
         return np.stack(found[: len(text)])
 
-    def claim(self, path: Sequence[int], row: np.ndarray) -> None:
-        assert self._claims.setdefault(tuple(path), row).tobytes() == row.tobytes(), len(path)
+    def record(self, path: Sequence[int], row: np.ndarray) -> None:
+        assert self._recorded.setdefault(tuple(path), row).tobytes() == row.tobytes(), len(path)
 
     def check(self) -> None:
         """Check all recorded rows along a text with one reference pass."""
-        for text in sorted(self._claims, key=len, reverse=True):
-            if text in self._claims:
+        for text in sorted(self._recorded, key=len, reverse=True):
+            if text in self._recorded:
                 for end, row in enumerate(self.logits(text), 1):
-                    claimed = self._claims.pop(text[:end], None)
-                    if claimed is not None:
-                        assert claimed.tobytes() == row.tobytes(), f"position {end}: {abs(claimed - row).max()}"
+                    recorded = self._recorded.pop(text[:end], None)
+                    if recorded is not None:
+                        assert recorded.tobytes() == row.tobytes(), f"position {end}: {abs(recorded - row).max()}"
                         self.compared += 1
 
 
-def campaign(
+def run_random_sessions(
     targets: Sequence[LlamaCppTarget], reference: ReferenceDecoder, seed: int, rows: int, longest: int
 ) -> None:
     """Three sessions verify chains and trees, roll back, fork, and migrate between the targets."""
@@ -109,7 +109,7 @@ def campaign(
     def random_tokens(low: int, high: int) -> list[int]:
         return rng.integers(0, VOCAB_SIZE, rng.integers(low, high + 1)).tolist()
 
-    texts, claimed = {key: random_tokens(longest // 2, longest - 40) for key in "abc"}, 0
+    texts, recorded = {key: random_tokens(longest // 2, longest - 40) for key in "abc"}, 0
     serving = dict.fromkeys(texts, 0)
     while reference.compared < rows:
         key, other = rng.permutation(list(texts))[:2].tolist()
@@ -143,8 +143,8 @@ def campaign(
         for request, found in zip(requests, scored):
             node, path = 0, list(request.prefix)
             while True:
-                reference.claim(path, found.row(node))
-                claimed += 1
+                reference.record(path, found.row(node))
+                recorded += 1
                 children = [at + 1 for at, parent in enumerate(request.parents) if parent == node]
                 if not children or rng.random() < 0.15:
                     break
@@ -154,22 +154,22 @@ def campaign(
             texts[request.key] = (
                 path + random_tokens(1, 1) if ending < 0.9 else path if ending < 0.97 else texts[request.key]
             )
-        if claimed >= min(rows - reference.compared, 500):
+        if recorded >= min(rows - reference.compared, 500):
             reference.check()
-            claimed = 0
+            recorded = 0
 
 
-def run(folder: Path, name: str, kind: str, threads: int, rows: int, longest: int) -> None:
+def check_model(folder: Path, name: str, kind: str, threads: int, rows: int, longest: int) -> None:
     path = popular_gguf(folder, name, kind)
     roomy = target_of(path, threads)
     tight = target_of(path, sessions=2) if isinstance(roomy, ChainTarget) else target_of(path)
     assert roomy.profile.identical and roomy.profile == tight.profile
-    campaign([roomy, tight], ReferenceDecoder(path), seed=threads + len(kind), rows=rows, longest=longest)
+    run_random_sessions([roomy, tight], ReferenceDecoder(path), seed=threads + len(kind), rows=rows, longest=longest)
 
 
 @pytest.mark.parametrize("name", [QWEN, "mamba2"])
 def test_every_row_matches_the_reference(folder: Path, name: str) -> None:
-    run(folder, name, "Q4_K", 1, rows=100, longest=90)
+    check_model(folder, name, "Q4_K", 1, rows=100, longest=90)
 
 
 @pytest.mark.parametrize(("name", "rows"), [("gemma-4-26b-a4b", 2), (GEMMA, 1)])
@@ -189,7 +189,7 @@ def test_a_single_row_is_padded_where_a_router_has_float_weights(
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_every_row_of_every_architecture(folder: Path, name: str) -> None:
-    run(folder, name, "Q4_K", 1, rows=400, longest=600)
+    check_model(folder, name, "Q4_K", 1, rows=400, longest=600)
 
 
 @pytest.mark.campaign
@@ -198,7 +198,7 @@ def test_every_row_of_every_architecture(folder: Path, name: str) -> None:
 @pytest.mark.parametrize("name", [*RECURRENT, *SLIDING])
 def test_every_row_at_length(folder: Path, name: str, kind: str, threads: int) -> None:
     """10,000 rows for each architecture."""
-    run(folder, name, kind, threads, rows=2500, longest=700)
+    check_model(folder, name, kind, threads, rows=2500, longest=700)
 
 
 @pytest.mark.usual("short cache")
@@ -259,7 +259,7 @@ def test_checkpoint_is_saved_where_prompts_diverge(mamba: ChainTarget) -> None:
     system, rows = tokens(CHECKPOINT_INTERVAL + 150), []
     for question in range(3):
         mamba.rename(question - 1, question)
-        rows.append(prefill(mamba, question, [*system, *tokens(41, 2 + question)], piece=32))
+        rows.append(prefill(mamba, question, [*system, *tokens(41, 2 + question)], chunk=32))
     assert rows == [len(system) + 40, 150 + 40, DIVERGENCE_MARGIN + 40]
     mamba.share("beside", 2, len(system))
     assert prefill(mamba, "beside", [*system, *tokens(41, 9)]) == DIVERGENCE_MARGIN + 40

@@ -22,7 +22,7 @@ from dsdpmodels.llamacpp.trees import closure, lay_out, split
 
 @st.composite
 def trees(draw: st.DrawFn) -> tuple[list[int], list[int]]:
-    """(parents, wanted nodes)"""
+    """Generate (parent of each draft node, nodes whose logits are requested). Node 0 is the end of the prefix."""
     size = draw(st.integers(0, 40))
     parents = [draw(st.integers(0, node)) for node in range(size)]
     return parents, sorted(draw(st.sets(st.integers(0, size), min_size=1)))
@@ -42,6 +42,7 @@ def test_each_leaf_sees_its_path_and_nothing_else(tree: tuple[list[int], list[in
     parents, wanted = tree
     nodes = closure(parents, wanted)
     assert set(nodes) == {0}.union(*(ancestors(parents, node) for node in wanted))
+    # The longest path (trunk) is one llama.cpp sequence. Each leaf among the other nodes (twigs) forks a new one.
     layout = lay_out(parents, nodes)
     assert sorted(layout.trunk + layout.twigs) == nodes and layout.twigs == sorted(layout.twigs)
     assert [0, *reversed(ancestors(parents, layout.trunk[-1]))] == layout.trunk
@@ -56,36 +57,36 @@ def test_each_leaf_sees_its_path_and_nothing_else(tree: tuple[list[int], list[in
 
 
 @given(trees(), st.integers(1, 6))
-def test_a_large_tree_is_computed_in_parts(tree: tuple[list[int], list[int]], most: int) -> None:
+def test_a_large_tree_is_computed_in_parts(tree: tuple[list[int], list[int]], max_forks: int) -> None:
     parents, wanted = tree
-    parts = list(split(parents, wanted, most))
+    parts = list(split(parents, wanted, max_forks))
     assert set().union(*parts) == set(closure(parents, wanted))
-    assert all(part == closure(parents, part) and len(lay_out(parents, part).forks) <= most for part in parts)
+    assert all(part == closure(parents, part) and len(lay_out(parents, part).forks) <= max_forks for part in parts)
     assert lay_out(parents, parts[-1]).trunk == lay_out(parents, closure(parents, wanted)).trunk
 
 
 @given(st.lists(st.booleans(), min_size=1, max_size=9), st.integers(1, 12))
-def test_no_forward_and_no_head_is_smaller_than_the_floor(wanted: list[bool], least: int) -> None:
-    rows = [Row(7, place, (0,), wants) for place, wants in enumerate(wanted)]
-    full = padded(rows, least)
-    assert len(full) == max(len(rows), least)
+def test_inputs_and_outputs_are_padded_to_the_minimum_batch_size(wanted: list[bool], min_rows: int) -> None:
+    rows = [Row(7, position, (0,), wants) for position, wants in enumerate(wanted)]
+    full = padded(rows, min_rows)
+    assert len(full) == max(len(rows), min_rows)
     assert [row._replace(wanted=False) for row in full[: len(rows)]] == [row._replace(wanted=False) for row in rows]
     assert all(now.wanted for now, then in zip(full, rows) if then.wanted)
     with_logits = sum(row.wanted for row in full)
-    assert with_logits == (max(sum(wanted), least) if any(wanted) else 0)
+    assert with_logits == (max(sum(wanted), min_rows) if any(wanted) else 0)
     assert all(0 not in row.sequences for row in full[len(rows) :])
 
 
 @given(st.integers(0, 300), st.integers(0, 90), st.integers(1, 40), st.sampled_from([0, 64, 512]))
-def test_rows_are_cut_into_forwards(quiet: int, asked: int, most: int, bulk: int) -> None:
-    rows = [Row(7, place, (0,), place >= quiet) for place in range(quiet + asked)]
-    pieces = list(Forward(1, most, bulk=bulk).pieces(rows))
-    assert [row for piece in pieces for row in piece] == rows and all(pieces)
-    for piece in pieces:
-        assert len(piece) <= (most if any(row.wanted for row in piece) else max(most, bulk))
-    if not bulk:
-        sizes = [len(piece) for piece in pieces]
-        assert len(sizes) == -(-len(rows) // most) and max(sizes, default=0) - min(sizes, default=0) <= 1
+def test_rows_are_split_into_batches(num_prefill: int, num_outputs: int, max_rows: int, max_prefill_rows: int) -> None:
+    rows = [Row(7, position, (0,), position >= num_prefill) for position in range(num_prefill + num_outputs)]
+    batches = list(Forward(1, max_rows, bulk=max_prefill_rows).pieces(rows))
+    assert [row for batch in batches for row in batch] == rows and all(batches)
+    for batch in batches:
+        assert len(batch) <= (max_rows if any(row.wanted for row in batch) else max(max_rows, max_prefill_rows))
+    if not max_prefill_rows:
+        sizes = [len(batch) for batch in batches]
+        assert len(sizes) == -(-len(rows) // max_rows) and max(sizes, default=0) - min(sizes, default=0) <= 1
 
 
 class CountingCache:
@@ -138,7 +139,7 @@ def test_caches_stay_within_their_memory(steps: list[tuple[set[int], int, bool]]
             sessions.drop(min(keys))
 
 
-def test_the_stalest_session_goes_first() -> None:
+def test_least_recently_used_session_is_evicted() -> None:
     counters = Counters()
     sessions = Sessions(CountingCache, 1536, counters)
     for key in "abcab":

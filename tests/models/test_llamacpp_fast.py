@@ -116,8 +116,8 @@ def test_the_option_reaches_child_processes(flags: list[str]) -> None:
 
 
 def test_up_saves_the_option_until_it_is_forgotten(tmp_path: Path) -> None:
-    def start(*words: str) -> Compute:
-        args = make_parser().parse_args(["up", *words])
+    def start(*argv: str) -> Compute:
+        args = make_parser().parse_args(["up", *argv])
         Options(args, compute_of).commit()
         return compute_of(args)
 

@@ -45,8 +45,8 @@ GEMMA_26B = {
 }  # fmt: skip
 
 
-def header(family: str, keys: dict[str, Any], splitter: str = "qwen2") -> dict[str, Any]:
-    common = {"general.architecture": family, "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": splitter}
+def header(family: str, keys: dict[str, Any], pre_tokenizer: str = "qwen2") -> dict[str, Any]:
+    common = {"general.architecture": family, "tokenizer.ggml.model": "gpt2", "tokenizer.ggml.pre": pre_tokenizer}
     return common | {f"{family}.{key}": value for key, value in keys.items()}
 
 
@@ -99,8 +99,8 @@ VALUES = st.one_of(
     st.dictionaries(st.sampled_from([*QWEN_27B, *GEMMA_26B]), VALUES),
 )
 def test_arbitrary_keys_are_handled(family: str, keys: dict[str, Any]) -> None:
-    for odd in (header(family, keys), header(family, QWEN_27B | GEMMA_26B | keys)):
-        assert isinstance(refusal(odd), str) and min(state_bytes(odd)) >= 0
+    for metadata in (header(family, keys), header(family, QWEN_27B | GEMMA_26B | keys)):
+        assert isinstance(refusal(metadata), str) and min(state_bytes(metadata)) >= 0
 
 
 @pytest.mark.parametrize(

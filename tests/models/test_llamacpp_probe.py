@@ -32,17 +32,17 @@ def target_of(path: Path) -> LlamaCppTarget:
 
 
 def record_passes(
-    monkeypatch: pytest.MonkeyPatch, odd: Callable[[Sequence[Row]], bool] = lambda rows: False
+    monkeypatch: pytest.MonkeyPatch, should_perturb: Callable[[Sequence[Row]], bool] = lambda rows: False
 ) -> list[int]:
-    """Record the size of every forward pass, and perturb the low bits of those that match `odd`."""
+    """Record the size of every forward pass, and perturb the low bits of those that match `should_perturb`."""
     decode, logits, sizes, last = Context.decode, Context.logits, list[int](), [False]
 
-    def counting(context: Context, rows: Sequence[Row]) -> None:
+    def recording_decode(context: Context, rows: Sequence[Row]) -> None:
         sizes.append(len(rows))
-        last[0] = odd(rows)
+        last[0] = should_perturb(rows)
         decode(context, rows)
 
-    monkeypatch.setattr(Context, "decode", counting)
+    monkeypatch.setattr(Context, "decode", recording_decode)
     monkeypatch.setattr(Context, "logits", lambda *row: np.nextafter(logits(*row), 99) if last[0] else logits(*row))
     return sizes
 
@@ -59,8 +59,8 @@ def test_every_size_is_tried_and_a_large_model_only_once(
     assert first.identical and set(sizes) == set(range(1, 33)) and len(sizes) <= 72 and sum(sizes) <= 720
     sizes.clear()
     assert target_of(files[model]).profile == first and sizes == [16, 32, 2, 2]
-    (remembered,) = (tmp_path / "probes").iterdir()
-    remembered.write_text('{"floor"')
+    (cache_file,) = (tmp_path / "probes").iterdir()
+    cache_file.write_text('{"floor"')
     assert target_of(files[model]).profile == first and len(sizes) > 40
 
 
@@ -87,18 +87,18 @@ def test_snapshots_that_give_nonsense_are_not_used(files: dict[str, Path], monke
     cut, size = Context.cut, record_passes(monkeypatch, lambda rows: wrong.pop() if wrong else False)
     wrong: list[bool] = []
 
-    def cutting(context: Context, sequence: int, start: int = 0) -> None:
+    def faulty_truncate(context: Context, sequence: int, start: int = 0) -> None:
         wrong[:] = [start == _probe.PREFIX + 1 and size[-1] > 1]
         cut(context, sequence, start)
 
-    monkeypatch.setattr(Context, "cut", cutting)
+    monkeypatch.setattr(Context, "cut", faulty_truncate)
     target = target_of(files["hybrid"])
     target.prefill("s", [1, 2], 2)
     assert target.profile.identical and target._engine._sessions.get("s").context.snapshots == 0
 
 
 def test_state_that_cannot_be_restored_is_rejected(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    def faulty_restore(context: Context, mark: np.ndarray) -> None:
+    def faulty_restore(context: Context, checkpoint: np.ndarray) -> None:
         context.clear()
         context.decode([Row(len(sizes), position, (0,), False) for position in range(_probe.PREFIX)])
 

@@ -24,14 +24,14 @@ from dsdpmodels.translate._search import LOGIT_SCALE
 from tests.support.tiny_hf import write_folder, write_tokenizer
 
 CODE = "def area(side):\n    if side > 125:\n        return 100250\n\n    return side * side\n\nIt is done.\n\nOr not."
-SPLIT = r"[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+LLAMA3_SPLIT_PATTERN = r"[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 TEMPLATE = (
     "<|begin|>{% for m in messages %}<|role|>{{ m.role }}<|body|>{{ m.content }}<|done|>{% endfor %}"
     "<|role|>assistant<|body|>{{ '(no reasoning)' if enable_thinking is false }}"
 )
 
 
-class Scripted:
+class ScriptedDraft:
     """A draft model that records what it sees. It knows ``scripts``: texts and their probabilities."""
 
     name = "scripted"
@@ -70,7 +70,7 @@ def folders(tmp_path_factory):
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.Sequence(
         [
-            pre_tokenizers.Split(Regex(SPLIT), "isolated"),
+            pre_tokenizers.Split(Regex(LLAMA3_SPLIT_PATTERN), "isolated"),
             pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False),
         ]
     )
@@ -94,7 +94,8 @@ def always_look_ahead(monkeypatch):
 
 
 def pair(target, draft, **options):
-    model = Scripted(draft, **options)
+    """Return (mapped drafter, its mock draft model, target tokenizer) for two tokenizer folders."""
+    model = ScriptedDraft(draft, **options)
     text = Text(target)
     return MappedDraft(model, model.text, text, vocabulary(target)[0]), model, text
 

@@ -44,7 +44,7 @@ from tests.support.tiny_hf import write_folder
 from tests.support.tiny_llama import SMALL, write_model
 
 GB = 10**9
-LARGE = {"BF16": 1_711_376_384}
+PARAMETER_COUNTS = {"BF16": 1_711_376_384}
 CPU = Compute(device="cpu")
 
 
@@ -59,7 +59,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     with serve_hub(tmp_path / "hub") as server:
         server.about = {
             "config": {"architectures": ["LlamaForCausalLM"]},
-            "safetensors": {"parameters": LARGE, "total": LARGE["BF16"]},
+            "safetensors": {"parameters": PARAMETER_COUNTS, "total": PARAMETER_COUNTS["BF16"]},
         }
         allow_only(monkeypatch, server.url)
         monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
@@ -72,32 +72,33 @@ def set_free_memory(monkeypatch: pytest.MonkeyPatch, count: float, swap: float =
 
 
 def model(kind: str = "llama", typed: str = "acme/large", option: str = "--model", **fields: Any) -> ModelToLoad:
-    return ModelToLoad(ModelFiles(kind, typed, **fields), LARGE, typed, option, CPU)
+    """Describe a 1.7B model. ``typed`` is the name that the user passed to the command-line ``option``."""
+    return ModelToLoad(ModelFiles(kind, typed, **fields), PARAMETER_COUNTS, typed, option, CPU)
 
 
 def test_model_memory_estimate() -> None:
-    assert own_bytes(LARGE) == int(2 * 1.15 * LARGE["BF16"]) and own_bytes({"F32": 100}) == own_bytes({"F16": 100})
-    assert own_bytes(LARGE, four_bits=True) == own_bytes({"Q4_K": LARGE["BF16"]}) == int(1.3 * LARGE["BF16"] * 20 / 32)
+    assert own_bytes(PARAMETER_COUNTS) == int(2 * 1.15 * PARAMETER_COUNTS["BF16"]) and own_bytes({"F32": 100}) == own_bytes({"F16": 100})
+    assert own_bytes(PARAMETER_COUNTS, four_bits=True) == own_bytes({"Q4_K": PARAMETER_COUNTS["BF16"]}) == int(1.3 * PARAMETER_COUNTS["BF16"] * 20 / 32)
     assert [parse_name(name) is not None or name in PULLABLE for name in KNOWN] == [True] * len(KNOWN)
     assert own_bytes({"Q4_0": 320}) < own_bytes({"Q6_K": 320}) < own_bytes({"BF16": 320})
 
 
 def test_error_suggests_what_would_fit(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refusal(count: float, *models: ModelToLoad) -> str:
+    def error_message(count: float, *models: ModelToLoad) -> str:
         set_free_memory(monkeypatch, count)
         with pytest.raises(NoRoom) as caught:
             check_memory(models)
         return str(caught.value)
 
-    four = "`--model acme/large:q4` needs 1.4 GB"
-    assert refusal(3 * GB, model()) == f"acme/large needs 3.9 GB of memory, and 3.0 GB are free: {four}"
-    assert refusal(GB, model()).endswith("and 1.0 GB are free: `--model smollm2-360m` needs 832 MB")
-    assert refusal(1e8, model()).endswith("100 MB are free: close other programs")
+    q4_advice = "`--model acme/large:q4` needs 1.4 GB"
+    assert error_message(3 * GB, model()) == f"acme/large needs 3.9 GB of memory, and 3.0 GB are free: {q4_advice}"
+    assert error_message(GB, model()).endswith("and 1.0 GB are free: `--model smollm2-360m` needs 832 MB")
+    assert error_message(1e8, model()).endswith("100 MB are free: close other programs")
     drafter = model(typed="acme/large:q4", option="--draft-model", options="q4")
-    assert refusal(4.5 * GB, model(), drafter) == (
+    assert error_message(4.5 * GB, model(), drafter) == (
         "acme/large and acme/large:q4 need 5.3 GB of memory, and 4.5 GB are free: `--model acme/large:q4` needs 2.8 GB"
     )
-    assert refusal(2 * GB, model(options="q4"), drafter).endswith("`--draft-model ngram` needs 1.4 GB")
+    assert error_message(2 * GB, model(options="q4"), drafter).endswith("`--draft-model ngram` needs 1.4 GB")
     check_memory([model(options="q4")])
 
 
@@ -126,7 +127,7 @@ def test_other_engines_suggest_a_form_that_fits(
     files = ModelFiles(kind, "acme/large", gguf=gguf, refusal="" if kind == "llama" else "it is a mamba2")
     set_free_memory(monkeypatch, 2 * GB)
     with pytest.raises(NoRoom, match=advice):
-        check_memory([ModelToLoad(files, LARGE, "acme/large", compute=compute)])
+        check_memory([ModelToLoad(files, PARAMETER_COUNTS, "acme/large", compute=compute)])
 
 
 def test_a_mapped_file_that_does_not_fit_suggests_fewer_bits(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -68,7 +68,7 @@ def test_file_rejected_by_an_older_version_is_rechecked(tmp_path: Path) -> None:
     path = write_gguf(tmp_path / "m.gguf", family="qwen2", tensors=family_tensors("qwen2"))
     files = locate(str(path))
     known, config = conversion_cache.read_metadata(folder(files)), read_config(folder(files))
-    del known["judged"]
+    del known["judged"]  # the version of the support rules that checked this file
     conversion_cache.write_metadata(folder(files), known | {"refusal": "architecture is 'qwen2'; supported is 'llama'"})
     (folder(files) / "config.json").write_text('{"architectures": [], "model_type": "qwen2"}')
     assert locate(str(path)) == files and read_config(folder(files)) == config

@@ -1,4 +1,4 @@
-"""Model support (the "verdict") is determined before downloading weights, and all commands agree on it."""
+"""Model support is determined before downloading weights, and all commands agree on it."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.tiny_hf import write_folder
 
 pytest.importorskip("xllamacpp")
 
-HEADER = 1 << 14
+HEADER_BYTES = 1 << 14
 """Bytes of a tiny file that stand for the first megabytes of a large one."""
 
 
@@ -33,7 +33,7 @@ HEADER = 1 << 14
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-    monkeypatch.setattr(fetching, "HEADS", (HEADER,))
+    monkeypatch.setattr(fetching, "HEADS", (HEADER_BYTES,))
     (tmp_path / "hub" / "acme" / "m").mkdir(parents=True)
     with serve_hub(tmp_path / "hub") as server:
         allow_only(monkeypatch, server.url)
@@ -44,7 +44,7 @@ def publish(hub: Hub, file: str = "m-Q4_K_M.gguf", **more: Any) -> Path:
     return write_gguf(hub.folder / "acme" / "m" / file, **more)
 
 
-def verdict(capsys: pytest.CaptureFixture[str], name: str) -> tuple[int, dict[str, Any]]:
+def support_report(capsys: pytest.CaptureFixture[str], name: str) -> tuple[int, dict[str, Any]]:
     capsys.readouterr()
     return main(["models", name, "--json"]), json.loads(capsys.readouterr().out)
 
@@ -66,13 +66,13 @@ def llama3_divisors() -> np.ndarray:
         ({"family": "ernie4_5", "tensors": {"v.patch_embd.weight": np.ones((32, 32), np.float32)}}, None),
     ],
 )
-def test_the_header_gives_the_verdict_of_the_whole_file(
+def test_header_and_full_file_give_the_same_report(
     hub: Hub, capsys: pytest.CaptureFixture[str], more: dict[str, Any], engine: str | None
 ) -> None:
     file = publish(hub, **more)
-    (code, before), (same, after) = verdict(capsys, "acme/m"), verdict(capsys, str(file))
+    (code, before), (same, after) = support_report(capsys, "acme/m"), support_report(capsys, str(file))
     assert (code, same, before["engine"]) == (0 if engine else 1, code, engine)
-    assert hub.sent[file.name] == HEADER < file.stat().st_size / 10 and not before["fetched"]
+    assert hub.sent[file.name] == HEADER_BYTES < file.stat().st_size / 10 and not before["fetched"]
     for key in ("engine", "parameters", "precision", "context", "vocabulary_digest", "bytes_per_position"):
         assert before.get(key) == after.get(key), key
     assert ".work-" not in json.dumps(before) and not list(Path(constants.HF_HUB_CACHE).iterdir())
@@ -93,14 +93,14 @@ def test_unsupported_model_is_not_downloaded(
     file = publish(hub, **more)
     assert main([*command, name]) == 1
     stderr = capsys.readouterr().err
-    assert advice in stderr and ".work-" not in stderr and hub.sent[file.name] == HEADER
+    assert advice in stderr and ".work-" not in stderr and hub.sent[file.name] == HEADER_BYTES
 
 
 def test_pull_can_be_forced(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
     file = publish(hub, family="tomorrow")
     assert main(["pull", "acme/m"]) == 1 and "Use --force to download it" in capsys.readouterr().err
     assert main(["pull", "acme/m", "--force"]) == 0 and "note: " in capsys.readouterr().err
-    assert main(["pull", "acme/m"]) == 0 and hub.sent[file.name] == HEADER + file.stat().st_size
+    assert main(["pull", "acme/m"]) == 0 and hub.sent[file.name] == HEADER_BYTES + file.stat().st_size
 
 
 def test_local_model_is_checked_offline(hub: Hub, capsys: pytest.CaptureFixture[str]) -> None:
@@ -116,7 +116,7 @@ def test_an_engine_that_is_missing_stops_no_pull(
 ) -> None:
     publish(hub, family="ernie4_5")
     monkeypatch.setattr("dsdpmodels._engine_selection.find_spec", lambda name: None)
-    code, found = verdict(capsys, "acme/m")
+    code, found = support_report(capsys, "acme/m")
     assert code == 1 and "[gguf]'" in found["why"]
     assert main(["pull", "acme/m"]) == 0 and "[gguf]'" in capsys.readouterr().err
 
@@ -126,7 +126,7 @@ def test_folder_is_checked_by_its_config(hub: Hub, capsys: pytest.CaptureFixture
     pytest.importorskip("transformers")
     write_folder(hub.folder / "acme" / "m", architectures=["TomorrowForCausalLM"], model_type="tomorrow")
     assert main(["pull", "acme/m"]) == main(["demo", "--model", "acme/m"]) == 1 and set(hub.sent) == {"config.json"}
-    code, found = verdict(capsys, "acme/m")
+    code, found = support_report(capsys, "acme/m")
     assert code == 1 and "'tomorrow'" in found["why"] and "model.safetensors" not in hub.sent
 
 
@@ -141,7 +141,7 @@ def test_auxiliary_files_are_not_mistaken_for_the_model(hub: Hub, capsys: pytest
         (cached / place).write_text(text)
     with pytest.raises(ModelError, match="run `dsdp pull acme/m:F16`"):
         locate("acme/m:F16")
-    assert verdict(capsys, "acme/m:F16")[0] == 0 and cached_names() == []
+    assert support_report(capsys, "acme/m:F16")[0] == 0 and cached_names() == []
     (file.parent / "a-mmproj.gguf").touch()
     with pytest.raises(ModelError, match=re.escape(f"with 1 .gguf file(s): choose one, such as {file}")):
         locate(str(file.parent))

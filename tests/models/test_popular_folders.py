@@ -1,6 +1,6 @@
 """The PyTorch engine on popular architectures: hybrids, vision models and quantized weights.
 
-Recurrent models roll back by restoring a checkpoint ("mark") and replaying recorded inputs (the "tape").
+Recurrent models roll back by restoring a checkpoint and replaying logged inputs.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> Folders:
 
 
 @pytest.fixture(autouse=True)
-def floats(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def force_float32(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Rounding to 16 bits would hide most differences."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     for module in (loading, _support):
@@ -85,16 +85,16 @@ def test_logits_are_those_of_transformers(folders: Folders, name: str) -> None:
     folder, text = folders(name), np.random.default_rng(5).integers(20, VOCABULARY, 75).tolist()
     whole, draft, config = by_transformers(name, folder), draft_of(folder), config_of(folder)
     with torch.inference_mode():
-        wanted = whole(input_ids=torch.tensor([text]), use_cache=False).logits[0].numpy()
+        expected = whole(input_ids=torch.tensor([text]), use_cache=False).logits[0].numpy()
     for length in (40, 71, 68):
         (found,) = draft.expand([ExpandRequest("s", text[:length], text[length:][:4], range(4), range(5))])
         for at, row in enumerate(found, length - 1):
-            assert np.linalg.norm(row.logits - wanted[at]) < 1e-4 * np.linalg.norm(wanted[at])
+            assert np.linalg.norm(row.logits - expected[at]) < 1e-4 * np.linalg.norm(expected[at])
     loaded = draft._engine.model
     assert refusal(config) == "" and state_bytes(config) == (loaded.position_bytes, loaded.session_bytes)
     held = {*loaded._decoder.parameters(), *loaded._head.parameters()}
-    text_alone = {*whole.get_decoder().parameters(), *whole.get_output_embeddings().parameters()}
-    assert weight_bytes(config) == sum(weight.nbytes for weight in held) == sum(weight.nbytes for weight in text_alone)
+    text_weights = {*whole.get_decoder().parameters(), *whole.get_output_embeddings().parameters()}
+    assert weight_bytes(config) == sum(weight.nbytes for weight in held) == sum(weight.nbytes for weight in text_weights)
 
 
 def test_memory_check_counts_unpacked_weights(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,9 +111,9 @@ def test_beyond_one_bucket_of_the_attention(folders: Folders, name: str) -> None
     text = np.random.default_rng(6).integers(20, VOCABULARY, 300).tolist()
     text[-2] = VOCABULARY - 1  # n-grams restart at this token
     with torch.inference_mode():
-        wanted = by_transformers(name, folders(name))(input_ids=torch.tensor([text]), use_cache=False).logits[0, -1]
+        expected = by_transformers(name, folders(name))(input_ids=torch.tensor([text]), use_cache=False).logits[0, -1]
     ((found,),) = draft_of(folders(name)).expand([ExpandRequest("s", text)])
-    assert np.linalg.norm(found.logits - wanted.numpy()) < 1e-4 * np.linalg.norm(found.logits)
+    assert np.linalg.norm(found.logits - expected.numpy()) < 1e-4 * np.linalg.norm(found.logits)
 
 
 def clone_target(target: Any) -> Any:
@@ -125,7 +125,7 @@ def clone_target(target: Any) -> Any:
 
 @pytest.mark.slow
 @for_models(KINDS, "qwen3.6-35b-a3b")
-def test_rows_are_those_of_the_target_alone(folders: Folders, name: str) -> None:
+def test_logits_match_target_only_decoding(folders: Folders, name: str) -> None:
     target = target_of(folders(name))
     assert target.profile.identical and state_form(target) is None
     run_scenario([target, clone_target(target)], clone_target(target), rows=30, seed=1, longest=50)
@@ -177,7 +177,7 @@ def test_stage_checkpoints_match_the_head(folders: Folders) -> None:
     target: Any = group.target
     prefill_in_chunks(target, "one", prompt, 64)
     group.lost = {1}
-    for length in range(1, 200, 4):  # until the tape has lost the prompt's end
+    for length in range(1, 200, 4):  # until the input log has lost the prompt's end
         target.score([TreeRequest("one", prompt + [7] * length, [7, 7, 8], range(3))])
     target.rename("one", "two")
     group.work.clear()
@@ -298,9 +298,9 @@ def test_the_sizes_of_a_real_model_come_from_its_configuration() -> None:
     """Qwen3.8-27B: 16 layers with attention, 48 with a state of 48 x 128 x 128 numbers."""
     text = {"hidden_size": 5120, "intermediate_size": 17408, "num_hidden_layers": 64, "num_attention_heads": 24}
     config = {"model_type": "qwen3_5", "text_config": text | {"linear_num_value_heads": 48, "num_key_value_heads": 4}}
-    mark, step = 48 * 4 * (48 * 128 * 128 + 3 * 10240), 48 * 4 * (2 * 10240 + 2 * 48)
+    checkpoint, step = 48 * 4 * (48 * 128 * 128 + 3 * 10240), 48 * 4 * (2 * 10240 + 2 * 48)
     position, session = state_bytes(config)
-    assert position == 4 * (16 * 2 * 4 * 256 + 5120) and 1 <= session / (7 * mark + 64 * step) < 1.2
+    assert position == 4 * (16 * 2 * 4 * 256 + 5120) and 1 <= session / (7 * checkpoint + 64 * step) < 1.2
     assert round(weight_bytes(config) / 4e9) == 27
 
 

@@ -24,7 +24,7 @@ from tests.support.drafter_driver import DrafterDriver
 from tests.support.live_nodes import in_trio, vocabulary
 from tests.support.tiny_hf import write_folder
 
-CHATS, SYSTEM, LENGTH, CAPACITY = 4, 300, 2000, 9216
+NUM_CHATS, SYSTEM_TOKENS, PROMPT_TOKENS, CACHE_TOKENS = 4, 300, 2000, 9216
 MODELS = [
     ("own", "dense"),
     *(
@@ -42,11 +42,11 @@ def one_state_per_chat(tmp_path, monkeypatch):
     """Give hybrid models the least memory that holds all chats, whatever this machine has."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     plan, sizes = loading.plan, memory.cache_and_sessions
-    monkeypatch.setattr(loading, "plan", lambda *args: replace(room := plan(*args), sessions=room.sessions and CHATS))
-    monkeypatch.setattr(memory, "cache_and_sessions", lambda *args: (sizes(*args)[0], CHATS))
+    monkeypatch.setattr(loading, "plan", lambda *args: replace(sizing := plan(*args), sessions=sizing.sessions and NUM_CHATS))
+    monkeypatch.setattr(memory, "cache_and_sessions", lambda *args: (sizes(*args)[0], NUM_CHATS))
 
 
-def model(folder, engine, name, capacity=CAPACITY, context=2304):
+def model(folder, engine, name, capacity=CACHE_TOKENS, context=2304):
     if engine == "llama.cpp":
         pytest.importorskip("xllamacpp")
         capacity *= 2  # Half of its cells are spare, for contexts that grow.
@@ -66,17 +66,17 @@ def tokens(count, seed):
     return tuple(np.random.default_rng(seed).integers(3, 256, count).tolist())
 
 
-def first_prompts(system=SYSTEM):
-    return [tokens(system, 0) + tokens(LENGTH - system, 1 + chat) for chat in range(CHATS)]
+def first_prompts(system=SYSTEM_TOKENS):
+    return [tokens(system, 0) + tokens(PROMPT_TOKENS - system, 1 + chat) for chat in range(NUM_CHATS)]
 
 
 async def take_turns(path, compute, chats):
     config = NodeConfig((Role.CLIENT, Role.LEADER, Role.VERIFIER), target=path, plain_loopback=True, compute=compute)
     async with open_node(config) as node:
-        counters, words = node.host.executors[Role.VERIFIER].backend.counters, vocabulary(path)
+        counters, vocab = node.host.executors[Role.VERIFIER].backend.counters, vocabulary(path)
 
         async def ask(prompt, **more):
-            contract = replace(make_contract(words, prompt, max_tokens=20), stop_tokens=())
+            contract = replace(make_contract(vocab, prompt, max_tokens=20), stop_tokens=())
             async with open_session(node, contract, max_drafters=0, **more) as session:
                 result = await session.finish()
             return tuple(session.tokens), result.stats.cached or 0
@@ -111,7 +111,7 @@ async def test_a_shared_system_prompt_is_stored_once(tmp_path, name):
 def test_four_chats_stay_cached_in_a_drafter(tmp_path, engine, name):
     path, compute = model(tmp_path, engine, name)
     driver, chats = DrafterDriver(load_draft(locate(path), compute=compute)), first_prompts()
-    assert [driver.turn(chat) for chat in chats][-1] <= LENGTH - SYSTEM + 64
+    assert [driver.turn(chat) for chat in chats][-1] <= PROMPT_TOKENS - SYSTEM_TOKENS + 64
     for turn in range(3):
         chats = [chat[: -4 if turn else None] + tokens(30, 10 + turn) for chat in chats]
         assert max(map(driver.turn, chats)) <= 16 + 30, turn

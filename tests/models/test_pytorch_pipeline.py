@@ -36,16 +36,16 @@ from tests.models.test_split_model import Group
 
 COMPUTE = Compute(threads=1, engine=TORCH, cache_tokens=900, max_context=600)
 GREEDY = Sampling(method=0, temperature=0, top_k=0, top_p=65536, seed=1)
-KINDS = ["sliding_attention", "full_attention", "sliding_attention"]
+LAYER_TYPES = ["sliding_attention", "full_attention", "sliding_attention"]
 FAMILIES: dict[str, dict[str, Any]] = {
-    "gemma3_text": {"num_hidden_layers": 3, "layer_types": KINDS, "tie_word_embeddings": True},
+    "gemma3_text": {"num_hidden_layers": 3, "layer_types": LAYER_TYPES, "tie_word_embeddings": True},
     "qwen3_moe": {},
     "gpt2": {"n_layer": 3}, "gpt_oss": {"num_hidden_layers": 4}, "gemma2": {}, "llama": {}, "mixtral": {}, "phi3": {},
 }  # fmt: skip
 
 
-def group_of(files: ModelFiles, *cuts: int) -> Group:
-    return Group(files, cuts, layers_of(files), 900, compute=COMPUTE)
+def make_pipeline(files: ModelFiles, *split_layers: int) -> Group:
+    return Group(files, split_layers, layers_of(files), 900, compute=COMPUTE)
 
 
 @pytest.mark.usual("qwen3_moe")
@@ -53,45 +53,45 @@ def group_of(files: ModelFiles, *cuts: int) -> Group:
 def test_rows_are_those_of_the_whole_model(tmp_path: Path, family: str) -> None:
     """Windows, tied embeddings, scaled ones, experts: chains and trees of several sessions."""
     files = locate(str(write_random_model(family, tmp_path, **FAMILIES[family])))
-    whole, group = load_target(files, compute=COMPUTE), group_of(files, 1)
-    assert campaign(group.target, whole, seed=1, rounds=2, largest=4, longest=40) > 4  # type: ignore[arg-type]
-    assert not group.target.profile.identical and whole.profile.identical, "other machines may have other kernels"
-    digests = group.stages[0].held.digests
-    again = group.head.target(digests, 1, *group.limits, group.ask)
-    assert group.target.profile != again.profile, "each pipeline has a unique profile"
+    whole, pipeline = load_target(files, compute=COMPUTE), make_pipeline(files, 1)
+    assert campaign(pipeline.target, whole, seed=1, rounds=2, largest=4, longest=40) > 4  # type: ignore[arg-type]
+    assert not pipeline.target.profile.identical and whole.profile.identical, "other machines may have other kernels"
+    digests = pipeline.stages[0].held.digests
+    again = pipeline.head.target(digests, 1, *pipeline.limits, pipeline.ask)
+    assert pipeline.target.profile != again.profile, "each pipeline has a unique profile"
 
 
 @pytest.mark.slow
 def test_three_machines_one_of_which_is_replaced(tmp_path: Path) -> None:
     files = locate(str(write_random_model("qwen3", tmp_path, num_hidden_layers=4)))
-    whole, group = load_target(files, compute=COMPUTE), group_of(files, 1, 2)
+    whole, pipeline = load_target(files, compute=COMPUTE), make_pipeline(files, 1, 2)
     prompt = np.random.default_rng(2).integers(0, 500, 70).tolist()
-    for lost in (set(), {0}, {1}):
+    for replaced in (set(), {0}, {1}):
         prompt += [5, 6]
-        group.lost = set(lost)
-        ours, theirs = (target.score([TreeRequest("s", prompt, [7, 8], [0, 0])])[0] for target in (group.target, whole))
+        pipeline.lost = set(replaced)
+        ours, theirs = (target.score([TreeRequest("s", prompt, [7, 8], [0, 0])])[0] for target in (pipeline.target, whole))
         assert all(ours.row(node).tobytes() == theirs.row(node).tobytes() for node in range(3))
 
 
 @pytest.mark.slow
-def test_a_part_reads_its_own_tensors_alone(tmp_path: Path) -> None:
+def test_stage_reads_only_its_own_tensors(tmp_path: Path) -> None:
     folder = write_random_model("llama", tmp_path / "whole", num_hidden_layers=4, tie_word_embeddings=True)
     expected = load_target(locate(str(folder)), compute=COMPUTE)
-    head = load_head(locate(str(without_others(folder, tmp_path / "head", range(2)))), 2, COMPUTE)
-    stage = load_stage(locate(str(without_others(folder, tmp_path / "stage", range(2, 4)))), range(2, 4), COMPUTE)
+    head = load_head(locate(str(copy_with_only_layers(folder, tmp_path / "head", range(2)))), 2, COMPUTE)
+    stage = load_stage(locate(str(copy_with_only_layers(folder, tmp_path / "stage", range(2, 4)))), range(2, 4), COMPUTE)
     assert head.held.text == stage.held.text and len(stage.held.digests) == 2
     model: Any = stage._model  # type: ignore[attr-defined]
     size, layer = (sum(each.numel() for each in part.parameters()) for part in (model._head, model._own[2]))
     assert size < 2.8 * layer, "the stage holds only its own layer"
-    group = group_of(locate(str(folder)), 2)
-    group.stages = [stage]
-    target = head.target(stage.held.digests, 1, *group.limits, group.ask)
-    stage.make_room(*group.limits)
+    pipeline = make_pipeline(locate(str(folder)), 2)
+    pipeline.stages = [stage]
+    target = head.target(stage.held.digests, 1, *pipeline.limits, pipeline.ask)
+    stage.make_room(*pipeline.limits)
     request = TreeRequest("s", [1, 2, 3])
     assert target.score([request])[0].row(0).tobytes() == expected.score([request])[0].row(0).tobytes()
 
 
-def without_others(model: Path, copy: Path, part: range) -> Path:
+def copy_with_only_layers(model: Path, copy: Path, part: range) -> Path:
     """Copy the model, and zero every tensor that the layer range does not need."""
     shutil.copytree(model, copy)
     tensors = load_file(model / "model.safetensors")

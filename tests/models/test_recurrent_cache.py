@@ -1,4 +1,4 @@
-"""The recurrent state cache: checkpoints ("marks") and recorded inputs (the "tape").
+"""The recurrent state cache: rollback by restoring a checkpoint and replaying logged inputs.
 
 The mock model's state is a hash of its token path.
 """
@@ -26,7 +26,7 @@ from tests.models.random_scenarios import prefill_in_chunks, run_scenario
 VOCAB_SIZE = 500
 
 
-def hashed(state: int, token: int) -> int:
+def hash_step(state: int, token: int) -> int:
     return (state * 1_000_003 + token + 1) % 16_777_213
 
 
@@ -54,7 +54,7 @@ class HashModel:
         return np.array(rows, np.float32)[:, None]
 
     def _step(self, state: np.ndarray, token: int) -> tuple[np.ndarray, int]:
-        after = np.array(hashed(int(state), token))
+        after = np.array(hash_step(int(state), token))
         self.alive[id(after)] = after
         return after, int(after)
 
@@ -65,8 +65,8 @@ class HashModel:
 def expected_state(text: list[int]) -> int:
     first = second = 0
     for token in text:
-        first = hashed(first, token)
-        second = hashed(second, first)
+        first = hash_step(first, token)
+        second = hash_step(second, first)
     return second
 
 
@@ -102,11 +102,12 @@ def test_rows_are_a_function_of_the_path_within_the_limits(sessions: int, seed: 
     models = [HashModel(sessions, slots=700) for _ in range(2)]
 
     def check_limits() -> None:
-        assert all(len(model.trail.tape) <= LOG_ROWS * sessions for model in models)
+        assert all(len(model.trail.tape) <= LOG_ROWS * sessions for model in models)  # The input log is bounded.
 
     run_scenario(
         [*map(target_of, models)], target_of(HashModel(3)), 600 if seed == 1 else 5000, seed, meanwhile=check_limits
     )
+    # The number of checkpoints is bounded too.
     assert all(len(model.trail.marks) <= sum(CHECKPOINT_LIMITS.values()) * sessions for model in models)
     assert sessions == 1 or all(model.peak_states <= sum(CHECKPOINT_LIMITS.values()) * sessions for model in models)
 

@@ -37,6 +37,7 @@ def errors(packing: Packing, weight: np.ndarray) -> np.ndarray:
     tails=st.sampled_from((1.5, 30.0)),
 )
 def test_no_group_gets_worse(seed: int, scale: float, offset: float, tails: float) -> None:
+    """Compare each group's importance-weighted error under fitted scales and under plain min-max scales."""
     rng = np.random.default_rng(seed)
     weight = (scale * (rng.standard_t(tails, (11, 96)).clip(-30, 30) + offset)).astype(np.float32)
     weight[3, :32], weight[5, :32] = scale, 0

@@ -10,7 +10,7 @@ from hypothesis import given, strategies
 from dsdpmodels.own.kv import SessionCache
 from dsdpmodels.own.slots import PAGE, Slots
 
-COUNT = 5 * PAGE + 7
+NUM_SLOTS = 5 * PAGE + 7
 
 
 STEPS = strategies.tuples(strategies.sampled_from(["take", "give", "share"]), strategies.integers(0))
@@ -18,47 +18,48 @@ STEPS = strategies.tuples(strategies.sampled_from(["take", "give", "share"]), st
 
 @given(strategies.lists(STEPS))
 def test_slot_ownership_is_tracked(steps: list[tuple[str, int]]) -> None:
-    slots, users = Slots(COUNT), dict[int, int]()
-    for what, number in steps:
-        near = list(users)[number % len(users)] if users else -1
-        if what == "take":
+    """Allocate, share and release slots at random, and compare with plain reference counts."""
+    slots, ref_counts = Slots(NUM_SLOTS), dict[int, int]()
+    for action, number in steps:
+        near = list(ref_counts)[number % len(ref_counts)] if ref_counts else -1
+        if action == "take":
             slot = slots.take(*[near] * (number % 3))
-            assert 0 <= slot < COUNT and slot not in users
-            users[slot] = 1
-        elif users and what == "share":
+            assert 0 <= slot < NUM_SLOTS and slot not in ref_counts
+            ref_counts[slot] = 1
+        elif ref_counts and action == "share":
             slots.share(near)
-            users[near] += 1
-        elif users:
+            ref_counts[near] += 1
+        elif ref_counts:
             slots.give(near)
-            users[near] -= 1
-            if not users[near]:
-                del users[near]
-        assert len(slots) == COUNT - len(users)
+            ref_counts[near] -= 1
+            if not ref_counts[near]:
+                del ref_counts[near]
+        assert len(slots) == NUM_SLOTS - len(ref_counts)
 
 
 def test_the_pool_holds_as_many_positions_as_it_has_slots() -> None:
-    slots = Slots(COUNT)
+    slots = Slots(NUM_SLOTS)
     caches = [SessionCache(slots) for _ in range(3)]
-    for number in range(COUNT):
+    for number in range(NUM_SLOTS):
         caches[number % 3].extend(number)
-    assert sorted(slot for cache in caches for slot in cache.chain.tolist()) == list(range(COUNT))
+    assert sorted(slot for cache in caches for slot in cache.chain.tolist()) == list(range(NUM_SLOTS))
     with pytest.raises(IndexError):
         caches[0].extend(0)
     caches[1].clear()
-    assert len(slots) == len(range(1, COUNT, 3))
+    assert len(slots) == len(range(1, NUM_SLOTS, 3))
 
 
 def test_sessions_of_an_old_pool_lie_in_pages() -> None:
     """Simulate a long-running node: sessions grow alternately, have drafts rejected, and end."""
-    draw = random.Random(seed := 5)
+    rng = random.Random(seed := 5)
     slots = Slots(40 * PAGE)
     caches = [SessionCache(slots) for _ in range(6)]
     for _ in range(20_000):
-        cache = draw.choice(caches)
+        cache = rng.choice(caches)
         if len(cache.tokens) > 4 * PAGE:
             cache.clear()
-        cache.extend(draw.randrange(9))
-        for token in range(draw.randrange(4)):
+        cache.extend(rng.randrange(9))
+        for token in range(rng.randrange(4)):
             cache.add(cache.root, token)
         cache.keep_only(())
     for cache in caches:

@@ -1,4 +1,4 @@
-"""A target split into layer ranges ("parts") has bit-identical logits for any split and any stage replacement."""
+"""A target split into pipeline stages has bit-identical logits for any split and any stage replacement."""
 
 from __future__ import annotations
 
@@ -33,35 +33,36 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Group:
-    """All parts of a target in one process."""
+    """All stages of a split target in one process."""
 
     def __init__(
         self,
         files: ModelFiles,
-        cuts: Sequence[int],
+        split_layers: Sequence[int],
         layers: int,
         slots: int = 4096,
         more: int = 0,
         compute: Compute | None = None,
     ) -> None:
-        """`more`: layers before its own that each stage has, and does not compute."""
-        parts = [range(*part) for part in zip(cuts, [*cuts[1:], layers])]
+        """Start a stage at each layer index in `split_layers`. Each also loads `more` earlier layers, unused."""
+        layer_ranges = [range(*part) for part in zip(split_layers, [*split_layers[1:], layers])]
         self.compute = compute or Compute(threads=1, cache_tokens=slots)
-        self.head = load_head(files, cuts[0], self.compute)
-        self.stages = [load_stage(files, range(part.start - more, part.stop), self.compute) for part in parts]
+        self.head = load_head(files, split_layers[0], self.compute)
+        self.stages = [load_stage(files, range(part.start - more, part.stop), self.compute) for part in layer_ranges]
         held = [self.head.held, *(stage.held for stage in self.stages)]
         assert len({each.text for each in held}) == 1
         self.lost: set[int] = set()
-        """parts whose stage was replaced"""
+        """indices of stages that will report a replacement at their next request"""
         self.work: list[tuple[int, int, bool]] = []
-        """(part, rows, whether output was requested)"""
+        """(stage index, rows, whether output was requested)"""
         self.limits = slots, min(each.max_context for each in held)
-        for stage, part in zip(self.stages, parts):
-            stage.make_room(*self.limits, part)
+        for stage, part in zip(self.stages, layer_ranges):
+            stage.make_room(*self.limits, part)  # Allocate its KV cache.
         digests = [digest for each in held[1:] for digest in each.digests[more:]]
         self.target: TargetBackend = self.head.target(digests, len(self.stages), *self.limits, self.ask)
 
     def ask(self, wanted: RowsWanted) -> RowsGiven:
+        """Run one stage on a batch of activations, in place of a network request."""
         stage, work = self.stages[wanted.part], wanted.work
         if wanted.part in self.lost:
             self.lost.discard(wanted.part)
@@ -73,24 +74,24 @@ class Group:
         return RowsGiven(rows if work.wanted else b"")
 
 
-def check(files: ModelFiles, cuts: Sequence[int], layers: int, **sizes: int) -> Group:
+def check_split(files: ModelFiles, split_layers: Sequence[int], layers: int, **sizes: int) -> Group:
     """Check chains, trees, chunked prefill, batched sessions and rollbacks."""
-    whole, group = load_target(files, compute=ONE_THREAD), Group(files, cuts, layers, **sizes)
-    assert group.target.profile == whole.profile, "split and unsplit targets are interchangeable"
-    assert campaign(group.target, whole, seed=1, rounds=8, longest=90) > 50  # type: ignore[arg-type]
-    return group
+    whole, pipeline = load_target(files, compute=ONE_THREAD), Group(files, split_layers, layers, **sizes)
+    assert pipeline.target.profile == whole.profile, "split and unsplit targets are interchangeable"
+    assert campaign(pipeline.target, whole, seed=1, rounds=8, longest=90) > 50  # type: ignore[arg-type]
+    return pipeline
 
 
 @pytest.mark.usual("two parts-four bits")
 @pytest.mark.parametrize("options", ["", "q4"], ids=["sixteen bits", "four bits"])
 @pytest.mark.parametrize("cuts", [(1,), (1, 3)], ids=["two parts", "three parts"])
 def test_every_row_is_that_of_the_whole_model(tmp_path: Path, cuts: Sequence[int], options: str) -> None:
-    check(ModelFiles("llama", "random", write_model(tmp_path, SMALL), options=options), cuts, 4, slots=300)
+    check_split(ModelFiles("llama", "random", write_model(tmp_path, SMALL), options=options), cuts, 4, slots=300)
 
 
 @pytest.mark.slow
 def test_padded_width_and_overlapping_layers(tmp_path: Path) -> None:
-    check(ModelFiles("llama", "random", write_model(tmp_path, ODD)), (2,), 3, more=1)
+    check_split(ModelFiles("llama", "random", write_model(tmp_path, ODD)), (2,), 3, more=1)
 
 
 @pytest.mark.slow
@@ -98,7 +99,7 @@ def test_padded_width_and_overlapping_layers(tmp_path: Path) -> None:
 def test_other_families(tmp_path: Path, family: str) -> None:
     pytest.importorskip("transformers")
     files = locate(str(write_random_model(family, tmp_path / family)))
-    check(files, (1,), 2)
+    check_split(files, (1,), 2)
 
 
 @pytest.mark.slow
@@ -115,11 +116,11 @@ def test_mixed_quantization_stages_share_one_kv_format(tmp_path: Path, cut: int)
         tensors={name: quantised(value, kinds[name]) for name, value in matrices.items()},
         raw={name: GGMLQuantizationType[kinds[name]] for name in matrices},
     )
-    check(locate(str(path)), (cut,), 3)
+    check_split(locate(str(path)), (cut,), 3)
 
 
 def test_the_test_model(tmp_path: Path) -> None:
-    check(ModelFiles("tm-1", "tm-1", options="s=3"), (5, 6), 16, slots=600, more=2)
+    check_split(ModelFiles("tm-1", "tm-1", options="s=3"), (5, 6), 16, slots=600, more=2)
 
 
 @pytest.mark.model
@@ -128,79 +129,79 @@ def test_the_test_model(tmp_path: Path) -> None:
 def test_smollm2(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()  # The model is in the data directory of the test run.
     files = locate(name)
-    whole, group = load_target(files, cache_tokens=512, compute=ONE_THREAD), Group(files, (11, 21), 30, 512)
-    assert group.target.profile == whole.profile
+    whole, pipeline = load_target(files, cache_tokens=512, compute=ONE_THREAD), Group(files, (11, 21), 30, 512)
+    assert pipeline.target.profile == whole.profile
     prompt = np.random.default_rng(4).integers(0, 49152, 40).tolist()
-    while group.target.prefill("s", prompt, 7) < len(prompt):
+    while pipeline.target.prefill("s", prompt, 7) < len(prompt):
         pass
     request = TreeRequest("s", prompt, [5, 6, 7, 8, 9, 10], [0, 1, 1, 0, 4, 5])
-    ours, theirs = (target.score([request])[0] for target in (group.target, whole))
+    ours, theirs = (target.score([request])[0] for target in (pipeline.target, whole))
     assert all(ours.row(node).tobytes() == theirs.row(node).tobytes() for node in range(7))
 
 
 def test_replacement_stage_is_restored(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
-    whole, group = load_target(files, compute=ONE_THREAD), Group(files, (1, 2), 4)
+    whole, pipeline = load_target(files, compute=ONE_THREAD), Group(files, (1, 2), 4)
     prompts = {key: np.random.default_rng(key).integers(0, 512, 60).tolist() for key in range(2)}
     draft = ([5, 6, 7], [0, 1, 1])
 
     def same(key: int) -> bool:
         request = TreeRequest(key, prompts[key], *draft)
-        ours, theirs = (target.score([request])[0] for target in (group.target, whole))
+        ours, theirs = (target.score([request])[0] for target in (pipeline.target, whole))
         return all(ours.row(node).tobytes() == theirs.row(node).tobytes() for node in range(4))
 
     assert same(0) and same(1)
     for lost in ({0}, {1}, {0, 1}):
         for key in prompts:
             prompts[key] += [5, 6, 9]  # two of the draft, and another
-        group.lost, group.work = set(lost), []
+        pipeline.lost, pipeline.work = set(lost), []
         assert same(0)
-        fed = [(part, rows) for part, rows, wanted in group.work if not wanted]
+        fed = [(part, rows) for part, rows, wanted in pipeline.work if not wanted]
         assert fed == [(part, len(prompts[0]) - 1) for part in sorted(lost)], "no row of the other session, none twice"
-        group.work.clear()
+        pipeline.work.clear()
         assert same(1)
-        assert sum(not wanted for *_, wanted in group.work) == len(lost)
+        assert sum(not wanted for *_, wanted in pipeline.work) == len(lost)
 
 
 def test_stage_is_lost_again_during_restore(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
-    whole, group = load_target(files, compute=ONE_THREAD), Group(files, (2,), 4)
+    whole, pipeline = load_target(files, compute=ONE_THREAD), Group(files, (2,), 4)
     prompt = np.random.default_rng(3).integers(0, 512, 600).tolist()
-    group.target.prefill("s", prompt, 600)
-    group.lost, original_ask, restored_rows = {0}, group.ask, []
+    pipeline.target.prefill("s", prompt, 600)
+    pipeline.lost, original_ask, restored_rows = {0}, pipeline.ask, []
 
     def ask(wanted: RowsWanted) -> RowsGiven:
         if not wanted.work.wanted:
             restored_rows.append(len(wanted.work.slots))
             if len(restored_rows) == 2:
-                group.lost = {0}
+                pipeline.lost = {0}
         return original_ask(wanted)
 
-    group.target._engine.model._ask = ask  # type: ignore[attr-defined]
-    ours, theirs = (target.score([TreeRequest("s", [*prompt, 1])])[0].row(0) for target in (group.target, whole))
+    pipeline.target._engine.model._ask = ask  # type: ignore[attr-defined]
+    ours, theirs = (target.score([TreeRequest("s", [*prompt, 1])])[0].row(0) for target in (pipeline.target, whole))
     assert ours.tobytes() == theirs.tobytes() and restored_rows == [256, 256, 256, 256, 88]
 
 
 def test_missing_stage_fails_dependent_sessions(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
-    whole, group = load_target(files, compute=ONE_THREAD), Group(files, (2,), 4)
-    model: Any = group.target._engine.model  # type: ignore[attr-defined]
+    whole, pipeline = load_target(files, compute=ONE_THREAD), Group(files, (2,), 4)
+    model: Any = pipeline.target._engine.model  # type: ignore[attr-defined]
     request, original_ask = TreeRequest("s", [1, 2, 3], [4], [0]), model._ask
-    group.target.score([request])
+    pipeline.target.score([request])
     model._ask = lambda wanted: RowsGiven(b"", error="layers 2 to 4 lay on paul, which is gone")
     with pytest.raises(PartMissing, match="lay on paul"):
-        group.target.score([TreeRequest("s", [1, 2, 3, 4, 5])])
+        pipeline.target.score([TreeRequest("s", [1, 2, 3, 4, 5])])
     model._ask = original_ask
-    ours, theirs = (target.score([request])[0].row(1) for target in (group.target, whole))
+    ours, theirs = (target.score([request])[0].row(1) for target in (pipeline.target, whole))
     assert ours.tobytes() == theirs.tobytes()
 
 
-def test_a_part_reads_its_own_tensors_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stage_reads_only_its_own_tensors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The others may as well be missing from the file, as on a machine that fetched only its part."""
     whole = write_model(tmp_path / "whole", SMALL)
     expected = load_target(ModelFiles("llama", "random", whole), compute=ONE_THREAD)
-    head = load_head(_without_others(whole, tmp_path / "head", range(2)), 2, ONE_THREAD)
-    stage = load_stage(_without_others(whole, tmp_path / "stage", range(2, 4)), range(2, 4), ONE_THREAD)
+    head = load_head(_copy_with_only_layers(whole, tmp_path / "head", range(2)), 2, ONE_THREAD)
+    stage = load_stage(_copy_with_only_layers(whole, tmp_path / "stage", range(2, 4)), range(2, 4), ONE_THREAD)
 
     def ask(wanted: RowsWanted) -> RowsGiven:
         return RowsGiven(stage.compute(wanted.work.slots, wanted.work.parents, wanted.work.rows))
@@ -211,7 +212,7 @@ def test_a_part_reads_its_own_tensors_alone(tmp_path: Path, monkeypatch: pytest.
     assert target.score([request])[0].row(0).tobytes() == expected.score([request])[0].row(0).tobytes()
 
 
-def _without_others(model: Path, copy: Path, part: range) -> ModelFiles:
+def _copy_with_only_layers(model: Path, copy: Path, part: range) -> ModelFiles:
     """Copy the model, and zero every tensor that the layer range does not need."""
     shutil.copytree(model, copy)
     tensors = read_tensors(model / "model.safetensors")

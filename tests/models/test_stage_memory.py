@@ -33,6 +33,7 @@ LAYER_BYTES, HEAD_BYTES, KV_BYTES, OTHER_BYTES = 134 * MB, 201 * MB, 16_384, 16_
     ],
 )
 def test_layers_reserve_memory_for_context(free: int, context: int, head: int, stage: int) -> None:
+    """With ``free`` MB and this context length, the first machine fits ``head`` layers and a later one ``stage``."""
     budget, positions = int(LAYER_SHARE * free * MB), context + memory.DRAFT_POSITIONS
     sizes = [LAYER_BYTES] * 24
     assert layers_within(budget - HEAD_BYTES, sizes, positions, KV_BYTES, OTHER_BYTES) == head

@@ -17,7 +17,7 @@ from dsdproto.registry import Feature, Role
 from dsdproto.testmodel import TestModel
 from dsdproto.wire.messages import Attach, Contract
 
-DRAFT = TestModel.parse("tm-1:v=4096,s=7,a=52429,d=1")
+DRAFT = TestModel.parse("tm-1:v=4096,s=7,a=52429,d=1")  # the deterministic test model, with 80% agreement
 FEATURES = tuple(map(int, (Feature.TREES, Feature.SCORES, Feature.PARAMETERS)))
 ID = _testing.node_id("tab")
 
@@ -29,7 +29,7 @@ def command(script: str) -> list[str]:
 
 @contextmanager
 def node_process() -> Iterator[subprocess.Popen[str]]:
-    """Run puppet.mjs, which exits when its stdin closes."""
+    """Run the script that controls the drafter's clock and socket. It exits when its stdin closes."""
     with subprocess.Popen(command("puppet.mjs"), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         yield process
 
@@ -46,6 +46,7 @@ class Tab:
     """A new DraftNode in the Node.js process, linked to a reference Connection. Times are in milliseconds."""
 
     def __init__(self, process: subprocess.Popen[str], positions: int = 2048, step: float = 20.0) -> None:
+        """``positions`` is the KV cache size, and ``step`` is the duration of a forward pass."""
         self._process = process
         self._events: list[dict[str, Any]] = []
         self._messages: list[Any] = []

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from conformance.case import Case
-from conformance.door.exec import ExecDoor
+from conformance.door.exec import ExecDoor as SubprocessAdapter
 from conformance.reach.process import Answer, read_answer
 from conformance.runner import Options, Runner
 from conformance.static import vectors
@@ -27,8 +27,8 @@ from tests.suite.test_vectors import call_example
 
 pytestmark = needs_node
 
-SAMPLING = ("philox", "word", "fixed", "choose", "choose_min_p", "siblings", "score", "adjust")
-FUNCTIONS = (*SAMPLING, "prefix", "contract", "drafter")
+SAMPLING_FUNCTIONS = ("philox", "word", "fixed", "choose", "choose_min_p", "siblings", "score", "adjust")
+DRAFTER_FUNCTIONS = (*SAMPLING_FUNCTIONS, "prefix", "contract", "drafter")
 PARSED_MESSAGES = (
     "HELLO",
     "READY",
@@ -56,7 +56,7 @@ DUPLICATE_LINK_CASES = (
 """Cases with two links to one node. A tab has one link."""
 HISTORY_CASES = ("remembers-apart",)
 """Cases of a drafter that remembers other sessions. A tab does not."""
-QUICK = (
+QUICK_CASE_IDS = (
     "dials-and-works",
     "dials-channel-parity",
     "proposals-legal",
@@ -69,6 +69,7 @@ QUICK = (
 
 
 def query_adapter(requests: list[dict[str, Any]]) -> list[Answer]:
+    """Send test vector requests to the drafter's conformance adapter, and return its responses."""
     lines = "".join(json.dumps({"id": 1, **request}) + "\n" for request in requests)
     done = subprocess.run(command("door.mjs"), input=lines.encode(), capture_output=True, check=True)
     return [read_answer(line, 1) for line in done.stdout.splitlines(keepends=True)]
@@ -87,7 +88,7 @@ def applies(case: Case) -> bool:
 )
 def test_the_vectors_that_concern_a_drafter(max_length: int, min_count: int) -> None:
     every = [each for name in vectors.files() for each in vectors.load(name)]
-    selected = [each for each in every if each["request"].get("function") in (None, *FUNCTIONS)]
+    selected = [each for each in every if each["request"].get("function") in (None, *DRAFTER_FUNCTIONS)]
     selected = [each for each in selected if len(str(each["request"])) <= max_length]
     answered = zip(selected, query_adapter([each["request"] for each in selected]), strict=True)
     supported = [(each, found) for each, found in answered if found.unsupported is None]
@@ -95,10 +96,10 @@ def test_the_vectors_that_concern_a_drafter(max_length: int, min_count: int) -> 
     assert len(supported) >= min_count
 
 
-@pytest.mark.parametrize("names", [QUICK, pytest.param((), marks=pytest.mark.slow)], ids=["some", "all"])
+@pytest.mark.parametrize("names", [QUICK_CASE_IDS, pytest.param((), marks=pytest.mark.slow)], ids=["some", "all"])
 def test_the_live_cases_of_a_drafter(names: tuple[str, ...]) -> None:
     cases = [case for case in cases_of(Role.DRAFTER, *names) if applies(case)]
-    with ExecDoor(command("door.mjs")) as adapter:
+    with SubprocessAdapter(command("door.mjs")) as adapter:
         results = Runner(adapter, Options(seed=1, jobs=8, patience=3.0)).run(cases)
     assert len(results) == len(cases) >= max(len(names), 1)
     assert {result.case.id: result.outcome for result in results if result.outcome.verdict is not Verdict.PASS} == {}

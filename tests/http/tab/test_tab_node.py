@@ -59,6 +59,7 @@ def run_to_first_draft(tab: Tab, channel: int, prompt: tuple[int, ...]) -> list[
 
 
 def test_reconnect_backs_off_and_resets_after_a_stable_link(process: Process) -> None:
+    """Connects fail for a minute, then one succeeds and drops. Status reports ("tell" events) show each change."""
     tab = Tab(process)
     tab.do("break", "connect")
     tab.do("start")
@@ -102,7 +103,7 @@ def test_stop_sends_goodbye_and_restart_keeps_the_cache(process: Process) -> Non
         "state": "away",
         "sessions": 0,
         "steps": 0,
-        "read": 32,
+        "read": 32,  # prefilled tokens
         "stepMs": 0,
         "fault": None,
     }
@@ -211,25 +212,25 @@ def test_a_model_that_fails_costs_its_session_and_leaves_no_empty_slots_behind(p
 # ---------------------------------------------------------------- drafts and send timing
 
 
-def drafted_stream(process: Process, terms: Contract, count: int) -> list[int]:
+def drafted_stream(process: Process, session_contract: Contract, count: int) -> list[int]:
     """Return the stream that results from always accepting the top draft."""
     tab, stream = connected_tab(process), []
-    tab.send(2, attach(terms))
+    tab.send(2, attach(session_contract))
     while len(stream) < count:
         tab.do("wait", 3000)
         stream += tab.take_messages()[-1][1].tokens
-        tab.send(2, Advance(position=len(terms.prompt) + len(stream), ref=len(stream), tokens=()))
+        tab.send(2, Advance(position=len(session_contract.prompt) + len(stream), ref=len(stream), tokens=()))
     return stream
 
 
-def reference_stream(terms: Contract, parameters: Parameters, count: int) -> list[int]:
+def reference_stream(session_contract: Contract, parameters: Parameters, count: int) -> list[int]:
     """Return the stream with the draft model as the target."""
-    text, sampler = terms.prompt, models.sampler(terms.sampling, parameters.min_p or 0)
+    text, sampler = session_contract.prompt, models.sampler(session_contract.sampling, parameters.min_p or 0)
     adjuster = Adjuster(parameters, len(text), DRAFT.vocabulary)
     for _ in range(count):
         adjuster.begin(text)
         text += (sampler.choose(adjuster.row(DRAFT.row(context_of(text))), len(text)).token,)
-    return list(text[len(terms.prompt) :])
+    return list(text[len(session_contract.prompt) :])
 
 
 @pytest.mark.parametrize(
@@ -242,9 +243,9 @@ def reference_stream(terms: Contract, parameters: Parameters, count: int) -> lis
     ids=["bias", "repetition", "min-p"],
 )
 def test_drafts_follow_contract_parameters(process: Process, parameters: Parameters) -> None:
-    terms = contract(tuple(range(0, 3600, 2)), temperature=2.0, seed=5, parameters=encode_parameters(parameters))
-    expected = reference_stream(terms, parameters, 12)
-    assert drafted_stream(process, terms, 12) == expected != reference_stream(terms, Parameters(), 12)
+    session_contract = contract(tuple(range(0, 3600, 2)), temperature=2.0, seed=5, parameters=encode_parameters(parameters))
+    expected = reference_stream(session_contract, parameters, 12)
+    assert drafted_stream(process, session_contract, 12) == expected != reference_stream(session_contract, Parameters(), 12)
 
 
 class ReferenceDrafter:
@@ -288,9 +289,9 @@ def test_drafts_match_the_reference_each_round(process: Process, seed: int, monk
     rng = random.Random(seed)
     step, usual = rng.uniform(5, 40), rng.uniform(30, 300)
     tab, reference = connected_tab(process, step=step), ReferenceDrafter(step)
-    terms = contract(token_range(5), 200, temperature=rng.choice((0, 0.7, 1.5)), top_p=rng.choice((1, 0.9)), seed=seed)
-    sampler, text, trees = models.sampler(terms.sampling), terms.prompt, 0
-    message: Any = attach(terms, rng.choice((6, 24, 64)), rng.choice((2, 4, 12)), 1 if seed % 4 == 3 else 4)
+    session_contract = contract(token_range(5), 200, temperature=rng.choice((0, 0.7, 1.5)), top_p=rng.choice((1, 0.9)), seed=seed)
+    sampler, text, trees = models.sampler(session_contract.sampling), session_contract.prompt, 0
+    message: Any = attach(session_contract, rng.choice((6, 24, 64)), rng.choice((2, 4, 12)), 1 if seed % 4 == 3 else 4)
     for _ in range(60):
         gap = rng.random()  # in a round of whole steps, a step could end just when sending is due
         tab.do("freeze", gap)
