@@ -27,10 +27,10 @@ def machine() -> Machine | None:
     try:
         memory = psutil.virtual_memory()
         # On macOS and Windows, swap grows on demand, so its current free size is meaningless.
-        yielded = psutil.swap_memory().free if sys.platform == "linux" else memory.total - memory.available
+        swappable = psutil.swap_memory().free if sys.platform == "linux" else memory.total - memory.available
     except (OSError, KeyError):
         return None
-    return Machine(memory.available, yielded)
+    return Machine(memory.available, swappable)
 
 
 def taken() -> int:
@@ -43,11 +43,11 @@ def taken() -> int:
                 return psutil.Process().memory_full_info().uss
             except psutil.AccessDenied:  # macOS may deny this even for one's own process.
                 return psutil.Process().memory_info().rss
-        mine = psutil.Process().memory_info()
+        info = psutil.Process().memory_info()
     except (OSError, psutil.Error):
         return 0
     # On Windows `vms` is committed memory, including pages that were never touched.
-    return min(mine.rss, mine.vms) if sys.platform == "win32" else mine.rss - mine.shared
+    return min(info.rss, info.vms) if sys.platform == "win32" else info.rss - info.shared
 
 
 def trim_heap() -> None:
@@ -64,7 +64,7 @@ def writable() -> int:
     import psutil
 
     try:
-        mine = psutil.Process().memory_info()
+        info = psutil.Process().memory_info()
     except (OSError, psutil.Error):
         return 0
-    return getattr(mine, {"linux": "data", "win32": "vms"}.get(sys.platform, "rss"))
+    return getattr(info, {"linux": "data", "win32": "vms"}.get(sys.platform, "rss"))

@@ -8,7 +8,7 @@ import platform
 import sys
 
 _BY_ADDRESS = 6  # GET_MODULE_HANDLE_EX_FLAG_FROM_ADDRESS | GET_MODULE_HANDLE_EX_FLAG_UNCHANGED_REFCOUNT
-_ARM = (("dotprod", 16, 20), ("i8mm", 26, 13))  # bits of AT_HWCAP and AT_HWCAP2
+_ARM = (("dotprod", 16, 20), ("i8mm", 26, 13))  # (LLVM feature, getauxval key AT_HWCAP or AT_HWCAP2, bit)
 
 
 class _DlInfo(ctypes.Structure):

@@ -65,10 +65,10 @@ if sys.platform == "win32":
         if _kernel().GetConsoleMode(_handle(descriptor), ctypes.byref(mode)):
             _kernel().SetConsoleMode(_handle(descriptor), mode.value | ENABLE_VIRTUAL_TERMINAL_PROCESSING)
 
-    def cap_memory(most: int) -> bool:
-        """Limit this process's committed memory to ``most`` bytes with a job object. Return False on failure."""
+    def cap_memory(max_bytes: int) -> bool:
+        """Limit this process's committed memory to ``max_bytes`` bytes with a job object. Return False on failure."""
         job = ctypes.c_void_p(_kernel().CreateJobObjectW(None, None))
-        limits = JOB_LIMITS.pack(JOB_OBJECT_LIMIT_PROCESS_MEMORY, most)
+        limits = JOB_LIMITS.pack(JOB_OBJECT_LIMIT_PROCESS_MEMORY, max_bytes)
         return bool(
             _kernel().SetInformationJobObject(job, JOB_OBJECT_EXTENDED_LIMIT_INFORMATION, limits, len(limits))
             and _kernel().AssignProcessToJobObject(job, THIS_PROCESS)

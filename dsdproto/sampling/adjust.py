@@ -30,16 +30,16 @@ returns None if computing the full row would be just as cheap."""
 class Counts:
     """Occurrence counts of each token in a growing sequence.
 
-    :param prompt: number of leading tokens that :attr:`said` excludes.
-    :param window: number of latest tokens that :attr:`seen` covers; None for all.
+    :param prompt: length of the prompt, which the frequency and presence penalties ignore.
+    :param window: number of latest tokens that the repetition penalty covers; None for all.
     """
 
     def __init__(self, vocabulary_size: int, prompt: int, window: int | None) -> None:
         self.text: list[int] = []
         self.said = np.zeros(vocabulary_size, np.int32)
-        """occurrences after the prompt"""
+        """occurrences in the generated output, for the frequency and presence penalties"""
         self.seen = np.zeros(vocabulary_size, np.int32)
-        """occurrences in the window, prompt included"""
+        """occurrences in the window, prompt included, for the repetition penalty"""
         self.ever = np.zeros(vocabulary_size, np.bool_)
         """whether the token occurs anywhere in the sequence, even outside the window"""
         self._prompt, self._window = prompt, window
@@ -114,7 +114,7 @@ class Adjuster:
         if self.matcher is not None:
             self._stream = list(prefix[self._prompt :])
         if self._counts is not None:
-            self._counts.go(prefix)
+            self._counts.go(prefix)  # Bring the token counts up to date.
 
     def take(self, token: int) -> None:
         """Advance the adjuster by one token."""

@@ -1,7 +1,7 @@
-"""Receiving side (*taker*) of a KV cache transfer: download blocks, last first, and check digests (ST-3, ST-4, ST-7).
+"""Receiving side of a KV cache transfer: download blocks, last first, and check digests (ST-3, ST-4, ST-7).
 
-A :class:`KvReceiver` collects the blocks of one prefix. It requests them in batches, so that the sender (*holder*) can
-report the first digests quickly. Each batch is a :class:`FetchState` with its own channel.
+A :class:`KvReceiver` collects the blocks of one prefix. It requests them in batches, so that the sender can report the
+first digests quickly. Each batch is a :class:`FetchState` with its own channel.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from dsdproto.registry import DIGEST_BYTES, MAX_BLOCKS, ErrorCode
 from dsdproto.wire.messages import Fetch, Grant, Held, Part
 
 WINDOW = 4 << 20
-"""Flow control window: bytes that a holder may send beyond those already received."""
+"""Flow control window: bytes that a sender may send beyond those already received."""
 PORTION = 16 << 20
 """Approximate total bytes of the blocks in one FETCH."""
 ABSENT = bytes(DIGEST_BYTES)
-"""The all-zero digest, which marks a block that the holder does not have."""
+"""The all-zero digest, which marks a block that the sender does not have."""
 
 
 @dataclass(slots=True)
@@ -26,12 +26,13 @@ class FetchState:
     """State of the download for one FETCH."""
 
     names: tuple[bytes, ...]
+    """hashes that identify the requested blocks"""
     numbers: tuple[int, ...]
     """block indices, in the order of ``names``"""
     size: int
     """bytes per block"""
     until: int = field(default_factory=lambda: WINDOW)
-    """flow control limit: total bytes granted to the holder"""
+    """flow control limit: total bytes granted to the sender"""
     received: int = 0
     due: list[tuple[int, bytes]] | None = None
     """(index, digest) of the outstanding blocks, in arrival order; None until HELD arrives"""
@@ -43,7 +44,7 @@ class FetchState:
         return Fetch(names=b"".join(self.names), until=self.until)
 
     def held(self, message: Held) -> None:
-        """Record which blocks the holder has. Raises PeerError unless there is a digest for each name."""
+        """Record which blocks the sender has. Raises PeerError unless there is a digest for each name."""
         count = len(message.digests) // DIGEST_BYTES
         if count != len(self.names):
             raise PeerError(
@@ -115,7 +116,7 @@ class KvReceiver:
     _free_blocks: int = field(init=False)
     """number of blocks that may still be requested"""
     _stride: int = 1
-    """size of the next portion, as a multiple of the usual size"""
+    """size of the next batch, as a multiple of the usual size"""
 
     def __post_init__(self) -> None:
         self.again()
@@ -126,7 +127,7 @@ class KvReceiver:
         return min(self.most, len(self.names) - self.front)
 
     def next(self) -> FetchState | None:
-        """Return the next portion, last blocks first, or None if nothing is missing or the buffer is fully booked."""
+        """Return the next batch, last blocks first, or None if nothing is missing or the buffer is fully booked."""
         missing = [number for number in range(self.front, self._lowest_requested) if number not in self.blocks]
         count = min(self._stride * max(1, PORTION // self.size), MAX_BLOCKS, self._free_blocks)
         numbers = tuple(reversed(missing[max(0, len(missing) - count) :]))
@@ -137,20 +138,20 @@ class KvReceiver:
         return FetchState(tuple([self.names[number] for number in numbers]), numbers, self.size)
 
     def lacks(self, portion: FetchState) -> None:
-        """Handle a portion's HELD: blocks that the holder lacks free up buffer space for earlier ones.
+        """Handle a batch's HELD: blocks that the sender lacks free up buffer space for earlier ones.
 
-        A holder that shares only the start of the prefix has none of the last blocks. To reach its blocks quickly, each
-        empty portion doubles the size of the next.
+        A sender that shares only the start of the prefix has none of the last blocks. To reach its blocks quickly, each
+        empty batch doubles the size of the next.
         """
         self._free_blocks += len(portion.numbers) - len(portion.due or ())
         self._stride = 1 if portion.due else 2 * self._stride
 
     def again(self) -> None:
-        """Restart with another holder, which will be asked for all blocks not received yet."""
+        """Restart with another sender, which will be asked for all blocks not received yet."""
         self._lowest_requested, self._free_blocks, self._stride = len(self.names), self.most - len(self.blocks), 1
 
     def no_more(self) -> None:
-        """Release the buffer space reserved for missing blocks, because no holder is left."""
+        """Release the buffer space reserved for missing blocks, because no sender is left."""
         self.most = len(self.blocks)
 
     def meet(self, front: int) -> tuple[bytes, ...]:

@@ -1,8 +1,8 @@
-"""Sending side (*holder*) of a KV cache transfer: list the available blocks, then send them (SPEC.md, ST-4, ST-5).
+"""Sending side of a KV cache transfer: list the available blocks, then send them (SPEC.md, ST-4, ST-5).
 
-Digests are sent first, so that the receiver (*taker*) knows what to expect. The first blocks stay buffered. The others
-are exported from the model again when they are due. If one was evicted by then, the transfer ends, and the taker
-computes the rest. The taker controls the flow by granting bytes.
+Digests are sent first, so that the receiver knows what to expect. The first blocks stay buffered. The others
+are exported from the model again when they are due. If one was evicted by then, the transfer ends, and the receiver
+computes the rest. The receiver controls the flow by granting bytes.
 
 ::
 
@@ -30,7 +30,7 @@ AHEAD = 2
 MAX_BUFFERED_BYTES = 16 << 20
 """Maximum bytes of blocks that a transfer buffers between computing their digests and sending them."""
 IDLE = 10.0
-"""Seconds without a message from the taker after which a transfer ends."""
+"""Seconds without a message from the receiver after which a transfer ends."""
 
 
 @dataclass(slots=True)
@@ -38,10 +38,11 @@ class Transfer:
     """State of the upload for one FETCH."""
 
     names: tuple[bytes, ...]
+    """hashes that identify the requested blocks"""
     until: int
-    """flow control limit: total bytes that the taker has granted"""
+    """flow control limit: total bytes that the receiver has granted"""
     heard: float
-    """time of the taker's last message"""
+    """time of the receiver's last message"""
     digests: list[bytes] = field(default_factory=list)
     """digests computed so far, in the order of ``names``"""
     sent: int = 0
@@ -141,5 +142,5 @@ class KvSender:
         return None
 
     def late(self, now: float) -> list[Key]:
-        """Return the transfers that have nothing left to export and whose taker has timed out."""
+        """Return the transfers that have nothing left to export and whose receiver has timed out."""
         return [key for key, each in self.transfers.items() if now >= each.heard + IDLE and each.wanted() is None]

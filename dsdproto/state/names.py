@@ -1,6 +1,7 @@
 """Content-addressed names for KV cache blocks (SPEC.md, clauses ST-14 and ST-15).
 
-Verifiers derive the same name if they have the same token prefix, numeric profile, layout and scope.
+Each block is identified by a SHA-256 hash that is chained from the previous block's. Verifiers derive the same hash if
+they have the same token prefix, numeric profile, layout and scope.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from dsdproto._images import ImageToken, with_placeholders
 from dsdproto.registry import STATE_BLOCK
 
 LABEL = b"dsdp-state-1"
+"""Domain separation prefix of the root hash."""
 TM1_LAYOUT = "layout=tm-1\n"
+"""KV layout of TM-1, the deterministic test model."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -85,15 +85,15 @@ def ensure_models(
     """
     from dsdpmodels._memory_check import check_memory, estimate_from_headers
 
-    loaded, shared, whole = [], False, Role.VERIFIER in roles or Role.STAGE in roles
+    estimates, shares_tensors, needs_target_weights = [], False, Role.VERIFIER in roles or Role.STAGE in roles
     if Role.DRAFTER in roles and draft_model is not None:
         files = ensure_model(draft_model, compute=compute, option="--draft-model")
-        loaded.append(estimate_from_headers(files, draft_model, "--draft-model", compute))
-        shared = files.kind == "draft"  # This kind shares tensors with its target.
-        whole = whole or shared
-    if model is not None and layers is not None and not shared:
+        estimates.append(estimate_from_headers(files, draft_model, "--draft-model", compute))
+        shares_tensors = files.kind == "draft"  # This kind shares tensors with its target.
+        needs_target_weights = needs_target_weights or shares_tensors
+    if model is not None and layers is not None and not shares_tensors:
         ensure_layers(model, layers, compute)
-    elif model is not None and (whole or Role.DRAFTER in roles):
-        files = ensure_model(model, text_only=not whole, compute=compute, in_part=layers is not None)
-        loaded += [estimate_from_headers(files, model, compute=compute)] if whole and layers is None else []
-    check_memory(loaded, say)
+    elif model is not None and (needs_target_weights or Role.DRAFTER in roles):
+        files = ensure_model(model, text_only=not needs_target_weights, compute=compute, in_part=layers is not None)
+        estimates += [estimate_from_headers(files, model, compute=compute)] if needs_target_weights and layers is None else []
+    check_memory(estimates, say)

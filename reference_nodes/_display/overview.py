@@ -1,8 +1,6 @@
 """Build the summary of ``dsdp status`` from status documents: health, and what each machine contributes. No I/O.
 
-A status document is the JSON that a node reports about itself, read through the tolerant :class:`StatusView`. Its
-``up`` section describes automatic placement by ``dsdp up``. For a model that is split across machines, ``group``
-describes the whole pipeline (``whole``: no layers are missing), and ``stage`` the layers held for another machine.
+Each node reports its status as JSON, which is read through the tolerant :class:`StatusView`.
 """
 
 from __future__ import annotations
@@ -50,9 +48,9 @@ class _Machine:
     linked: set[str] = field(default_factory=set)
 
     @property
-    def computes(self) -> list[str]:
+    def runnable_targets(self) -> list[str]:
         """Return the target models that this machine can run now, omitting a split model with missing layers."""
-        group = self.document["group"]
+        group = self.document["group"]  # the pipeline of a split model; "whole" if no layers are missing
         return [name for name in self.targets if name != group["model"].text or group["whole"]]
 
 
@@ -76,12 +74,13 @@ class Overview:
         self._documents = list({each["node"].text: each for each in views if each["node"].text}.values())
         self._machines = _machines(self._documents)
         leaders = {each.node for each in self._machines if "leader" in each.roles}
-        self._leads = bool(leaders)
-        self._serving = [each for each in self._machines if each.computes and leaders & {each.node, *each.linked}]
-        self.answering = sorted({name for each in self._serving for name in each.computes})
+        self._has_leader = bool(leaders)
+        self._serving = [each for each in self._machines if each.runnable_targets and leaders & {each.node, *each.linked}]
+        self.answering = sorted({name for each in self._serving for name in each.runnable_targets})
         """Names of the models that a leader can serve now."""
         unlimited = [each for each in self._documents if not is_limited(each)]
-        wanted = {each[part]["model"].text for each in unlimited for part in ("up", "group", "stage")}
+        # A model is expected if `dsdp up` places it, a pipeline runs it, or a stage holds layers for another machine.
+        wanted = {each[section]["model"].text for each in unlimited for section in ("up", "group", "stage")}
         self.down = sorted(wanted - {"", *self.answering})
         """Names of the models that should be available, but are not."""
         self.ready = bool(self.answering) and not self.down
@@ -176,7 +175,7 @@ class Overview:
             return [] if any(group["missing"] for group in groups) else [GETTING_READY]
         if managed := [each["up"] for each in self._documents if each["up"]["model"].text in self.down]:
             return [] if any(section["trouble"] for section in managed) else [RECOVERING]
-        if not self._leads:
+        if not self._has_leader:
             return [NO_LEADER]
         model = self.down[0] if self.down else "MODEL"
         what = model if self.down else "a model"
@@ -293,7 +292,7 @@ class Overview:
                 text = f"{other.name} makes responses on {verifier.name} an estimated {100 * (gain - 1):.0f} % faster."
                 yield _Contribution(gain, other.node, text)
             else:
-                spare = " It can serve other requests at the same time." if other.computes else ""
+                spare = " It can serve other requests at the same time." if other.runnable_targets else ""
                 text = f"{other.name} does not make responses on {verifier.name} faster.{spare}"
                 yield _Contribution(1.0, other.node, text)
 
@@ -305,7 +304,7 @@ class Overview:
         if not self.answering or not any(each["leader"] for each in self._documents):
             return ""
         voters = [each for each in self._machines if "voter" in each.roles]
-        copies = Counter(name for each in self._serving for name in set(each.computes))
+        copies = Counter(name for each in self._serving for name in set(each.runnable_targets))
         needs = {
             "three voters": len(voters) < QUORUM,
             "a second leader": sum("leader" in each.roles for each in voters) < 2,

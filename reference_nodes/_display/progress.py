@@ -36,7 +36,7 @@ class Progress:
         if not self._stream.isatty():
             if new or now - self._drawn >= LOG_SECONDS:
                 self._drawn = now
-                text = f"{stage} ..." if new else f"{stage}: {self._share(done, total)}"
+                text = f"{stage} ..." if new else f"{stage}: {self._format_progress(done, total)}"
                 echo(text, stream=self._stream)
             return
         if not new and done < total and now - self._drawn < REDRAW_SECONDS:
@@ -46,10 +46,10 @@ class Progress:
             write("\n", self._stream)
         filled = round(BAR * min(done / total, 1.0)) if total > 0 else 0
         bar = "#" * filled + "." * (BAR - filled)
-        write(f"\r{one_line(stage):<12} [{bar}] {self._share(done, total)}   ", self._stream)
+        write(f"\r{one_line(stage):<12} [{bar}] {self._format_progress(done, total)}   ", self._stream)
         self._open = True
 
-    def _share(self, done: int, total: int) -> str:
+    def _format_progress(self, done: int, total: int) -> str:
         share = min(done / total, 1.0) if total > 0 else 0.0
         count = f"{done / 1e6:.0f} of {total / 1e6:.0f} MB" if total > 10_000_000 else f"{done} of {total}{self._unit}"
         return f"{100 * share:3.0f} % {count}"

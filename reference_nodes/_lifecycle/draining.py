@@ -26,7 +26,7 @@ REQUESTED = -1
 def verifying(node: Node) -> int:
     """Return the number of sessions that this node verifies for remote leaders."""
     return sum(
-        key[0] != LOCAL_FAR and key not in machine.followers.all
+        key[0] != LOCAL_FAR and key not in machine.followers.all  # not from the local leader, and no standby or audit
         for machine in node.verifiers
         for key in machine.sessions
     )

@@ -66,6 +66,7 @@ STEPS = 16
 CLOCK_POLL_S = 5.0
 """Seconds between reads of the wall clock, which can jump at any time."""
 BROWSE_S = 2.0
+"""Seconds to discover nodes with multicast DNS."""
 MAX_DISCOVERED = 256
 """Maximum announced addresses to ask, since anybody can announce one (clause SEC-2)."""
 MIN_CERTIFICATE_AGE = timedelta(days=1)

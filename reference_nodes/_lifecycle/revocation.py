@@ -1,7 +1,7 @@
 """Applies the machine's trust store to a running node: exchanges lists, and closes links to revoked peers (J-13).
 
-The trust store holds the revocation lists that the cluster's certificate authority has signed. An edition is one
-numbered version of the list, and its entries name the revoked nodes and fleets.
+The trust store holds the revocation lists that the cluster's certificate authority has signed. Each list has a
+version number, and names the revoked nodes and fleets.
 """
 
 from __future__ import annotations
@@ -44,12 +44,13 @@ class Revocation:
         self._store.refresh()
         self._enforced = self._store.entries
         self._sent: dict[int, tuple[Revoked, ...]] = {}
-        """the list editions already sent, by link number"""
+        """the list versions already sent, by link number"""
         self._received: dict[bytes, Revoked] = {}
         """by linked peer: the last list from it that was in force here"""
 
     def refusal(self, node_id: bytes) -> str:
         """Return why a node may not have a link, or an empty string."""
+        # Check the certificates of that node's links that have not come up yet.
         new = [link for link in self._node.peers.open_links() if link.peer_id == node_id and not link.lived]
         revoked = any(link.certificate and self._store.is_revoked(link.certificate) for link in new)
         return f"it {REVOKED_TEXT}" if revoked or node_id in self._store.entries else ""
@@ -87,10 +88,10 @@ class Revocation:
 
     def take(self, message: m.Revoked, sender: bytes | None = None) -> None:
         """Handle a list from a peer."""
-        edition = from_message(message)
-        self._store.add(edition)
-        if sender is not None and edition in self._store.editions:
-            self._received[sender] = edition
+        revocation_list = from_message(message)
+        self._store.add(revocation_list)
+        if sender is not None and revocation_list in self._store.editions:
+            self._received[sender] = revocation_list
         self.enforce()
 
     def _is_revoked(self) -> bool:
@@ -114,12 +115,12 @@ class Revocation:
     def _send_lists(self) -> None:
         links, editions = self._node.links_to(), self._store.editions
         for link in links:
-            for edition in editions:
-                if edition not in self._sent.get(link.number, ()):
-                    link.send(0, to_message(edition))
+            for revocation_list in editions:
+                if revocation_list not in self._sent.get(link.number, ()):
+                    link.send(0, to_message(revocation_list))
         self._sent = {link.number: editions for link in links}
         linked = {link.peer_id for link in links}
-        self._received = {peer: edition for peer, edition in self._received.items() if peer in linked}
+        self._received = {peer: revocation_list for peer, revocation_list in self._received.items() if peer in linked}
 
     def _log(self, added: frozenset[bytes], closed: list[Link]) -> None:
         known = dict(self._node.peers.names)

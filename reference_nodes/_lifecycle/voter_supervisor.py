@@ -33,13 +33,13 @@ class VoterSupervisor:
         assert directory is not None
         self._directory = directory
         self._node = node
-        self._say = say
+        self._report = say
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         """Raises JournalError at startup if the journal is in use or, except under ``dsdp up``, unusable."""
         node = self._node
         error: Exception | None = await self._start()
-        tolerated = node.config.upkept or disk_is_full(self._directory)
+        tolerated = node.config.upkept or disk_is_full(self._directory)  # run by `dsdp up`, or out of space
         if error is not None and (isinstance(error, JournalBusy) or not tolerated):
             raise error
         if error is not None:
@@ -71,7 +71,7 @@ class VoterSupervisor:
         await node.host.wait_for_writes()
         await trio.to_thread.run_sync(self.close)
         try:
-            node.votes = await trio.to_thread.run_sync(restore_votes, node.config, detached, self._say)
+            node.votes = await trio.to_thread.run_sync(restore_votes, node.config, detached, self._report)
         except JournalError as error:
             return error
         node.host.supervise_journal(Role.VOTER, node.votes)
@@ -84,7 +84,7 @@ class VoterSupervisor:
         await self._node.host.call(_uninstall)
         problem = Problem(f"this node has stopped voting: {error}", "Its other roles continue.")
         self._node.problems[VOTER_STOPPED] = problem
-        await self._node.peers.tell_change()
+        await self._node.peers.tell_change()  # Wakes the task that logs new problems.
 
 
 class _StoppedVoter:

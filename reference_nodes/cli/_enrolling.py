@@ -1,7 +1,7 @@
 """Join a cluster automatically with the token in ``$DSDP_TOKEN``, for unattended machines.
 
-A *fleet* is a group of machines that join with one reusable token and get short-lived certificates. The *first machine*
-is the one that holds the cluster's certificate authority.
+A whole fleet of machines can join with one reusable token. They get short-lived certificates from the cluster's first
+machine, which holds the certificate authority.
 """
 
 from __future__ import annotations

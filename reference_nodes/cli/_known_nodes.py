@@ -31,22 +31,22 @@ async def with_known(
     """
     answers: dict[str, dict[str, Any]] = {}
 
-    async def ask(address: str, asking: trio.CancelScope) -> None:
+    async def query(address: str, queries: trio.CancelScope) -> None:
         with suppress(NodeError):
             document = await ask_status(address, identity, seconds=seconds)
             if node := StatusView(document)["node"].text:
                 answers.setdefault(node, {"asked_at": address, **document})
-                maps = [view for view in map(StatusView, answers.values()) if knows_cluster(view)]
-                if maps and all(_linked(each) <= answers.keys() for each in maps):
-                    asking.cancel()  # the other addresses are stale, or lead to the same nodes
+                cluster_views = [view for view in map(StatusView, answers.values()) if knows_cluster(view)]
+                if cluster_views and all(_linked(each) <= answers.keys() for each in cluster_views):
+                    queries.cancel()  # the other addresses are stale, or lead to the same nodes
 
-    async def ask_all() -> None:
-        async with trio.open_nursery() as asking:
+    async def query_all() -> None:
+        async with trio.open_nursery() as queries:
             for address in known_here(identity)[0]:
-                asking.start_soon(ask, address, asking.cancel_scope)
+                queries.start_soon(query, address, queries.cancel_scope)
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(ask_all)
+        nursery.start_soon(query_all)
         found = await announced()
     more = [each for node, each in answers.items() if all(other.get("node") != node for other in found)]
     return sorted(found + more, key=lambda each: str(each["asked_at"]))

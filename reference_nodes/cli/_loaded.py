@@ -87,15 +87,15 @@ async def loaded_here(args: argparse.Namespace) -> dict[str, set[str] | None]:
 
 def names_of(model: str) -> set[str]:
     """Return the names under which nodes may report a model that the user named, with its 4-bit version."""
-    whole = model.removesuffix(Q4)
-    names = {whole}
+    base_name = model.removesuffix(Q4)
+    names = {base_name}
     with suppress(ModelError, UnsupportedModel):
-        if manifest := find(whole):
+        if manifest := find(base_name):
             names.add(manifest.served_name)
             if manifest.path and not manifest.external:  # Deleting its files would break links to them.
                 target = manifest.path.resolve()
                 names |= {name for path, name in own_models().items() if Path(path).resolve() == target}
-    return {name + Q4 for name in names} | (names if model == whole else set())
+    return {name + Q4 for name in names} | (names if model == base_name else set())
 
 
 async def removal_risk(args: argparse.Namespace, models: Iterable[str]) -> str:

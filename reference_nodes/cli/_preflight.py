@@ -11,7 +11,7 @@ from pathlib import Path
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.files._hub.cache import ALIASES
 from dsdpmodels.files._store import stored
-from dsdpmodels.files.models_store import PULLABLE, Q4, meant
+from dsdpmodels.files.models_store import PULLABLE, Q4, meant as match_model_name
 from dsdpmodels.files.ollama_models import PREFIX, ollama_file
 from dsdpsystem._processes import quoted
 from reference_nodes._local.pid_file import Elsewhere, process_of
@@ -39,7 +39,7 @@ def reject_model_as_prompt(args: argparse.Namespace, prompt: str | None) -> None
 def _model_name(word: str) -> str | None:
     with suppress(ModelError, BackendError, OSError):
         known = [*PULLABLE, *ALIASES, *(model.name for model in stored())]
-        if meant(word.removesuffix(Q4), known) or (word.endswith(".gguf") and os.path.isfile(word)):
+        if match_model_name(word.removesuffix(Q4), known) or (word.endswith(".gguf") and os.path.isfile(word)):
             return word
         if ollama_file(word.removeprefix(PREFIX)).is_file():
             return PREFIX + word.removeprefix(PREFIX)

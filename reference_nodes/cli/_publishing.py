@@ -1,8 +1,6 @@
 """Change the revocation list while connected to the cluster, and report which machines confirmed the change.
 
-The list is signed by the cluster's certificate authority, and a peer confirms it by sending it back. The trust store's
-``editions`` are the signed lists in force, and its ``entries`` are the nodes and fleets that they revoke. A *fleet* is
-a group of machines that joined with one reusable token, which records a *seat* for each of them.
+The list is signed by the cluster's certificate authority, and a peer confirms it by sending it back.
 """
 
 from __future__ import annotations
@@ -71,9 +69,10 @@ def known_machines(cluster: Cluster) -> list[Member]:
     found = {member.node: member for member in members(cluster.directory)}
     store = cluster.trust_store
     store.refresh()
+    # A reusable fleet token records the machines that joined with it. Skip the fleets that are revoked.
     for token in fleet_tokens(cluster):
-        for seat in () if fleet_entry(token.id) in store.entries else token.seats(time.time()):
-            found.setdefault(seat.node_id, Member(seat.node_id, None, seat.name, seat.address, f"fleet {token.id}"))
+        for enrollment in () if fleet_entry(token.id) in store.entries else token.seats(time.time()):
+            found.setdefault(enrollment.node_id, Member(enrollment.node_id, None, enrollment.name, enrollment.address, f"fleet {token.id}"))
     own = local_identities(cluster.directory.parent, cluster.cluster_id)
     for identity in own if (cluster.directory / EPOCH_FILE).exists() else ():
         for text, addresses in load_known(identity.directory).nodes.items():
@@ -100,7 +99,7 @@ async def publish(args: argparse.Namespace, cluster: Cluster, change: Callable[[
         assert isinstance(revocation, Revocation)
         node.peers.take_roles(tuple(Role))  # A client would dial only leaders and voters.
         await trio.sleep(COLLECT_S if online else 0)
-        changed, signed = change(), store.editions
+        changed, signed = change(), store.editions  # the signed lists now in force
         revocation.enforce()
         names = {member.node: member.name for member in known_machines(cluster)}
         expected = names.keys() - own.keys()

@@ -49,25 +49,25 @@ class Shower:
 
     def __init__(self, vocabulary: Vocabulary, painter: Painter | None, stops: Sequence[str] = ()) -> None:
         self.text = ""
-        self._pieces = OutputDecoder(vocabulary.stream(), stops)
+        self._decoder = OutputDecoder(vocabulary.stream(), stops)
         self._painter = painter
 
     def __call__(self, tokens: tuple[int, ...], origins: bytes) -> None:
-        self._out(self._pieces.push(tokens, origins))
+        self._out(self._decoder.push(tokens, origins))
 
     @property
     def stopped(self) -> bool:
         """Whether a stop string has ended the text."""
-        return self._pieces.stopped
+        return self._decoder.stopped
 
     @property
     def tokens(self) -> int:
         """Number of tokens in the text, up to the end of the stop string."""
-        return self._pieces.tokens
+        return self._decoder.tokens
 
     def finish(self) -> None:
         """Flush text that was held back because a character was incomplete."""
-        self._out(self._pieces.finish())
+        self._out(self._decoder.finish())
 
     def _out(self, pieces: Sequence[Piece]) -> None:
         self.text += "".join(text for text, _ in pieces)

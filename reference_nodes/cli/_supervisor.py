@@ -59,7 +59,7 @@ async def start_http(node: Node, options: HttpOptions, listening: Callable[[Http
 
     async def attempt() -> HttpSide | None:
         try:
-            side: HttpSide = await node.nursery.start(serve_http, node, options)
+            server: HttpSide = await node.nursery.start(serve_http, node, options)
         except NodeError as error:
             if not (node.config.retries_listening and isinstance(error.__cause__, OSError)):
                 raise
@@ -68,9 +68,9 @@ async def start_http(node: Node, options: HttpOptions, listening: Callable[[Http
             node.problems[HTTP_PROBLEM] = Problem(error.text)
             return None
         if node.problems.pop(HTTP_PROBLEM, None):
-            log.warning("now serving HTTP at %s", side.address)
-        listening(side)
-        return side
+            log.warning("now serving HTTP at %s", server.address)
+        listening(server)
+        return server
 
     async def retry() -> None:
         for failures in count(1):
@@ -78,6 +78,6 @@ async def start_http(node: Node, options: HttpOptions, listening: Callable[[Http
             if await attempt():
                 return
 
-    if (side := await attempt()) is None:
+    if (server := await attempt()) is None:
         node.nursery.start_soon(retry)
-    return side
+    return server

@@ -9,7 +9,7 @@ import trio
 
 from dsdpmodels.embedding import find_model, stored_models
 from dsdpmodels.files._names import spellings
-from dsdpmodels.files.models_store import meant
+from dsdpmodels.files.models_store import meant as match_model_name
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Hello
 from reference_nodes._local.terminal_output import plain
@@ -39,7 +39,7 @@ async def unload_model(args: argparse.Namespace) -> bool:
         if hello is None:
             raise NodeError("nothing was stopped: this machine's node did not respond.", ADVICE)
         names |= {offer.name for peer in peers for offer in peer.hello.models if spellings(offer.name, names)}
-        if name := meant(args.model, expiries(node)) or min(names & expiries(node).keys(), default=None):
+        if name := match_model_name(args.model, expiries(node)) or min(names & expiries(node).keys(), default=None):
             unloaded = await unload(node, name)
         elif model := next(filter(None, (find_model(each, stored_models()) for each in sorted(names))), None):
             name = model.name

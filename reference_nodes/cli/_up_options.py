@@ -40,6 +40,7 @@ DISCOVERY_OPTIONS = ("peer", "interface", "no-mdns")
 RENAMED = {"read-prompts": "assist-prefill"}
 """Maps old option names to current ones. Files, ``--forget`` and readers of ``--json`` may still use the old."""
 HIDDEN = "(hidden)"
+"""Displayed in place of an API key."""
 
 Check = Callable[[argparse.Namespace], object]
 """A validator without side effects, which raises DsdpError for invalid options."""
@@ -47,9 +48,6 @@ Check = Callable[[argparse.Namespace], object]
 
 class Options:
     """The options of one start. The constructor merges the saved options into ``args`` and adds three fields to it.
-
-    ``typed`` holds the argparse dests that were on the command line. ``kept`` holds the options file's path and
-    contents, as ``--json`` shows them. ``new_options`` says whether any option but the model differs from the file.
 
     Raises :class:`UsageError`, and what ``check`` raises.
     """
@@ -64,8 +62,8 @@ class Options:
         self._cluster, self._node_running = _cluster_of(self._directory), _is_running(self._directory)
         self._committed = False
         """whether the start succeeded, or the running node received the options"""
-        args.typed = _typed(args)
-        self._typed = {
+        args.typed = _command_line_dests(args)
+        self._from_command_line = {
             key: self._apply(key, getattr(args, action.dest), Path())
             for key, action in self._actions.items()
             if action.dest in args.typed
@@ -73,26 +71,27 @@ class Options:
         self._forget_all = "all" in args.forget
         """whether ``--forget all`` discards every saved option"""
         found = {} if self._forget_all else self._saved()
-        args.new_options = any(found.get(key) != value for key, value in self._typed.items() if key != "model")
+        # Record whether any option but the model differs from the file.
+        args.new_options = any(found.get(key) != value for key, value in self._from_command_line.items() if key != "model")
         self._dropped = [self._to_forget(name, found) for name in args.forget if name != "all"]
-        self._dropped += [one for pair in CONFLICTS for one, other in (pair, pair[::-1]) if other in self._typed]
+        self._dropped += [one for pair in CONFLICTS for one, other in (pair, pair[::-1]) if other in self._from_command_line]
         if args.token is not None and self._cluster not in (None, JoinToken.parse(args.token).cluster):
             self._dropped += CLUSTER_OPTIONS
         self._inherited = {
             key: self._apply(key, self._parsed(key, value), self._directory)
             for key, value in found.items()
-            if key not in self._typed and key not in self._dropped
+            if key not in self._from_command_line and key not in self._dropped
         }
         """the saved options that still apply: neither overridden nor dropped"""
         self._check(check)
-        shown = self._shown(self._inherited | self._typed)
+        shown = self._shown(self._inherited | self._from_command_line)
         shown |= {old: shown[new] for old, new in RENAMED.items() if new in shown}
-        args.kept = {"file": str(self._path), "options": shown}
+        args.kept = {"file": str(self._path), "options": shown}  # the saved options, as `--json` shows them
 
     @contextmanager
     def tried(self) -> Iterator[None]:
         """Wrap the node's start. Print the saved options, and point to any that may have caused a failure."""
-        if words := self._words(self._inherited):
+        if words := self._format_options(self._inherited):
             self._print_row("saved options", f"{words}\n{'':14}in {self._path}; undo with --forget NAME")
         try:
             yield
@@ -103,17 +102,17 @@ class Options:
             raise
         finally:
             if not self._committed and self._args.token is not None and _cluster_of(self._directory) != self._cluster:
-                discovery = {key: value for key, value in self._typed.items() if key in DISCOVERY_OPTIONS}
+                discovery = {key: value for key, value in self._from_command_line.items() if key in DISCOVERY_OPTIONS}
                 self._save(discovery)
-                if rest := self._words({key: value for key, value in self._typed.items() if key not in discovery}):
+                if rest := self._format_options({key: value for key, value in self._from_command_line.items() if key not in discovery}):
                     say(f"note: options not saved, because the start failed: {rest}")
 
     def commit(self) -> None:
         """Save the command-line options, once the start has succeeded or the running node has received them."""
         self._committed = True
         # A running node saves the model itself. Its next start would take another writer's value for a user's edit.
-        self._save({key: value for key, value in self._typed.items() if key != "model" or not self._node_running})
-        if self._node_running and (self._args.forget or self._typed.keys() - {"model"}):
+        self._save({key: value for key, value in self._from_command_line.items() if key != "model" or not self._node_running})
+        if self._node_running and (self._args.forget or self._from_command_line.keys() - {"model"}):
             say("note: the running node applies only --model; other changes take effect at its next start")
 
     # ------------------------------------------------------------ from the file
@@ -187,16 +186,16 @@ class Options:
 
     # ------------------------------------------------------------ to the file
 
-    def _save(self, typed: Mapping[str, Any]) -> None:
+    def _save(self, options: Mapping[str, Any]) -> None:
         """Write only this start's changes, because a running node or the user may have edited the rest meanwhile."""
         moved = self._cluster != _cluster_of(self._directory)  # The old file was archived with the old identity.
-        changes = {**dict.fromkeys(self._dropped), **(self._inherited if moved else {}), **typed}
+        changes = {**dict.fromkeys(self._dropped), **(self._inherited if moved else {}), **options}
         changes |= {old: None for old, new in RENAMED.items() if new in changes}
         try:
             before = {} if self._forget_all else read_options(self._directory)
             if self._forget_all or any(before.get(key) != value for key, value in changes.items()):
                 change_options(self._directory, changes, anew=self._forget_all)
-                self._print_row("now saved", self._words(self._saved()) or "none")
+                self._print_row("now saved", self._format_options(self._saved()) or "none")
         except (UsageError, OSError, ValueError) as error:
             self._args.kept = None
             say(f"note: could not save the options for the next start: {error}")
@@ -210,7 +209,7 @@ class Options:
             if values.get(key, False) is not False
         }
 
-    def _words(self, values: Mapping[str, Any]) -> str:
+    def _format_options(self, values: Mapping[str, Any]) -> str:
         """Format options as they would appear on the command line."""
         return " ".join(
             f"--{key}" if each is True else f"--{key} {each if each is HIDDEN else quoted(str(each))}"
@@ -232,7 +231,7 @@ def savable_options(parser: argparse.ArgumentParser) -> dict[str, argparse.Actio
     }
 
 
-def _typed(args: argparse.Namespace) -> frozenset[str]:
+def _command_line_dests(args: argparse.Namespace) -> frozenset[str]:
     """Return the argparse dests that were on the command line, even if given their default values."""
     dests = [action.dest for action in args.parser._actions if action.dest != "help"]
     words = getattr(args, "command_line", ["up"])  # Missing if another program called the parser itself.

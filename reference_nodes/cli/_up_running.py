@@ -46,6 +46,7 @@ class NotChanged(NodeError):
 async def talk_to_node(args: argparse.Namespace, settings: UpSettings, directory: Path) -> None:
     """Return once a requested model is available. Raises :class:`NotChanged`, ModelError, BackendError."""
     identity = read_identity(directory)
+    # Switch models only if --model was on the command line, not merely saved.
     source = await _request(settings, directory, identity.roles is not None) if "model" in args.typed else None
     config, _ = await client_config(args, asking_identity(identity))
     async with open_node(replace(config, roles=identity.asking_roles)) as node:
@@ -72,6 +73,7 @@ async def _request(settings: UpSettings, directory: Path, limited: bool) -> Sour
     """Request a model through a file that the node deletes on acceptance. Return the model's name and location."""
     if limited:
         raise NotChanged(f"{LIMITED_ROLES_ERROR}.")
+    # If this machine always holds the cluster's model, also check that it can run the new one.
     compute = settings.compute if load_state(directory).keeps else None
     source = await trio.to_thread.run_sync(identify, settings.model or "", compute, abandon_on_cancel=True)
     write_request(directory, source.location)
@@ -98,6 +100,7 @@ async def _wait_for(node: Node, node_id: bytes, source: Source) -> None:
     """Wait until the cluster serves ``source``. Raises :class:`NotChanged` if the node rejects it or is unreachable."""
     began = last_seen = trio.current_time()
     activity = ""
+    # Print a progress line periodically while waiting.
     with still(f"waiting for {source.name}", lambda text: say_in_silence(f"{text}: {activity}" if activity else text)):
         while trio.current_time() < last_seen + LINK_TIMEOUT_S:
             await trio.sleep(POLL_INTERVAL_S)

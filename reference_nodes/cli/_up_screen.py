@@ -29,8 +29,8 @@ LABEL_WIDTH = 14
 
 def stop_hint(args: argparse.Namespace) -> str:
     """Say how to stop this node, and how to start the same one again."""
-    named = "" if args.name == DEFAULT_NAME else f" --name {args.name}"
-    return f"Press Ctrl-C to stop. Run `dsdp up{named}` to start again."
+    name_option = "" if args.name == DEFAULT_NAME else f" --name {args.name}"
+    return f"Press Ctrl-C to stop. Run `dsdp up{name_option}` to start again."
 
 
 def print_row(label: str, text: str) -> None:
@@ -46,8 +46,8 @@ def print_row(label: str, text: str) -> None:
 
 def print_ready(
     node: Node,
-    side: HttpSide | None,
-    part: RoleAssignment,
+    server: HttpSide | None,
+    assignment: RoleAssignment,
     membership: Membership,
     args: argparse.Namespace,
     advice: Advice | None,
@@ -56,38 +56,38 @@ def print_ready(
 ) -> None:
     """Print the start screen, or the ``ready`` event. With the join token, it should fit 80 by 24.
 
-    :param side: the running HTTP server, if any.
+    :param server: the running HTTP server, if any.
     :param membership: its ``cluster`` is set only if this machine holds the certificate authority.
     :param advice: what the model is good for, and a larger model to suggest.
     :param rows: additional rows, by label.
     """
-    names = role_names(part.roles)
-    page = side and (side.address if args.unattended else side.page)
-    where = announced_hosts(node.config)
+    names = role_names(assignment.roles)
+    ui_url = server and (server.address if args.unattended else server.page)
+    hosts = announced_hosts(node.config)
     better = advice and advice.better
-    named = "" if args.name == DEFAULT_NAME else f" --name {args.name}"
-    command = f"dsdp up{named} --model {better.name}" if better else None
+    name_option = "" if args.name == DEFAULT_NAME else f" --name {args.name}"
+    command = f"dsdp up{name_option} --model {better.name}" if better else None
     if warning := determinism_warning(node):
         rows = rows | {"promise": warning}
     if args.json:
-        more = {} if side is None else {"page": page}
+        more = {} if server is None else {"page": ui_url}
         more |= {} if advice is None else {"expect": advice.expect, "better": command}
         more |= {} if guest_url is None else {"phone": guest_url}
         json_ready(
             node,
-            side,
+            server,
             cluster=node.hello.cluster.hex(),
             roles=names,
-            model=part.model,
-            draft_model=part.draft_model,
-            why=part.why,
+            model=assignment.model,
+            draft_model=assignment.draft_model,
+            why=assignment.why,
             advertised=list(node.config.advertised),
-            kept=args.kept,
+            kept=args.kept,  # the saved options
             **more,
             **rows,
         )
         return
-    print_update(part, False)
+    print_update(assignment, False)
     engine, _, why = rows.get("engine", "").partition(": ")
     if engine == OWN:
         rows = rows | {"engine": f"built-in: {why}" if "gpu" in rows else "built-in, on the CPU"}
@@ -102,24 +102,24 @@ def print_ready(
     ports = f"port {node.port}"
     if membership.cluster and not node.config.advertised and not args.unattended and node.port:
         ports += f"; {node.port + 1} and {node.port + 2} for joining"
-    print_row("listening", f"{', '.join(where)}, {ports}")
+    print_row("listening", f"{', '.join(hosts)}, {ports}")
     if membership.cluster and node.config.advertised:
         print_row("advertised", ", ".join(node.config.advertised))
-    if side is not None:
-        print_row("web UI", f"{page}")
-        print_row("API", side.api)
+    if server is not None:
+        print_row("web UI", f"{ui_url}")
+        print_row("API", server.api)
     if guest_url is not None:
         home = "" if args.home is None else f" --home {quoted(str(args.home))}"
-        hint = f"to show a QR code, run: dsdp qr{named}{home}"
+        hint = f"to show a QR code, run: dsdp qr{name_option}{home}"
         if sys.stdout.isatty():
             print_row("phone", hint)
         else:
             print_row("phone", guest_url)
             print_row("", hint)
-    if all(map(is_loopback, where)):
+    if all(map(is_loopback, hosts)):
         say("note: listening on loopback only, so other machines cannot connect")
-    for vpn, used in unused_vpns(where) if membership.cluster and not args.interface else ():
-        print_vpn_hint(vpn, f"dsdp up{named}" + "".join(f" --interface {quoted(item.name)}" for item in (vpn, *used)))
+    for vpn, used in unused_vpns(hosts) if membership.cluster and not args.interface else ():
+        print_vpn_hint(vpn, f"dsdp up{name_option}" + "".join(f" --interface {quoted(item.name)}" for item in (vpn, *used)))
     if membership.cluster is None or args.unattended:
         echo(stop_hint(args))
 

@@ -1,7 +1,6 @@
 """Start ``dsdp up``: create or join the cluster, choose this machine's roles, and run the node.
 
-A :class:`Membership` is this machine's membership in the cluster. Its ``cluster`` is set only on the *first* machine,
-which holds the certificate authority. The :class:`Controller` assigns this machine's roles and models.
+The first machine, which holds the certificate authority, also issues the join tokens.
 """
 
 from __future__ import annotations
@@ -85,13 +84,13 @@ def settings_of(args: argparse.Namespace) -> UpSettings:
         model=args.model and absolute_name(args.model),
         draft_model=args.draft_model and absolute_name(args.draft_model),
         roles=args.roles,
-        read_prompts=getattr(args, "read_prompts", False),
+        read_prompts=getattr(args, "read_prompts", False),  # --assist-prefill
         compute=compute_of(args),
-        typed=args.typed,
+        typed=args.typed,  # the options that were on the command line
         joining=args.token is not None and not _is_member(directory, JoinToken.parse(args.token)),
         new_options=getattr(args, "new_options", False),
         recovering=is_damaged(directory),
-        first=cluster_dir(home_of(args)).exists(),
+        first=cluster_dir(home_of(args)).exists(),  # whether this machine holds the certificate authority
         primary=args.name == DEFAULT_NAME,
         share_weights=getattr(args, "share_weights", "auto"),
     )
@@ -119,17 +118,17 @@ async def _up(
     on_started: Callable[[], None] | None,
 ) -> int:
     """Enter the cluster, choose roles and serve. Return the exit code. ``on_started`` is None after a crash."""
-    place = await enter(home_of(args), args.name, args.token)
-    for note in place.notes:
+    member = await enter(home_of(args), args.name, args.token)
+    for note in member.notes:
         say(note)
-    if place.how != "known":
-        say(f"{'created' if place.how == 'founded' else place.how} cluster {place.identity.cluster_id.hex()[:8]}")
-    save_consent(place.identity.directory, settings, load_state(place.identity.directory))
-    if args.advertise and place.cluster is None:
+    if member.how != "known":
+        say(f"{'created' if member.how == 'founded' else member.how} cluster {member.identity.cluster_id.hex()[:8]}")
+    save_consent(member.identity.directory, settings, load_state(member.identity.directory))
+    if args.advertise and member.cluster is None:
         say("note: --advertise has no effect here: only the first machine creates join tokens")
-    settings = replace(settings, first=place.cluster is not None, primary=settings.primary or place.how == "founded")
-    if (certified := place.identity.roles) is not None:
-        check_roles(place.identity.certificate, (*(args.roles or ()), *([Role.CLIENT] if "http" in args.typed else ())))
+    settings = replace(settings, first=member.cluster is not None, primary=settings.primary or member.how == "founded")
+    if (certified := member.identity.roles) is not None:
+        check_roles(member.identity.certificate, (*(args.roles or ()), *([Role.CLIENT] if "http" in args.typed else ())))
         settings = replace(
             settings, roles=args.roles or tuple(sorted(certified - {Role.CLIENT, Role.STAGE})), limited=True
         )
@@ -138,7 +137,7 @@ async def _up(
                 "this machine's certificate only allows a pipeline stage: run `dsdp serve --model MODEL --layers auto`"
             )
         http = http if Role.CLIENT in certified else None
-    running, page, guest_urls = False, None, GuestUrls(place.identity.directory, args.json)
+    running, ui_url, guest_urls = False, None, GuestUrls(member.identity.directory, args.json)
     if http is not None and not args.unattended:
         http = guest_urls.attach(http)
 
@@ -146,11 +145,11 @@ async def _up(
     rows: dict[str, str] = {}
 
     def ready(node: Node, server: HttpSide | None) -> None:
-        nonlocal running, page
-        running, page = True, None if server is None else server.page
+        nonlocal running, ui_url
+        running, ui_url = True, None if server is None else server.page
         if on_started is not None:
             on_started()
-        print_ready(node, server, assignment, place, args, advice, rows, guest_urls.first)
+        print_ready(node, server, assignment, member, args, advice, rows, guest_urls.first)
 
     async def opened(node: Node) -> None:
         sharing.attach(node, controller.state)
@@ -160,11 +159,11 @@ async def _up(
         """Run the background tasks that last as long as the node."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(controller.run)
-            nursery.start_soon(maintain_addresses, node, place.identity.directory, args.peer, args.interface)
-            if place.cluster is not None:
-                nursery.start_soon(suggest_backup, place.cluster, node)
-            if place.cluster is not None and not args.unattended:
-                nursery.start_soon(issue_join_tokens, place, args, node, page)
+            nursery.start_soon(maintain_addresses, node, member.identity.directory, args.peer, args.interface)
+            if member.cluster is not None:
+                nursery.start_soon(suggest_backup, member.cluster, node)
+            if member.cluster is not None and not args.unattended:
+                nursery.start_soon(issue_join_tokens, member, args, node, ui_url)
 
     async def run_node() -> int:
         nonlocal advice, rows
@@ -192,9 +191,9 @@ async def _up(
 
     try:
         with still("choosing this machine's roles", say_in_silence):
-            network = await _network(args, place, settings)
-            controller = Controller(place.identity, settings, partial(print_update, as_json=args.json))
-            preparation = Preparation(settings, place.identity, network.peers, _present(network.interfaces))
+            network = await _network(args, member, settings)
+            controller = Controller(member.identity, settings, partial(print_update, as_json=args.json))
+            preparation = Preparation(settings, member.identity, network.peers, _present(network.interfaces))
             assignment = await controller.prepare(preparation.run)
         if args.audit and Role.LEADER not in assignment.roles:
             say("note: --audit has no effect here: pass it on the leader's machine")
@@ -207,7 +206,7 @@ async def _up(
             del cause  # Its traceback would keep a partly loaded model in memory.
         return await run_node()
     except Exception:
-        if place.how == "joined" and not running:
+        if member.how == "joined" and not running:
             say("this machine has joined; after fixing the error, run `dsdp up` without the token")
         raise
     finally:
@@ -219,7 +218,7 @@ def _present(interfaces: tuple[str, ...] | None) -> tuple[str, ...] | None:
     return tuple(name for name in interfaces or () if present_interfaces([name])) or None
 
 
-async def _network(args: argparse.Namespace, place: Membership, settings: UpSettings) -> NodeConfig:
+async def _network(args: argparse.Namespace, membership: Membership, settings: UpSettings) -> NodeConfig:
     """Return the node's configuration, before roles and models are assigned."""
     args.host = None
     hosts, interfaces = serving_places(args)
@@ -228,13 +227,13 @@ async def _network(args: argparse.Namespace, place: Membership, settings: UpSett
         say(f"note: {missing} has no address yet; the node will listen once it has one")
     if fault := "" if args.no_mdns or not present else await multicast_fault(present):
         say(f"note: {fault} Other nodes reach this one with --peer.")
-    saved = load_state(place.identity.directory)
-    if (reached := tuple(dict.fromkeys((*place.peers, *saved.peers)))) != saved.peers:
+    saved = load_state(membership.identity.directory)
+    if (reached := tuple(dict.fromkeys((*membership.peers, *saved.peers)))) != saved.peers:
         with suppress(OSError):  # Even if this start fails, the next should find them.
-            save_state(place.identity.directory, replace(saved, peers=reached))
+            save_state(membership.identity.directory, replace(saved, peers=reached))
     return NodeConfig(
-        roles=place.identity.asking_roles,
-        identity=place.identity,
+        roles=membership.identity.asking_roles,
+        identity=membership.identity,
         name=args.name,
         compute=compute_of(args),
         host=hosts[0] if hosts else None,
@@ -244,7 +243,7 @@ async def _network(args: argparse.Namespace, place: Membership, settings: UpSett
         peers=tuple(dict.fromkeys((*args.peer, *reached))),
         interfaces=None if args.no_mdns or fault else interfaces,
         leader=LeaderConfig(audit=args.audit),
-        upkept=True,
+        upkept=True,  # The controller manages this node's roles and models.
         shares_weights=settings.share_weights != "off",
         retries_listening=(saved.part is not None or settings.recovering) and not settings.new_options,
         advertised=advertised(args.advertise, args.port),

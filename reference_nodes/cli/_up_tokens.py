@@ -1,6 +1,6 @@
 """Print the join tokens of ``dsdp up``, and each machine that joins.
 
-This runs only on the machine that holds the certificate authority, which is ``place.cluster``.
+This runs only on the machine that holds the certificate authority.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from reference_nodes.trust import Cluster
 
 
-async def issue_join_tokens(place: Membership, args: argparse.Namespace, node: Node, page: str | None = None) -> None:
-    """Issue join tokens until cancelled. ``page`` is the web UI's URL, repeated below each later token."""
+async def issue_join_tokens(membership: Membership, args: argparse.Namespace, node: Node, ui_url: str | None = None) -> None:
+    """Issue join tokens until cancelled. ``ui_url`` is the web UI's URL, repeated below each later token."""
     from dsdproto.identity import node_id_text
     from dsdpsystem._install import install_elsewhere
     from reference_nodes.control._join_tokens import follow_node, keep_inviting
@@ -33,7 +33,7 @@ async def issue_join_tokens(place: Membership, args: argparse.Namespace, node: N
     last: JoinToken | None = None
     install = "" if args.json else await trio.to_thread.run_sync(install_elsewhere, abandon_on_cancel=True)
 
-    def show(token: JoinToken) -> None:
+    def print_token(token: JoinToken) -> None:
         nonlocal last
         text = token.encode()
         if args.json:
@@ -44,23 +44,23 @@ async def issue_join_tokens(place: Membership, args: argparse.Namespace, node: N
             echo("", *why, "To add a machine, run this on it:", f"  dsdp up {text}")
             if last is None:
                 echo(*f"To install dsdp there, {install}".split("\n"), stop_hint(args))
-            elif page is not None:
-                print_row("web UI", page)
+            elif ui_url is not None:
+                print_row("web UI", ui_url)
         last = token
 
-    def greet(admitted: Admitted) -> None:
+    def print_joined(admitted: Admitted) -> None:
         if args.json:
             node_text = node_id_text(admitted.node_id)
             json_line(event="joined", name=admitted.name, node=node_text, address=admitted.address)
         else:
             echo(f"joined   {admitted.name} from {admitted.address}")
 
-    assert place.cluster is not None and node.presence is not None
+    assert membership.cluster is not None and node.presence is not None
     # Tokens contain this machine's addresses: the advertised ones, or else the node's current ones, which may change.
     if node.config.advertised:
-        await keep_inviting(place.cluster, node.config.advertised, on_token=show, on_joined=greet)
+        await keep_inviting(membership.cluster, node.config.advertised, on_token=print_token, on_joined=print_joined)
     else:
-        await follow_node(place.cluster, node.presence, JOIN_OFFSET, on_token=show, on_joined=greet)
+        await follow_node(membership.cluster, node.presence, JOIN_OFFSET, on_token=print_token, on_joined=print_joined)
 
 
 async def suggest_backup(cluster: Cluster, node: Node) -> None:

@@ -71,7 +71,7 @@ def run(args: argparse.Namespace) -> int:
     compute = compute_for(receipt, name, compute)
     ensure_model(name, compute=compute)
     target, vocabulary = load_verifier(name, say, compute=compute), read_vocabulary(name)
-    difference = _replayed(receipt, target)
+    difference = _recompute(receipt, target)
     agreed = len(receipt.tokens) if difference is None else difference.number - 1
     report = _document(receipt, target.offer.name, signers, own, difference)
     report |= content_of(receipt, vocabulary, forced_tokens(receipt, target, agreed))
@@ -87,7 +87,7 @@ def run(args: argparse.Namespace) -> int:
     return int(difference is not None)
 
 
-def _replayed(receipt: Receipt, target: LoadedTarget) -> Difference | None:
+def _recompute(receipt: Receipt, target: LoadedTarget) -> Difference | None:
     """Recompute the response with a progress bar, and return the first difference, if any. Raises CannotCheck."""
     from reference_nodes.receipts import replay
 

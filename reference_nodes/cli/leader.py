@@ -85,15 +85,16 @@ class Leader:
         try:
             # Loading an encoder takes seconds, which would distort the reported speed.
             request = await encode_images(self.node, self._target(), request)
-            with nullcontext() if args.json else WholeAnswer() as shown:
+            with nullcontext() if args.json else WholeAnswer() as display:
+                # Wait for the leader's final statistics without a timeout, even after a stop string.
                 async with open_answer(self.node, self._target(), request, leader=link.peer_id, spare=None) as answer:
                     done = await read_all(
                         self.node,
                         answer,
                         watch=None if args.quiet else report_stall,
-                        news=None if args.json or args.quiet else WaitingLine(),
-                        say=None if shown is None else shown.say,
-                        think=None if shown is None else shown.think,
+                        news=None if args.json or args.quiet else WaitingLine(),  # shows what the request waits for
+                        say=None if display is None else display.say,  # prints the text
+                        think=None if display is None else display.think,  # prints the reasoning
                         receipt=request.receipt,
                     )
         except RequestError as error:
@@ -113,11 +114,11 @@ class Leader:
                 error.args = (f"{error}. {context_advice(self.vocabulary.files.path, tokens, tokens)}",)
             await explain(self.node, error, name)
             raise
-        delivery = None if done.stalls else wire_bytes(self.node, link.number) - before
+        bytes_exchanged = None if done.stalls else wire_bytes(self.node, link.number) - before
         speedup = await estimated_speedup(link) if done.drafted and not done.stalls and not args.quiet else None
         if args.drafters and not done.drafted and not done.stalls and not args.quiet:
             await report_skipped_drafters(link)
-        report = document(done, done.text, delivery) | {"speedup_estimated": speedup}
+        report = document(done, done.text, bytes_exchanged) | {"speedup_estimated": speedup}
         if not args.json and not args.quiet:
             if answer.finish == "length":
                 report_cutoff(answer.tokens, args.max_tokens)

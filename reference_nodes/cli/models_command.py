@@ -17,7 +17,7 @@ from reference_nodes.errors import UsageError
 if TYPE_CHECKING:
     from dsdpmodels.files.models_store import ModelFiles
 
-_CALLS = {
+_TOOL_CALL_NOTES = {
     None: "only if a request requires one: its chat template does not support tools",
     "unknown": "unknown format: returned as text, unless a request requires one",
 }
@@ -215,7 +215,7 @@ def text_of(found: dict[str, Any]) -> str:
         rows["vocabulary"] += f", {found['vocabulary_digest'][:12]}"
         rows["chat template"] = "yes" if found["chat_template"] else "none: prompts are continued as they are"
     if "calls" in found:
-        rows["tool calls"] = _CALLS.get(found["calls"], f"parsed, in the {found['calls']} format")
+        rows["tool calls"] = _TOOL_CALL_NOTES.get(found["calls"], f"parsed, in the {found['calls']} format")
         rows["reasoning"] = "parsed, and returned separately" if found["thoughts"] else "none"
     if images := found.get("images"):
         verdict = "no" if images["state"] == "unsupported_model" else "not yet"

@@ -19,9 +19,9 @@ def missing_extra(package: str) -> str | None:
 
     top = package.partition(".")[0]
     wanted = _package_name(BROUGHT_BY.get(top, top))
-    bringing = [extra for extra, listed in requirements().items() if wanted in map(_package_name, listed)]
+    extras = [extra for extra, listed in requirements().items() if wanted in map(_package_name, listed)]
     # Prefer an extra: a default install omits packages that have no wheel for this platform.
-    return next((extra for extra in bringing if extra), USUAL) if bringing else None
+    return next((extra for extra in extras if extra), USUAL) if extras else None
 
 
 def missing_text(package: str) -> str | None:

@@ -1,7 +1,6 @@
-"""``dsdp revoke``: remove a machine or a fleet from the cluster.
+"""``dsdp revoke``: remove a machine, or a fleet of machines that joined with one reusable token, from the cluster.
 
-A *fleet* is a group of machines that joined with one reusable token, which records a *seat* for each of them.
-``publish`` distributes the changed revocation list, and returns a ``Delivery`` that says which machines confirmed it.
+The changed revocation list is sent to the running nodes, and the command reports which of them confirmed it.
 """
 
 from __future__ import annotations
@@ -107,7 +106,7 @@ def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[S
     fleet, nodes = args.fleet.lower(), []
     matches = [token for token in fleets if fleet and token.id.startswith(fleet)]
     if len(matches) == 1:
-        fleet, nodes = matches[0].id, [seat.node_id for seat in matches[0].seats(time.time())]
+        fleet, nodes = matches[0].id, [enrollment.node_id for enrollment in matches[0].seats(time.time())]
     elif not re.fullmatch("[0-9a-f]{16}", fleet):
         raise UsageError(f"{args.fleet!r} matches {len(matches)} fleet token ids, not one; `dsdp revoke` lists them")
     elif not args.force and fleet_entry(fleet) not in read_revoked(cluster.directory).nodes:

@@ -32,13 +32,14 @@ if TYPE_CHECKING:
 FAILED = 70
 """Exit code after an internal error in the node."""
 LOADING_INTERVAL_S = 30.0
+"""Seconds between the ``loading`` events of a node that is still starting."""
 
 Ready = Callable[["Node", "HttpSide | None"], None]
 """Callback for a node that has started, with its HTTP server's address and key if it runs one."""
 
 
 def json_ready(node: Node, side: HttpSide | None, **more: Any) -> None:
-    """Print the ``ready`` event as a JSON line. ``more`` adds or overrides fields."""
+    """Print the ``ready`` event as a JSON line, with the URLs of the HTTP server. ``more`` adds or overrides fields."""
     from dsdproto.identity import node_id_text
     from reference_nodes.node import announced_hosts
 

@@ -66,7 +66,7 @@ class _AddressBook:
             self._record_peer(link, listens(link.address, link.dialer, reported.own or "", link.certified is None))
         hosts = node.presence.hosts if node.presence is not None else ()
         own = tuple(address_text(host, node.port) for host in hosts if node.port is not None)
-        nodes = {name: addresses for name, addresses in self._known.nodes.items() if not self._barred(name)}
+        nodes = {name: addresses for name, addresses in self._known.nodes.items() if not self._is_revoked(name)}
         self._known = known = replace(self._known, own=own, nodes=nodes)
         linked = {node.node_id, *(link.peer_id for link in node.links_to())}
         reported_by_peer = [
@@ -84,7 +84,7 @@ class _AddressBook:
             except OSError as error:
                 log.warning("cannot save the other nodes' addresses for the next start: %s", error)
 
-    def _barred(self, name: str) -> bool:
+    def _is_revoked(self, name: str) -> bool:
         """Return whether the node with this ID is revoked, or the stored ID is malformed."""
         barred = self._node.peers.barred
         try:

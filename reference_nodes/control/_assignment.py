@@ -79,6 +79,7 @@ def decide(model: str, costs: Costs) -> RoleAssignment:
     first and downloads the target in the background. Startup derives its final roles with :func:`assign_roles`.
     """
     forward_s = costs.here if costs.here < inf else None
+    # Plan for two machines and an unsplit model: the cluster, which always holds it, and this one.
     holder = Machine("cluster", (0, 1), keeps=True, seconds=max(costs.there, MIN_FORWARD_S))
     joining = Machine("joining", room=ModelCapacity(whole=forward_s is not None), seconds=forward_s)
     share = plan([holder, joining], 1).get(joining.id)

@@ -1,7 +1,7 @@
 """Benchmark this machine as a drafter and as a verifier, using a short sample response from the cluster.
 
-In names, *here* is this machine and *there* is the cluster. `Tried` is one draft model's speed and hits on the sample.
-`Forward` is the target's forward pass time, with the relative cost of extra *rows* (draft tokens) in the same pass.
+Draft models are measured by their speed and acceptance rate on the sample. For the target, the time of a forward pass
+is estimated, along with the cost of verifying more draft tokens in the same pass.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ TOKENS = 32
 MEMORY_FACTOR = 1.2
 """Memory that a target needs, as a multiple of the size of its weights."""
 DEFAULT_ROW_COST = 0.05
-"""Default cost of an extra row in a forward pass, as a fraction of the first row's."""
+"""Default cost of one more draft token in a forward pass, as a fraction of a pass without drafts."""
 
 
 def seconds_per_token(done: Generation) -> float:
@@ -56,55 +56,55 @@ def measure(
     :param contract: the sample request, which the cluster ran without drafters.
     :param done: the cluster's response to it.
     """
-    tried = try_all(draft_models, model, SampleResponse(contract, tuple(done.tokens)), compute, say)
-    return combine_costs(seconds_per_token(done), forward_here(model, compute, say), tried, Cluster())
+    results = try_all(draft_models, model, SampleResponse(contract, tuple(done.tokens)), compute, say)
+    return combine_costs(seconds_per_token(done), forward_here(model, compute, say), results, Cluster())
 
 
 def forward_here(model: str, compute: Compute, say: Say) -> Forward:
     """Estimate the target's forward pass time on this machine. It is infinite if no engine or memory is available."""
     say(f"estimating the speed of {model} on this machine")
     try:
-        text = locate_text(model)
-        size = _size(model, text)
-        choice = choice_for(text, size, compute)
-        card, needed = choice.card, _needed(size, choice)
+        files = locate_text(model)
+        size = _size(model, files)
+        choice = choice_for(files, size, compute)
+        gpu, needed = choice.card, _memory_needed(size, choice)
         if needed and needed > free_bytes():
             beside = " in addition to the GPU's" if choice.on_gpu else ""
             say(f"  the model needs {needed / 1e9:.1f} GB of memory{beside}; {free_bytes() / 1e9:.1f} GB are free here")
             return Forward(inf, ())
-        found = forecast(text, size, compute)
+        found = forecast(files, size, compute)
     except (ModelError, BackendError) as error:
         say(f"  the model cannot run here: {error}")
         return Forward(inf, ())
-    where = "" if card is None else f", with {choice.on_gpu:.0%} of the model on {card.name}"
+    where = "" if gpu is None else f", with {choice.on_gpu:.0%} of the model on {gpu.name}"
     say(f"  {1000 * found.seconds:.1f} ms per token{where}")
     return found
 
 
 def memory_for(model: str, compute: Compute) -> float:
     """Estimate the bytes that a target needs here, from its headers. Raises ModelError and BackendError."""
-    text = locate_text(model)
-    size = _size(model, text)
-    return _needed(size, choice_for(text, size, compute))
+    files = locate_text(model)
+    size = _size(model, files)
+    return _memory_needed(size, choice_for(files, size, compute))
 
 
 def seconds_here(model: str, compute: Compute) -> float:
     """Estimate the seconds per forward pass of a target here, loaded or not. Raises ModelError and BackendError."""
-    text = locate_text(model)
-    return forecast(text, _size(model, text), compute).seconds
+    files = locate_text(model)
+    return forecast(files, _size(model, files), compute).seconds
 
 
-def _needed(size: Size | None, choice: Choice) -> float:
+def _memory_needed(size: Size | None, choice: Choice) -> float:
     needed = 0.0 if size is None else MEMORY_FACTOR * size.parameters * size.bits / 8
     if choice.on_gpu == 1 or not (choice.card and choice.card.shared):  # an integrated GPU uses system memory
         needed *= 1 - choice.on_gpu
     return needed
 
 
-def _size(model: str, text: ModelFiles) -> Size | None:
+def _size(model: str, files: ModelFiles) -> Size | None:
     """Return a model's size. For a remote GGUF file, the name gives parameters and bits, and the header the layers."""
     size = size_of(model)
-    if size is None or size.layers or (shape := size_of_files(text)) is None:
+    if size is None or size.layers or (shape := size_of_files(files)) is None:
         return size
     return replace(size, layers=shape.layers, hidden=shape.hidden, head=shape.head)
 
@@ -113,6 +113,8 @@ def combine_costs(there: float, here: Forward, tried: Sequence[Tried], cluster: 
     """Combine the measurements into the input for :func:`~reference_nodes.control._assignment.decide`.
 
     :param there: seconds per token of the cluster's target.
+    :param here: the target's estimated forward pass time on this machine.
+    :param tried: the benchmark result of each draft model.
     """
     rows: float | Sequence[float] = cluster.rows or here.rows or DEFAULT_ROW_COST
     own = [each for each in tried if each.name not in cluster.drafting]
@@ -126,10 +128,10 @@ def combine_costs(there: float, here: Forward, tried: Sequence[Tried], cluster: 
     return Costs(there, here.seconds, rows, {each.name: each.cost for each in own}, added, cluster.crowd)
 
 
-def _gain(tried: Sequence[Tried], there: float, rows: float | Sequence[float]) -> float:
+def _gain(results: Sequence[Tried], cluster_s: float, rows: float | Sequence[float]) -> float:
     """Return the joint speedup of several drafters: a hit by any of them counts, and the slowest sets the pace."""
-    if not tried:
+    if not results:
         return 1.0
-    hits = together(tried)
-    seconds = max(each.seconds for each in tried)
-    return speedup(DraftCost(Tried("", seconds, hits).cost.acceptance, seconds), there, rows)
+    hits = together(results)
+    seconds = max(each.seconds for each in results)
+    return speedup(DraftCost(Tried("", seconds, hits).cost.acceptance, seconds), cluster_s, rows)

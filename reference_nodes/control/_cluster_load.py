@@ -44,19 +44,19 @@ def cluster_of(document: Mapping[str, Any], target: str) -> Cluster:
 def _from_load(load: LeaderLoad | None, target: str) -> Cluster:
     if load is None:
         return Cluster()
-    alone = load.forward_us[0] if load.forward_us else 0
+    single_row_us = load.forward_us[0] if load.forward_us else 0
     # Ignore passes that were slower than their rows one by one: they were stalled, as a first pass is by paging.
-    seen = {drafts: took / alone for drafts, took in enumerate(load.forward_us) if 0 < took <= (drafts + 1) * alone}
+    relative_times = {drafts: pass_us / single_row_us for drafts, pass_us in enumerate(load.forward_us) if 0 < pass_us <= (drafts + 1) * single_row_us}
     drafting = tuple(each.name for each in load.drafters if each.name != target)
-    return Cluster(drafting, load.crowd / 100, curve(seen) if max(seen, default=0) >= 4 else ())
+    return Cluster(drafting, load.crowd / 100, curve(relative_times) if max(relative_times, default=0) >= 4 else ())
 
 
 def account_of(document: Mapping[str, Any], node: str) -> Account | None:
     """Return the statistics in a leader's status for the drafter with ID ``node``, or None if it has not drafted."""
     leader = StatusView(document)["leader"]
-    shares = [share for share in leader["totals"]["drafters"] if share["node"].text == node]
-    if not shares:
+    counters = [share for share in leader["totals"]["drafters"] if share["node"].text == node]
+    if not counters:
         return None
     known = [float(pace["speedup"].number) for pace in leader["paces"] if pace["speedup"].value is not None]
-    resting = any(each["node"].text == node and each["resting"].value is True for each in leader["drafters"])
-    return Account(int(shares[0]["drafted"].number), max(known, default=None), resting)
+    paused = any(each["node"].text == node and each["resting"].value is True for each in leader["drafters"])
+    return Account(int(counters[0]["drafted"].number), max(known, default=None), paused)

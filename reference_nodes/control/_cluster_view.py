@@ -1,8 +1,7 @@
 """Convert peers' reports into the placement policy's view of the cluster for the desired model. No I/O.
 
-The policy sees each peer as a `Machine`. Its ``holds`` is the half-open range of layers that it has or is loading,
-its ``room`` is how much of the model fits in its memory, and ``fixed`` means that it never takes over other layers.
-A *limited* peer has a certificate that restricts its roles, and its claims are trusted less.
+For each peer, the policy needs the half-open range of layers that it has or is loading, and how much of the model fits
+in its memory. A peer whose certificate limits its roles is trusted less.
 """
 
 from __future__ import annotations
@@ -72,21 +71,23 @@ def _machine(peer: Peer, desired: DesiredModel) -> tuple[Machine, int]:
     """Return a peer's placement state for the desired model, and the layer count that its report implies."""
     name, node = id_text(peer.hello.node_id), peer.report and peer.report.node
     theirs = node and desired_of(node)
+    # A peer that is not on this version of the model is marked as fixed, so that it is assigned no other layers.
     if node and theirs and theirs.stamp < desired.stamp <= (node.abandoned or 0):
         return Machine(name, room=ModelCapacity(), fixed=True, seconds=0.0), 1  # It has given up on this change.
     if not node or not theirs or theirs.model != desired.model:
         # A member that is about to adopt the model will report its capacity soon. The others wait for that.
         unknown = not peer.limited and (peer.report is None or bool(node and node.follows and desired.stamp))
-        holds, layers = _offered(peer, desired.model)
-        return Machine(name, holds, room=None if unknown else ModelCapacity(), fixed=True, seconds=0.0), layers
+        held_layers, layers = _offered(peer, desired.model)
+        return Machine(name, held_layers, room=None if unknown else ModelCapacity(), fixed=True, seconds=0.0), layers
     if theirs.stamp != desired.stamp and theirs.weights != desired.weights and desired.stamp:
         return Machine(name, fixed=True, seconds=0.0), 1  # Its weights differ, and it is about to adopt ours.
     span = node.holds or ()
-    holds = (span[0], span[1]) if len(span) == 2 and (span[0] < span[1] or span == ALL) else None
-    room = ModelCapacity(bool(node.room.whole), node.room.head, node.room.stage) if node.room else None
+    held_layers = (span[0], span[1]) if len(span) == 2 and (span[0] < span[1] or span == ALL) else None
+    capacity = ModelCapacity(bool(node.room.whole), node.room.head, node.room.stage) if node.room else None
+    # (always holds the model, has pinned roles, has a useful draft model, has the model on disk)
     flags = bool(node.keeps), bool(node.pinned), bool(node.drafts), bool(node.stored)
     seconds = None if node.forward_us is None else node.forward_us / 1e6
-    return Machine(name, holds, bool(node.ready), room, *flags, seconds), max(node.layers, *(holds or ALL))
+    return Machine(name, held_layers, bool(node.ready), capacity, *flags, seconds), max(node.layers, *(held_layers or ALL))
 
 
 def _offered(peer: Peer, model: str) -> tuple[Span | None, int]:

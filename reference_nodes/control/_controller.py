@@ -64,15 +64,18 @@ NotifyCallback = Callable[[str | RoleAssignment | tuple[bool, str]], None]
 """Displays a line of text, a new role assignment, or (whether sessions survive a machine failure, an explanation)."""
 
 
-def with_assignment(config: NodeConfig, part: RoleAssignment) -> NodeConfig:
-    """Return the configuration with the roles and models of the assignment ``part`` added."""
-    target = part.model if {Role.VERIFIER, Role.STAGE} & set(part.roles) else None
-    roles = tuple(dict.fromkeys((*config.roles, *part.roles)))
-    return replace(config, roles=roles, target=target, layers=part.layers, draft=part.draft_model, draft_for=part.model)
+def with_assignment(config: NodeConfig, assignment: RoleAssignment) -> NodeConfig:
+    """Return the configuration with the roles and models of ``assignment`` added."""
+    target = assignment.model if {Role.VERIFIER, Role.STAGE} & set(assignment.roles) else None
+    roles = tuple(dict.fromkeys((*config.roles, *assignment.roles)))
+    return replace(config, roles=roles, target=target, layers=assignment.layers, draft=assignment.draft_model, draft_for=assignment.model)
 
 
 class Controller:
-    """A node's :class:`~reference_nodes.running.Upkeep`. Call ``prepare``, open the node, ``attach`` it and ``run``."""
+    """Manages a node's roles and models. Call ``prepare``, open the node, ``attach`` it and ``run``.
+
+    Implements :class:`~reference_nodes.running.Upkeep`.
+    """
 
     def __init__(self, identity: NodeIdentity, settings: UpSettings, notify: NotifyCallback) -> None:
         self._directory: Path = identity.directory

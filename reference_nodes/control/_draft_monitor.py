@@ -1,10 +1,6 @@
 """Replace a machine's draft model when the cost model expects another one to be clearly faster.
 
 No model is loaded just to try it, and none during a response. Only models on this machine's disk are considered.
-
-`DraftResults` lists the candidate draft models, each with its expected speedup and the one measured in use
-(``brought``).
-An `Account` is one leader's statistics on this machine's drafts. It is *resting* if that leader has paused them.
 """
 
 from __future__ import annotations
@@ -53,7 +49,9 @@ async def monitor_drafters(
 ) -> None:
     """Run until cancelled, comparing the models in ``found`` while the node is idle.
 
+    :param found: the candidate draft models, with their expected and measured speedups.
     :param drafts: the current draft model.
+    :param say: prints a status message.
     :param keep: called with the updated results and the current draft model after each change.
     """
     while True:
@@ -63,48 +61,49 @@ async def monitor_drafters(
             say(message)
             drafts = better
         elif better is not None:
-            found = found.noted(better, 0.0)
+            found = found.noted(better, 0.0)  # It failed to load, so record a speedup of 0.
         if (found, drafts) != before:
             keep(found, drafts)
 
 
-async def _better_drafter(node: Node, found: DraftResults, drafts: str) -> tuple[DraftResults, str | None, str]:
+async def _better_drafter(node: Node, results: DraftResults, current: str) -> tuple[DraftResults, str | None, str]:
     """Return the updated results, a model that should be clearly faster if any, and a message for after the swap."""
-    if is_verifying(node) or not _speedups(node, drafts, ()):
-        return found, None, ""
-    known = await trio.to_thread.run_sync(candidates, found.target)
-    if not (expected := _speedups(node, drafts, known)):
-        return found, None, ""
-    listed = {each.name for each in found.drafts}
+    if is_verifying(node) or not _speedups(node, current, ()):
+        return results, None, ""
+    known = await trio.to_thread.run_sync(candidates, results.target)
+    if not (expected := _speedups(node, current, known)):
+        return results, None, ""
+    listed = {each.name for each in results.drafts}
     pulled = [each.name for each in known if each.fetched and each.name in expected.keys() - listed]
-    found = replace(found, drafts=(*found.drafts, *[Draft(name, round(expected[name], 2)) for name in pulled]))
-    found = found.noted(drafts, expected[drafts])
+    results = replace(results, drafts=(*results.drafts, *[Draft(name, round(expected[name], 2)) for name in pulled]))
+    results = results.noted(current, expected[current])  # Record the current model's measured speedup.
     # A model that has drafted here is judged by its measured speedup, so a wrong estimate is acted on only once.
-    gains = {each.name: expected.get(each.name, 0.0) if each.brought is None else each.brought for each in found.drafts}
-    best = max(gains, key=gains.__getitem__, default=drafts)
-    if best == drafts or gains[best] < SWITCH_GAIN * expected[drafts]:
-        return found, None, ""
-    return found, best, f"now drafting with {best}: expected speedup {gains[best]:.1f}, up from {expected[drafts]:.1f}"
+    gains = {each.name: expected.get(each.name, 0.0) if each.brought is None else each.brought for each in results.drafts}
+    best = max(gains, key=gains.__getitem__, default=current)
+    if best == current or gains[best] < SWITCH_GAIN * expected[current]:
+        return results, None, ""
+    return results, best, f"now drafting with {best}: expected speedup {gains[best]:.1f}, up from {expected[current]:.1f}"
 
 
-def _speedups(node: Node, drafts: str, known: Sequence[Candidate]) -> dict[str, float]:
+def _speedups(node: Node, current: str, known: Sequence[Candidate]) -> dict[str, float]:
     """Rate the models for this machine's own verifier, or for other machines if it drafts more for those."""
     roles = node.host.machine.roles
     drafter = roles.get(Role.DRAFTER)
     if not isinstance(drafter, Drafter) or drafter.sessions:
         return {}
     if isinstance(leader := roles.get(Role.LEADER), Leader):
+        # Use the local leader's measurements of this node's own target.
         planner = leader.planners.get((node.node_id, leader.links[LOCAL_NEAR].default_target))
         costs = planner and planner.drafters.get((node.node_id, drafter.config.offer.name))
         if planner and costs and costs.acceptance.trials >= drafter.remote_costs.acceptance.trials:
-            return speedups(planner, costs, drafts, known)
+            return speedups(planner, costs, current, known)
     links = node.links_to(Role.LEADER)
     if not links or not drafter.remote_round.seconds:
         return {}
     loads = [report.load.forward_us for link in links if (report := node.reports.of(link)) and report.load]
     planner = remote_planner(max(loads, key=sum, default=()), drafter.remote_round.seconds)
     costs = replace(drafter.remote_costs, rtt=min([link.distance for link in links]))
-    return speedups(planner, costs, drafts, known, Mode.REMOTE)
+    return speedups(planner, costs, current, known, Mode.REMOTE)
 
 
 async def _change(node: Node, name: str, target: str, compute: Compute) -> bool:
@@ -122,9 +121,9 @@ async def _change(node: Node, name: str, target: str, compute: Compute) -> bool:
 
 def gain(told: list[Account]) -> float | None:
     """Return the speedup from this machine's drafts as its leaders report it, or None if none has measured it."""
-    if told and all(account.resting for account in told):
-        return 1.0
-    return max((account.speedup for account in told if account.speedup is not None), default=None)
+    if told and all(stats.resting for stats in told):
+        return 1.0  # Every leader has paused this drafter.
+    return max((stats.speedup for stats in told if stats.speedup is not None), default=None)
 
 
 async def accounts(node: Node) -> list[Account]:
@@ -137,7 +136,7 @@ async def accounts(node: Node) -> list[Account]:
         except (trio.EndOfChannel, ValueError):
             continue
     me = node_id_text(node.node_id)
-    return [account for document in documents if (account := account_of(document, me)) is not None]
+    return [stats for document in documents if (stats := account_of(document, me)) is not None]
 
 
 def is_verifying(node: Node) -> bool:

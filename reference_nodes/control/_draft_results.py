@@ -47,14 +47,13 @@ class DraftResults:
         """Return the draft model to use next.
 
         This is the one with the best measured speedup, if that reaches :data:`MIN_SPEEDUP` or all models have been
-        used.
-        Otherwise it is the most promising unused one.
+        used. Otherwise it is the most promising unused one.
         """
         if not self.drafts:
             return None
-        tried = [each for each in self.drafts if each.brought is not None]
-        top = max(tried, key=lambda each: each.brought or 0.0, default=None)
-        fresh = [each for each in self.drafts if each.brought is None]
-        if top is not None and ((top.brought or 0.0) >= MIN_SPEEDUP or not fresh):
+        measured = [each for each in self.drafts if each.brought is not None]
+        top = max(measured, key=lambda each: each.brought or 0.0, default=None)
+        unused = [each for each in self.drafts if each.brought is None]
+        if top is not None and ((top.brought or 0.0) >= MIN_SPEEDUP or not unused):
             return top
-        return max(fresh, key=lambda each: each.expected)
+        return max(unused, key=lambda each: each.expected)

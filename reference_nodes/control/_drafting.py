@@ -1,9 +1,6 @@
 """The Reconciler's jobs that keep a draft model loaded for the target in use. No I/O.
 
-A job (`Steps`) is a generator that yields requests, such as `LoadDrafter`, and is resumed with their results. In the
-node's state, ``saved.wish`` is the model that the cluster should serve, and ``holds`` is the range of its layers that
-this machine should have. ``redraft`` is set until a draft model has been chosen for a new desired model, and
-``saved.found`` records the expected and measured speedup of each candidate.
+Jobs are generators that yield I/O requests, such as `LoadDrafter`, and are resumed with their results.
 """
 
 from __future__ import annotations
@@ -54,16 +51,17 @@ def _may_draft(state: NodeState) -> bool:
 
 def draft_for(state: NodeState, offer: ModelOffer) -> Steps[None]:
     """Load a draft model. One is downloaded only for the desired model, never for a request. Raises ModelError."""
-    desired, wish = offer.name == state.model, state.saved.wish
-    known = state.draft_target if desired and not state.redraft and not state.having(Role.DRAFTER) else None
-    chosen = state.settings.draft_model or (state.draft_model if desired and not state.redraft else None)
+    is_desired, desired_model = offer.name == state.model, state.saved.wish
+    known = state.draft_target if is_desired and not state.redraft and not state.having(Role.DRAFTER) else None
+    chosen = state.settings.draft_model or (state.draft_model if is_desired and not state.redraft else None)
     location, remote = state.saved.sources.get(offer.name) or known, not state.having(Role.VERIFIER)
-    target, name, found = yield ChooseDrafter(offer, location, chosen, desired, state.holds, remote)
+    target, name, results = yield ChooseDrafter(offer, location, chosen, is_desired, state.holds, remote)
     name = yield from _load(state, name, target, FALLBACK_DRAFTER if state.settings.draft_model is None else None)
     state.say(f"drafting for {offer.name} with {name}")
-    if desired and wish == state.saved.wish:
+    if is_desired and desired_model == state.saved.wish:
         state.draft_model, state.draft_target, state.redraft = name, target, False
-        state.saved = replace(state.saved, found=state.saved.found if chosen else found)
+        # If candidates were compared, keep their speedups for later comparisons.
+        state.saved = replace(state.saved, found=state.saved.found if chosen else results)
 
 
 def _load(state: NodeState, name: str, target: str, fallback: str | None) -> Steps[str]:
@@ -80,13 +78,13 @@ def _load(state: NodeState, name: str, target: str, fallback: str | None) -> Ste
 def improve(state: NodeState) -> Steps[None]:
     """Replace the draft model if the cost model expects another one to be clearly faster."""
     assert state.saved.found is not None and state.draft_model is not None
-    wish = state.saved.wish
-    found, better, message = yield CompareDrafters(state.saved.found, state.draft_model)
+    desired_model = state.saved.wish
+    results, better, message = yield CompareDrafters(state.saved.found, state.draft_model)
     try:
         if better is not None:
-            state.draft_model = yield from _load(state, better, found.target, None)
+            state.draft_model = yield from _load(state, better, results.target, None)
             state.say(message)
     except ModelError:
-        found = found.noted(better, 0.0)
-    if found != state.saved.found and wish == state.saved.wish:
-        state.save(replace(state.saved, found=found))
+        results = results.noted(better, 0.0)  # It failed to load, so record a speedup of 0.
+    if results != state.saved.found and desired_model == state.saved.wish:
+        state.save(replace(state.saved, found=results))

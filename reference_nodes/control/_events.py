@@ -1,8 +1,6 @@
 """The events that the Reconciler takes, and the actions that it returns.
 
 The Reconciler is the I/O-free state machine of ``dsdp up`` that decides which models and roles a node should have.
-A `Span` is a half-open range of layers. `DraftResults` holds the
-speedups of the draft models for one target, and `SavedState` is the state that is saved for the next start.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from reference_nodes.control.placement import Span
 from reference_nodes.network._peer_reports import Peer
 
 ALL = (0, 0)
-"""The span that means all layers. A machine that can hold the whole model need not know how many there are."""
+"""The layer range that means all layers. A machine that can hold the whole model need not know how many there are."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +30,7 @@ class Source:
     name: str
     """the name under which it is served"""
     weights: str = ""
-    """see :class:`DesiredModel`"""
+    """hex digest of the weights; empty if the name alone identifies the model"""
     available: bool = True
     """whether its weights are local or downloadable; otherwise only its tokenizer is"""
 
@@ -44,6 +42,7 @@ class Model:
     source: Source
     role: Role
     span: Span = ALL
+    """half-open range of the loaded layers"""
     size: int = 0
     """bytes of the whole model"""
     vocabulary: bytes = b""
@@ -129,6 +128,7 @@ class ChooseDrafter:
     """None: choose one"""
     download: bool
     holds: Span | None
+    """the layers of the desired model that are assigned to this machine"""
     remote: bool
     """whether the target runs on another machine"""
 
@@ -146,6 +146,7 @@ class CompareDrafters:
     """Result: the updated results, a draft model that should be clearly faster if any, and a message about it."""
 
     found: DraftResults
+    """the speedups of the target's candidate draft models"""
     current: str
 
 
@@ -192,6 +193,8 @@ class Publish:
 
 @dataclass(frozen=True, slots=True)
 class Save:
+    """Persist this state for the next start."""
+
     memory: SavedState
 
 
@@ -209,14 +212,14 @@ Action = Request | Cancel | Discard | Publish | Save | Notify
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The process has started. Once ``Reconciler.state.prepared`` is set, open the node with ``state.opening``."""
+    """The process has started. Once ``Reconciler.state.prepared`` is set, open the node with the chosen roles."""
 
     unix_time: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class OpenFailed:
-    """The node could not load its initial models. Open it again with the new ``state.opening``."""
+    """The node could not load its initial models. Open it again with the state's new initial assignment."""
 
     error: Exception
 

@@ -1,7 +1,6 @@
 """Carry out the Reconciler's requests before the node opens: choose its initial roles, and download its models.
 
-`DraftResults` holds the speedups of the candidate draft models.
-`FOUNDER` is the set of roles of the machine that creates a cluster. ``settings.read_prompts`` is ``--assist-prefill``.
+The first machine both verifies and drafts, and a joining one chooses by benchmark. ``--roles`` overrides both.
 """
 
 from __future__ import annotations
@@ -113,7 +112,7 @@ class Preparation:
         if stage := await _blocking(assign_missing_layers, nodes, settings.model, settings.compute, say):
             return stage, None
         assignment, drafts = await explore(*network, settings.model, settings.draft_model, settings.compute)
-        if settings.read_prompts:  # The option decides, even if the trial found this machine fit to verify.
+        if settings.read_prompts:  # --assist-prefill decides, even if the benchmark found this machine fit to verify.
             return replace(assignment, roles=tuple(role for role in assignment.roles if role != Role.VERIFIER)), drafts
         assignment = await _blocking(add_standby_layers, assignment, nodes, settings.model, settings.compute, say)
         if Role.VERIFIER in assignment.roles and assignment.model is not None:
@@ -161,14 +160,14 @@ class Preparation:
             say(f"note: {error} Starting with {default_model}.")
             return default_model
 
-    async def _with_prefill(self, part: RoleAssignment) -> RoleAssignment:
+    async def _with_prefill(self, assignment: RoleAssignment) -> RoleAssignment:
         """Add the layers that ``--assist-prefill`` requests. Without that option, suggest it if it would help."""
         settings, network = self.settings, (self.identity, self.peers, self.interfaces)
-        if settings.read_prompts and Role.STAGE not in part.roles:
+        if settings.read_prompts and Role.STAGE not in assignment.roles:
             check_roles(self.identity.certificate, (Role.STAGE,))
-            model = settings.model or part.model or await served_by_cluster(*network)
-            return await _blocking(add_prefill_layers, part, model, await _peers_in_reach(*network), settings.compute)
-        useful = "" if settings.limited else await _blocking(prefill_hint, part, ())
-        if sentence := useful and await _blocking(prefill_hint, part, await _peers_in_reach(*network)):
+            model = settings.model or assignment.model or await served_by_cluster(*network)
+            return await _blocking(add_prefill_layers, assignment, model, await _peers_in_reach(*network), settings.compute)
+        useful = "" if settings.limited else await _blocking(prefill_hint, assignment, ())
+        if sentence := useful and await _blocking(prefill_hint, assignment, await _peers_in_reach(*network)):
             say(f"note: {sentence}")
-        return part
+        return assignment

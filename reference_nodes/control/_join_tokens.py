@@ -51,10 +51,10 @@ async def keep_inviting(
     await _offer_repeatedly(partial(invite, cluster, addresses, valid_for=TOKEN_SECONDS, on_token=on_token), on_joined)
 
 
-async def _offer_repeatedly(one: Callable[[], Awaitable[Admitted]], on_joined: Callable[[Admitted], None]) -> None:
+async def _offer_repeatedly(offer_token: Callable[[], Awaitable[Admitted]], on_joined: Callable[[Admitted], None]) -> None:
     while True:
         try:
-            on_joined(await one())
+            on_joined(await offer_token())
         except OfferEnded as error:
             log.info("%s", error.text)
         except (NodeError, OSError) as error:
@@ -76,7 +76,7 @@ async def follow_node(
     kept, since the old addresses may come back.
     """
 
-    def outer() -> list[str]:
+    def external_hosts() -> list[str]:
         return [host for host in presence.hosts if not is_loopback(host)]
 
     async def retry(hosts: Sequence[str], port: int) -> None:
@@ -87,9 +87,9 @@ async def follow_node(
     while True:
         while presence.port is None:
             await trio.sleep(LOOK_EVERY)
-        hosts = outer() or presence.hosts
+        hosts = external_hosts() or presence.hosts
         async with trio.open_nursery() as nursery:
             nursery.start_soon(retry, hosts, presence.port + offset)
-            while set(outer()) in (set(), set(hosts)):
+            while set(external_hosts()) in (set(), set(hosts)):
                 await trio.sleep_until(next_poll(LOOK_EVERY))
             nursery.cancel_scope.cancel()

@@ -1,8 +1,6 @@
 """Choose the layers of a split model for this machine: as many of the cluster's missing layers as fit in memory.
 
-The *head* holds the first layers, and *stages* hold the rest. The head reports the number of its ``own`` layers, and
-the ranges of its stages (``others``) as a flat list of bounds. A `RoleAssignment` is a machine's roles, models and
-layers.
+The head of the pipeline holds the first layers, and reports which of the later ones its stages hold.
 """
 
 from __future__ import annotations
@@ -16,7 +14,7 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files._hub.partial_download import not_shared
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.scratch import Say
-from dsdpmodels.loading import fitting, layers_of, name_of
+from dsdpmodels.loading import fitting as end_of_fitting_layers, layers_of, name_of
 from dsdproto.policy._layer_split import gaps
 from dsdproto.registry import Role
 from dsdproto.roles.stage import format_layers
@@ -38,7 +36,7 @@ def _head(node: _Report) -> HeadReport | None:
 
 
 def _split_model(nodes: Iterable[_Report], *, incomplete: bool) -> str | None:
-    """Return the name of a model that is split across machines. A limited node cannot name it (clause PL-3)."""
+    """Return the name of a model that is split across machines. A role-limited node cannot name it (clause PL-3)."""
     for head in (_head(node) for node in nodes if not (isinstance(node, Peer) and node.limited)):
         if head and (not incomplete or (not head.complete and gaps(head.own, head.layers, _spans(head.others)))):
             return head.model
@@ -46,6 +44,7 @@ def _split_model(nodes: Iterable[_Report], *, incomplete: bool) -> str | None:
 
 
 def _spans(numbers: Sequence[int]) -> list[tuple[int, int]]:
+    """Convert a flat list of bounds to half-open layer ranges, dropping empty ones."""
     return [(first, last) for first, last in zip(numbers[::2], numbers[1::2], strict=False) if first < last]
 
 
@@ -62,7 +61,7 @@ def layers_held(model: str, nodes: Iterable[_Report]) -> list[tuple[int, int]]:
     found = []
     for node in nodes:
         if (head := _head(node)) and head.model == model:
-            found += [(0, head.own), *_spans(head.others)]
+            found += [(0, head.own), *_spans(head.others)]  # the head's layers, then those of its stages
         if isinstance(node, Peer):
             stages = [offer for offer in node.hello.models if offer.role == Role.STAGE and offer.name == model]
             found += [span for offer in stages for span in _spans(offer.layers or ()) if span[0]]
@@ -80,7 +79,7 @@ def choose(total: int, held: list[tuple[int, int]], fit: Callable[[int], int]) -
     """
     missing = gaps(0, total, held)
     # A head cannot stand by for another head, because it does not share its sessions.
-    for first, last in missing or sorted({part for part in held if part[0]}, reverse=True):
+    for first, last in missing or sorted({span for span in held if span[0]}, reverse=True):
         if (end := min(last, fit(first))) > first and (missing or end == last):
             return first, end
     return None
@@ -94,7 +93,7 @@ def layers_here(files: ModelFiles, nodes: Iterable[_Report], compute: Compute = 
     Reads the files' headers. Raises ModelError if none of the missing layers fits.
     """
     total, held = layers_of(files), layers_held(name_of(files), nodes)
-    found = choose(total, held, lambda first: fitting(files, first, compute))
+    found = choose(total, held, lambda first: end_of_fitting_layers(files, first, compute))
     if found is None:
         raise ModelError(
             f"this machine has too little memory for any layer range of {files.name} that the cluster needs"

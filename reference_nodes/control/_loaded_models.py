@@ -2,9 +2,6 @@
 
 Model changes are announced on the existing links (clause C-18). Roles are declared only in HELLO, so a node that
 changes roles closes its links and reconnects as a new instance. Its process, HTTP server and stored votes are retained.
-
-Here, ``machine`` is the node's protocol state machine, which holds one state machine per role and returns *effects* for
-the runtime to perform. The effect `Show` announces a role's models to peers. A *head* has a split model's first layers.
 """
 
 from __future__ import annotations
@@ -31,6 +28,7 @@ from reference_nodes.runtime.executors import Executor
 from reference_nodes.runtime.offers import LoadedDraft, LoadedTarget
 
 Target = LoadedTarget | LoadedHead
+"""A whole target model, or the first layers of one that is split across machines."""
 Loaded = Target | LoadedStage | LoadedDraft
 
 
@@ -43,11 +41,12 @@ def is_needed(node: Node) -> bool:
     """Return whether closing the node's links now would interrupt a response."""
     leader = node.host.machine.roles.get(Role.LEADER)
     leads = isinstance(leader, Leader) and any(each.finish is None for each in leader.sessions.values())
+    # The node may take part in a session as its leader, its client or its verifier.
     return leads or bool(node.book.sessions) or any(each.sessions for each in node.verifiers)
 
 
 class _Executors:
-    """Routes each job to its target's executor. The targets share one worker lane, as they share a processor."""
+    """Routes each job to its target's executor. The targets share one worker, as they share a processor."""
 
     inline = False
 
@@ -117,7 +116,7 @@ class LoadedModels:
             nonlocal done
             leaving = [self._verifiers.members[n] for n, each in self._targets.items() if _among(each, drop)]
             interrupts = any(each.sessions for each in leaving) or (relinks and is_needed(self._node))
-            # The targets' shared lane may be busy with a target that is not being dropped.
+            # The targets' shared worker may be busy with a target that is not being dropped.
             at_work = [each for each in drop if not isinstance(each, Target) or any(one.running for one in leaving)]
             if (interrupts and not force) or any(self._node.host.computes(role_of(each)) for each in at_work):
                 return []
@@ -160,7 +159,7 @@ class LoadedModels:
             return machine.perform(role, self._verifiers.remove(number), now)
         effects = self._leave_drafts(machine, loaded, now) if isinstance(loaded, LoadedDraft) else []
         del machine.roles[role], host.executors[role], self._node.loaded[role]
-        return effects + machine.perform(role, [Show(())], now)
+        return effects + machine.perform(role, [Show(())], now)  # Tell peers that the role has no model now.
 
     def _add(self, machine: NodeMachine, loaded: Loaded, now: float) -> list[Effect]:
         node, role = self._node, role_of(loaded)
@@ -183,7 +182,7 @@ class LoadedModels:
             effects = self._leave_drafts(machine, loaded, now)
         else:
             effects = _install_role(machine, role, instance, now)
-        return effects + machine.perform(role, [Show((loaded.offer,))], now)
+        return effects + machine.perform(role, [Show((loaded.offer,))], now)  # Announce the model to peers.
 
     def _leave_drafts(self, machine: NodeMachine, loaded: LoadedDraft, now: float) -> list[Effect]:
         """Make the running drafter leave its sessions, and adopt the offer and capacity of ``loaded``."""

@@ -18,7 +18,7 @@ from dsdpmodels.files._hub import partial_download as hub_layers
 from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._revision import weights_id
 from dsdpmodels.files._store import absolute_name as absolute_name
-from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, locate_text, quiet
+from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, locate_text as locate_tokenizer, quiet
 from dsdpmodels.loading import fitting, layers_of, name_of
 from dsdpmodels.own._stage_memory import PROGRAM
 from dsdproto._weights import DIGESTED_TEXT
@@ -34,7 +34,7 @@ MODEL_ERRORS = (ModelError, BackendError, OSError)
 
 def source_at(location: str) -> Source:
     """Identify the model that a ``--model`` value names. Downloads its tokenizer. Raises :data:`MODEL_ERRORS`."""
-    files = locate_text(location)
+    files = locate_tokenizer(location)
     if files.kind in ("ngram", "draft", "server"):
         raise ModelError(f"{location} can only draft; choose a target model, for example smollm2")
     available = is_obtainable(location)
@@ -160,7 +160,7 @@ def _headers(model: str) -> ModelFiles:
         return locate_some(model)
     except MODEL_ERRORS:
         hub = parse_name(model.removesuffix(Q4))
-        if hub is None or judged(locate_text(model)).refusal:
+        if hub is None or judged(locate_tokenizer(model)).refusal:
             raise
         _peers.fetch_headers(str(hub), quiet)
         hub_layers.begin(hub, quiet)

@@ -21,6 +21,7 @@ EXPECTED = (
 )
 """(parameter count, description): the first entry that is larger than the model applies."""
 BEST = "most questions, texts and code; check what matters"
+"""Description of a model that is larger than all of those."""
 SLOWEST = 0.25
 """Maximum seconds per token, without drafting, for a model to be recommended."""
 SHARE = 0.6
@@ -49,6 +50,8 @@ class Better:
 
 @dataclass(frozen=True, slots=True)
 class Advice:
+    """What a model is good for, and a larger one that this machine could run."""
+
     expect: str
     better: Better | None = None
 
@@ -62,8 +65,8 @@ def advise(model: str) -> Advice:
     weights = sum(estimate_from_headers(files, model).weights.values())
     if files.path is None or not weights:
         return Advice("none: the protocol's test model writes numbers")
-    four = files.options == "q4"
-    better = better_than(weights, four, int(SHARE * memory.free_bytes()), reading_rate())
+    is_q4 = files.options == "q4"
+    better = better_than(weights, is_q4, int(SHARE * memory.free_bytes()), reading_rate())
     if not Text(files.path).chats:
         return Advice("text completion only: it was not trained to answer questions", better)
     return Advice(next((text for limit, text in EXPECTED if weights < limit), BEST), better)
@@ -77,14 +80,14 @@ def better_than(weights: int, four: bool, room: int, rate: float) -> Better | No
     :param room: bytes of memory available.
     :param rate: memory bandwidth in bytes per second. Each token reads all weights.
     """
-    current_bytes = weights * (FOUR if four else SIXTEEN)
+    current_bytes = weights * (FOUR if four else SIXTEEN)  # bytes per weight at 4 or 16 bits
     for name, count in KNOWN.items():
-        for typed, each, size in (
+        for variant, bytes_per_weight, size in (
             (name, SIXTEEN, own_bytes({"BF16": count})),
             (name + Q4, FOUR, own_bytes({"BF16": count}, four_bits=True)),
         ):
-            if count > 1.5 * weights and size <= room and count * each <= SLOWEST * rate:
-                return Better(typed, size, 0 if _is_here(typed) else int(count * SIXTEEN), count * each / current_bytes)
+            if count > 1.5 * weights and size <= room and count * bytes_per_weight <= SLOWEST * rate:
+                return Better(variant, size, 0 if _is_here(variant) else int(count * SIXTEEN), count * bytes_per_weight / current_bytes)
     return None
 
 

@@ -31,6 +31,7 @@ def reconcile(state: NodeState) -> None:
     register = state.saved.register
     serving = state.serving()
     state.serving_since = (state.serving_since or state.now) if serving else None
+    # Give up only after the failure has lasted long enough for all machines to have exchanged reports.
     if state.lasted("failing", register.revertible and not serving and _status.trouble(state), AGREE):
         _update(state, register.abandon())
     elif register.pending and serving:
@@ -58,7 +59,7 @@ def _resolve_legacy_peers(state: NodeState) -> None:
     stuck = max((each for each in legacy if each > own.desired and 0 < each.stamp <= own.abandoned), default=None)
     machines, layers = machines_of(Machine(""), 1, state.seen.peers, stuck) if stuck else ([], 1)
     waited = state.lasted("legacy", stuck and all(each.ready for each in machines), AGREE)
-    if stuck and answers(machines, layers):
+    if stuck and answers(machines, layers):  # Those peers have loaded the whole model after all.
         _update(state, own.commit(stuck))
     elif stuck and waited:
         _update(state, own.commit(replace(own.committed, stamp=min(stuck.stamp + 1, U64))))
@@ -80,13 +81,13 @@ def _update(state: NodeState, new: ModelRegister) -> None:
         state.reset()
         if old.desired.stamp:
             state.say(f"the cluster's model is now {new.desired.model}")
-            keeps = state.saved.keeps and (state.settings.first or state.saved.pinned)
-            state.saved = replace(state.saved, keeps=keeps, found=None)
+            is_permanent = state.saved.keeps and (state.settings.first or state.saved.pinned)
+            state.saved = replace(state.saved, keeps=is_permanent, found=None)  # Drop the old drafter results.
             state.redraft = True
             state.speed.seconds = None
-    asked = state.saved.asked or {}
-    if asked.get("model") and old.committed.stamp and new.committed != old.committed:
-        state.saved = replace(state.saved, asked={**asked, "model": state.location(new.committed.model)})
+    last_options = state.saved.asked or {}
+    if last_options.get("model") and old.committed.stamp and new.committed != old.committed:
+        state.saved = replace(state.saved, asked={**last_options, "model": state.location(new.committed.model)})
     state.save(state.saved)
 
 
@@ -99,8 +100,8 @@ def _roll_back(state: NodeState, failed: str, kept: str) -> None:
         sources.pop(failed, None)
     if (rollback := state.saved.rollback) and rollback.source:
         sources[rollback.desired.model] = rollback.source
-    asked = state.saved.asked
-    if asked and asked.get("model") == state.location(failed):
-        asked = {**asked, "model": sources.get(kept, kept)}
-    state.saved = replace(state.saved, sources=sources, asked=asked)
+    last_options = state.saved.asked
+    if last_options and last_options.get("model") == state.location(failed):
+        last_options = {**last_options, "model": sources.get(kept, kept)}
+    state.saved = replace(state.saved, sources=sources, asked=last_options)
     state.failures[failed] = reason, state.now + (AGREE if failed == kept else SETTLE)

@@ -13,7 +13,7 @@ from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.models_store import Q4, ModelFiles
-from dsdpmodels.loading import fitting, layers_of, name_of
+from dsdpmodels.loading import fitting as end_of_fitting_layers, layers_of, name_of
 from dsdproto.registry import Role
 from reference_nodes._display.fetching import ensure_layers
 from reference_nodes.control._assignment import AS_ASKED, RoleAssignment
@@ -38,9 +38,9 @@ def share(total: int, held: Sequence[tuple[int, int]]) -> tuple[int, int]:
     return max(total // machines, 1), max(begun, 2 * total // machines)
 
 
-def _is_free(part: RoleAssignment) -> bool:
+def _is_free(assignment: RoleAssignment) -> bool:
     """Return whether the machine runs no layers of the target yet."""
-    return not {Role.VERIFIER, Role.STAGE} & set(part.roles)
+    return not {Role.VERIFIER, Role.STAGE} & set(assignment.roles)
 
 
 def _unsupported_reason(files: ModelFiles) -> str:
@@ -51,39 +51,39 @@ def _unsupported_reason(files: ModelFiles) -> str:
     return f"{files.name} has {stack.why_no_transfer}" if stack and stack.why_no_transfer else ""
 
 
-def add_prefill_layers(part: RoleAssignment, model: str, nodes: Sequence[Peer], compute: Compute) -> RoleAssignment:
-    """Download some layers of ``model``, and return ``part`` with them and the stage role added. The roles are pinned.
+def add_prefill_layers(assignment: RoleAssignment, model: str, nodes: Sequence[Peer], compute: Compute) -> RoleAssignment:
+    """Download some layers of ``model``, and return the assignment with them and the stage role. The roles are pinned.
 
     Raises ModelError, UnsupportedModel.
     """
-    if not _is_free(part):
+    if not _is_free(assignment):
         raise ModelError("--assist-prefill cannot be used on a machine that runs the target model; omit the flag")
     files = ensure_layers(model, compute=compute)
     if why := _unsupported_reason(files):
         raise ModelError(f"--assist-prefill needs the built-in engine and a KV cache that can be sent, but {why}")
     first, last = share(layers_of(files), layers_held(name_of(files), nodes))
-    if fitting(files, first, compute) < last:
+    if end_of_fitting_layers(files, first, compute) < last:
         raise ModelError(f"--assist-prefill: not enough memory for layers {first} to {last - 1} of {files.name}")
     ensure_layers(model, f"{first}:{last}", compute)
-    roles = tuple(sorted({*part.roles, Role.STAGE}))
-    return replace(part, roles=roles, model=model, why=AS_ASKED, layers=f"{first}:{last}")
+    roles = tuple(sorted({*assignment.roles, Role.STAGE}))
+    return replace(assignment, roles=roles, model=model, why=AS_ASKED, layers=f"{first}:{last}")
 
 
-def prefill_hint(part: RoleAssignment, nodes: Sequence[Peer]) -> str:
+def prefill_hint(assignment: RoleAssignment, nodes: Sequence[Peer]) -> str:
     """Return a hint to use ``--assist-prefill`` if this machine could help, or an empty string. No network access."""
-    if part.model is None or not _is_free(part):
+    if assignment.model is None or not _is_free(assignment):
         return ""
-    size, stored, text = size_of(part.model), size_of(part.model.removesuffix(Q4)), text_of(part.model)
-    if size is None or stored is None or text is None or size.parameters < MIN_PARAMETERS or size.layers < 2:
+    size, stored, files = size_of(assignment.model), size_of(assignment.model.removesuffix(Q4)), text_of(assignment.model)
+    if size is None or stored is None or files is None or size.parameters < MIN_PARAMETERS or size.layers < 2:
         return ""
-    first, last = share(size.layers, layers_held(part.model, nodes) or layers_held(text.name, nodes))
+    first, last = share(size.layers, layers_held(assignment.model, nodes) or layers_held(files.name, nodes))
     weights = (size.parameters - size.head) * (last - first) / size.layers
-    if _unsupported_reason(judged(text)) or memory.free_bytes() < MEMORY_MARGIN * weights * size.bits / 8:
+    if _unsupported_reason(judged(files)) or memory.free_bytes() < MEMORY_MARGIN * weights * size.bits / 8:
         return ""
-    here = is_here(part.model)
-    if here and memory.free_bytes() >= MEMORY_MARGIN * size.parameters * size.bits / 8:
+    is_downloaded = is_here(assignment.model)
+    if is_downloaded and memory.free_bytes() >= MEMORY_MARGIN * size.parameters * size.bits / 8:
         return ""  # It will load the whole model, and help without an option.
-    fetched = "nothing" if here else f"about {weights * stored.bits / 8e9:.1f} GB"
+    fetched = "nothing" if is_downloaded else f"about {weights * stored.bits / 8e9:.1f} GB"
     return (
         f"this machine could help prefill long prompts. `dsdp up --assist-prefill` loads layers {first} to {last - 1} "
         f"of the model for that, and downloads {fetched}"

@@ -1,7 +1,6 @@
 """Choose roles for a machine that has just joined: request a short sample response, and benchmark models on it.
 
-The result is a `RoleAssignment` (the machine's roles and models) and a `DraftResults` (the speedup of each candidate
-draft model).
+The result is the machine's roles and models, and the speedup of each candidate draft model.
 """
 
 from __future__ import annotations
@@ -60,6 +59,7 @@ LEADER_SECONDS = 20.0
 STATUS_SECONDS = 5.0
 """Unused, and kept for programs that import it."""
 _LISTEN_S = 2.0
+"""Seconds to wait for links to the cluster's nodes before collecting their reports."""
 
 
 async def try_out(

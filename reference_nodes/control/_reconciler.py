@@ -1,9 +1,8 @@
 """The state machine of ``dsdp up``: events in, actions out. It does no I/O, so the simulator runs it too.
 
-Machines agree on one desired model (``saved.wish``). On each, a placement controller decides which of its
-layers the machine should hold (``holds``, or its *share*), given its memory capacity (``room``). A split model has a
-*head* with the first layers, and *stages* with the rest. A *part* is a machine's role assignment. A job (`Steps`) is a
-generator that yields I/O requests, and is resumed with their results.
+Machines agree on one desired model. On each, a placement controller decides which of its layers the machine should
+hold, given its memory capacity. A large model may be split into a pipeline of machines. Longer operations run as
+jobs: generators that yield I/O requests, and are resumed with their results.
 """
 
 from __future__ import annotations
@@ -33,6 +32,7 @@ RELINK_S = 2.0
 MEMORY_RECHECK_S = 10.0
 """Seconds between memory probes while the model is unavailable, since other programs may have exited."""
 COMPARE_INTERVAL_S = 30.0
+"""Seconds between checks for a faster draft model."""
 
 
 @dataclass(slots=True)
@@ -49,7 +49,7 @@ class Reconciler:
     :param me: the node's ID as text.
 
     After every event, the actual state is compared with the desired state. A difference starts a job in one of three
-    lanes: ``models`` changes what is loaded, ``fetch`` downloads, and ``probe`` checks free memory.
+    slots: ``models`` changes what is loaded, ``fetch`` downloads, and ``probe`` checks free memory.
     """
 
     def __init__(self, me: str, settings: UpSettings, saved: SavedState) -> None:
@@ -61,7 +61,7 @@ class Reconciler:
         self._requested: e.ModelRequested | None = None
         self._published: e.Publish | None = None
         self._fetched: object = None
-        """the goal whose layers have been downloaded"""
+        """the value of :meth:`_goal` for which the layers have been downloaded"""
         self._tried_sources: set[str] | None = None
         """after a failed download: the peers that have had the model ever since it began"""
         self._probed_holders: object = None
@@ -91,14 +91,15 @@ class Reconciler:
             case e.Observed():
                 self._observe(event)
             case e.DiskScanned(models):
+                # If this machine could hold none of the model and its location on disk has changed, probe again.
                 if state.room == ModelCapacity() and models.get(state.model or "") != state.disk.get(state.model or ""):
                     self._probed, state.room = -inf, None
                 state.disk = models
             case e.ModelRequested():
                 _model_changes.request(state, event)
             case e.Done(request, result, error):
-                for lane in [lane for lane, job in self._jobs.items() if job.request is request]:
-                    self._step(lane, result, error)
+                for slot in [slot for slot, job in self._jobs.items() if job.request is request]:
+                    self._step(slot, result, error)
         while self.observed is not None and self._reconcile():
             pass
         return state.actions
@@ -118,7 +119,7 @@ class Reconciler:
                 _model_changes.request(state, self._requested)
 
     def _bridge_relinks(self) -> None:
-        """Update ``state.seen``, keeping peers whose link dropped less than :data:`RELINK_S` ago."""
+        """Update the state's snapshot, keeping peers whose link dropped less than :data:`RELINK_S` ago."""
         seen = self.observed
         assert seen is not None
         state, linked = self.state, {x.hello.node_id: (x, inf) for x in seen.peers if x.report and x.report.node}
@@ -135,29 +136,29 @@ class Reconciler:
 
     # ------------------------------------------------------------ jobs
 
-    def _start(self, lane: str, steps: Steps[Any], valid: Callable[[], bool] = lambda: True) -> None:
-        self._jobs[lane] = _Job(steps, valid)
-        self._step(lane)
+    def _start(self, slot: str, steps: Steps[Any], valid: Callable[[], bool] = lambda: True) -> None:
+        self._jobs[slot] = _Job(steps, valid)
+        self._step(slot)
 
-    def _step(self, lane: str, result: object = None, error: Exception | None = None) -> None:
-        job = self._jobs.pop(lane)
+    def _step(self, slot: str, result: object = None, error: Exception | None = None) -> None:
+        job = self._jobs.pop(slot)
         try:
             job.request = job.steps.send(result) if error is None else job.steps.throw(error)
         except StopIteration:
             return
-        self._jobs[lane] = job
+        self._jobs[slot] = job
         self.state.actions += [job.request] if job.request else []
 
     def _resume_jobs(self) -> None:
-        for lane, job in list(self._jobs.items()):
+        for slot, job in list(self._jobs.items()):
             if not job.valid() and not isinstance(job.request, e.Switch):  # A Switch may already have happened.
-                self._jobs.pop(lane).steps.close()
+                self._jobs.pop(slot).steps.close()
                 self.state.actions += [e.Cancel(job.request)] if job.request else []
             elif job.request is None:
-                self._step(lane)
+                self._step(slot)
 
     def _goal(self) -> object:
-        """Return a value that changes with the desired model or this machine's share, to detect outdated jobs."""
+        """Return a value that changes with the desired model or this machine's layers, to detect outdated jobs."""
         return self.state.generation, self.state.holds
 
     # ------------------------------------------------------------ reconciliation
@@ -217,7 +218,7 @@ class Reconciler:
             self._tried_sources = None
 
     def _change_models(self) -> None:
-        """Start the most important job in the lane ``models``, if that is free."""
+        """Start the most important job in the slot ``models``, if that is free."""
         state, goal = self.state, self._goal()
         pending, free = state.holds != state.loaded_span(), "models" not in self._jobs
         waiting = not free or (pending and not state.having(Role.VERIFIER))
@@ -307,7 +308,7 @@ class Reconciler:
     def _probe_memory(self, name: str) -> Steps[None]:
         self._probed_holders = self._holders()
         state, desired = self.state, self.state.saved.wish
-        room, layers, stored, unfit, self._probed = (
+        capacity, layers, stored, unfit, self._probed = (
             ModelCapacity(state.holds == ALL),
             1,
             state.holds == ALL,
@@ -318,16 +319,16 @@ class Reconciler:
             known = name in state.saved.sources or name in state.disk
             try:
                 probe = e.ProbeMemory(state.location(name), known, desired.weights if desired else "")
-                room, layers, stored, weights = yield probe
-                if room != ModelCapacity() and desired and desired.weights not in ("", weights):
+                capacity, layers, stored, weights = yield probe
+                if capacity != ModelCapacity() and desired and desired.weights not in ("", weights):
                     raise ModelError(
                         "local model files differ from the cluster's; copy the cluster's here and pass them to --model"
                     )
             except ModelError as error:
-                room, layers, stored, unfit = ModelCapacity(), 1, False, str(error)
+                capacity, layers, stored, unfit = ModelCapacity(), 1, False, str(error)
                 if unfit != state.unfit:
                     state.say(f"note: this machine cannot serve {name}: {error}")
-        state.room, state.layers, state.stored, state.unfit = room, layers, stored, unfit
+        state.room, state.layers, state.stored, state.unfit = capacity, layers, stored, unfit
 
     def _update_speed(self) -> None:
         state = self.state
@@ -357,16 +358,16 @@ class Reconciler:
         roles = state.assign(*(each.role for each in (share, *drafts) if each))
         model = state.location(state.model) if holds is not None else state.draft_target if drafts else before.model
         layers = None if holds is None or holds == ALL else f"{holds[0]}:{holds[1]}"
-        part = RoleAssignment(roles, model, state.draft_model if drafts else None, before.why, layers)
+        assignment = RoleAssignment(roles, model, state.draft_model if drafts else None, before.why, layers)
         # Keep the reason from the initial benchmark until the machines have measured their speed.
         known, self._reason = self._reason, state.measured_reason() or self._reason
         corrected = self._reason != known and not state.saved.keeps and not due and _status.why(state) != before.why
-        if corrected or replace(part, draft_model=before.draft_model) != before:
-            part = replace(part, why=_status.why(state))
-            state.actions.append(e.Notify(part))
+        if corrected or replace(assignment, draft_model=before.draft_model) != before:
+            assignment = replace(assignment, why=_status.why(state))
+            state.actions.append(e.Notify(assignment))
         weights = share.source.weights if share else state.saved.weights
-        if (part, weights) != (before, state.saved.weights):
-            state.save(replace(state.saved, part=part, weights=weights))
+        if (assignment, weights) != (before, state.saved.weights):
+            state.save(replace(state.saved, part=assignment, weights=weights))
 
 
 def _once(switch: e.Switch) -> Steps[bool]:

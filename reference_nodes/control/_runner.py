@@ -67,7 +67,7 @@ class Runner:
     """
 
     def __init__(self, node: Node, compute: Compute, say: Say) -> None:
-        self._node, self._compute, self._say = node, compute, say
+        self._node, self._compute, self._report = node, compute, say
         self.models = LoadedModels(node)
         self.activities: dict[e.Request, str] = {}
         """downloads and loads in progress, as display text"""
@@ -93,8 +93,8 @@ class Runner:
                     return await self._stage(partial(load_drafter, location, target, compute=compute), location)
                 case e.ChooseDrafter():
                     return await in_thread(self._choose_drafter, request)
-                case e.CompareDrafters(found, current):
-                    return await _better_drafter(self._node, found, current)
+                case e.CompareDrafters(results, current):
+                    return await _better_drafter(self._node, results, current)
                 case e.Switch():
                     return await self._switch(request)
         finally:
@@ -142,7 +142,7 @@ class Runner:
         self._staged = None
 
     def _announce(self, request: e.Request, activity: str) -> None:
-        self._say(activity)
+        self._report(activity)
         self.activities[request] = activity
 
     def _probe(self, location: str, trusted: bool, weights: str) -> tuple[ModelCapacity, int, bool, str]:
@@ -164,10 +164,10 @@ class Runner:
         self._announce(request, f"downloading {model}")
         try:
             if request.span == e.ALL:
-                await in_thread(download, model, progress, self._say)
+                await in_thread(download, model, progress, self._report)
             else:
                 await in_thread(
-                    obtain_layers, model, lambda _: range(*request.span), progress, self._say, self._compute
+                    obtain_layers, model, lambda _: range(*request.span), progress, self._report, self._compute
                 )
         finally:
             cancelled.set()
@@ -175,7 +175,7 @@ class Runner:
     def _load(self, request: e.Load) -> Loaded:
         loaded: Loaded
         if request.span == e.ALL:
-            loaded = load_verifier(request.location, self._say, compute=self._compute, announce=False)
+            loaded = load_verifier(request.location, self._report, compute=self._compute, announce=False)
         else:
             loaded = load_some(request.location, "{}:{}".format(*request.span), silent, self._compute)
         offer = loaded.plan if isinstance(loaded, LoadedHead) else loaded.offer

@@ -64,8 +64,8 @@ class SavedState:
         rollback = self.rollback if register.pending else None
         if register.pending and (rollback is None or rollback.desired != register.committed):
             rollback = Rollback(register.committed, self.sources.get(register.committed.model))
-        wish = None if register.desired == UNKNOWN else register.desired
-        return replace(self, wish=wish, rollback=rollback, abandoned=register.abandoned)
+        desired = None if register.desired == UNKNOWN else register.desired
+        return replace(self, wish=desired, rollback=rollback, abandoned=register.abandoned)
 
 
 def load_state(directory: Path) -> SavedState:
@@ -83,17 +83,17 @@ def _read(directory: Path) -> SavedState | None:
         data = json.loads((directory / FILE).read_text("utf-8"))
         if data["v"] != VERSION:
             return None
-        part = data["part"] and _parse_assignment(data["part"])
-        wish, asked, rollback = data.get("wish"), data.get("asked"), data.get("rollback")
+        assignment = data["part"] and _parse_assignment(data["part"])
+        desired, options, rollback = data.get("wish"), data.get("asked"), data.get("rollback")
         return SavedState(
-            part,
+            assignment,
             tuple(map(str, data["peers"])),
             _parse_draft_results(data.get("found")),
-            wish and _parse_desired(wish),
+            desired and _parse_desired(desired),
             {name: str(model) for name, model in data.get("sources", {}).items()},
             bool(data.get("keeps")),
-            asked and dict(asked),
-            bool(data.get("pinned", part and part.why == AS_ASKED)),  # Up to 0.4.0, only this text said so.
+            options and dict(options),
+            bool(data.get("pinned", assignment and assignment.why == AS_ASKED)),  # Up to 0.4.0, only this text said so.
             rollback and Rollback(_parse_desired(rollback["desired"]), rollback["source"]),
             int(data.get("abandoned", 0)),
             data.get("typed_model"),
@@ -106,14 +106,14 @@ def _read(directory: Path) -> SavedState | None:
 
 def save_state(directory: Path, memory: SavedState) -> None:
     """Save the state in an identity directory, preserving the file's known addresses. Raises OSError."""
-    part = memory.part and {
+    assignment = memory.part and {
         "roles": [role.name.lower() for role in memory.part.roles],
         "model": memory.part.model,
         "draft_model": memory.part.draft_model,
         "why": memory.part.why,
         "layers": memory.part.layers,
     }
-    document = {"v": VERSION, **asdict(memory), "part": part} | known_section(directory)
+    document = {"v": VERSION, **asdict(memory), "part": assignment} | known_section(directory)
     replace_file(directory / FILE, json.dumps(document, indent=1).encode() + b"\n", 0o600)
 
 

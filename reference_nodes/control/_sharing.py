@@ -39,6 +39,7 @@ from reference_nodes.trust import NodeIdentity, TrustError, read_identity
 CONSENT_FILE = "shared-models.json"
 TARGET = "model"
 DRAFT = "draft_model"
+"""The two uses that need consent. Each is a key in the consent file, and the name of a command-line option."""
 
 
 def is_private(location: str) -> bool:
@@ -57,6 +58,7 @@ def consent_given(settings: UpSettings, saved: SavedState) -> dict[str, str]:
 
     Naming a model is consent, unless it was already configured: a service repeats its command line after an upgrade.
     """
+    # Collect every model that earlier starts were given or assigned.
     known = [*(saved.asked or {}).values(), *saved.sources.values(), saved.typed_model]
     known += [saved.part.model, saved.part.draft_model] if saved.part else []
     # Earlier releases stored relative paths.
@@ -64,6 +66,7 @@ def consent_given(settings: UpSettings, saved: SavedState) -> dict[str, str]:
     given = {}
     for use, model in ((TARGET, settings.model), (DRAFT, settings.draft_model)):
         location = (model or "").removesuffix(Q4)
+        # Only an option on this command line counts, not a saved one.
         is_new = use in settings.typed and not settings.recovering and Path(location).name not in names
         agreed = is_new if settings.share_weights == "auto" else settings.share_weights == "on"
         if agreed and (Path(location).is_absolute() or location.startswith(PREFIX)):

@@ -1,10 +1,7 @@
 """The Reconciler's first job, before the node opens: restore the saved role assignment or choose a new one. No I/O.
 
-The job is a generator that yields I/O requests and is resumed with their results. `SavedState` is the state saved by
-the last run: ``part`` is its role assignment, ``wish`` the cluster's desired model, and ``asked`` its options.
-``pinned`` means that the operator chose the roles, and ``keeps`` that placement never takes the model from this
-machine.
-``found`` has the speedups of the candidate draft models, and `MIN_SPEEDUP` is the minimum that justifies using one.
+The job is a generator that yields I/O requests and is resumed with their results. It restores the last run's assignment
+unless that is incomplete or the user has changed the options.
 """
 
 from __future__ import annotations
@@ -27,13 +24,14 @@ from reference_nodes.sessions import NoLeader, SessionFailed
 LOAD_ERRORS = (ModelError, BackendError, OSError)
 CLUSTER_ERRORS = (NoLeader, SessionFailed)
 NO_MODELS = "it will load its models when it can"
+"""The reason that is displayed for the roles of a node that starts without its models."""
 
 
 def changed_options(settings: UpSettings, saved: SavedState) -> set[str]:
     """Return the options that the user has changed since the last start. Repeating a command changes none."""
     if settings.recovering:
         return set()
-    old = saved.asked or {}
+    old = saved.asked or {}  # the options of the last start
     changed = {name for name, value in settings.saved_form().items() if value != old.get(name)}
     # The saved model follows the cluster's, so a service's command line or an unwritable file can lag behind it.
     lags = settings.model == saved.typed_model if "model" in settings.typed else saved.stale_option
@@ -48,7 +46,7 @@ def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
     model = settings.model
     if model and "model" not in changed:
         model = (before.asked or {}).get("model") or model
-    if model != settings.model and "model" in settings.typed:
+    if model != settings.model and "model" in settings.typed:  # The command line has an outdated --model.
         state.say(
             f"note: the cluster's model has changed to {state.model} since this command first ran. To change it back, "
             f"run `dsdp up --model {settings.model}` while the node is running"
@@ -57,6 +55,7 @@ def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
     if "model" in changed and before.wish and not settings.first and not settings.roles:
         # On a machine that has joined, --model either says where the files are, or names another model.
         source: Source = yield Identify(model or "")
+        # Compare it with the cluster's desired model, as saved by the last run.
         same = source.name == before.wish.model and before.wish.weights in ("", source.weights)
         if source.available and not same:
             requested = ModelRequested(source, unix_time)
@@ -67,30 +66,31 @@ def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
     resumes = _is_complete(before.part) and not changed and not reconfigured
     if not resumes:
         yield from _choose(state, model)
-    part = state.part
-    holds = bool(HOLDING & set(part.roles))
+    assignment = state.part
+    runs_target = bool(HOLDING & set(assignment.roles))
     if not resumes or before.asked is None:
-        keeps = holds and (settings.first or state.saved.pinned or part.layers is not None)
-        state.saved = replace(state.saved, keeps=keeps)
-    if part.model is not None and (holds or (model and not resumes)):
-        yield from _record_model(state, part.model, "model" in changed, unix_time)
-    best = state.saved.found and state.saved.found.best()
-    state.draft_model = part.draft_model or (best.name if best and best.expected >= MIN_SPEEDUP else None)
-    state.draft_target = part.model
+        # Placement never takes the model from a permanent holder.
+        is_permanent = runs_target and (settings.first or state.saved.pinned or assignment.layers is not None)
+        state.saved = replace(state.saved, keeps=is_permanent)
+    if assignment.model is not None and (runs_target or (model and not resumes)):
+        yield from _record_model(state, assignment.model, "model" in changed, unix_time)
+    best = state.saved.found and state.saved.found.best()  # the best of the known draft models
+    state.draft_model = assignment.draft_model or (best.name if best and best.expected >= MIN_SPEEDUP else None)
+    state.draft_target = assignment.model
     if not state.startup_error:
-        state.opening = part
+        state.opening = assignment
         try:
-            yield Restore(part)
+            yield Restore(assignment)
         except LOAD_ERRORS as error:
             open_without_models(state, error)
-    forward_s = part.forward_s
-    if resumes and state.model and not (holds or state.saved.pinned or state.startup_error):
+    forward_s = assignment.forward_s
+    if resumes and state.model and not (runs_target or state.saved.pinned or state.startup_error):
         # Once the node is open, a benchmark could slow down a response.
         forward_s = yield ForecastSpeed(state.location(state.model), state.model in state.saved.sources)
     if forward_s:
         state.speed.measured(forward_s)
-    typed = settings.model if "model" in settings.typed else None
-    state.save(replace(state.saved, asked=settings.saved_form() | {"model": model}, typed_model=typed))
+    cli_model = settings.model if "model" in settings.typed else None
+    state.save(replace(state.saved, asked=settings.saved_form() | {"model": model}, typed_model=cli_model))
     state.prepared = True
     return requested
 
@@ -106,11 +106,11 @@ def open_without_models(state: NodeState, error: Exception) -> None:
     state.redraft = Role.DRAFTER in state.part.roles
 
 
-def _is_complete(part: RoleAssignment | None) -> bool:
+def _is_complete(assignment: RoleAssignment | None) -> bool:
     """Return whether models have been chosen for all roles that need one."""
-    if part is None or (Role.DRAFTER in part.roles and part.draft_model is None):
+    if assignment is None or (Role.DRAFTER in assignment.roles and assignment.draft_model is None):
         return False
-    return part.model is not None or not MODEL_ROLES & set(part.roles)
+    return assignment.model is not None or not MODEL_ROLES & set(assignment.roles)
 
 
 def _choose(state: NodeState, model: str | None) -> Steps[None]:
@@ -119,17 +119,17 @@ def _choose(state: NodeState, model: str | None) -> Steps[None]:
     default = (old and old.model) or DEFAULT_MODEL
     state.saved = replace(state.saved, pinned=settings.roles is not None or settings.read_prompts)
     try:
-        part, found = yield ChooseRoles(default, model)
+        assignment, draft_results = yield ChooseRoles(default, model)
     except (*LOAD_ERRORS, *CLUSTER_ERRORS) as error:
         wanted = (FOUNDER if settings.first else [Role.DRAFTER]) if settings.roles is None else settings.roles
         roles = assign_roles(wanted, first=settings.first, pinned=settings.roles)
         why = AS_ASKED if state.saved.pinned else NO_MODELS
-        part = RoleAssignment(roles, model or (default if settings.first else None), None, why)
-        state.saved = replace(state.saved, part=part, found=None)
+        assignment = RoleAssignment(roles, model or (default if settings.first else None), None, why)
+        state.saved = replace(state.saved, part=assignment, found=None)
         open_without_models(state, error)
     else:
-        roles = assign_roles(part.roles, first=settings.first, pinned=settings.roles)
-        state.saved = replace(state.saved, part=replace(part, roles=roles), found=found)
+        roles = assign_roles(assignment.roles, first=settings.first, pinned=settings.roles)
+        state.saved = replace(state.saved, part=replace(assignment, roles=roles), found=draft_results)
 
 
 def _record_model(state: NodeState, location: str, chosen: bool, unix_time: float) -> Steps[None]:
@@ -153,10 +153,10 @@ def _initial_register(state: NodeState, source: Source, chosen: bool, unix_time:
     settings, saved = state.settings, state.saved
     register = saved.register
     old = register.desired
-    guess = DesiredModel(0, source.name, source.weights)
+    local_choice = DesiredModel(0, source.name, source.weights)
     if not (settings.first and HOLDING & set(state.part.roles) and (settings.primary or old.stamp)):
         dedicated = chosen and old.model != source.name and (saved.keeps or not old.stamp)
-        return ModelRegister(guess) if dedicated or saved.wish is None else register
+        return ModelRegister(local_choice) if dedicated or saved.wish is None else register
     had_weights = old.weights and old.model == source.name and saved.weights in (None, old.weights)
     replaced_in_place = had_weights and source.available and not register.pending and source.weights != old.weights
     # Up to 0.6.0, a link to a folder was served under the folder's name.
@@ -166,5 +166,5 @@ def _initial_register(state: NodeState, source: Source, chosen: bool, unix_time:
         # A split model waits for machines that have yet to join, so it must not be abandoned.
         return register.commit(register.desired) if state.part.layers else register
     if saved.wish is None:
-        return ModelRegister(replace(guess, stamp=DEFAULT_STAMP if source.name == DEFAULT_MODEL else RECOVERED_STAMP))
+        return ModelRegister(replace(local_choice, stamp=DEFAULT_STAMP if source.name == DEFAULT_MODEL else RECOVERED_STAMP))
     return register

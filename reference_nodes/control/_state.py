@@ -31,11 +31,7 @@ from reference_nodes.network._legacy_reports import ACTIVE_S
 
 
 class NodeState:
-    """The placement state of one node. Only the Reconciler and its jobs change it.
-
-    A *part* is a node's role assignment, a *share* is its layers of the desired model (``saved.wish``), and a *member*
-    is a node run by ``dsdp up``.
-    """
+    """The placement state of one node. Only the Reconciler and its jobs change it."""
 
     def __init__(self, me: str, settings: UpSettings, saved: SavedState) -> None:
         self.me, self.settings, self.saved = me, settings, saved
@@ -86,17 +82,17 @@ class NodeState:
         self.holds = self.loaded_span()
         """the layers that it has loaded or is going to load"""
         self.urgent = self.evicted = self.stored = False
-        """whether the change to ``holds`` may interrupt responses; whether its share was unloaded to make space for
+        """whether changing its layers may interrupt responses; whether they were unloaded to make space for
         another model; whether the whole model is on its disk"""
         self.room: ModelCapacity | None = None
         """how much of the model fits in its memory; None until probed"""
         self.unfit = ""
         """why it cannot run the model at all"""
         self.layers, self.placement = 1, PlacementController(self.me)
-        """the model's layer count, and the controller that decides its share"""
+        """the model's layer count, and the controller that assigns layers to this machine"""
         self.serving_since: float | None = None
         self.failed_loads = 0
-        """consecutive failures to download or load its share"""
+        """consecutive failures to download or load its layers"""
 
     def reached(self, time: float) -> bool:
         """Return whether ``time`` has been reached. If not, schedule a Tick for it."""
@@ -132,11 +128,13 @@ class NodeState:
 
     @property
     def part(self) -> RoleAssignment:
+        """This node's saved role assignment."""
         assert self.saved.part is not None
         return self.saved.part
 
     @property
     def model(self) -> str | None:
+        """The name of the model that the cluster should serve, or None if it is not known yet."""
         return None if self.saved.wish is None else self.saved.wish.model
 
     @property
@@ -244,6 +242,7 @@ class NodeState:
         return {id_text(x.hello.node_id): x.report.node for x in self.seen.peers if x.report and x.report.node}
 
     def members(self) -> dict[str, m.NodeReport]:
+        """Return the reports of all nodes that ``dsdp up`` runs, including this one, by id."""
         return {self.me: self.report(), **self.peer_members()}
 
     def machines(self) -> tuple[list[Machine], int]:

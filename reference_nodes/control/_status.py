@@ -1,7 +1,6 @@
 """Status text for a ``dsdp up`` machine: why it has its roles, and whether its cluster is healthy. No I/O.
 
-The text is derived from the placement policy. `plan` assigns each machine its *share* of the model's layers, `copies`
-counts the complete models that these form, and `survival` lists the machines whose loss would leave none.
+The text is derived from the placement plan, which assigns the model's layers to machines.
 """
 
 from __future__ import annotations
@@ -25,10 +24,10 @@ Names = Callable[[str], str]
 """Returns the name of the machine with a node id."""
 
 
-def document(state: NodeState, named: Names) -> dict[str, Any]:
+def document(state: NodeState, machine_name: Names) -> dict[str, Any]:
     """Return the fields of the status document's section ``up`` that follow from the state."""
     listing, problem = model_listing(state.members().values(), state.offers()), trouble(state)
-    safe, text = survives(state, named)
+    safe, text = survives(state, machine_name)
     others = state.peer_members()
     return listing | {
         "model": state.model,
@@ -36,7 +35,7 @@ def document(state: NodeState, named: Names) -> dict[str, Any]:
         "trouble": problem,
         "survival": {"safe": safe, "text": text},
         "loadable": [name for name in listing["loadable"] if not problem or name != state.model],
-        "elsewhere": [{"node": node, "machine": named(node), "api": others[node].api} for node in others],
+        "elsewhere": [{"node": node, "machine": machine_name(node), "api": others[node].api} for node in others],
     }
 
 
@@ -44,9 +43,9 @@ def trouble(state: NodeState) -> str | None:
     """Return why the desired model cannot be served without the operator's help, or None."""
     machines, layers = state.machines()
     if state.model is None or any(each.room is None for each in machines):
-        return None
+        return None  # The model or some machine's memory capacity is not known yet.
     if copies([share.layers for share in plan(machines, layers).values()], layers):
-        return None
+        return None  # The planned layers form at least one complete model.
     return load_error(state) or (
         f"the connected machines together lack the memory for {state.model}. Add a machine, or choose a smaller model "
         "with `dsdp up --model`"
@@ -73,7 +72,7 @@ def problems(state: NodeState) -> dict[str, Problem | None]:
     return {code: Problem(f"this node {what}: {error}") if error else None for code, (what, error) in errors.items()}
 
 
-def survives(state: NodeState, named: Names) -> tuple[bool, str]:
+def survives(state: NodeState, machine_name: Names) -> tuple[bool, str]:
     """Return whether a `quorum` session survives the loss of any one machine, and a sentence that explains it."""
     machines, layers = state.machines()
     hellos = [state.seen.hello, *(peer.hello for peer in state.seen.peers)]
@@ -88,12 +87,13 @@ def survives(state: NodeState, named: Names) -> tuple[bool, str]:
         role = "" if all(Role.VOTER in hello.roles for hello in hellos) else " with the voter role"
         return False, f"Surviving a machine failure requires three machines{role}; this cluster has {len(voters)}."
     if len(voters.keys() - stopped) < VOTERS or (stopped and len(leaders) < 2):
-        names = " and ".join(map(named, sorted(stopped)))
+        names = " and ".join(map(machine_name, sorted(stopped)))
         return False, f"Responses may not survive a machine failure, because {names} stopped voting."
+    # Find the single points of failure: machines whose layers no other has, or the only leader.
     needed = survival(machines, layers) or (leaders if len(leaders) == 1 else [])
     if not needed:
         return True, f"With `--commit quorum`, responses survive the failure of any one of the {len(voters)} machines."
-    lost = f"Active responses are lost if {' or '.join(map(named, needed))} fails"
+    lost = f"Active responses are lost if {' or '.join(map(machine_name, needed))} fails"
     if copies([share.layers for share in plan(machines, layers).values()], layers) < 2:
         return False, f"{lost}: no other machine can run the model."
     if not survival(machines, layers):

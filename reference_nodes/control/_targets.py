@@ -1,8 +1,7 @@
 """The Reconciler's jobs that load and unload targets. No I/O.
 
-A job (`Steps`) is a generator that yields I/O requests, such as `Load` or `Switch`, and is resumed with their results.
-``state.model`` is the model that the cluster should serve, and ``state.holds`` is the range of its layers that this
-machine should have: its *share*, or `ALL`. Other targets are loaded on demand, when a request names them.
+Jobs are generators that yield I/O requests, such as `Load` or `Switch`, and are resumed with their results. A machine
+loads its assigned layers of the cluster's desired model. Other targets are loaded on demand, when a request names them.
 """
 
 from __future__ import annotations
@@ -19,8 +18,10 @@ from reference_nodes.control.placement import SETTLE
 from reference_nodes.network._keep_alive import IDLE_UNLOAD_S
 
 RETRY_S = 0.5
+"""Seconds between attempts to unload or swap a model that is in use."""
 MAX_TARGETS = 3
-SHARED_MEMORY = 0.75
+"""Maximum number of target models in memory at once."""
+MULTI_MODEL_MEMORY_FRACTION = 0.75
 """The fraction of memory that several models may fill together. Their KV caches grow into the rest."""
 EVICTION_DELAY_S = 5.0
 """Seconds after a model's last response before it may be evicted, since an agent's next request follows at once.
@@ -28,6 +29,7 @@ A load waits this long for an idle model, and then drains a busy one."""
 DRAIN_NOTICE_S = 1.0
 """Seconds for clients to learn that a model is draining, and to open the sessions that they were preparing."""
 EVICTION_TIMEOUT_S = 600.0
+"""Seconds that a load waits for other models to free their memory, before it fails."""
 LOAD_BACKOFF_S = (30.0, 300.0)
 """Initial and maximum seconds for which a machine leaves the desired model to other machines after a failed load."""
 IN_MEMORY = (ModelState.LOADING, ModelState.LOADED, ModelState.ACTIVE)
@@ -79,16 +81,16 @@ def due_on_demand(state: NodeState) -> str | None:
             if state.evicted and state.holds is not None:
                 return None
             continue
-        able = []
+        candidates = []
         for node, report in state.members().items():
             states = {model.state for model in report.models if model.name == name}
             if states.intersection(IN_MEMORY):
                 break
             if ModelState.STORED in states:  # A machine that already verifies need not change its roles.
                 idle = not any(model.state in IN_MEMORY[1:] for model in report.models)
-                able.append((idle, report.forward_us or inf, node))
+                candidates.append((idle, report.forward_us or inf, node))
         else:
-            if able and min(able)[-1] == state.me:
+            if candidates and min(candidates)[-1] == state.me:
                 return name
     return None
 
@@ -164,8 +166,8 @@ def install(state: NodeState, model: Model, *, force: bool = False) -> Steps[Non
     A draft model replaces the current draft model, and a target replaces any target of the same name.
     """
     drafts, name = model.role == Role.DRAFTER, model.source.name
-    rivals = state.having(Role.DRAFTER) if drafts else state.having(Role.VERIFIER, Role.STAGE)
-    old = tuple(each for each in rivals if drafts or each.source.name == name)
+    same_kind = state.having(Role.DRAFTER) if drafts else state.having(Role.VERIFIER, Role.STAGE)
+    old = tuple(each for each in same_kind if drafts or each.source.name == name)
     try:
         while not (yield Switch(() if drafts else old, model, state.roles_with(model.role), force and not old)):
             yield from state.sleep(RETRY_S)
@@ -188,12 +190,12 @@ def unload(state: NodeState, model: Model, *, force: bool = False) -> Steps[bool
 def fits(state: NodeState, size: float, capacity: int, role: Role) -> bool:
     """Return whether a target or draft model of ``size`` bytes fits next to the loaded models."""
     targets = state.having(Role.VERIFIER, Role.STAGE)
-    beside, count = (state.models, len(targets) + 1) if role is Role.VERIFIER else (targets, len(targets))
-    if not beside or count > MAX_TARGETS:
-        return not beside
+    other_models, count = (state.models, len(targets) + 1) if role is Role.VERIFIER else (targets, len(targets))
+    if not other_models or count > MAX_TARGETS:
+        return not other_models
     if size and any(each.span != ALL for each in targets):
         return False
-    return not size or sum(each.size for each in beside) + size <= (SHARED_MEMORY if count > 1 else 1.0) * capacity
+    return not size or sum(each.size for each in other_models) + size <= (MULTI_MODEL_MEMORY_FRACTION if count > 1 else 1.0) * capacity
 
 
 def _next_victim(state: NodeState) -> Model | None:

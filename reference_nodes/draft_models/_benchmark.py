@@ -52,7 +52,7 @@ def together(tried: Iterable[Tried]) -> tuple[bool, ...]:
 
 
 def try_draft(name: str, target: str, said: SampleResponse, compute: Compute, say: Say = lambda text: None) -> Tried:
-    """Benchmark the draft model ``name`` on ``said``. Blocks for a few seconds. Needs only the target's tokenizer.
+    """Benchmark a draft model on a sample response. Blocks for a few seconds. Needs only the target's tokenizer.
 
     Raises ModelError or BackendError.
     """

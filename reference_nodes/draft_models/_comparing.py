@@ -14,6 +14,7 @@ from reference_nodes.draft_models.estimates import MAPPING_SLOWDOWN
 MIN_TRIALS = 100.0
 """Scored drafts before a model is compared with others."""
 TYPICAL_ROWS = 4
+"""Token positions that a remote verifier is assumed to compute per round."""
 
 
 def remote_planner(forward_us: Sequence[int], round_s: float) -> DraftPlanner:
@@ -52,5 +53,5 @@ def speedups(
 
 
 def _work(candidate: Candidate) -> float:
-    """Return the relative cost of a draft token: weight bytes read, times a slowdown if its tokens are mapped."""
+    """Return the relative cost of a draft token: weight bytes read, times a slowdown if its vocabulary differs."""
     return 0.0 if candidate.size is None else candidate.size.read * (1.0 if candidate.same_words else MAPPING_SLOWDOWN)

@@ -1,7 +1,6 @@
 """Look up which of a model's files are on this machine, and which other models share its vocabulary.
 
-A ``text`` is the part of a model that is needed to handle text: its tokenizer and configuration, perhaps without the
-weights. ``PULLABLE`` maps short aliases such as ``smollm2`` to Hugging Face repositories.
+Most lookups need only a model's tokenizer and configuration, so they work before its weights are downloaded.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._hub.download import cached_tokenizer
 from dsdpmodels.files._store import TEXT_OF, find_part
 from dsdpmodels.files.hf_files import read_json
-from dsdpmodels.files.models_store import PULLABLE, Q4, ModelFiles, locate, locate_some, locate_text
+from dsdpmodels.files.models_store import PULLABLE, Q4, ModelFiles, locate, locate_some, locate_text as locate_tokenizer
 from dsdpmodels.files.models_store import judged as judged_files
 from dsdpmodels.files.tokens import vocabulary
 from reference_nodes.draft_models.families import family_of
@@ -32,28 +31,28 @@ def is_here(name: str) -> bool:
 
 def is_of_the_hub(name: str) -> bool:
     """Return whether ``name`` has the form of a Hugging Face repository and is not a local path."""
-    whole = name.removesuffix(Q4)
-    return parse_name(whole) is not None and not Path(whole).exists()
+    base_name = name.removesuffix(Q4)
+    return parse_name(base_name) is not None and not Path(base_name).exists()
 
 
 def published(name: str) -> str:
     """Return a model's Hugging Face name, resolving local aliases and dropping the ``:q4`` suffix."""
-    whole = name.removesuffix(Q4)
-    if whole in PULLABLE:
-        return PULLABLE[whole].hub.repository
-    hub = parse_name(whole) if is_of_the_hub(whole) else None
-    return whole if hub is None else str(hub)
+    base_name = name.removesuffix(Q4)
+    if base_name in PULLABLE:  # a short alias, such as smollm2
+        return PULLABLE[base_name].hub.repository
+    hub = parse_name(base_name) if is_of_the_hub(base_name) else None
+    return base_name if hub is None else str(hub)
 
 
 def text_of(target: str) -> ModelFiles | None:
     """Return a model's local files, or None if not even its tokenizer is present. Does not use the network."""
-    whole = target.removesuffix(Q4)
+    base_name = target.removesuffix(Q4)
     try:
-        return locate_text(whole) if whole in PULLABLE else locate_some(whole)
+        return locate_tokenizer(base_name) if base_name in PULLABLE else locate_some(base_name)
     except (ModelError, BackendError):
-        hub = parse_name(whole) if is_of_the_hub(whole) else None
-        folder = (hub and cached_tokenizer(hub)) or find_part(whole, TEXT_OF)
-        return None if folder is None else ModelFiles("hf", whole, folder)
+        hub = parse_name(base_name) if is_of_the_hub(base_name) else None
+        folder = (hub and cached_tokenizer(hub)) or find_part(base_name, TEXT_OF)
+        return None if folder is None else ModelFiles("hf", base_name, folder)
 
 
 def judged(text: ModelFiles) -> ModelFiles:
@@ -85,11 +84,11 @@ def speaking(digest: bytes, name: str) -> str | None:
     :param name: the target's name. Tokenizers of small models in its family may be downloaded from Hugging Face.
     """
     family = family_of(name)
-    alike = [member for member in (() if family is None else family.members) if member.same_words]
-    members = [form.removesuffix(Q4) for member in alike for form in (member.name, member.gguf) if form]
+    same_vocabulary = [member for member in (() if family is None else family.members) if member.same_words]
+    members = [variant.removesuffix(Q4) for member in same_vocabulary for variant in (member.name, member.gguf) if variant]
     for known in [*PULLABLE, *_models_with_vocabulary(digest), *members]:
         try:
-            path = locate_text(known).path
+            path = locate_tokenizer(known).path
             if path is not None and _digest(path) == digest:
                 return known
         except (ModelError, BackendError):

@@ -14,7 +14,7 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._hub.download import cached_gguf_tokenizer
 from dsdpmodels.files._tokenizer.loader import TokenizerFiles
-from dsdpmodels.files.models_store import Q4, ModelFiles, home, locate_text
+from dsdpmodels.files.models_store import Q4, ModelFiles, home, locate_text as locate_tokenizer
 from dsdpmodels.files.tokens import vocabulary
 from reference_nodes.draft_models._local_files import text_of
 
@@ -44,12 +44,12 @@ def compare(draft: str, target: ModelFiles | None) -> Match:
 def fetch_tokenizer(name: str) -> None:
     """Download a model's tokenizer without its weights. A failure is left for the download of the weights to report."""
     with suppress(ModelError, BackendError, OSError):
-        locate_text(name.removesuffix(Q4))
+        locate_tokenizer(name.removesuffix(Q4))
 
 
 def _tokenizer_folder(name: str) -> Path | None:
-    if (text := text_of(name)) is not None:
-        return text.path
+    if (files := text_of(name)) is not None:
+        return files.path
     hub = parse_name(name.removesuffix(Q4))
     return None if hub is None else cached_gguf_tokenizer(hub, home() / "models")
 

@@ -1,7 +1,6 @@
 """List candidate draft models for a target: local models, small models of its family, and universal fallbacks.
 
-Models are compared by their ``published`` (Hugging Face) name. ``text_of`` returns a model's local files, which may be
-only its configuration and tokenizer. TM-1 is the protocol's synthetic test model.
+Models are compared by their Hugging Face names, so that one with a local alias is listed only once.
 """
 
 from __future__ import annotations
@@ -9,7 +8,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, replace
 
-from dsdpmodels.files.models_store import Q4, locate, meant
+from dsdpmodels.files.models_store import Q4, locate, meant as match_model_name
 from reference_nodes.draft_models._local_files import (
     is_here,
     is_of_the_hub,
@@ -68,9 +67,9 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
     then :data:`NGRAM_DRAFTERS`. Each group is sorted by estimated speedup.
     """
     base, _, options = target.partition(":")
-    if base.partition("@")[0] == "tm-1":
-        return [Candidate(name) for name in _tm1(options)]
-    size, text = size_of(served or target), text_of(target)
+    if base.partition("@")[0] == "tm-1":  # the deterministic test model
+        return [Candidate(name) for name in _test_model_drafters(options)]
+    size, target_files = size_of(served or target), text_of(target)  # maybe only the tokenizer and configuration
     found: dict[str, Candidate] = {}
 
     def add(name: str, draft_size: Size | None, match: Match = Match.EQUAL, claimed: bool = True, **more: bool) -> None:
@@ -81,31 +80,31 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
         itself = published(name) == published(served or target)
         if draft_size is None or published(name) in map(published, found) or not _small(draft_size, size, itself):
             return
-        same_words = match is Match.EQUAL or (claimed and match is Match.UNKNOWN)
-        related = same_words or (claimed and match is Match.SIMILAR)
-        candidate = Candidate(name, draft_size, same_words=same_words, related=related, **more)
+        same_vocabulary = match is Match.EQUAL or (claimed and match is Match.UNKNOWN)
+        related = same_vocabulary or (claimed and match is Match.SIMILAR)
+        candidate = Candidate(name, draft_size, same_words=same_vocabulary, related=related, **more)
         rate = acceptance(draft_size, size, same_words=related, itself=itself)
         found[name] = _with_estimates(candidate, size, AGREEMENT.get((published(served or target), name), rate))
 
     # The target's own 4-bit copy can draft for it, if the built-in engine can quantize it.
-    if not options and served in ("", target) and text is not None and judged(text).kind == "llama":
+    if not options and served in ("", target) and target_files is not None and judged(target_files).kind == "llama":
         add(target + Q4, size_of(target + Q4), fetched=is_here(target))
-    for name in map(as_drafter, relatives(text)):
+    for name in map(as_drafter, relatives(target_files)):
         add(name, size_of(name))
-    gguf = (text is not None and text.gguf is not None) or bool(_GGUF.search(served or target))
-    family = family_of(served or target, rows_of(text))
+    gguf = (target_files is not None and target_files.gguf is not None) or bool(_GGUF.search(served or target))
+    family = family_of(served or target, rows_of(target_files))
     for member in () if family is None else family.members:
         name = as_drafter(member.form(gguf))
         bits = FOUR_BITS if name.endswith(Q4) or name == member.gguf else HALF
         draft_size = Size(member.parameters, member.active or member.parameters, bits)
-        if meant(name, found) is None:  # a local GGUF model is listed under its file name
+        if match_model_name(name, found) is None:  # a local GGUF model is listed under its file name
             draft_size = (size_of(name) if is_here(name) else None) or draft_size
-            add(name, draft_size, compare(name, text), member.same_words, fetched=is_here(name), gated=member.gated)
-    if text is not None or is_of_the_hub(target):
+            add(name, draft_size, compare(name, target_files), member.same_words, fetched=is_here(name), gated=member.gated)
+    if target_files is not None or is_of_the_hub(target):
         add(
             FALLBACK_MODEL,
             size_of(FALLBACK_MODEL),
-            compare(FALLBACK_MODEL, text),
+            compare(FALLBACK_MODEL, target_files),
             claimed=False,
             fetched=is_here(FALLBACK_MODEL),
         )
@@ -137,7 +136,7 @@ def _small(draft: Size, target: Size | None, itself: bool) -> bool:
     return draft.read <= MAX_SIZE_RATIO * target.read and (not itself or target.parameters <= MAX_SELF_DRAFT_PARAMETERS)
 
 
-def _tm1(options: str) -> list[str]:
+def _test_model_drafters(options: str) -> list[str]:
     """Return TM-1 drafters that agree with the target 80%, 60% and 0% of the time (a=65536 means always)."""
     given = ",".join(part for part in options.partition("@")[0].split(",") if part[:2] in ("v=", "s=", "e="))
     lead = f"{given}," if given else ""

@@ -1,8 +1,4 @@
-"""Estimate the speedup of a draft model that has not been benchmarked, from model sizes and measured model pairs.
-
-``FOUR_BITS``, ``HALF`` and ``WHOLE`` are the bits per weight of 4-bit, 16-bit and float32 models. ``same_words`` says
-whether a draft model has the target's vocabulary, and ``shared`` whether it runs on the target's machine.
-"""
+"""Estimate the speedup of a draft model that has not been benchmarked, from model sizes and measured model pairs."""
 
 from __future__ import annotations
 
@@ -26,14 +22,14 @@ AGREEMENT = {
 }
 """Acceptance rate by (target, draft model). Unlike a speedup, it holds on any CPU, and roughly for a 4-bit target."""
 RELATED, AT, PER_E = 0.75, 0.08, 0.04
-"""Log-linear fit through the SmolLM2 pairs above, for models of one family. The acceptance rate is RELATED for a draft
-model with AT times the target's parameters, and rises by PER_E for each factor of e in size."""
+"""Log-linear fit through the SmolLM2 pairs above, for models of one family. In order: the acceptance rate at a
+reference size, that size as a fraction of the target's parameters, and the increase for each factor of e in size."""
 MAPPED_ACCEPTANCE, MAPPING_SLOWDOWN = 0.5, 1.2
 """Acceptance rate and slowdown factor for a draft model with a different vocabulary. The rate is set below
 SmolLM3's, whose training data resembles SmolLM2's. Mapping and its extra forward passes make each draft token take
 that many times as long."""
 TEXT_AT = 135e6
-"""Parameters of the drafter behind that rate. Larger drafters are assumed to improve at the rate PER_E."""
+"""Parameters of the drafter behind that rate. Larger drafters are assumed to improve with the same slope."""
 NGRAM_ACCEPTANCE = 0.1
 """Effective acceptance rate of ``ngram``. The measured rate is 0.2, but its hits come in long runs or not at all."""
 BYTES_PER_SECOND, SLOW = 2e10, 5e9
@@ -62,6 +58,9 @@ def acceptance(draft: Size | None, target: Size | None, *, same_words: bool, its
     """Estimate the acceptance rate of a draft model's first choice.
 
     ``draft`` is None for ``ngram``, and ``target`` is None if its size is unknown.
+
+    :param same_words: whether the draft model has the target's vocabulary.
+    :param itself: whether the draft model is a 4-bit copy of the target.
     """
     if draft is None:
         return NGRAM_ACCEPTANCE
@@ -84,7 +83,12 @@ def rows_of(target: Size | None) -> tuple[float, ...]:
 def estimate(
     draft: Size | None, target: Size | None, right: float, *, same_words: bool = True, shared: bool = False
 ) -> float:
-    """Estimate the speedup from a draft model with acceptance rate ``right``, if both models run on similar CPUs."""
+    """Estimate the speedup from a draft model, if both models run on similar CPUs.
+
+    :param right: the draft model's acceptance rate.
+    :param same_words: whether it has the target's vocabulary.
+    :param shared: whether it runs on the target's machine.
+    """
     seconds = _seconds(draft) * (1.0 if same_words else MAPPING_SLOWDOWN)
     target_s = _seconds(target) if target is not None and target.read else 10 * seconds
     return speedup(DraftCost(right, seconds), target_s, rows_of(target), shared=shared)

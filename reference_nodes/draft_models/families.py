@@ -56,6 +56,7 @@ _QWEN3 = Member("Qwen/Qwen3-0.6B:q4", 596_049_920)
 _GEMMA3 = Member("unsloth/gemma-3-270m-it", 268_098_176, gguf="unsloth/gemma-3-270m-it-GGUF:Q4_K_M")
 _LFM2 = Member("LiquidAI/LFM2.5-350M", 354_483_968, gguf="LiquidAI/LFM2.5-350M-GGUF:Q4_K_M")
 
+# Each entry has a name pattern, the family's vocabulary sizes, and its draft models with their parameter counts.
 FAMILIES = (
     _family(r"smolvlm", (49280,), Member("HuggingFaceTB/SmolVLM-256M-Instruct:q4", 162_974_016)),
     _family(r"smollm2", (49152,), *_SMOLLM2),

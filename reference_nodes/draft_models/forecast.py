@@ -28,7 +28,7 @@ from reference_nodes.draft_models.gains import MAX_DRAFTS
 from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, Size
 
 ROWS = (2, 4, MAX_DRAFTS)
-"""Numbers of extra rows that are measured. Others are interpolated."""
+"""Numbers of draft tokens (extra rows in a pass) that are measured. Others are interpolated."""
 TIMED_PASSES = 5
 """Number of timed passes per measurement, after one warm-up pass."""
 
@@ -61,16 +61,16 @@ def forecast(target: ModelFiles, size: Size | None, compute: Compute) -> Forward
     quantized = size.bits < (FOUR_BITS + HALF) / 2 and engine != TORCH  # whether the dummy model gets 4-bit weights
     seconds = np.zeros(MAX_DRAFTS + 1)
     with tempfile.TemporaryDirectory(prefix="dsdp-", ignore_cleanup_errors=True) as folder:
-        each = max(size.active - size.head, size.layers) // size.layers
-        computed = write_dummy(Path(folder), size.hidden, each, size.layers) * (FOUR_BITS if quantized else HALF) / 8
+        layer_parameters = max(size.active - size.head, size.layers) // size.layers
+        dummy_bytes = write_dummy(Path(folder), size.hidden, layer_parameters, size.layers) * (FOUR_BITS if quantized else HALF) / 8
         files = dummy_for(engine, Path(folder), quantized)
         for device, share in ((compute.device, on_gpu), ("cpu", 1 - on_gpu)):
             if share:
                 found = _measure(_load_dummy(files, replace(compute, engine=engine, device=device)))
                 seconds += share * found.seconds * np.array(found.rows)
-    # Scale by the bytes of weights read per token: `read` for the target, `computed` for the dummy model.
-    read = replace(size, bits=min(size.bits, HALF)).read if on_gpu else size.read
-    return Forward(float(seconds[0]) * read / computed, tuple((seconds / seconds[0]).tolist()))
+    # Scale by the bytes of weights read per token.
+    target_bytes = replace(size, bits=min(size.bits, HALF)).read if on_gpu else size.read
+    return Forward(float(seconds[0]) * target_bytes / dummy_bytes, tuple((seconds / seconds[0]).tolist()))
 
 
 def choice_for(target: ModelFiles, size: Size | None, compute: Compute) -> Choice:

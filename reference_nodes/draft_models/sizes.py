@@ -54,12 +54,12 @@ def size_of(name: str) -> Size | None:
     """
     if name.startswith(("tm-1", "ngram", "http:", "https:")):
         return None
-    whole = name.removesuffix(Q4)
+    base_name = name.removesuffix(Q4)
     try:
-        found = size_of_files(locate_text(whole) if whole in PULLABLE else locate_some(whole))
+        found = size_of_files(locate_text(base_name) if base_name in PULLABLE else locate_some(base_name))
     except ModelError:
-        found = _from_cache(whole) or _from_name(whole)
-    if found is not None and found.active == found.parameters and (active := _ACTIVE.search(whole)):
+        found = _from_cache(base_name) or _from_name(base_name)
+    if found is not None and found.active == found.parameters and (active := _ACTIVE.search(base_name)):
         found = replace(found, active=min(found.active, round(float(active[1]) * 1e9)))
     return found and replace(found, bits=FOUR_BITS) if name.endswith(Q4) else found
 
@@ -107,12 +107,12 @@ def size_of_config(config: Mapping[str, Any]) -> Size | None:
     matrices = 2 if config.get("model_type") in _TWO_MATRICES else 3
     wide = matrices * hidden * (number("intermediate_size", "n_inner", "ffn_dim") or 4 * hidden)
     experts = number("num_local_experts", "num_experts", "n_routed_experts")
-    whole = used = wide
+    base_name = used = wide
     if experts:
         each = matrices * hidden * number("moe_intermediate_size", "intermediate_size")
-        whole, used = each * experts, each * (number("num_experts_per_tok", "experts_per_token") or 1)
+        base_name, used = each * experts, each * (number("num_experts_per_tok", "experts_per_token") or 1)
     tied = config.get("tie_word_embeddings", config.get("model_type") in ("gpt2", "gemma", "gemma2", "gemma3_text"))
-    parameters = layers * (attention + whole) + head * (1 if tied else 2)
+    parameters = layers * (attention + base_name) + head * (1 if tied else 2)
     return Size(parameters, layers * (attention + used) + head, layers=layers, hidden=hidden, head=head)
 
 

@@ -1,9 +1,6 @@
 """Choose a draft model from the candidates, by estimate or by benchmarking them on a response of the target.
 
-A ``Candidate`` has two estimated speedups: ``expected`` if it drafts on a separate machine, and ``shared`` if it drafts
-on the target's. One without a ``size`` has no weights, like the n-gram lookups in ``NGRAM_DRAFTERS``. A benchmark
-replays a recorded request and response (``SampleResponse``), and yields the draft model's speed and acceptance rate
-(``Tried``).
+A benchmark replays a recorded request and response, and measures the draft model's speed and acceptance rate.
 """
 
 from __future__ import annotations
@@ -35,6 +32,7 @@ def usual(target: str, *, apart: bool = False, without: Container[str] = ()) -> 
     """
 
     def gain(one: Candidate) -> float:
+        """Return the estimated speedup on a separate machine, or else on the target's."""
         return one.expected if apart else one.shared
 
     found = [each for each in candidates(target) if each.name not in without]
@@ -47,7 +45,7 @@ def usual(target: str, *, apart: bool = False, without: Container[str] = ()) -> 
         # On the target's machine, a large draft model may be clearly slower overall despite the best acceptance rate.
         enough = max(map(gain, remote)) / MIN_DOWNLOAD_GAIN
         best = _smallest([each for each in remote if gain(each) >= enough])
-    weightless = [each.name for each in found if each.size is None]
+    weightless = [each.name for each in found if each.size is None]  # such as n-gram lookup
     return [best.name, *weightless] if best else weightless
 
 
@@ -61,7 +59,7 @@ def survey(
     served: str = "",
     besides: Sequence[str] = (),
 ) -> list[Tried]:
-    """Benchmark the most promising draft models on ``said``. Blocks for a few seconds, plus any download.
+    """Benchmark the most promising draft models on a sample response. Blocks for a few seconds, plus any download.
 
     :param target: only its tokenizer is needed.
     :param served: see :func:`~reference_nodes.draft_models.candidates`.

@@ -28,7 +28,7 @@ class NodeThread:
 
     def __init__(self, configure: Callable[[], Awaitable[NodeConfig]], models: tuple[str, ...], wait: float) -> None:
         self._configure, self._models, self._wait = configure, models, wait
-        self._fault: BaseException | None = None
+        self._error: BaseException | None = None
         self._ready = threading.Event()
         self._token: trio.lowlevel.TrioToken
         self._nursery: trio.Nursery
@@ -38,9 +38,9 @@ class NodeThread:
         self._thread = threading.Thread(target=self._run, name="dsdp", daemon=True)
         self._thread.start()
         self._ready.wait()
-        if self._fault is not None:
+        if self._error is not None:
             self._thread.join()
-            raise self._fault
+            raise self._error
 
     @property
     def alive(self) -> bool:
@@ -71,13 +71,13 @@ class NodeThread:
 
     def _run(self) -> None:
         try:
-            trio.run(self._live)
+            trio.run(self._run_node)
         except BaseException as error:
-            self._fault = first_fault(error)
+            self._error = first_fault(error)
         finally:
             self._ready.set()
 
-    async def _live(self) -> None:
+    async def _run_node(self) -> None:
         self._token, self._end = trio.lowlevel.current_trio_token(), trio.Event()
         async with open_node(await self._configure()) as self.node:
             self.catalogue = Catalogue(self.node)

@@ -1,6 +1,6 @@
 """Engine-side client: sends sampled tokens to the node subprocess and reads drafts from shared memory. Never blocks.
 
-Each request has a slot: a row of the shared table (``Board``) where the subprocess publishes its best chain of draft
+Each request has a slot: a row of the shared table where the subprocess publishes its best chain of draft
 tokens. Slots are reused, so a serial number tells the current request from earlier ones.
 """
 

@@ -5,7 +5,7 @@ configuration is unusable, it logs why and exits with :data:`reference_nodes.eng
 
 The engine, such as vLLM, reports the start of a request (``BEGIN``), its new tokens (``SAMPLED``) and the end
 (``END``). It identifies a request by a reusable slot and a serial number. The node collects drafts from the cluster,
-and writes each session's best chain of draft tokens to that slot of the ``Board``, a table in shared memory.
+and writes each session's best chain of draft tokens to that slot of a table in shared memory.
 """
 
 from __future__ import annotations
@@ -56,9 +56,10 @@ ROLES = ("client", "leader", "verifier")
 
 @dataclass(slots=True)
 class Service:
-    """Session state of the node that serves one engine. ``seats`` stands in for the verifier, which is the engine."""
+    """Session state of the node that serves one engine."""
 
     seats: ExternalVerifier
+    """The verifier role, which turns the tokens that the engine samples into verdicts."""
     board: Board
     sessions: dict[int, bytes] = field(default_factory=dict)
     """Session id by slot."""
@@ -83,25 +84,26 @@ class Service:
         tokens, at, effects = numbers[1 + 3 * rows :].tolist(), 0, []
         for slot, serial, count in zip(slots, serials, counts):
             if count and self.serials.get(slot) == serial:
+                # Append the sampled tokens to the session's output, which may produce a verdict.
                 verifier_effects = self.seats.said(self.sessions[slot], tokens[at : at + count])
                 effects += machine.perform(Role.VERIFIER, verifier_effects, now)
             at += count
         self.publish(machine)
         return effects
 
-    def _begin(self, told: Mapping[str, Any], machine: NodeMachine, clients: Clients, now: float) -> list[Effect]:
+    def _begin(self, request: Mapping[str, Any], machine: NodeMachine, clients: Clients, now: float) -> list[Effect]:
         try:
-            contract = contract_of(told, self.seats.offer)
+            contract = contract_of(request, self.seats.offer)
             chain_of(contract)  # an engine may have more tokens than its tokenizer, and longer prompts
         except DsdpError as error:
             log.warning("a request runs without drafts: %s", error)
             return []
-        session = told["serial"].to_bytes(8, "big") + told["slot"].to_bytes(SESSION_ID_BYTES - 8, "big")
-        slot = told["slot"]
-        self.sessions[slot], self.serials[slot] = session, told["serial"]
+        session = request["serial"].to_bytes(8, "big") + request["slot"].to_bytes(SESSION_ID_BYTES - 8, "big")
+        slot = request["slot"]
+        self.sessions[slot], self.serials[slot] = session, request["serial"]
         self.seats.expect(session, contract.parameters)
-        client = Client(session, contract, told["max_drafters"], False)
-        effects = clients.open(client, LOCAL_NEAR, machine.channel(LOCAL_NEAR))
+        client = Client(session, contract, request["max_drafters"], False)
+        effects = clients.open(client, LOCAL_NEAR, machine.channel(LOCAL_NEAR))  # to this node's own leader
         return machine.perform(Role.CLIENT, effects, now)
 
     def _end(self, slot: int, serial: int, machine: NodeMachine, clients: Clients, now: float) -> list[Effect]:

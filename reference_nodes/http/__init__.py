@@ -4,9 +4,9 @@
 
     config = NodeConfig(roles=(Role.CLIENT, Role.LEADER, Role.VERIFIER), target="smollm2", ...)
     async with open_node(config) as node:
-        side = await node.nursery.start(serve_http, node, HttpOptions(port=7180))
-        print(side.api)     # http://127.0.0.1:7180/v1
-        print(side.page)    # http://127.0.0.1:7180/#key=..., the web UI with its admin key
+        server = await node.nursery.start(serve_http, node, HttpOptions(port=7180))
+        print(server.api)     # http://127.0.0.1:7180/v1
+        print(server.page)    # http://127.0.0.1:7180/#key=..., the web UI with its admin key
 
 The server stops with the node. Beyond loopback, :class:`HttpOptions` requires an API key (see :func:`find_key`).
 """

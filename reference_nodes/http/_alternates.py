@@ -36,6 +36,7 @@ class AlternateApi:
 def alternate_apis(node: Node) -> list[AlternateApi]:
     """Return the other HTTP-serving machines that this node knows. Empty under ``dsdp serve``."""
     found = []
+    # The `dsdp up` controller lists the other machines and their API URLs in its status.
     for other in () if node.upkeep is None else node.upkeep.document()["elsewhere"]:
         if isinstance(other["api"], str) and (match := API.fullmatch(other["api"])):
             found.append(AlternateApi(other["machine"], other["api"], _is_local(match[1] or match[2])))

@@ -1,7 +1,7 @@
 """Text generation endpoints. A response is streamed as it is generated, and stops when the client disconnects.
 
-An ``Api`` adapter parses the request, which then runs on the cluster as a ``ResponseStream``: an async iterator of
-events, of which ``TextDelta`` carries new output. A ``Writer`` encodes that output in the client's API format.
+An adapter for the client's API parses the request, which then runs on the cluster. Its output arrives as a stream of
+events, and is encoded in that API's format.
 """
 
 from __future__ import annotations
@@ -104,6 +104,7 @@ class GenerationEndpoint:
 
         async def respond() -> None:
             huge = _is_huge(body, len(body))
+            # Only `dsdp up` loads models on demand.
             error = await catch_api_error(partial(self._load, body)) if huge and self._service.node.upkeep else None
             async with AsyncExitStack() as slot:
                 if huge:
@@ -131,6 +132,7 @@ class GenerationEndpoint:
 
     async def _respond(self, api: Api, request: Request, sender: Sender) -> None:
         target = await self.find(api, request.model)
+        # Optional tool calls cannot be parsed if the chat template uses an unsupported format.
         if request.tools and not request.calls.demanded and target.vocabulary.dialect.strange:
             request = replace(request, ignored=(*request.ignored, "tool_calls"))  # They may come as text.
         if only_tools_have_images(request) and not await can_encode(self._service.node, target):
@@ -215,8 +217,8 @@ async def write_completion(answer: ResponseStream, request: Request, sender: Sen
 async def _send_openai(
     answer: ResponseStream, request: Request, sender: Sender, formatter: LogprobFormatter, *, chat: bool
 ) -> None:
-    form = ResponseBuilder(answer.target.name, chat, request.include_usage)
-    writer = OpenAIWriter(answer, form, None if request.logprobs is None else formatter)
+    builder = ResponseBuilder(answer.target.name, chat, request.include_usage)
+    writer = OpenAIWriter(answer, builder, None if request.logprobs is None else formatter)
     writer.thinks = chat and request.thoughts != "inline"
     await send_response(answer, request, sender, writer)
 
@@ -228,7 +230,7 @@ class OpenAIWriter(Writer):
     """
 
     def __init__(self, answer: ResponseStream, form: ResponseBuilder, likely: LogprobFormatter | None = None) -> None:
-        self._answer, self._form, self._formatter = answer, form, likely
+        self._answer, self._builder, self._formatter = answer, form, likely
         self._num_scored = 0
         """Number of tokens whose logprobs have been sent."""
 
@@ -241,28 +243,28 @@ class OpenAIWriter(Writer):
         return self._formatter(found, self._answer.target.vocabulary)
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
-        return self._form.whole(text, self._answer, calls, self._logprobs(), thought)
+        return self._builder.whole(text, self._answer, calls, self._logprobs(), thought)
 
     def begin(self) -> Iterable[bytes]:
-        return map(event, self._form.begin())
+        return map(event, self._builder.begin())
 
     def more(self, text: str) -> Iterable[bytes]:
-        return [event(self._form.more(text, self._logprobs()))]
+        return [event(self._builder.more(text, self._logprobs()))]
 
     def think(self, text: str) -> Iterable[bytes]:
-        return [event(self._form.think(text))]
+        return [event(self._builder.think(text))]
 
     def call(self, name: str) -> Iterable[bytes]:
-        return [event(self._form.call(Call(name, "")))]
+        return [event(self._builder.call(Call(name, "")))]
 
     def arguments(self, text: str) -> Iterable[bytes]:
-        return [event(self._form.arguments(text))]
+        return [event(self._builder.arguments(text))]
 
     def waiting(self) -> bytes:
         return KEEPALIVE
 
     def end(self, calls: Sequence[Call]) -> Iterable[bytes]:
-        return [*map(event, self._form.end(self._answer, calls, self._logprobs())), DONE]
+        return [*map(event, self._builder.end(self._answer, calls, self._logprobs())), DONE]
 
 
 async def send_response(answer: ResponseStream, request: Request, sender: Sender, writer: Writer) -> None:

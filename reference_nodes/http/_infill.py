@@ -37,7 +37,7 @@ class Completion(Translated):
 
     def translate(self, body: Translation) -> None:
         fields = body.fields
-        body.plain = True
+        body.plain = True  # a text completion, not a chat
         self._indent = fields.take("n_indent", int) or 0
         self._seconds = max(fields.take("t_max_predict_ms", float) or 0, 0) / 1000
         length = agreed({name: fields.take(name, int) for name in ("n_predict", "max_tokens")})
@@ -90,7 +90,7 @@ class Infilling(Completion):
         fields = body.fields
         before = (fields.take("input_prefix", str) or "") + (fields.take("prompt", str) or "")
         body.put("prompt", before, "input_prefix")
-        body.call("suffix", "input_suffix")
+        body.call("suffix", "input_suffix")  # Error messages use the client's field name.
         suffix = agreed({name: fields.take(name, str) or None for name in ("input_suffix", "suffix")})
         files = fields.objects("input_extra")
         named = tuple((file.take("filename", str) or "", file.need("text", str)) for file in files)

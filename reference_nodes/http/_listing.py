@@ -1,7 +1,6 @@
 """The model list for the HTTP APIs. Listing or inspecting a model does not load it.
 
-A ``Target`` is a model's name, tokenizer and context length. ``node.upkeep`` is the ``dsdp up`` controller, which loads
-models on demand; it is None under ``dsdp serve``, where they are fixed.
+``dsdp up`` loads models on demand, so its list includes those on disk. Under ``dsdp serve``, the models are fixed.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from dsdpmodels import _model_info
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.embedding import EmbeddingModel, stored_models
 from dsdpmodels.files._served_names import served_name
-from dsdpmodels.files.models_store import Q4, locate, meant
+from dsdpmodels.files.models_store import Q4, locate, meant as match_model_name
 from reference_nodes.draft_models.sizes import FOUR_BITS, size_of, size_of_files
 from reference_nodes.errors import UsageError
 from reference_nodes.http.service import Service
@@ -34,7 +33,7 @@ class ListedModel:
 
     name: str
     target: Target | None
-    """None if the model is not loaded and this node has not read its tokenizer."""
+    """Its tokenizer and context length. None if it is not loaded and this node has not read its tokenizer."""
     loaded: bool
     embedding: EmbeddingModel | None = None
 
@@ -48,7 +47,7 @@ class ListedModel:
 
 def is_loaded(service: Service, target: Target) -> bool:
     """Return whether a target is loaded. Always true under ``dsdp serve``, where a node may see only the leader."""
-    return target.offered or service.node.upkeep is None
+    return target.offered or service.node.upkeep is None  # Only `dsdp up` runs a controller.
 
 
 async def listed(service: Service) -> list[ListedModel]:
@@ -78,7 +77,7 @@ async def describe_model(service: Service, name: str | None) -> ListedModel:
     try:
         target = await service.catalogue.find(name, load=False)
     except RequestError:
-        if name and (known := meant(name, await service.catalogue.loadable())):
+        if name and (known := match_model_name(name, await service.catalogue.loadable())):
             return ListedModel(known, await in_lane(Lane.LONG, partial(_from_disk, known)), False)
         if name and (model := await service.embeddings.find(name)):
             return ListedModel(model.name, None, model in service.embeddings.loaded(), model)
@@ -98,7 +97,7 @@ def _from_disk(name: str) -> Target | None:
 
 def served_as(stored: str, names: Iterable[str]) -> str | None:
     """Return the entry of ``names`` that a stored model matches. A file or folder is served under its base name."""
-    return meant(served_name(stored), names)
+    return match_model_name(served_name(stored), names)
 
 
 def weight_bytes(models: Iterable[ListedModel]) -> list[int]:

@@ -59,11 +59,11 @@ async def _use_tokenizer(service: Service, convert: Callable[[Vocabulary, Fields
         body = await read_body(http, MAX_TOKENIZER_BODY)
     except ClientGone:
         return Response()
-    lane = lane_for(len(body))
+    pool = lane_for(len(body))  # Choose the worker threads by the size of the request.
     # Parse twice, so that requests which wait for a model hold only their bytes.
-    name = await in_lane(lane, lambda: Fields(read_json(body)).take("model", str))
+    name = await in_lane(pool, lambda: Fields(read_json(body)).take("model", str))
     target = (await describe_model(service, name)).target or await service.catalogue.find(name)
-    return await in_lane(lane, lambda: convert(target.vocabulary, Fields(read_json(body))))
+    return await in_lane(pool, lambda: convert(target.vocabulary, Fields(read_json(body))))
 
 
 def _tokenize(vocabulary: Vocabulary, fields: Fields) -> Response:

@@ -9,7 +9,7 @@ from starlette.responses import JSONResponse, Response
 from dsdpmodels import _model_info
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.files._embedding import is_embedding
-from dsdpmodels.files.models_store import meant
+from dsdpmodels.files.models_store import meant as match_model_name
 from reference_nodes.http._asgi import ClientGone, read_body
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._listing import listed, served_as
@@ -37,15 +37,15 @@ async def list_models(http: Http) -> Response:
         return JSONResponse({"served": served, "loadable": loadable, "here": None, "suggested": []})
     stored = [model for model in await trio.to_thread.run_sync(_model_info.stored) if model.ready or model.in_part]
     embedding = await trio.to_thread.run_sync(lambda: [model for model in stored if is_embedding(model.path)])
-    here = [
+    downloaded = [
         {"name": model.name, "bytes": model.size, "listed": served_as(model.name, loadable)}
         | ({"embedding": True} if model in embedding else {})
         for model in stored
         if served_as(model.name, served) is None
     ]
     known = {*served, *loadable, *(model.name for model in stored)}
-    suggested = [{"name": name, "bytes": size} for name, size in SUGGESTED.items() if meant(name, known) is None]
-    return JSONResponse({"served": served, "loadable": loadable, "here": here, "suggested": suggested})
+    suggested = [{"name": name, "bytes": size} for name, size in SUGGESTED.items() if match_model_name(name, known) is None]
+    return JSONResponse({"served": served, "loadable": loadable, "here": downloaded, "suggested": suggested})
 
 
 async def set_default_model(http: Http) -> Response:
@@ -64,7 +64,7 @@ async def set_default_model(http: Http) -> Response:
         text = "This node's model is fixed at startup. Run it with `dsdp up` to change the model while it runs."
         raise ApiError(409, text, code="model_fixed")
     try:
-        await service.node.upkeep.wish(name)
+        await service.node.upkeep.wish(name)  # Ask the `dsdp up` controller to switch models.
     except (ModelError, BackendError, OSError) as error:
         raise ApiError(409, str(error), param="name", code="not_changed") from error
     return Response(status_code=202)

@@ -28,12 +28,12 @@ class OutputSplitter:
 
     def push(self, text: str) -> tuple[str, str]:
         """Consume a chunk and return the (reasoning, text) that can be classified so far."""
-        return self._sort(*(self.thoughts.push(text) if self.thoughts else ("", text)), last=False)
+        return self._extract_calls(*(self.thoughts.push(text) if self.thoughts else ("", text)), last=False)
 
     def finish(self) -> tuple[str, str]:
         """Return the (reasoning, text) that was held back, at the end of the response."""
-        return self._sort(*(self.thoughts.finish() if self.thoughts else ("", "")), last=True)
+        return self._extract_calls(*(self.thoughts.finish() if self.thoughts else ("", "")), last=True)
 
-    def _sort(self, thought: str, text: str, last: bool) -> tuple[str, str]:
+    def _extract_calls(self, reasoning: str, text: str, last: bool) -> tuple[str, str]:
         more, text = self.words.sort(text, last) if self.words else ("", text)
-        return thought + more, text
+        return reasoning + more, text

@@ -68,13 +68,13 @@ class PollingEndpoint:
         await while_connected(receive, lambda: self._poll(sender))
 
     async def _poll(self, sender: Sender) -> None:
-        shown, quiet = None, 0.0
+        shown, idle_s = None, 0.0
         while True:
             current = await self._view()
-            if current != shown or quiet >= 15:
+            if current != shown or idle_s >= 15:
                 await sender.more(event({**current, "page": page_version()}))
-                shown, quiet = current, 0.0
-            quiet += LOOK_SECONDS
+                shown, idle_s = current, 0.0
+            idle_s += LOOK_SECONDS
             await trio.sleep(LOOK_SECONDS)
 
 
@@ -85,21 +85,21 @@ class StatusEndpoint:
         self._service, self._guests = service, guests
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        headers, owner = Http(scope, receive).headers, False
+        headers, is_admin = Http(scope, receive).headers, False
         self._service.access.check(headers)
         with suppress(ApiError):
             self._service.access.check_change(headers)
-            owner = True
-        await PollingEndpoint(lambda: self._view(owner))(scope, receive, send)
+            is_admin = True
+        await PollingEndpoint(lambda: self._view(is_admin))(scope, receive, send)
 
-    async def _view(self, owner: bool) -> dict[str, Any]:
+    async def _view(self, is_admin: bool) -> dict[str, Any]:
         node = self._service.node
         status = await leader_status(node)
         return {
             "cluster": None if status is None else cluster_view(status, short_node_id(node.node_id)),
             "offered": sorted(self._service.catalogue.offers()),
             "up": _up_section(node),
-            "guests": self._guests() if owner and self._guests else None,
+            "guests": self._guests() if is_admin and self._guests else None,
         }
 
 

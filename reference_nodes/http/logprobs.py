@@ -1,8 +1,7 @@
 """Parse logprobs requests and format logprobs for OpenAI's chat and text completion endpoints.
 
-The protocol carries a logprob as an integer ``cost``: -log2 of the probability, in 1/``UNITS`` of a bit. A
-``ScoredToken`` is a generated token as (character offset, token id, its cost and those of the ``likeliest`` tokens at
-that position).
+The protocol carries -log2 of each probability as an integer cost, in 1/4096 of a bit. The API returns natural
+logarithms, for each generated token and for the likeliest alternatives at its position.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ def chat_logprobs(found: Sequence[ScoredToken], vocabulary: Vocabulary) -> dict[
 
     def entry(token: int, cost: int) -> dict[str, Any]:
         data = vocabulary.bytes_of(token)
-        return {"token": data.decode(errors="replace"), "logprob": _natural(cost), "bytes": list(data)}
+        return {"token": data.decode(errors="replace"), "logprob": _to_logprob(cost), "bytes": list(data)}
 
     content = [
         {**entry(token, scores.cost), "top_logprobs": [entry(*pair) for pair in scores.likeliest]}
@@ -67,17 +66,17 @@ def completion_logprobs(found: Sequence[ScoredToken], vocabulary: Vocabulary) ->
             return "bytes:" + "".join(f"\\x{byte:02x}" for byte in data)
 
     top = [
-        {token_text(one): _natural(cost) for one, cost in reversed((*scores.likeliest, (token, scores.cost)))}
+        {token_text(one): _to_logprob(cost) for one, cost in reversed((*scores.likeliest, (token, scores.cost)))}
         for _, token, scores in found
     ]
     return {
         "tokens": [token_text(token) for _, token, _ in found],
-        "token_logprobs": [_natural(scores.cost) for _, _, scores in found],
+        "token_logprobs": [_to_logprob(scores.cost) for _, _, scores in found],
         "top_logprobs": top if any(scores.likeliest for _, _, scores in found) else None,
         "text_offset": [offset for offset, _, _ in found],
     }
 
 
-def _natural(cost: int) -> float:
+def _to_logprob(cost: int) -> float:
     """Convert a cost to a natural-log probability. Adding 0.0 avoids a negative zero."""
     return round(-cost * math.log(2) / UNITS, DIGITS) + 0.0

@@ -1,6 +1,6 @@
 """Choose the next task for a verifier's model. The choice has no side effects; ``jobs`` submits it.
 
-Active sessions come first. A *follower* is a standby copy or an audit of a session that another verifier serves.
+Active sessions come before standby copies and audits of the sessions that other verifiers serve.
 """
 
 from __future__ import annotations
@@ -55,24 +55,26 @@ def next_task(
     :param most: maximum sessions to score. The others go into a concurrent forward pass.
     :param piped: the session in a pipelined prefill, which is not scored until that has ended.
     """
-    if followers.overdue(now) and (task := _for_a_follower(followers, waiting, now)) is not None:
+    if followers.overdue(now) and (task := _follower_task(followers, waiting, now)) is not None:
         return task
-    served = {key: session for key, session in inside.items() if key not in waiting}
-    ready = [session for session in queue if session.missing < piece and session.key in served and session is not piped]
+    # Batch the admitted sessions that have less than one chunk left to prefill, then pick one session to prefill.
+    runnable = {key: session for key, session in inside.items() if key not in waiting}
+    ready = [session for session in queue if session.missing < piece and session.key in runnable and session is not piped]
     batch = cast(list[Session], batching.form(ready[:most]))
     scored = batch if most is None else [*batch, *ready[most:]]
-    behind = {
+    needs_prefill = {
         session.key: session
-        for session in served.values()
+        for session in runnable.values()
         if session is piped or (session.is_behind(piece) and session not in scored)
     }
-    key = next_prefill(behind, last)
+    key = next_prefill(needs_prefill, last)
     if not batch and key is None:
-        return _for_a_follower(followers, waiting, now)
-    return Task(batch, prefill=None if key is None else behind[key])
+        return _follower_task(followers, waiting, now)
+    return Task(batch, prefill=None if key is None else needs_prefill[key])
 
 
-def _for_a_follower(followers: Followers[Session], waiting: Collection[Key], now: float) -> Task | None:
+def _follower_task(followers: Followers[Session], waiting: Collection[Key], now: float) -> Task | None:
+    """Return a task that prefills a standby or audited session or checks its tokens, or None if none may run now."""
     follower, _ = followers.next(now, waiting)
     if follower is None:
         return None

@@ -37,6 +37,7 @@ class CachedPrefix:
     """cache domain that may reuse it; the session's initial digest d(0) restricts it to that session"""
     tokens: tuple[int, ...]
     until: float
+    """expiry time"""
     prompt: int | None = None
     """length of that session's prompt; None: unknown"""
     superseded: bool = False
@@ -58,6 +59,7 @@ class PrefixCache:
     """Cached prefixes, ordered by ``fresh_until``, so that longer retention gives no priority in eviction."""
 
     kept: list[CachedPrefix] = field(default_factory=list)
+    """the cache entries"""
 
     def keep(
         self,

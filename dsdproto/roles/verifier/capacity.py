@@ -32,7 +32,7 @@ class CapacityAnnouncer:
     """earliest time of the next report"""
     busy: float = 0.0
     """moving average of the utilization, 0 to 1"""
-    _worked: float = 0.0
+    _compute_s: float = 0.0
     """seconds of computing since :attr:`_since`"""
     _since: float | None = None
     _last_report: Capacity | None = None
@@ -40,11 +40,11 @@ class CapacityAnnouncer:
 
     def worked(self, seconds: float) -> None:
         """Record compute time spent on active sessions, as opposed to followed ones."""
-        self._worked += seconds
+        self._compute_s += seconds
 
     def meet(self, event: LinkUp, load: tuple[int, int], now: float, effects: list[Effect]) -> None:
         """Register a new link and, if its peer is a leader, send the current load. ``load``: (sessions, free)."""
-        if Role.LEADER in event.peer.roles and event.link != LOCAL_NEAR:  # the leader's end of the local link
+        if Role.LEADER in event.peer.roles and event.link != LOCAL_NEAR:  # Skip the in-process link's leader end.
             self.leaders.add(event.link)
             report = self._capacity(load, now)
             self._last_report = self._last_report or report
@@ -56,7 +56,7 @@ class CapacityAnnouncer:
             return
         self._update_busy(now)
         report = self._capacity(load, now)
-        self.looks = now + REPORT_INTERVAL_S
+        self.looks = now + REPORT_INTERVAL_S  # Rate-limit the next report.
         if at_once or self._last_report is None or _differ(report, self._last_report):
             self._last_report = report
             effects += [Send(link, 0, report) for link in sorted(self.leaders)]
@@ -67,19 +67,19 @@ class CapacityAnnouncer:
         """Fold the compute time since the last call into :attr:`busy`."""
         elapsed = now - (now - REPORT_INTERVAL_S if self._since is None else self._since)
         if elapsed > 0:
-            share = min(1.0, self._worked / elapsed)
-            self.busy += min(1.0, elapsed / SPAN) * (share - self.busy)
-            self._since, self._worked = now, 0.0
+            utilization = min(1.0, self._compute_s / elapsed)
+            self.busy += min(1.0, elapsed / SPAN) * (utilization - self.busy)
+            self._since, self._compute_s = now, 0.0
 
     def _capacity(self, load: tuple[int, int], now: float) -> Capacity:
-        sessions, room = load
-        leaving = None if self.leaves is None else max(0, round(1000 * (self.leaves - now)))
+        sessions, free_slots = load
+        leaving_ms = None if self.leaves is None else max(0, round(1000 * (self.leaves - now)))
         return Capacity(
             role=int(Role.VERIFIER),
             sessions=sessions,
-            room=room if leaving is None else 0,
+            room=free_slots if leaving_ms is None else 0,
             busy=round(FULL_UTILIZATION * self.busy),
-            leaving_ms=leaving,
+            leaving_ms=leaving_ms,
         )
 
 

@@ -26,7 +26,7 @@ FOLLOW = "follow"
 PIECE = 16
 """Maximum positions per follower job, which bounds the delay for a VERIFY that arrives meanwhile."""
 SHARE = 16
-"""While other sessions are active, followers get 1/SHARE of the verifier's time."""
+"""While other sessions are active, followers get one in this many seconds of the verifier's time."""
 QUIET = 0.25
 """Seconds without a VERIFY after which the verifier counts as idle."""
 MAX_OWED = 2
@@ -97,6 +97,7 @@ class Followers(Generic[S]):
 
         :param kept: positions reserved for the cached prefixes of ended sessions.
         """
+        # Leave capacity for the tokens that the admitted sessions are still expected to generate.
         growth = sum([admission.forecast.growth(each) for each in admission.inside.values()])
         self.all[session.key] = Follower(session, [session.chain.position], check=start, audit=True)
         if admission.waiting or not self._fits(admission, more=kept + growth):
@@ -126,14 +127,14 @@ class Followers(Generic[S]):
         """Return whether all followers fit alongside the admitted sessions, ``also``, and ``more`` positions."""
         sessions = [follower.session for follower in self.all.values()]
         sessions += [] if also is None else [also]
-        inside = list(admission.inside.values())
-        if len(inside) + len(sessions) > admission.sessions:
+        admitted = list(admission.inside.values())
+        if len(admitted) + len(sessions) > admission.sessions:
             return False
         if admission.positions is None:
             return True
-        expected = [each.size for each in sessions] + [each.size for each in inside]
+        expected = [each.size for each in sessions] + [each.size for each in admitted]
         if also is not None:  # Allow for growth, so that a new follower is not evicted right away.
-            expected += [admission.forecast.growth(each) for each in (*inside, also)]
+            expected += [admission.forecast.growth(each) for each in (*admitted, also)]
         return sum(expected) + more <= admission.positions
 
     @property
@@ -144,16 +145,16 @@ class Followers(Generic[S]):
     def next(self, now: float, without: Collection[Key]) -> tuple[Follower[S] | None, float | None]:
         """Return (the follower to run next, None), or else (None, the time to check again if there is one)."""
         pending = {key: each for key, each in self.all.items() if self._has_work(each) and key not in without}
-        idle = max(self.asked, self.served) + QUIET
-        behind = {key: each for key, each in pending.items() if now >= idle or not each.audit}
-        if not behind:
-            return None, idle if pending else None
-        free = min(self._paused_until, self.asked + QUIET)
-        if now < free:
-            return None, free
-        key = next_prefill(behind, self._last)
+        idle_at = max(self.asked, self.served) + QUIET
+        runnable = {key: each for key, each in pending.items() if now >= idle_at or not each.audit}
+        if not runnable:
+            return None, idle_at if pending else None
+        resume_at = min(self._paused_until, self.asked + QUIET)
+        if now < resume_at:
+            return None, resume_at
+        key = next_prefill(runnable, self._last)
         assert key is not None
-        return behind[key], None
+        return runnable[key], None
 
     def begin(self, follower: Follower[S]) -> None:
         """Record that a follower's job starts. Skip its spot check if its prefix has to be prefilled first."""

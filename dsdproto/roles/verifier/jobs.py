@@ -1,8 +1,8 @@
 """Continuous batching: when the model finishes a job, build the next one from all sessions that are waiting.
 
-A job scores a batch of VERIFY requests and prefills at most one chunk (*piece*) of a prompt. It may instead export a KV
-block to another verifier, or work on a *follower*, a standby copy of another verifier's session. *Gathering* is a short
-delay before a job that lets more requests join its batch. The sessions ``inside`` are those admitted to the KV cache.
+A job scores a batch of VERIFY requests and prefills at most one chunk of a prompt. It may instead export a KV block to
+another verifier, or update a standby copy of another verifier's session. A short delay before a job lets more requests
+join its batch.
 """
 
 from __future__ import annotations
@@ -28,21 +28,23 @@ def gather(verifier: VerifierState, now: float) -> None:
     """Delay the next batch for the sessions that just got a verdict, if waiting for them is worthwhile."""
     if len(verifier.sessions) < 2:
         return
-    # ``together`` caps the batch size while a split model runs several forward passes at once.
+    # The batch size is capped while a split model runs several forward passes at once.
     free_slots = None if verifier.together is None else verifier.together - len(verifier.requests)
     if free_slots is not None and (free_slots <= 0 or verifier.gathering.open):
-        return
+        return  # The batch is full, or is already being delayed.
+    # Predict when each session's next VERIFY arrives from its average time between a verdict and a request.
     answered = [each for each in verifier.sessions.values() if each.answered == now]
-    returns: dict[Hashable, float] = {each.key: each.returns for each in answered if each.returns is not None}
+    round_trips: dict[Hashable, float] = {each.key: each.returns for each in answered if each.returns is not None}
     if free_slots is not None:
-        returns = dict(sorted(returns.items(), key=lambda each: each[1])[:free_slots])
-    wait = verifier.gathering.begin(returns, len(verifier.requests), verifier.forward)
+        round_trips = dict(sorted(round_trips.items(), key=lambda each: each[1])[:free_slots])
+    wait = verifier.gathering.begin(round_trips, len(verifier.requests), verifier.forward)
     verifier.out.append(SetTimer(BEGIN, now + wait))
 
 
 def begin(verifier: VerifierState, now: float) -> None:
     """Submit the next job, unless the model is busy, the batch is still being gathered, or there is no work."""
     running = verifier.running
+    # A job can overlap others only while all of those are waiting for remote stages.
     if running and not (verifier.requests and verifier.stopped()):
         return
     count = _concurrent_passes(verifier) if verifier.config.forwards > 1 else 1
@@ -54,9 +56,10 @@ def begin(verifier: VerifierState, now: float) -> None:
         if sum([bool(job.sessions) for job in running.values()]) < count:
             _begin_concurrent(verifier, now)
         return
-    _settle(verifier, now)
+    _update_admission(verifier, now)
+    # Start or cancel a pipelined prefill for the admitted sessions.
     verifier.pipeline.look(verifier.queue.admission.inside, verifier.exchange.wants, now)
-    task = _export(verifier, now) or _choose(verifier, now)
+    task = _export_task(verifier, now) or _choose_task(verifier, now)
     if task is not None:
         _submit(verifier, task, now)
 
@@ -75,41 +78,41 @@ def _begin_concurrent(verifier: VerifierState, now: float) -> None:
     Admission and followers are handled only when no pass is in flight.
     """
     if verifier.queue.admission.unsettled(now):
-        return
+        return  # A session may have to be admitted or evicted first.
     _trim_prefix_cache(verifier, now)
-    task = _choose(verifier, now)
+    task = _choose_task(verifier, now)
     if task is None or not task.batch or verifier.memory.concerns(verifier.computing):
-        return
+        return  # There is nothing to score, or a pending cache operation would modify a session in flight.
     if any(job.prefill is not None for job in verifier.running.values()):
         task = replace(task, prefill=None)  # Sessions in the pipeline should wait for one prefill chunk, not two.
-    verifier.counters.beside += 1
+    verifier.counters.beside += 1  # Count the overlapping pass.
     _submit(verifier, task, now)
 
 
-def _export(verifier: VerifierState, now: float) -> Task | None:
+def _export_task(verifier: VerifierState, now: float) -> Task | None:
     """Return a task that exports a KV block for an upload, if one is needed and its time budget allows."""
     if not verifier.exchange.holder.transfers:
         return None
-    served = bool(verifier.requests) or now < verifier.followers.asked + QUIET
-    wanted = verifier.exchange.next_export(now, served)
+    is_busy = bool(verifier.requests) or now < verifier.followers.asked + QUIET
+    wanted = verifier.exchange.next_export(now, is_busy)
     return None if wanted is None else Task(export=wanted)
 
 
-def _choose(verifier: VerifierState, now: float) -> Task | None:
+def _choose_task(verifier: VerifierState, now: float) -> Task | None:
     """Return the next task, skipping blocked sessions. If none can run yet, set timers for when one can."""
-    inside, waiting = verifier.queue.admission.inside, set[Key]()
-    if verifier.config.shares:
+    admitted, waiting = verifier.queue.admission.inside, set[Key]()
+    if verifier.config.shares:  # Skip the sessions whose shared prefix another one is prefilling.
         followed = [follower.session for follower in verifier.followers.all.values()]
-        waiting = verifier.memory.shared_prefixes(inside, followed)
-    last, piece = verifier.last_prefill, verifier.piece
-    compiling = wait_for_grammars(inside.values(), piece, now) if verifier.config.remembers else {}
+        waiting = verifier.memory.shared_prefixes(admitted, followed)
+    last, chunk_size = verifier.last_prefill, verifier.piece
+    compiling = wait_for_grammars(admitted.values(), chunk_size, now) if verifier.config.remembers else {}
     waiting |= verifier.computing | compiling.keys() | verifier.pipeline.waiting
-    if verifier.assistant.seats:  # A user waits for that prefill, and nobody for a followed session.
+    if verifier.assistant.seats:  # Assisting a prefill comes first: a user waits for it, and none for a standby.
         waiting |= verifier.followers.all.keys()
     max_batch, batching = verifier.together, verifier.batching
-    piped = verifier.pipeline.session
+    pipelined = verifier.pipeline.session
     task = next_task(
-        verifier.requests, inside, verifier.followers, waiting, batching, piece, last, now, max_batch, piped
+        verifier.requests, admitted, verifier.followers, waiting, batching, chunk_size, last, now, max_batch, pipelined
     )
     if task is not None:
         return task
@@ -122,7 +125,7 @@ def _choose(verifier: VerifierState, now: float) -> Task | None:
     return Task() if verifier.memory.waits or verifier.pipeline.abandoned else None
 
 
-def _settle(verifier: VerifierState, now: float) -> None:
+def _update_admission(verifier: VerifierState, now: float) -> None:
     """Admit, evict and time out sessions before the next job."""
     admitted, evicted = verifier.queue.settle(now, verifier.out)
     for session in evicted:
@@ -143,10 +146,10 @@ def _trim_prefix_cache(verifier: VerifierState, now: float) -> None:
     """Trim the prefix cache to the capacity that running sessions and followers do not need."""
     if not verifier.memory.cache.kept:
         return
-    free, inside = verifier.config.positions, verifier.queue.admission.inside.values()
+    free, admitted = verifier.config.positions, verifier.queue.admission.inside.values()
     if free is not None:
-        free -= sum([session.size for session in inside]) + verifier.followers.size
-    verifier.memory.trim(free, len(inside) + len(verifier.followers.all), verifier.config.cache_layout, now)
+        free -= sum([session.size for session in admitted]) + verifier.followers.size
+    verifier.memory.trim(free, len(admitted) + len(verifier.followers.all), verifier.config.cache_layout, now)
     if (due := verifier.memory.new_expiry()) is not None:
         verifier.out.append(SetTimer(FORGET, due))
 
@@ -166,10 +169,10 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
     verifier.jobs += 1
     job = Job(verifier.jobs, now, list(task.batch), prefill, follower, len(blocks), task.export is not None)
     verifier.running[job.number] = job
-    longest = verifier.config.offer.max_context
-    score = [score_item(session, session.pending, longest) for session in task.batch]
+    max_context = verifier.config.offer.max_context
+    score = [score_item(session, session.pending, max_context) for session in task.batch]
     if follower is not None and task.check is not None:
-        score.append(score_item(follower.session, task.check, longest, judges=True))
+        score.append(score_item(follower.session, task.check, max_context, judges=True))
     prefill_item = None
     if prefill is not None:
         if follower is None:
@@ -182,7 +185,7 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
             tokens = job.pipeline.tokens
         prefill_item = PrefillItem(prefill.key, tokens, budget, start, tuple(blocks), job.pipeline)
         verifier.memory.allocated[prefill.key] = min(prefill.cached + budget, len(tokens))
-    release, adopt, share = verifier.memory.errands()
+    release, adopt, share = verifier.memory.errands()  # Take the pending KV cache operations.
     forgotten: tuple[Hashable, ...] = (PIPELINE,) if verifier.pipeline.abandoned else ()
     verifier.pipeline.abandoned = False
     work = VerifyWork(

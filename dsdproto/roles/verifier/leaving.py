@@ -12,7 +12,7 @@ from dsdproto.roles.verifier.state import VerifierState
 def link_lost(verifier: VerifierState, key: Key, now: float) -> None:
     """Drop a session whose link failed, but cache its prefix briefly in case a leader resumes it (clause V-12)."""
     session = verifier.sessions[key]
-    if verifier.config.keeps:
+    if verifier.config.keeps:  # Prefix caching is enabled.
         seconds = min(RETURN_SECONDS, verifier.config.max_retention_s)
         verifier.memory.keep(session, session.chain.digest_at(0), now, seconds)
     drop(verifier, key)
@@ -37,10 +37,10 @@ def drop(verifier: VerifierState, key: Key) -> None:
         return
     if key == verifier.probe.key:
         verifier.probe.key = None
-    verifier.gathering.came(key)
+    verifier.gathering.came(key)  # Stop delaying the next batch for this session.
     verifier.queue.admission.leave(session)
     verifier.followers.all.pop(key, None)
-    verifier.exchange.drop(key)
+    verifier.exchange.drop(key)  # Cancel its KV cache download.
     session.pending = None
     if session in verifier.requests:
         verifier.requests.remove(session)

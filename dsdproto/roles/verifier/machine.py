@@ -80,9 +80,9 @@ class Verifier(VerifierState):
         """Process one event and return its effects. ``now`` is in seconds. A peer's misbehavior never raises."""
         match event:
             case Received() if event.link in self.exchange.links:
-                self.exchange.received(event, self._prefixes(), now)
+                self.exchange.received(event, self._prefixes(), now)  # part of a KV cache transfer
             case Received() if self.pipeline.run is not None and (event.link, event.channel) in self.pipeline.seats:
-                self.pipeline.received(event, now)
+                self.pipeline.received(event, now)  # from a stage of this verifier's pipelined prefill
             case _ if self.assistant.owns(event):
                 self.assistant.handle(event, self.busy, now)
             case Received():
@@ -105,15 +105,15 @@ class Verifier(VerifierState):
                 requests.grammar_opened(self, key, event, now)
             case Computed():
                 results.take_result(self, event, now)
-                self.queue.tell(self.sessions.values(), now, self.out)
+                self.queue.tell(self.sessions.values(), now, self.out)  # Send PROGRESS for waiting sessions.
                 jobs.gather(self, now)
             case TimerFired(key=timer) if timer == BEGIN:
-                self.gathering.end()
+                self.gathering.end()  # The batching delay is over.
             case TimerFired(key=timer) if timer == PIPELINE:
                 self.pipeline.fired(now)
             case TimerFired(key=(kind, key)) if kind == PREFILL_DONE:
                 if key in self.sessions:
-                    self.queue.has_read(self.sessions[key], now, self.out)
+                    self.queue.has_read(self.sessions[key], now, self.out)  # Report a complete prefill.
             case TimerFired(key=timer) if timer == LATE or (isinstance(timer, tuple) and timer[0] == SENT):
                 self.exchange.fired(timer, now)
             case Unreached():
@@ -125,21 +125,21 @@ class Verifier(VerifierState):
                 self.node_ids[event.link] = event.peer.node_id
                 self.pipeline.up(event)
                 self.assistant.handle(event, self.busy, now)
-                self.announcer.meet(event, self._load(), now, self.out)
+                self.announcer.meet(event, self._load(), now, self.out)  # Send the load to a new leader.
                 return self.taken()
         return self._advance(now)
 
     def _advance(self, now: float) -> list[Effect]:
         """Start what an event has made possible, and collect the effects of all parts."""
         if self.assistant.seats and self.busy:
-            self.assistant.vacate(now)
+            self.assistant.vacate(now)  # Stop assisting another verifier's prefill.
         if self.assistant.out:
             self.out += self.assistant.taken()
         jobs.begin(self, now)
         for key, position, differs in self.followers.answers():
             token, margin = self.followers.all[key].own or (None, None)
             self.out.append(Send(*key, Followed(position=position, differs=differs, token=token, margin=margin)))
-        if now >= self.announcer.looks:
+        if now >= self.announcer.looks:  # The next load report may be sent.
             self.announcer.tell(self._load(), now, self.out)
         if self.exchange.out:
             self.out += self.exchange.taken()

@@ -34,10 +34,10 @@ from dsdproto.wire.messages import Assign, Assigned, Follow, Verify
 def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -> None:
     """Handle ASSIGN: validate it, then admit, queue, follow or audit the session. Raises PeerError to refuse it."""
     drop(verifier, key)  # Defensive: the connection already ensures that a channel is opened only once.
-    audit, longest = assign.audit, verifier.config.offer.max_context
+    audit, max_context = assign.audit, verifier.config.offer.max_context
     check_target(assign, verifier.config.offer, Method.COUPLED)
     parameters = check_parameters(assign.contract, verifier.config.offer)
-    check_notary(assign, verifier.config.notary)
+    check_notary(assign, verifier.config.notary)  # A session that requests a receipt needs a signer.
     count = verifier.served
     if verifier.announcer.leaves is not None:
         raise PeerError(ErrorCode.OVERLOADED, "V-9", "this verifier is shutting down and accepts no new sessions")
@@ -45,27 +45,27 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
         text = f"cannot accept more than {count} sessions, which is this verifier's limit"
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=verifier.queue.turnover.come_back(now, count))
     leader = verifier.node_ids.get(key[0], b"")
-    if audit is None and key[0] != LOCAL_FAR:
+    if audit is None and key[0] != LOCAL_FAR:  # This node's own leader has no quota.
         _check_share(verifier, leader, bool(assign.follow), now)
     if audit is not None and not verifier.config.checks:
         text = "this verifier's model is not batch-invariant, so it cannot audit other verifiers"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "V-25", text)
-    chain = prefix_of(assign, longest) if audit is None else audited_prefix(assign, audit, longest)
+    chain = prefix_of(assign, max_context) if audit is None else audited_prefix(assign, audit, max_context)
     probing = is_probe(assign)
     if probing and (timings := _shared_timings(verifier, now)) is not None:
         verifier.out.append(Send(*key, replace(_assigned(verifier), timings=timings)))
         return
     if verifier.probe.key is not None and (probing or count + 1 >= verifier.config.max_sessions):
         refuse(verifier, verifier.probe.key, PeerError(ErrorCode.OVERLOADED, "V-9", "the probe's slot is needed"))
-    since = now - (assign.age_ms or 0) / 1000
-    nodes = verifier.config.max_nodes + 1
-    session = Session(key, assign.contract, chain, since, nodes, idle_since=now, domain=assign.domain)
+    arrived_at = now - (assign.age_ms or 0) / 1000
+    max_rows = verifier.config.max_nodes + 1
+    session = Session(key, assign.contract, chain, arrived_at, max_rows, idle_since=now, domain=assign.domain)
     session.sources, session.parameters, session.logprobs = assign.sources, parameters, assign.logprobs
     session.notary = verifier.config.notary if assign.receipt else None
     session.leader, session.assist = leader, assign.assist
     session.retention_s = assign.retention_s
-    work = opening(session)
-    session.opening = bool(work)
+    compile_effects = opening(session)  # Compile its grammar, if it has one.
+    session.opening = bool(compile_effects)
     if audit is not None:
         _begin_to_audit(verifier, session, audit, now)
     elif assign.follow:
@@ -74,7 +74,7 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     elif verifier.queue.enter(session, now, verifier.out):
         on_admitted(verifier, session, now)
     verifier.sessions[key] = session
-    verifier.out += work
+    verifier.out += compile_effects
     if probing:
         verifier.probe = Probe(key, now)
 
@@ -83,7 +83,7 @@ def _shared_timings(verifier: VerifierState, now: float) -> tuple[int, ...] | No
     """Return the ``timings`` that answer a probe without a pass, or None if it should run (clause PB-2)."""
     full = verifier.served >= verifier.config.max_sessions or verifier.queue.admission.waiting
     if full or verifier.assistant.seats or verifier.probe.key in verifier.computing:
-        return ()
+        return ()  # This verifier is full, is assisting a prefill, or is running another probe.
     return verifier.probe.timings(now)
 
 
@@ -171,7 +171,7 @@ def take_verify(verifier: VerifierState, key: Key, verify: Verify, now: float) -
         if key not in verifier.queue.admission.inside:
             release_kv_state(verifier, session)
     session.asked(now)
-    verifier.gathering.came(key)
+    verifier.gathering.came(key)  # Stop delaying the next batch for this session.
     session.round = verify.round
     session.pending = verify
     session.pending_since = now

@@ -47,9 +47,9 @@ def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
             _fail(verifier, job.prefill, event.error)
         return
     done: VerifyDone = event.result
-    # ``had`` is the number of positions that the model actually had cached. No more than that can be shared.
-    for key, had in event.result.had.items():  # A recurrent model may get less out of a fork than was planned.
-        verifier.memory.overlap.truncate(key, had)
+    # A session can share no more positions than the model actually had cached.
+    for key, num_cached in event.result.had.items():  # A recurrent model may get less out of a fork than was planned.
+        verifier.memory.overlap.truncate(key, num_cached)
     if job.prefill is not None and isinstance(done.prefilled, int):
         _on_prefill_result(verifier, job, job.prefill, done, now)
         if verifier.sessions.get(job.prefill.key) is job.prefill:

@@ -17,7 +17,7 @@ from dsdproto.wire.messages import Contract, Verify
 from dsdproto.wire.parameters import Parameters
 
 RETURN_GAIN = 0.25
-"""Weight of the latest sample in the moving average :attr:`Session.returns`."""
+"""Weight of the latest sample in a session's moving average of the time from VERDICT to the next VERIFY."""
 
 
 @dataclass(slots=True)

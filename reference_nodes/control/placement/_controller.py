@@ -48,7 +48,7 @@ class PlacementController:
     """the machines that held layers at the previous call"""
 
     def look(self, machines: Sequence[Machine], layers: int, quiet: bool, now: float) -> Change | None:
-        """Return the change to apply now, if any. The caller must at once report the new share as held but not ready.
+        """Return the change to apply now, if any. The caller must at once report the new layers as held but not ready.
 
         :param machines: all live machines, including this one.
         :param quiet: no response is being generated on any of them.
@@ -59,7 +59,7 @@ class PlacementController:
         me, shares = next(each for each in machines if each.id == self.me), plan(machines, layers)
         share = shares.get(self.me)
         wanted = None if share is None else share.layers
-        if wanted == me.holds or me.room is None:
+        if wanted == me.holds or me.room is None:  # Nothing to change, or its memory capacity is unknown.
             self._since, self.due = None, inf
             return None
         if self._since is None or wanted != self._wanted:
@@ -67,7 +67,7 @@ class PlacementController:
         self.due = self._due(me, machines)
         if now < self.due:
             return None
-        if share is not None and not answers(machines, layers):
+        if share is not None and not answers(machines, layers):  # The model is unavailable, so do not wait.
             return Change(share, urgent=share.reason in (Reason.OWN, Reason.STANDS_IN))
         # Count only machines that keep their layers: two that unload at once would each rely on the other.
         staying = [each for each in machines if each.id in shares and shares[each.id].layers == each.holds]
@@ -75,6 +75,7 @@ class PlacementController:
         return Change(share, urgent=False) if (quiet or not me.ready) and not needed else None
 
     def _due(self, me: Machine, machines: Sequence[Machine]) -> float:
+        """Return when the pending change may be applied: once the plan is stable, and lost peers had time to return."""
         assert self._since is not None
         if self._wanted is None:
             return self._since + (SETTLE if me.ready else AGREE)

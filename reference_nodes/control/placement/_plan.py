@@ -4,10 +4,6 @@ The plan prefers the current placement and does not depend on the order of the m
 machines apply their assignments one by one, and no machine has to change twice. A machine whose layers are redundant is
 released only once all layers are held again, with no shorter a context. One that has the whole model keeps it: leaders
 avoid it while it is slow, and can see it recover only while it has the model.
-
-A ``Machine`` reports the layers that it ``holds``, its memory capacity (``room``), its forward pass time (``seconds``)
-and whether it ``drafts``. The plan never takes the model from one that ``keeps`` it. A ``fixed`` one, for example with
-roles that the user chose, never takes over other layers.
 """
 
 from __future__ import annotations
@@ -57,12 +53,13 @@ def plan(machines: Iterable[Machine], layers: int) -> Plan:
     """Return assignments by machine ID for a model with ``layers`` layers. Machines not in the result hold nothing."""
     known, whole = sorted(machines, key=lambda each: each.id), (0, layers)
     shares: Plan = {}
+    # Permanent holders and pinned machines keep their layers. A permanent holder without any loads all, if they fit.
     for each in known:
         if each.holds is not None and (each.keeps or each.fixed):
             shares[each.id] = Share(each.holds, Reason.OWN)
         elif each.keeps and _room(each).whole:
             shares[each.id] = Share(whole, Reason.OWN)
-    free = [each for each in known if not each.fixed]
+    free = [each for each in known if not each.fixed]  # A pinned machine never takes over other layers.
     eligible = [each for each in free if each.id not in shares and (_room(each).whole or each.holds == whole)]
     holders = [each for each in known if each.id in shares and shares[each.id].layers == whole]
     available = _copies(shares, layers) > 0
@@ -95,6 +92,7 @@ def survival(machines: Sequence[Machine], layers: int) -> list[str]:
 
 
 def _room(each: Machine) -> ModelCapacity:
+    """Return a machine's memory capacity for the model. An unknown capacity counts as none."""
     return each.room or ModelCapacity()
 
 

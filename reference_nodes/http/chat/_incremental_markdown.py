@@ -40,15 +40,15 @@ SPLIT_LENGTH = 600
 THROTTLE_LENGTH = 4000
 """Characters after which a block that cannot be split is no longer reparsed for every word."""
 SHARE = 16
-"""Such a block is reparsed once it has grown by 1/SHARE of its length."""
+"""Such a block is reparsed once it has grown by its length divided by this."""
 SLOW_LENGTH = 3000
 """Characters beyond which parsing is too slow to run on the event loop."""
 SLOW_SECONDS = 0.1
-"""After a parse this slow, even a short text must grow by 1/SHARE first, because other responses have to wait."""
+"""After a parse this slow, even a short text must grow that much first, because other responses have to wait."""
 MAX_CHARACTERS = 1 << 18
 """Maximum characters parsed at once."""
 MAX_BYTES = 2 << 20
-"""Maximum size of the trees from one parse, as estimated by :func:`weight`."""
+"""Maximum size of the trees from one parse, in estimated bytes of JSON."""
 MIN_BYTES, CHARACTER_BYTES = 1 << 15, 64
 """Tree size budget of a text: a base amount, plus an amount per character."""
 LOOKAHEAD = 12
@@ -88,7 +88,7 @@ class _Tail:
     holder: Holder | None = None
     """The open parent element that the first unit may continue."""
 
-    def behind(self, passed: int, first: int, lead: str, holder: Holder | None) -> _Tail:
+    def advance(self, passed: int, first: int, lead: str, holder: Holder | None) -> _Tail:
         """Return the tail that begins ``passed`` characters later."""
         return _Tail(self.text[passed:], lead, self.at + _length(self.text[:passed]), first, holder)
 
@@ -174,14 +174,14 @@ def _read(tail: _Tail, whole: bool) -> tuple[list[Unit], _Tail]:
         return units, tail
     last, number = found[-1], first + len(found) - 1
     if len(found) > 1 and (passed := last.begin - len(tail.lead)) > 0:
-        tail = tail.behind(passed, number, last.lead, _parent(found, number))
+        tail = tail.advance(passed, number, last.lead, _parent(found, number))
     parent_index, holder, node = last.unit
     split = _split_point(tail.text, str(node[0] if holder is None else holder[0]))
     if split is None:
         return units, tail
     open_parent = parent_index, ["p"] if holder is None else holder, last.mark
     before = [each.unit for each in _checked_units(replace(tail, text=tail.text[:split], holder=open_parent), whole)]
-    after, rest = _read(tail.behind(split, tail.first + len(before), last.lead, open_parent), whole)
+    after, rest = _read(tail.advance(split, tail.first + len(before), last.lead, open_parent), whole)
     return [*units[: tail.first - first], *before, *after], rest
 
 
@@ -189,8 +189,8 @@ def _split_point(text: str, kind: str) -> int | None:
     """Return where to split a long unit, or None. A split near the end suffices however much text arrived at once."""
     if not SPLIT_LENGTH < len(text) <= MAX_CHARACTERS:
         return None
-    for cut in CUTS.get(kind, ()):
-        ends = (match.end() for match in cut.finditer(text, len(text) - SPLIT_LENGTH // 2))
+    for pattern in CUTS.get(kind, ()):
+        ends = (match.end() for match in pattern.finditer(text, len(text) - SPLIT_LENGTH // 2))
         if split := max((end for end in ends if end <= len(text) - LOOKAHEAD), default=None):
             return split
     return None
@@ -234,10 +234,10 @@ def _parse_units(source: Source, tail: _Tail, whole: bool) -> Iterator[_ParsedUn
     for tree, block in zip(trees(tokens, source), blocks):
         mark = block.markup if tree[0] in LISTS else ""
         open_parent = tail.holder if number == tail.first else None
-        goes_on = open_parent is not None and (open_parent[1][0], open_parent[2]) == (tree[0], mark)
-        holder, parts = _parts(tree, block, items, source, goes_on)
+        continues_parent = open_parent is not None and (open_parent[1][0], open_parent[2]) == (tree[0], mark)
+        holder, parts = _parts(tree, block, items, source, continues_parent)
         parent_index = number
-        if open_parent is not None and goes_on:
+        if open_parent is not None and continues_parent:
             parent_index, holder, _ = open_parent
         for begin, node, lead in parts:
             yield _ParsedUnit(begin, (parent_index, holder, node), lead, mark)
@@ -271,7 +271,7 @@ def _parent(found: Sequence[_ParsedUnit], number: int) -> Holder | None:
 
 
 def _parts(
-    tree: Any, block: Token, items: Iterator[Token], source: Source, goes_on: bool
+    tree: Any, block: Token, items: Iterator[Token], source: Source, continues_parent: bool
 ) -> tuple[Tree | None, list[tuple[int, Tree, str]]]:
     """Split a block into units. Return their parent element, and (offset, tree, text to prepend) for each.
 
@@ -287,11 +287,11 @@ def _parts(
             lead = source.text[begin : source.line(line + 2)]
             rows = [row for body in bodies for row in body[1:]]
             below = [(source.line(line + 2 + number), row, lead) for number, row in enumerate(rows)]
-            return ["table"], below if goes_on else [(begin, head, ""), *below]
+            return ["table"], below if continues_parent else [(begin, head, ""), *below]
         case ["pre", attributes, code]:
             lead = source.text[begin : source.line(line + 1)] if block.type == "fence" else ""
             return ["pre", attributes], [(begin, code, lead)]
-        case ["p", *words] if goes_on:
+        case ["p", *words] if continues_parent:
             return ["p"], [(begin, ["span", *words, " "], "")]
     return None, [(begin, tree, "")]
 

@@ -37,7 +37,7 @@ class ReadCursor:
     """One reader's position in each of the response's buffers."""
 
     def __init__(self) -> None:
-        self.thoughts = self.pieces = self.units = self.news = 0
+        self.thoughts = self.pieces = self.units = self.news = 0  # reasoning, text, Markdown fragments, status events
 
 
 class ResponseBuffer:
@@ -45,9 +45,11 @@ class ResponseBuffer:
 
     def __init__(self) -> None:
         self.name = secrets.token_urlsafe(16)
+        """The id with which a reader resumes the response."""
         self.fault: ApiError | None = None
         """The error that ended the response, if any."""
         self.over = False
+        """Whether the response has ended."""
         self.read = trio.current_time()
         """When the response was last read, on Trio's clock."""
         self._reasoning: list[str] = []
@@ -84,8 +86,8 @@ class ResponseBuffer:
         async for item in with_keepalive(answer, STATUS_INTERVAL_S):
             match item:
                 case None:
-                    news = answer.session.waiting
-                    self._waiting = None if news is None else waiting_text(news)
+                    progress = answer.session.waiting
+                    self._waiting = None if progress is None else waiting_text(progress)
                 case TextDelta(pieces):
                     self._reasoning += (text for text, _ in pieces_of(item.parts, Kind.THOUGHT))
                     self._tokens, self._accepted = answer.tokens, answer.accepted

@@ -1,8 +1,4 @@
-"""Keep web UI responses generating without a reader, so that a reloaded page or a woken phone can resume them.
-
-Each response is buffered in a ``ResponseBuffer``, which has its id (``name``), whether a browser is connected
-(``reading``) and when the last one left (``read``).
-"""
+"""Keep web UI responses generating without a reader, so that a reloaded page or a woken phone can resume them."""
 
 from __future__ import annotations
 
@@ -56,10 +52,11 @@ class ResponseStore:
             self.stop(name)
 
     def begin(self, heard: ResponseBuffer, work: Callable[[], Awaitable[None]]) -> None:
-        """Start ``work``, which streams a response into ``heard``, in the background."""
+        """Start ``work``, which streams a response into the given buffer, in the background."""
         self.begun += 1
         if self._single:
             self.stop_all()
+        # Evict responses without a connected browser, least recently read first.
         unread = sorted((stored.read, name) for name, (stored, _) in self._responses.items() if not stored.reading)
         for _, name in unread[: max(len(self._responses) + 1 - MAX_RESPONSES, 0)]:
             self.stop(name)

@@ -61,6 +61,7 @@ class PageApi(Api):
 
     def __init__(self) -> None:
         self.heard = ResponseBuffer()
+        """Buffers the generated response for its readers."""
         self.begun = self.thought = ""
         """The text and reasoning of a partial response that this request continues."""
 
@@ -87,6 +88,7 @@ class ChatEndpoint(GenerationEndpoint):
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         assert isinstance(api, PageApi)
         request = await encode_images(self._service.node, target, request)
+        # Attach any partial response to continue from, and measure how much of the context the prompt uses.
         request, context = await fit(target, request, api.begun, api.thought)
         api.heard.note({"context": context})
         await api.heard.go_on(api.begun)  # the Markdown parser needs the text that this response continues

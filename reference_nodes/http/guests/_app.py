@@ -16,7 +16,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from dsdpmodels.browser import KINDS
-from dsdpmodels.files.models_store import meant
+from dsdpmodels.files.models_store import meant as match_model_name
 from reference_nodes.http._asgi import Sender, read_body
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._status_stream import PollingEndpoint
@@ -46,14 +46,14 @@ class _Admitted(Access):
 
 
 class _GuestChatEndpoint(ChatEndpoint):
-    def __init__(self, service: Service, answers: ResponseStore, guest: bytes, offering: GuestModels) -> None:
+    def __init__(self, service: Service, answers: ResponseStore, guest: bytes, models: GuestModels) -> None:
         super().__init__(service, answers)
-        self._guest, self._models = guest, offering
+        self._guest, self._models = guest, models
 
     async def find(self, api: Api, name: str | None) -> Target:
         """Return the guest target. A guest cannot load other models or learn which ones exist."""
         target = await self._models.target()
-        if name and meant(name, [target.name]) is None:
+        if name and match_model_name(name, [target.name]) is None:
             raise RequestError(f"Guests can only use {target.name!r}.", param="model", code="model_not_found")
         return replace(target, max_context=min(target.max_context, GUEST_MAX_CONTEXT))
 
@@ -71,12 +71,12 @@ class _GuestChatEndpoint(ChatEndpoint):
 class GuestApp:
     """One guest's routes and its single active response."""
 
-    def __init__(self, service: Service, guest: bytes, book: GuestRegistry, offering: GuestModels) -> None:
-        self._guest, self._registry, self._models = guest, book, offering
+    def __init__(self, service: Service, guest: bytes, book: GuestRegistry, models: GuestModels) -> None:
+        self._guest, self._registry, self._models = guest, book, models
         self.service = replace(service, access=_Admitted())
         self.answers = ResponseStore(service.node, single=True)
         self.routes = [
-            *routes_of(self.service, self.answers, _GuestChatEndpoint(self.service, self.answers, guest, offering)),
+            *routes_of(self.service, self.answers, _GuestChatEndpoint(self.service, self.answers, guest, models)),
             Route("/dsdp/cluster", PollingEndpoint(self._view), methods=["GET", "POST"]),
             Route("/dsdp/guest", self._rename, methods=["POST"]),
             Route("/dsdp/guest/draft/{digest}/{part}", self._part, methods=["GET"]),

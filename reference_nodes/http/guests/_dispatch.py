@@ -70,8 +70,8 @@ def _app(routes: Sequence[Route], service: Service, no_route: ApiError) -> Starl
 class GuestDispatcher:
     """An ASGI application that dispatches each request to its sender's application."""
 
-    def __init__(self, strangers: Visitor, guests: Mapping[bytes, Visitor]) -> None:
-        self._anonymous, self._guests = strangers, guests
+    def __init__(self, anonymous: Visitor, guests: Mapping[bytes, Visitor]) -> None:
+        self._anonymous, self._guests = anonymous, guests
 
     def identify(self, scope: Scope, source: str) -> Caller | None:
         """Return the guest whose key a request carries, if any."""

@@ -101,7 +101,7 @@ def _best(target: Target, config: NodeConfig) -> Offer:
         return Offer(why="This machine shares no models, because it runs with --share-weights off.")
     vocabulary = target.vocabulary
     source = str(vocabulary.files.path or target.name)
-    known = [each for each in candidates(source, target.name) if each.same_words]
+    known = [each for each in candidates(source, target.name) if each.same_words]  # with the target's vocabulary
     for name in dict.fromkeys(
         filter(None, (config.draft, *(each.name for each in known if each.size and each.fetched)))
     ):

@@ -41,5 +41,5 @@ class CountTokensEndpoint(GenerationEndpoint):
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         request = await encode_images(self._service.node, target, request)
-        lane = lane_for(size_of_request(request))
-        await sender.whole({"input_tokens": await in_lane(lane, partial(length_of, target, request))})
+        pool = lane_for(size_of_request(request))  # Choose the worker threads by the size of the request.
+        await sender.whole({"input_tokens": await in_lane(pool, partial(length_of, target, request))})

@@ -1,7 +1,6 @@
 """Translate a ``/v1/messages`` request body into a chat completion request. No I/O.
 
-The request is built in a ``Translation``: ``put`` sets a field, ``speak`` adds a message, ``give`` a tool result and
-``offer`` a tool. ``call`` only records the client's name for a field, so that error messages can use it.
+The client's name for each field is recorded along with its value, so that error messages can use it.
 """
 
 from __future__ import annotations
@@ -23,6 +22,7 @@ NO_THREADS = "thread_unsupported_request"
 FAILED = "Error:"
 """Prefix for the result of a failed tool call, since chat templates have no error flag."""
 CHOICES = {"auto": "auto", "any": "required", "none": "none"}
+"""OpenAI's ``tool_choice`` for each of Anthropic's types."""
 
 
 @dataclass
@@ -84,12 +84,12 @@ def translate(body: Translation, answered: bool = True) -> list[object]:
     return state.ttls
 
 
-def _format(body: Translation, form: object) -> None:
-    body.call("response_format.json_schema", "output_config.format")
-    if isinstance(form, dict) and form.get("type") == "json_schema":
-        schema = Fields(form).rest()
-        form = {"type": schema.pop("type"), "json_schema": {"strict": True, **schema}}
-    body.put("response_format", form, "output_config.format")
+def _format(body: Translation, output_format: object) -> None:
+    body.call("response_format.json_schema", "output_config.format")  # Only maps the field name, for errors.
+    if isinstance(output_format, dict) and output_format.get("type") == "json_schema":
+        schema = Fields(output_format).rest()
+        output_format = {"type": schema.pop("type"), "json_schema": {"strict": True, **schema}}
+    body.put("response_format", output_format, "output_config.format")
 
 
 # ---------------------------------------------------------------- the conversation
@@ -111,7 +111,7 @@ def _add_message(
         kind = block.take("type", str) or "text"
         state.read_cache_control(block)
         if kind == "tool_result":
-            body.give(block.take("tool_use_id", str), _result(block, state), place)
+            body.give(block.take("tool_use_id", str), _result(block, state), place)  # Append a tool message.
         elif kind == "tool_use" and role == "assistant":
             function = {"name": block.take_if("name", str), "arguments": block.raw("input")}
             calls.append({"id": block.take_if("id", str), "type": "function", "function": function})
@@ -127,7 +127,7 @@ def _add_message(
         else:
             parts[place] = item
     if parts or calls or any(reasoning) or (role != "system" and len(body.messages) == given):
-        body.speak(role, parts, calls, where, "\n".join(filter(None, reasoning)))
+        body.speak(role, parts, calls, where, "\n".join(filter(None, reasoning)))  # Append the message.
 
 
 def _result(block: Fields, state: _State) -> object:
@@ -186,7 +186,7 @@ def _tools(body: Translation, state: _State) -> None:
                 description += f"\nExample inputs: {json.dumps(examples, ensure_ascii=False)}"
             schema = agreed({tool.name(name): unwrap(tool.raw(name)) for name in ("input_schema", "parameters")})
             body.call(f"tools[{len(body.tools)}].function.parameters", tool.name("input_schema"))
-            body.offer({"description": description, "parameters": schema, **tool.rest()}, tool.where)
+            body.offer({"description": description, "parameters": schema, **tool.rest()}, tool.where)  # Add the tool.
         else:
             unwrap(tool.tracked)
     choice = Fields(body.fields.raw("tool_choice") or {}, "tool_choice")

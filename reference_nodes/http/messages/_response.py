@@ -19,7 +19,7 @@ class MessageWriter(Writer):
     :param shows_thinking: false omits the reasoning, which some models cannot turn off.
     """
 
-    thinks = True
+    thinks = True  # The API has a separate field for reasoning.
 
     def __init__(self, answer: ResponseStream, caches: bool = False, shows_thinking: bool = True) -> None:
         self._answer, self._caches = answer, caches
@@ -35,7 +35,7 @@ class MessageWriter(Writer):
             [{"type": "thinking", "thinking": thought, "signature": ""}] if thought and self._shows_thinking else []
         )
         blocks += [{"type": "text", "text": text}] if text or not (calls or blocks) else []
-        uses = [_use(call.name, verbatim(call)) for call in calls if not call.cut]
+        uses = [_tool_use_block(call.name, verbatim(call)) for call in calls if not call.cut]  # Skip truncated calls.
         return self._message([*blocks, *uses], self._ending(calls), self._usage())
 
     def begin(self) -> Iterator[bytes]:
@@ -59,7 +59,7 @@ class MessageWriter(Writer):
     def call(self, name: str) -> Iterator[bytes]:
         self._num_calls += 1
         yield from self._close()
-        yield from self._begin("tool_use", **_use(name, {}))
+        yield from self._begin("tool_use", **_tool_use_block(name, {}))
 
     def arguments(self, text: str) -> Iterator[bytes]:
         yield self._delta("input_json_delta", partial_json=text)
@@ -133,5 +133,5 @@ def _event(kind: str, **fields: Any) -> bytes:
     return event({"type": kind, **fields}, kind)
 
 
-def _use(name: str, arguments: object) -> dict[str, Any]:
+def _tool_use_block(name: str, arguments: object) -> dict[str, Any]:
     return {"type": "tool_use", "id": f"toolu_{os.urandom(12).hex()}", "name": name, "input": arguments}

@@ -1,7 +1,6 @@
-"""Translate ``/api/chat`` and ``/api/generate`` request bodies into chat completion requests. No I/O.
+"""Translate Ollama's ``/api/chat`` and ``/api/generate`` request bodies into chat completion requests. No I/O.
 
-These are Ollama's endpoints. The request is built in a ``Translation``: ``put`` sets a field and ``say`` adds a
-message. ``call`` only records the client's name for a field, so that error messages can use it.
+The client's name for each field is recorded along with its value, so that error messages can use it.
 """
 
 from __future__ import annotations
@@ -30,14 +29,14 @@ def translate(body: Translation) -> None:
     fields.accept("shift", False)
     body.logprobs = True
     _options(body, Fields(fields.raw("options") or {}, "options"))
-    form = fields.raw("format")
-    if form == "json":
+    output_format = fields.raw("format")
+    if output_format == "json":
         body.put("response_format", {"type": "json_object"}, "format")
-    elif form:
+    elif output_format:
         # Ollama accepts keywords that it cannot enforce, and clients generate schemas that have them.
-        strict = isinstance(form, dict) and form.get(STRICT) is True
-        schema = {"name": "answer", "schema": form, "strict": strict}
-        body.call("response_format.json_schema.schema", "format")
+        strict = isinstance(output_format, dict) and output_format.get(STRICT) is True
+        schema = {"name": "answer", "schema": output_format, "strict": strict}
+        body.call("response_format.json_schema.schema", "format")  # Only maps the field name, for errors.
         body.put("response_format", {"type": "json_schema", "json_schema": schema}, "format")
 
 
@@ -64,7 +63,7 @@ def translate_chat(body: Translation) -> bool:
             found["role"] = found["role"].lower()
         if name := found.pop("tool_name", None):
             found["name"] = agreed({fields.name("tool_name"): name, fields.name("name"): found.get("name") or None})
-        body.say(found, where)
+        body.say(found, where)  # Append the message.
     last = body.messages[-1]
     if last.get("role") == "assistant" and (last["content"] or last.get("thinking")) and not last.get("tool_calls"):
         body.put("continue_final_message", True, "continue_final_message")
@@ -85,7 +84,7 @@ def translate_prompt(body: Translation) -> bool:
     fields.accept("system", "")
     prompt = fields.raw("prompt") or ""
     if fields.take("raw", bool) or fields.left.get("suffix"):
-        body.plain = True
+        body.plain = True  # a text completion, not a chat
         body.put("prompt", prompt, "prompt")
         body.put("logprobs", read_logprobs(fields, chat=True), "logprobs")
         return bool(prompt or fields.left.get("suffix"))

@@ -37,7 +37,7 @@ class LineWriter(Writer):
     """
 
     kind = b"application/x-ndjson"
-    thinks = True
+    thinks = True  # The API has a separate field for reasoning.
 
     def __init__(self, answer: ResponseStream, chat: bool) -> None:
         self._answer, self._chat = answer, chat
@@ -50,20 +50,21 @@ class LineWriter(Writer):
         yield from ()
 
     def think(self, text: str) -> Iterator[bytes]:
-        yield line(self._thinking(self._piece("", (), False), text))
+        yield line(self._thinking(self._chunk("", (), False), text))
 
     def more(self, text: str) -> Iterator[bytes]:
-        yield line(self._piece(text, (), False))
+        yield line(self._chunk(text, (), False))
 
     def waiting(self) -> bytes:
-        return line(self._piece("", (), False))
+        """Return an empty chunk as a keep-alive."""
+        return line(self._chunk("", (), False))
 
     def end(self, calls: Sequence[Call]) -> Iterator[bytes]:
         if any(not call.cut for call in calls):
-            yield line(self._piece("", calls, False))
+            yield line(self._chunk("", calls, False))
         yield line(self._last("", ()))
 
-    def _piece(self, text: str, calls: Sequence[Call], done: bool) -> dict[str, Any]:
+    def _chunk(self, text: str, calls: Sequence[Call], done: bool) -> dict[str, Any]:
         found = piece(self._answer.target.name, text, self._chat)
         # Ollama's arguments are a JSON object, so a truncated call cannot be sent.
         if listed := [_tool_call(index, call) for index, call in enumerate(calls) if not call.cut]:
@@ -82,7 +83,7 @@ class LineWriter(Writer):
         timings = self._answer.timings()
         prefill_ns, decode_ns = (round(timings[f"{name}_ms"] * 1e6) for name in ("prompt", "predicted"))
         return {
-            **self._piece(text, calls, True),
+            **self._chunk(text, calls, True),
             "done_reason": self._answer.finish,
             "total_duration": prefill_ns + decode_ns,
             "load_duration": 0,

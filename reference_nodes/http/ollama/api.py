@@ -39,6 +39,7 @@ class Ollama(Translated):
 
     def read(self, document: object) -> Request:
         request = super().read(document)
+        # Ollama returns reasoning in its own field, and never splits a tool call across chunks.
         return request if request.infill else replace(request, thoughts="apart", whole_calls=True)
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
