@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from conformance.case import Case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.clauses import known
 from dsdproto.registry import Role
 
@@ -47,7 +47,7 @@ def _sort_key(case: Case, families: list[str]) -> tuple[int, ...]:
     Test vectors sort by family. Live cases sort by role, then by phase: link basics (0), the first session (1),
     other sessions (2), session refusals (3), link refusals (4) and cases that wait for a timeout (5).
     """
-    if case.rung < Level.LIVE:
+    if case.rung < SuiteLevel.LIVE:
         return (families.index(case.family) if case.family in families else len(families),)
     if case.role is None:
         return (len(ROLES),)

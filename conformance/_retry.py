@@ -11,7 +11,8 @@ from collections.abc import Sequence
 
 from conformance.stalls import NOTABLE as MIN_STALL_S
 from conformance.trial import Trial
-from conformance.verdict import DOOR as ADAPTER_RULES, Finding, Wrong, leaves
+from conformance.verdict import DOOR as ADAPTER_VIOLATION
+from conformance.verdict import Finding, Wrong, leaves
 
 RETRY_TIMEOUT_FACTOR = 3.0
 """Multiplier for every timeout during a retry."""
@@ -20,7 +21,7 @@ MAX_FAILED_RETRIES = 5
 its remaining failures alone could take hours."""
 BUSY_SLOWDOWN = 2.0
 """Slowdown factor at or above which the machine counts as busy."""
-EXACT_CLAUSES = (ADAPTER_RULES, "S-10", "S-17", "K-4")
+EXACT_CLAUSES = (ADAPTER_VIOLATION, "S-10", "S-17", "K-4")
 """Clauses on tokens and digests, and the rules of the `--exec` adapter. Delays never justify violating them."""
 
 

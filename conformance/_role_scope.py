@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from conformance.case import Case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.clauses import CORE
 from dsdproto.registry import Role
 
@@ -43,7 +43,7 @@ def documents_of(role: Role) -> set[str]:
 
 def binds(case: Case, role: Role) -> bool:
     """Return whether a node with this role must pass the case if it implements the case's document."""
-    if case.rung >= Level.LIVE:  # From this level on, a case tests a running node in one role.
+    if case.rung >= SuiteLevel.LIVE:  # From this level on, a case tests a running node in one role.
         return case.role is role
     return _has_role(case, role) and _NOT_COMMON.intersection(case.needs) <= _REQUIRED[role]
 
@@ -57,7 +57,7 @@ def adds_evidence(case: Case, role: Role, supports: Collection[str]) -> bool:
     """Return whether the case tests the role through an optional verb or function that is in ``supports``."""
     optional = _ALWAYS_OPTIONAL | _OPTIONAL.get(role, set())
     offered = all(need in optional and need in supports for need in case.needs)
-    return case.rung < Level.LIVE and _has_role(case, role) and offered
+    return case.rung < SuiteLevel.LIVE and _has_role(case, role) and offered
 
 
 def _has_role(case: Case, role: Role) -> bool:

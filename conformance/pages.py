@@ -18,7 +18,8 @@ import dsdproto.wire.messages  # noqa: F401  (fills the table)
 from conformance._implementation_order import FIRST, VECTORS
 from conformance._role_pages.outlines import page_clauses
 from conformance._role_pages.rendering import render
-from conformance.case import Case, Rung as CaseLevel, load
+from conformance.case import Case, load
+from conformance.case import Rung as SuiteLevel
 from conformance.clauses import Clause, Level, excused, read
 from conformance.requirements import HELD, Requirement, requirements, sentences
 from conformance.spec_files import direct, whole
@@ -39,7 +40,9 @@ NOTE = "<!-- made from SPEC.md by `python -m conformance.pages`; change it there
 def clauses_of(role: Role, cases: Collection[Case]) -> frozenset[str]:
     """Return the ids of the clauses on the role's page, and of those that its live cases and vectors cite."""
     families = {*VECTORS[None], *VECTORS[role]}
-    role_cases = (case for case in cases if case.role is role or (case.rung < CaseLevel.LIVE and case.family in families))
+    role_cases = (
+        case for case in cases if case.role is role or (case.rung < SuiteLevel.LIVE and case.family in families)
+    )
     return frozenset(page_clauses(role)).union(*(case.clauses for case in role_cases))
 
 

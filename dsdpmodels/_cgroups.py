@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-MOUNTED = Path("/sys/fs/cgroup")
-OWN = Path("/proc/self/cgroup")
+CGROUP_ROOT = Path("/sys/fs/cgroup")
+PROC_CGROUP = Path("/proc/self/cgroup")
 """One line for each hierarchy, `NUMBER:CONTROLLERS:PATH`; version 2 has number 0 and names no controllers."""
 
 
-def folders(controller: str, mounted: Path = MOUNTED, own: Path = OWN) -> list[Path]:
+def folders(controller: str, mounted: Path = CGROUP_ROOT, own: Path = PROC_CGROUP) -> list[Path]:
     """Return the cgroup v1 and v2 folders for ``controller`` ("memory", "cpu"), from this process's group upwards.
 
     Missing folders are skipped: a container sees its own group as the root, although the path in `own` may start above

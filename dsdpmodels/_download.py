@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from ._engine_selection import check_target_engine, served_by
+from ._engine_selection import check_target_engine, checked_engine
 from ._memory_check import DEFAULT, check_memory, estimate_from_headers, estimate_from_listing
 from ._vision import fetch_from_peers
 from .base import ModelError, UnsupportedModel
@@ -75,7 +75,7 @@ def obtain(
         if not can_be_fetched(name):
             raise
         if not in_part and (headers := locate_layers(name)) is not None:  # local headers give the size without the hub
-            served_by(headers, compute)
+            checked_engine(headers, compute)
             check_memory([estimate_from_headers(headers, name, option, compute)])
 
         def precheck(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
@@ -86,18 +86,22 @@ def obtain(
                 _check_engine(found.files, listing, name)
 
             def check_files(files: ModelFiles) -> None:
-                served_by(files, compute)
+                checked_engine(files, compute)
                 if not in_part:  # check again with the recurrent state, and the header's sizes if the hub had none
                     use_headers = not found.weights and files.kind == "llama"
                     check_memory(
-                        [estimate_from_headers(files, name, option, compute) if use_headers else replace(found, files=files)]
+                        [
+                            estimate_from_headers(files, name, option, compute)
+                            if use_headers
+                            else replace(found, files=files)
+                        ]
                     )
 
             header_check(name, check_files)(hub, wanted_files, listing)
 
         download(name, progress, say, precheck)
         files, say = locate(name), silent
-    served_by(files, compute)
+    checked_engine(files, compute)
     if not in_part:
         check_memory([estimate_from_headers(files, name, option, compute)], say)
     return files
@@ -177,7 +181,7 @@ def obtain_layers(
         def precheck(hub: HubName, wanted_files: Sequence[str], listing: Listing) -> None:
             _check_engine(estimate_from_listing(hub, wanted_files, listing, name, compute=compute).files, listing, name)
 
-        if not locate_layers(name) and (hub is None or hub_layers.begin(hub, progress, precheck) is None):
+        if not locate_layers(name) and (hub is None or hub_layers.prepare_folder(hub, progress, precheck) is None):
             files = obtain(name, progress, say, compute=compute, in_part=True)
         else:
             files = locate_some(name)
@@ -185,7 +189,7 @@ def obtain_layers(
         if read_metadata(files.path).get("needs_whole"):
             return obtain(name, progress, say, compute=compute, in_part=True)
         _peers.fetch_layers(files.path, layers, progress, say)
-        hub_layers.complete(files.path, layers, progress, say)
+        hub_layers.download_layers(files.path, layers, progress, say)
     return files
 
 

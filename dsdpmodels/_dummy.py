@@ -43,7 +43,11 @@ def write_dummy(folder: Path, hidden: int, layer_weights: int, max_layers: int) 
     groups = max(1, round((attention / (2 * hidden) - hidden) / HEAD_DIM))
     heads = hidden // HEAD_DIM
     kv_heads = max(count for count in range(1, heads + 1) if heads % count == 0 and count <= groups)
-    ffn_dim = max(DIM_MULTIPLE, round((layer_weights - 2 * hidden * (hidden + HEAD_DIM * kv_heads)) / (3 * hidden) / DIM_MULTIPLE) * DIM_MULTIPLE)
+    ffn_dim = max(
+        DIM_MULTIPLE,
+        round((layer_weights - 2 * hidden * (hidden + HEAD_DIM * kv_heads)) / (3 * hidden) / DIM_MULTIPLE)
+        * DIM_MULTIPLE,
+    )
     weights = hidden * (2 * (hidden + HEAD_DIM * kv_heads) + 3 * ffn_dim)
     layers = max(1, min(max_layers, -(-MIN_WEIGHTS // weights)))
     config: dict[str, Any] = {

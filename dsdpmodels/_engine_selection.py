@@ -20,12 +20,12 @@ from .files.models_store import Q4, ModelError, ModelFiles
 
 EXTRAS = {LLAMA_CPP: ("gguf", ("xllamacpp",)), TORCH: ("torch", ("torch", "transformers"))}
 """For each optional engine: the extra that installs it, and the modules that it imports."""
-ON_WINDOWS = (
+WINDOWS_INSTALL_ADVICE = (
     f"unpack the archive win-vulkan of llama.cpp's release b{PINNED_BUILD}, run setx {OWN_BUILD} FOLDER, and open a "
     "new terminal"
 )
 """Instructions for llama.cpp on Windows, where the extra does not work. That archive supports CPUs and all GPUs."""
-PROCESSOR = ("auto", "cpu")
+CPU_DEVICES = ("auto", "cpu")
 LLAMA = FAMILIES["llama"].architecture
 """Pipeline stages of this architecture use a GPU only if the user asks for one."""
 FINDS_GPU = {LLAMA_CPP: llama_cpp_finds_gpu, TORCH: torch_finds_gpu}
@@ -73,7 +73,7 @@ def choose(
     choice = _automatic_choice(files, compute) if automatic else _requested_choice(files, compute)
     if not is_installed(choice.engine):
         windows = choice.engine == LLAMA_CPP and sys.platform == "win32"
-        how = ON_WINDOWS if windows else f"run {install_command(EXTRAS[choice.engine][0])}"
+        how = WINDOWS_INSTALL_ADVICE if windows else f"run {install_command(EXTRAS[choice.engine][0])}"
         needs = f"{files.name} needs the engine {choice.engine}, since {choice.why}"
         raise ModelError(f"{needs}; it is not installed: {how}{_alternative(files, choice.engine)}")
     if compute.device == "cpu" or compute.engine == OWN:
@@ -103,7 +103,7 @@ def is_installed(engine: str) -> bool:
     return engine not in EXTRAS or all(find_spec(package) for package in EXTRAS[engine][1])
 
 
-def served_by(files: ModelFiles, compute: Compute) -> Engine:
+def checked_engine(files: ModelFiles, compute: Compute) -> Engine:
     """Return the engine that :func:`choose` picks, after checking that it supports the model. No weights are read.
 
     Raises the errors of :func:`choose`, and UnsupportedModel if the engine refuses the model.
@@ -114,7 +114,7 @@ def served_by(files: ModelFiles, compute: Compute) -> Engine:
     return engine
 
 
-def gguf_form(files: ModelFiles) -> str:
+def gguf_suggestion(files: ModelFiles) -> str:
     """Describe where to find a GGUF version of a model. Its publisher is unknown, so this gives the usual name."""
     name = files.name.rpartition("/")[2]
     needs = "" if is_installed(LLAMA_CPP) else ", which may need the smaller `gguf` extra"
@@ -125,7 +125,7 @@ def _alternative(files: ModelFiles, missing: str) -> str:
     """Return a sentence to append about a way to run the model without the engine `missing`, or ""."""
     if files.kind == "llama" and not files.refusal:
         return ". Or omit --engine and --device to use the built-in engine"
-    return f". Or use {gguf_form(files)}" if missing == TORCH else ""
+    return f". Or use {gguf_suggestion(files)}" if missing == TORCH else ""
 
 
 def _automatic_choice(files: ModelFiles, compute: Compute) -> Choice:
@@ -134,7 +134,7 @@ def _automatic_choice(files: ModelFiles, compute: Compute) -> Choice:
             f"{files.name}: omit :q4; four-bit quantization needs the built-in engine, "
             f"which cannot run this model: {files.refusal}"
         )
-    if files.kind == "llama" and compute.device in PROCESSOR:
+    if files.kind == "llama" and compute.device in CPU_DEVICES:
         if files.options:
             return Choice(OWN, "you chose the 4-bit version, which needs the built-in engine")
         family = "the Llama type, which" if files.dense else "a family that"
@@ -155,7 +155,9 @@ def _with_gpu(choice: Choice, files: ModelFiles, compute: Compute, weights: Mapp
             continue
         placed = place(files, engine, compute, weights, is_builtin)
         if placed.share or compute.device != "auto":
-            return Choice(engine, placed.why if is_builtin else f"{choice.why}; {placed.why}", placed.share, placed.card)
+            return Choice(
+                engine, placed.why if is_builtin else f"{choice.why}; {placed.why}", placed.share, placed.card
+            )
         reasons.append(placed.why)
     if is_builtin and not reasons and files.options and FINDS_GPU[TORCH]():
         reasons.append("PyTorch finds a GPU, but only llama.cpp can run :q4 on it")
@@ -182,5 +184,5 @@ def _requested_choice(files: ModelFiles, compute: Compute) -> Choice:
 
 
 def _refuse_device(files: ModelFiles, compute: Compute) -> None:
-    if compute.device not in PROCESSOR:
+    if compute.device not in CPU_DEVICES:
         raise UnsupportedModel(f"{files.name}: the built-in engine runs on the CPU only, not on {compute.device}")

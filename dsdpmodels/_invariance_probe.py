@@ -20,10 +20,10 @@ ComputesChains = Callable[[Sequence[Sequence[int]]], np.ndarray]
 """Like `Compute`, but for chains: each chain follows the fixed context, and a token sees the earlier tokens of its
 chain. Returns the rows of all chains, concatenated in order."""
 
-EVERY = 32  # `probe_chains` tries every batch size up to this
-DEPTH = 4  # tokens per short chain in `probe_chains`
-SEEN = 12  # per batch size, because a different kernel can match on some rows
-REPEATED = 3  # every n-th row repeats the same token, so that MoE models compute groups of unequal sizes
+MAX_EXHAUSTIVE_SIZE = 32  # `probe_chains` tries every batch size up to this
+SHORT_CHAIN_TOKENS = 4  # tokens per short chain in `probe_chains`
+MIN_COMPARED_ROWS = 12  # per batch size, because a different kernel can match on some rows
+REPEAT_STRIDE = 3  # every n-th row repeats the same token, so that MoE models compute groups of unequal sizes
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ def probe(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> Probed
 
     def agrees(size: int) -> bool:
         batch = rng.choice(tokens, size, replace=False)
-        batch[::REPEATED] = batch[-1]
+        batch[::REPEAT_STRIDE] = batch[-1]
         batch = rng.permutation(batch).tolist()
         return all(row.tobytes() == known[token] for token, row in zip(batch, compute(batch), strict=True))
 
@@ -55,7 +55,7 @@ def probe(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> Probed
 
 
 def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int = 1) -> int | None:
-    """Find the floor like :func:`probe`, but with chains, and at every size up to `EVERY`.
+    """Find the floor like :func:`probe`, but with chains, and at every size up to `MAX_EXHAUSTIVE_SIZE`.
 
     Gates have only a few values per row, and values after the last full SIMD vector get different bits. Which sizes
     leave a remainder depends on the model, and a gate's effect on the recurrent state shows only in later rows. For
@@ -63,7 +63,7 @@ def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int 
     """
     rng = np.random.default_rng(seed)
     tokens = _tokens(rng, vocab_size, most)
-    chains = [tokens[at : at + DEPTH] for at in range(0, most, DEPTH)]
+    chains = [tokens[at : at + SHORT_CHAIN_TOKENS] for at in range(0, most, SHORT_CHAIN_TOKENS)]
 
     def bits(batch: Sequence[Sequence[int]]) -> list[tuple[tuple[int, ...], bytes]]:
         paths = [tuple(chain[: depth + 1]) for chain in batch for depth in range(len(chain))]
@@ -75,7 +75,7 @@ def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int 
         """Compare a batch of chains of these lengths plus short ones, which may repeat to vary MoE group sizes."""
         batch = [tokens[:length] for length in lengths]
         while left := size - sum(map(len, batch)):
-            batch.append(chains[rng.integers(len(chains))][: min(left, int(rng.integers(2, DEPTH + 1)))])
+            batch.append(chains[rng.integers(len(chains))][: min(left, int(rng.integers(2, SHORT_CHAIN_TOKENS + 1)))])
         return all(row == known.setdefault(path, row) for path, row in bits(batch))
 
     def agrees(size: int) -> bool:
@@ -84,10 +84,10 @@ def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int 
             return same(size, [int(rng.integers(1, size + 1))])
         return same(size, [size]) and same(size, [n for n in range(1, size) if n * (n + 1) <= 2 * size])
 
-    return _floor(agrees, sorted({*sizes(most), *range(1, min(most, EVERY) + 1)}, reverse=True))
+    return _floor(agrees, sorted({*sizes(most), *range(1, min(most, MAX_EXHAUSTIVE_SIZE) + 1)}, reverse=True))
 
 
-def answers(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> str:
+def output_digest(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> str:
     """Compute only `Probed.answers`, with one forward pass."""
     return _digest(compute(_tokens(np.random.default_rng(seed), vocab_size, most)))
 
@@ -103,7 +103,7 @@ def _tokens(rng: np.random.Generator, vocab_size: int, max_rows: int) -> list[in
 def _floor(agrees: Callable[[int], bool], tried: Sequence[int]) -> int | None:
     floor = None
     for size in tried:
-        if not all(agrees(size) for _ in range(0, SEEN, size)):
+        if not all(agrees(size) for _ in range(0, MIN_COMPARED_ROWS, size)):
             break
         floor = size
     return floor

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from . import memory
-from ._engine_selection import LLAMA_CPP, OWN, TORCH, Choice, choose, gguf_form
+from ._engine_selection import LLAMA_CPP, OWN, TORCH, Choice, choose, gguf_suggestion
 from ._gpu.placement import llama_cpp_bytes
 from .base import ModelError
 from .compute import NO_BATCH_INVARIANCE, Compute
@@ -26,7 +26,7 @@ from .files.models_store import Q4, ModelFiles
 from .files.safetensors_files import read_json
 from .files.scratch import Say, silent, size_text
 
-FLOAT, SIXTEEN, EIGHT, FOUR = 4, 2, 34 / 32, 20 / 32
+BYTES_32BIT, BYTES_16BIT, BYTES_8BIT, BYTES_4BIT = 4, 2, 34 / 32, 20 / 32
 """Bytes per weight in memory, for 32-, 16-, 8- and 4-bit formats."""
 OVERHEAD, OVERHEAD_4BIT = 1.15, 1.3
 """Peak memory relative to the weights' size. It is higher for four-bit weights, which are made from larger ones."""
@@ -39,7 +39,7 @@ KNOWN = {"smollm2-1.7b": 1_711_376_384, "smollm2-360m": 361_821_120, "smollm2": 
 DEFAULT = Compute()
 
 
-class NoRoom(ModelError):
+class InsufficientMemory(ModelError):
     """The models need more memory than is available. The message suggests what would fit."""
 
 
@@ -69,11 +69,11 @@ class ModelToLoad:
         if engine == OWN:
             four_bits = self.files.options == "q4" or self.files.kind == "draft"
             if self.files.dense or self.files.kind != "llama":
-                return own_bytes(self.weights, four_bits, beside=not self.in_part)
+                return builtin_engine_bytes(self.weights, four_bits, beside=not self.in_part)
             whole = self.files.path is not None and not self.in_part
             state = engine_for(self.files, OWN).state_bytes(self.files)[1] if whole else 0
             if self.files.gguf is None or four_bits:
-                return state + own_bytes(self.weights, four_bits, beside=not self.in_part)
+                return state + builtin_engine_bytes(self.weights, four_bits, beside=not self.in_part)
             # The embedding stays in the file, which offsets the remaining overhead.
             return state + int(sum(count * bits_per_weight(kind) for kind, count in self.weights.items())) // 8
         resident = _torch_bytes(self) if engine == TORCH else 0
@@ -132,18 +132,18 @@ def estimate_from_listing(
     return ModelToLoad(found, listing.weights(files[-1]) if listing.architecture else {}, typed, option, compute)
 
 
-def own_bytes(weights: Mapping[str, int], four_bits: bool = False, beside: bool = True) -> int:
+def builtin_engine_bytes(weights: Mapping[str, int], four_bits: bool = False, beside: bool = True) -> int:
     """Return a model's bytes in the built-in engine, excluding the cache. `beside`: include the loading overhead."""
     total, mixed = 0.0, any(kind in FOUR_BITS for kind in weights)
     for kind, count in weights.items():
         if kind == "U8":  # two MXFP4 weights, or the scale of 32
             each, overhead = bits_per_weight(MXFP4) / 4.25, 1.0
         elif four_bits or kind in FOUR_BITS:
-            each, overhead = FOUR, OVERHEAD_4BIT
+            each, overhead = BYTES_4BIT, OVERHEAD_4BIT
         elif kind in FLOATS:
-            each, overhead = SIXTEEN, OVERHEAD
+            each, overhead = BYTES_16BIT, OVERHEAD
         else:
-            each, overhead = bits_per_weight(kind) / 8 if mixed else EIGHT, OVERHEAD_4BIT
+            each, overhead = bits_per_weight(kind) / 8 if mixed else BYTES_8BIT, OVERHEAD_4BIT
         total += count * each * (overhead if beside else 1.0)
     return int(total)
 
@@ -171,7 +171,7 @@ def _torch_bytes(model: ModelToLoad) -> int:
 
 
 def check_memory(models: Sequence[ModelToLoad], say: Say = silent) -> None:
-    """Raise :class:`NoRoom` unless all these models fit in memory together. Warn through `say` if they need swap.
+    """Raise :class:`InsufficientMemory` unless these models fit together. Warn through `say` if they need swap.
 
     Raises what :func:`~dsdpmodels._engine_selection.choose` raises.
     """
@@ -180,7 +180,7 @@ def check_memory(models: Sequence[ModelToLoad], say: Say = silent) -> None:
     if not any(model.weights for model in models):
         return  # The test model must run without the model packages, one of which measures memory.
     free = memory.free_bytes()
-    if sum(_unpacked(model.weights) for model in models) * FLOAT * OVERHEAD <= free:
+    if sum(_unpacked(model.weights) for model in models) * BYTES_32BIT * OVERHEAD <= free:
         return  # they fit in any engine
     sizes = [model.bytes() for model in models]
     total, limit = sum(sizes), memory.reachable_bytes()
@@ -190,8 +190,10 @@ def check_memory(models: Sequence[ModelToLoad], say: Say = silent) -> None:
         return f"{names} need{'' if ' and ' in names else 's'} {size_text(count)} of memory"
 
     if limit is not None and total > limit:
-        smaller = next((text for text, size in _smaller_options(models, sizes) if size <= limit), "close other programs")
-        raise NoRoom(f"{needed(total)}, and {size_text(limit)} are free: {smaller}")
+        smaller = next(
+            (text for text, size in _smaller_options(models, sizes) if size <= limit), "close other programs"
+        )
+        raise InsufficientMemory(f"{needed(total)}, and {size_text(limit)} are free: {smaller}")
     sizes = [size + model.mapped() for model, size in zip(models, sizes)]
     total = sum(sizes)
     if total > free:
@@ -212,7 +214,7 @@ def _four_bit_forms(model: ModelToLoad, others: int) -> Iterator[tuple[str, int]
         yield f"`{model.option} {model.typed}{Q4}`{omit} needs {size_text(needed)}", needed
     elif files.kind in ("hf", "gguf") and not model.in_part:  # llama.cpp cannot split a model
         needed = others + int(_unpacked(model.weights) * Q4_K_M)
-        form = gguf_form(files) if files.kind == "hf" else "its GGUF file"
+        form = gguf_suggestion(files) if files.kind == "hf" else "its GGUF file"
         yield f"{form} needs about {size_text(needed)} in Q4_K_M", needed
 
 
@@ -228,5 +230,8 @@ def _smaller_options(models: Sequence[ModelToLoad], sizes: Sequence[int]) -> Ite
         if model.option != "--model" and size:
             yield f"`{model.option} ngram` needs {size_text(total - size) if total > size else 'none'}", total - size
     for name, count in KNOWN.items():
-        for model_name, needed in ((name, own_bytes({"BF16": count})), (name + Q4, own_bytes({"BF16": count}, True))):
+        for model_name, needed in (
+            (name, builtin_engine_bytes({"BF16": count})),
+            (name + Q4, builtin_engine_bytes({"BF16": count}, True)),
+        ):
             yield f"`--model {model_name}` needs {size_text(needed)}", needed

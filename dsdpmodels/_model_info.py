@@ -6,13 +6,13 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-from ._engine_selection import OWN, choose, served_by
+from ._engine_selection import OWN, checked_engine, choose
 from .base import BackendError, ModelError
 from .compute import Compute
 from .files._context import max_context_of
 from .files._gguf.conversion_cache import read_metadata
 from .files._gguf.reader import parts_of
-from .files._hub.partial_download import holes
+from .files._hub.partial_download import sparse_bytes
 from .files._store import Stored, remove, stored
 from .files.hf_files import read_config
 from .files.hf_weights import contents
@@ -29,7 +29,7 @@ def size_of(path: Path) -> int:
     Follows links, and excludes the parts of sparse files that were never downloaded.
     """
     files = parts_of(path) if path.is_file() else path.rglob("*")
-    return sum(file.stat().st_size for file in files if file.is_file()) - holes(path)
+    return sum(file.stat().st_size for file in files if file.is_file()) - sparse_bytes(path)
 
 
 def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
@@ -58,7 +58,7 @@ def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
             "chat_template": text.chats,
         }  # fmt: skip
     try:
-        choice, (position, session) = choose(files, compute), served_by(files, compute).state_bytes(files)
+        choice, (position, session) = choose(files, compute), checked_engine(files, compute).state_bytes(files)
         state = {"bytes_per_position": position, "bytes_per_session": session}
         if choice.engine == OWN and files.kind == "llama":
             found["lacks"] = _missing_features(files)

@@ -11,7 +11,7 @@ from dsdpsystem import _memory
 
 from ._cgroups import folders
 
-SHARE = 1 / 3
+CACHE_SHARE = 1 / 3
 """Fraction of free memory that one model's cache may use, leaving space for a drafter and another node."""
 REQUESTED_SHARE = 2 / 3
 """Fraction of free memory that a target's cache may use for a user-requested context. The rest is for a drafter."""
@@ -35,7 +35,7 @@ JOINT_LIMITS = (
     ("hierarchical_memsw_limit", "memory.memsw.usage_in_bytes"),
 )
 """Names of (limit, usage) for memory plus swap in cgroup v1."""
-UNKNOWN = 2 << 30
+FALLBACK_FREE_BYTES = 2 << 30
 """Bytes assumed to be free if the OS does not report it."""
 _context_requested = ContextVar("asked", default=False)
 
@@ -43,12 +43,12 @@ _context_requested = ContextVar("asked", default=False)
 def free_bytes() -> int:
     """Return the bytes that this process can still allocate, within system memory and all cgroup limits."""
     machine = _memory.machine()
-    return min(_remaining(LIMITS) + ([machine.available] if machine else []), default=UNKNOWN)
+    return min(_remaining(LIMITS) + ([machine.available] if machine else []), default=FALLBACK_FREE_BYTES)
 
 
 def taken_bytes() -> int:
     """Return this process's private memory in bytes, or 0 if the OS does not report it."""
-    return _memory.taken()
+    return _memory.private_resident_bytes()
 
 
 def reachable_bytes() -> int | None:
@@ -60,7 +60,7 @@ def reachable_bytes() -> int | None:
     if machine is None:
         return None
     memory = min([machine.available, *_remaining(LIMITS)])
-    swap = min([machine.yielded, *_remaining(SWAP_LIMITS)])
+    swap = min([machine.swappable, *_remaining(SWAP_LIMITS)])
     return min([memory + swap, *_remaining(JOINT_LIMITS)])
 
 
@@ -70,7 +70,7 @@ def cache_tokens(bytes_each: int, max_context: int, free: int | None = None) -> 
     :param free: free memory in bytes; None: :func:`free_bytes`.
     """
     free = free_bytes() if free is None else free
-    fitting = int(free * SHARE) // bytes_each
+    fitting = int(free * CACHE_SHARE) // bytes_each
     if _context_requested.get():
         fitting = max(fitting, min(max_context + 2 * DRAFT_POSITIONS, int(free * REQUESTED_SHARE) // bytes_each))
     return max(2 * DRAFT_POSITIONS, min(fitting, MAX_CONTEXTS * (max_context + DRAFT_POSITIONS)))
@@ -85,9 +85,11 @@ def cache_and_sessions(
 
     :param positions: the cache size, if the user has set one.
     """
-    spare = int(free * SHARE) - (positions or max_context + DRAFT_POSITIONS) * bytes_each
+    spare = int(free * CACHE_SHARE) - (positions or max_context + DRAFT_POSITIONS) * bytes_each
     sessions = min(max(1, spare // 2 // max(1, session_bytes)), MAX_CONTEXTS)
-    return positions or cache_tokens(bytes_each, max_context, free - int(sessions * session_bytes / SHARE)), sessions
+    return positions or cache_tokens(
+        bytes_each, max_context, free - int(sessions * session_bytes / CACHE_SHARE)
+    ), sessions
 
 
 @contextmanager

@@ -16,7 +16,7 @@ class Machine(NamedTuple):
 
     available: int
     """free memory, including what the system can reclaim immediately, such as the file cache"""
-    yielded: int
+    swappable: int
     """additional memory that can be freed by swapping out or compressing other programs"""
 
 
@@ -33,7 +33,7 @@ def machine() -> Machine | None:
     return Machine(memory.available, swappable)
 
 
-def taken() -> int:
+def private_resident_bytes() -> int:
     """Return this process's private resident memory, excluding mapped files, or 0 if it is unknown."""
     import psutil
 

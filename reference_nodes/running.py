@@ -31,11 +31,11 @@ from reference_nodes.runtime.host import Host
 from reference_nodes.sessions import NoLeader, SessionBook
 from reference_nodes.votes.journal_sqlite import SqliteJournal
 
-NEAR = (1.25, 0.005)
+RTT_TIE_TOLERANCE = (1.25, 0.005)
 """(factor, seconds): a peer ties with the nearest if its round trip is at most factor * the nearest's + seconds."""
 
 
-class Upkeep(Protocol):
+class NodeController(Protocol):
     """The ``dsdp up`` controller, which changes a node's roles and models while it runs."""
 
     def document(self) -> dict[str, Any]:
@@ -79,7 +79,7 @@ class Node:
         """the loaded model of each role"""
         self.notary: Notary | None = None
         """signs receipts for its verifiers"""
-        self.upkeep: Upkeep | None = None  # set only under `dsdp up`
+        self.upkeep: NodeController | None = None  # set only under `dsdp up`
         self.asks: list[str] = []
         """models that a local client is waiting for, and that some machine of the cluster should load"""
         self.api: str | None = None
@@ -141,7 +141,10 @@ class Node:
     def nearest(self, *roles: Role) -> list[Link]:
         """Return :meth:`links_to` sorted by round-trip time, draining leaders last. Near ties keep their order."""
         links = self.links_to(*roles)
-        near = NEAR[0] * min((link.distance for link in links if not self._is_draining(link)), default=0.0) + NEAR[1]
+        near = (
+            RTT_TIE_TOLERANCE[0] * min((link.distance for link in links if not self._is_draining(link)), default=0.0)
+            + RTT_TIE_TOLERANCE[1]
+        )
         return sorted(links, key=lambda link: (self._is_draining(link), max(link.distance, near)))
 
     def link_to(self, node_id: bytes) -> int | None:

@@ -34,7 +34,7 @@ RESUMABLE = (DownCause.TIMED_OUT, DownCause.RESET, DownCause.REPLACED)
 """Ends of a link after which a `solo` stream continues on a new one."""
 
 
-def rest_of(contract: Contract, started: Started, tokens: tuple[int, ...], signed: bool) -> Contract:
+def continuation_contract(contract: Contract, started: Started, tokens: tuple[int, ...], signed: bool) -> Contract:
     """Return the contract that continues a `solo` session after ``tokens``, once its link was lost.
 
     The stream depends only on the contract and the position, so the new session yields the same tokens as the old one.

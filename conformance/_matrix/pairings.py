@@ -13,7 +13,8 @@ from typing import Any
 import trio
 
 from conformance.chaos import players
-from conformance.chaos.cases_client import asked_by as client_config, judged
+from conformance.chaos.cases_client import asked_by as client_config
+from conformance.chaos.cases_client import judged
 from conformance.chaos.cases_quorum import agreed, changed_hands
 from conformance.chaos.pool import Stock as NodeLauncher
 from conformance.chaos.reader import Reader

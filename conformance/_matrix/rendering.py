@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections import Counter
 
 from conformance._matrix.table import Cell, Matrix
-from conformance.report.groups import alike as group_similar
+from conformance.report.groups import group_failures as group_similar
 from conformance.report.html import rendered
 from conformance.report.model import BadgeState, CaseReport
-from conformance.report.terminal import BADGES, LOUD as DETAILED_VERDICTS, SHOWN_FAULTS, detail, painted as colorize, safe
+from conformance.report.terminal import BADGES, SHOWN_FAULTS, detail, safe
+from conformance.report.terminal import LOUD as DETAILED_VERDICTS
+from conformance.report.terminal import painted as colorize
 
 COLUMN_WIDTH = 17
 Rows = dict[tuple[str, str], dict[str, Cell]]
@@ -26,7 +28,8 @@ def text(matrix: Matrix, *, colour: bool) -> str:
         lines += ["", f"{document:<8}{''.join(f'{name:<{COLUMN_WIDTH}}' for name in pairings)}".rstrip()]
         for (first, second), cells in rows.items():
             states = (
-                colorize(cell.state.value, BADGES.get(cell.state, ""), colour) + " " * (COLUMN_WIDTH - len(cell.state.value))
+                colorize(cell.state.value, BADGES.get(cell.state, ""), colour)
+                + " " * (COLUMN_WIDTH - len(cell.state.value))
                 for cell in cells.values()
             )
             lines.append(f"  {first}-{second}   {''.join(states)}".rstrip())

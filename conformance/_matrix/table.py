@@ -10,10 +10,11 @@ from string import ascii_uppercase
 
 from conformance._matrix.pairings import CORE, PAIRINGS, QUORUM, Pairing, PairingRun
 from conformance.case import Case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.chaos.pool import Stock as NodeLauncher
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.report.model import BadgeState, CaseReport, Run, Spec, Suite, Testee as Implementation, badge
+from conformance.report.model import BadgeState, CaseReport, Run, Spec, Suite, badge
+from conformance.report.model import Testee as Implementation
 from conformance.verdict import Verdict
 
 FORMAT = 1  # Version of the matrix's JSON format.
@@ -61,7 +62,7 @@ class Planned:
         if not self.cases:
             return self.cell
         found = [reports[case.id] for case in self.cases if case.id in reports]
-        summary = badge(Level.CHAOS, [case.verdict for case in found], len(self.cases))
+        summary = badge(SuiteLevel.CHAOS, [case.verdict for case in found], len(self.cases))
         # A drafter whose drafts never arrive breaks only a SHOULD, and a node may be unable to dial.
         has_gaps = any(case.verdict in (Verdict.WARN, Verdict.UNSUPPORTED) for case in found)
         worked = any(case.verdict in (Verdict.WARN, Verdict.PASS) for case in found)
@@ -82,7 +83,9 @@ def plan_cells(launchers: Sequence[NodeLauncher], documents: Sequence[str] = DOC
             for letter, roles in zip(letters, pairing.roles(document))
             for reason in _unsupported_reasons(by_letter[letter], [role.name.lower() for role in roles])
         ]
-        cell = Cell(document, pairing.name, first, second, BadgeState.UNSUPPORTED, ", ".join(dict.fromkeys(reasons)), [])
+        cell = Cell(
+            document, pairing.name, first, second, BadgeState.UNSUPPORTED, ", ".join(dict.fromkeys(reasons)), []
+        )
         cases = (_case(cell, pairing, by_letter, first_dials) for first_dials in (True, False))
         yield Planned(cell, () if reasons else tuple(cases))
 
@@ -102,7 +105,9 @@ def _case(cell: Cell, pairing: Pairing, launchers: Mapping[str, NodeLauncher], f
         _run_pairing, pairing, launchers[cell.first], launchers[cell.second], first_dials, cell.document == QUORUM
     )
     title = f"A {dialer} dials a {acceptor}"
-    return Case(f"{cell.document}/{name}", title, pairing.clauses, Level.CHAOS, check, pairing.first, timeout=120.0)
+    return Case(
+        f"{cell.document}/{name}", title, pairing.clauses, SuiteLevel.CHAOS, check, pairing.first, timeout=120.0
+    )
 
 
 async def _run_pairing(

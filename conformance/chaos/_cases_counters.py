@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.chaos._configured import connected_to
 from conformance.chaos.cases_client import asked_by as client_config
 from conformance.chaos.cases_voter import start_single_voter
@@ -17,7 +17,8 @@ from conformance.live._cases_counters.quorum import LEDGER_COUNTERS, PROMPT, Sta
 from conformance.live._cases_counters.sessions import PREFIXES, WORKER_CLAUSES, worker_prefix
 from conformance.live._dimensions import BOUNDARIES, COUNTERS, counter, filler, register
 from conformance.live.cases_client import content as expect_accepted
-from conformance.live.serving import Serving as MockServer, model_of, serve
+from conformance.live.serving import Serving as MockServer
+from conformance.live.serving import model_of, serve
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.reach._responses import outcomes_of
@@ -26,7 +27,7 @@ from dsdproto.registry import CommitProfile, ErrorCode, Finish, Role
 from dsdproto.wire import messages as m
 
 BLOCKS = 256  # Enough BLOCK messages to overflow an 8-bit count.
-_counter = partial(counter, rung=Level.CHAOS, timeout=90.0)
+_counter = partial(counter, rung=SuiteLevel.CHAOS, timeout=90.0)
 
 
 async def long_prefix(t: ChaosCluster, *, boundary: int, role: Role, kind: str) -> None:
@@ -132,4 +133,4 @@ for _field, _widths in LEDGER_COUNTERS.items():
     _check = partial(stored_ledger, field=_field)
     _counter(Role.VOTER, f"stored-{_field}", f"A restart with a {_field}", "Q-60 Q-61 Q-17", _check, _widths[-1:])
 _title = "`position` in END is refused if only its low bits are correct"
-register(COUNTERS, Role.CLIENT, "end-position-alias", _title, "S-10", client_end_high_bits, rung=Level.CHAOS)
+register(COUNTERS, Role.CLIENT, "end-position-alias", _title, "S-10", client_end_high_bits, rung=SuiteLevel.CHAOS)

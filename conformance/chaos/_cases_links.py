@@ -6,7 +6,7 @@ from typing import Any, cast
 
 import trio
 
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.case import case
 from conformance.chaos.cases_client import asked_by as client_config
 from conformance.chaos.cases_client import judged as checked_outcomes
@@ -38,7 +38,7 @@ async def _connect_leader(t: ChaosCluster, node: Node, name: str, **hello: Any) 
 
 @case(
     "chaos/stopped-in-good-order", "A node that is stopped sends GOODBYE and closes the connection",
-    clauses=("C-13",), rung=Level.CHAOS, role=Role.VERIFIER, since="draft-4",
+    clauses=("C-13",), rung=SuiteLevel.CHAOS, role=Role.VERIFIER, since="draft-4",
 )  # fmt: skip
 async def stopped(t: ChaosCluster) -> None:
     node = await t.node("v", Role.VERIFIER)
@@ -53,7 +53,7 @@ async def stopped(t: ChaosCluster) -> None:
 
 @case(
     "chaos/process-stands-still", "A resumed process reads pending data and sends PING before it times out a peer",
-    clauses=("H-3",), rung=Level.CHAOS, role=Role.VERIFIER, since="draft-3",
+    clauses=("H-3",), rung=SuiteLevel.CHAOS, role=Role.VERIFIER, since="draft-3",
 )  # fmt: skip
 async def suspended_process(t: ChaosCluster) -> None:
     """Suspend a node with two peers. One answers a PING meanwhile; the other has not been pinged and never answers."""
@@ -93,7 +93,7 @@ async def suspended_process(t: ChaosCluster) -> None:
 
 @case(
     "chaos/client-is-cut-short", "After ERROR, GOODBYE, a timeout or a lost link, a client reports no complete stream",
-    clauses=("E-4",), rung=Level.CHAOS, role=Role.CLIENT,
+    clauses=("E-4",), rung=SuiteLevel.CHAOS, role=Role.CLIENT,
 )  # fmt: skip
 async def client_interrupted(t: ChaosCluster) -> None:
     session = t.session(max_tokens=12)
@@ -120,7 +120,7 @@ async def client_interrupted(t: ChaosCluster) -> None:
 
 @case(
     "chaos/client-prompt-too-long", "A client sends no OPEN that exceeds the leader's max_payload",
-    clauses=("F-2",), rung=Level.CHAOS, role=Role.CLIENT, since="draft-6",
+    clauses=("F-2",), rung=SuiteLevel.CHAOS, role=Role.CLIENT, since="draft-6",
 )  # fmt: skip
 async def prompt_too_long(t: ChaosCluster) -> None:
     client = await t.node("k", Role.CLIENT, session=client_config(t.session(prompt=(5,) * 22_000)))

@@ -9,7 +9,7 @@ from functools import wraps
 import trio
 
 from conformance.case import CheckFunction, case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.chaos._configured import connected_to
 from conformance.chaos.town import Town as ChaosCluster
 from conformance.live._cases_common.weights import exchange, weight_file
@@ -100,7 +100,9 @@ def member_case(name: str, title: str, *clauses: str) -> Callable[[MemberCheck],
                 await member.report()
                 await check(member)
 
-        add = case(f"member/{name}", title, clauses=clauses, rung=Level.CHAOS, role=Role.VERIFIER, needs=("member",))
+        add = case(
+            f"member/{name}", title, clauses=clauses, rung=SuiteLevel.CHAOS, role=Role.VERIFIER, needs=("member",)
+        )
         return add(run)
 
     return register

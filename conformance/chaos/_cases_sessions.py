@@ -11,7 +11,8 @@ from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
 from conformance.live._session_helpers import flip_last_bit
-from conformance.live.serving import Serving as MockServer, serve_over
+from conformance.live.serving import Serving as MockServer
+from conformance.live.serving import serve_over
 from conformance.live.sessions import Session
 from conformance.reach._responses import outcomes_of
 from conformance.verdict import Failed, Inconclusive, Skipped

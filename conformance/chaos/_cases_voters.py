@@ -13,7 +13,8 @@ from conformance.chaos.cases_voter import start_single_voter
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live.voting import Group, Leading as LeaderChannel, resume_at
+from conformance.live.voting import Group, resume_at
+from conformance.live.voting import Leading as LeaderChannel
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Enlisted, Error
@@ -120,7 +121,9 @@ def _flip_bit(record: bytes) -> bytes:
 
 
 _corrupt_record_case("damaged", "A voter whose last acknowledged record is corrupt does not vote without it", _flip_bit)
-_corrupt_record_case("missing", "A voter whose last acknowledged record is missing does not vote without it", lambda _: b"")
+_corrupt_record_case(
+    "missing", "A voter whose last acknowledged record is missing does not vote without it", lambda _: b""
+)
 _corrupt_record_case(
     "torn", "A voter whose last acknowledged record is torn does not vote without it", lambda data: data[:5], "draft-6"
 )

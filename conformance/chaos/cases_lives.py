@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.chaos import schedule
 from conformance.chaos.reader import Reader
 from conformance.chaos.town import Node
@@ -166,5 +166,5 @@ register_scenario(
     ClusterScenario,
     "Nodes of all roles are killed, restarted and replaced: every stream is exact and durable",
     "L-13", "Q-40", "Q-50", "Q-53", "Q-60", "S-17",
-    role=Role.LEADER, rung=Level.CHAOS, count=1, name="town",
+    role=Role.LEADER, rung=SuiteLevel.CHAOS, count=1, name="town",
 )  # fmt: skip

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.chaos.cases_voter import PeerConnector
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
@@ -90,5 +90,5 @@ register_scenario(
     RestartScenario,
     "A voter that is killed repeatedly keeps its votes and reaches the end of every stream",
     "Q-17", "Q-40", "Q-50", "Q-60", "Q-61",
-    role=Role.VOTER, rung=Level.CHAOS, count=2, name="restarts",
+    role=Role.VOTER, rung=SuiteLevel.CHAOS, count=2, name="restarts",
 )  # fmt: skip

@@ -14,7 +14,8 @@ from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
 from conformance.live.peer import Peer
-from conformance.live.voting import Group, Leading as LeaderChannel
+from conformance.live.voting import Group
+from conformance.live.voting import Leading as LeaderChannel
 from conformance.reach.pki import Identity
 from conformance.trial import Trial
 from conformance.verdict import Failed, Inconclusive
@@ -91,7 +92,7 @@ async def promises_survive(t: ChaosCluster) -> None:
     "names-survive", "A voter is killed after forgetting a session: once restarted, it refuses to reopen that session",
     "Q-63", "Q-40", "Q-61", role=Role.VOTER,
 )  # fmt: skip
-async def names_survive(t: ChaosCluster) -> None:
+async def forgotten_ids_survive(t: ChaosCluster) -> None:
     voter, group = await start_single_voter(t)
     leader = await group.lead()
     await leader.dismiss(DismissReason.SESSION_ENDED)  # The log is empty, so the voter forgets it at once.

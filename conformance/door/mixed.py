@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, asynccontextmanager
 from typing import Any
 
 from conformance.case import Case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.chaos.pool import Pool
 from conformance.chaos.town import Town as ChaosCluster
 from conformance.chaos.town import chaos_trial
@@ -39,7 +39,7 @@ class MixedAdapter:
 
     def lacks(self, case: Case) -> Conclusion | None:
         """Return why this adapter cannot run the case, or None if it can. It runs only cluster tests."""
-        if case.rung is not Level.CHAOS:
+        if case.rung is not SuiteLevel.CHAOS:
             return Skipped("several --exec form a mixed cluster, which needs --level 4")
         for need in ("start", *case.needs):
             if not need.isupper() and need not in self.about().supports:

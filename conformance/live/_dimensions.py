@@ -9,8 +9,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any
 
-from conformance.case import ALONE as EXCLUSIVE, case
-from conformance.case import Rung as Level
+from conformance.case import ALONE as EXCLUSIVE
+from conformance.case import Rung as SuiteLevel
+from conformance.case import case
 from conformance.live.peer import Peer
 from conformance.verdict import Skipped
 from dsdproto.registry import Role
@@ -27,7 +28,7 @@ _OTHER_FIELDS_BYTES = 1024  # Allowance for everything in a message except its t
 
 def register(family: str, role: Role, name: str, title: str, clauses: str, check: Check, **options: Any) -> None:
     """Register `FAMILY/ROLE-NAME`. ``clauses`` is separated by spaces, and ``options`` go to :func:`case`."""
-    options.setdefault("rung", Level.LIVE)
+    options.setdefault("rung", SuiteLevel.LIVE)
     if role is Role.STAGE:
         options["serial"] = EXCLUSIVE  # A stage serves one head at a time.
     case_id = f"{family}/{role.name.lower()}-{name}"

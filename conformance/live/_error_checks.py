@@ -51,7 +51,9 @@ def faults(error: Error, prompts: Iterable[bytes], secrets: Iterable[bytes] = ()
     if any(_leaks_prompt(error.text, prompt) for prompt in prompts):
         yield Failed("E-1", f"the text of ERROR {name} contains the prompt", "only the invalid values", error.text)
     if any(
-        encoded.lower() in error.text.lower() for secret in secrets for encoded in (secret.hex(), b64encode(secret).decode())
+        encoded.lower() in error.text.lower()
+        for secret in secrets
+        for encoded in (secret.hex(), b64encode(secret).decode())
     ):
         yield Failed("E-1", f"the text of ERROR {name} contains a secret", "none", error.text)
 

@@ -19,7 +19,8 @@ from conformance.live.hands import DrafterHand as MockDrafter
 from conformance.live.hello import hello_of
 from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee as LiveHarness
-from conformance.verdict import DOOR as ADAPTER_RULES, Failed, Silence
+from conformance.verdict import DOOR as ADAPTER_VIOLATION
+from conformance.verdict import Failed, Silence
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Attach
 
@@ -142,7 +143,9 @@ async def registered_guests(t: LiveHarness, count: int) -> AsyncIterator[list[Gu
     try:
         for guest in guests:
             if not await guest.welcome():
-                raise Failed(ADAPTER_RULES, f"the node cannot register the {count} guests this case needs", "ok", "an error")
+                raise Failed(
+                    ADAPTER_VIOLATION, f"the node cannot register the {count} guests this case needs", "ok", "an error"
+                )
         yield guests
     finally:
         with trio.CancelScope(shield=True):

@@ -12,7 +12,8 @@ from conformance.live._recovery import Recovery
 from conformance.live._session_helpers import VerdictGate, wait_for_verify
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
-from conformance.live.cases_takeover import Scene as TakeoverState, other_member, read_all
+from conformance.live.cases_takeover import Scene as TakeoverState
+from conformance.live.cases_takeover import other_member, read_all
 from conformance.live.cases_takeover import scene as prepare_takeover
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream

@@ -17,7 +17,7 @@ from dsdproto.registry import Role
 from dsdproto.wire.messages import ModelOffer
 
 PERIOD, PROMPT_REPEATS = 7, 3
-ZERO = 0
+ZERO_LOGIT = 0
 """The logit of a row's only token, as float32 bits."""
 
 
@@ -60,8 +60,8 @@ class PeriodicModel(Model):
 
     def row(self, prefix: tuple[int, ...]) -> dict[int, int]:
         if len(prefix) >= PERIOD:
-            return {prefix[-PERIOD]: ZERO}
-        return {context_of(prefix) % self.v: ZERO}
+            return {prefix[-PERIOD]: ZERO_LOGIT}
+        return {context_of(prefix) % self.v: ZERO_LOGIT}
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 
 import trio
 
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.case import case
 from conformance.live._final_checks import wait_for_obligations
 from conformance.live.peer import Peer
@@ -138,4 +138,4 @@ def register(scenario: type[Scenario], role: Role, title: str, *clauses: str, **
     """Register one case for each row. ``options`` are those of :func:`conformance.case.case`."""
     for index in range(scenario.rows):
         case_id, check = f"pairs/{scenario.name}-{index + 1}", partial(play_row, scenario=scenario, index=index)
-        case(case_id, title, clauses=clauses, rung=Level.LIVE, role=role, since="draft-4", **options)(check)
+        case(case_id, title, clauses=clauses, rung=SuiteLevel.LIVE, role=role, since="draft-4", **options)(check)

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from conformance._formatting import name_of
 from conformance.case import CheckFunction, case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.live import hands as mocks
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session
@@ -35,7 +35,7 @@ MAX_SUITE_DELAY_S = 1.0
 def group_case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], Any]:
     """Register a level 3 case that connects voters to a leader. Such cases run one at a time."""
     name = f"{role.name.lower()}/{name}"
-    return case(name, title, clauses=clauses, rung=Level.LIVE, role=role, timeout=180.0, serial="voters", **more)
+    return case(name, title, clauses=clauses, rung=SuiteLevel.LIVE, role=role, timeout=180.0, serial="voters", **more)
 
 
 def error_of(code: int) -> Error:
@@ -192,7 +192,9 @@ class SteppedVoter:
 
     def _check_suite_delay(self) -> None:
         if self.waited > VOTER_TIMEOUT_S and (delay_s := self._own_delay()) > MAX_SUITE_DELAY_S:
-            raise Inconclusive(f"the suite itself was delayed by {delay_s:.1f} s, and the leader dropped {self.peer.name}")
+            raise Inconclusive(
+                f"the suite itself was delayed by {delay_s:.1f} s, and the leader dropped {self.peer.name}"
+            )
 
 
 async def wait_for_enlist(

@@ -17,7 +17,7 @@ from typing import Any, ClassVar, TypeVar
 import trio
 
 from conformance.case import Case, case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.live._final_checks import watch_obligations
 from conformance.trial import Trial
 from conformance.verdict import Failed
@@ -127,7 +127,7 @@ def register_scenario(
     title: str,
     *clauses: str,
     role: Role,
-    rung: Level = Level.LIVE,
+    rung: SuiteLevel = SuiteLevel.LIVE,
     count: int = 1,
     name: str = "",
     since: str = "",

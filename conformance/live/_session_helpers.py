@@ -9,7 +9,7 @@ from typing import Any
 import trio
 
 from conformance.case import CheckFunction, case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.live import hands as mocks
 from conformance.live.hands import VerifierHand as MockVerifier
 from conformance.live.peer import Peer, described
@@ -28,7 +28,7 @@ WATCH_S = 0.2
 def live_case(case_id: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], CheckFunction]:
     """Register a level 3 case for the role that its id begins with."""
     role = Role[case_id.partition("/")[0].upper()]
-    return case(case_id, title, clauses=clauses, rung=Level.LIVE, role=role, **more)
+    return case(case_id, title, clauses=clauses, rung=SuiteLevel.LIVE, role=role, **more)
 
 
 def flip_last_bit(digest: bytes) -> bytes:

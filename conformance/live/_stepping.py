@@ -13,7 +13,8 @@ import trio
 
 from conformance.live import hands as mocks
 from conformance.live.cases_leader import solo as solo_session
-from conformance.live.hands import DraftSession, VerifierHand as MockVerifier
+from conformance.live.hands import DraftSession
+from conformance.live.hands import VerifierHand as MockVerifier
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session, of_contract
 from conformance.live.streams import Stream, open_stream

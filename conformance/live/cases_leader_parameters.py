@@ -7,7 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 from conformance.live import hands as mocks
-from conformance.live.cases_leader import leader_case, pace as delayed_by
+from conformance.live.cases_leader import leader_case
+from conformance.live.cases_leader import pace as delayed_by
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
 from conformance.live.cases_leader_verifiers import lying_verifier
@@ -230,7 +231,9 @@ _wrong_forced(
 )
 _wrong_forced(
     # `v` is the vocabulary size.
-    "outside", "Forced text outside the vocabulary is refused", lambda v, s, r: _with_forced(s, v, r, (4, s.model.v))
+    "outside",
+    "Forced text outside the vocabulary is refused",
+    lambda v, s, r: _with_forced(s, v, r, (4, s.model.v)),
 )
 _wrong_forced(
     "behind-the-end",

@@ -8,7 +8,8 @@ from typing import Any
 
 from conformance.live import hands as mocks
 from conformance.live.cases_client import client_case
-from conformance.live.cases_leader import leader_case, pace as delayed_by
+from conformance.live.cases_leader import leader_case
+from conformance.live.cases_leader import pace as delayed_by
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
 from conformance.live.cases_leader_verifiers import lying_verifier
@@ -27,7 +28,7 @@ from dsdproto.wire.messages import Verdict, Verify
 FEATURES = (*PARAMETERS, int(Feature.LOGPROBS))
 WITH_FEATURE: dict[str, Any] = {"features": FEATURES}  # HELLO options of a mock peer that supports LOGPROBS.
 NEEDS = ("LOGPROBS",)  # Features that the node must support.
-ONE_WORD = replace(GRAMMAR, grammar=b"\x0f\x01\x01\x01\x01\x10\x00\x00\x00\x00")
+ONE_TOKEN = replace(GRAMMAR, grammar=b"\x0f\x01\x01\x01\x01\x10\x00\x00\x00\x00")
 """A grammar that allows any one token, and then only the end."""
 
 
@@ -58,7 +59,7 @@ async def verdicts_have_logprobs(t: LiveHarness) -> None:
 )
 async def uses_raw_logits(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, **WITH_FEATURE)
-    for parameters, stops, drafted in ((GRAMMAR, STOPS, 2), (PENALTIES, STOPS, 2), (ONE_WORD, STOPS[:1], 0)):
+    for parameters, stops, drafted in ((GRAMMAR, STOPS, 2), (PENALTIES, STOPS, 2), (ONE_TOKEN, STOPS[:1], 0)):
         session = await t.session(**contract_with(parameters, max_tokens=20, stop_tokens=stops))
         work = await assign(peer, session, logprobs=3)
         while (await work.ask(work.session.ahead(drafted))).finish is None:

@@ -37,7 +37,7 @@ PENALTIES = Parameters(  # In 1/65536, except ids and `window`. Offsets: 100 for
     presence=229376,
     min_p=3277,
 )
-THE_GRAMMAR = ("engine", "kind", "grammar")  # The fields of Parameters that make up a grammar.
+GRAMMAR_KEYS = ("engine", "kind", "grammar")  # The fields of Parameters that make up a grammar.
 STOPS = (0, 6)
 UNSUPPORTED, INVALID = ErrorCode.PARAMETERS_UNSUPPORTED, ErrorCode.CONTRACT_INVALID
 
@@ -103,7 +103,7 @@ def _applied_case(
 
 _applied_case(
     "grammar", "A grammar decides which tokens may come next, and where the text ends", GRAMMAR,
-    "S-PAR-4", "S-PAR-7", "S-PAR-2", "V-22", each=((0, THE_GRAMMAR), (SAMPLED, THE_GRAMMAR)),
+    "S-PAR-4", "S-PAR-7", "S-PAR-2", "V-22", each=((0, GRAMMAR_KEYS), (SAMPLED, GRAMMAR_KEYS)),
 )  # fmt: skip
 _applied_case(
     "penalties", "Penalties and min-p, with and without drafts", PENALTIES,
@@ -112,7 +112,7 @@ _applied_case(
 )  # fmt: skip
 _applied_case(
     "all", "All parameters together", replace(PENALTIES, engine="table/1", kind=0, grammar=TABLE),
-    "S-PAR-2", "S-PAR-4", each=((0, ("repetition",)), (SAMPLED, THE_GRAMMAR)),
+    "S-PAR-2", "S-PAR-4", each=((0, ("repetition",)), (SAMPLED, GRAMMAR_KEYS)),
 )  # fmt: skip
 
 
@@ -204,7 +204,7 @@ async def without_feature(t: LiveHarness) -> None:
 
 
 @drafter_case("parameters", "A drafter accepts sessions with unknown parameters", "S-PAR-1", "D-14", needs=NEEDS)
-async def drafter_takes_them(t: LiveHarness) -> None:
+async def drafter_accepts_parameters(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for parameters in (replace(GRAMMAR, engine="somebody's/9"), PENALTIES, cbor.encode({13: 1, 14: 2})):
         work = await attach(peer, await t.session(**contract_with(parameters, max_tokens=40)), await t.model())
@@ -215,7 +215,7 @@ async def drafter_takes_them(t: LiveHarness) -> None:
 @voter_case(
     "parameters", "A voter stores a session whose parameters it does not know", "S-PAR-1", "Q-10", "Q-20", needs=NEEDS
 )
-async def voter_stores_them(t: LiveHarness) -> None:
+async def voter_stores_parameters(t: LiveHarness) -> None:
     group = await make_group(t, t.own_model(), **contract_with(cbor.encode({13: 1, 14: 2})))
     peer: Peer = await group.link(0, features=FEATURES)
     leader = await group.lead(peer=peer)

@@ -186,7 +186,7 @@ lying_verifier(
 
 
 @client_case("receipt-unasked", "An unrequested receipt affects no other session", "E-3", needs=NEEDS)
-async def unasked(t: LiveHarness) -> None:
+async def unrequested_receipt(t: LiveHarness) -> None:
     """END closes its channel, so the client's reaction is not observable there."""
     # A mock leader that has received the client's OPEN.
     other, server = await serve(t, **WITH_FEATURE), await serve(t, **WITH_FEATURE)

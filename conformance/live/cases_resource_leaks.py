@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.case import case
 from conformance.live import hands as mocks
 from conformance.live._random_scenario import retry_if_overloaded
@@ -39,7 +39,7 @@ async def _churn_sessions(t: LiveHarness, begin: Callable[[Peer], Awaitable[int]
 
 @case(
     "verifier/room-comes-back", "Hundreds of sessions are assigned, then released, failed or lost: capacity is freed",
-    clauses=("V-9", "V-12", "CH-8"), rung=Level.LIVE, role=Role.VERIFIER, serial="lives",
+    clauses=("V-9", "V-12", "CH-8"), rung=SuiteLevel.LIVE, role=Role.VERIFIER, serial="lives",
 )  # fmt: skip
 async def verifier_capacity(t: LiveHarness) -> None:
     session = await t.session(max_tokens=4)
@@ -53,7 +53,7 @@ async def verifier_capacity(t: LiveHarness) -> None:
 
 @case(
     "drafter/room-comes-back", "Hundreds of sessions are attached, then detached, failed or lost: capacity is freed",
-    clauses=("D-2", "D-13", "CH-8"), rung=Level.LIVE, role=Role.DRAFTER, serial="lives",
+    clauses=("D-2", "D-13", "CH-8"), rung=SuiteLevel.LIVE, role=Role.DRAFTER, serial="lives",
 )  # fmt: skip
 async def drafter_capacity(t: LiveHarness) -> None:
     session, model = await t.session(max_tokens=4), await t.model()
@@ -67,7 +67,7 @@ async def drafter_capacity(t: LiveHarness) -> None:
 
 @case(
     "leader/room-comes-back", "Hundreds of sessions are opened, then closed, aborted or lost: capacity is freed",
-    clauses=("L-2", "L-13", "S-15"), rung=Level.LIVE, role=Role.LEADER, serial="lives",
+    clauses=("L-2", "L-13", "S-15"), rung=SuiteLevel.LIVE, role=Role.LEADER, serial="lives",
 )  # fmt: skip
 async def leader_capacity(t: LiveHarness) -> None:
     model = Model(t.site.vocabulary())

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.case import case
 from conformance.live._mock_head import (
     CONTEXT,
@@ -33,7 +33,7 @@ from dsdproto.wire.messages import Rows, Vacate
 def stage_case(name: str, title: str, *clauses: str, **more: object):  # type: ignore[no-untyped-def]
     """Register a level 3 stage case. A stage serves one head at a time, so these run one at a time."""
     more = {"serial": "seat", "needs": ("LAYERS",), **more}
-    return case(f"stage/{name}", title, clauses=clauses, rung=Level.LIVE, role=Role.STAGE, **more)  # type: ignore[arg-type]
+    return case(f"stage/{name}", title, clauses=clauses, rung=SuiteLevel.LIVE, role=Role.STAGE, **more)  # type: ignore[arg-type]
 
 
 # ---------------------------------------------------------------- rows
@@ -73,7 +73,7 @@ async def quiet(t: LiveHarness) -> None:
 
 
 @stage_case("in-advance", "Four ROWS may be in flight; the answers come in order", "LY-5")
-async def in_advance(t: LiveHarness) -> None:
+async def pipelined_rows(t: LiveHarness) -> None:
     head = await reserve_stage(t)
     for number in range(4):
         # Send ROWS without waiting for the output.

@@ -25,7 +25,7 @@ from dsdproto.wire.messages import Assign, Assigned, Done, Error, Fetch, Grant, 
 FEATURES = (1, 3, 5, int(Feature.STATE))  # 1, 3 and 5 are TREES, SCORES and ORIGINS.
 NEEDS = ("STATE",)  # Features that the node must support.
 LAYOUT = "layout=tm-1\n"  # The state of the test model TM-1 has one correct form.
-BLOCK, BYTES = 64, 4096  # Tokens and bytes per block.
+BLOCK_TOKENS, BLOCK_BYTES = 64, 4096  # Tokens and bytes per block.
 ABSENT = bytes(32)  # The digest with which HELD marks a block that the holder lacks.
 
 
@@ -41,7 +41,7 @@ def blocks_of(session: Session) -> list[bytes]:
     for token in session.tokens:
         context = reference.context_after(context, token)
         rows.append(reference.tm1_state(context))
-    return [b"".join(rows[end - BLOCK : end]) for end in range(BLOCK, len(rows) + 1, BLOCK)]
+    return [b"".join(rows[end - BLOCK_TOKENS : end]) for end in range(BLOCK_TOKENS, len(rows) + 1, BLOCK_TOKENS)]
 
 
 # ---------------------------------------------------------------- holder
@@ -81,7 +81,7 @@ async def send_fetch(taker: Peer, names: list[bytes], until: int, count: int | N
     return channel, digests
 
 
-def must_hold(digests: list[bytes]) -> None:
+def require_blocks(digests: list[bytes]) -> None:
     """Raise Unsupported if the node offers none of these blocks, which is legal (clause ST-1)."""
     if not any(digest != ABSENT for digest in digests):
         raise Unsupported("the verifier does not serve its KV cache to peers, which is optional (ST-1)")
@@ -104,10 +104,10 @@ async def state_names(t: LiveHarness) -> None:
     for length in (127, 128, 129, 300):
         cached = await prefill_and_connect(t, length)
         _, digests = await send_fetch(cached.taker, cached.names, 0)
-        must_hold(digests)
+        require_blocks(digests)
         t.trial.expect("ST-15", "wrong block digests", [sha256(block).digest() for block in cached.blocks], digests)
-        if length % BLOCK:
-            tokens = cached.work.session.prompt[length // BLOCK * BLOCK :]
+        if length % BLOCK_TOKENS:
+            tokens = cached.work.session.prompt[length // BLOCK_TOKENS * BLOCK_TOKENS :]
             rest = reference.state_name(cached.names[0], list(tokens))
             t.trial.expect(
                 "ST-14", "HELD offers a partial KV block", [ABSENT], (await send_fetch(cached.taker, [rest], 0))[1]
@@ -119,7 +119,7 @@ async def state_names(t: LiveHarness) -> None:
 async def state_of_others(t: LiveHarness) -> None:
     cached = await prefill_and_connect(t, 200)
     session = cached.work.session
-    must_hold((await send_fetch(cached.taker, cached.names, 0))[1])
+    require_blocks((await send_fetch(cached.taker, cached.names, 0))[1])
     foreign = replace(session.contract.sampling, seed=session.contract.sampling.seed ^ 1)
     other = replace(session, contract=replace(session.contract, sampling=foreign))
     for names in (names_of(other), names_of(session, "layout=tm-2\n"), names_of(session, scope=bytes(32))):
@@ -137,7 +137,7 @@ async def state_domain(t: LiveHarness) -> None:
     _, digests = await send_fetch(cached.taker, names_of(session), 0)
     if any(digest != ABSENT for digest in digests):
         raise Failed("ST-14", "a KV block's cache key ignores the tenant (`domain` in ASSIGN)", ABSENT, digests)
-    must_hold((await send_fetch(cached.taker, cached.names, 0))[1])
+    require_blocks((await send_fetch(cached.taker, cached.names, 0))[1])
     _, digests = await send_fetch(cached.taker, names_of(session, scope=other), 0)
     if any(digest != ABSENT for digest in digests):
         raise Failed("ST-9", "the verifier leaks a KV block to another tenant (cache domain)", ABSENT, digests)
@@ -149,9 +149,9 @@ async def state_credit(t: LiveHarness) -> None:
     cached = await prefill_and_connect(t, 400)
     wanted = b"".join(cached.blocks)
     channel, digests = await send_fetch(cached.taker, cached.names, 1)
-    must_hold(digests)
+    require_blocks(digests)
     data = b""
-    for until in (1, 2, BYTES, BYTES + 7, len(wanted)):
+    for until in (1, 2, BLOCK_BYTES, BLOCK_BYTES + 7, len(wanted)):
         if data:
             await cached.taker.send(Grant(until=until), channel)
         data += await read_parts(cached.taker, channel, until, len(data))
@@ -168,10 +168,10 @@ async def state_absent(t: LiveHarness) -> None:
     cached = await prefill_and_connect(t, 200)
     names = [cached.names[0], t.rng.randbytes(32), cached.names[2], t.rng.randbytes(32)]
     channel, digests = await send_fetch(cached.taker, names, 1 << 20)
-    must_hold(digests)
+    require_blocks(digests)
     present = [digest != ABSENT for digest in digests]
     t.trial.expect("ST-7", "HELD marks the wrong blocks as present", [True, False, True, False], present)
-    got = await read_parts(cached.taker, channel, 2 * BYTES)
+    got = await read_parts(cached.taker, channel, 2 * BLOCK_BYTES)
     if got != cached.blocks[0] + cached.blocks[2]:
         raise Failed("ST-7", "the two served state blocks have wrong content", "block 0 and 2", sha256(got).digest())
 
@@ -182,15 +182,15 @@ async def state_many(t: LiveHarness) -> None:
     cached = await prefill_and_connect(t, 200, max_payload=65536)
     names = [*cached.names, *(t.rng.randbytes(32) for _ in range(1024 - len(cached.names)))]
     channel, digests = await send_fetch(cached.taker, names, 1 << 20)
-    must_hold(digests)
-    await read_parts(cached.taker, channel, BYTES * len(cached.names))
+    require_blocks(digests)
+    await read_parts(cached.taker, channel, BLOCK_BYTES * len(cached.names))
 
 
 def _refused(name: str, title: str, clause: str, code: ErrorCode, wrong: Callable[[CachedSession], Any]) -> None:
     async def check(t: LiveHarness) -> None:
         cached = await prefill_and_connect(t, 200)
         channel, digests = await send_fetch(cached.taker, cached.names, 100)
-        must_hold(digests)
+        require_blocks(digests)
         await read_parts(cached.taker, channel, 100)
         message = wrong(cached)
         number = cached.taker.channel() if isinstance(message, Fetch) else channel

@@ -60,7 +60,7 @@ def next_follow(work: Assignment, count: int) -> Follow:
     "V-4",
     needs=NEEDS,
 )
-async def follows(t: LiveHarness) -> None:
+async def follower_continues_stream(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     work = await follow(peer, await t.session(max_tokens=30))
     for count in (1, 5, 9):

@@ -24,7 +24,9 @@ LIMIT = "limit=min(left, max_context - position)"
 FINISH = "if (None if finish is None else int(finish)) != verdict.finish:"
 SENDER_CHECK = "if spec.plane != plane.name or speaker not in spec.senders or"
 ON_ERROR = "            case Error():\n                leaving.drop(self, key)\n"
-ON_VERIFIER_LOST = "                workers.verifier_lost(self, session, text, now, None if error is None else error.reply)\n"
+ON_VERIFIER_LOST = (
+    "                workers.verifier_lost(self, session, text, now, None if error is None else error.reply)\n"
+)
 UNPACK_LOGPROBS = "    unpack_logprobs(verdict.logprobs"
 
 

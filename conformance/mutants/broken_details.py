@@ -11,7 +11,9 @@ from conformance.mutants.kinds import EXEC, Mutant
 from conformance.mutants.patching import Patch, Unchecked
 
 
-def _mutant(module: str, name: str, bug: str, clause: str, vector_id: str, old: str | Unchecked, new: str = "") -> Mutant:
+def _mutant(
+    module: str, name: str, bug: str, clause: str, vector_id: str, old: str | Unchecked, new: str = ""
+) -> Mutant:
     """Return a mutant that is tested through `--exec`."""
     return Mutant(name, bug, clause, EXEC, (vector_id,), (Patch(f"dsdproto.{module}", old, new),))
 

@@ -11,9 +11,9 @@ VERIFIER = "dsdproto.roles.verifier.machine"
 REQUESTS = "dsdproto.roles.verifier.requests"
 CHECKS = "dsdproto.roles.verifier.checks"
 OPENING = "dsdproto.roles.leader.opening"
-FOLLOWING = "dsdproto.roles.leader._followers"
-CHANGING_OVER = "dsdproto.roles.leader._failover"
-SEATS = "dsdproto.roles.leader._worker_selection"
+FOLLOWERS = "dsdproto.roles.leader._followers"
+FAILOVER = "dsdproto.roles.leader._failover"
+WORKER_SELECTION = "dsdproto.roles.leader._worker_selection"
 
 MUTANTS = (
     Mutant("follower-any-base", "accepts FOLLOW from any prefix", "V-14", "verifier",
@@ -28,19 +28,19 @@ MUTANTS = (
     Mutant("follower-counts-anew", "begins with round 1 again when it has followed", "V-2", "verifier", ("verifier/follow-again",),
            (Patch(REQUESTS, "    follower = verifier.followers.heard(key)\n", "    follower = verifier.followers.heard(key)\n    session.round = 0\n"),)),
     Mutant("leader-loses-what-is-missing", "continues at a follower without sending it what it lacks", "L-16", "leader", ("leader/follower-takes-over",),
-           (Patch(CHANGING_OVER, Unchecked(within="catch_up")),)),
+           (Patch(FAILOVER, Unchecked(within="catch_up")),)),
     Mutant("leader-asks-followers-too", "has followers verify as well", "L-10", "leader", ("leader/follower-takes-over",),
-           (Patch(FOLLOWING, "    leader.out.append(follow_up(session, seat))\n    seat.owed, seat.told_at = 1, now\n",
+           (Patch(FOLLOWERS, "    leader.out.append(follow_up(session, seat))\n    seat.owed, seat.told_at = 1, now\n",
                   "    leader.out.append(follow_up(session, seat))\n    seat.owed, seat.told_at, seat.round = 1, now, seat.round + 1\n"
                   "    leader.out.append(Send(*seat.key, Verify(round=seat.round, position=session.chain.position, base=session.chain.short, tokens=())))\n"),
-            Patch(FOLLOWING, "from dsdproto.wire.messages import ", "from dsdproto.wire.messages import Verify, "))),
+            Patch(FOLLOWERS, "from dsdproto.wire.messages import ", "from dsdproto.wire.messages import Verify, "))),
     Mutant("leader-unasked-followers", "has a session followed whose client did not allow it", "ROLE-1", "leader", ("leader/followers-as-allowed",),
            (Patch(OPENING, "min(message.followers or 0, leader.config.max_followers)", "1"),)),
     Mutant("leader-shuns-a-full-follower", "treats a follower without capacity as one that failed", "L-9", "leader", ("leader/follower-refuses",),
-           (Patch(FOLLOWING, Unchecked(within="failed", about="follows")),)),
+           (Patch(FOLLOWERS, Unchecked(within="failed", about="follows")),)),
     Mutant("leader-follower-of-any-profile", "has a session followed by a target of another numeric profile", "L-5", "leader",
            ("leader/follower-of-another-profile",),
-           (Patch(FOLLOWING, "            check_assigned(session, message)\n", ""),)),
+           (Patch(FOLLOWERS, "            check_assigned(session, message)\n", ""),)),
     Mutant("leader-assigns-to-who-leaves", "assigns sessions to a draining verifier", "L-17", "leader", ("leader/verifier-is-to-leave",),
-           (Patch(SEATS, "            avoided = neighbour.leaves or link in session.doubted_verifiers\n", "            avoided = not neighbour.leaves\n"),)),
+           (Patch(WORKER_SELECTION, "            avoided = neighbour.leaves or link in session.doubted_verifiers\n", "            avoided = not neighbour.leaves\n"),)),
 )  # fmt: skip

@@ -9,13 +9,13 @@ from conformance.mutants.patching import Patch, Unchecked
 
 ADJUST = "dsdproto.sampling.adjust"
 GRAMMAR = "dsdproto.sampling.grammar"
-JUDGING = "dsdproto.roles._tree_verification"
+TREE_VERIFICATION = "dsdproto.roles._tree_verification"
 COUPLED = "dsdproto.sampling.coupled"
 SESSION = "dsdproto.session"
 VERDICT = "dsdproto.roles.verdict_check"
 VERIFIER = "dsdproto.roles.verifier"
 WORKERS = "dsdproto.roles.leader.workers"
-SEATS = "dsdproto.roles.leader._worker_selection"
+WORKER_SELECTION = "dsdproto.roles.leader._worker_selection"
 
 MUTANTS = (
     Mutant("grammar-a-position-late", "masks each row by what the token before it allowed", "S-PAR-4", "verifier",
@@ -50,7 +50,7 @@ MUTANTS = (
            (Patch("dsdproto.roles.verifier.grammars", Unchecked("S-PAR-8")),)),
     Mutant("leader-any-engine", "assigns a session with a grammar to a verifier without its engine", "S-PAR-3", "leader",
            ("leader/parameters", "leader/parameters-no-engine"),
-           (Patch(SEATS, "    check_engine(parameters_of(contract, applies=False), offer)\n", ""),)),
+           (Patch(WORKER_SELECTION, "    check_engine(parameters_of(contract, applies=False), offer)\n", ""),)),
     Mutant("leader-tries-a-wrong-grammar", "asks every verifier about a grammar that is wrong", "S-PAR-8", "leader", ("leader/grammar-invalid",),
            (Patch(WORKERS, Unchecked(within="assign", about="GRAMMAR_INVALID")),)),
     Mutant("leader-takes-any-forced-text", "accepts forced text where no grammar forces any", "V-22", "leader", ("leader/verdict-forced-without-grammar",),
@@ -58,15 +58,15 @@ MUTANTS = (
     Mutant("leader-forgets-forced-text", "refuses a verdict that names the forced text", "V-22", "leader", ("leader/forced-text",),
            (Patch(VERDICT, "        tokens += verdict.forced\n", ""),)),
     Mutant("logprobs-at-the-sessions-heat", "gives a token the probability that it was drawn with", "S-SAMP-15", "verifier", ("verifier/logprobs-of-the-target",),
-           (Patch(JUDGING, "logprob_of(row_of(node), token, item.logprobs)", "logprob_of(rows(node), token, item.logprobs)"),)),
+           (Patch(TREE_VERIFICATION, "logprob_of(row_of(node), token, item.logprobs)", "logprob_of(rows(node), token, item.logprobs)"),)),
     Mutant("logprobs-cut-the-half", "rounds costs down", "S-SAMP-15", EXEC, ("parameters/logprob-example-3",),
            (Patch("dsdproto.sampling.logprobs", " + (1 << COST_SHIFT - 1)) >> COST_SHIFT", ") >> COST_SHIFT"),)),
     Mutant("forced-text-without-logprobs", "emits forced text where each token needs a row", "V-23", "verifier", ("verifier/logprobs-of-the-target",),
-           (Patch(JUDGING, "    elif by is not None and not (done.stopped or item.judges):", "    if by is not None and not (done.stopped or item.judges):"),)),
+           (Patch(TREE_VERIFICATION, "    elif by is not None and not (done.stopped or item.judges):", "    if by is not None and not (done.stopped or item.judges):"),)),
     Mutant("leader-takes-any-logprobs", "forwards a verifier's logprobs without validation", "S-23", "leader",
            ("leader/verdict-logprobs-absent", "leader/verdict-logprobs-short", "leader/verdict-logprobs-outside"),
            (Patch("dsdproto.roles.leader.rounds", "    unpack_logprobs(verdict.logprobs, session.logprobs, len(tokens), session.contract, ErrorCode.VERDICT_INVALID)\n", ""),)),
     Mutant("leader-logprobs-from-anybody", "assigns a session with logprobs to a verifier that does not know them", "S-23", "leader",
            ("leader/logprobs", "leader/logprobs-no-verifier"),
-           (Patch(SEATS, "not neighbour.has(Feature.LOGPROBS)", "False"),)),
+           (Patch(WORKER_SELECTION, "not neighbour.has(Feature.LOGPROBS)", "False"),)),
 )  # fmt: skip

@@ -8,8 +8,8 @@ from conformance.mutants.kinds import Mutant
 from conformance.mutants.patching import Patch, Unchecked
 
 NAMES = "dsdproto.state.names"
-HOLDER = "dsdproto.state._sender"
-TAKER = "dsdproto.state._receiver"
+SENDER = "dsdproto.state._sender"
+RECEIVER = "dsdproto.state._receiver"
 SESSION = "dsdproto.roles.verifier.session"
 TM1 = "dsdpmodels.tm1"
 PHASES = "dsdproto.phases"
@@ -44,18 +44,18 @@ MUTANTS = (
     _mutant("partial-block", "serves a trailing partial block as a full block", "ST-14", "names", NAMES,
          "range(STATE_BLOCK, len(tokens) + 1, STATE_BLOCK)", "range(STATE_BLOCK, len(tokens) + STATE_BLOCK, STATE_BLOCK)"),
     # ---------------------------------------------------------------- sender
-    _mutant("credit-for-each-part", "ignores bytes already sent when applying a grant", "ST-4", "credit", HOLDER,
+    _mutant("credit-for-each-part", "ignores bytes already sent when applying a grant", "ST-4", "credit", SENDER,
          "            data = self._blocks[0][: min(MAX_PART, most, self.until - self.sent)]\n", "            data = self._blocks[0][: min(MAX_PART, most, self.until)]\n"),
-    _mutant("credit-taken-back", "lets a receiver reduce its grant", "ST-4", "less-credit", HOLDER, Unchecked("ST-4")),
-    _mutant("absent-sent", "sends zeros for blocks that it does not have", "ST-7", "absent-left-out", HOLDER,
+    _mutant("credit-taken-back", "lets a receiver reduce its grant", "ST-4", "less-credit", SENDER, Unchecked("ST-4")),
+    _mutant("absent-sent", "sends zeros for blocks that it does not have", "ST-7", "absent-left-out", SENDER,
          "            elif self.digests[self._next] == ABSENT:\n                self._next += 1\n",
          "            elif self.digests[self._next] == ABSENT:\n                self.block(bytes(4096))\n"),
-    _mutant("first-block-first", "sends blocks in another order than it was asked for them", "ST-7", "credit", HOLDER,
+    _mutant("first-block-first", "sends blocks in another order than it was asked for them", "ST-7", "credit", SENDER,
          "        self._next += 1\n        self._blocks.append(memoryview(data))\n", "        self._next += 1\n        self._blocks.appendleft(memoryview(data))\n"),
     _mutant("on-any-connection", "answers FETCH on the connections of the other planes", "ST-13", "elsewhere", PHASES,
          'return plane in PLANES_OF[alpn] if alpn in PLANES_OF else plane not in ("state", "weights")', "return plane in PLANES_OF[alpn] if alpn in PLANES_OF else True"),
     # ---------------------------------------------------------------- receiver
-    _mutant("any-digest", "uses blocks whose digest is another one", "ST-7", "damaged", TAKER, Unchecked("ST-7", about="digest")),
+    _mutant("any-digest", "uses blocks whose digest is another one", "ST-7", "damaged", RECEIVER, Unchecked("ST-7", about="digest")),
     _mutant("no-seam", "continues from fetched state without computing its last position again", "ST-10", "false", TM1,
          Unchecked(within="adopt", about="rows")),
 )  # fmt: skip

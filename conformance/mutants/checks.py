@@ -57,7 +57,9 @@ class Unchecked:
         all_checks = checks(source)
         found = [check for check in all_checks if self.fits(check)]
         if len(found) != 1:
-            raise PatchError(self._describe_mismatch(module, found or [c for c in all_checks if self._matches_partly(c)]))
+            raise PatchError(
+                self._describe_mismatch(module, found or [c for c in all_checks if self._matches_partly(c)])
+            )
         return _disable_condition(source, found[0].test)
 
     def _matches_partly(self, check: Check) -> bool:

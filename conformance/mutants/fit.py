@@ -24,7 +24,7 @@ def nodes() -> list[Node]:
     return [*MUTANTS.values(), *ODD.values(), *SURVIVORS]
 
 
-def misfit(node: Node) -> str:
+def patch_problem(node: Node) -> str:
     """Return the location and description of a problem with the node's patches, or "" if they apply."""
     sources: dict[str, str] = {}
     try:
@@ -33,12 +33,12 @@ def misfit(node: Node) -> str:
         for module, source in sources.items():
             compile(source, module, "exec")
     except (PatchError, SyntaxError, ModuleNotFoundError) as error:
-        return f"{place(node)}: {node.name}: {error}"
+        return f"{definition_location(node)}: {node.name}: {error}"
     unchanged = [module for module, source in sources.items() if source == source_of(module)]
-    return f"{place(node)}: {node.name}: changes nothing in {unchanged[0]}" if unchanged else ""
+    return f"{definition_location(node)}: {node.name}: changes nothing in {unchanged[0]}" if unchanged else ""
 
 
-def place(node: Node) -> str:
+def definition_location(node: Node) -> str:
     """Return where the node is defined, such as `conformance/mutants/broken_links.py:45`."""
     for path in sorted(TABLES.glob("*.py")):
         for number, line in enumerate(path.read_text("utf-8").splitlines(), 1):
@@ -53,7 +53,7 @@ def _description(node: Node) -> str:
 
 
 def main() -> int:
-    found = [problem for node in nodes() if (problem := misfit(node))]
+    found = [problem for node in nodes() if (problem := patch_problem(node))]
     for problem in found:
         print(problem, file=sys.stderr)
     print(f"the patches of {len(nodes()) - len(found)} of {len(nodes())} test nodes apply to the source")

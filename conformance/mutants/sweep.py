@@ -22,7 +22,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from conformance.case import Case, load
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.mutants._mutation_sites import MutationSite, places
 from conformance.mutants.kinds import EXEC
 from conformance.mutants.trial_runs import PROBES, Order, carry_out
@@ -75,13 +75,13 @@ EXERCISED_BY: dict[str, tuple[tuple[str, ...], tuple[Role, ...]]] = {
     "dsdproto.versions": (("negotiate",), (VERIFIER,)),
 }
 """For each module, the families of test vectors (level 1) and the roles whose live cases exercise it."""
-OF_LINKS = ("dsdproto.connection", "dsdproto.channels", "dsdproto.versions", "dsdproto.wire.cbor",
+LINK_MODULES = ("dsdproto.connection", "dsdproto.channels", "dsdproto.versions", "dsdproto.wire.cbor",
             "dsdproto.wire.checks", "dsdproto.wire.frames", "dsdproto.wire.kinds", "dsdproto.wire.schema")  # fmt: skip
-OF_VOTES = ("dsdproto.commit.ballot", "dsdproto.roles.leader.commit")
+COMMIT_MODULES = ("dsdproto.commit.ballot", "dsdproto.roles.leader.commit")
 """The modules that link cases exercise, and the modules that serial cases exercise."""
 TIMEOUT_FACTOR = 0.4
 CASES_AT_ONCE = 12
-SLOW = 3.0
+SLOW_CASE_S = 3.0
 """Cases that wait longer than this many seconds run only against mutated numeric limits."""
 
 
@@ -106,7 +106,7 @@ class SiteResult:
     seconds: float = 0.0
 
 
-def try_place(place: MutationSite, seed: int, vectors: bool = False) -> SiteResult:
+def try_site(place: MutationSite, seed: int, vectors: bool = False) -> SiteResult:
     """Run cases until one detects the mutation, starting with those that cite the mutated code's clauses.
 
     :param vectors: run only level 1.
@@ -140,13 +140,15 @@ def try_place(place: MutationSite, seed: int, vectors: bool = False) -> SiteResu
 
 def _is_relevant(case: Case, role: str, site: MutationSite) -> bool:
     """Return whether a live case is relevant to a mutation site and fast enough to be worth running."""
-    if case.rung is not Level.LIVE or case.role is None or case.role.name.lower() != role:
+    if case.rung is not SuiteLevel.LIVE or case.role is None or case.role.name.lower() != role:
         return False
     if set(case.clauses) & set(site.clauses):
         return True
-    if case.family.endswith("-link") != (site.module in OF_LINKS) or (case.serial and site.module not in OF_VOTES):
+    if case.family.endswith("-link") != (site.module in LINK_MODULES) or (
+        case.serial and site.module not in COMMIT_MODULES
+    ):
         return False
-    return case.waits <= SLOW or site.kind == "number"
+    return case.waits <= SLOW_CASE_S or site.kind == "number"
 
 
 def drawn(modules: Iterable[str], seed: int) -> list[MutationSite]:
@@ -156,7 +158,7 @@ def drawn(modules: Iterable[str], seed: int) -> list[MutationSite]:
     return found
 
 
-def done(path: Path) -> Iterator[dict[str, object]]:
+def previous_results(path: Path) -> Iterator[dict[str, object]]:
     """Yield the results that earlier runs of this sweep wrote to ``path``."""
     if path.exists():
         yield from map(json.loads, path.read_text("utf-8").splitlines())
@@ -172,7 +174,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="seed for the order of sites and for the cases")
     parser.add_argument("--jobs", type=int, default=2, metavar="N", help="number of mutants to test concurrently")
     options = parser.parse_args()
-    tried = {(each["module"], each["old"], each["new"]) for each in done(options.file)}
+    tried = {(each["module"], each["old"], each["new"]) for each in previous_results(options.file)}
     remaining = [
         site
         for site in drawn(options.module or EXERCISED_BY, options.seed)
@@ -184,7 +186,7 @@ def main() -> int:
     end = time.monotonic() + options.seconds
     context = multiprocessing.get_context("spawn")
     with options.file.open("a", encoding="utf-8") as out, ProcessPoolExecutor(options.jobs, mp_context=context) as pool:
-        waiting = {pool.submit(try_place, site, options.seed, options.vectors) for site in remaining[: options.jobs]}
+        waiting = {pool.submit(try_site, site, options.seed, options.vectors) for site in remaining[: options.jobs]}
         rest = iter(remaining[options.jobs :])
         while waiting:
             finished = next(as_completed(waiting))
@@ -195,7 +197,7 @@ def main() -> int:
             summary = " ".join(found.killers[:3]) or found.trouble or "LIVES"
             print(f"{found.place:<40} {found.function:<34} {summary} ({found.seconds:g} s)", file=sys.stderr)
             if time.monotonic() < end and (site := next(rest, None)) is not None:
-                waiting.add(pool.submit(try_place, site, options.seed, options.vectors))
+                waiting.add(pool.submit(try_site, site, options.seed, options.vectors))
     return 0
 
 

@@ -11,7 +11,8 @@ from contextlib import asynccontextmanager
 import trio
 
 from conformance.trial import Trial
-from conformance.verdict import DOOR as ADAPTER_VIOLATION, Failed
+from conformance.verdict import DOOR as ADAPTER_VIOLATION
+from conformance.verdict import Failed
 from dsdpsystem._processes import NEW_PROCESS_GROUP, kill_all, split, terminate_all
 
 START_SECONDS = 20.0

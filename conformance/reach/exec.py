@@ -6,7 +6,8 @@ from typing import Any
 
 from conformance.reach.process import SHOWN_STDERR, START_SECONDS, Answer, DoorBroken, DoorSilent, Process
 from conformance.trial import STEP_SECONDS, Trial
-from conformance.verdict import DOOR as ADAPTER_VIOLATION, Failed, Unsupported
+from conformance.verdict import DOOR as ADAPTER_VIOLATION
+from conformance.verdict import Failed, Unsupported
 
 
 class ExecClient:
@@ -32,7 +33,9 @@ class ExecClient:
         except DoorBroken as error:
             for line in list(self.process.stderr)[-SHOWN_STDERR:]:
                 self.trial.note(f"stderr: {line}")
-            raise Failed(ADAPTER_VIOLATION, str(error), "an answer", "none", timed=isinstance(error, DoorSilent)) from error
+            raise Failed(
+                ADAPTER_VIOLATION, str(error), "an answer", "none", timed=isinstance(error, DoorSilent)
+            ) from error
         if self.process.starts > starts and starts:
             self.trial.note("the implementation was restarted")
         if answer.unsupported is not None:
@@ -40,7 +43,9 @@ class ExecClient:
         if answer.refusal is not None and answer.refusal.layer == "internal":
             for line in list(self.process.stderr)[-SHOWN_STDERR:]:
                 self.trial.note(f"stderr: {line}")
-            raise Failed(ADAPTER_VIOLATION, f"{verb}: internal error: {answer.refusal.text}", "an answer", str(answer.refusal))
+            raise Failed(
+                ADAPTER_VIOLATION, f"{verb}: internal error: {answer.refusal.text}", "an answer", str(answer.refusal)
+            )
         return answer
 
     def allow(self, seconds: float) -> None:

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache
 
-from conformance.referee._vote_tally import Count, members_of
-from conformance.referee.history import SLACK, Broken, ChannelView, Observation, Party
+from conformance.referee._vote_tally import VoteTally, members_of
+from conformance.referee.history import REORDER_WINDOW_S, Broken, ChannelView, Observation, Party
 from dsdproto.prefix import PrefixChain, contract_digest
 from dsdproto.registry import Finish, Role
 from dsdproto.wire.codec import encode_payload
@@ -28,7 +28,7 @@ def _hash_prompt(contract: Contract) -> PrefixChain:
     return PrefixChain(first_digest(contract), contract.prompt)
 
 
-def prompt_of(contract: Contract) -> PrefixChain:
+def prompt_chain(contract: Contract) -> PrefixChain:
     """Return a new hash chain over the contract's prompt."""
     return _hash_prompt(contract).copy()
 
@@ -93,7 +93,7 @@ class LeaderSession:
     """The model and profile that produce the tokens, from OPENED or ENLIST (clause L-5)."""
     opened: Opened | None = None
     opened_at: float = 0.0
-    count: Count = field(default_factory=Count)
+    count: VoteTally = field(default_factory=VoteTally)
     """The vote tally, under `quorum`."""
     promises: set[bytes] = field(default_factory=set)
     """Node ids of the voters that have answered ENLIST."""
@@ -111,7 +111,7 @@ class LeaderSession:
 
     def __post_init__(self) -> None:
         # A new leader continues from the committed prefix, and clients were sent no more than that (clause Q-31).
-        self.verified = self.stream.sent.copy() if self.view else prompt_of(self.stream.contract)
+        self.verified = self.stream.sent.copy() if self.view else prompt_chain(self.stream.contract)
         self.told = len(self.stream.contract.prompt)
 
     @property
@@ -168,7 +168,7 @@ class LeaderSession:
         """Return whether the leader must know by ``now`` that it has to release the session's peers."""
         event = self.over_told
         read = event is not None and event.link.has_read(event.to, event.at, now)
-        return bool(self.over) and (read or now > self.over_at + SLACK * self.slowness())
+        return bool(self.over) and (read or now > self.over_at + REORDER_WINDOW_S * self.slowness())
 
     def verdict(self, base: int, tokens: Tokens, finish: int | None) -> None:
         """Record a verifier's tokens. If a verdict was lost in transit, the next verifier repeats its tokens."""

@@ -19,7 +19,7 @@ from dsdproto.wire.schema import SPECS
 class _Violation:
     """A mock peer's message, the rule that it broke, and whether the node responded with ERROR."""
 
-    told: Observation
+    event: Observation
     broken: Broken
     refused: bool = False
 
@@ -49,15 +49,15 @@ class MockAudit:
     def observe_error(self, event: Observation) -> None:
         """Mark the violations to which this ERROR responds."""
         for violation in self._in_scope(event.link, event.channel):
-            violation.refused |= violation.told.to is event.by
+            violation.refused |= violation.event.to is event.by
 
     def violations(self, *, only_refused: bool = False) -> list[str]:
         """Describe each violation, or only those to which the node responded with ERROR."""
         chosen = [each for each in self._violations if each.refused or not only_refused]
-        return [f"{each.broken.clause}: {each.broken.breach(each.told).said}" for each in chosen]
+        return [f"{each.broken.clause}: {each.broken.breach(each.event).said}" for each in chosen]
 
     def _in_scope(self, link: LinkView, channel: int) -> list[_Violation]:
-        return [each for each in self._violations if each.told.link is link and channel in (0, each.told.channel)]
+        return [each for each in self._violations if each.event.link is link and channel in (0, each.event.channel)]
 
 
 def connection_violations(event: Observation, payload_bytes: int) -> Iterator[Broken]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from conformance.referee.history import SLACK, Broken, ChannelView, LinkView, Observation, Party
+from conformance.referee.history import REORDER_WINDOW_S, Broken, ChannelView, LinkView, Observation, Party
 from dsdproto.registry import NODE_ID_BYTES
 
 Label = tuple[int, int]
@@ -12,7 +12,7 @@ Label = tuple[int, int]
 
 
 @dataclass(eq=False)
-class Ballot:
+class VoterState:
     """One voter's promises and votes in a session, which must survive a restart (clause Q-60)."""
 
     promised: int = 0
@@ -41,7 +41,7 @@ class Ballot:
 
     def below(self, view: int, told: Observation) -> bool:
         """Return whether ``view`` is below the promised view, allowing for reordering between links."""
-        tolerance_s = SLACK * told.link.referee.slowness()
+        tolerance_s = REORDER_WINDOW_S * told.link.referee.slowness()
         # Timing proves nothing on a link that may have lost or delayed data.
         return view < self.promised and told.link.sound and told.at > self.promised_at + tolerance_s
 
@@ -65,7 +65,7 @@ class Ballot:
         if voter.run[1] not in self.over:
             return False
         at, link, party = self.over[voter.run[1]]
-        late = now is None or now > at + SLACK * link.referee.slowness()
+        late = now is None or now > at + REORDER_WINDOW_S * link.referee.slowness()
         return link.sound and (late or link.has_read(party, at, now or 0.0))
 
     def check_served(self, position: int, told: Observation) -> None:
@@ -90,7 +90,7 @@ def members_of(group: bytes) -> list[bytes]:
 
 
 @dataclass(eq=False)
-class Count:
+class VoteTally:
     """The votes of one view."""
 
     blocks: dict[int, Proposed] = field(default_factory=dict)

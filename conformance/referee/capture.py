@@ -67,7 +67,7 @@ def of_wire(wire: list[dict[str, Any]]) -> Referee:
     return referee
 
 
-def judged(path: Path) -> Iterator[tuple[str, list[Breach]]]:
+def check_file(path: Path) -> Iterator[tuple[str, list[Breach]]]:
     """Yield (label, violations) for each session in a file. Raises NoCapture."""
     try:
         text = path.read_text("utf-8")

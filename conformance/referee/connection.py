@@ -89,14 +89,18 @@ class ConnectionChecker:
     def _check_frame(self, frame: Frame, message: Any) -> None:
         channel, kind = frame.channel, type(message)
         if self.hello is not None and len(frame.payload) > self.hello.limits.max_payload:
-            self._record_violation("F-2", f"a payload of {len(frame.payload)} bytes exceeds this peer's max_payload", frame)
+            self._record_violation(
+                "F-2", f"a payload of {len(frame.payload)} bytes exceeds this peer's max_payload", frame
+            )
         if self.left:
             self._record_violation("C-1", "a frame follows GOODBYE or the ERROR that ended the connection", frame)
             return
         if message is None:
             legal = frame.type in GREASE_TYPES or frame.type in PRIVATE_TYPES
             if not legal:
-                self._record_violation("R-2", f"frame type {frame.type:#04x} is neither assigned, private nor grease", frame)
+                self._record_violation(
+                    "R-2", f"frame type {frame.type:#04x} is neither assigned, private nor grease", frame
+                )
             elif frame.type in GREASE_TYPES and channel != 0:
                 self._record_violation("R-10", "grease on a channel other than 0", frame)
             if not self._ready:

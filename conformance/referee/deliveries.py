@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from conformance.referee._channels import ObservedChannel
 from conformance.referee._leader_state import LeaderSession, Stream, finish_of
-from conformance.referee._vote_tally import Ballot, members_of
+from conformance.referee._vote_tally import VoterState, members_of
 from conformance.referee.drafts import DraftChannel
 from conformance.referee.history import Broken, Obligation, Observation, Party
 from conformance.referee.verdicts import VerifyChannel
@@ -122,7 +122,9 @@ class ClientChannel(ObservedChannel):
             if node is None:
                 raise Broken("S-18", event.by, f"`origins` uses number {number}, which `drafters` did not announce")
             of_drafter = [channel for channel in channels if channel.answerer.node == node]
-            if node != session.leader.node and not any(channel.proposed(session.verified, at) for channel in of_drafter):
+            if node != session.leader.node and not any(
+                channel.proposed(session.verified, at) for channel in of_drafter
+            ):
                 problem = f"BLOCK's `origins` attributes the token at position {at} to a drafter that never proposed it"
                 raise Broken("S-18", event.by, problem, "", node.hex()[:8])
 
@@ -230,7 +232,7 @@ class ResumeChannel(ObservedChannel):
     closing = End
     opening: Resume
 
-    def __init__(self, told: Observation, stream: Stream | None, ballot: Ballot | None) -> None:
+    def __init__(self, told: Observation, stream: Stream | None, ballot: VoterState | None) -> None:
         self.position = told.message.position
         self.stream, self.ballot = stream, ballot
         self.wants_end = False

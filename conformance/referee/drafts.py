@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from conformance.referee._channels import ObservedChannel
-from conformance.referee._leader_state import LeaderSession, Tokens, prompt_of
-from conformance.referee.history import SLACK, Broken, LinkView, Obligation, Observation
+from conformance.referee._leader_state import LeaderSession, Tokens, prompt_chain
+from conformance.referee.history import REORDER_WINDOW_S, Broken, LinkView, Obligation, Observation
 from dsdproto.prefix import PrefixChain, extend_digest
 from dsdproto.wire.messages import Advance, Attach, Attached, Detach, Propose
 
@@ -32,7 +32,7 @@ class DraftChannel(ObservedChannel):
     opening: Attach
 
     def __init__(self, told: Observation, lead: LeaderSession) -> None:
-        self.announced = prompt_of(told.message.contract)
+        self.announced = prompt_chain(told.message.contract)
         self.drafted = 0
         self.nodes: dict[int, Node] = {}
         """The nodes that descend from the announced prefix, by number."""
@@ -73,9 +73,11 @@ class DraftChannel(ObservedChannel):
 
     def _exceeds_limit(self, other_drafters: list[DraftChannel], limit: int) -> bool:
         """Return whether more than ``limit`` of ``other_drafters`` were still attached when this channel opened."""
-        until = self.opened_at + SLACK * self.link.referee.slowness()
+        until = self.opened_at + REORDER_WINDOW_S * self.link.referee.slowness()
         # Ignore links that may have lost data, and report nothing after an earlier violation.
-        attached = [channel for channel in other_drafters if channel.link.sound and (channel.open or channel.closed_at > until)]
+        attached = [
+            channel for channel in other_drafters if channel.link.sound and (channel.open or channel.closed_at > until)
+        ]
         return self.fair and len(attached) > limit
 
     def left_over(self, link: LinkView) -> bool:

@@ -10,9 +10,9 @@ from conformance._formatting import name_of, shown
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Hello
 
-SLACK = 1.0
+REORDER_WINDOW_S = 1.0
 """Seconds by which messages that one node sends on different links may appear reordered."""
-SHOWN = 200
+MAX_SHOWN_CHARS = 200
 
 
 @dataclass(eq=False, slots=True)
@@ -172,4 +172,4 @@ class Suspicion:
 def brief(message: Any) -> str:
     """Return a one-line summary of a message."""
     text = f"{name_of(type(message))} {shown(message)}"
-    return text if len(text) <= SHOWN else f"{text[: SHOWN - 3]}..."
+    return text if len(text) <= MAX_SHOWN_CHARS else f"{text[: MAX_SHOWN_CHARS - 3]}..."

@@ -9,7 +9,16 @@ from typing import Any, Protocol
 from conformance.referee._channels import ObservedChannel
 from conformance.referee._mocks import MockAudit, connection_violations
 from conformance.referee.connection import ConnectionChecker
-from conformance.referee.history import SLACK, Breach, Broken, Obligation, Observation, Party, RefereeView, Suspicion
+from conformance.referee.history import (
+    REORDER_WINDOW_S,
+    Breach,
+    Broken,
+    Obligation,
+    Observation,
+    Party,
+    RefereeView,
+    Suspicion,
+)
 from dsdproto.channels import OPENING
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode
@@ -260,7 +269,7 @@ class Link:
         self.heard[party] = at
         if last is None or not party.judged or not self.open or not self.sound:
             return
-        quiet = max(last, *self.ready.values()) + (self.quiet + SLACK) * self.referee.slowness()
+        quiet = max(last, *self.ready.values()) + (self.quiet + REORDER_WINDOW_S) * self.referee.slowness()
         if at > quiet and not self.pings[party] and self.asked.get(party, 0.0) <= last:
             problem = (
                 f"{party.name} received nothing on {self.name} for {at - last:.1f} s, and sent no PING ({at:.3f} s)"
@@ -285,9 +294,9 @@ class Link:
                 last = self.heard.get(party, 0.0)
                 if not self.pings[party] and self.asked.get(party, 0.0) <= last:
                     problem = f"{party.name} receives nothing on {self.name}, and must send PING"
-                    yield Obligation("H-1", party, problem, (self, party, last), limit=self.quiet + SLACK)
+                    yield Obligation("H-1", party, problem, (self, party, last), limit=self.quiet + REORDER_WINDOW_S)
                 problem = f"{party.name} receives nothing on {self.name}, and must close it"
-                yield Obligation("H-3", party, problem, (self, party, last), limit=2 * self.quiet + SLACK)
+                yield Obligation("H-3", party, problem, (self, party, last), limit=2 * self.quiet + REORDER_WINDOW_S)
 
     def _stale_link_violation(self, event: Observation) -> Broken | None:
         """Return a violation if the sender is still active after dropping a restarted peer's link for a stale one."""

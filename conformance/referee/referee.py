@@ -7,12 +7,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from conformance.referee._channels import ObservedChannel
-from conformance.referee._leader_state import LeaderSession, Stream, prompt_of
+from conformance.referee._leader_state import LeaderSession, Stream, prompt_chain
 from conformance.referee._mocks import MockAudit
-from conformance.referee._vote_tally import Ballot
+from conformance.referee._vote_tally import VoterState
 from conformance.referee.deliveries import ClientChannel, ResumeChannel
 from conformance.referee.drafts import DraftChannel
-from conformance.referee.history import SLACK, Breach, Broken, Obligation, Observation, Party, Suspicion
+from conformance.referee.history import REORDER_WINDOW_S, Breach, Broken, Obligation, Observation, Party, Suspicion
 from conformance.referee.links import Link
 from conformance.referee.verdicts import VerifyChannel
 from conformance.referee.votes import CommitChannel
@@ -41,7 +41,7 @@ class Referee:
         """Session state by session id."""
         self.leads: dict[tuple[bytes, bytes, bytes], LeaderSession] = {}
         """Leader state in the latest view, by (node id, instance, session id)."""
-        self.ballots: dict[tuple[bytes, bytes], Ballot] = {}
+        self.ballots: dict[tuple[bytes, bytes], VoterState] = {}
         """Voter state by (node id, session id)."""
         self.left: list[Observation] = []
         """GOODBYE messages that are legal only if their sender is shutting down."""
@@ -67,11 +67,11 @@ class Referee:
 
     def weigh(self, now: float) -> None:
         """Report or discard the tentative violations whose grace period has expired."""
-        expired = [each for each in self.suspicions if now > each.told.at + SLACK * self.slowness()]
+        expired = [each for each in self.suspicions if now > each.event.at + REORDER_WINDOW_S * self.slowness()]
         for each in expired:
             self.suspicions.remove(each)
             if each.holds() and each.broken.party.judged:
-                self.breaches.append(each.broken.breach(each.told))
+                self.breaches.append(each.broken.breach(each.event))
 
     def open(self, told: Observation) -> None:
         """Start tracking the channel that this opening message creates."""
@@ -84,10 +84,15 @@ class Referee:
                 # OPEN always starts with new state.
                 leader_state = self._leader_session(told, message.session, message.contract, 0, anew=True)
                 leader_state.stream.asked = message
-                leader_state.stream.max_drafters, leader_state.stream.followers = message.max_drafters, message.followers or 0
+                leader_state.stream.max_drafters, leader_state.stream.followers = (
+                    message.max_drafters,
+                    message.followers or 0,
+                )
                 channel = ClientChannel(told, leader_state)
             case Resume():
-                channel = ResumeChannel(told, self.streams.get(message.session), self._voter_state(told.to, message.session))
+                channel = ResumeChannel(
+                    told, self.streams.get(message.session), self._voter_state(told.to, message.session)
+                )
             case Attach():
                 channel = DraftChannel(told, self._leader_session(told, message.session, message.contract))
             case Assign():
@@ -116,11 +121,15 @@ class Referee:
         """Return the leader's state for a session. A higher view or a new takeover attempt starts a new state."""
         stream = self.streams.get(session)
         if stream is None or anew:
-            stream = self.streams[session] = Stream(contract, prompt_of(contract))
+            stream = self.streams[session] = Stream(contract, prompt_chain(contract))
         leader = event.to if anew else event.by
         key = (*leader.run, session)
         leader_state = self.leads.get(key)
-        if leader_state is None or anew or (view is not None and (view > leader_state.view or leader_state.stood_in_vain)):
+        if (
+            leader_state is None
+            or anew
+            or (view is not None and (view > leader_state.view or leader_state.stood_in_vain))
+        ):
             if leader_state is not None:
                 leader_state.end(event.at, "the leader has moved to a later view")
             leader_state = self.leads[key] = LeaderSession(leader, stream, self.slowness, view or 0)
@@ -140,8 +149,8 @@ class Referee:
             if other == node and run != instance and session == told.message.session
         )
 
-    def _voter_state(self, voter: Party, session: bytes) -> Ballot:
-        return self.ballots.setdefault((voter.node, session), Ballot())
+    def _voter_state(self, voter: Party, session: bytes) -> VoterState:
+        return self.ballots.setdefault((voter.node, session), VoterState())
 
     def owed(self, *, going_on: bool = False) -> Iterator[Obligation]:
         """Yield the pending obligations of all judged parties.
@@ -149,7 +158,7 @@ class Referee:
         :param going_on: include the heartbeat obligations, which recur for as long as a link is up.
         """
         suspected = (
-            Obligation(each.broken.clause, each.broken.party, each.broken.said, (each,), SLACK)
+            Obligation(each.broken.clause, each.broken.party, each.broken.said, (each,), REORDER_WINDOW_S)
             for each in self.suspicions
             if each.holds()
         )

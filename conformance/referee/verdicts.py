@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from conformance.referee._channels import ObservedChannel
-from conformance.referee._leader_state import NO_PROFILE, LeaderSession, Tokens, finish_of, prompt_of
-from conformance.referee.history import SLACK, Broken, Obligation, Observation
+from conformance.referee._leader_state import NO_PROFILE, LeaderSession, Tokens, finish_of, prompt_chain
+from conformance.referee.history import REORDER_WINDOW_S, Broken, Obligation, Observation
 from dsdproto.prefix import PrefixChain, extend_digest, short_digest
 from dsdproto.registry import Role
 from dsdproto.wire.messages import (
@@ -31,7 +31,7 @@ class VerifyChannel(ObservedChannel):
 
     def __init__(self, told: Observation, lead: LeaderSession) -> None:
         message: Assign = told.message
-        self.prefix = prompt_of(message.contract)
+        self.prefix = prompt_chain(message.contract)
         self.prefix.extend(message.committed)
         self.assigned: Assigned | None = None
         self.rounds = 0
@@ -70,7 +70,7 @@ class VerifyChannel(ObservedChannel):
         opened = session.opened
         if (
             opened is not None
-            and told.at > session.opened_at + SLACK * self.link.referee.slowness()
+            and told.at > session.opened_at + REORDER_WINDOW_S * self.link.referee.slowness()
             and message.model != opened.model
         ):
             problem = "ASSIGN does not name the model that OPENED named"
@@ -80,7 +80,9 @@ class VerifyChannel(ObservedChannel):
         session.say(len(contract.prompt), message.committed, told, "L-4", "`committed` of ASSIGN")
         if self.follows and self._exceeds_follower_limit():
             problem = "a session has more followers than its client allows, even counting one extra for a handover"
-            told.link.referee.suspect(told, Broken("ROLE-1", told.by, problem, session.stream.followers), self._exceeds_follower_limit)
+            told.link.referee.suspect(
+                told, Broken("ROLE-1", told.by, problem, session.stream.followers), self._exceeds_follower_limit
+            )
 
     def _exceeds_follower_limit(self) -> bool:
         """Count only the session's open channels that are on reliable links and have had no violation."""
@@ -213,7 +215,9 @@ class VerifyChannel(ObservedChannel):
             ("V-24", self.opening.receipt or None, verdict.signature),
         ):
             if (wanted is None) != (got is None):
-                raise Broken(clause, event.by, "VERDICT must have exactly the fields that ASSIGN requested", wanted, got)
+                raise Broken(
+                    clause, event.by, "VERDICT must have exactly the fields that ASSIGN requested", wanted, got
+                )
         self.finished = verdict.finish is not None
         digest = self.prefix.digest
         for guess in verdict.guesses or ():
@@ -265,8 +269,12 @@ class VerifyChannel(ObservedChannel):
             yield self.due("V-15", self.answerer, problem, self.prefix.position, limit=VERDICT_TIMEOUT_S)
         elif not self.follows and session.leader.whole and session.voted:
             if session.count.blocks and session.count.last < session.verified.position:
-                problem = f"tokens are verified up to position {session.verified.position}, and must be sent to the voters"
+                problem = (
+                    f"tokens are verified up to position {session.verified.position}, and must be sent to the voters"
+                )
                 yield self.due("Q-36", self.opener, problem, session.verified.position, limit=5.0)
             elif session.finish is None:
-                problem = f"all blocks up to position {session.verified.position} have a majority, and VERIFY must be sent"
+                problem = (
+                    f"all blocks up to position {session.verified.position} have a majority, and VERIFY must be sent"
+                )
                 yield self.due("L-6", self.opener, problem, session.verified.position, limit=5.0)

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from conformance.referee._channels import ObservedChannel
 from conformance.referee._leader_state import LeaderSession
-from conformance.referee._vote_tally import Ballot, Count, Proposed, members_of
-from conformance.referee.history import SLACK, Broken, Obligation, Observation
+from conformance.referee._vote_tally import Proposed, VoterState, VoteTally, members_of
+from conformance.referee.history import REORDER_WINDOW_S, Broken, Obligation, Observation
 from dsdproto.prefix import extend_digest
 from dsdproto.registry import DismissReason, ErrorCode
 from dsdproto.wire.messages import Commit, Dismiss, Enlist, Enlisted, Error, Prepare, Vote
@@ -19,7 +19,7 @@ class CommitChannel(ObservedChannel):
     closing = Dismiss
     opening: Enlist
 
-    def __init__(self, told: Observation, lead: LeaderSession, voter: Ballot, leader: Ballot) -> None:
+    def __init__(self, told: Observation, lead: LeaderSession, voter: VoterState, leader: VoterState) -> None:
         self.members = members_of(told.message.group)
         self.voter, self.own = voter, leader
         self.report: Enlisted | None = None
@@ -35,7 +35,7 @@ class CommitChannel(ObservedChannel):
         voter.seats.append(self)  # Register as one of the voter's channels.
 
     @property
-    def count(self) -> Count:
+    def count(self) -> VoteTally:
         assert self.lead is not None
         return self.lead.count
 
@@ -223,7 +223,7 @@ class CommitChannel(ObservedChannel):
         if dismiss.reason == DismissReason.SESSION_ENDED and established and not voted:
             problem = "a voter was dismissed with reason SESSION_ENDED without having voted for the end of the stream"
             raise Broken("Q-40", event.by, problem, "reason RESIGNED")
-        known = voted and event.at > self.voted_at + SLACK * self.link.referee.slowness() and self.link.sound
+        known = voted and event.at > self.voted_at + REORDER_WINDOW_S * self.link.referee.slowness() and self.link.sound
         if dismiss.reason == DismissReason.RESIGNED and known and self.count.ended(len(self.members)):
             problem = "the leader dismissed a voter with reason RESIGNED, though a majority voted for the stream's end"
             raise Broken("Q-37", event.by, problem, "reason SESSION_ENDED", timed=True)

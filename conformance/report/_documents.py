@@ -13,7 +13,7 @@ from functools import cache
 from conformance._implementation_order import FIRST
 from conformance._role_scope import adds_evidence, binds
 from conformance.case import WELCOME, Case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.clauses import ADVICE, CORE, DOCUMENTS, known
 from conformance.report.model import BadgeState, Document, counts
 from conformance.requirements import requirements
@@ -62,7 +62,7 @@ def documents(
 
 def _is_relevant(case: Case, roles: Collection[Role], result: Result | None) -> bool:
     """Return whether a case counts for these roles: a live case of theirs, or a vector that applies to them."""
-    if case.rung >= Level.LIVE:
+    if case.rung >= SuiteLevel.LIVE:
         return case.role is None or case.role in roles
     supports = case.needs if result is not None and result.outcome.verdict.ran else ()
     return not roles or any(binds(case, role) or adds_evidence(case, role, supports) for role in roles)
@@ -80,7 +80,11 @@ def _document(
     selected = [found[case.id] for case in cases if case.id in found]
     verdicts = [result.outcome.verdict for result in selected]
     # A violated clause counts against its document, whichever case found the violation.
-    violations = [result for result in found.values() if result.outcome.verdict is Verdict.FAIL and breaks(result, name)]
+    violations = [
+        result
+        for result in found.values()
+        if result.outcome.verdict is Verdict.FAIL and violates_document(result, name)
+    ]
     num_external = sum(result.case.document != name for result in violations)
     gaps = _gaps(name, cases, selected, roles)
     if not violations and not any(result.case.document == name for result in found.values()):
@@ -104,10 +108,12 @@ def _document(
     parts += gaps[:SHOWN_GAPS] + [f"{len(gaps) - SHOWN_GAPS} more gaps"] * (len(gaps) > SHOWN_GAPS)
     if state in (BadgeState.UNSUPPORTED, BadgeState.NOT_RUN):
         satisfied, parts = [], ["not selected" if state is BadgeState.NOT_RUN else "not offered by the implementation"]
-    return Document(name, state, "; ".join(parts), counts(verdicts), len(selected), len(cases), len(satisfied), sum(satisfied))
+    return Document(
+        name, state, "; ".join(parts), counts(verdicts), len(selected), len(cases), len(satisfied), sum(satisfied)
+    )
 
 
-def breaks(result: Result, name: str) -> bool:
+def violates_document(result: Result, name: str) -> bool:
     """Return whether a result has a finding against a clause of the document ``name``."""
     clauses = known()
     return any(each.clause in clauses and clauses[each.clause].document == name for each in result.outcome.findings)
@@ -135,7 +141,7 @@ def is_gap(result: Result) -> bool:
     """Return whether a case produced no result although its rules apply to the implementation."""
     case, verdict = result.case, result.outcome.verdict
     if verdict is Verdict.UNSUPPORTED:
-        return case.rung < Level.LIVE or bool(case.joining) or case.id in FIRST.values()
+        return case.rung < SuiteLevel.LIVE or bool(case.joining) or case.id in FIRST.values()
     return verdict is Verdict.SKIP and not result.asked
 
 

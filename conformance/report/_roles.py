@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable, Sequence
 
 from conformance._role_scope import adds_evidence, documents_of, is_required
 from conformance.case import Case
-from conformance.case import Rung as Level
-from conformance.report._documents import FAILED, UNSURE, breaks, is_gap
+from conformance.case import Rung as SuiteLevel
+from conformance.report._documents import FAILED, UNSURE, is_gap, violates_document
 from conformance.report.model import BadgeState, RoleVerdict
 from conformance.runner import Result
 from conformance.verdict import Verdict
@@ -40,9 +40,9 @@ def role_verdict(role: Role, suite: Iterable[Case], results: Sequence[Result]) -
     remaining += [f"{_cases(ids)} not tested, {reason}: {_examples(ids)}" for reason, ids in gaps.items()]
 
     selected = {result.case.id for result in results}
-    for level in Level:
+    for level in SuiteLevel:
         if ids := [name for name, case in required.items() if case.rung is level and name not in selected]:
-            hint = "" if level is Level.LIVE else " (needs --exec)"
+            hint = "" if level is SuiteLevel.LIVE else " (needs --exec)"
             remaining.append(f"{_cases(ids)} of level {int(level)} not selected{hint}")
     states.append(BadgeState.PARTIAL if remaining or not required else BadgeState.PASSED)
     return RoleVerdict(role.name.lower(), states[0], remaining)
@@ -52,7 +52,7 @@ def _counts(result: Result, role: Role) -> bool:
     """Return whether a result bears on the role. Any of its cases can reveal a violation of the core."""
     case = result.case
     documents = documents_of(role)
-    if case.role is role and any(breaks(result, name) for name in documents):
+    if case.role is role and any(violates_document(result, name) for name in documents):
         return True
     return is_required(case, role) or (case.document in documents and adds_evidence(case, role, case.needs))
 

@@ -35,12 +35,12 @@ class Group:
         return f"{shown} and {more} more" if more > 0 else shown
 
 
-def alike(cases: Iterable[CaseReport]) -> list[Group]:
+def group_failures(cases: Iterable[CaseReport]) -> list[Group]:
     """Group cases that failed in the same way, ignoring specific values, in order of first occurrence."""
     return _grouped(cases, _failure_key)
 
 
-def unjudged(cases: Iterable[CaseReport]) -> list[Group]:
+def group_skipped(cases: Iterable[CaseReport]) -> list[Group]:
     """Group unsupported and skipped cases by reason, largest group first."""
     groups = _grouped((case for case in cases if case.verdict in (Verdict.UNSUPPORTED, Verdict.SKIP)), _reason)
     return sorted(groups, key=lambda group: -len(group.cases))

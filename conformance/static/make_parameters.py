@@ -10,7 +10,8 @@ from typing import Any
 from conformance import reference as ref
 from conformance.static.make_sampling import PLAIN, rows
 from conformance.static.sessions import Terms as SampleContract
-from conformance.static.vectors import Vector, compute, numbers as to_json, vector
+from conformance.static.vectors import Vector, compute, vector
+from conformance.static.vectors import numbers as to_json
 from conformance.static.wirebytes import array, bstr, fields, token_string, tstr, uint
 
 TABLE = bytes.fromhex("07000100001a000000021000000000")
@@ -97,7 +98,9 @@ def maps() -> list[Vector]:
     }
     error = ("session", "CONTRACT_INVALID")
     for name, (what, data) in invalid.items():
-        out.append(vector(f"parameters/refused-{name}", f"refused: {what}", "S-PAR-1", _parse_request(data), error=error))
+        out.append(
+            vector(f"parameters/refused-{name}", f"refused: {what}", "S-PAR-1", _parse_request(data), error=error)
+        )
     request = compute("parameters", contract=contract(encoded(grammar), stop_tokens=[]))
     out.append(vector("parameters/no-stop-token", "a grammar without a stop token", "S-PAR-4", request, error=error))
     return out
@@ -206,9 +209,20 @@ def streams() -> list[Vector]:
         for temperature in (0, 98304):
             for seed in (42, 43):
                 size = 64
-                contract_fields = {**SampleContract().values, "vocabulary_size": size, "model": f"tm-1:v={size},s=7", "max_tokens": 24}
+                contract_fields = {
+                    **SampleContract().values,
+                    "vocabulary_size": size,
+                    "model": f"tm-1:v={size},s=7",
+                    "max_tokens": 24,
+                }
                 contract_fields["vocabulary_digest"] = bytes(range(32))
-                contract_fields["sampling"] = {"method": 0, "temperature": temperature, "top_k": 0, "top_p": 65536, "seed": seed}
+                contract_fields["sampling"] = {
+                    "method": 0,
+                    "temperature": temperature,
+                    "top_k": 0,
+                    "top_p": 65536,
+                    "seed": seed,
+                }
                 tokens = decode_reference(size, [11, 22, 33], temperature, seed, params, 24)
                 request = compute("stream", contract=to_json({**contract_fields, "parameters": encoded(params)}))
                 title = f"a stream with {name}, temperature {temperature}, seed {seed}"
@@ -228,7 +242,12 @@ def bias_decides() -> Vector:
     tokens = decode_reference(size, prompt, 0, 42, params, 1, [end])
     if tokens != [biased]:
         raise ValueError("cannot build the test vector: the token with the logit bias was not the one sampled")
-    contract_fields = {**SampleContract().values, "vocabulary_size": size, "model": f"tm-1:v={size},s=7", "max_tokens": 1}
+    contract_fields = {
+        **SampleContract().values,
+        "vocabulary_size": size,
+        "model": f"tm-1:v={size},s=7",
+        "max_tokens": 1,
+    }
     contract_fields |= {"vocabulary_digest": bytes(range(32)), "stop_tokens": [end]}
     contract_fields["sampling"] = {"method": 0, "temperature": 0, "top_k": 0, "top_p": 65536, "seed": 42}
     request = compute("stream", contract=to_json({**contract_fields, "parameters": encoded(params)}))

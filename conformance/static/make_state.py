@@ -7,20 +7,21 @@ from hashlib import sha256
 from typing import Any
 
 from conformance import reference as ref
-from conformance.static.vectors import Vector, compute, numbers as to_json, vector
+from conformance.static.vectors import Vector, compute, vector
+from conformance.static.vectors import numbers as to_json
 
 # KV cache layouts of the test model and of a transformer.
 TM1, KV1 = "layout=tm-1\n", "layout=kv-1\nelement=f32le\nlayers=30\nheads=3\ndim=64\nhidden=576\n"
 PROFILE = sha256(b"weights=none\ndtype=integers\nkernels=tm-1 tm-1:v=4096,s=7\nthreads=any\n").digest()
 SCOPE = bytes(range(32))
 REFUSED = ("session", "STATE_INVALID")
-SIZE = 100
-BLOCKS = [bytes([65 + n]) * SIZE for n in range(3)]
+BLOCK_BYTES = 100
+BLOCKS = [bytes([65 + n]) * BLOCK_BYTES for n in range(3)]
 Step = dict[str, Any]
 
 
 def make() -> list[Vector]:
-    return names() + blocks() + taker()
+    return names() + blocks() + receiver_vectors()
 
 
 def names() -> list[Vector]:
@@ -62,44 +63,52 @@ def blocks() -> list[Vector]:
 # ---------------------------------------------------------------- checks by the receiver
 
 
-def held(*digests: bytes) -> Step:
+def digests_step(*digests: bytes) -> Step:
     return {"held": to_json({"digests": b"".join(digests)})}
 
 
-def part(offset: int, data: bytes) -> Step:
+def data_step(offset: int, data: bytes) -> Step:
     return {"part": to_json({"offset": offset, "data": data})}
 
 
-def taker() -> list[Vector]:
+def receiver_vectors() -> list[Vector]:
     a, b, c = BLOCKS
-    all_digests = held(*[sha256(block).digest() for block in BLOCKS])
-    without_b = held(sha256(a).digest(), bytes(32), sha256(c).digest())
-    unaligned_chunks = [part(0, a[:70]), part(70, a[70:] + b[:1]), part(101, b[1:] + c)]
+    all_digests = digests_step(*[sha256(block).digest() for block in BLOCKS])
+    without_b = digests_step(sha256(a).digest(), bytes(32), sha256(c).digest())
+    unaligned_chunks = [data_step(0, a[:70]), data_step(70, a[70:] + b[:1]), data_step(101, b[1:] + c)]
     # By vector name: clauses, steps, and the numbers of the blocks that each data step completes.
     good: dict[str, tuple[str, list[Step], list[list[int]]]] = {
-        "one-part-each": ("ST-7", [all_digests, part(0, a), part(100, b), part(200, c)], [[1], [2], [3]]),
+        "one-part-each": (
+            "ST-7",
+            [all_digests, data_step(0, a), data_step(100, b), data_step(200, c)],
+            [[1], [2], [3]],
+        ),
         "cut-anywhere": ("ST-7", [all_digests, *unaligned_chunks], [[], [1], [2, 3]]),
-        "all-at-once": ("ST-7", [all_digests, part(0, a + b + c)], [[1, 2, 3]]),
-        "absent-ones-left-out": ("ST-7", [without_b, part(0, a), part(100, c)], [[1], [3]]),
-        "nothing-held": ("ST-1 ST-7", [held(*[bytes(32)] * 3)], []),
-        "up-to-the-grant": ("ST-4", [all_digests, part(0, a + b + c[:99])], [[1, 2]]),
-        "granted-later": ("ST-4", [all_digests, part(0, a), {"grant": {"until": 300}}, part(100, b + c)], [[1], [2, 3]]),
+        "all-at-once": ("ST-7", [all_digests, data_step(0, a + b + c)], [[1, 2, 3]]),
+        "absent-ones-left-out": ("ST-7", [without_b, data_step(0, a), data_step(100, c)], [[1], [3]]),
+        "nothing-held": ("ST-1 ST-7", [digests_step(*[bytes(32)] * 3)], []),
+        "up-to-the-grant": ("ST-4", [all_digests, data_step(0, a + b + c[:99])], [[1, 2]]),
+        "granted-later": (
+            "ST-4",
+            [all_digests, data_step(0, a), {"grant": {"until": 300}}, data_step(100, b + c)],
+            [[1], [2, 3]],
+        ),
     }
     bad: dict[str, tuple[str, list[Step]]] = {
-        "wrong-digest": ("ST-7", [all_digests, part(0, a[:-1] + b"x")]),
-        "blocks-in-another-order": ("ST-7", [all_digests, part(0, b)]),
-        "absent-one-sent": ("ST-7", [without_b, part(0, a), part(100, b)]),
-        "gap": ("ST-7", [all_digests, part(0, a[:50]), part(51, a[51:])]),
-        "bytes-twice": ("ST-7", [all_digests, part(0, a[:50]), part(0, a)]),
-        "surplus": ("ST-7", [without_b, part(0, a), part(100, c), part(200, b"x")]),
-        "too-few-digests": ("ST-7", [held(sha256(a).digest())]),
-        "too-many-digests": ("ST-7", [held(*[sha256(a).digest()] * 4)]),
-        "beyond-the-grant": ("ST-4", [all_digests, part(0, a + b), part(200, c)]),
+        "wrong-digest": ("ST-7", [all_digests, data_step(0, a[:-1] + b"x")]),
+        "blocks-in-another-order": ("ST-7", [all_digests, data_step(0, b)]),
+        "absent-one-sent": ("ST-7", [without_b, data_step(0, a), data_step(100, b)]),
+        "gap": ("ST-7", [all_digests, data_step(0, a[:50]), data_step(51, a[51:])]),
+        "bytes-twice": ("ST-7", [all_digests, data_step(0, a[:50]), data_step(0, a)]),
+        "surplus": ("ST-7", [without_b, data_step(0, a), data_step(100, c), data_step(200, b"x")]),
+        "too-few-digests": ("ST-7", [digests_step(sha256(a).digest())]),
+        "too-many-digests": ("ST-7", [digests_step(*[sha256(a).digest()] * 4)]),
+        "beyond-the-grant": ("ST-4", [all_digests, data_step(0, a + b), data_step(200, c)]),
     }
     initial_credit = {"up-to-the-grant": 299, "granted-later": 100, "beyond-the-grant": 299}
 
     def make_request(tag: str, steps: list[Step]) -> dict[str, Any]:
-        return compute("taker", size=SIZE, names=3, until=initial_credit.get(tag, 1000), steps=steps)
+        return compute("taker", size=BLOCK_BYTES, names=3, until=initial_credit.get(tag, 1000), steps=steps)
 
     out = []
     for tag, (clauses, steps, results) in good.items():

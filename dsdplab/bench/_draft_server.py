@@ -12,7 +12,10 @@ import trio
 
 from dsdplab.bench import _mix
 from dsdplab.bench.alone import decode_side_by_side as decode_batch
-from dsdplab.bench.cluster import contracts as make_contracts, open_bench as open_cluster, require_whole as check_cluster_intact, stream
+from dsdplab.bench.cluster import contracts as make_contracts
+from dsdplab.bench.cluster import open_bench as open_cluster
+from dsdplab.bench.cluster import require_whole as check_cluster_intact
+from dsdplab.bench.cluster import stream
 from dsdplab.bench.llama_server import open_llama_server
 from dsdpmodels.compute import ONE_THREAD, Compute
 from dsdpmodels.loading import load_target

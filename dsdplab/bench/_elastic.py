@@ -25,7 +25,8 @@ from dsdplab.bench.failover import Run as StreamRecord
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.tm1 import tm1_target
-from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING, Committed
+from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
+from dsdproto.roles.client import Committed
 from dsdproto.sampling import SamplingParameters
 from dsdproto.wire.messages import Contract
 from reference_nodes.cli.asking import ask_status
@@ -64,7 +65,9 @@ async def bench_elastic(args: argparse.Namespace, folder: Path, logs: Path) -> d
     """Run the benchmark inside its namespaces and return the ``--json`` report. Raises ChildFailed."""
     model = f"tm-1:{TEST_MODEL_OPTIONS}@{args.device}"
     rise, fall, end = itertools.accumulate((args.quiet, args.high, args.after))
-    users = [User(0.0, end) for _ in range(args.users)] + [User(rise, fall) for _ in range((LOAD_FACTOR - 1) * args.users)]
+    users = [User(0.0, end) for _ in range(args.users)] + [
+        User(rise, fall) for _ in range((LOAD_FACTOR - 1) * args.users)
+    ]
     series: list[dict[str, Any]] = []
     load = os.getloadavg()[0]
     say("starting a DNS server, a leader and its first verifier")
@@ -175,7 +178,9 @@ def elastic_text(found: dict[str, Any]) -> str:
     rows = [(f"{row['at_s']:g}", row["needed"], row["verifiers"], row["ms_per_token"]) for row in found["series"]]
     delay, ms_per_token = found["back_after_s"], found["ms_per_token"]
     summary = {
-        "ms a token": ", ".join(f"{ms} {when.replace('_', ' ')}" for when, ms in ms_per_token.items() if ms is not None),
+        "ms a token": ", ".join(
+            f"{ms} {when.replace('_', ' ')}" for when, ms in ms_per_token.items() if ms is not None
+        ),
         f"back within {found['within']} of quiet": "never" if delay is None else f"{delay:g} s after the rise",
         "longest gap in a stream": f"{found['longest_gap_s']} s; {found['sessions_moved']} sessions moved",
         "tokens": "{tokens} in {streams} streams: {lost} lost, {repeated} repeated, {changed} changed".format(**found),

@@ -16,20 +16,20 @@ from dsdpmodels.files.hf_files import read_config, read_weights
 from dsdpmodels.files.models_store import ModelError, ModelFiles
 from dsdpmodels.loading import load_target
 
-OWN4, LLAMA4 = "own, 4 bits", "llama.cpp, 4 bits"
-OWN16, LLAMA16, TORCH = "own, 16 bits", "llama.cpp, 16 bits", "torch"
-ENGINES_4BIT, ENGINES_16BIT = (OWN4, LLAMA4), (OWN16, LLAMA16, TORCH)
+BUILTIN_4BIT, LLAMACPP_4BIT = "own, 4 bits", "llama.cpp, 4 bits"
+BUILTIN_16BIT, LLAMACPP_16BIT, TORCH = "own, 16 bits", "llama.cpp, 16 bits", "torch"
+ENGINES_4BIT, ENGINES_16BIT = (BUILTIN_4BIT, LLAMACPP_4BIT), (BUILTIN_16BIT, LLAMACPP_16BIT, TORCH)
 """Groups of engines whose measurements are interleaved, so they are in memory together."""
 FASTEST_KIND = "Q4_0"
 """The type that llama.cpp decodes fastest on a CPU, since it repacks these weights for its widest instructions."""
-SLOTS = 1024
-LARGE = 1 << 30
+CACHE_TOKENS = 1024
+LARGE_WEIGHTS_BYTES = 1 << 30
 """Weight size in bytes from which PyTorch is measured separately. On most CPUs it holds weights in float32, which
 together with the other engines would take more than 6 GB."""
 
 
 @dataclass(frozen=True, slots=True)
-class Contender:
+class EngineAdapter:
     """One engine with one weight format."""
 
     name: str
@@ -40,7 +40,7 @@ class Contender:
 def split_by_memory(groups: Sequence[Sequence[str]], weights: int) -> Iterator[Sequence[str]]:
     """Split the groups so that each fits in memory, given `weights` bytes of weights."""
     for names in groups:
-        if weights >= LARGE and TORCH in names:
+        if weights >= LARGE_WEIGHTS_BYTES and TORCH in names:
             names = [name for name in names if name != TORCH]
             yield [TORCH]
         if names:
@@ -50,12 +50,12 @@ def split_by_memory(groups: Sequence[Sequence[str]], weights: int) -> Iterator[S
 @contextmanager
 def open_engines(
     names: Sequence[str], files: ModelFiles, ggufs: Path, prefix: Sequence[int], threads: int, left_out: dict[str, str]
-) -> Iterator[list[Contender]]:
+) -> Iterator[list[EngineAdapter]]:
     """Yield the engines that work here, with `prefix` prefilled. Add the others to `left_out`, with the reason."""
-    found: list[Contender] = []
+    found: list[EngineAdapter] = []
     for name in names:
         try:
-            found.append(Contender(name, _open(name, files, ggufs, list(prefix), threads)))
+            found.append(EngineAdapter(name, _open(name, files, ggufs, list(prefix), threads)))
         except (BackendError, ModelError, ImportError) as error:
             left_out[name] = str(error)
     yield found
@@ -65,14 +65,18 @@ def open_engines(
 def _open(
     name: str, files: ModelFiles, ggufs: Path, prefix: list[int], threads: int
 ) -> Callable[[Sequence[int]], None]:
-    if name in (LLAMA4, LLAMA16):
+    if name in (LLAMACPP_4BIT, LLAMACPP_16BIT):
         from dsdpmodels.llamacpp import open_draft
 
-        gguf = ensure_gguf(files, ggufs, FASTEST_KIND if name == LLAMA4 else "BF16")
-        return _drafting(open_draft(gguf, name, Compute("llama.cpp", "cpu", threads), SLOTS, SLOTS), prefix)
+        gguf = ensure_gguf(files, ggufs, FASTEST_KIND if name == LLAMACPP_4BIT else "BF16")
+        return _drafting(
+            open_draft(gguf, name, Compute("llama.cpp", "cpu", threads), CACHE_TOKENS, CACHE_TOKENS), prefix
+        )
     engine = "torch" if name == TORCH else "own"
-    chosen = ModelFiles("llama", files.name, files.path, "q4" if name == OWN4 else "")
-    return _target_forward(load_target(chosen, SLOTS, SLOTS, compute=Compute(engine, "cpu", threads)), prefix)
+    chosen = ModelFiles("llama", files.name, files.path, "q4" if name == BUILTIN_4BIT else "")
+    return _target_forward(
+        load_target(chosen, CACHE_TOKENS, CACHE_TOKENS, compute=Compute(engine, "cpu", threads)), prefix
+    )
 
 
 def ensure_gguf(files: ModelFiles, folder: Path, kind: str) -> Path:

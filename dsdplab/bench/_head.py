@@ -15,8 +15,11 @@ import trio
 from dsdplab.bench import _mix, llamacpp
 from dsdplab.bench._random_qwen import Widths, write_qwen
 from dsdplab.bench._temporary_home import temporary_home
-from dsdplab.bench.cluster import contracts, open_bench as open_cluster, require_whole as check_cluster_intact, shortened, stream
-from dsdplab.bench.spread import spread as quartiles, spread_text
+from dsdplab.bench.cluster import contracts, shortened, stream
+from dsdplab.bench.cluster import open_bench as open_cluster
+from dsdplab.bench.cluster import require_whole as check_cluster_intact
+from dsdplab.bench.spread import spread as quartiles
+from dsdplab.bench.spread import spread_text
 from dsdplab.profile.measure import machine
 from dsdproto.wire.messages import Contract
 from reference_nodes._display.fetching import ensure_model
@@ -29,7 +32,7 @@ TARGET_WIDTHS = Widths(64, 1280, 6, 1, 4, 12, 4352, 248320 // 4)
 """Qwen3.8-27B with all layers but a quarter of each width, which preserves the cost ratio of draft to forward pass."""
 DRAFTER_WIDTHS = replace(TARGET_WIDTHS, layers=4, hidden=256, heads=1, key_heads=1, value_heads=1, inner=256)
 """A draft model so small that, like a remote drafter, it takes almost no CPU time from the target."""
-ALONE, HEAD, WITH_HEAD_AND_DRAFTER = "DSDP alone", "DSDP with the head", "DSDP with the head and a drafter"
+NO_DRAFTS, WITH_HEAD, WITH_HEAD_AND_DRAFTER = "DSDP alone", "DSDP with the head", "DSDP with the head and a drafter"
 WARM_UP_TOKENS = 24
 """Warm-up length in tokens. During warm-up the leader also measures the benefit of the head."""
 
@@ -64,17 +67,23 @@ async def bench_head(
             llamacpp.Engine(name, gguf, threads, vocabulary, flash_attention=flash)
             for name in (llamacpp.PLAIN, llamacpp.HEAD)
         ]
-        for name, drafters in {HEAD: [], **({WITH_HEAD_AND_DRAFTER: [drafter]} if drafter else {})}.items():
+        for name, drafters in {WITH_HEAD: [], **({WITH_HEAD_AND_DRAFTER: [drafter]} if drafter else {})}.items():
             (logs / name).mkdir()
             opening = open_cluster(model, drafters, logs / name, target_options=("--threads", str(threads)))
             clusters.append(await stack.enter_async_context(opening))
             modes[name] = partial(_run_dsdp, clusters[-1], 1)
         llamacpp_modes = {server.name: partial(_run_llamacpp, server) for server in servers}
-        found = await _run_interleaved({ALONE: partial(_run_dsdp, clusters[0], 0), **modes, **llamacpp_modes}, requests)
+        found = await _run_interleaved(
+            {NO_DRAFTS: partial(_run_dsdp, clusters[0], 0), **modes, **llamacpp_modes}, requests
+        )
         for cluster in clusters:
             check_cluster_intact(cluster)
     rates = {name: [rate for rate, _, _ in answers] for name, answers in found.items()}
-    texts = {tuple(output for _, output, _ in found[name]) for name in (ALONE, HEAD, WITH_HEAD_AND_DRAFTER) if name in found}
+    texts = {
+        tuple(output for _, output, _ in found[name])
+        for name in (NO_DRAFTS, WITH_HEAD, WITH_HEAD_AND_DRAFTER)
+        if name in found
+    }
 
     def speedup(one: str, other: str) -> dict[str, float] | None:
         return quartiles([a / b for a, b in zip(rates[one], rates[other])]) if one in rates else None
@@ -90,10 +99,10 @@ async def bench_head(
             if (count := sum(count for _, _, count in answers))
         },
         "identical": len(texts) == 1,
-        "over_llamacpp_with_head": speedup(HEAD, llamacpp.HEAD),
-        "over_llamacpp_without": speedup(HEAD, llamacpp.PLAIN),
-        "head_adds": speedup(HEAD, ALONE),
-        "drafter_adds": speedup(WITH_HEAD_AND_DRAFTER, HEAD),
+        "over_llamacpp_with_head": speedup(WITH_HEAD, llamacpp.HEAD),
+        "over_llamacpp_without": speedup(WITH_HEAD, llamacpp.PLAIN),
+        "head_adds": speedup(WITH_HEAD, NO_DRAFTS),
+        "drafter_adds": speedup(WITH_HEAD_AND_DRAFTER, WITH_HEAD),
     }
 
 

@@ -97,7 +97,9 @@ async def _run_interleaved(setups: list[Setup], requests: Sequence[Contract], li
         progress("asking", index, len(requests))
         start = index % len(setups)
         for each in setups[start:] + setups[:start]:
-            done = await generate(each.client, contract, max_drafters=each.drafters, leader=each.leader, domain=NO_PREFIX_SHARING)
+            done = await generate(
+                each.client, contract, max_drafters=each.drafters, leader=each.leader, domain=NO_PREFIX_SHARING
+            )
             each.answers.append(done)
             await until_idle()
         if trio.current_time() > deadline:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from dsdplab.bench._engine_adapters import LLAMA4, OWN4, SLOTS
+from dsdplab.bench._engine_adapters import BUILTIN_4BIT, CACHE_TOKENS, LLAMACPP_4BIT
 from dsdpmodels.base import TreeRequest
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles
@@ -23,13 +23,16 @@ class AppendOnlyEngine:
     name: str
     forward: Callable[[Sequence[int]], None]
     """Append these ids, and compute the logits of each."""
-    read: Callable[[Sequence[int]], None]
+    prefill: Callable[[Sequence[int]], None]
     """Discard the sequence and prefill a new prompt."""
 
 
-def own(files: ModelFiles, threads: int) -> AppendOnlyEngine:
+def builtin_engine(files: ModelFiles, threads: int) -> AppendOnlyEngine:
     """Load the model with the built-in engine. Raises UnsupportedModel, ModelError."""
-    target, sequence = load_target(files, SLOTS, SLOTS, compute=Compute("own", "cpu", threads)), list[int]()
+    target, sequence = (
+        load_target(files, CACHE_TOKENS, CACHE_TOKENS, compute=Compute("own", "cpu", threads)),
+        list[int](),
+    )
 
     def forward(ids: Sequence[int]) -> None:
         (rows,) = target.score([TreeRequest("bench", [*sequence, ids[0]], ids[1:], range(len(ids) - 1))])
@@ -42,7 +45,7 @@ def own(files: ModelFiles, threads: int) -> AppendOnlyEngine:
         sequence[:] = ids
         target.prefill("bench", ids, len(ids))
 
-    return AppendOnlyEngine(OWN4, forward, prefill)
+    return AppendOnlyEngine(BUILTIN_4BIT, forward, prefill)
 
 
 def llama_cpp(files: ModelFiles, threads: int) -> AppendOnlyEngine:
@@ -52,7 +55,9 @@ def llama_cpp(files: ModelFiles, threads: int) -> AppendOnlyEngine:
     from dsdpmodels.llamacpp.model import Model, Row
 
     assert files.gguf is not None
-    context = Model(load_library(), files.gguf, PROCESSOR, fast=True).open(SLOTS, threads, 32, SLOTS // 2, 0)
+    context = Model(load_library(), files.gguf, PROCESSOR, fast=True).open(
+        CACHE_TOKENS, threads, 32, CACHE_TOKENS // 2, 0
+    )
     sequence: list[int] = []
 
     def append(ids: Sequence[int], with_logits: bool = True) -> None:
@@ -64,4 +69,4 @@ def llama_cpp(files: ModelFiles, threads: int) -> AppendOnlyEngine:
         sequence.clear()
         append(ids, with_logits=False)
 
-    return AppendOnlyEngine(LLAMA4, append, prefill)
+    return AppendOnlyEngine(LLAMACPP_4BIT, append, prefill)

@@ -15,11 +15,11 @@ from typing import Any
 
 from dsdplab.bench._mix import HELD_OUT
 from dsdplab.bench.state_world import (
-    COMPARED,
-    DELAY,
     GIGABIT,
-    Listener,
+    LINK_DELAY_S,
+    NUM_COMPARED_ROWS,
     ShapedNetwork,
+    StubLeader,
     Target,
     cipher_cost,
     hello_of,
@@ -41,8 +41,8 @@ from dsdproto.session import chain_of
 from dsdproto.wire.messages import Assign, Verify
 from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import table
-from reference_nodes.control._prefill_assist import share
-from reference_nodes.runtime._stage_loading import LoadedStage, load_some, pipeline_of
+from reference_nodes.control._prefill_assist import choose_assist_layers
+from reference_nodes.runtime._stage_loading import LoadedStage, load_layer_range, pipeline_of
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -57,7 +57,7 @@ DRIFT_WARNING = (
 
 
 @dataclass(slots=True)
-class _Timed(Target):
+class _TimedExecutor(Target):
     """Wraps any executor and times it by its thread's CPU time."""
 
     results: list[Any] = field(default_factory=list)
@@ -84,23 +84,23 @@ class _Lan(ShapedNetwork):
         return LEADER not in (link.ends[0][0], link.ends[1][0])
 
 
-class Machines:
+class PrefillCluster:
     """A verifier, its stages and a stub leader that only sends requests, on links of `gigabits` Gbit/s."""
 
     def __init__(self, target: LoadedTarget, stages: Sequence[LoadedStage], gigabits: float) -> None:
-        self.timed = timed = [_Timed(each) for each in (target, *stages)]  # type: ignore[arg-type]
-        self.target, self.world, self._listener = target, _Lan(gigabits * GIGABIT, cipher_cost(), timed), Listener()
+        self.timed = timed = [_TimedExecutor(each) for each in (target, *stages)]  # type: ignore[arg-type]
+        self.target, self.world, self._listener = target, _Lan(gigabits * GIGABIT, cipher_cost(), timed), StubLeader()
         machine = NodeMachine(hello_of(VERIFIER, Role.VERIFIER, target.offer))
         self.verifier = Verifier(VerifierConfig(target.offer), pipeline=pipeline_of(target, machine.channel))
         machine.roles[Role.VERIFIER] = self.verifier
         self.world.add(SimNode(VERIFIER, machine, run={Role.VERIFIER: (timed[0].result, timed[0].took)}))
         self.world.add(SimNode(LEADER, NodeMachine(hello_of(LEADER, Role.LEADER), {Role.LEADER: self._listener})))
-        self.world.connect(LEADER, VERIFIER, DELAY)
+        self.world.connect(LEADER, VERIFIER, LINK_DELAY_S)
         self.stages = [f"stage-{number}" for number in range(len(stages))]
         for name, stage, timer in zip(self.stages, stages, timed[1:]):
             machine = NodeMachine(hello_of(name, Role.STAGE, stage.offer), {Role.STAGE: Stage((stage.offer,))})
             self.world.add(SimNode(name, machine, run={Role.STAGE: (timer.result, timer.took)}))
-            self.world.connect(name, VERIFIER, DELAY)
+            self.world.connect(name, VERIFIER, LINK_DELAY_S)
 
     def ask(self, prompt: tuple[int, ...], midway: Callable[[], None] | None = None) -> tuple[float, str]:
         """Return the seconds to first token, and a digest of the logits after the prompt and after a draft.
@@ -119,7 +119,7 @@ class Machines:
             world.run(lambda: len(verdicts) > before or any(2 * each.piped > len(prompt) for each in sessions))
             midway()
         world.run(lambda: len(verdicts) > before)
-        key, draft = list(self.verifier.sessions)[-1], prompt[1:COMPARED]
+        key, draft = list(self.verifier.sessions)[-1], prompt[1:NUM_COMPARED_ROWS]
         (rows,) = self.target.backend.score([TreeRequest(key, prompt, draft, range(len(draft)))])
         digest = sha256(b"".join(rows.row(node).tobytes() for node in range(len(rows)))).hexdigest()
         self.target.backend.release(key)
@@ -140,19 +140,19 @@ def bench_prefill(model: str, tokens: int, limit: int, gigabits: float, say: Cal
     target = load_verifier(model, say, compute=ONE_THREAD)
     if pipeline_of(target, lambda link: 0).config is None:
         raise UsageError(f"prefill of {model} cannot be split across machines: it does not run on the built-in engine")
-    if tokens >= target.offer.max_context - COMPARED:
+    if tokens >= target.offer.max_context - NUM_COMPARED_ROWS:
         raise UsageError(f"--tokens {tokens}: {model} fits {target.offer.max_context} tokens, including the response")
     prompt = long_prompt(model, tokens)
     ranges, stages = list[tuple[int, int]](), list[LoadedStage]()
     for _ in range(limit - 1):
-        ranges.append(share(layers_of(target.files), ranges))
-        stage = load_some(model, "{}:{}".format(*ranges[-1]), say, ONE_THREAD)
+        ranges.append(choose_assist_layers(layers_of(target.files), ranges))
+        stage = load_layer_range(model, "{}:{}".format(*ranges[-1]), say, ONE_THREAD)
         assert isinstance(stage, LoadedStage)
         stages.append(stage)
     runs: list[dict[str, Any]] = []
     for count, killed in [*((count, False) for count in range(1, limit + 1)), *[(limit, True)] * (limit > 1)]:
         say(f"measuring prefill on {count} machine{'s' * (count > 1)}{', of which one is killed' * killed}")
-        machines = Machines(target, stages[: count - 1], gigabits)
+        machines = PrefillCluster(target, stages[: count - 1], gigabits)
         seconds, digest = machines.ask(prompt, partial(machines.world.crash, machines.stages[-1]) if killed else None)
         moved = {"together": machines.verifier.pipeline.positions, "bytes": machines.world.state_bytes}
         spent = sum(each.spent for each in machines.timed)

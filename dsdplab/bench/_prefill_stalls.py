@@ -8,7 +8,8 @@ from typing import Any
 
 import trio
 
-from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING, Committed
+from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
+from dsdproto.roles.client import Committed
 from dsdproto.wire.messages import Contract
 from reference_nodes.client import open_session
 from reference_nodes.node import Node

@@ -85,7 +85,9 @@ def _phi() -> Slice:
     return Slice("phi3", keys, [layer | _norms(3072, "attn_norm", "ffn_norm")] * 4, _global_tensors(3072, 200064 // 8))
 
 
-def _gemma_layer(hidden: int, ffn_size: int, heads: int, kv_heads: int, head_dim: int, projections: str = "kv") -> Shapes:
+def _gemma_layer(
+    hidden: int, ffn_size: int, heads: int, kv_heads: int, head_dim: int, projections: str = "kv"
+) -> Shapes:
     norms = _norms(hidden, "attn_norm", "ffn_norm", "post_attention_norm", "post_ffw_norm")
     norms |= _norms(head_dim, "attn_q_norm", *["attn_k_norm"] * bool(projections))
     return norms | _attention(hidden, heads, kv_heads, head_dim, projections) | _mlp(hidden, ffn_size)
@@ -113,7 +115,11 @@ def _gemma4_keys(window: int, shared: int, per_layer: int) -> dict[str, Any]:
 
 def _gemma4_small() -> Slice:
     inputs = _matrices(inp_gate=(256, 2560), proj=(2560, 256)) | _norms(2560, "post_norm")
-    layers = [_gemma_layer(2560, 10240, 8, 2, head_dim, projections) | inputs for projections in ("kv", "") for head_dim in (256, 512)]
+    layers = [
+        _gemma_layer(2560, 10240, 8, 2, head_dim, projections) | inputs
+        for projections in ("kv", "")
+        for head_dim in (256, 512)
+    ]
     top = _global_tensors(2560, 262144 * 4 // 42) | _norms(256, "rope_freqs", "per_layer_proj_norm")
     top |= _matrices(per_layer_token_embd=(top["token_embd.weight"][0], 1024), per_layer_model_proj=(1024, 2560))
     return Slice("gemma4", _metadata(2560, 10240, 8, 2, 512) | _gemma4_keys(512, 2, 256), layers, top)

@@ -70,7 +70,9 @@ def write_qwen(path: Path, w: Widths, head: bool = False, drafter: bool = False)
     tensors.vector("output_norm.weight", w.hidden)
     for layer in range(w.layers + head):
         prefix = f"blk.{layer}."
-        (_add_delta if layer < w.layers and (layer + 1) % FULL_ATTENTION_INTERVAL else _add_attention)(tensors, prefix, w)
+        (_add_delta if layer < w.layers and (layer + 1) % FULL_ATTENTION_INTERVAL else _add_attention)(
+            tensors, prefix, w
+        )
         _add_mlp(tensors, prefix, w)
         for norm in ("attn_norm", "post_attention_norm"):
             tensors.vector(f"{prefix}{norm}.weight", w.hidden)

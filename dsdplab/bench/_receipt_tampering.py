@@ -46,7 +46,9 @@ def signed(receipt: Receipt, notary: NodeNotary) -> Receipt:
     start = len(receipt.contract.prompt)
     payload = stretch_payload(chain.digest_at(0), receipt.profile, start, chain.position, chain.digest)
     signed_at, signature = notary.sign(payload)
-    signed_range = Stretch(certificate=notary.certificate, position=chain.position, signed_at=signed_at, signature=signature)
+    signed_range = Stretch(
+        certificate=notary.certificate, position=chain.position, signed_at=signed_at, signature=signature
+    )
     result = replace(receipt, stretches=(signed_range,), authority=notary.identity.authority)
     check_signatures(result)
     return result

@@ -18,7 +18,8 @@ from dsdplab.bench._up_cluster import cores, open_up_cluster
 from dsdplab.profile.measure import machine
 from dsdpmodels.files.models_store import locate_text
 from dsdproto.registry import Role
-from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING, Waiting
+from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
+from dsdproto.roles.client import Waiting
 from dsdproto.wire.messages import Contract
 from dsdpsystem._processes import kill_all
 from reference_nodes._local.terminal_output import plain
@@ -28,7 +29,7 @@ from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import say, table
 from reference_nodes.node import Node
 from reference_nodes.text._session_stats import Generation
-from reference_nodes.text.generation import News, generate
+from reference_nodes.text.generation import WaitCallback, generate
 from reference_nodes.text.request import FOLLOWERS
 
 USERS = 4
@@ -46,15 +47,17 @@ class Cluster:
     client: Node
     leader: bytes
 
-    async def ask(self, contract: Contract, news: News | None = None) -> Generation:
+    async def ask(self, contract: Contract, news: WaitCallback | None = None) -> Generation:
         """Run one request. ``news`` is called with its progress while it waits for the first token."""
-        return await generate(self.client, contract, leader=self.leader, domain=NO_PREFIX_SHARING, followers=FOLLOWERS, news=news)
+        return await generate(
+            self.client, contract, leader=self.leader, domain=NO_PREFIX_SHARING, followers=FOLLOWERS, news=news
+        )
 
     async def status(self) -> dict[str, Any]:
         (link,) = (link for link in await self.client.wait_for(Role.LEADER) if link.peer_id == self.leader)
         return await leader_status(link)
 
-    async def first_token(self, contract: Contract, news: News | None = None) -> tuple[Generation, int]:
+    async def first_token(self, contract: Contract, news: WaitCallback | None = None) -> tuple[Generation, int]:
         """Return the answer, and the positions of its prompt that the machines computed together."""
         await until_idle()
         before = (await self.status())["verifier"]["prefilled_with_others"]
@@ -78,7 +81,7 @@ class Cluster:
         return sum(map(len, answers.values())) / seconds, [answers[index] for index in sorted(answers)]
 
 
-def halves() -> tuple[list[int], list[int]]:
+def split_cores() -> tuple[list[int], list[int]]:
     """Return the CPUs of the two machines. Raises UsageError."""
     cpus = cores()
     if not (half := len(cpus) // 2):
@@ -88,12 +91,14 @@ def halves() -> tuple[list[int], list[int]]:
 
 def describe(model: str) -> dict[str, Any]:
     """Return the fields of a report that say what was measured, and where."""
-    return {"model": model, "version": agent(), "machine": machine(len(cores())), "cores": len(halves()[0])}
+    return {"model": model, "version": agent(), "machine": machine(len(cores())), "cores": len(split_cores()[0])}
 
 
-async def bench_scaling(model: str, requests: Sequence[Contract], long_request: Contract, folder: Path) -> dict[str, Any]:
+async def bench_scaling(
+    model: str, requests: Sequence[Contract], long_request: Contract, folder: Path
+) -> dict[str, Any]:
     """Compare two machines with one, each on half of the cores. Raises UsageError, ChildFailed."""
-    first, second = halves()
+    first, second = split_cores()
     half = len(first)
     second_pids: list[int] = []
     options = ["--model", model]
@@ -102,7 +107,9 @@ async def bench_scaling(model: str, requests: Sequence[Contract], long_request: 
     say(f"starting a one-machine and a two-machine cluster to compare, with {half} core(s) per machine")
     async with (
         open_up_cluster(folder / "one", [first], options) as single,
-        open_up_cluster(folder / "two", [first, second], options, joined=second_pids, join_options=join_options) as pair,
+        open_up_cluster(
+            folder / "two", [first, second], options, joined=second_pids, join_options=join_options
+        ) as pair,
     ):
         clusters = Cluster(*single), (two := Cluster(*pair))
         await _until_second_verifies(two)

@@ -21,7 +21,7 @@ import trio
 from dsdplab.bench._emulated_hosts import Host, LinkShape, linked, open_host, throttled
 from dsdplab.bench._live import until_idle
 from dsdplab.bench._mix import HELD_OUT
-from dsdplab.bench._scaling import POLL_S, USERS, halves
+from dsdplab.bench._scaling import POLL_S, USERS, split_cores
 from dsdplab.bench._up_cluster import DSDP, Started, start_machine, wait_for_event
 from dsdplab.bench.http_client import ChatConnection
 from dsdpmodels.files.models_store import locate_text
@@ -100,7 +100,7 @@ class _Cluster:
     async def start(self, stack: AsyncExitStack, host: Host, *options: str) -> None:
         number = len(self.machines)
         command = [*host.prefix, "env", "HF_HUB_OFFLINE=1", *self.program, "up", *options, "--json"]
-        machine = start_machine(self.folder / str(number), halves()[number], command)
+        machine = start_machine(self.folder / str(number), split_cores()[number], command)
         self.machines.append(await stack.enter_async_context(machine))
         await wait_for_event(*self.machines[number], "ready")
 

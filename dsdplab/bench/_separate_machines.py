@@ -17,7 +17,8 @@ from dsdplab.bench._cached_prefill import CachedPrefillExecutor
 from dsdplab.bench._simulated_cluster import HistoryFleet, Machines, NodeOverhead, SimulatedCluster, TimedResponse
 from dsdplab.bench.alone import decode_side_by_side
 from dsdplab.bench.llamacpp import MODES, Chosen, context_for, missing, open_llamacpp
-from dsdplab.bench.spread import by_class, over, over_classes, spread as quartiles
+from dsdplab.bench.spread import by_class, over, over_classes
+from dsdplab.bench.spread import spread as quartiles
 from dsdplab.simulator.plan.contracts import TextContracts
 from dsdplab.simulator.plan.live import Clock, LiveModels
 from dsdplab.simulator.plan.run import seldom_collected as reduced_gc
@@ -29,11 +30,11 @@ from reference_nodes.draft_models import size_of
 from reference_nodes.text.vocabulary import Vocabulary
 
 WARM_UP_TOKENS = 16
-ALONE_TOKENS = 32
+BASELINE_TOKENS = 32
 """Tokens to time without drafts; half as many for slow targets (a third of a second per token). A short sample is
 enough, because time per token only increases with the context. The rest of the output comes from the target at its
 original size."""
-LARGE = 500_000_000
+LARGE_MODEL_PARAMETERS = 500_000_000
 """Parameter count from which a target is slow enough that its layers are not multiplied by default."""
 NOTE = (
     "a target with N times the layers: the extra layers are fully computed but add nothing, so the output equals that "
@@ -46,9 +47,9 @@ Progress = Callable[[str, int, int], None]
 
 
 def is_large(model: str) -> bool:
-    """Return whether the model has at least :data:`LARGE` parameters."""
+    """Return whether the model has at least :data:`LARGE_MODEL_PARAMETERS` parameters."""
     size = size_of(model)
-    return size is not None and size.parameters >= LARGE
+    return size is not None and size.parameters >= LARGE_MODEL_PARAMETERS
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,7 +203,9 @@ class Bench:
 
     def _contracts(self, temperature: float) -> TextContracts:
         vocabulary = self.vocabulary
-        return TextContracts((vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, self.ids, temperature=temperature)
+        return TextContracts(
+            (vocabulary.size, vocabulary.digest), vocabulary.stop_tokens, self.ids, temperature=temperature
+        )
 
     def measure(self, times: int) -> None:
         """Measure one target size at all round-trip times, interleaved per prompt. Raises ScenarioError, StageError."""
@@ -217,7 +220,7 @@ class Bench:
             clusters.append(SimulatedCluster(machines, models, self._contracts(cell.temperature)))
             clusters[-1].ask(0, WARM_UP_TOKENS, len(plan.drafters))
         baseline_tokens = min(
-            ALONE_TOKENS // 2 if times >= 20 or is_large(plan.model) else ALONE_TOKENS, plan.max_tokens
+            BASELINE_TOKENS // 2 if times >= 20 or is_large(plan.model) else BASELINE_TOKENS, plan.max_tokens
         )
         for prompt in range(count):
             self.progress(f"target x{times}", prompt, count)
@@ -283,7 +286,9 @@ class Bench:
         num_prompts = len(llamacpp_rates[0])
         timed = [at for at in cell.timed if at < num_prompts]
         dsdp_rates = [[1 / some[at].seconds_per_token for at in timed] for some in (cell.alone, cell.drafted)]
-        return over([cell.kinds[at] for at in timed], dsdp_rates, [[rates[at] for at in timed] for rates in llamacpp_rates])
+        return over(
+            [cell.kinds[at] for at in timed], dsdp_rates, [[rates[at] for at in timed] for rates in llamacpp_rates]
+        )
 
 
 def bench_apart(
@@ -309,7 +314,9 @@ def bench_apart(
                 bench.measure(times)
     share = (time.process_time() - spent) / (time.perf_counter() - begin)
     by_rtt = {
-        f"{rtt:g}": {str(cell.layers_times): quartiles(cell.speedups)["median"] for cell in bench.cells if cell.rtt == rtt}
+        f"{rtt:g}": {
+            str(cell.layers_times): quartiles(cell.speedups)["median"] for cell in bench.cells if cell.rtt == rtt
+        }
         for rtt in plan.rtts
     }
     first = [cell for cell in bench.cells if cell.rtt == plan.rtts[0]]

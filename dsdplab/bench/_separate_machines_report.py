@@ -10,7 +10,7 @@ from typing import Any
 from dsdplab.bench.spread import spread_text as format_quartiles
 from reference_nodes.cli.output import table
 
-BUSY = 0.9
+MIN_CPU_SHARE = 0.9
 """If this process got less than this fraction of a CPU, the report warns that the machine was busy."""
 
 
@@ -41,7 +41,7 @@ def apart_text(found: dict[str, Any]) -> str:
         *classes_lines(found),
         *llamacpp_lines(found),
     ]
-    if found["processor_share"] < BUSY:
+    if found["processor_share"] < MIN_CPU_SHARE:
         lines.append(
             f"note: this process got only {found['processor_share']:.0%} of a CPU; the results include cache and "
             "memory contention from other processes"
@@ -101,7 +101,7 @@ def llamacpp_lines(found: dict[str, Any]) -> list[str]:
     ]
 
 
-def differing(found: dict[str, Any]) -> str:
+def mismatch_warning(found: dict[str, Any]) -> str:
     """Return a warning if any stream differed from the target's output without drafts, or else ""."""
     where = ", ".join(
         f"{_label(result)} at {result['rtt_ms']:g} ms: {result['prompts'] - result['same_text']} of {result['prompts']}"

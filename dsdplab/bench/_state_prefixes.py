@@ -12,14 +12,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dsdplab.bench.llamacpp import missing, open_llamacpp
-from dsdplab.bench.state_world import COMPARED, Target, VerifierCluster, equal_rows, node_id, time_next_token
+from dsdplab.bench.state_world import NUM_COMPARED_ROWS, Target, VerifierCluster, equal_rows, node_id, time_next_token
 from dsdproto.wire.messages import Contract
 from reference_nodes.cli.output import table
 from reference_nodes.text.vocabulary import Vocabulary
 
-QUESTION = 40
+QUESTION_TOKENS = 40
 """Tokens after the shared system prompt that are unique to each session."""
-TRIAL = 500
+TUNING_PROMPT_TOKENS = 500
 """Prompt length for finding llama.cpp's fastest prefill settings."""
 DOMAIN = b"bench".ljust(32, b"\0")
 """The cache domain of all sessions here. Only sessions in the same domain may share cached prefixes."""
@@ -58,17 +58,19 @@ class PrefixTimings:
         self.shared.append(time_next_token(cluster, "here", second, domain=DOMAIN))
         self.positions = cluster.verifiers["there"].exchange.counters.adopted
         self.bytes = cluster.world.state_bytes
-        (prefilled_key, shared_key), (fetched_key,) = [list(verifier.sessions) for verifier in cluster.verifiers.values()]
+        (prefilled_key, shared_key), (fetched_key,) = [
+            list(verifier.sessions) for verifier in cluster.verifiers.values()
+        ]
         backends = here.loaded.backend, there.loaded.backend
         self.equal += equal_rows(backends, (shared_key, fetched_key), second.prompt)
-        self.rows += COMPARED
+        self.rows += NUM_COMPARED_ROWS
         for backend, key in ((backends[0], prefilled_key), (backends[0], shared_key), (backends[1], fetched_key)):
             backend.release(key)
 
     def document(self) -> dict[str, Any]:
         return {
             "context": self.context,
-            "question": QUESTION,
+            "question": QUESTION_TOKENS,
             "gigabits": self.gigabits,
             "read": round(statistics.median(self.read), 3),
             "fetched": round(statistics.median(self.fetched), 3),
@@ -79,9 +81,9 @@ class PrefixTimings:
 
 
 def questions_of(contract: Contract) -> tuple[Contract, Contract]:
-    """Return two contracts with a shared prefix, each followed by :data:`QUESTION` tokens of its own."""
-    text, prefix_length = contract.prompt, len(contract.prompt) - 2 * QUESTION
-    suffixes = text[prefix_length : prefix_length + QUESTION], text[prefix_length + QUESTION :]
+    """Return two contracts with a shared prefix, each followed by :data:`QUESTION_TOKENS` tokens of its own."""
+    text, prefix_length = contract.prompt, len(contract.prompt) - 2 * QUESTION_TOKENS
+    suffixes = text[prefix_length : prefix_length + QUESTION_TOKENS], text[prefix_length + QUESTION_TOKENS :]
     # Make them differ from their first token on.
     suffixes = suffixes[0], ((suffixes[0][0] + 1) % contract.vocabulary_size, *suffixes[1][1:])
     first, second = [replace(contract, prompt=(*text[:prefix_length], *question)) for question in suffixes]
@@ -97,14 +99,14 @@ def llamacpp_seconds(vocabulary: Vocabulary, questions: Sequence[Contract], runs
         return None
     first, second = [contract.prompt for contract in questions]
     uncached, cached = [], []
-    threads, context = (1, os.cpu_count() or 1), len(first) + QUESTION
-    with open_llamacpp(vocabulary, (), threads, first[:TRIAL], context=context, reads=True) as chosen:
+    threads, context = (1, os.cpu_count() or 1), len(first) + QUESTION_TOKENS
+    with open_llamacpp(vocabulary, (), threads, first[:TUNING_PROMPT_TOKENS], context=context, reads=True) as chosen:
         plain = chosen.engines[0]
         for _ in range(runs):
             uncached.append(plain.answer(first, 1).seconds)
             cached.append(plain.answer(second, 1, cached=True).seconds)
     return {
-        "context": len(first) - QUESTION,
+        "context": len(first) - QUESTION_TOKENS,
         "weights": chosen.weights,
         "threads": chosen.threads,
         "read": round(statistics.median(uncached), 3),
@@ -126,7 +128,7 @@ def prefixes_text(found: dict[str, Any]) -> str:
         )
         for entry in found["fronts"]
     ]
-    text = f"Seconds to the first token of a question of {QUESTION} tokens under a system prompt:\n\n"
+    text = f"Seconds to the first token of a question of {QUESTION_TOKENS} tokens under a system prompt:\n\n"
     text += table(head, rows)
     for other in found["llamacpp"]:
         text += (

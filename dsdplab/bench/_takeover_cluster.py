@@ -21,7 +21,7 @@ from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import create_identity, init_cluster
 
 VERIFIERS = ("verifier-1", "verifier-2")
-OTHERS = ("leader", "voter-2", "voter-3")
+LEADER_AND_VOTERS = ("leader", "voter-2", "voter-3")
 LOOPBACK_OPTIONS = ("--host", LOOPBACK, "--no-mdns")
 
 
@@ -83,11 +83,11 @@ async def open_takeover_cluster(model: str, logs: Path) -> AsyncIterator[Takeove
     async with AsyncExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dsdp-")))
         authority = await trio.to_thread.run_sync(init_cluster, home / "cluster", "local")
-        for name in (*OTHERS, *VERIFIERS):
+        for name in (*LEADER_AND_VOTERS, *VERIFIERS):
             create_identity(authority, home, name)
         identity = create_identity(authority, home, CLIENT)
         children = await stack.enter_async_context(open_children(home, logs))
-        for name in OTHERS:
+        for name in LEADER_AND_VOTERS:
             peers = [option for child in children.children for option in ("--peer", child.address)]
             child = await children.start(
                 name, "--roles", "leader" if name == "leader" else "voter", *LOOPBACK_OPTIONS, *peers
@@ -103,7 +103,7 @@ async def open_takeover_cluster(model: str, logs: Path) -> AsyncIterator[Takeove
             redial=Redial(0.05, 0.5),
         )
         node = await stack.enter_async_context(open_node(config))
-        await node.wait_for(Role.VOTER, len(OTHERS))
+        await node.wait_for(Role.VOTER, len(LEADER_AND_VOTERS))
         await children.wait_linked(leader, voters)
         cluster = TakeoverCluster(node, children, model, leader)
         await cluster.join()

@@ -15,10 +15,10 @@ from typing import Any
 
 from dsdplab.bench import _one_file
 from dsdplab.bench._engine_adapters import (
+    BUILTIN_4BIT,
     ENGINES_4BIT,
     ENGINES_16BIT,
-    LLAMA4,
-    OWN4,
+    LLAMACPP_4BIT,
     open_engines,
     random_ids,
     split_by_memory,
@@ -27,7 +27,8 @@ from dsdplab.bench._random_families import FAMILY_SLICES, write_slice
 from dsdplab.bench._random_qwen import REAL_WIDTHS, write_qwen
 from dsdplab.bench._temporary_home import temporary_home
 from dsdplab.bench.random_llama import SIZES, write_random
-from dsdplab.bench.spread import spread as quartiles, spread_text
+from dsdplab.bench.spread import spread as quartiles
+from dsdplab.bench.spread import spread_text
 from dsdplab.profile.measure import machine
 from dsdpmodels.cores import physical_cores
 from dsdpmodels.files.models_store import ModelFiles, locate
@@ -58,9 +59,9 @@ class Timings:
 
     def over(self, rows: int) -> dict[str, float] | None:
         """Return llama.cpp's 4-bit time divided by the built-in engine's, as median and quartiles over the rounds."""
-        if not {OWN4, LLAMA4} <= self.seconds.keys() or rows not in self.seconds[OWN4]:
+        if not {BUILTIN_4BIT, LLAMACPP_4BIT} <= self.seconds.keys() or rows not in self.seconds[BUILTIN_4BIT]:
             return None
-        pairs = zip(self.seconds[LLAMA4][rows], self.seconds[OWN4][rows])
+        pairs = zip(self.seconds[LLAMACPP_4BIT][rows], self.seconds[BUILTIN_4BIT][rows])
         return quartiles([llamacpp_s / builtin_s for llamacpp_s, builtin_s in pairs])
 
     def document(self) -> dict[str, Any]:
@@ -115,7 +116,9 @@ def _bench_model(
         files = locate(str(write_slice(scratch / f"{name}.gguf", FAMILY_SLICES[name])))
     else:
         is_random = name in SIZES
-        files = ModelFiles("llama", name, write_random(scratch / name, SIZES[name])) if is_random else ensure_model(name)
+        files = (
+            ModelFiles("llama", name, write_random(scratch / name, SIZES[name])) if is_random else ensure_model(name)
+        )
     if files.kind != "llama" or files.options:
         why = files.refusal or "it has no weights of that type"
         raise UsageError(f"{name}: engines are compared on Llama-type models, which all of them support; {why}")
@@ -180,7 +183,10 @@ def _measure(
 def _measure_one_file(timings: Timings, files: ModelFiles, vocabulary: int, rounds: int) -> None:
     """Like `_measure`, for the built-in engine and llama.cpp on the same unconverted GGUF file."""
     clock = time.thread_time if timings.threads == 1 else time.perf_counter
-    progress, both = Progress(), [make(files, timings.threads) for make in (_one_file.own, _one_file.llama_cpp)]
+    progress, both = (
+        Progress(),
+        [make(files, timings.threads) for make in (_one_file.builtin_engine, _one_file.llama_cpp)],
+    )
     for turn in range(rounds + 1):
         progress(f"{files.name}, threads: {timings.threads}", turn, rounds + 1)
         for rows in (PROMPT,) * (turn % PROMPT_EVERY == 1) + ROWS:
@@ -188,7 +194,7 @@ def _measure_one_file(timings: Timings, files: ModelFiles, vocabulary: int, roun
             for each in both[turn % 2 :] + both[: turn % 2]:
                 _settle(timings.threads)
                 begin = clock()
-                (each.read if rows == PROMPT else each.forward)(ids)
+                (each.prefill if rows == PROMPT else each.forward)(ids)
                 if turn:
                     timings.add(each.name, rows, clock() - begin)
     progress.finish()

@@ -27,11 +27,11 @@ from dsdproto.roles.client import Client, Clients
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.roles.work import ScoreItem, VerifyDone, VerifyWork, Walked
 from dsdproto.wire.messages import Contract
-from reference_nodes.engine._shared_drafts import WIDTH
+from reference_nodes.engine._shared_drafts import MAX_CHAIN_TOKENS
 from reference_nodes.engine.process import leader_config
 
 NODE = "target-0"
-SLOTS = 32
+MAX_DRAFTED_REQUESTS = 32
 """Maximum concurrent requests with drafts, as in the plugin."""
 
 
@@ -116,7 +116,7 @@ class EngineFleet(SharingFleet):
         return SharingFleet._role(self, role, machine, group, name)
 
     def _leader_config(self) -> LeaderConfig:
-        return leader_config(self.drafts, SLOTS)
+        return leader_config(self.drafts, MAX_DRAFTED_REQUESTS)
 
     def _device_model(self, device: Device, role: Role, name: str) -> DeviceModel:
         model = SharingFleet._device_model(self, device, role, name)
@@ -225,7 +225,7 @@ class Engine:
         leader_session = self._leader.sessions.get(session)
         if leader_session is None:
             return ()
-        chain = drafts_after(leader_session.trie, self._verifier.ahead(session), WIDTH)
+        chain = drafts_after(leader_session.trie, self._verifier.ahead(session), MAX_CHAIN_TOKENS)
         known = len(new_tokens)
         return chain[known : known + self._fleet.drafts] if chain[:known] == new_tokens else ()
 

@@ -22,7 +22,9 @@ from typing import Any
 from dsdplab.bench.cluster import contracts
 from dsdplab.bench.delay import SlowRelay
 from dsdplab.bench.distant import open_distant
-from dsdplab.bench.fidelity import DRAFTER_GRID, LIVE_FILE, WIDTH, cells_of as configurations_of, predict_all, turns as schedule_runs
+from dsdplab.bench.fidelity import DRAFTER_GRID, LIVE_FILE, WIDTH, predict_all
+from dsdplab.bench.fidelity import cells_of as configurations_of
+from dsdplab.bench.fidelity import turns as schedule_runs
 from dsdplab.bench.fidelity_cells import Request, Run, save_live
 from dsdplab.bench.fidelity_plan import DRAFTER_FILE, RECORD_FILE, VERIFIER_FILE
 from dsdplab.bench.vllm import draft_nodes, until_drafted
@@ -33,7 +35,8 @@ from dsdplab.profile.load import Neighbour as BackgroundModel
 from dsdplab.profile.loading import ids_of
 from dsdplab.profile.measure import Sampler as LatencySampler
 from dsdplab.profile.overhead import PairCosts, costs_of, serve
-from dsdplab.profile.record import record_said as record_acceptance, write_records
+from dsdplab.profile.record import record_said as record_acceptance
+from dsdplab.profile.record import write_records
 from dsdplab.profile.steps import DraftStepper, sampling_of
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.files.models_store import locate

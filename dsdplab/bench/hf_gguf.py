@@ -47,11 +47,16 @@ FAMILIES = {
     "gpt_oss": Family("gpt-oss", paired=True),
 }
 """Supported families, by `model_type`."""
-OF_HEAD = {"fc": "eh_proj", "pre_fc_norm_embedding": "enorm", "pre_fc_norm_hidden": "hnorm", "norm": "shared_head_norm"}
+DRAFT_HEAD_NAMES = {
+    "fc": "eh_proj",
+    "pre_fc_norm_embedding": "enorm",
+    "pre_fc_norm_hidden": "hnorm",
+    "norm": "shared_head_norm",
+}
 """Maps the safetensors names of a draft head's tensors outside its layer to their GGUF names."""
-EXACT = (".bias", "mlp.gate.weight", "mlp.router.weight", "conv1d.weight", "shared_expert_gate.weight")
+FLOAT32_SUFFIXES = (".bias", "mlp.gate.weight", "mlp.router.weight", "conv1d.weight", "shared_expert_gate.weight")
 """Matrices that stay in float32."""
-NONE = {"tokenizer.ggml.model": "none"}
+NO_TOKENIZER = {"tokenizer.ggml.model": "none"}
 
 
 def write_gguf_of(
@@ -59,7 +64,7 @@ def write_gguf_of(
     path: Path,
     kind: str = "F32",
     head: Mapping[str, Any] | None = None,
-    tokenizer: Mapping[str, Any] = NONE,
+    tokenizer: Mapping[str, Any] = NO_TOKENIZER,
 ) -> None:
     """Write a `PreTrainedModel` as a GGUF file, with matrices of the ggml type `kind`.
 
@@ -87,7 +92,7 @@ def write_gguf_of(
         gguf_name = name if name.startswith("blk.") else names.get_name(name, try_suffixes=(".weight", ".bias"))
         if gguf_name is None:
             raise UnsupportedModel(f"tensor {name!r} has no GGUF equivalent in {family.architecture}")
-        if value.ndim == 1 or name.endswith(EXACT) or kind == "F32":
+        if value.ndim == 1 or name.endswith(FLOAT32_SUFFIXES) or kind == "F32":
             writer.add_tensor(gguf_name, value)
         else:
             writer.add_tensor(gguf_name, quantise(value, matrix_type), raw_dtype=matrix_type)
@@ -105,8 +110,12 @@ def _tensors(config: Any, tensors: Mapping[str, Any], family: Family) -> Iterato
             continue
         if name.startswith(DRAFT_HEAD):
             part, head_layer = name.removeprefix(DRAFT_HEAD), config.num_hidden_layers
-            head_name = OF_HEAD.get(part.removesuffix(".weight"))
-            name = f"blk.{head_layer}.nextn.{head_name}.weight" if head_name else part.replace("layers.0.", f"model.layers.{head_layer}.")
+            head_name = DRAFT_HEAD_NAMES.get(part.removesuffix(".weight"))
+            name = (
+                f"blk.{head_layer}.nextn.{head_name}.weight"
+                if head_name
+                else part.replace("layers.0.", f"model.layers.{head_layer}.")
+            )
         if name == "lm_head.weight" and config.tie_word_embeddings:
             continue
         if name.endswith("norm.weight"):

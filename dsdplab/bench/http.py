@@ -24,7 +24,8 @@ import trio
 from dsdplab.bench.http_client import ChatConnection, TimedResponse
 from dsdplab.bench.llama_server import open_llama_server
 from dsdplab.bench.llamacpp import missing
-from dsdplab.bench.spread import spread as quartiles, spread_text
+from dsdplab.bench.spread import spread as quartiles
+from dsdplab.bench.spread import spread_text
 from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
 from reference_nodes.cli.local import LocalCluster, check_models, draft_names, members_for, open_local
 from reference_nodes.cli.options import Prompt
@@ -34,7 +35,7 @@ from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.text.generation import generate
 from reference_nodes.text.vocabulary import Vocabulary
 
-OURS, THEIRS = "DSDP", "llama-server"
+DSDP_SERVER, LLAMA_SERVER = "DSDP", "llama-server"
 CONTEXT = 768
 """Context size per chat in llama.cpp's server, in tokens."""
 
@@ -85,11 +86,11 @@ async def bench_http(args: argparse.Namespace, prompts: list[Prompt], logs: Path
         server = await cluster.node.nursery.start(serve_http, cluster.node, HttpOptions(port=0))
         async with ChatConnection(server.address) as connection:
             overhead = await _measure_overhead(cluster, connection, vocabulary, prompts, args)
-        servers = {OURS: cluster.target.ready["api"].removesuffix("/v1")}
+        servers = {DSDP_SERVER: cluster.target.ready["api"].removesuffix("/v1")}
         if not note and not args.no_llamacpp:
             threads = args.llamacpp_threads or os.cpu_count() or 1
             opened = open_llama_server(vocabulary.files, max(args.chats), CONTEXT, threads)
-            servers[THEIRS] = await trio.to_thread.run_sync(stack.enter_context, opened)
+            servers[LLAMA_SERVER] = await trio.to_thread.run_sync(stack.enter_context, opened)
         loads = [
             max(
                 [await _load(name, address, chats, repeat, prompts, args) for repeat in range(args.repeat)],

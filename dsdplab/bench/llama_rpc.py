@@ -26,7 +26,7 @@ from dsdpmodels.files.hf_files import read_config, read_weights
 from dsdpmodels.files.models_store import ModelFiles
 from reference_nodes.errors import UsageError
 
-SERVER, STAGES = "llama-server", ("ggml-rpc-server", "rpc-server")
+SERVER, RPC_SERVER_NAMES = "llama-server", ("ggml-rpc-server", "rpc-server")
 """Executable names. The RPC server had a different name in earlier versions."""
 LOOPBACK = "127.0.0.1"
 CONTEXT = 4096
@@ -44,9 +44,9 @@ class Programs:
     @staticmethod
     def find(folder: Path) -> Programs:
         """Find the executables in ``folder``. Raises UsageError if one is missing."""
-        stage = next((folder / name for name in STAGES if (folder / name).is_file()), None)
+        stage = next((folder / name for name in RPC_SERVER_NAMES if (folder / name).is_file()), None)
         if stage is None or not (folder / SERVER).is_file():
-            missing = STAGES[0] if stage is None else SERVER
+            missing = RPC_SERVER_NAMES[0] if stage is None else SERVER
             raise UsageError(
                 f"there is no {missing} in {folder}: build llama.cpp with -DGGML_RPC=ON, and pass the directory of its "
                 "executables"

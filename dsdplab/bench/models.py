@@ -24,11 +24,11 @@ from dsdpmodels.loading import load_target
 from reference_nodes._display.fetching import ensure_model
 from reference_nodes.cli.output import Progress
 
-WEIGHTS = "smollm2"
+TRAINED_MODEL = "smollm2"
 """The only model here with trained weights. The others are small random models, one per family."""
-NAMES = (WEIGHTS, *FAMILIES)
+NAMES = (TRAINED_MODEL, *FAMILIES)
 SESSIONS = 4
-PROMPT = 40
+PROMPT_TOKENS = 40
 CACHE_LIMITS: dict[str, Any] = {"cache_tokens": 4096, "max_context": 1024}
 
 LEGEND = (
@@ -88,8 +88,8 @@ def bench_models(names: Sequence[str], tokens: int, compute: Compute) -> dict[st
 
 def _files(name: str, scratch: Path) -> tuple[ModelFiles, ModelFiles | str]:
     """Return the model as a directory, and as a GGUF file with the same weights (or the reason why there is none)."""
-    if name == WEIGHTS:
-        files = ensure_model(WEIGHTS)
+    if name == TRAINED_MODEL:
+        files = ensure_model(TRAINED_MODEL)
         return files, files
     model, folder = random_model(name), scratch / name
     write_folder(model, folder)
@@ -111,7 +111,7 @@ def _reference_streams(files: ModelFiles, tokens: int) -> list[list[int]]:
     assert files.path is not None
     with quietly():
         model = AutoModelForCausalLM.from_pretrained(files.path, dtype=torch.float32).eval()
-    prompts = np.random.default_rng(1).integers(0, vocabulary_of(files)[0], (SESSIONS, PROMPT)).tolist()
+    prompts = np.random.default_rng(1).integers(0, vocabulary_of(files)[0], (SESSIONS, PROMPT_TOKENS)).tolist()
     length = {"max_new_tokens": tokens, "min_new_tokens": tokens}
     return [model.generate(torch.tensor([prompt]), do_sample=False, **length)[0].tolist() for prompt in prompts]
 
@@ -126,7 +126,7 @@ def _evaluate(
     except (BackendError, ModelError) as error:
         return ModelResult(name, compute.engine, str(error))
     agreed = sum(_count_top_matches(target, stream, tokens) for stream in streams)
-    alone = [decode(target, stream[:PROMPT], tokens) for stream in streams]
+    alone = [decode(target, stream[:PROMPT_TOKENS], tokens) for stream in streams]
     same = identical_positions(target, alone)
     profile = target.profile
     return ModelResult(name, compute.engine, "", SESSIONS * tokens, agreed, same, profile.identical, profile.text)

@@ -27,7 +27,7 @@ from reference_nodes.http.options import LOOPBACK
 from reference_nodes.http.server import open_listeners, serve_app
 from reference_nodes.http.static import page_routes
 
-PACE = 0.01
+WORD_INTERVAL_S = 0.01
 """Seconds between two words."""
 SECTION = """## Part {0}
 
@@ -58,7 +58,7 @@ HISTORY = """(async () => {
   (await import("/page/talk.js")).begin(chat);
 })()"""
 """JavaScript that shows a chat with the given number of messages."""
-CLOCKS = {"script_ms": "ScriptDuration", "layout_ms": "LayoutDuration", "style_ms": "RecalcStyleDuration"}
+BROWSER_METRICS = {"script_ms": "ScriptDuration", "layout_ms": "LayoutDuration", "style_ms": "RecalcStyleDuration"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +96,7 @@ class StubChat:
         words = "".join(SECTION.format(before + number) for number in range(self.words)).split(" ")[: self.words]
         for number, word in enumerate(words):
             await buffer.say([(f"{word} ", "drafter" if number % 5 else None)], number + 2, number)
-            await trio.sleep(PACE)
+            await trio.sleep(WORD_INTERVAL_S)
         buffer.end()
 
 
@@ -137,7 +137,7 @@ async def bench_page(words: int, repeat: int) -> dict[str, Any]:
         "repeat": repeat,
         "cases": [
             {"messages_above": case.messages, "tokens_above": case.tokens}
-            | {name: spread([run[name] for run in runs]) for name in CLOCKS}
+            | {name: spread([run[name] for run in runs]) for name in BROWSER_METRICS}
             for case, runs in times.items()
         ],
     }
@@ -153,7 +153,7 @@ async def _measure(path: str, address: str, case: Case, endpoint: StubChat) -> d
         after = await in_thread(_finish, browser)
     finally:
         await in_thread(browser.__exit__, None, None, None)
-    return {name: 1000 * (after[clock] - before[clock]) / endpoint.words for name, clock in CLOCKS.items()}
+    return {name: 1000 * (after[clock] - before[clock]) / endpoint.words for name, clock in BROWSER_METRICS.items()}
 
 
 def _prepare(browser: Browser, address: str, case: Case) -> dict[str, float]:
@@ -187,7 +187,7 @@ def page_text(report: dict[str, Any]) -> str:
     rows = [
         (
             f"{case['messages_above']} messages, {case['tokens_above']} tokens",
-            *(spread_text(case[name]) for name in CLOCKS),
+            *(spread_text(case[name]) for name in BROWSER_METRICS),
         )
         for case in report["cases"]
     ]

@@ -69,7 +69,9 @@ def identical_positions(target: TargetBackend, alone: Sequence[ReferenceStream],
     return num_identical
 
 
-def _tree(rng: np.random.Generator, vocabulary: int, upcoming: Sequence[int], number: int) -> tuple[list[int], list[int]]:
+def _tree(
+    rng: np.random.Generator, vocabulary: int, upcoming: Sequence[int], number: int
+) -> tuple[list[int], list[int]]:
     """Return (tokens, parents) for a chain of the upcoming tokens, plus wrong siblings of its first token."""
     chain = list(upcoming[:CHAIN])
     if number % 3 == 2 and len(chain) > 1:

@@ -27,8 +27,8 @@ SIZES = {
     "135m": Shape(576, 30, 9, 3, 1536),  # SmolLM2-135M
     "640m": Shape(2048, 12, 32, 8, 5632),
 }
-HEAD = 64
-DRAWN = 1_000_003
+HEAD_DIM = 64
+NUM_RANDOM_VALUES = 1_000_003
 """Number of random values generated. Matrices repeat them, with each row starting at a different offset."""
 
 
@@ -44,7 +44,7 @@ def write_random(directory: Path, shape: Shape, seed: int = 1) -> Path:
         "num_hidden_layers": shape.layers,
         "num_attention_heads": shape.heads,
         "num_key_value_heads": shape.kv_heads,
-        "head_dim": HEAD,
+        "head_dim": HEAD_DIM,
         "intermediate_size": shape.intermediate,
         "rms_norm_eps": 1e-5,
         "max_position_embeddings": 8192,
@@ -63,7 +63,7 @@ def write_random(directory: Path, shape: Shape, seed: int = 1) -> Path:
 def _weights(shape: Shape, seed: int) -> dict[str, np.ndarray]:
     """Return the tensors as bfloat16 bit patterns, under their transformers names."""
     hidden = shape.hidden
-    drawn = np.random.default_rng(seed).standard_normal(DRAWN, np.float32)
+    drawn = np.random.default_rng(seed).standard_normal(NUM_RANDOM_VALUES, np.float32)
 
     def matrix(rows: int, columns: int) -> np.ndarray:
         return np.resize(bf16_bits(drawn / np.float32(columns**0.5)), (rows, columns))
@@ -76,10 +76,10 @@ def _weights(shape: Shape, seed: int) -> dict[str, np.ndarray]:
             for name, tensor in {
                 "input_layernorm.weight": ones,
                 "post_attention_layernorm.weight": ones,
-                "self_attn.q_proj.weight": matrix(shape.heads * HEAD, hidden),
-                "self_attn.k_proj.weight": matrix(shape.kv_heads * HEAD, hidden),
-                "self_attn.v_proj.weight": matrix(shape.kv_heads * HEAD, hidden),
-                "self_attn.o_proj.weight": matrix(hidden, shape.heads * HEAD),
+                "self_attn.q_proj.weight": matrix(shape.heads * HEAD_DIM, hidden),
+                "self_attn.k_proj.weight": matrix(shape.kv_heads * HEAD_DIM, hidden),
+                "self_attn.v_proj.weight": matrix(shape.kv_heads * HEAD_DIM, hidden),
+                "self_attn.o_proj.weight": matrix(hidden, shape.heads * HEAD_DIM),
                 "mlp.gate_proj.weight": matrix(shape.intermediate, hidden),
                 "mlp.up_proj.weight": matrix(shape.intermediate, hidden),
                 "mlp.down_proj.weight": matrix(hidden, shape.intermediate),

@@ -22,9 +22,11 @@ import trio
 
 from dsdplab.bench._receipt_tampering import CHANGES, broken_copy, is_rejected, signed, tamper
 from dsdplab.bench._structured_requests import questions as structured_questions
-from dsdplab.bench.cluster import contracts, open_bench as open_cluster
-from dsdplab.bench.spread import spread as quartiles, spread_text
-from dsdplab.bench.structured import CHAINS, KEY, KILL_AT, SECOND, decode_baseline
+from dsdplab.bench.cluster import contracts
+from dsdplab.bench.cluster import open_bench as open_cluster
+from dsdplab.bench.spread import spread as quartiles
+from dsdplab.bench.spread import spread_text
+from dsdplab.bench.structured import BASELINE_SESSION, CHAIN_LEADER, KILL_AT, SECOND_VERIFIER, decode_baseline
 from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
 from dsdproto.roles.work import VerifyWork
 from dsdproto.wire.messages import Contract
@@ -39,7 +41,7 @@ from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import create_identity, init_cluster
 from reference_nodes.trust._receipt_signer import NodeNotary
 
-WAYS = ("chains", "trees", "verifier killed")
+CONDITIONS = ("chains", "trees", "verifier killed")
 """The conditions under which responses are generated: draft chains, draft trees, and a verifier failing mid-stream."""
 TEMPERATURE = 0.8
 """Temperature of the sampled requests."""
@@ -72,7 +74,7 @@ async def bench_receipts(args: argparse.Namespace, logs: Path) -> dict[str, Any]
     """Run the benchmark and return the ``--json`` report."""
     vocabulary = Vocabulary(args.model)
     target = await trio.to_thread.run_sync(load_verifier, args.model)
-    num_per_condition = max(1, args.answers // len(WAYS))
+    num_per_condition = max(1, args.answers // len(CONDITIONS))
     with tempfile.TemporaryDirectory(prefix="dsdp-") as scratch:
         signer = _make_signer(Path(scratch))
         if args.alone:  # Generate in this process, without a cluster.
@@ -101,17 +103,17 @@ def _local_receipt(contract: Contract, tokens: tuple[int, ...], target: LoadedTa
 
 
 async def _collect_receipts(args: argparse.Namespace, logs: Path, requests: Sequence[Contract]) -> list[Response]:
-    """Run every request in each of `WAYS`, and return the receipts."""
+    """Run every request in each of `CONDITIONS`, and return the receipts."""
     drafters = draft_names(args.drafters, args.model)
     leaders = [
-        Member(CHAINS, ("--roles", "leader", "--width", "1")),
-        Member(SECOND, ("--roles", "leader,verifier", "--model", args.model)),
+        Member(CHAIN_LEADER, ("--roles", "leader", "--width", "1")),
+        Member(SECOND_VERIFIER, ("--roles", "leader,verifier", "--model", args.model)),
     ]
     found: list[Response] = []
     async with open_cluster(args.model, drafters, logs, leaders) as cluster:
-        chains = next(child for child in cluster.leaders if child.name == CHAINS)
+        chains = next(child for child in cluster.leaders if child.name == CHAIN_LEADER)
         progress = Progress()
-        for condition, leader in zip(WAYS, (cluster.id_of(chains), cluster.leader)):
+        for condition, leader in zip(CONDITIONS, (cluster.id_of(chains), cluster.leader)):
             for number, contract in enumerate(requests):
                 progress(condition, number, len(requests))
                 done = await generate(cluster.node, contract, leader=leader, domain=NO_PREFIX_SHARING, receipt=True)
@@ -125,7 +127,7 @@ async def _collect_receipts(args: argparse.Namespace, logs: Path, requests: Sequ
 async def _run_with_failure(cluster: LocalCluster, requests: Sequence[Contract]) -> list[Response]:
     """Run all requests concurrently on two verifiers, and kill one after a quarter of the maximum tokens."""
     say("running all requests concurrently, and killing a verifier")
-    second = next(child for child in cluster.leaders if child.name == SECOND)
+    second = next(child for child in cluster.leaders if child.name == SECOND_VERIFIER)
     total, received, found = sum(contract.max_tokens for contract in requests), 0, list[Response]()
 
     async def one(contract: Contract) -> None:
@@ -138,7 +140,7 @@ async def _run_with_failure(cluster: LocalCluster, requests: Sequence[Contract])
         leader = cluster.leader
         done = await generate(cluster.node, contract, leader=leader, domain=NO_PREFIX_SHARING, receipt=True, show=count)
         assert done.receipt is not None
-        found.append(Response(WAYS[-1], done.receipt))
+        found.append(Response(CONDITIONS[-1], done.receipt))
 
     async with trio.open_nursery() as nursery:
         for contract in requests:
@@ -155,7 +157,7 @@ def _time_checks(answers: Sequence[Response], target: LoadedTarget) -> dict[str,
     decoding, checking, net_s = list[float](), list[float](), [0.0, 0.0]
     for number, answer in enumerate(answers):
         progress("checking", number, len(answers))
-        target.executor.run(VerifyWork((), None, (KEY,)))  # force a new prefill, as in the check
+        target.executor.run(VerifyWork((), None, (BASELINE_SESSION,)))  # force a new prefill, as in the check
         decoded = decode_baseline(target.executor, answer.receipt.contract)
         begin = time.perf_counter()
         signers = check_signatures(answer.receipt)

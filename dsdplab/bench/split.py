@@ -38,10 +38,10 @@ from reference_nodes.text.vocabulary import Vocabulary
 Progress = Callable[[str, int, int], None]
 """Progress callback: takes a label, the amount done and the total."""
 WARM_UP_TOKENS = 8
-PIECE = 256
+PREFILL_CHUNK_TOKENS = 256
 """Prompt tokens per prefill chunk."""
-SLOTS = 4096
-HOP = 0.0017
+CACHE_TOKENS = 4096
+STAGE_OVERHEAD_S = 0.0017
 """Node overhead in seconds for sending activations to a stage and getting the reply, as for a VERIFY."""
 
 
@@ -89,11 +89,11 @@ class NetworkClock:
 
     def carry(self, there: int, back: int) -> None:
         """Add the time to send `there` bytes to another machine and receive `back` bytes."""
-        self.waited += self.rtt + HOP + (there + back) / self.rate
+        self.waited += self.rtt + STAGE_OVERHEAD_S + (there + back) / self.rate
 
 
 @dataclass(slots=True)
-class Cell:
+class SplitResult:
     """Per-prompt results for one number of machines and one round-trip time."""
 
     parts: int
@@ -106,7 +106,7 @@ class Cell:
     theirs: list[float] = field(default_factory=list)
     """llama.cpp's tokens per second without drafts, in wall-clock time."""
 
-    def document(self, whole: Cell) -> dict[str, Any]:
+    def document(self, whole: SplitResult) -> dict[str, Any]:
         """Return this result's entry in the report. ``whole`` is the corresponding result for the unsplit target."""
 
         def rates(answers: Sequence[TimedResponse]) -> list[float]:
@@ -133,21 +133,23 @@ class Cell:
         }
 
 
-def cuts(layers: int, parts: int) -> list[range]:
+def split_layers(layers: int, parts: int) -> list[range]:
     """Divide the layers as evenly as possible among `parts` machines."""
     ends = [round(layers * part / parts) for part in range(parts + 1)]
     return [range(*pair) for pair in pairwise(ends)]
 
 
-def pieces(layers: int, machines: Sequence[int]) -> list[range]:
+def common_layer_ranges(layers: int, machines: Sequence[int]) -> list[range]:
     """Return layer ranges from which the split for each of these machine counts can be assembled."""
-    ends = sorted({end for number in machines for part in cuts(layers, number) for end in (part.start, part.stop)})
+    ends = sorted(
+        {end for number in machines for part in split_layers(layers, number) for end in (part.start, part.stop)}
+    )
     return [range(*pair) for pair in pairwise(ends)]
 
 
-def in_pieces(files: ModelFiles, parts: Sequence[range], wires: NetworkClock) -> LoadedTarget:
+def load_split_target(files: ModelFiles, parts: Sequence[range], wires: NetworkClock) -> LoadedTarget:
     """Load the target in this process as separate layer ranges, with simulated network time between them."""
-    compute = Compute(threads=1, cache_tokens=SLOTS)
+    compute = Compute(threads=1, cache_tokens=CACHE_TOKENS)
     head, stages = load_head(files, parts[0].stop, compute), [load_stage(files, part, compute) for part in parts[1:]]
     held = [head.held, *(stage.held for stage in stages)]
     capacity = min(each.slots for each in held), min(each.max_context for each in held)
@@ -186,7 +188,7 @@ class Bench:
 
     def texts(self) -> list[tuple[int, ...]]:
         """Return the unsplit target's output for each prompt, without drafts."""
-        whole = load_target(self.files, compute=Compute(threads=1, cache_tokens=SLOTS))
+        whole = load_target(self.files, compute=Compute(threads=1, cache_tokens=CACHE_TOKENS))
         found = []
         for number in range(len(self._prompts)):
             self.progress("the whole target alone", number, len(self._prompts))
@@ -196,16 +198,16 @@ class Bench:
 
     def measure(
         self, texts: Sequence[tuple[int, ...]], others: Mapping[int, RpcModel]
-    ) -> tuple[list[Cell], list[dict[str, Any]]]:
+    ) -> tuple[list[SplitResult], list[dict[str, Any]]]:
         """Measure all splits and round-trip times, interleaved per prompt, and then the pauses after a failure.
 
         `others` holds the llama.cpp deployments by number of machines. Raises ScenarioError, StageError, BackendError.
         """
         plan, network = self.plan, self._network
-        loaded = in_pieces(self.files, pieces(self.layers, self.machines), network)
+        loaded = load_split_target(self.files, common_layer_ranges(self.layers, self.machines), network)
         models = LiveModels(network)
         models.seat(plan.model, loaded)  # Make the simulator use this instance.
-        cells = [Cell(parts, rtt) for parts in self.machines for rtt in plan.rtts]
+        cells = [SplitResult(parts, rtt) for parts in self.machines for rtt in plan.rtts]
         clusters = []
         for cell in cells:
             self._apply_layout(cell)
@@ -236,23 +238,27 @@ class Bench:
             return
         programs = Programs.find(self.plan.llamacpp)
         self.progress("llama.cpp", 0, 1)
-        with open_rpc_models(programs, self.files, [cuts(self.layers, number) for number in self.machines]) as found:
+        with open_rpc_models(
+            programs, self.files, [split_layers(self.layers, number) for number in self.machines]
+        ) as found:
             yield dict(zip(self.machines, found))
 
-    def _apply_layout(self, cell: Cell) -> None:
+    def _apply_layout(self, cell: SplitResult) -> None:
         """Place the target on the cell's number of machines, at its round-trip time."""
         self._network.rtt = cell.rtt / 1e3
-        self._network.machines = frozenset([part.start for part in cuts(self.layers, cell.parts)[1:]])
+        self._network.machines = frozenset([part.start for part in split_layers(self.layers, cell.parts)[1:]])
 
     def _time_recovery(self, target: TargetBackend, parts: int, length: int) -> dict[str, Any]:
         """Time the token after `length` others, normally and right after the last machine was replaced."""
         network, text = self._network, [token for prompt in self._prompts for token in prompt]
-        self._apply_layout(Cell(parts, self.plan.rtts[0]))
+        self._apply_layout(SplitResult(parts, self.plan.rtts[0]))
         text = (text * (1 + length // len(text)))[:length]
-        while target.prefill("lost", text, PIECE) < length:
+        while target.prefill("lost", text, PREFILL_CHUNK_TOKENS) < length:
             pass
-        first = cuts(self.layers, parts)[-1].start
-        failed_stages = [n for n, piece in enumerate(pieces(self.layers, self.machines)[1:]) if piece.start >= first]
+        first = split_layers(self.layers, parts)[-1].start
+        failed_stages = [
+            n for n, piece in enumerate(common_layer_ranges(self.layers, self.machines)[1:]) if piece.start >= first
+        ]
         durations = []
         for lost in ([], [], failed_stages):  # the first one warms up
             network.lost.update(lost)
@@ -284,7 +290,7 @@ def bench_split(
         memory.append(
             {
                 "parts": parts,
-                "machines": [measure_in_subprocess(plan.model, part) for part in cuts(bench.layers, parts)],
+                "machines": [measure_in_subprocess(plan.model, part) for part in split_layers(bench.layers, parts)],
             }
         )
     same = [same for cell in cells for same in cell.same]

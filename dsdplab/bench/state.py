@@ -14,9 +14,9 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
-from dsdplab.bench._state_prefixes import QUESTION, PrefixTimings, llamacpp_seconds, prefixes_text, questions_of
+from dsdplab.bench._state_prefixes import QUESTION_TOKENS, PrefixTimings, llamacpp_seconds, prefixes_text, questions_of
 from dsdplab.bench.state_world import (
-    COMPARED,
+    NUM_COMPARED_ROWS,
     Target,
     VerifierCluster,
     cipher_cost,
@@ -77,7 +77,7 @@ class Pair:
         self.kept.add(first)
         backends = self.here.loaded.backend, self.there.loaded.backend
         move.equal += equal_rows(backends, (first, second), contract.prompt)
-        move.rows += COMPARED
+        move.rows += NUM_COMPARED_ROWS
         backends[1].release(second)
 
     def forget(self) -> None:
@@ -106,7 +106,7 @@ def bench_state(args: argparse.Namespace) -> dict[str, Any]:
         pair.run(move, contracts[move.context])
     pair.forget()
     cases = [PrefixTimings(context, rate) for context in args.context for rate in args.gigabits]
-    questions = {length: questions_of(contract_of(vocabulary, length + 2 * QUESTION)) for length in args.context}
+    questions = {length: questions_of(contract_of(vocabulary, length + 2 * QUESTION_TOKENS)) for length in args.context}
     for number, case in enumerate(cases * args.runs):
         progress(f"system prompt of {case.context} tokens, {case.gigabits:g} Gbit/s", number, len(cases) * args.runs)
         case.run(source, destination, pair.cipher, questions[case.context])

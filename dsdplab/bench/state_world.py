@@ -33,17 +33,17 @@ from reference_nodes.assembly import form_of as kv_format_of
 from reference_nodes.runtime.offers import LoadedTarget
 
 GIGABIT = 1e9
-DELAY = 0.0001
+LINK_DELAY_S = 0.0001
 """One-way link delay in seconds."""
 RECORD, RECORDS = 1 << 14, 256
 """Bytes per TLS record, and the number of records encrypted to measure the cost."""
 POLL_INTERVAL_S = 0.001
 """Polling interval in seconds for a verifier that is waiting for a transfer."""
-COMPARED = 16
+NUM_COMPARED_ROWS = 16
 """Rows of logits that are compared to check that a transferred KV cache is exact."""
 
 
-class Listener:
+class StubLeader:
     """A stub leader that records its links and the time of each VERDICT."""
 
     def __init__(self) -> None:
@@ -98,7 +98,7 @@ class ShapedNetwork(World):
     def __init__(self, rate: float, cipher: float, targets: Sequence[Target]) -> None:
         super().__init__()
         self.rate, self.cipher, self.targets = rate, cipher, targets
-        self.state_delay = DELAY
+        self.state_delay = LINK_DELAY_S
         self.state_bytes = 0
         self._send_done_at: dict[tuple[int, str], float] = {}
         """The time when the last queued bit is sent, by link number and sender."""
@@ -151,7 +151,7 @@ class VerifierCluster:
         :param verifier: fields of VerifierConfig.
         """
         self.world = ShapedNetwork(gigabits * GIGABIT, cipher, tuple(targets.values()))
-        self.listener = Listener()
+        self.listener = StubLeader()
         self.world.add(SimNode("leader", NodeMachine(hello_of("leader", Role.LEADER), {Role.LEADER: self.listener})))
         self.verifiers: dict[str, Verifier] = {}
         for name, target in targets.items():
@@ -159,7 +159,7 @@ class VerifierCluster:
             made = Verifier(VerifierConfig(loaded.offer, state=kv_format_of(loaded), **verifier))
             machine = NodeMachine(hello_of(name, Role.VERIFIER, loaded.offer), {Role.VERIFIER: made})
             self.world.add(SimNode(name, machine, run={Role.VERIFIER: (target.result, target.took)}))
-            self.world.connect("leader", name, DELAY)
+            self.world.connect("leader", name, LINK_DELAY_S)
             self.verifiers[name] = made
 
 
@@ -182,11 +182,11 @@ def equal_rows(
     backends: tuple[TargetBackend, TargetBackend], keys: tuple[Hashable, Hashable], prompt: tuple[int, ...]
 ) -> int:
     """Count the bit-identical rows of logits on both backends, after the prompt and along a draft."""
-    draft = prompt[1:COMPARED]
+    draft = prompt[1:NUM_COMPARED_ROWS]
     (first,), (second,) = [
         backend.score([TreeRequest(key, prompt, draft, range(len(draft)))]) for backend, key in zip(backends, keys)
     ]
-    return sum([np.array_equal(first.row(node), second.row(node)) for node in range(COMPARED)])
+    return sum([np.array_equal(first.row(node), second.row(node)) for node in range(NUM_COMPARED_ROWS)])
 
 
 def cipher_cost() -> float:

@@ -20,8 +20,10 @@ import trio
 
 from dsdplab.bench._structured_baseline import LlamaBaseline, open_baseline
 from dsdplab.bench._structured_requests import Question, questions
-from dsdplab.bench.cluster import open_bench as open_cluster, stream
-from dsdplab.bench.spread import spread as quartiles, spread_text
+from dsdplab.bench.cluster import open_bench as open_cluster
+from dsdplab.bench.cluster import stream
+from dsdplab.bench.spread import spread as quartiles
+from dsdplab.bench.spread import spread_text
 from dsdpmodels.base import BackendError
 from dsdpmodels.compute import Compute
 from dsdproto.roles.work import GrammarWork, ScoreItem, VerifyWork
@@ -37,15 +39,15 @@ from reference_nodes.text._session_stats import Generation, ratio
 from reference_nodes.text.vocabulary import Vocabulary
 
 TEMPERATURES = (0.0, 0.8)
-CHAINS, SECOND = "leader-chains", "verifier-2"
+CHAIN_LEADER, SECOND_VERIFIER = "leader-chains", "verifier-2"
 """Names of two extra nodes: a leader that asks for draft chains instead of trees, and the verifier that is killed."""
 KILL_AT = 0.25
 """Fraction of all tokens after which a verifier is killed."""
-KEY = "alone"
+BASELINE_SESSION = "alone"
 
 
 @dataclass(slots=True)
-class Way:
+class ModeResult:
     """Results for one drafting configuration."""
 
     name: str
@@ -114,7 +116,17 @@ def decode_baseline(executor: VerifyExecutor, contract: Contract) -> BaselineRes
     while len(text) - start < contract.max_tokens and text[-1] not in (contract.stop_tokens if text[start:] else ()):
         left = contract.max_tokens - (len(text) - start)
         item = ScoreItem(
-            KEY, text, (), (), contract.sampling, contract.stop_tokens, left, params, start, matcher, judges=True
+            BASELINE_SESSION,
+            text,
+            (),
+            (),
+            contract.sampling,
+            contract.stop_tokens,
+            left,
+            params,
+            start,
+            matcher,
+            judges=True,
         )
         (walked,) = executor.run(VerifyWork((item,), None, ())).walks
         if isinstance(walked, str):
@@ -134,10 +146,15 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
     if engine is None:
         raise UsageError(f"{args.model} does not support grammars: the benchmark needs a model with a tokenizer")
     leaders = [
-        Member(CHAINS, ("--roles", "leader", "--width", "1")),
-        Member(SECOND, ("--roles", "leader,verifier", "--model", args.model)),
+        Member(CHAIN_LEADER, ("--roles", "leader", "--width", "1")),
+        Member(SECOND_VERIFIER, ("--roles", "leader,verifier", "--model", args.model)),
     ]
-    modes = [Way("no drafter"), Way("chains", 8, CHAINS), Way("trees", 8), Way("verifier killed", 8)]
+    modes = [
+        ModeResult("no drafter"),
+        ModeResult("chains", 8, CHAIN_LEADER),
+        ModeResult("trees", 8),
+        ModeResult("verifier killed", 8),
+    ]
     requests = {t: questions(vocabulary, engine, args.max_tokens, t, args.seed) for t in TEMPERATURES}
     requests = {t: some[:: max(1, len(some) // args.requests)] for t, some in requests.items()}
     valid: list[bool] = []
@@ -181,7 +198,9 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
         "tokens_per_forward": {"without_drafters": none["tokens_per_forward"], "with": trees["tokens_per_forward"]},
         "speedup": {"without_drafters": none["speedup"], "with": trees["speedup"]},
         "target_alone_tokens_per_second": round(
-            sum(len(reference.tokens) for _, reference in references) / sum(reference.seconds for _, reference in references), 1
+            sum(len(reference.tokens) for _, reference in references)
+            / sum(reference.seconds for _, reference in references),
+            1,
         ),
         "ways": [mode.document() for mode in modes],
         "wrong": [number for number, ok in enumerate(valid) if not ok],
@@ -191,16 +210,16 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
     }
 
 
-def _leader(cluster: LocalCluster, mode: Way) -> Child | None:
+def _leader(cluster: LocalCluster, mode: ModeResult) -> Child | None:
     return next((child for child in cluster.leaders if child.name == mode.leader), None)
 
 
 async def _run_with_failure(
-    cluster: LocalCluster, mode: Way, requests: Sequence[tuple[Question, BaselineResponse]]
+    cluster: LocalCluster, mode: ModeResult, requests: Sequence[tuple[Question, BaselineResponse]]
 ) -> None:
     """Run all requests concurrently on two verifiers, and kill one after a quarter of the tokens."""
     say("running all requests concurrently, and killing a verifier")
-    second = next(child for child in cluster.leaders if child.name == SECOND)
+    second = next(child for child in cluster.leaders if child.name == SECOND_VERIFIER)
     total, received = sum(len(reference.tokens) for _, reference in requests), 0
 
     async def one(question: Question, reference: BaselineResponse) -> None:

@@ -24,12 +24,14 @@ import trio
 
 from dsdplab.bench._takeover_cluster import TakeoverCluster, open_takeover_cluster
 from dsdplab.bench.alone import decode_alone
-from dsdplab.bench.failover import Run as StreamRecord, with_quorum
+from dsdplab.bench.failover import Run as StreamRecord
+from dsdplab.bench.failover import with_quorum
 from dsdpmodels._testmodel.latency import Device
 from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.loading import load_target
 from dsdproto.identity import parse_node_id
-from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING, Committed
+from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
+from dsdproto.roles.client import Committed
 from dsdproto.wire.messages import Contract
 from reference_nodes._lifecycle.draining import DRAIN
 from reference_nodes.cli.options import Prompt
@@ -41,7 +43,7 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 MAX_FOLLOWER_LAG = 32
 """Maximum tokens by which a follower (hot standby) may lag when the fault is injected."""
-BEFORE, AFTER = 24, 48
+TOKENS_BEFORE_FAULT, TOKENS_AFTER_FAULT = 24, 48
 """Minimum tokens to receive before and after the fault."""
 REBALANCE_AFTER_TOKENS = 200
 """Tokens to receive before a rebalance, since the leader expects only long-running sessions to keep running."""
@@ -50,12 +52,12 @@ SAME_ROUND_S = 0.001
 """Blocks that arrive within this many seconds count as committed together."""
 MAX_TOKENS = 2000
 """Maximum stream length in tokens."""
-NEIGHBOURS, LONG = 3, 8000
+BACKGROUND_SESSIONS, BACKGROUND_PROMPT_TOKENS = 3, 8000
 """Number of sessions that overload a verifier, and the prompt length of each."""
 
 
 @dataclass(frozen=True, slots=True)
-class Cell:
+class FaultConfig:
     """One row of the report."""
 
     how: str
@@ -83,13 +85,13 @@ class Fault:
 
     def position(self, position: int) -> bool:
         """Record the number of tokens received, and return whether the run can stop."""
-        if position >= (REBALANCE_AFTER_TOKENS if self.how == "rebalance" else BEFORE):
+        if position >= (REBALANCE_AFTER_TOKENS if self.how == "rebalance" else TOKENS_BEFORE_FAULT):
             self.begun.set()
         if not self.over:
             self.run.at_token = position
             return False
         # A draining verifier keeps serving until the other one has finished its prefill.
-        return (self.how != "drain" or self.here.ended) and position >= self.run.at_token + AFTER
+        return (self.how != "drain" or self.here.ended) and position >= self.run.at_token + TOKENS_AFTER_FAULT
 
 
 def contract_of(vocabulary: Vocabulary, length: int) -> Contract:
@@ -100,7 +102,7 @@ def contract_of(vocabulary: Vocabulary, length: int) -> Contract:
     return make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=MAX_TOKENS)
 
 
-async def one_run(stage: TakeoverCluster, contract: Contract, cell: Cell, long: Contract) -> StreamRecord:
+async def one_run(stage: TakeoverCluster, contract: Contract, cell: FaultConfig, long: Contract) -> StreamRecord:
     """Run one session with one fault. The cluster has a single verifier before and after.
 
     :param long: the request that other sessions use to overload the verifier.
@@ -139,14 +141,16 @@ async def one_run(stage: TakeoverCluster, contract: Contract, cell: Cell, long: 
     return run
 
 
-async def _inject_fault(cluster: TakeoverCluster, cell: Cell, fault: Fault, session: Session, long: Contract) -> None:
+async def _inject_fault(
+    cluster: TakeoverCluster, cell: FaultConfig, fault: Fault, session: Session, long: Contract
+) -> None:
     """Start a second verifier, and inject the fault once the stream is running and its followers have caught up."""
     await fault.begun.wait()
     async with trio.open_nursery() as background:
         if cell.how == "rebalance":
-            for _ in range(NEIGHBOURS):
+            for _ in range(BACKGROUND_SESSIONS):
                 background.start_soon(_neighbour, cluster, long)
-            while len([each for each in (await cluster.sessions()).values() if each["at"]]) <= NEIGHBOURS:
+            while len([each for each in (await cluster.sessions()).values() if each["at"]]) <= BACKGROUND_SESSIONS:
                 await trio.sleep(POLL_INTERVAL_S)
         await cluster.join()
         while not fault.over:
@@ -179,7 +183,9 @@ async def _cache_prompt(cluster: TakeoverCluster, contract: Contract) -> None:
 async def _neighbour(cluster: TakeoverCluster, long: Contract) -> None:
     """Run another user's session with a long prompt, as background load."""
     with suppress(SessionFailed):
-        async with open_session(cluster.node, long, leader=parse_node_id(cluster.leader.node), domain=NO_PREFIX_SHARING) as session:
+        async with open_session(
+            cluster.node, long, leader=parse_node_id(cluster.leader.node), domain=NO_PREFIX_SHARING
+        ) as session:
             async for _ in session:
                 pass
 
@@ -188,12 +194,12 @@ async def _neighbour(cluster: TakeoverCluster, long: Contract) -> None:
 class Work:
     """The queue of runs, shared by all clusters."""
 
-    left: Iterator[tuple[Cell, int]]
+    left: Iterator[tuple[FaultConfig, int]]
     total: int
     asked: dict[int, Contract]
     """Requests by prompt length."""
     long: Contract
-    runs: dict[Cell, list[StreamRecord]]
+    runs: dict[FaultConfig, list[StreamRecord]]
     progress: Progress
     done: int = 0
 
@@ -208,14 +214,14 @@ class Work:
 async def bench_takeover(args: argparse.Namespace, logs: Path) -> dict[str, Any]:
     """Run the benchmark and return the ``--json`` report."""
     files, vocabulary = locate(args.model), Vocabulary(args.model)
-    cells = [Cell(*each) for each in itertools.product(args.how, args.context, args.followers, args.commit)]
+    cells = [FaultConfig(*each) for each in itertools.product(args.how, args.context, args.followers, args.commit)]
     # Group runs by context length, so that a verifier can reuse the cached prompt in the next run.
     order = sorted(itertools.product(cells, range(args.runs)), key=lambda each: (each[0].context, each[1]))
     work = Work(
         left=iter(order),
         total=len(order),
         asked={length: contract_of(vocabulary, length) for length in args.context},
-        long=dataclasses.replace(contract_of(vocabulary, LONG), max_tokens=1),
+        long=dataclasses.replace(contract_of(vocabulary, BACKGROUND_PROMPT_TOKENS), max_tokens=1),
         runs={cell: [] for cell in cells},
         progress=Progress(),
     )
@@ -269,12 +275,12 @@ def _length(run: StreamRecord) -> int:
 
 def _median_round_s(run: StreamRecord) -> float | None:
     """Return the median seconds between the last blocks before the fault. Simultaneous blocks count as one."""
-    times = [at for at in run.times if run.struck is not None and at <= run.struck][-BEFORE:]
+    times = [at for at in run.times if run.struck is not None and at <= run.struck][-TOKENS_BEFORE_FAULT:]
     gaps = [late - early for early, late in itertools.pairwise(times) if late - early > SAME_ROUND_S]
     return statistics.median(gaps) if gaps else None
 
 
-def _row(cell: Cell, runs: list[StreamRecord], reference: tuple[int, ...]) -> dict[str, Any]:
+def _row(cell: FaultConfig, runs: list[StreamRecord], reference: tuple[int, ...]) -> dict[str, Any]:
     """Summarize a cell in milliseconds. ``token_ms`` and ``round_ms`` are the pace before the fault."""
     compared = [run.compare(reference[: _length(run)]) for run in runs]
     pauses = [1000 * run.stall for run in runs]

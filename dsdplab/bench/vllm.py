@@ -21,7 +21,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dsdplab.bench.spread import spread as quartiles, spread_text
+from dsdplab.bench.spread import spread as quartiles
+from dsdplab.bench.spread import spread_text
 from dsdplab.bench.vllm_engine import Engine, dsdp_arguments, vllm_version
 from dsdplab.bench.vllm_steps import bench_steps
 from dsdpmodels.files.models_store import locate
@@ -33,7 +34,7 @@ from reference_nodes.text._session_stats import ratio
 from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import create_identity, init_cluster
 
-WARM_UP = 60.0
+CONNECT_TIMEOUT_S = 60.0
 """Seconds to wait for an engine's drafters to connect."""
 
 
@@ -82,8 +83,8 @@ def draft_nodes(models: Sequence[str], target: str) -> Iterator[tuple[list[Draft
 
 
 def until_drafted(engine: Engine, prompt: Sequence[int]) -> bool:
-    """Generate until a draft is accepted, for at most :data:`WARM_UP` seconds. Return whether one was."""
-    end = time.monotonic() + WARM_UP
+    """Generate until a draft is accepted, for at most :data:`CONNECT_TIMEOUT_S` seconds. Return whether one was."""
+    end = time.monotonic() + CONNECT_TIMEOUT_S
     while time.monotonic() < end:
         if engine.say([prompt], max_tokens=64, temperature=0.0, ignore_eos=True)["accepted"]:
             return True
@@ -91,7 +92,7 @@ def until_drafted(engine: Engine, prompt: Sequence[int]) -> bool:
 
 
 @dataclass(slots=True)
-class Way:
+class EngineResult:
     """Results for one engine at one temperature."""
 
     name: str
@@ -153,7 +154,7 @@ def bench_vllm(args: argparse.Namespace, prompts: list[Prompt], logs: Path) -> d
 
 def _compare(
     args: argparse.Namespace, path: Path, prompts: list[list[int]], options: dict[str, Any], logs: Path
-) -> tuple[list[Way], list[bool]]:
+) -> tuple[list[EngineResult], list[bool]]:
     """Return each configuration's results, and whether each stream with DSDP drafts equals that of vLLM alone."""
     lookup = {"method": "ngram", "num_speculative_tokens": args.drafts, "prompt_lookup_max": 3, "prompt_lookup_min": 2}
     coupled_options = {**options, "coupled": True}
@@ -164,11 +165,11 @@ def _compare(
         "dsdp": dsdp_arguments(args.drafts, coupled_options),
     }
     turns = {
-        "alone": Way(ALONE, 0.0),
-        "lookup": Way(LOOKUP, 0.0),
-        "dsdp": Way(DSDP, 0.0),
-        "rule": Way(f"{ALONE}, coupled rule", args.temperature),
-        "dsdp, sampled": Way(DSDP, args.temperature),
+        "alone": EngineResult(ALONE, 0.0),
+        "lookup": EngineResult(LOOKUP, 0.0),
+        "dsdp": EngineResult(DSDP, 0.0),
+        "rule": EngineResult(f"{ALONE}, coupled rule", args.temperature),
+        "dsdp, sampled": EngineResult(DSDP, args.temperature),
     }
     same: list[bool] = []
     progress = Progress()

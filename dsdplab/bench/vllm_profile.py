@@ -10,7 +10,8 @@ from typing import Any
 
 from dsdplab.bench.vllm_engine import Engine
 from dsdplab.profile.load import CONTEXT, ROWS
-from dsdplab.profile.steps import shares as split_evenly, tiled as repeat_to_length
+from dsdplab.profile.steps import shares as split_evenly
+from dsdplab.profile.steps import tiled as repeat_to_length
 
 STEPS = 6
 """Steps averaged into one sample. It is a mean because slow steps also count toward a response's time."""
@@ -48,7 +49,9 @@ class EngineStepper:
         options: dict[str, Any] = {"max_tokens": tokens, "temperature": 0.0, "ignore_eos": True}
         options["extra_args"] = {**NO_DRAFTERS, "made_up": list(drafts)}  # number of synthetic drafts per request
         # Generate, and keep only the step times.
-        found: list[float] = self.engine.say([repeat_to_length(self.text, length) for length in prompts], **options)["paces"]
+        found: list[float] = self.engine.say([repeat_to_length(self.text, length) for length in prompts], **options)[
+            "paces"
+        ]
         return found
 
 

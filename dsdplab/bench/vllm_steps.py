@@ -52,7 +52,9 @@ class SimulatedRequests:
         for row, drafts in enumerate(self.drafts):
             end = int(self.ends[row])
             expected = self.truth[row, end : end + len(drafts) + 1].tolist()
-            num_accepted = next((at for at, (one, other) in enumerate(zip(drafts, expected)) if one != other), len(drafts))
+            num_accepted = next(
+                (at for at, (one, other) in enumerate(zip(drafts, expected)) if one != other), len(drafts)
+            )
             sampled.append(expected[: num_accepted + 1])
             self.accepted += num_accepted
             self.ends[row] += num_accepted + 1

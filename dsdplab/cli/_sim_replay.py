@@ -31,7 +31,9 @@ def add(kinds: Any, seed_range: Callable[[str], range]) -> None:
         "--seeds", type=seed_range, default=range(1, 101), metavar="FIRST-LAST", help="seeds to run (default: 1-100)"
     )
     parser.add_argument("--takeovers", action="store_true", help="fail leaders repeatedly, to cause many view changes")
-    supported_mutants = [name for name, bug in MUTANTS.items() if not (bug.followers or bug.parts or bug.machines or bug.guests)]
+    supported_mutants = [
+        name for name, bug in MUTANTS.items() if not (bug.followers or bug.parts or bug.machines or bug.guests)
+    ]
     parser.add_argument("--mutant", choices=supported_mutants, default=None, metavar="NAME", help="inject this bug")
     parser.add_argument(
         "--model", type=Path, default=MODEL, metavar="FILE", help="Promela model (default: spec/model/quorum.pml)"

@@ -130,7 +130,9 @@ def add_questions(parser: argparse.ArgumentParser, drafters: str, tokens: int | 
     """
     usual = TOKENS if tokens is None else tokens
     apart = f"; with --apart {TOKENS_APART}" if tokens is None else ""
-    default_count = f"{PROMPTS_TOGETHER}; with --apart 20, 13, 12 or 6, depending on target size" if tokens is None else PROMPTS
+    default_count = (
+        f"{PROMPTS_TOGETHER}; with --apart 20, 13, 12 or 6, depending on target size" if tokens is None else PROMPTS
+    )
     default_prompts = "a mix of everyday prompts" if tokens is None else "prompts from GSM8K and HumanEval"
     best = "; with --apart the best model for a dedicated machine" if tokens is None else ""
     parser.add_argument(
@@ -139,7 +141,9 @@ def add_questions(parser: argparse.ArgumentParser, drafters: str, tokens: int | 
         metavar="FILE.jsonl",
         help=f'file with one {{"prompt": "..."}} per line; "class" is optional (default: {default_prompts})',
     )
-    parser.add_argument("--max-prompts", type=count(0), metavar="N", help=f"prompts to run, 0 for all (default: {default_count})")
+    parser.add_argument(
+        "--max-prompts", type=count(0), metavar="N", help=f"prompts to run, 0 for all (default: {default_count})"
+    )
     parser.add_argument(
         "--max-tokens",
         type=count(1),
@@ -322,7 +326,7 @@ def _compare_engines(args: argparse.Namespace, prompts: list[Prompt]) -> int:
 def _simulate_machines(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     from dsdplab.bench._mix import EARLIER_REQUESTS, tool_request
     from dsdplab.bench._separate_machines import Plan, bench_apart
-    from dsdplab.bench._separate_machines_report import apart_text, differing
+    from dsdplab.bench._separate_machines_report import apart_text, mismatch_warning
     from dsdplab.bench._simulated_cluster import NodeOverhead
     from dsdplab.profile.overhead import middle, pair_costs
     from reference_nodes.cli.local import check_models, draft_names
@@ -353,6 +357,6 @@ def _simulate_machines(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     finally:
         progress.finish()
     print_report(args, report, apart_text)
-    if differing(report):
-        say(differing(report))
+    if mismatch_warning(report):
+        say(mismatch_warning(report))
     return 0 if report["identical"] else 1

@@ -14,7 +14,7 @@ from reference_nodes.cli.options import add_command, add_json, count, counts
 from reference_nodes.cli.output import Progress, table
 from reference_nodes.text._default_prompts import questions
 
-THEIRS = ("llamacpp_tokens_per_s", "alone_over_llamacpp", "over_llamacpp")
+LLAMACPP_REPORT_KEYS = ("llamacpp_tokens_per_s", "alone_over_llamacpp", "over_llamacpp")
 
 
 def add(kinds: Any) -> None:
@@ -120,9 +120,9 @@ def split_text(found: dict[str, Any]) -> str:
     lines = [f"{found['model']}, {found['layers']} layers, drafts of {', '.join(found['draft_models'])}", ""]
     lines.append(table(head, rows))
     baseline = [
-        (cell["parts"], f"{cell['rtt_ms']:g} ms", *(spread_text(cell[key]) for key in THEIRS))
+        (cell["parts"], f"{cell['rtt_ms']:g} ms", *(spread_text(cell[key]) for key in LLAMACPP_REPORT_KEYS))
         for cell in found["cells"]
-        if THEIRS[0] in cell
+        if LLAMACPP_REPORT_KEYS[0] in cell
     ]
     if baseline:
         ratios = ("DSDP over it, both without drafts", "only DSDP with drafts")

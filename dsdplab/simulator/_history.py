@@ -31,7 +31,7 @@ from dsdproto.wire.messages import Block, Close, Contract, End, Open, Opened, Re
 
 Prefix = tuple[int, ...]
 """The tokens after the prompt. A finish reason f is encoded as one more token, -2 - f."""
-FOREIGN = -1
+UNKNOWN_TOKEN = -1
 """Placeholder token for a prefix whose digest was never sent to a client."""
 
 
@@ -41,7 +41,7 @@ class Step:
 
     action: str
     arguments: tuple[int | Prefix, ...]
-    then: tuple[tuple[str, int | Prefix], ...] = ()
+    expected: tuple[tuple[str, int | Prefix], ...] = ()
     """Model expressions, each with the value that the real state machine has after the step."""
 
 
@@ -127,7 +127,9 @@ class History:
             self._delivered[key] = ()
             self.steps.append(Step("Open", (channel,)))
         else:
-            delivered = self._delivered[key] = self._by_digest.get(request.digest, (FOREIGN,) * self._length(request.position))
+            delivered = self._delivered[key] = self._by_digest.get(
+                request.digest, (UNKNOWN_TOKEN,) * self._length(request.position)
+            )
             self.steps.append(Step("Resume", (channel, self.group.index(name), delivered)))
 
     def record_delivery(self, key: Key, message: Block | End) -> None:

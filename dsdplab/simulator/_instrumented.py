@@ -18,9 +18,9 @@ from dsdproto.roles.leader.session import Session, TakeOver
 from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Assign, Assigned, Done, Enlist, Error, Fetch, Follow, Release, Verdict, Verify
 
-RETURN_SECONDS = 10.0
+RECONNECT_TTL_S = 10.0
 """Seconds that a verifier may cache the prefix of a session whose link failed (clause V-12)."""
-DOMAIN_SECONDS = 600.0
+SHARED_PREFIX_TTL_S = 600.0
 """Seconds that a verifier may cache a prefix for other sessions in the same cache domain (clause V-20)."""
 
 
@@ -136,14 +136,14 @@ class WatchedVerifier(Verifier):
             case Received(link, channel, Release()):
                 domain = self._open.pop((link, channel), None)
                 if domain is not None:
-                    self._expiry[link, channel] = now + DOMAIN_SECONDS
+                    self._expiry[link, channel] = now + SHARED_PREFIX_TTL_S
             case Received(link, channel, Error() | Done()):
                 self._open.pop((link, channel), None)
                 self._fetches.discard((link, channel))
             case LinkDown(link):
                 for key in [key for key in self._open if key[0] == link]:
                     del self._open[key]
-                    self._expiry[key] = now + RETURN_SECONDS
+                    self._expiry[key] = now + RECONNECT_TTL_S
                 lost = {key for key in self._fetches if key[0] == link}
                 self.broken += len(lost)
                 self._fetches -= lost

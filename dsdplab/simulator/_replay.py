@@ -17,9 +17,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from dsdplab.simulator._history import FOREIGN, History, Prefix, record
+from dsdplab.simulator._history import UNKNOWN_TOKEN, History, Prefix, record
 from dsdplab.simulator.mutants import planted
-from dsdplab.simulator.scenario import draw as random_scenario, hunted as with_leader_failures
+from dsdplab.simulator.scenario import draw as random_scenario
+from dsdplab.simulator.scenario import hunted as with_leader_failures
 from dsdplab.simulator.swarm import Swarm
 from dsdproto.errors import LocalError
 
@@ -79,7 +80,9 @@ def replay(
     with TemporaryDirectory() as folder, planted(mutant) if mutant else nullcontext():
         shutil.copy(model, Path(folder, "quorum.pml"))
         for seed in seeds:
-            outcome, histories = record(with_leader_failures(random_scenario(seed)) if takeovers else random_scenario(seed))
+            outcome, histories = record(
+                with_leader_failures(random_scenario(seed)) if takeovers else random_scenario(seed)
+            )
             _count(result, histories)
             for history in histories:
                 result.failure = result.failure or _check(seed, history, Path(folder))
@@ -121,7 +124,7 @@ def _check(seed: int, history: History, folder: Path) -> Failure | None:
 
 
 def _program(history: History) -> str:
-    values = [value for step in history.steps for value in (*step.arguments, *(value for _, value in step.then))]
+    values = [value for step in history.steps for value in (*step.arguments, *(value for _, value in step.expected))]
     # In sorted order, all extensions of a prefix directly follow it.
     prefixes = sorted({(), *(value for value in values if isinstance(value, tuple))})
     numbers = {prefix: number for number, prefix in enumerate(prefixes)}
@@ -161,11 +164,11 @@ def _lines(history: History, name: Callable[[Prefix], str]) -> list[str]:
 
     return [
         f"{step.action}({', '.join(map(text, step.arguments))})"
-        + "".join(f"; {expression} == {text(value)}" for expression, value in step.then)
+        + "".join(f"; {expression} == {text(value)}" for expression, value in step.expected)
         for step in history.steps
     ]
 
 
 def _format_prefix(prefix: Prefix) -> str:
-    words = (str(token) if token >= 0 else "?" if token == FOREIGN else "finish" for token in prefix)
+    words = (str(token) if token >= 0 else "?" if token == UNKNOWN_TOKEN else "finish" for token in prefix)
     return f"[{' '.join(words)}]"

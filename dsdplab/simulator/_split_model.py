@@ -26,22 +26,23 @@ from dsdproto.roles.work import (
     VerifyDone,
     VerifyWork,
 )
-from dsdproto.testmodel import CONTEXT_START, TestModel, through as run_layers
+from dsdproto.testmodel import CONTEXT_START, TestModel
+from dsdproto.testmodel import through as run_layers
 
 if TYPE_CHECKING:
     from dsdplab.simulator.world import World
 
-ROW = 8
+ROW_BYTES = 8
 """Bytes of activations per position. In the test model, they are one integer, and so is a KV cache entry."""
 ROOT = -1  # the parent slot of a sequence's first token
 ForwardPass = Generator[RowsWanted, RowsGiven, VerifyDone]
 
 
-class Missing(Exception):
+class MissingStage(Exception):
     """Some layers have no stage. The message says which."""
 
 
-class StageTable:
+class SimulatedStage:
     """The executor for a stage's layers, with their state by slot."""
 
     def __init__(self) -> None:
@@ -56,14 +57,14 @@ class StageTable:
         if self.seat is None:
             raise LocalError("a pipeline stage received rows to compute before it was assigned layers")
         out = []
-        for slot, parent, row in zip(work.slots, work.parents, rows_of(work.rows), strict=True):
+        for slot, parent, row in zip(work.slots, work.parents, decode_rows(work.rows), strict=True):
             context = CONTEXT_START if slot == parent else self._state[parent]
             after, self._state[slot] = run_layers(self.seat.first, self.seat.last, row, context)
             out.append(after)
-        return LayersDone(packed(out) if work.wanted else b"", 0.0)
+        return LayersDone(encode_rows(out) if work.wanted else b"", 0.0)
 
 
-class HeadTable(TableVerifier):
+class SimulatedHead(TableVerifier):
     """The executor for a head: the first layers and everything outside the layers. Common prefixes share slots.
 
     While one forward pass waits for rows, others may start. They see its slots only after it finishes.
@@ -143,7 +144,7 @@ class HeadTable(TableVerifier):
         new = sorted(new_slots.values())
         try:
             yield from self._compute(new, {slot for slots in nodes for slot in slots})
-        except Missing as missing:
+        except MissingStage as missing:
             why = str(missing)
             return VerifyDone((why,) * len(work.score), None if work.prefill is None else why, len(new), 0.0)
         self._slot_ids |= new_slots  # another pass may have computed the same prefix: the last one wins
@@ -222,18 +223,18 @@ class HeadTable(TableVerifier):
     ) -> Generator[RowsWanted, RowsGiven, list[int] | None]:
         """Return the stage's output rows, or None if it was replaced and its cache is empty."""
         parents = tuple([slot if (parent := self._parents[slot]) == ROOT else parent for slot in slots])
-        rows = packed([self._sent[stage][slot] for slot in slots])
+        rows = encode_rows([self._sent[stage][slot] for slot in slots])
         work = LayersWork(tuple(slots), parents, rows, wanted)
         given = yield RowsWanted(stage, work, heard=self._generations[stage])
         if given.error:
-            raise Missing(given.error)
+            raise MissingStage(given.error)
         if given.renewed:  # The stage was replaced.
             if given.turn > self._generations[stage]:  # otherwise another pass has already handled it
                 self._generations[stage] = given.turn
                 self._computed[stage].clear()
             return None
         self._computed[stage].update(slots)
-        return rows_of(given.rows)
+        return decode_rows(given.rows)
 
     def _ancestors(self, new: Collection[int]) -> set[int]:
         """Return the ancestors of the `new` slots."""
@@ -246,7 +247,7 @@ class HeadTable(TableVerifier):
         return found - new_slots
 
 
-def one_by_one(world: World, seconds: Callable[[Any], float]) -> Callable[[Any], float]:
+def with_queueing(world: World, seconds: Callable[[Any], float]) -> Callable[[Any], float]:
     """Return a duration function for a model that runs steps sequentially, including their time in the queue.
 
     :param seconds: returns the duration of a step without queueing.
@@ -269,11 +270,11 @@ def rows_in(work: VerifyWork | LayersWork) -> int:
     return prefilled + sum([1 + len(item.tokens) for item in work.score])
 
 
-def rows_of(data: bytes) -> list[int]:
+def decode_rows(data: bytes) -> list[int]:
     """Decode rows, each a big-endian u64."""
-    return [int.from_bytes(data[at : at + ROW], "big") for at in range(0, len(data), ROW)]
+    return [int.from_bytes(data[at : at + ROW_BYTES], "big") for at in range(0, len(data), ROW_BYTES)]
 
 
-def packed(rows: Iterable[int]) -> bytes:
-    """Inverse of :func:`rows_of`."""
-    return b"".join([row.to_bytes(ROW, "big") for row in rows])
+def encode_rows(rows: Iterable[int]) -> bytes:
+    """Inverse of :func:`decode_rows`."""
+    return b"".join([row.to_bytes(ROW_BYTES, "big") for row in rows])

@@ -12,7 +12,8 @@ from functools import lru_cache
 
 from dsdplab.simulator.tables import TableVerifier as StatelessVerifier
 from dsdplab.simulator.violation import Violation
-from dsdpmodels.tm1 import ROW_BYTES, Tm1Target as DeterministicTarget
+from dsdpmodels.tm1 import ROW_BYTES
+from dsdpmodels.tm1 import Tm1Target as DeterministicTarget
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.roles.work import ExportItem, GrammarDone, GrammarWork, PrefillItem, VerifyDone, VerifyWork
 from dsdproto.testmodel import TestModel, advance, context_of, state_row
@@ -31,7 +32,7 @@ def block_of(prefix: tuple[int, ...]) -> bytes:
     return b"".join(rows)
 
 
-class ErringTarget(DeterministicTarget):
+class CorruptingTarget(DeterministicTarget):
     """Exports state with one bit flipped. The digest matches the corrupted data."""
 
     def export(self, key: Hashable, prefix: Sequence[int], start: int) -> bytes:
@@ -52,7 +53,7 @@ class WatchedTarget:
     def __init__(
         self, model: TestModel, may_hold: Callable[[], Collection[Hashable]], *, errs: bool = False, exact: bool = True
     ) -> None:
-        self._target = ErringTarget(model) if errs else DeterministicTarget(model)
+        self._target = CorruptingTarget(model) if errs else DeterministicTarget(model)
         self._executor, self._reference = VerifyExecutor(self._target), StatelessVerifier(model)
         self._may_hold, self._exact = may_hold, exact
 

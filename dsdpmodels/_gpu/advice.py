@@ -8,7 +8,7 @@ import re
 import sys
 from collections.abc import Sequence
 
-from dsdpmodels._engine_selection import FINDS_GPU, ON_WINDOWS, gpu_engines, is_installed
+from dsdpmodels._engine_selection import FINDS_GPU, WINDOWS_INSTALL_ADVICE, gpu_engines, is_installed
 from dsdpmodels.compute import OWN_BUILD, PINNED, PINNED_BUILD, Compute
 from dsdpmodels.engines import LLAMA_CPP, OWN, TORCH
 from dsdpmodels.files.models_store import ModelFiles
@@ -40,7 +40,7 @@ def gpu_setup_advice(gpu: Gpu, engines: Sequence[str] = (LLAMA_CPP, TORCH)) -> s
 
 def _for_llama_cpp(gpu: Gpu) -> str:
     if sys.platform == "win32":
-        return ON_WINDOWS
+        return WINDOWS_INSTALL_ADVICE
     if not os.environ.get(OWN_BUILD):  # that build would take precedence over the package
         if sys.platform == "darwin":
             return f"run {install_command('gguf')}"

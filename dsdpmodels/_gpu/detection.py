@@ -56,7 +56,7 @@ def torch_card(wanted: str) -> Card | None:
     """Return the GPU that `wanted` (see `Compute.device`) selects in PyTorch, or None. PyTorch must be installed."""
     import torch
 
-    from dsdpmodels.pytorch.devices import described, find_device, free_bytes
+    from dsdpmodels.pytorch.devices import describe_device, find_device, free_bytes
 
     try:
         device = find_device(Compute(device=wanted))
@@ -66,7 +66,7 @@ def torch_card(wanted: str) -> Card | None:
         return None
     free = free_bytes(device)
     shared = free is None
-    return Card(described(device), memory.free_bytes() if free is None else free, shared, torch.__version__)
+    return Card(describe_device(device), memory.free_bytes() if free is None else free, shared, torch.__version__)
 
 
 def llama_cpp_card(wanted: str) -> Card | None:

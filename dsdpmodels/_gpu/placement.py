@@ -20,7 +20,7 @@ from dsdpmodels.files.scratch import size_text
 from .benchmark import race
 from .detection import Card, llama_cpp_card, torch_card
 
-CARDS = {LLAMA_CPP: llama_cpp_card, TORCH: torch_card}
+GPU_FINDERS = {LLAMA_CPP: llama_cpp_card, TORCH: torch_card}
 """For each engine, the function that returns its GPU's name and free memory as a `Card`."""
 MIN_TORCH_POSITIONS = 2048
 """KV cache positions to reserve for PyTorch on a GPU. PyTorch cannot offload only part of a model, and a short context
@@ -39,7 +39,9 @@ class GpuPlacement:
     card: Card | None = None
 
 
-def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str, int], builtin_on_cpu: bool) -> GpuPlacement:
+def place(
+    files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str, int], builtin_on_cpu: bool
+) -> GpuPlacement:
     """Decide the placement for an engine that has a GPU. If its size is unknown, assume the model fits and is faster.
 
     :param weights: the number of weights by type, used if the files do not provide it.
@@ -57,7 +59,7 @@ def place(files: ModelFiles, engine: str, compute: Compute, weights: Mapping[str
         size, cache = _bytes(files, engine, compute, config, weights)
     except (BackendError, ModelError) as error:
         return GpuPlacement(0.0, f"{engine} can't run it on the GPU: {error}")
-    if not size or (card := CARDS[engine](compute.device)) is None:
+    if not size or (card := GPU_FINDERS[engine](compute.device)) is None:
         return GpuPlacement(1.0, "the model goes to this machine's GPU, if it fits there")
     share = min(1.0, max(0, card.free - COMPUTE_BUFFER_BYTES) / (size + cache))
     memory_note = (

@@ -14,8 +14,9 @@ import numpy as np
 from dsdpmodels.base import BadRequest, ModelError
 from dsdpmodels.parts import StageInfo
 from dsdpmodels.parts._slots import SlotTable
-from dsdproto.policy._layer_split import offered
-from dsdproto.testmodel import CONTEXT_START, LAYERS, TestModel, through as run_layers
+from dsdproto.policy._layer_split import slots_to_offer
+from dsdproto.testmodel import CONTEXT_START, LAYERS, TestModel
+from dsdproto.testmodel import through as run_layers
 
 SLOTS = 1 << 16
 """Default number of cache slots. The value is arbitrary."""
@@ -55,7 +56,7 @@ def stage_info(model: TestModel, part: range, slots: int | None, max_context: in
         raise ModelError(f"invalid layer range: {model.name} has layers 0 to {LAYERS}, not {part.start} to {part.stop}")
     digests = tuple(repeat(bytes(32), len(part)))
     # Stages after the head advertise spare slots, so that the requested number remains usable.
-    slots = offered(slots or SLOTS) if part.start else slots or SLOTS
+    slots = slots_to_offer(slots or SLOTS) if part.start else slots or SLOTS
     return StageInfo(model.name, part, LAYERS, digests, f"tm-1 {model.name}\n", slots, max_context)
 
 

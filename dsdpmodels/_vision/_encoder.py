@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from dsdpmodels import memory
-from dsdpmodels._engine_selection import EXTRAS, ON_WINDOWS, is_installed
+from dsdpmodels._engine_selection import EXTRAS, WINDOWS_INSTALL_ADVICE, is_installed
 from dsdpmodels._memory_check import DEFAULT
 from dsdpmodels._worker_process import WorkerProcess
 from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
@@ -45,7 +45,11 @@ def image_support(files: ModelFiles) -> ImageSupport:
     engine = TORCH if has_tower(files) else LLAMA_CPP
     if not is_installed(engine):
         extra = EXTRAS[engine][0]
-        advice = ON_WINDOWS if engine == LLAMA_CPP and sys.platform == "win32" else f"run {install_command(extra)}"
+        advice = (
+            WINDOWS_INSTALL_ADVICE
+            if engine == LLAMA_CPP and sys.platform == "win32"
+            else f"run {install_command(extra)}"
+        )
         return ImageSupport("missing_extra", f"its image encoder needs {engine}; {advice}", extra)
     if not found:
         return ImageSupport("not_downloaded", "the first image downloads its encoder, if it has one")

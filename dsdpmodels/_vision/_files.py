@@ -119,7 +119,7 @@ def fetch_from_hub(files: ModelFiles) -> None:
         if not extra or has_tower(files) == model[-1].endswith(".gguf"):
             return
         names = {file: file for file in model + extra} if has_tower(files) else {extra[0]: PROJECTOR}
-        remotes = {names[x]: Remote(hub, x, listing.commit, listing.sizes[x]).of_that_commit() for x in names}
+        remotes = {names[x]: Remote(hub, x, listing.commit, listing.sizes[x]).require_commit() for x in names}
         _download(files, remotes, quiet)
 
 

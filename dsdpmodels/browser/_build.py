@@ -45,7 +45,9 @@ def make(files: ModelFiles, target: ModelFiles | None) -> Image:
     kernels = [hashlib.sha256(source(layout.shape, kind).encode()).hexdigest() for kind in KINDS]
     size, vocabulary = vocabulary_of(files, target)
     if size > config.vocab_rows:
-        raise UnsupportedModel(f"{files.directory}: the tokenizer has {size} entries, the model only {config.vocab_rows}")
+        raise UnsupportedModel(
+            f"{files.directory}: the tokenizer has {size} entries, the model only {config.vocab_rows}"
+        )
     common = common_ids(size) if shortlist is None else shortlist[shortlist < size]
     tokens = np.concatenate((common, np.setdiff1d(np.arange(size, dtype=np.int32), common)))
     data = np.zeros(layout.sent, np.uint8)

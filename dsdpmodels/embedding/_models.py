@@ -10,7 +10,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from dsdpmodels import _model_info
-from dsdpmodels._engine_selection import EXTRAS, ON_WINDOWS, is_installed
+from dsdpmodels._engine_selection import EXTRAS, WINDOWS_INSTALL_ADVICE, is_installed
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.engines import LLAMA_CPP, TORCH
 from dsdpmodels.files._embedding import is_embedding
@@ -77,7 +77,7 @@ class EmbeddingModel:
         engine = TORCH if self.path.is_dir() else LLAMA_CPP
         if not is_installed(engine):
             windows = engine == LLAMA_CPP and sys.platform == "win32"
-            advice = ON_WINDOWS if windows else f"run {install_command(EXTRAS[engine][0])}"
+            advice = WINDOWS_INSTALL_ADVICE if windows else f"run {install_command(EXTRAS[engine][0])}"
             raise ModelError(f"{self.name} needs the engine {engine}, which is not installed: {advice}")
 
 

@@ -47,7 +47,11 @@ class DigestEntry:
     def recall(self) -> str:
         """Return the cached value, or "" if there is none or a file has changed."""
         entry = _unsaved.get((self._store, self._name)) or read_record(self._store).get(self._name)
-        if isinstance(entry, list) and entry[:2] == [self.size, self._mtime_ns] and entry[3:] in ([], [self._change_time]):
+        if (
+            isinstance(entry, list)
+            and entry[:2] == [self.size, self._mtime_ns]
+            and entry[3:] in ([], [self._change_time])
+        ):
             return str(entry[2])  # earlier versions did not store the last number
         return ""
 

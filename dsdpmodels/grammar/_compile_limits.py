@@ -16,7 +16,7 @@ from typing import Any
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarMatcher
 
-from ._workers import BYTES, OverBudget, Workers
+from ._workers import BYTE_VOCAB_SIZE, OverBudget, Workers
 
 TRIAL_SECONDS = 0.8
 """CPU seconds allowed for compiling a grammar for the byte vocabulary and computing its first mask."""
@@ -45,7 +45,7 @@ def trial_compile(kind: int, text: str, source: str = "", limits: Mapping[str, A
 
     `source` and `limits` are ignored; programs written for version 0.3.0 pass them.
     """
-    open_matcher(_workers(), kind, text.encode(), (BYTES - 1,))
+    open_matcher(_workers(), kind, text.encode(), (BYTE_VOCAB_SIZE - 1,))
 
 
 def open_matcher(workers: Workers, kind: int, grammar: bytes, stop_tokens: Sequence[int]) -> GrammarMatcher:
@@ -61,7 +61,7 @@ def open_matcher(workers: Workers, kind: int, grammar: bytes, stop_tokens: Seque
 
 @cache
 def _workers() -> Workers:
-    return Workers(None, BYTES, TRIAL_SECONDS)
+    return Workers(None, BYTE_VOCAB_SIZE, TRIAL_SECONDS)
 
 
 if hasattr(os, "register_at_fork"):

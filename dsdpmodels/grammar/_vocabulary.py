@@ -14,7 +14,7 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._tokenizer.token_bytes import bytes_of, steps
 
 
-def check_kind(raw: Mapping[str, Any]) -> bool:
+def is_byte_level(raw: Mapping[str, Any]) -> bool:
     """Return True for a byte-level tokenizer, and False for byte fallback. Raises UnsupportedModel otherwise."""
     kinds = {step.get("type") for step in steps(raw.get("decoder"))}
     if not kinds & {"ByteLevel", "ByteFallback"}:
@@ -34,7 +34,7 @@ class TokenizerAdapter:
         from tokenizers import Tokenizer
 
         added = {int(entry["id"]): bool(entry.get("special")) for entry in raw.get("added_tokens") or ()}
-        byte_level = check_kind(raw)
+        byte_level = is_byte_level(raw)
         self.tokens = [
             entry.encode("utf-8", "surrogatepass") if number in added else bytes_of(entry, byte_level)
             for number, entry in enumerate(entries)

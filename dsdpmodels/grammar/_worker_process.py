@@ -31,7 +31,7 @@ from dsdpsystem._memory import writable
 from ._compile_limits import writes_json
 from ._matcher import STACK_BYTES, LibraryMatcher, build
 from ._vocabulary import TokenizerAdapter
-from ._workers import BYTES, MAX_GRAMMAR_MEMORY, MAX_POOL_MEMORY, Reply, Source, WorkerRequest
+from ._workers import BYTE_VOCAB_SIZE, MAX_GRAMMAR_MEMORY, MAX_POOL_MEMORY, Reply, Source, WorkerRequest
 from .digits import Digits
 
 MAX_CACHED_GRAMMARS = 8
@@ -54,7 +54,7 @@ class _Vocabulary:
             tokens, self._size = LLTokenizer(TokenizerWrapper(adapter)), len(entries)
             self._digits = Digits(adapter.tokens[: self._size])
         else:
-            tokens, self._size = LLTokenizer("byte"), BYTES
+            tokens, self._size = LLTokenizer("byte"), BYTE_VOCAB_SIZE
         self._compiled = lru_cache(MAX_CACHED_GRAMMARS)(partial(build, tokens))
 
     def open(self, source: Source) -> LibraryMatcher:

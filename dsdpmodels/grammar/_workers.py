@@ -31,7 +31,7 @@ import numpy as np
 from dsdproto.sampling.grammar import GrammarError, GrammarStuck
 from dsdpsystem._processes import CAN_FORK, NEW_PROCESS_GROUP
 
-BYTES = 257
+BYTE_VOCAB_SIZE = 257
 """Size of the byte vocabulary, which needs no tokenizer: one token per byte, plus a stop token."""
 MAX_GRAMMAR_MEMORY = 96 << 20
 """Memory limit per grammar."""

@@ -17,7 +17,7 @@ from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
 
 from ._compile_limits import open_matcher
 from ._matcher import LibraryMatcher as LibraryMatcher
-from ._vocabulary import check_kind
+from ._vocabulary import is_byte_level
 from ._workers import Workers
 from .digits import MAX_DIGITS
 
@@ -57,7 +57,7 @@ class LibraryEngine:
 def _size_and_digest(files: TokenizerFiles) -> tuple[int, str]:
     size = len(files.entries())
     raw = read_json(files.path)
-    check_kind(raw)
+    is_byte_level(raw)
     return size, _digest(raw, files)
 
 

@@ -88,9 +88,11 @@ def plan(footprint: Footprint, context: int, cells: int | None, free: int, snaps
     position = max(1, footprint.whole + (0 if uses_checkpoints else footprint.sliding))
     sessions, copies = None, (0, 0)
     if uses_checkpoints:
-        min_states, max_states = ((count * snapshots, checkpoints) for count, checkpoints in (MIN_SAVED_STATES, MAX_SAVED_STATES))
+        min_states, max_states = (
+            (count * snapshots, checkpoints) for count, checkpoints in (MIN_SAVED_STATES, MAX_SAVED_STATES)
+        )
         free = max(0, free - footprint.session(*min_states))  # one session is the minimum for serving anything
-        share = int(free * memory.SHARE)
+        share = int(free * memory.CACHE_SHARE)
         spare = max(
             0, min(share // 2, share - position * (cells or CELLS_PER_POSITION * (context + memory.DRAFT_POSITIONS)))
         )
@@ -101,7 +103,7 @@ def plan(footprint: Footprint, context: int, cells: int | None, free: int, snaps
         )
         each, first = footprint.session(*copies), footprint.session(*min_states)
         sessions = min((first + spare) // each, 2 * memory.MAX_CONTEXTS)  # half may be finished but still cached
-        free -= int((sessions * each - first) / memory.SHARE)
+        free -= int((sessions * each - first) / memory.CACHE_SHARE)
     if cells is None:
         cells = max(
             memory.cache_tokens(position, CELLS_PER_POSITION * context, free),

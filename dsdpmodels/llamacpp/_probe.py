@@ -22,7 +22,7 @@ from ._footprint import MAX_SAVED_STATES
 from ._probe_cache import cached
 from .model import MAX_SEQUENCES, Model, Row
 
-PREFIX = 16
+PREFIX_TOKENS = 16
 """Positions before the rows that are compared."""
 MIN_COMPARED_ROWS = 12
 """Minimum rows to compare per batch size, because a different kernel can produce identical bits for some rows."""
@@ -103,7 +103,7 @@ def _find_floor(trial: _TreeProbe | _ChainProbe, max_rows: int, say: Say) -> int
 
 
 def _prefix(model: Model) -> list[Row]:
-    tokens = np.random.default_rng(0).integers(0, model.vocab_size, PREFIX).tolist()
+    tokens = np.random.default_rng(0).integers(0, model.vocab_size, PREFIX_TOKENS).tolist()
     return [Row(token, position, (0,), False) for position, token in enumerate(tokens)]
 
 
@@ -119,13 +119,13 @@ class _TreeProbe:
 
     def _forward(self, leaves: Sequence[int], chain: Sequence[int]) -> np.ndarray:
         """Return the logits of `leaves`, tokens that each follow the prefix, then of `chain`, and undo the pass."""
-        rows = [Row(token, PREFIX, (leaf,), True) for leaf, token in enumerate(leaves, 1)]
-        rows += [Row(token, position, (0,), True) for position, token in enumerate(chain, PREFIX)]
+        rows = [Row(token, PREFIX_TOKENS, (leaf,), True) for leaf, token in enumerate(leaves, 1)]
+        rows += [Row(token, position, (0,), True) for position, token in enumerate(chain, PREFIX_TOKENS)]
         for leaf in range(1, len(leaves) + 1):
-            self.context.share(0, leaf, PREFIX)
+            self.context.share(0, leaf, PREFIX_TOKENS)
         self.context.decode(rows)
         for leaf in range(len(leaves) + 1):
-            self.context.cut(leaf, 0 if leaf else PREFIX)
+            self.context.cut(leaf, 0 if leaf else PREFIX_TOKENS)
         return np.stack([self.context.logits(row) for row in range(len(rows))])
 
     def agrees(self, size: int) -> bool:
@@ -161,8 +161,8 @@ class _ChainProbe:
     def _forward(self, start: int, size: int) -> np.ndarray:
         if start == 0:
             self.context.restore(self._checkpoint)
-        self.context.cut(0, PREFIX + start)
-        self.context.decode([Row(self._text[at], PREFIX + at, (0,), True) for at in range(start, start + size)])
+        self.context.cut(0, PREFIX_TOKENS + start)
+        self.context.decode([Row(self._text[at], PREFIX_TOKENS + at, (0,), True) for at in range(start, start + size)])
         return np.stack([self.context.logits(row) for row in range(size)])
 
     def _matches(self, start: int, size: int, exactly: bool = True) -> bool:

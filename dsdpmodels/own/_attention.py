@@ -9,7 +9,7 @@ LLVM IR through an `Emitter`, `e`, on vectors of `LANES` (8) floats. `shape.toge
 Where the CPU has `lanes` = 16, a vector holds two such groups of eight, so the order of operations stays the same.
 
 A sliding window masks the scores before it. A bundle skips the positions before its earliest window in multiples of
-`SPAN`, so every position keeps its lane in the sums, and a masked one adds exactly 0.
+`CHUNK_POSITIONS`, so every position keeps its lane in the sums, and a masked one adds exactly 0.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from .jit import LANES, Emitter, f32, f32p, f32x8, i16, i16p, i32, i32p, i64, i6
 from .panels import ceil_div, smin
 from .shape import Shape
 
-AHEAD = 24
+PREFETCH_DISTANCE = 24
 """Prefetch distance for keys and values, in positions."""
-SPAN = 16
+CHUNK_POSITIONS = 16
 """Positions whose values all rows of a bundle process before moving on, so that they stay in the L1 cache."""
 MAX_UNSHARED = 32
 """Maximum positions of a bundle's first row that another row in the bundle may not share."""
@@ -74,9 +74,9 @@ class _KvReader:
         return load
 
     def prefetch(self, position: ir.Value, part: Sequence[int]) -> None:
-        """Prefetch the vectors `part` of the position that is `AHEAD` positions after this one."""
+        """Prefetch the vectors `part` of the position that is `PREFETCH_DISTANCE` positions after this one."""
         e, b = self._e, self._e.b
-        cell = self._at(smin(b, b.add(position, i64(AHEAD)), b.sub(self._length, i64(1))))
+        cell = self._at(smin(b, b.add(position, i64(PREFETCH_DISTANCE)), b.sub(self._length, i64(1))))
         elements_per_line = CACHE_LINE_BYTES // (2 if self._bf16 else 4)
         for line in sorted({j * LANES // elements_per_line for j in part}):
             e.prefetch(e.at(cell, line * elements_per_line))
@@ -245,16 +245,16 @@ def _shared_sums(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> 
     e = Emitter(module, "attention_shared_sums", [f32p, i64, i32p, i64, cell, f32p, i64])
     sums, count, path, shared, all_values, scores, score_stride = e.fn.args
     b, values = e.b, _KvReader(e, shape, all_values, path, shared)
-    with e.loop(i64(0), shared, SPAN) as p:
-        span = values.shared_vectors([p], SPAN, lanes)
+    with e.loop(i64(0), shared, CHUNK_POSITIONS) as p:
+        span = values.shared_vectors([p], CHUNK_POSITIONS, lanes)
         for n, size in _tiles(e, count, 3 if lanes == LANES else 4, 1):
-            values.prefetch_share(p, SPAN, n, size, count)
+            values.prefetch_share(p, CHUNK_POSITIONS, n, size, count)
             tile = e.at(sums, b.mul(n, i64(shape.head_dim)))
             score_rows = [e.at(scores, b.mul(b.add(n, i64(h)), score_stride), p) for h in range(size)]
             for part in _register_groups(e, shape, size, lanes):
                 places = {(h, j): e.at(tile, h * shape.head_dim + j * lanes) for j in part for h in range(size)}
                 acc = {at: e.var(e.load8(place, ir.VectorType(f32, lanes))) for at, place in places.items()}
-                with e.loop(i64(0), i64(SPAN)) as i:
+                with e.loop(i64(0), i64(CHUNK_POSITIONS)) as i:
                     weights = [e.splat(b.load(e.at(row, i)), lanes) for row in score_rows]
                     value = span(i)
                     for (h, j), total in acc.items():
@@ -325,7 +325,12 @@ class Attention:
                 with b.if_then(b.icmp_signed(">", r, i64(0))):
                     first_row = b.load(e.at(self._first_rows, last))
                     limit = smin(b, b.load(e.at(self._shared, last)), _length(e, positions, r))
-                    e.set(same, self._common(e.at(paths, b.mul(first_row, path_stride)), e.at(paths, b.mul(r, path_stride)), limit))
+                    e.set(
+                        same,
+                        self._common(
+                            e.at(paths, b.mul(first_row, path_stride)), e.at(paths, b.mul(r, path_stride)), limit
+                        ),
+                    )
                     similar = b.icmp_signed(
                         ">=", b.add(e.get(same), i64(MAX_UNSHARED)), _length(e, positions, first_row)
                     )
@@ -350,14 +355,14 @@ class Attention:
         return e.get(same)
 
     def _before_windows(self, e: Emitter, positions: ir.Value, rows: ir.Value) -> ir.Value:
-        """Return how many leading positions none of these rows attends to, rounded down to a multiple of `SPAN`."""
+        """Return how many leading positions none of these rows attends to, rounded down to whole chunks."""
         if not self._shape.window:
             return i64(0)
         b = e.b
         shortest = e.var(_length(e, positions, i64(0)))
         with e.loop(i64(1), rows) as r:
             e.set(shortest, smin(b, e.get(shortest), _length(e, positions, r)))
-        return b.and_(b.sub(e.get(shortest), smin(b, e.get(shortest), i64(self._shape.window))), i64(-SPAN))
+        return b.and_(b.sub(e.get(shortest), smin(b, e.get(shortest), i64(self._shape.window))), i64(-CHUNK_POSITIONS))
 
     def _attend(self, cell: ir.Type) -> ir.Function:
         """Emit attention for a range of work units, each a (group of query heads, bundle) pair.
@@ -385,7 +390,10 @@ class Attention:
             source = e.at(work, b.mul(first_row, work_stride), b.mul(head, i64(shape.head_dim)))
             with e.loop(i64(0), rows) as r, e.loop(i64(0), i64(width), LANES) as i:
                 e.store8(e.load8(e.at(source, b.mul(r, work_stride), i)), e.at(queries, b.mul(r, i64(width)), i))
-            paths, spans = e.at(all_paths, b.mul(first_row, path_stride)), b.and_(b.load(e.at(all_shared, bundle)), i64(-SPAN))
+            paths, spans = (
+                e.at(all_paths, b.mul(first_row, path_stride)),
+                b.and_(b.load(e.at(all_shared, bundle)), i64(-CHUNK_POSITIONS)),
+            )
             skipped = self._before_windows(e, e.at(anchors, first_row), rows)
             paths = e.at(paths, skipped)
             shared = b.select(b.icmp_signed(">", rows, i64(1)), b.sub(spans, smin(b, spans, skipped)), i64(0))
@@ -394,13 +402,26 @@ class Attention:
                     b.store(b.load(e.at(sinks[0], head, b.srem(query, i64(together)))), e.at(norms, query))
             for cells, for_all, for_each in ((keys, _shared_scores, _weights), (values, _shared_sums, _weighted)):
                 if self._max_bundle_rows > 1:
-                    args = [queries, b.mul(rows, i64(together)), paths, shared, e.at(cells, plane), scores, score_stride]
+                    args = [
+                        queries,
+                        b.mul(rows, i64(together)),
+                        paths,
+                        shared,
+                        e.at(cells, plane),
+                        scores,
+                        score_stride,
+                    ]
                     b.call(for_all(module, shape, cell, self._lanes), args)
                 with e.loop(i64(0), rows) as r:
                     length = b.sub(_length(e, positions, b.add(first_row, r)), skipped)
                     query = b.mul(r, i64(together))
                     args = [e.at(queries, b.mul(r, i64(width))), e.at(paths, b.mul(r, path_stride)), shared, length]
-                    args += [e.at(cells, plane), e.at(scores, b.mul(query, score_stride)), score_stride, e.at(norms, query)]
+                    args += [
+                        e.at(cells, plane),
+                        e.at(scores, b.mul(query, score_stride)),
+                        score_stride,
+                        e.at(norms, query),
+                    ]
                     if shape.window and for_each is _weights:
                         args.append(b.sub(_length(e, anchors, b.add(first_row, r)), skipped))
                     b.call(for_each(module, shape, cell, self._lanes), args)

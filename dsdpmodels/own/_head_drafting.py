@@ -19,7 +19,12 @@ class ComputesDrafts(Protocol):
     """A draft head. Its cache has the target's slots, plus `MAX_GUESSES` for draft tokens."""
 
     def forward(
-        self, tokens: np.ndarray, previous_hidden: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
+        self,
+        tokens: np.ndarray,
+        previous_hidden: np.ndarray,
+        positions: np.ndarray,
+        slots: np.ndarray,
+        paths: np.ndarray,
     ) -> np.ndarray:
         """Like `ComputesRows.forward`, with each row's preceding hidden state, float32 [rows, hidden]."""
         ...
@@ -32,7 +37,7 @@ class DraftHeadRunner:
         """`logits` is the target's output head."""
         self._engine, self._head, self._logits = engine, head, logits
 
-    def read(self, key: Hashable, prefix: Sequence[int]) -> None:
+    def prefill(self, key: Hashable, prefix: Sequence[int]) -> None:
         """Prefill the head on the positions that the target has computed, so that its first draft is fast."""
         path = self._engine.path(key, prefix)  # The session's cache slots, by position.
         self._compute(prefix, path, self._take_pending(path))
@@ -67,5 +72,7 @@ class DraftHeadRunner:
             at = positions[start : start + self._engine.max_rows].astype(np.int32)
             previous_hidden = self._engine.hidden_in(path[np.maximum(at - 1, 0)]) * (at > 0)[:, None]
             tokens = np.array([text[position] for position in at.tolist()])
-            hidden = self._head.forward(tokens, previous_hidden, at, path[at], np.tile(path[: at[-1] + 1], (len(at), 1)))
+            hidden = self._head.forward(
+                tokens, previous_hidden, at, path[at], np.tile(path[: at[-1] + 1], (len(at), 1))
+            )
         return hidden[-1:]

@@ -50,7 +50,7 @@ DIGESTS_FILE = "weights-layers.json"
 """File in the models folder that caches the digests of weights that were already read."""
 LEGACY_DIGESTS_FILE = "weights-files.json"
 """The equivalent file of older versions, which had one digest for a whole model."""
-DEFAULT = Compute()  # Default user settings, such as the number of threads.
+DEFAULT_COMPUTE = Compute()  # Default user settings, such as the number of threads.
 MIN_CACHED_BYTES = 100_000_000
 """Minimum bytes of packed weights to cache on disk. Fewer are packed in about a second."""
 
@@ -182,7 +182,7 @@ def build(
     return model, None if cached is None else cached.head
 
 
-def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT) -> int:
+def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT_COMPUTE) -> int:
     """Return the end of the longest layer range from `first` that fits in memory, or `first` if no layer fits.
 
     This includes a KV cache for the context that `compute` requests, or for `USEFUL` tokens by default. Reads only the

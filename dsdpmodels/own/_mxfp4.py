@@ -36,7 +36,7 @@ def mxfp4_bytes(n: int, k: int) -> int:
 
 
 def pack_mxfp4(weights: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
-    """Pack vertically stacked MXFP4 matrices into uint32 [padded(N) / 8, K / 32, WORDS].
+    """Pack vertically stacked MXFP4 matrices into uint32 [padded(N) / 8, K / 32, BLOCK_WORDS].
 
     N must be a multiple of 8 for all but the last matrix. Raises UnsupportedModel for a scale that is NaN.
     """

@@ -29,7 +29,7 @@ spares.
 """
 LOG_ROWS = 64
 """Input log rows per session, equal to the largest draft tree of a request."""
-GRID = 64
+CHECKPOINT_INTERVAL = 64
 """Positions between periodic checkpoints near the end of a sequence. They get sparser further back."""
 RECOMPUTE_ROWS = 32
 """Rows recomputed per forward pass."""
@@ -86,7 +86,7 @@ class Route:
     """The steps, parents first."""
     starts: dict[int, Checkpoint] = field(default_factory=dict)
     """Checkpoints to start from, by slot: all parents that are not steps, except `START`."""
-    marks: dict[int, Checkpoint] = field(default_factory=dict)
+    checkpoints: dict[int, Checkpoint] = field(default_factory=dict)
     """Checkpoints to fill in, by slot."""
 
     def scan(
@@ -106,8 +106,8 @@ class Route:
             state, output = step(before, log_entry[layer])
             if slot in last_child:
                 states[slot] = state
-            if slot in self.marks:
-                self.marks[slot].states[layer] = state
+            if slot in self.checkpoints:
+                self.checkpoints[slot].states[layer] = state
             if row is not None:
                 yield row, output
 
@@ -128,7 +128,7 @@ class RecurrentCache:
         self.sessions = sessions
         self.advice: CheckpointHints | None = None
         """Hints for the next forward pass. None means that all its rows are drafts."""
-        self.tape: dict[int, dict[Hashable, Any]] = {}
+        self.input_log: dict[int, dict[Hashable, Any]] = {}
         """The input log: step inputs by slot and layer, oldest first."""
         self.replayed = self.recomputed = 0
         """Counters: steps replayed from the log, and rows recomputed because of gaps in it."""
@@ -139,15 +139,15 @@ class RecurrentCache:
         self._num_periodic = 0
 
     @property
-    def marks(self) -> dict[int, Checkpoint]:
+    def checkpoints(self) -> dict[int, Checkpoint]:
         """All checkpoints, by slot."""
         return {slot: checkpoint for group in self._kinds.values() for slot, checkpoint in group.items()}
 
     def reach(self, path: np.ndarray) -> int:
         """Return how many leading positions of a path (int32 [length] slots) are available without recomputation."""
-        length = _nearest(self.marks, path)
+        length = _nearest(self.checkpoints, path)
         for slot in path[length : length + LOG_ROWS].tolist():  # a longer replay would also stall a forward pass
-            if slot not in self.tape:
+            if slot not in self.input_log:
                 break
             length += 1
         return length
@@ -165,43 +165,45 @@ class RecurrentCache:
         self._inputs |= {slot: inputs[row : row + 1].copy() for row, slot in enumerate(new_slots)}
         row_paths = [path[: position + 1] for path, position in zip(paths, positions)]
         latest, branches = ({}, {}) if hints is None else _paths_to_checkpoint(row_paths, hints)
-        periodic = {slot: row_path for slot, row_path in zip(new_slots, row_paths) if len(row_path) % GRID == 0}
+        periodic = {
+            slot: row_path for slot, row_path in zip(new_slots, row_paths) if len(row_path) % CHECKPOINT_INTERVAL == 0
+        }
         wanted = latest | branches | periodic
         before = _by_last_slot([row_path[:-1] for row_path in row_paths]) | wanted
         earlier = sorted((path for slot, path in before.items() if slot not in new_slots), key=len)
-        known = self.marks
+        known = self.checkpoints
         for path in earlier:
             self._catch_up(compute, path, known)
         route = self._route(row_paths, earlier, known)
-        route.marks = {slot: Checkpoint(len(path)) for slot, path in wanted.items() if slot not in route.starts}
-        self._store_and_evict(route.starts | route.marks, {BRANCH: branches, LATEST: latest, PERIODIC: periodic})
+        route.checkpoints = {slot: Checkpoint(len(path)) for slot, path in wanted.items() if slot not in route.starts}
+        self._store_and_evict(route.starts | route.checkpoints, {BRANCH: branches, LATEST: latest, PERIODIC: periodic})
         del known  # otherwise evicted checkpoints would stay in memory alongside the new ones
         try:
             return self._run(compute, route, inputs, positions, slots, paths)
         finally:
-            for slot in list(self.tape)[: max(0, len(self.tape) - LOG_ROWS * self.sessions)]:
-                del self.tape[slot]
+            for slot in list(self.input_log)[: max(0, len(self.input_log) - LOG_ROWS * self.sessions)]:
+                del self.input_log[slot]
 
     def _catch_up(self, compute: Compute, path: np.ndarray, known: dict[int, Checkpoint]) -> None:
         """If the log ends before `path`, recompute the missing rows and add a checkpoint at its end to `known`.
 
         Their keys and values are rewritten with bit-identical values.
         """
-        gaps = (at for at in range(_nearest(known, path), len(path)) if path[at] not in self.tape)
+        gaps = (at for at in range(_nearest(known, path), len(path)) if path[at] not in self.input_log)
         first = next(gaps, len(path))
         for start in range(first, len(path), RECOMPUTE_ROWS):
             end = min(start + RECOMPUTE_ROWS, len(path))
             slots, positions = path[start:end], np.arange(start, end, dtype=np.int32)
             route = self._route([path[: at + 1] for at in positions], [path[:start]] if start else [], known)
-            route.marks = {int(slots[-1]): Checkpoint(end)}
+            route.checkpoints = {int(slots[-1]): Checkpoint(end)}
             inputs = np.concatenate([self._inputs[slot] for slot in slots.tolist()])
             self._run(compute, route, inputs, positions, slots, np.tile(path[:end], (len(slots), 1)))
             self.recomputed += len(slots)
             if start > first:
                 del known[int(path[start - 1])]
-            known |= route.marks
+            known |= route.checkpoints
             for slot in slots.tolist() if end < len(path) else ():
-                self.tape.pop(slot, None)
+                self.input_log.pop(slot, None)
 
     def _route(
         self, row_paths: Sequence[np.ndarray], earlier: Sequence[np.ndarray], known: dict[int, Checkpoint]
@@ -213,7 +215,7 @@ class RecurrentCache:
             if length:
                 route.starts[int(path[length - 1])] = known[int(path[length - 1])]
             for at, slot in enumerate(path[length:].tolist(), length):
-                replays.setdefault(slot, Step(slot, int(path[at - 1]) if at else START, None, self.tape[slot]))
+                replays.setdefault(slot, Step(slot, int(path[at - 1]) if at else START, None, self.input_log[slot]))
         self.replayed += len(replays)
         route.steps += replays.values()
         for row, row_path in sorted(enumerate(row_paths), key=lambda each: len(each[1])):
@@ -224,9 +226,9 @@ class RecurrentCache:
         try:
             found = compute(route, *rows)
         except BaseException:
-            self._forget([*route.marks])  # some layers have not filled them
+            self._forget([*route.checkpoints])  # some layers have not filled them
             raise
-        self.tape |= {step.slot: step.taken for step in route.steps if step.row is not None}
+        self.input_log |= {step.slot: step.taken for step in route.steps if step.row is not None}
         return found
 
     def _store_and_evict(self, marks: dict[int, Checkpoint], wanted: dict[str, dict[int, np.ndarray]]) -> None:
@@ -245,7 +247,7 @@ class RecurrentCache:
         for path in wanted[LATEST].values():
             if left := _checkpoints_on(kinds[LATEST], path[:-1]):
                 for slot in _checkpoints_on(kinds[PREVIOUS], path):
-                    if (checkpoint := kinds[PREVIOUS].pop(slot)).length % GRID == 0:
+                    if (checkpoint := kinds[PREVIOUS].pop(slot)).length % CHECKPOINT_INTERVAL == 0:
                         kinds[PERIODIC][slot] = checkpoint
                 kinds[PREVIOUS] |= {slot: kinds[LATEST].pop(slot) for slot in left}
         kinds[PERIODIC] = dict(sorted(kinds[PERIODIC].items(), key=lambda each: -self._eviction_priority(each[1])))
@@ -255,12 +257,12 @@ class RecurrentCache:
 
     def _eviction_priority(self, checkpoint: Checkpoint) -> float:
         """Periodic checkpoint k lives in proportion to the largest power of two in k."""
-        number = checkpoint.length // GRID
+        number = checkpoint.length // CHECKPOINT_INTERVAL
         return (self._num_periodic - checkpoint.serial) / (number & -number)
 
     def _forget(self, slots: Sequence[int]) -> None:
         for slot in slots:
-            self.tape.pop(slot, None)
+            self.input_log.pop(slot, None)
             for group in self._kinds.values():
                 group.pop(slot, None)
 

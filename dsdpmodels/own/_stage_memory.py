@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dsdpmodels import memory
 from dsdpmodels.files._gguf.blocks import Matrix
 from dsdpmodels.files.hf_files import LlamaConfig
-from dsdproto.policy._layer_split import offered
+from dsdproto.policy._layer_split import slots_to_offer
 
 from ._blocks import position_bytes, state_bytes
 from .packing import Packing
@@ -74,7 +74,7 @@ def places(positions: int, part: range) -> int:
 
     Later pipeline stages allocate more, because the first stage leaves some of their cache unused as headroom.
     """
-    return offered(positions) if part.start else positions
+    return slots_to_offer(positions) if part.start else positions
 
 
 def bytes_per_position(c: LlamaConfig, part: range, number: int = 4) -> int:

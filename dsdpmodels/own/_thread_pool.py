@@ -21,7 +21,7 @@ from dsdpsystem._native import yield_address
 from ._semaphore import Semaphore, emit_wait
 from .jit import Emitter, Library, aligned, i32, i64, i64p
 
-PARTS = 4  # parts per thread, so that a slow thread causes only a short delay
+PARTS_PER_THREAD = 4  # parts per thread, so that a slow thread causes only a short delay
 SPINS_BEFORE_YIELD = 64  # spin iterations before yielding the processor to other processes
 REMAINING_MASK = 0xFFFFFFFF  # mask of the ticket bits that count remaining parts; the higher bits identify the job
 
@@ -83,7 +83,7 @@ def _emit_dispatch(module: ir.Module) -> ir.Function:
     e = Emitter(module, "share", [i64p, i64, i64p, i64])
     team, work, arguments, count = e.fn.args
     b = e.b
-    max_parts = b.mul(b.load(e.at(team, THREADS)), i64(PARTS))
+    max_parts = b.mul(b.load(e.at(team, THREADS)), i64(PARTS_PER_THREAD))
     num_parts = b.select(b.icmp_signed("<", count, max_parts), count, max_parts)
     job_id = b.add(b.load(e.at(team, JOB_ID)), i64(1))
     for place, value in (

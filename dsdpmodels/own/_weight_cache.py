@@ -33,9 +33,9 @@ from .packing import Packing
 LAYOUT = 1
 """Version of the file layout. Increase it when a low-bit packing changes."""
 FILE = "packed.bin"
-CHECKED = "packed-files.json"
+DIGESTS_FILE = "packed-files.json"
 """File that caches the digests of packed files that were already verified."""
-ALL = "all"
+ALL_LAYERS = "all"
 """Value of the metadata field `layers` for a file that holds all layers."""
 PROGRESS_INTERVAL_S = 5.0
 """Seconds between progress messages."""
@@ -90,7 +90,7 @@ class CacheEntry:
 
     @property
     def _layers(self) -> str:
-        return ALL if self.part is None else f"{self.part.start}:{self.part.stop}"
+        return ALL_LAYERS if self.part is None else f"{self.part.start}:{self.part.stop}"
 
     def open(self, plan: Plan, say: Say = silent) -> CachedWeights | None:
         """Map the packed weights, packing them first if needed. Logs why and returns None if they cannot be cached.
@@ -129,7 +129,7 @@ class CacheEntry:
 
     def _digest_entry(self) -> DigestEntry:
         """Return the cached digest entry, which saves hashing the file again while it is unchanged."""
-        return DigestEntry(self.models / CHECKED, [self.folder / FILE])
+        return DigestEntry(self.models / DIGESTS_FILE, [self.folder / FILE])
 
     def _is_intact(self) -> bool:
         """Return whether the file exists and is intact. Raises OSError, or ModelError if a later version made it."""
@@ -186,7 +186,7 @@ class CacheEntry:
         self._digest_entry().keep(sha256.hexdigest())
         for other in self.models.glob("packed-*"):
             meta = read_metadata(other)
-            identity = meta.get("packed_of"), meta.get("layers", ALL), meta.get("packing", 1)
+            identity = meta.get("packed_of"), meta.get("layers", ALL_LAYERS), meta.get("packing", 1)
             if other != self.folder and identity == (self.name, self._layers, self.version):
                 shutil.rmtree(other, ignore_errors=True)
         report(f"{self.name} is packed, in {time.monotonic() - begin:.0f} s")

@@ -16,7 +16,7 @@ from ._head_drafting import ComputesDrafts, DraftHeadRunner
 from .engine import Engine, Tree
 from .rows import ComputesRows, TakesRows
 
-FEW_IDS = 1024  # if a grammar allows at most this many ids, try computing only their logits
+MAX_SPARSE_IDS = 1024  # if a grammar allows at most this many ids, try computing only their logits
 HEAD_ROWS = 8  # rows per output head call; about as fast as one, since the call is memory-bound
 
 
@@ -131,7 +131,7 @@ class TreeTarget:
         """
         computed = self._engine.prefill(key, prefix, budget)
         if self._draft_runner:
-            self._draft_runner.read(key, prefix)
+            self._draft_runner.prefill(key, prefix)
         return computed
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
@@ -151,7 +151,7 @@ class TreeTarget:
 
     def masked_logits(self, hidden: np.ndarray, allowed: np.ndarray) -> np.ndarray | None:
         """See `LazyRows.masked`."""
-        if self._sparse_head is None or np.count_nonzero(allowed) > FEW_IDS:
+        if self._sparse_head is None or np.count_nonzero(allowed) > MAX_SPARSE_IDS:
             return None
         ids = np.flatnonzero(allowed)
         logits = self._sparse_head.logits_of(hidden, ids)

@@ -10,7 +10,7 @@ from dsdpmodels.base import BadRequest
 from dsdproto._images import ImageToken
 
 WIRE_DTYPE = np.dtype(">u4")
-AHEAD = 3
+LOOKAHEAD = 3
 """The column after the three rotary axes (time, height, width): how many later positions a row attends to."""
 
 
@@ -41,16 +41,16 @@ class Coordinates:
                 image = token.image
                 remaining = len(image.span) - 1 - token.index
                 if self.bidirectional:
-                    self._table[slot, AHEAD] = remaining
+                    self._table[slot, LOOKAHEAD] = remaining
                 if self._mrope:
-                    self._table[slot, 1:AHEAD] += divmod(token.index, image.width)
+                    self._table[slot, 1:LOOKAHEAD] += divmod(token.index, image.width)
                     # Time stands still within an image, and then advances by its longer side.
                     offset += -1 if remaining else max(image.height, image.width) - 1
             self._next_offset[slot] = offset
 
     def ahead(self, slot: int) -> int:
         """Return how many later positions the row in `slot` attends to."""
-        return int(self._table[slot, AHEAD])
+        return int(self._table[slot, LOOKAHEAD])
 
     def get(self, slots: np.ndarray, positions: np.ndarray) -> np.ndarray | None:
         """Return int32 [rows, 4], or None if all rows are causal and rotate by their position."""
@@ -59,7 +59,7 @@ class Coordinates:
         values: np.ndarray = self._table[slots]
         if not values.any():
             return None
-        values[:, :AHEAD] += positions[:, None]
+        values[:, :LOOKAHEAD] += positions[:, None]
         return values
 
     def put(self, slots: np.ndarray, positions: np.ndarray, values: np.ndarray | None) -> None:
@@ -67,7 +67,7 @@ class Coordinates:
         if values is not None:
             self._has_images = True
             self._table[slots] = values
-            self._table[slots, :AHEAD] -= positions[:, None]
+            self._table[slots, :LOOKAHEAD] -= positions[:, None]
         elif self._has_images:
             self._table[slots] = 0
 
@@ -87,7 +87,7 @@ class Coordinates:
         values = np.frombuffer(data, WIRE_DTYPE).reshape(-1, 4)
         if values.max() >= max_context:
             raise BadRequest(f"coordinate {values.max()} is beyond max_context {max_context}")
-        ahead = values[:, AHEAD]
+        ahead = values[:, LOOKAHEAD]
         if ahead.any() and not self.bidirectional:
             raise BadRequest("a row attends to later positions, but this model's attention is causal")
         for row in np.flatnonzero(ahead).tolist():

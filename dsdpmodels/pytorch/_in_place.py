@@ -76,7 +76,9 @@ class Span:
             visible = visible & chosen[:rows].gather(1, self._to_device(self._lengths[:, None] - 1) - self._distances())
         if bias is not None:
             near = self._distances().clamp(max=bias.shape[-1])[:, None].expand(-1, groups * q_per_kv, -1)
-            scores = scores + F.pad(bias[:rows], (0, 1)).gather(2, near).unflatten(1, (groups, q_per_kv)).transpose(0, 1)
+            scores = scores + F.pad(bias[:rows], (0, 1)).gather(2, near).unflatten(1, (groups, q_per_kv)).transpose(
+                0, 1
+            )
         scores = scores.masked_fill(~visible[:, None], -torch.inf)
         if sinks is not None:  # a sink is an extra position whose value is zero
             each = sinks.float().view(-1, groups, q_per_kv, 1)[:rows].expand(rows, -1, -1, -1)

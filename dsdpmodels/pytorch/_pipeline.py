@@ -60,7 +60,7 @@ def _placeholder_layer(decoder: Any) -> RemoteLayer:
     return layer
 
 
-def try_out(whole: Any) -> int:
+def add_dummy_weights(whole: Any) -> int:
     """Make a part testable even if its files contain only its layers, by adding a dummy embedding and unit norms.
 
     Returns the hidden size, which serves as the vocabulary size because the part has no output head.
@@ -89,7 +89,7 @@ def layers_in(decoder: Any) -> tuple[str, Any]:
     raise UnsupportedModel(f"{type(decoder).__name__} has no list of {count} layers, so it cannot be split")
 
 
-def partly(kind: type, part: range) -> type:
+def partial_class(kind: type, part: range) -> type:
     """Return a subclass of `kind` without the layers outside `part`, so that their weights are not loaded.
 
     The embedding and the output head belong to the part with the first layer.
@@ -119,15 +119,15 @@ def partly(kind: type, part: range) -> type:
     return type(kind.__name__, (kind,), members)
 
 
-def apart(config: Any, part: range) -> Any:
-    """Return the configuration for a :func:`partly` class, untying the embedding if it is on another machine."""
+def partial_config(config: Any, part: range) -> Any:
+    """Return the configuration for a :func:`partial_class` class, untying the embedding if it is on another machine."""
     config = copy.deepcopy(config)
     if part.start:
         config.tie_word_embeddings = config.get_text_config().tie_word_embeddings = False
     return config
 
 
-def belongs(name: str, whole: Any, part: range) -> bool:
+def is_local_tensor(name: str, whole: Any, part: range) -> bool:
     """Return whether the checkpoint tensor `name` belongs to the layers in `part`."""
     place, _ = layers_in(whole.get_decoder())
     found = re.search(rf"(?:^|\.){place}\.(\d+)\.", name)

@@ -37,7 +37,9 @@ class Recurrence:
     @property
     def sizes(self) -> tuple[int, int]:
         """Bytes of a state checkpoint, and of one row's recorded inputs. Known after the first forward pass."""
-        return sum(state for state, _ in self._sizes.values()), sum(step_inputs for _, step_inputs in self._sizes.values())
+        return sum(state for state, _ in self._sizes.values()), sum(
+            step_inputs for _, step_inputs in self._sizes.values()
+        )
 
     def adapt(self, hf_model: Any) -> None:
         """Patch a model's layers to call these functions."""

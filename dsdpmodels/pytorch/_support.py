@@ -23,9 +23,9 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.compute import Compute
 
 from ._published import quantisation, text_part
-from .check import Reference, followed
+from .check import Reference, wrap_model_errors
 from .devices import find_device, precision
-from .families import GGUF, config_of, model_class, set_experts, shallow
+from .families import GGUF_ADVICE, config_of, model_class, set_experts, shallow
 from .model import PathModel
 from .quiet import quietly
 
@@ -97,7 +97,7 @@ def _dry_run(text: str) -> _Sizes | str:
         stored = config.dtype or config.get_text_config().dtype
         stored = stored or (torch.float32 if quantisation(config) is None else torch.bfloat16)
         kind, config = text_part(model_class(config), config)
-        with followed(kind), quietly():
+        with wrap_model_errors(kind), quietly():
             hf_model = _dummy_model(kind, config)
             weights = sum(weight.numel() for weight in hf_model.parameters())
             vocab_size = min(TEST_VOCAB_SIZE, hf_model.get_output_embeddings().weight.shape[0])
@@ -110,7 +110,7 @@ def _dry_run(text: str) -> _Sizes | str:
                 first = np.zeros(1, np.int32)
                 model.forward(first, first, first, first[None])
     except UnsupportedModel as error:
-        return f"{error}{GGUF}"
+        return f"{error}{GGUF_ADVICE}"
     return _Sizes(stored, weights, model.attention_bytes, model.position_bytes, model.session_bytes)
 
 
@@ -121,7 +121,11 @@ def _dummy_model(kind: Any, config: Any) -> Any:
     numbers = torch.randn(4 * MAX_DISTINCT_ROWS, generator=torch.Generator().manual_seed(1)) * DUMMY_COLUMNS**-0.5
     for number, module in enumerate(hf_model.modules()):
         for name, weight in list(module.named_parameters(recurse=False)):
-            strides = weight.stride() if weight.numel() <= MAX_DISTINCT_ROWS else [size <= MAX_DISTINCT_ROWS for size in weight.shape]
+            strides = (
+                weight.stride()
+                if weight.numel() <= MAX_DISTINCT_ROWS
+                else [size <= MAX_DISTINCT_ROWS for size in weight.shape]
+            )
             view = numbers.as_strided(weight.shape, [*map(int, strides)], number % MAX_DISTINCT_ROWS)
             scales = weight.ndim == 1 and "bias" not in name
             dummy = torch.nn.Parameter(1 + view if scales else view, requires_grad=False)

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from dsdpmodels._invariance_probe import Compute, ComputesChains, Probed, answers, probe, probe_chains, sizes
+from dsdpmodels._invariance_probe import Compute, ComputesChains, Probed, output_digest, probe, probe_chains, sizes
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.own._recurrent_cache import CheckpointHints
 
@@ -24,7 +24,7 @@ WINDOW = 8  # sliding window during that comparison, so that the test sequence e
 CONTEXT = 300  # positions before the probed rows: more than one attention bucket
 CONTEXT_SLOTS = 16  # cache slots that those positions share
 MAX_CPU_PADDING = 16  # on a CPU, padding to more rows than this costs more than large batches save
-PROBED = 1 / 4  # fraction of the layers that run at every batch size
+PROBED_LAYER_SHARE = 1 / 4  # fraction of the layers that run at every batch size
 TOLERANCE = {
     torch.float32: 1e-3
 }  # relative to the logits' norm; 16-bit types round after each layer, and use HALF_TOLERANCE
@@ -79,7 +79,7 @@ class Reference:
 
 
 @contextmanager
-def followed(kind: type) -> Iterator[None]:
+def wrap_model_errors(kind: type) -> Iterator[None]:
     """Convert exceptions from a family's own code, which may not support draft trees, to UnsupportedModel."""
     try:
         yield
@@ -94,7 +94,7 @@ def _has_window(owner: Any) -> bool:
     return isinstance(window, int) and window > 0
 
 
-def chains(model: PathModel, depth: int) -> ComputesChains:
+def make_chain_probe(model: PathModel, depth: int) -> ComputesChains:
     """Return a probe function that computes logits for chains of up to `depth` tokens after a fixed context."""
     context_slots = np.arange(CONTEXT_SLOTS, dtype=np.int32)
     context = np.resize(context_slots, max(1, min(CONTEXT, model.max_context - depth)))
@@ -103,7 +103,7 @@ def chains(model: PathModel, depth: int) -> ComputesChains:
         model.trail.advice = CheckpointHints(np.full(CONTEXT_SLOTS, context[-1] + 1), np.zeros(CONTEXT_SLOTS, bool))
     model.forward(context_slots, context_slots, context_slots, np.tile(context_slots, (CONTEXT_SLOTS, 1)))
     if model.trail is not None:
-        model.trail.marks[context[-1]].length = len(context)  # the state of a few positions stands in for all
+        model.trail.checkpoints[context[-1]].length = len(context)  # the state of a few positions stands in for all
     rng = np.random.default_rng(3)
 
     def compute(asked: Sequence[Sequence[int]]) -> np.ndarray:
@@ -119,24 +119,24 @@ def chains(model: PathModel, depth: int) -> ComputesChains:
 
 def continuations(model: PathModel) -> Compute:
     """Return a probe function that computes logits for single tokens after a fixed context."""
-    compute = chains(model, 1)
+    compute = make_chain_probe(model, 1)
     return lambda tokens: compute([[token] for token in tokens])
 
 
 def settle(compute: Compute, vocab_size: int, most: int, cpu: bool) -> tuple[Probed, int]:
     """Return the probe result and the maximum batch size: `most`, or less if only that keeps padding cheap."""
     floor, most = _affordable_floor(lambda rows: probe(compute, vocab_size, rows).floor, most, cpu)
-    return Probed(floor, answers(compute, vocab_size, most)), most
+    return Probed(floor, output_digest(compute, vocab_size, most)), most
 
 
-def settle_chains(model: PathModel, most: int, cpu: bool) -> tuple[Probed, int]:
+def probe_batch_sizes(model: PathModel, most: int, cpu: bool) -> tuple[Probed, int]:
     """Like :func:`settle`, but with chains at every batch size. Only one forward pass runs all layers."""
-    with model.shallow(PROBED):
-        compute = chains(model, most)
+    with model.shallow(PROBED_LAYER_SHARE):
+        compute = make_chain_probe(model, most)
         floor, most = _affordable_floor(lambda rows: probe_chains(compute, model.vocab_size, rows), most, cpu)
     # The minimum is part of the numeric profile. Round it up to a size that earlier versions tried, so profiles match.
     floor = floor and min(size for size in sizes(most) if size >= floor)
-    return Probed(floor, answers(continuations(model), model.vocab_size, most)), most
+    return Probed(floor, output_digest(continuations(model), model.vocab_size, most)), most
 
 
 def _affordable_floor(floor_of: Callable[[int], int | None], max_rows: int, cpu: bool) -> tuple[int | None, int]:

@@ -42,7 +42,7 @@ def free_bytes(device: torch.device) -> int | None:
     return torch.cuda.mem_get_info(device)[0] if device.type == "cuda" else None
 
 
-def described(device: torch.device) -> str:
+def describe_device(device: torch.device) -> str:
     """Describe the device in enough detail to determine which kernels run."""
     if device.type == "cuda":
         return torch.cuda.get_device_name(device)

@@ -19,14 +19,14 @@ from .experts import NAME as EXPERTS
 from .quiet import quietly
 
 ATTENTIONS = frozenset({"full_attention", "sliding_attention"})
-OTHERS = frozenset({"linear_attention", "conv", "hybrid", "hybrid_sliding", "mlp", "moe"})
+OTHER_LAYER_TYPES = frozenset({"linear_attention", "conv", "hybrid", "hybrid_sliding", "mlp", "moe"})
 """Other `layer_types` that may support draft trees, subject to the load-time check (`check.Reference`). That check
 cannot judge the remaining types, such as chunked attention, whose effect appears only after thousands of positions."""
-INDEXED = "qwen4_exp_text"
+INDEXED_FAMILY = "qwen4_exp_text"
 """The only family whose indexed attention is patched for draft trees (see `_lookback`)."""
 MAX_LAYERS = 1024
 MIN_LAYERS = 2  # minimum layers that `shallow` keeps
-GGUF = "; use a GGUF file of the model instead, as in `--model ORG/NAME-GGUF:Q4_K_M`"
+GGUF_ADVICE = "; use a GGUF file of the model instead, as in `--model ORG/NAME-GGUF:Q4_K_M`"
 """Advice appended to the error for an unsupported architecture."""
 
 
@@ -37,7 +37,7 @@ def read_config(directory: Path) -> Any:
     try:
         return config_of(raw, directory)
     except UnsupportedModel as error:
-        raise UnsupportedModel(f"{path}: {error}{GGUF}") from error
+        raise UnsupportedModel(f"{path}: {error}{GGUF_ADVICE}") from error
 
 
 def config_of(raw: Mapping[str, Any], directory: Path) -> Any:
@@ -59,7 +59,7 @@ def config_of(raw: Mapping[str, Any], directory: Path) -> Any:
     kind = model_class(config)
     if kind is None:
         raise UnsupportedModel(f"{family} is not a causal language model")
-    if (others := types - ATTENTIONS - OTHERS) and config.get_text_config().model_type != INDEXED:
+    if (others := types - ATTENTIONS - OTHER_LAYER_TYPES) and config.get_text_config().model_type != INDEXED_FAMILY:
         raise UnsupportedModel(f"{family} has layers that can't follow a draft tree: {', '.join(sorted(others))}")
     if not kind._can_set_attn_implementation():
         raise UnsupportedModel(f"the attention of {family} does not go through transformers' AttentionInterface")

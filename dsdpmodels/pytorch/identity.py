@@ -33,7 +33,7 @@ def digest(model: Any) -> str:
     return sha256.hexdigest()
 
 
-def described_in(file: Path) -> bytes:
+def serialize_config(file: Path) -> bytes:
     """Serialize the config.json entries that can affect a forward pass, independently of transformers' version."""
     return _serialize(read_json(file))
 

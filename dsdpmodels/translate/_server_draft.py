@@ -16,7 +16,7 @@ from ._http import REQUEST_ERRORS, REQUEST_TIMEOUT_S, JsonClient
 from ._token_apis import LlamaServerApi, Logprobs, Prompt, TokenApi, VllmApi
 from ._vocabulary_check import check_vocabulary, separator_id
 from .draft import TranslatingDraft
-from .server import MAX_CONTEXT, PAUSE, writer_for
+from .server import MAX_CONTEXT, RETRY_DELAY_S, writer_for
 
 log = logging.getLogger("dsdp.models")
 
@@ -115,7 +115,7 @@ class TokenDraft:
             results = self._api.predict(sessions, self.top_k)
         except REQUEST_ERRORS as error:
             log.warning("the draft request to %s failed: %s", self.name, error)
-            self._retry_at = time.monotonic() + PAUSE
+            self._retry_at = time.monotonic() + RETRY_DELAY_S
             return []
         self.counters.forwards += 1
         self.counters.rows += sum(map(len, sessions))

@@ -12,13 +12,13 @@ from dsdpmodels.files.tokens import Text
 
 from ..base import Candidates, Counters, ExpandRequest, check_tree
 
-AHEAD = 8
+TOKENS_PER_REQUEST = 8
 """Number of tokens requested from the text generator at once."""
-SEAM = 8
+OVERLAP_TOKENS = 8
 """Number of trailing tokens that are retokenized with the new text, since a word may span the boundary."""
 
 
-class Writer(Protocol):
+class TextGenerator(Protocol):
     """A source of text continuations."""
 
     name: str
@@ -40,12 +40,12 @@ class _Session:
 
 
 class TranslatingDraft:
-    """A drafter (see `DraftBackend`) over a :class:`Writer`.
+    """A drafter (see `DraftBackend`) over a :class:`TextGenerator`.
 
     :param text: the target's tokenizer.
     """
 
-    def __init__(self, writer: Writer, text: Text, vocab_size: int) -> None:
+    def __init__(self, writer: TextGenerator, text: Text, vocab_size: int) -> None:
         self.name, self.max_context, self.vocab_size = writer.name, writer.max_context, vocab_size
         self.counters = Counters()
         self._generator, self._text = writer, text
@@ -76,12 +76,12 @@ class TranslatingDraft:
     def _propose(self, key: Hashable, path: list[int]) -> list[int]:
         """Return the generated continuation of ``path`` as target tokens."""
         # Detokenize the path, and continue it as text.
-        continuation = self._generator.write(key, self._text.whole(path), AHEAD)
+        continuation = self._generator.write(key, self._text.whole(path), TOKENS_PER_REQUEST)
         self.counters.forwards += 1
-        self.counters.rows += AHEAD
+        self.counters.rows += TOKENS_PER_REQUEST
         if not continuation:
             return []
-        tail = path[-SEAM:]
+        tail = path[-OVERLAP_TOKENS:]
         ids = self._text.encode(self._text.whole(tail) + continuation, begin=False)
         draft = ids[len(tail) :] if ids[: len(tail)] == tail else self._text.encode_more(continuation)
         return [token for token in draft if token < self.vocab_size]

@@ -13,7 +13,7 @@ from ._http import API_KEY_VARIABLE, MAX_RESPONSE_BYTES, REQUEST_ERRORS, REQUEST
 
 log = logging.getLogger("dsdp.models")
 
-PAUSE = 5.0
+RETRY_DELAY_S = 5.0
 """Seconds to wait after a failed request before sending another."""
 MAX_CONTEXT = 1 << 18
 """Nominal context length. The server enforces its real limit by rejecting longer prompts."""
@@ -49,7 +49,7 @@ class ServerWriter:
             response = self.ask({**self._body, "prompt": text, self._length: tokens})
         except REQUEST_ERRORS as error:
             log.warning("the draft request to %s failed: %s", self.name, error)
-            self._retry_at = time.monotonic() + PAUSE
+            self._retry_at = time.monotonic() + RETRY_DELAY_S
             return ""
         match response:
             case {"choices": [{"text": str(answer)}, *_]} | {"content": str(answer)} | {"response": str(answer)}:

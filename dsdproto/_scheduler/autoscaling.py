@@ -48,7 +48,7 @@ class CapacityModel:
     """prompt positions prefilled per second, as of :attr:`_updated_at`"""
     _updated_at: float = 0.0
 
-    def read(self, positions: int, now: float) -> None:
+    def record_prefill(self, positions: int, now: float) -> None:
         """Record that ``positions`` prompt positions were prefilled."""
         self._positions, self._updated_at = self._prefill_rate(now) + positions / tuning.PREFILL_WINDOW_S, now
 

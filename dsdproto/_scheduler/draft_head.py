@@ -37,7 +37,7 @@ class DraftHeadStats:
         if accepted:
             self._unique.observe(alone, tuning.HEAD_DECAY)
 
-    def declined(self) -> None:
+    def record_empty(self) -> None:
         """Record a request that yielded no draft, which is worth as little as a wrong one."""
         self._by_depth[0].observe(False, tuning.HEAD_DECAY)
 

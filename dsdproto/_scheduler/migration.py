@@ -14,7 +14,7 @@ class Move(NamedTuple):
     """A migration that is worth its prefill."""
 
     link: int
-    stay: MigrationCosts
+    costs: MigrationCosts
     """time per token on the current verifier (``here``) and on the destination (``there``)"""
     prefill_s: float = 0.0
     """without a KV cache transfer"""
@@ -24,7 +24,7 @@ class Move(NamedTuple):
     def is_urgent(self, waited_s: float) -> bool:
         """Return whether the gain is too large to wait and see if it lasts."""
         ratio = tuning.URGENT_RATIO * (1.0 if waited_s >= tuning.MIGRATION_INTERVAL_S else 2.0)
-        return self.idle and self.stay.here > ratio * self.stay.there
+        return self.idle and self.costs.here > ratio * self.costs.there
 
 
 def compare(here: Route, there: Route, response: Response) -> MigrationCosts:

@@ -52,7 +52,7 @@ class Helper:
 class PrefillPlan:
     seconds: float
     chunk: int
-    holdings: Sequence[LayerRange]
+    assignments: Sequence[LayerRange]
     """the helpers' assignments, in layer order"""
 
 
@@ -65,7 +65,7 @@ class PrefillCosts:
     state_bytes: int
     """KV cache bytes per layer and position"""
 
-    def alone(self, positions: int) -> float:
+    def unassisted_seconds(self, positions: int) -> float:
         """Return the verifier's time for all layers of at least one position."""
         rows = min(positions, tuning.CHUNK_SIZES[-1])
         return self.forward.seconds(rows) * positions / rows
@@ -74,7 +74,7 @@ class PrefillCosts:
         """Return the verifier's time for one layer of a chunk."""
         return self.forward.seconds(rows) / self.layers
 
-    def link_pace(self, costs: HelperCosts) -> float:
+    def transfer_ratio(self, costs: HelperCosts) -> float:
         """Return the time to transfer a KV cache over the time to compute it."""
         return costs.transfer_seconds(tuning.CHUNK_SIZES[-1] * self.state_bytes) / self.layer(tuning.CHUNK_SIZES[-1])
 
@@ -99,8 +99,12 @@ class PrefillCosts:
             for chunk in tuning.CHUNK_SIZES:
                 if 2 * chunk <= positions - tuning.TAIL_ROWS:
                     plans.append(self._with_chunk(nearest[:count], positions, cached, chunk))
-        best = min([plan for plan in plans if plan.holdings], key=lambda plan: plan.seconds, default=None)
-        return best if best is not None and best.seconds <= tuning.MAX_TIME_RATIO * self.alone(positions) else None
+        best = min([plan for plan in plans if plan.assignments], key=lambda plan: plan.seconds, default=None)
+        return (
+            best
+            if best is not None and best.seconds <= tuning.MAX_TIME_RATIO * self.unassisted_seconds(positions)
+            else None
+        )
 
     def _with_chunk(self, helpers: Sequence[Helper], positions: int, cached: int, chunk: int) -> PrefillPlan:
         layer_s = self.layer(chunk)

@@ -10,7 +10,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 NO_SESSIONS: Mapping[Hashable, float] = {}
-SLACK = 1.5
+LATE_FACTOR = 1.5
 """Multiple of its usual turnaround time after which a session counts as late."""
 
 
@@ -58,4 +58,4 @@ def plan_wait(returns: Sequence[float], present: int, forward: float) -> tuple[f
         if (each - wait) * (present + expected) > forward - each:
             break
         wait, expected = each, expected + 1
-    return SLACK * wait, expected
+    return LATE_FACTOR * wait, expected

@@ -14,7 +14,7 @@ from dsdproto._scheduler.forward_time import Contender
 from dsdproto._scheduler.planner import BASELINE, DraftPlanner, Mode, Option
 from dsdproto._scheduler.tuning import HORIZON_TOKENS, MAX_DEPTH, MIN_PASS_S, TRIAL_ROUNDS
 
-GAIN = 0.1
+SMOOTHING = 0.1
 """Weight of a new round in a moving average."""
 PREFILL_ROUNDS = 16
 """Rounds that drafters may spend on prefill before rounds without drafts count against them."""
@@ -36,7 +36,7 @@ class Mean:
 
     def add(self, seconds: float, tokens: int) -> None:
         self.rounds += 1
-        gain = max(GAIN, 1 / self.rounds)  # The first few samples have equal weight.
+        gain = max(SMOOTHING, 1 / self.rounds)  # The first few samples have equal weight.
         self.seconds += gain * (seconds - self.seconds)
         self.tokens += gain * (tokens - self.tokens)
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 SPARE = 8
-"""One in this many of a stage's KV cache slots is left unused, as headroom (see :func:`usable`)."""
+"""One in this many of a stage's KV cache slots is left unused, as headroom (see :func:`usable_slots`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +21,7 @@ class LayerRange:
     """seconds per layer on that machine; 0 if unknown or equal on all machines"""
 
 
-def chain(first: int, last: int, holdings: Sequence[LayerRange]) -> list[LayerRange] | None:
+def assign_layers(first: int, last: int, holdings: Sequence[LayerRange]) -> list[LayerRange] | None:
     """Assign layers ``first`` to ``last`` (exclusive) to machines, in order. Return None if a layer is unavailable.
 
     Prefer the fewest machines, then the shortest time, then the order of ``holdings``.
@@ -55,13 +55,13 @@ def gaps(first: int, last: int, held: Collection[tuple[int, int]]) -> list[tuple
     return [*found, (first, last)]
 
 
-def usable(slots: int) -> int:
+def usable_slots(slots: int) -> int:
     """Return how many of a stage's KV cache slots to use. A replacement stage must offer as many, and may have slightly
     less memory, even if it is an identical machine or the same one after a restart.
     """
     return slots - slots // SPARE
 
 
-def offered(slots: int) -> int:
-    """Return how many KV cache slots a stage must offer for ``slots`` of them to be :func:`usable`."""
+def slots_to_offer(slots: int) -> int:
+    """Return how many KV cache slots a stage must offer for ``slots`` of them to be :func:`usable_slots`."""
     return slots + slots // (SPARE - 1)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from dsdproto.policy.cost import CostModel
 
-GAIN = 0.1
+MIN_SAVING = 0.1
 """Fraction of a round's time that an additional concurrent pass must save."""
 
 
@@ -27,7 +27,7 @@ def abreast(sessions: int, rows: int, machines: Sequence[Sequence[float]], away:
     for count in range(1, min(sessions, len(machines)) + 1):
         stage_s = [seconds[-(-rows // count)] for seconds in machines]
         elapsed = max(sum(stage_s) + away, count * max(stage_s))  # bound by latency, or by the busiest machine
-        if count == 1 or elapsed < (1 - GAIN) * best_s:
+        if count == 1 or elapsed < (1 - MIN_SAVING) * best_s:
             best, best_s = count, elapsed
     return best
 

@@ -19,9 +19,9 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
-IDLE_AFTER = 10.0
+IDLE_TIMEOUT_S = 10.0
 """Seconds without a request after which a session may be evicted to admit another."""
-GAIN = 0.1
+SMOOTHING = 0.1
 """Weight of a new sample in the moving average of session durations."""
 
 
@@ -149,7 +149,7 @@ class Admission(Generic[T]):
                 if not idle or not self._fits(tenant, without=idle):
                     # This is the earliest time at which an admitted session can have been idle for long enough.
                     since = [now if each.idle_since is None else each.idle_since for each in self.inside.values()]
-                    self.look_again = min(since) + IDLE_AFTER
+                    self.look_again = min(since) + IDLE_TIMEOUT_S
                     break
                 self.inside.pop(idle[0].key)
                 evicted.append(idle[0])
@@ -195,7 +195,7 @@ class Admission(Generic[T]):
 
     def _idle(self, now: float) -> list[T]:
         """Return the sessions that are idle enough to be evicted, longest idle first."""
-        found = [t for t in self.inside.values() if t.idle_since is not None and now >= t.idle_since + IDLE_AFTER]
+        found = [t for t in self.inside.values() if t.idle_since is not None and now >= t.idle_since + IDLE_TIMEOUT_S]
         return sorted(found, key=lambda tenant: tenant.idle_since or 0.0)
 
 
@@ -212,7 +212,7 @@ class Turnover:
 
     def ended(self, seconds: float) -> None:
         """Record the duration of a completed session."""
-        self.took += (GAIN if self.took else 1.0) * (seconds - self.took)
+        self.took += (SMOOTHING if self.took else 1.0) * (seconds - self.took)
 
     def between(self, served: int) -> float:
         """Return the expected seconds between two completions while ``served`` sessions run concurrently."""

@@ -26,12 +26,12 @@ MAX_BLOCKS = 1 << 13
 class SharedPrefixes:
     """Cached prefixes and the nodes that hold them, in least recently used order."""
 
-    _seen: dict[bytes, dict[bytes, float]] = field(default_factory=dict)
+    _holders: dict[bytes, dict[bytes, float]] = field(default_factory=dict)
     """digest of a prefix up to the end of a block -> node id -> time at which it expires there"""
     _clients: dict[bytes, bytes] = field(default_factory=dict)
     """digest -> node id of the client that used it last"""
-    _shares: dict[bytes, dict[bytes, None]] = field(default_factory=dict)
-    """client node id -> its digests, in the order of ``_seen``"""
+    _by_client: dict[bytes, dict[bytes, None]] = field(default_factory=dict)
+    """client node id -> its digests, in the order of ``_holders``"""
 
     def note(
         self,
@@ -51,28 +51,30 @@ class SharedPrefixes:
         ):  # so that the last blocks are evicted first
             nodes = self._remove(digest)
             nodes[node] = max(nodes.get(node, now), now + seconds)
-            self._seen[digest] = {other: until for other, until in nodes.items() if now < until}
+            self._holders[digest] = {other: until for other, until in nodes.items() if now < until}
             self._clients[digest] = client
-            self._shares.setdefault(client, {})[digest] = None
-        while len(self._seen) > MAX_BLOCKS and now >= max(self._seen[oldest := next(iter(self._seen))].values()):
+            self._by_client.setdefault(client, {})[digest] = None
+        while len(self._holders) > MAX_BLOCKS and now >= max(
+            self._holders[oldest := next(iter(self._holders))].values()
+        ):
             self._remove(oldest)
-        while len(self._seen) > MAX_BLOCKS:
-            largest = largest_holder([(each, len(digests)) for each, digests in self._shares.items()])
-            for digest in [*islice(self._shares[largest], len(self._seen) - MAX_BLOCKS)]:
+        while len(self._holders) > MAX_BLOCKS:
+            largest = largest_holder([(each, len(digests)) for each, digests in self._by_client.items()])
+            for digest in [*islice(self._by_client[largest], len(self._holders) - MAX_BLOCKS)]:
                 self._remove(digest)
 
     def _remove(self, digest: bytes) -> dict[bytes, float]:
         if (client := self._clients.pop(digest, None)) is not None:
-            del self._shares[client][digest]
-            if not self._shares[client]:
-                del self._shares[client]
-        return self._seen.pop(digest, {})
+            del self._by_client[client][digest]
+            if not self._by_client[client]:
+                del self._by_client[client]
+        return self._holders.pop(digest, {})
 
     def held(self, domain: bytes, tokens: tuple[int, ...], now: float) -> dict[bytes, int]:
         """Return the number of leading positions of ``tokens`` that each node has cached, in whole blocks."""
         cached: dict[bytes, int] = {}
         for number, digest in enumerate(names_from(domain, tokens[:MAX_INDEXED_TOKENS]), 1):
-            nodes = [node for node, until in self._seen.get(digest, {}).items() if now < until]
+            nodes = [node for node, until in self._holders.get(digest, {}).items() if now < until]
             if not nodes:
                 break
             cached.update(dict.fromkeys(nodes, STATE_BLOCK * number))

@@ -34,18 +34,18 @@ from dsdproto.effects import (
 )
 from dsdproto.errors import PeerError
 from dsdproto.identity import node_id_text
-from dsdproto.policy._layer_split import LayerRange, chain, gaps
+from dsdproto.policy._layer_split import LayerRange, assign_layers, gaps
 from dsdproto.registry import MAX_PAYLOAD, Feature, Role
 from dsdproto.roles._pipeline_state import Forward, RemoteLayers
-from dsdproto.roles._stage_client import MIN_TIMEOUT_S, RowChunk, StageClient, cut
-from dsdproto.roles.layout import Layout, about_other_files, fits, of_other_files, unlike
-from dsdproto.roles.layout import cut as cut_target
+from dsdproto.roles._stage_client import MIN_TIMEOUT_S, RowChunk, StageClient, split_rows
+from dsdproto.roles.layout import Layout, fits, has_other_profile, is_other_revision, revision_advice
+from dsdproto.roles.layout import build_layout as cut_target
 from dsdproto.roles.stage import format_layers
 from dsdproto.roles.work import RowsGiven, RowsWanted
 from dsdproto.wire.messages import Error, ModelOffer, Passed, Seat, Seated, Vacate
 
-GROUP = "group"
-"""Timer tag: (GROUP, None) for timeouts, (GROUP, key) when a stage's link can take the next message."""
+GROUP_TIMER = "group"
+"""Timer tag: (GROUP_TIMER, None) for timeouts, (GROUP_TIMER, key) when a stage's link can take the next message."""
 PIECE = 1 << 19
 """Maximum bytes of rows in one message (clause LY-8)."""
 MIN_TIMER_DELAY_S = 0.001
@@ -109,7 +109,9 @@ class Group(Speaker):
         if not ranges:
             return ""
         others = [
-            _peer_name(up) for up in self._links.values() if any(unlike(self.config.own, x) for x in up.peer.models)
+            _peer_name(up)
+            for up in self._links.values()
+            if any(has_other_profile(self.config.own, x) for x in up.peer.models)
         ]
         text = f"no connected machine has {ranges} of {self.config.own.name!r}"
         if warnings := self._revision_warnings:
@@ -120,8 +122,10 @@ class Group(Speaker):
     def _revision_warnings(self) -> list[str]:
         """A warning about machines that have a different model of the same name, or an empty list."""
         own = self.config.own
-        found = [_peer_name(up) for up in self._links.values() if any(of_other_files(own, x) for x in up.peer.models)]
-        return [about_other_files(own.name, found)] if found else []
+        found = [
+            _peer_name(up) for up in self._links.values() if any(is_other_revision(own, x) for x in up.peer.models)
+        ]
+        return [revision_advice(own.name, found)] if found else []
 
     @property
     def elsewhere(self) -> list[tuple[int, int]]:
@@ -223,7 +227,7 @@ class Group(Speaker):
         found, free = [], list(self._offers(now))
         for part in self.parts:
             for gap in part.vacant:
-                found.append((part, chain(*gap, free)))
+                found.append((part, assign_layers(*gap, free)))
                 taken = {span.machine for span in found[-1][1] or ()}
                 free = [span for span in free if span.machine not in taken]
         if self.given_up and (now < self._backoff_until or any(spans is None for _, spans in found)):
@@ -234,7 +238,7 @@ class Group(Speaker):
 
     def _form(self, offers: dict[LayerRange, ModelOffer]) -> None:
         """Fix the model's layout, if the offers cover every layer."""
-        found = chain(*self._remote_range, list(offers))
+        found = assign_layers(*self._remote_range, list(offers))
         if found is None:
             return
         whole = {span: next(each for each in offers if covers(each, span)) for span in found}
@@ -314,7 +318,7 @@ class Group(Speaker):
             part.told = part.renewed
             self._resume(forward, RowsGiven(b"", renewed=True, turn=part.renewed))
         else:
-            chunks = cut(forward.work, min([stage.most for stage in part.seats]))
+            chunks = split_rows(forward.work, min([stage.most for stage in part.seats]))
             forward.results = [None] * len(chunks)
             queue = part.seats[0].queue
             queue.extend([RowChunk(forward.results, n, work, part.turn) for n, work in enumerate(chunks)])
@@ -339,7 +343,7 @@ class Group(Speaker):
         if message is not None:
             self.out.append(Send(*stage.key, message))
             if stage.queue:
-                self.out.append(AfterSent(stage.key[0], (GROUP, stage.key)))
+                self.out.append(AfterSent(stage.key[0], (GROUP_TIMER, stage.key)))
 
     def _route_chunk(self, part: RemoteLayers, stage: StageClient, chunk: RowChunk, rows: bytes, now: float) -> None:
         """Pass a chunk that a stage has computed to the next stage, or back to the model."""
@@ -365,7 +369,7 @@ class Group(Speaker):
     # ------------------------------------------------------------ timers
 
     def fired(self, key: Any, now: float) -> None:
-        """Handle a :data:`GROUP` timer."""
+        """Handle a :data:`GROUP_TIMER` timer."""
         if key is not None:
             if key in self.seats:
                 self._next(*self.seats[key], now)
@@ -376,7 +380,7 @@ class Group(Speaker):
             if stage.late is None or now < stage.late:
                 continue
             # Keep a slow stage if there is no replacement, unless it never accepted its seat.
-            if stage.refuses(now) or chain(stage.first, stage.last, list(self._offers(now))):
+            if stage.refuses(now) or assign_layers(stage.first, stage.last, list(self._offers(now))):
                 self.out.append(Send(*stage.key, Vacate()))
                 self._start_cooldown(stage.key, "it is not responding", now)
         self._advance_forwards(now)
@@ -403,7 +407,7 @@ class Group(Speaker):
         due = max(due, now + MIN_TIMER_DELAY_S)
         if self._timer_at is None or due < self._timer_at:
             self._timer_at = due
-            self.out.append(SetTimer((GROUP, None), due))
+            self.out.append(SetTimer((GROUP_TIMER, None), due))
 
 
 def _peer_name(up: LinkUp) -> str:

@@ -153,7 +153,7 @@ class StageClient:
         return max(sent, self._responded_at) + (max(MIN_TIMEOUT_S, usual) if usual else INITIAL_TIMEOUT_S)
 
 
-def cut(work: LayersWork, most: int) -> list[LayersWork]:
+def split_rows(work: LayersWork, most: int) -> list[LayersWork]:
     """Split ``work`` into chunks of at most ``most`` bytes, with at least one row each."""
     size = len(work.rows) // len(work.slots)
     step = min(max(1, most // size), MAX_ROWS)

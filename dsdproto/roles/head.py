@@ -13,11 +13,11 @@ from dsdproto.effects import Compute, Computed, Effect, Event, Key, LinkDown, Li
 from dsdproto.errors import PeerError
 from dsdproto.policy._micro_batching import Stopwatch, abreast
 from dsdproto.registry import ErrorCode, Feature
-from dsdproto.roles._pipeline_stages import GROUP, Group
+from dsdproto.roles._pipeline_stages import GROUP_TIMER, Group
 from dsdproto.roles.layout import Layout
 from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.roles.verifier._admission import MAX_PROGRESS_INTERVAL_S
-from dsdproto.roles.verifier.jobs import begin
+from dsdproto.roles.verifier.jobs import start_next_job
 from dsdproto.roles.work import RowsWanted, VerifyDone
 from dsdproto.wire.messages import Assign, Progress
 
@@ -55,10 +55,10 @@ class Head(Verifier):
         match event:
             case Computed(result=RowsWanted() as wanted):  # The forward pass needs remote layers.
                 group.wanted(event.job, wanted, now)
-                begin(self, now)  # Start another job meanwhile, if possible.
+                start_next_job(self, now)  # Start another job meanwhile, if possible.
             case Received() if (event.link, event.channel) in group.seats:  # From a reserved stage.
                 group.received(event, now)
-            case TimerFired(key=(kind, key)) if kind == GROUP:
+            case TimerFired(key=(kind, key)) if kind == GROUP_TIMER:
                 group.fired(key, now)
             case _:
                 effects = Verifier.handle(self, event, now)

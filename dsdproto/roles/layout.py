@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from dsdproto.policy._layer_split import LayerRange, usable
+from dsdproto.policy._layer_split import LayerRange, usable_slots
 from dsdproto.registry import DIGEST_BYTES, MAX_VOCABULARY, Role
 from dsdproto.wire.messages import ModelOffer
 
@@ -35,7 +35,7 @@ def digests_of(offer: ModelOffer) -> dict[int, bytes]:
 
 def fits(own: ModelOffer, offer: ModelOffer, layout: Layout | None) -> bool:
     """Return whether the offered layers are compatible with the head's ``own`` offer, as far as can be checked."""
-    if offer.role != Role.STAGE or offer.layers is None or of_other_files(own, offer):
+    if offer.role != Role.STAGE or offer.layers is None or is_other_revision(own, offer):
         return False
     if (offer.name, offer.vocabulary_digest, offer.profile_text) != (
         own.name,
@@ -51,12 +51,12 @@ def fits(own: ModelOffer, offer: ModelOffer, layout: Layout | None) -> bool:
     return all(known.get(layer, digest) == digest for layer, digest in digests_of(offer).items())
 
 
-def unlike(own: ModelOffer, offer: ModelOffer) -> bool:
+def has_other_profile(own: ModelOffer, offer: ModelOffer) -> bool:
     """Return whether a stage offers a model of the same name with a different ``profile_text``."""
     return (offer.role, offer.name) == (Role.STAGE, own.name) and offer.profile_text != own.profile_text
 
 
-def of_other_files(own: ModelOffer, offer: ModelOffer) -> bool:
+def is_other_revision(own: ModelOffer, offer: ModelOffer) -> bool:
     """Return whether a stage offers a different model under the same name, such as another revision.
 
     A head cannot check the digests of layers that it lacks, so nodes also identify the full weights in ``profile``. A
@@ -72,20 +72,20 @@ def of_other_files(own: ModelOffer, offer: ModelOffer) -> bool:
     )
 
 
-def about_other_files(name: str, machines: Sequence[str]) -> str:
-    """Return advice for the user about machines for which :func:`of_other_files` is true."""
+def revision_advice(name: str, machines: Sequence[str]) -> str:
+    """Return advice for the user about machines for which :func:`is_other_revision` is true."""
     remove = f"run `dsdp models --remove {name.removesuffix(':q4')}` on each machine with older files"
     advice = remove if "/" in name else "give all machines the same files"  # ORG/NAME is downloaded again
     return f"{' and '.join(machines)} has a different revision of the model than the head: {advice}, then restart them"
 
 
-def cut(own: ModelOffer, found: Iterable[tuple[LayerRange, ModelOffer]]) -> Layout:
+def build_layout(own: ModelOffer, found: Iterable[tuple[LayerRange, ModelOffer]]) -> Layout:
     """Return the layout in which the machines in ``found``, in order, compute the layers after the head's."""
     digests, parts = digests_of(own), []
     slots, context = own.slots or MAX_VOCABULARY, own.max_context
     for layers, offer in found:
         theirs = digests_of(offer)
         digests |= {layer: theirs.get(layer, b"") for layer in range(layers.first, layers.last)}
-        slots, context = min(slots, usable(offer.slots or MAX_VOCABULARY)), min(context, offer.max_context)
+        slots, context = min(slots, usable_slots(offer.slots or MAX_VOCABULARY)), min(context, offer.max_context)
         parts.append((layers.first, layers.last))
     return Layout(tuple(parts), tuple([digests[layer] for layer in sorted(digests)]), slots, context)

@@ -23,13 +23,13 @@ from dsdproto.wire.messages import Fetch, Grant, Held, Part
 
 MAX_TRANSFERS = 8
 """Maximum concurrent transfers. Each download uses two."""
-PIECE = 1 << 18
+MAX_QUEUED_BYTES = 1 << 18
 """Maximum bytes that one transfer queues on a link at a time."""
-AHEAD = 2
+READ_AHEAD_BLOCKS = 2
 """Blocks that a transfer holds in memory while sending: the current one and the next."""
 MAX_BUFFERED_BYTES = 16 << 20
 """Maximum bytes of blocks that a transfer buffers between computing their digests and sending them."""
-IDLE = 10.0
+IDLE_TIMEOUT_S = 10.0
 """Seconds without a message from the receiver after which a transfer ends."""
 
 
@@ -64,7 +64,7 @@ class Transfer:
             return self.names[len(self.digests)]
         self._fill()
         ahead = sum([len(block) for block in self._blocks])
-        enough = len(self._blocks) >= AHEAD or self.sent + ahead >= self.until
+        enough = len(self._blocks) >= READ_AHEAD_BLOCKS or self.sent + ahead >= self.until
         if enough or self._next == len(self.names) or self._next in self._buffered:
             return None
         return self.names[self._next]
@@ -72,7 +72,7 @@ class Transfer:
     def _fill(self) -> None:
         """Queue buffered blocks and skip absent ones, up to the next block that needs an export."""
         while self._next < len(self.names):
-            if self._next in self._buffered and len(self._blocks) < AHEAD:
+            if self._next in self._buffered and len(self._blocks) < READ_AHEAD_BLOCKS:
                 self.block(self._buffered.pop(self._next))
             elif self.digests[self._next] == ABSENT:
                 self._next += 1
@@ -94,7 +94,7 @@ class Transfer:
         self._next += 1
         self._blocks.append(memoryview(data))
 
-    def parts(self, most: int = PIECE) -> Iterator[Part]:
+    def parts(self, most: int = MAX_QUEUED_BYTES) -> Iterator[Part]:
         """Yield PART messages for the queued bytes, up to the granted offset and at most ``most`` bytes."""
         if self.announced:
             self._fill()
@@ -143,4 +143,6 @@ class KvSender:
 
     def late(self, now: float) -> list[Key]:
         """Return the transfers that have nothing left to export and whose receiver has timed out."""
-        return [key for key, each in self.transfers.items() if now >= each.heard + IDLE and each.wanted() is None]
+        return [
+            key for key, each in self.transfers.items() if now >= each.heard + IDLE_TIMEOUT_S and each.wanted() is None
+        ]

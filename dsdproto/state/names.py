@@ -21,7 +21,7 @@ TM1_LAYOUT = "layout=tm-1\n"
 
 
 @dataclass(frozen=True, slots=True)
-class Form:
+class KvFormat:
     """The format in which a target's KV state is exported."""
 
     profile: bytes
@@ -31,7 +31,7 @@ class Form:
     block_bytes: int
 
 
-def root_name(form: Form, scope: bytes) -> bytes:
+def root_name(form: KvFormat, scope: bytes) -> bytes:
     """Return the root name n(0), 32 bytes. ``scope``, 32 bytes: the session's cache domain, or else its digest d(0)."""
     layout = hashlib.sha256(form.layout.encode()).digest()
     return hashlib.sha256(LABEL + form.profile + layout + scope).digest()
@@ -54,7 +54,7 @@ def names_from(name: bytes, tokens: Sequence[int]) -> Iterator[bytes]:
         yield name
 
 
-def block_names(form: Form, scope: bytes, tokens: Sequence[int]) -> tuple[bytes, ...]:
+def block_names(form: KvFormat, scope: bytes, tokens: Sequence[int]) -> tuple[bytes, ...]:
     """Return the names of all full blocks of a prefix. Entry k covers positions 64 k to 64 k + 63."""
     return tuple(names_from(root_name(form, scope), tokens))
 

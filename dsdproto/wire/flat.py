@@ -21,7 +21,7 @@ UINT, BYTES, OTHER = 0, 2, -1
 EMPTY_MAP = 0xA0
 LONG_KEY = 24
 """Smallest map key that takes two bytes. It is also the first of those bytes."""
-LONGER = {
+ARGUMENT_DECODERS = {
     24: (Struct(">B").unpack_from, 1, 24),
     25: (Struct(">H").unpack_from, 2, 1 << 8),
     26: (Struct(">I").unpack_from, 4, 1 << 16),
@@ -29,7 +29,7 @@ LONGER = {
 }
 """For each CBOR additional information value with a separate argument: its unpack function, its size in bytes, and the
 smallest argument that needs this size (clause B-4)."""
-SHORTEST = (
+ARGUMENT_ENCODERS = (
     *[(Struct(">BBB").pack, 24)] * 9,
     *[(Struct(">BBH").pack, 25)] * 8,
     *[(Struct(">BBI").pack, 26)] * 16,
@@ -104,7 +104,7 @@ def read_flat(cls: type, payload: bytes) -> Any | None:
                 return None
             value: Any = head & 31
             if value > 23:
-                read, size, least = LONGER[value]
+                read, size, least = ARGUMENT_DECODERS[value]
                 (value,) = read(payload, at)
                 at += size
                 if value < least:
@@ -164,7 +164,7 @@ def write_flat(message: Any) -> bytes | None:
             if number < 24:
                 parts.append(_short(key, major | number) + string)
             else:
-                write, information = SHORTEST[number.bit_length()]
+                write, information = ARGUMENT_ENCODERS[number.bit_length()]
                 parts.append(write(key, major | information, number) + string)
             if key >= LONG_KEY:
                 parts[-1] = LONG_KEY.to_bytes() + parts[-1]

@@ -13,7 +13,7 @@ from dsdproto.registry import ErrorCode, Scope
 from dsdproto.wire.messages import Contract
 
 COST_BYTES = 3
-UNITS = 1 << 12
+COST_UNITS_PER_BIT = 1 << 12
 """Cost units per bit."""
 
 

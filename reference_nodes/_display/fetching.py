@@ -47,12 +47,16 @@ def ensure_layers(name: str, layers: str | None = None, compute: Compute | None 
     """
     from dsdpmodels._download import obtain_layers
     from dsdpmodels._memory_check import DEFAULT
-    from reference_nodes.runtime._stage_loading import part_of
+    from reference_nodes.runtime._stage_loading import parse_layer_range
 
     progress = Progress()
     try:
         return obtain_layers(
-            name, lambda files: None if layers is None else part_of(files, layers), progress, say, compute or DEFAULT
+            name,
+            lambda files: None if layers is None else parse_layer_range(files, layers),
+            progress,
+            say,
+            compute or DEFAULT,
         )
     finally:
         progress.finish()
@@ -95,5 +99,7 @@ def ensure_models(
         ensure_layers(model, layers, compute)
     elif model is not None and (needs_target_weights or Role.DRAFTER in roles):
         files = ensure_model(model, text_only=not needs_target_weights, compute=compute, in_part=layers is not None)
-        estimates += [estimate_from_headers(files, model, compute=compute)] if needs_target_weights and layers is None else []
+        estimates += (
+            [estimate_from_headers(files, model, compute=compute)] if needs_target_weights and layers is None else []
+        )
     check_memory(estimates, say)

@@ -75,7 +75,9 @@ class Overview:
         self._machines = _machines(self._documents)
         leaders = {each.node for each in self._machines if "leader" in each.roles}
         self._has_leader = bool(leaders)
-        self._serving = [each for each in self._machines if each.runnable_targets and leaders & {each.node, *each.linked}]
+        self._serving = [
+            each for each in self._machines if each.runnable_targets and leaders & {each.node, *each.linked}
+        ]
         self.answering = sorted({name for each in self._serving for name in each.runnable_targets})
         """Names of the models that a leader can serve now."""
         unlimited = [each for each in self._documents if not is_limited(each)]

@@ -69,7 +69,7 @@ def say(text: str) -> None:
     echo(*lines, stream=sys.stderr)
 
 
-def say_in_silence(text: str) -> None:
+def print_if_quiet(text: str) -> None:
     """Call :func:`say`, unless there was other output in the last :data:`SILENCE_SECONDS`."""
     if time.monotonic() - _last_output_at[0] > SILENCE_SECONDS:
         say(text)

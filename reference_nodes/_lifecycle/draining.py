@@ -23,7 +23,7 @@ REQUESTED = -1
 """Pseudo signal number for a `dsdp drain` request, which has the same effect as :data:`DRAIN`."""
 
 
-def verifying(node: Node) -> int:
+def count_verified_sessions(node: Node) -> int:
     """Return the number of sessions that this node verifies for remote leaders."""
     return sum(
         key[0] != LOCAL_FAR and key not in machine.followers.all  # not from the local leader, and no standby or audit
@@ -32,7 +32,7 @@ def verifying(node: Node) -> int:
     )
 
 
-def leading(node: Node) -> int:
+def count_led_sessions(node: Node) -> int:
     """Return the number of sessions that would end with this node: those it leads and those it is the client of."""
     machine = node.host.machine.roles.get(Role.LEADER)
     led = machine.sessions.keys() if isinstance(machine, Leader) else ()
@@ -64,7 +64,7 @@ async def leave(node: Node, within: float = LEAVE_SECONDS, *, finish: bool = Tru
     """
 
     def remaining() -> int:
-        return verifying(node) + (leading(node) if finish else 0)
+        return count_verified_sessions(node) + (count_led_sessions(node) if finish else 0)
 
     await node.host.call(lambda machine, now: machine.leave(within, now))
     with trio.move_on_after(within):
@@ -84,7 +84,7 @@ async def wait_for_shutdown(
     node = running()
     if node is None:
         return
-    count = verifying(node) + (leading(node) if finish else 0)
+    count = count_verified_sessions(node) + (count_led_sessions(node) if finish else 0)
     if not finish and not (count and replaceable(node)):
         return
     if count:

@@ -35,7 +35,7 @@ from reference_nodes.joining._recovery import request_certificate
 from reference_nodes.joining.join import JoinError, JoinUnreachable, join
 from reference_nodes.network._browsing import announced_nodes, discovery_interfaces
 from reference_nodes.network._happy_eyeballs import first_success
-from reference_nodes.network._known_addresses import known_here, load_all_known
+from reference_nodes.network._known_addresses import load_all_known, local_addresses_and_interfaces
 from reference_nodes.network._log_once import LogOnce
 from reference_nodes.paths import cluster_dir, replace_file
 from reference_nodes.running import Node
@@ -61,7 +61,7 @@ CHECK_INTERVAL_S = 60.0
 """Maximum seconds between certificate checks."""
 RETRY_AFTER_S = 3600.0
 """Maximum seconds before an unanswered renewal request is repeated."""
-STEPS = 16
+MIN_CHECKS_PER_WINDOW = 16
 """Minimum number of checks during a certificate's renewal window."""
 CLOCK_POLL_S = 5.0
 """Seconds between reads of the wall clock, which can jump at any time."""
@@ -126,7 +126,7 @@ class Renewal:
         while True:
             identity, token = self._node.identity, self._node.config.token
             assert identity is not None
-            step = identity.renew_before.total_seconds() / STEPS
+            step = identity.renew_before.total_seconds() / MIN_CHECKS_PER_WINDOW
             if token is not None and trio.current_time() >= self._joined + min(CHECK_INTERVAL_S, step):
                 self._joined = trio.current_time()
                 await rejoin_if_overdue(identity, token)
@@ -231,7 +231,7 @@ async def renew(identity: NodeIdentity, peers: Iterable[str]) -> NodeIdentity:
     if (cluster := authority_of(identity)) is not None:
         return await trio.to_thread.run_sync(renew_here, cluster, identity)
     own = {address for known in load_all_known(identity) for address in known.own}
-    others = dict.fromkeys(each for each in (*known_here(identity)[0], *peers) if each not in own)
+    others = dict.fromkeys(each for each in (*local_addresses_and_interfaces(identity)[0], *peers) if each not in own)
     errors: list[NodeError] = []
     addresses = filter(None, map(peer_address, others))
     if winner := await first_success(addresses, partial(request_certificate, identity), errors.append):

@@ -16,7 +16,7 @@ from dsdproto.identity import short_node_id
 from dsdproto.wire import messages as m
 from reference_nodes._polling import next_poll
 from reference_nodes.config import parse_address
-from reference_nodes.network._known_addresses import known_here
+from reference_nodes.network._known_addresses import local_addresses_and_interfaces
 from reference_nodes.network.link import Link
 from reference_nodes.paths import cluster_dir
 from reference_nodes.running import Node
@@ -66,7 +66,9 @@ class Revocation:
     async def wait_until_member(self) -> None:
         """If this node is revoked, wait for peers to relay a `dsdp revoke --undo`. Raises NodeRevoked if none does."""
         if self._is_revoked():
-            self._node.peers.dial_known(map(parse_address, (*self._node.config.known, *known_here(self._identity)[0])))
+            self._node.peers.dial_known(
+                map(parse_address, (*self._node.config.known, *local_addresses_and_interfaces(self._identity)[0]))
+            )
             with trio.move_on_after(REINSTATE_WAIT_S):
                 while self._is_revoked():
                     self.enforce()

@@ -17,7 +17,7 @@ from reference_nodes.errors import NodeError
 log = logging.getLogger("dsdp.node")
 
 NAME = "node.pid"
-PLACE = "node.place"
+NAMESPACE_FILE = "node.place"
 """File next to the PID file that records the PID namespace and the machine's name."""
 REQUEST = "node.drain"
 """File whose presence asks the node to drain. The node deletes it on seeing it."""
@@ -25,7 +25,7 @@ REQUEST_EVERY = 0.25
 """Seconds between checks for the drain request file."""
 
 
-class Elsewhere(NodeError):
+class NodeNotLocal(NodeError):
     """The node runs in another container or on another machine, so its process ID is not valid here."""
 
     code = "runs-elsewhere"
@@ -48,7 +48,7 @@ def hold_pid_file(directory: Path) -> Iterator[bool]:
             take_request(directory)  # It was meant for an earlier node.
             file.truncate(0)
             try:
-                (directory / PLACE).write_text(f"{place()}\n{platform.node()}\n", "utf-8")
+                (directory / NAMESPACE_FILE).write_text(f"{place()}\n{platform.node()}\n", "utf-8")
                 file.write(b" " * LOCKED_BYTES + str(os.getpid()).encode())
             except OSError as error:
                 log.warning("`dsdp drain` will not find this node: cannot write in %s: %s", directory, error.strerror)
@@ -58,7 +58,7 @@ def hold_pid_file(directory: Path) -> Iterator[bool]:
 def process_of(directory: Path) -> int | None:
     """Return the ID of the process that runs this identity's node, or None if none appears to be running.
 
-    Raises :class:`Elsewhere` if the node runs in another container or on another machine.
+    Raises :class:`NodeNotLocal` if the node runs in another container or on another machine.
     """
     try:
         with open(directory / NAME, "rb") as file:
@@ -69,11 +69,11 @@ def process_of(directory: Path) -> int | None:
     except (OSError, ValueError, locks.NoLocks):
         return None
     try:
-        where, machine = (directory / PLACE).read_text("utf-8").splitlines()
+        where, machine = (directory / NAMESPACE_FILE).read_text("utf-8").splitlines()
     except (OSError, ValueError):  # earlier versions do not write this file
         return process
     if where != place():
-        raise Elsewhere(
+        raise NodeNotLocal(
             f"the node runs in another container or on another machine ({machine}).", "Run the same command there."
         )
     return process

@@ -15,7 +15,7 @@ from pathlib import Path
 from dsdpmodels.disk import from_json as from_json
 from reference_nodes.errors import NodeError
 
-SHOWN = 24
+ERROR_CONTEXT_CHARS = 24
 """Number of characters before a decoding error that its message quotes."""
 SEPARATORS = ",;\t|"
 TITLE_ROWS = 10
@@ -44,7 +44,7 @@ def decode(data: bytes, source: str) -> str:
     except UnicodeDecodeError as error:
         before = data[: error.start].decode(encoding, "ignore")
         line = before.count("\n") + 1
-        after = before.rpartition("\n")[2][-SHOWN:]
+        after = before.rpartition("\n")[2][-ERROR_CONTEXT_CHARS:]
         what = f"byte 0x{data[error.start]:02x}" if error.start < len(data) else "truncated character"
         where = f" after {after!r}" if after else ""
         name = encoding.removesuffix("-sig").upper()

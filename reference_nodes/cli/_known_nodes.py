@@ -14,7 +14,7 @@ from reference_nodes.cli.asking import ask_status
 from reference_nodes.config import parse_address
 from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
-from reference_nodes.network._known_addresses import known_here, load_all_known
+from reference_nodes.network._known_addresses import load_all_known, local_addresses_and_interfaces
 from reference_nodes.paths import cluster_dir
 from reference_nodes.trust import NodeIdentity, load_cluster
 from reference_nodes.trust.members import members
@@ -42,7 +42,7 @@ async def with_known(
 
     async def query_all() -> None:
         async with trio.open_nursery() as queries:
-            for address in known_here(identity)[0]:
+            for address in local_addresses_and_interfaces(identity)[0]:
                 queries.start_soon(query, address, queries.cancel_scope)
 
     async with trio.open_nursery() as nursery:

@@ -17,7 +17,7 @@ from dsdpmodels.files._names import spellings
 from dsdpmodels.files._store import find, own_models
 from dsdpmodels.files.models_store import Q4
 from reference_nodes._display.status_view import StatusView, names_in, short, trusted_fields
-from reference_nodes._local.pid_file import Elsewhere, process_of
+from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import asking_name, home_of
 from reference_nodes.cli.status_command import _announced
@@ -116,5 +116,5 @@ async def removal_risk(args: argparse.Namespace, models: Iterable[str]) -> str:
 def is_running(identity: NodeIdentity) -> bool:
     try:
         return process_of(identity.directory) is not None
-    except Elsewhere:
+    except NodeNotLocal:
         return True

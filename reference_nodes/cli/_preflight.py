@@ -11,10 +11,11 @@ from pathlib import Path
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.files._hub.cache import ALIASES
 from dsdpmodels.files._store import stored
-from dsdpmodels.files.models_store import PULLABLE, Q4, meant as match_model_name
+from dsdpmodels.files.models_store import PULLABLE, Q4
+from dsdpmodels.files.models_store import meant as match_model_name
 from dsdpmodels.files.ollama_models import PREFIX, ollama_file
 from dsdpsystem._processes import quoted
-from reference_nodes._local.pid_file import Elsewhere, process_of
+from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import UsageError, home_of, was_given
 from reference_nodes.node import open_node
@@ -67,5 +68,5 @@ async def require_running_node(args: argparse.Namespace) -> None:
 def _runs_locally(home: Path) -> bool:
     try:
         return any(process_of(node_dir(home, name)) for name in node_names(home))
-    except Elsewhere:
+    except NodeNotLocal:
         return True

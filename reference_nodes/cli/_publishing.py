@@ -20,7 +20,7 @@ from reference_nodes._lifecycle.renewal import renew_here
 from reference_nodes._lifecycle.revocation import Revocation
 from reference_nodes._local.terminal_output import one_line
 from reference_nodes.cli.network import client_config
-from reference_nodes.network._known_addresses import known_here, load_known
+from reference_nodes.network._known_addresses import load_known, local_addresses_and_interfaces
 from reference_nodes.node import open_node
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
 from reference_nodes.trust import Cluster, NodeIdentity, NoIdentity, create_identity
@@ -71,8 +71,11 @@ def known_machines(cluster: Cluster) -> list[Member]:
     store.refresh()
     # A reusable fleet token records the machines that joined with it. Skip the fleets that are revoked.
     for token in fleet_tokens(cluster):
-        for enrollment in () if fleet_entry(token.id) in store.entries else token.seats(time.time()):
-            found.setdefault(enrollment.node_id, Member(enrollment.node_id, None, enrollment.name, enrollment.address, f"fleet {token.id}"))
+        for enrollment in () if fleet_entry(token.id) in store.entries else token.enrollments(time.time()):
+            found.setdefault(
+                enrollment.node_id,
+                Member(enrollment.node_id, None, enrollment.name, enrollment.address, f"fleet {token.id}"),
+            )
     own = local_identities(cluster.directory.parent, cluster.cluster_id)
     for identity in own if (cluster.directory / EPOCH_FILE).exists() else ():
         for text, addresses in load_known(identity.directory).nodes.items():
@@ -89,7 +92,7 @@ async def publish(args: argparse.Namespace, cluster: Cluster, change: Callable[[
     """
     identity, store = _client_identity(cluster), cluster.trust_store
     config, _ = await client_config(args, identity)
-    config = replace(config, roles=identity.asking_roles, known=known_here(identity)[0])
+    config = replace(config, roles=identity.asking_roles, known=local_addresses_and_interfaces(identity)[0])
     online = config.interfaces is not None or config.peers or config.known
     own = {each.node_id: "this machine" for each in local_identities(cluster.directory.parent)}
     reached: dict[bytes, str] = {}

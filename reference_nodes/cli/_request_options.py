@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from reference_nodes.text.request import Request
 
 
-def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
+def add_request_options(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
     """Add the options for the model, sampling, drafting, failover and finding the cluster."""
     parser.add_argument(
         "--model",
@@ -109,7 +109,7 @@ def add_question(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
 
 
 def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, Any]]) -> Request:
-    """Build a request from messages or a raw prompt, and the options of :func:`add_question`. Raises UsageError."""
+    """Build a request from messages or a raw prompt, and the parsed request options. Raises UsageError."""
     from reference_nodes.text._model_defaults import given_in
     from reference_nodes.text.request import Request
 

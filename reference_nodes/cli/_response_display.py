@@ -38,7 +38,7 @@ def report_cutoff(num_tokens: int, max_tokens: int | None) -> None:
     say(f"note: the response was cut off after {num_tokens} tokens; {why}")
 
 
-class Shower:
+class TokenPrinter:
     """Decodes committed tokens and prints them immediately, unless ``painter`` is None.
 
     Pass it as ``show`` to :func:`~reference_nodes.text.generation.generate`, or use that function's ``stream`` and

@@ -18,7 +18,7 @@ from dsdpmodels.files.models_store import PULLABLE, Q4, SHIPPED
 from dsdproto.errors import DsdpError
 from dsdproto.identity import JoinToken
 from dsdpsystem._processes import quoted
-from reference_nodes._local.pid_file import Elsewhere, process_of
+from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes._local.terminal_output import echo
 from reference_nodes.cli.options import UsageError, home_of
 from reference_nodes.cli.output import say
@@ -72,9 +72,13 @@ class Options:
         """whether ``--forget all`` discards every saved option"""
         found = {} if self._forget_all else self._saved()
         # Record whether any option but the model differs from the file.
-        args.new_options = any(found.get(key) != value for key, value in self._from_command_line.items() if key != "model")
+        args.new_options = any(
+            found.get(key) != value for key, value in self._from_command_line.items() if key != "model"
+        )
         self._dropped = [self._to_forget(name, found) for name in args.forget if name != "all"]
-        self._dropped += [one for pair in CONFLICTS for one, other in (pair, pair[::-1]) if other in self._from_command_line]
+        self._dropped += [
+            one for pair in CONFLICTS for one, other in (pair, pair[::-1]) if other in self._from_command_line
+        ]
         if args.token is not None and self._cluster not in (None, JoinToken.parse(args.token).cluster):
             self._dropped += CLUSTER_OPTIONS
         self._inherited = {
@@ -104,14 +108,18 @@ class Options:
             if not self._committed and self._args.token is not None and _cluster_of(self._directory) != self._cluster:
                 discovery = {key: value for key, value in self._from_command_line.items() if key in DISCOVERY_OPTIONS}
                 self._save(discovery)
-                if rest := self._format_options({key: value for key, value in self._from_command_line.items() if key not in discovery}):
+                if rest := self._format_options(
+                    {key: value for key, value in self._from_command_line.items() if key not in discovery}
+                ):
                     say(f"note: options not saved, because the start failed: {rest}")
 
     def commit(self) -> None:
         """Save the command-line options, once the start has succeeded or the running node has received them."""
         self._committed = True
         # A running node saves the model itself. Its next start would take another writer's value for a user's edit.
-        self._save({key: value for key, value in self._from_command_line.items() if key != "model" or not self._node_running})
+        self._save(
+            {key: value for key, value in self._from_command_line.items() if key != "model" or not self._node_running}
+        )
         if self._node_running and (self._args.forget or self._from_command_line.keys() - {"model"}):
             say("note: the running node applies only --model; other changes take effect at its next start")
 
@@ -280,5 +288,5 @@ def _cluster_of(directory: Path) -> bytes | None:
 def _is_running(directory: Path) -> bool:
     try:
         return process_of(directory) is not None
-    except Elsewhere:
+    except NodeNotLocal:
         return True

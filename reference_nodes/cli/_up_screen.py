@@ -119,7 +119,9 @@ def print_ready(
     if all(map(is_loopback, hosts)):
         say("note: listening on loopback only, so other machines cannot connect")
     for vpn, used in unused_vpns(hosts) if membership.cluster and not args.interface else ():
-        print_vpn_hint(vpn, f"dsdp up{name_option}" + "".join(f" --interface {quoted(item.name)}" for item in (vpn, *used)))
+        print_vpn_hint(
+            vpn, f"dsdp up{name_option}" + "".join(f" --interface {quoted(item.name)}" for item in (vpn, *used))
+        )
     if membership.cluster is None or args.unattended:
         echo(stop_hint(args))
 

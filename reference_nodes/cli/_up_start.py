@@ -18,7 +18,7 @@ from dsdpmodels.files._peers import use_peers
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
-from reference_nodes._local.pid_file import Elsewhere, process_of
+from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes.cli._advertise import advertised
 from reference_nodes.cli._engine_report import engine_rows
 from reference_nodes.cli._enrolling import token_in_environment
@@ -106,7 +106,7 @@ def _is_member(directory: Path, token: JoinToken) -> bool:
 def _is_running(directory: Path) -> bool:
     try:
         return process_of(directory) is not None
-    except Elsewhere:
+    except NodeNotLocal:
         return False
 
 
@@ -128,7 +128,9 @@ async def _up(
         say("note: --advertise has no effect here: only the first machine creates join tokens")
     settings = replace(settings, first=member.cluster is not None, primary=settings.primary or member.how == "founded")
     if (certified := member.identity.roles) is not None:
-        check_roles(member.identity.certificate, (*(args.roles or ()), *([Role.CLIENT] if "http" in args.typed else ())))
+        check_roles(
+            member.identity.certificate, (*(args.roles or ()), *([Role.CLIENT] if "http" in args.typed else ()))
+        )
         settings = replace(
             settings, roles=args.roles or tuple(sorted(certified - {Role.CLIENT, Role.STAGE})), limited=True
         )

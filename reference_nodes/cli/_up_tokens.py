@@ -23,7 +23,9 @@ if TYPE_CHECKING:
     from reference_nodes.trust import Cluster
 
 
-async def issue_join_tokens(membership: Membership, args: argparse.Namespace, node: Node, ui_url: str | None = None) -> None:
+async def issue_join_tokens(
+    membership: Membership, args: argparse.Namespace, node: Node, ui_url: str | None = None
+) -> None:
     """Issue join tokens until cancelled. ``ui_url`` is the web UI's URL, repeated below each later token."""
     from dsdproto.identity import node_id_text
     from dsdpsystem._install import install_elsewhere

@@ -21,7 +21,7 @@ from reference_nodes._local.text_files import decode, lines, typed
 from reference_nodes.cli._chat_input import FENCE, question, starts_literally
 from reference_nodes.cli._chat_input import PROMPT as PROMPT
 from reference_nodes.cli._details import with_details
-from reference_nodes.cli._request_options import add_question, images_of, request_of
+from reference_nodes.cli._request_options import add_request_options, images_of, request_of
 from reference_nodes.cli._response_display import report_cutoff
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import UsageError, add_command, home_of, sampling_of, was_given
@@ -60,7 +60,7 @@ def add(parsers: Any) -> None:
     )
     parser.usage = "%(prog)s [OPTIONS] [QUESTION]"
     parser.add_argument("question", nargs="?", metavar="QUESTION", help="first message to send")
-    add_question(parser, max_tokens=1024)
+    add_request_options(parser, max_tokens=1024)
 
 
 def run(args: argparse.Namespace) -> int:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from reference_nodes.runtime.offers import LoadedTarget
     from reference_nodes.text.vocabulary import Vocabulary
 
-BITS = 1 << 24
+MARGIN_SCALE = 1 << 24
 """Fixed-point scale of a margin: this value is one bit when sampling, or one logit when decoding greedily."""
 
 
@@ -126,7 +126,7 @@ def _difference_text(receipt: Receipt, model: str, found: Difference, vocabulary
     answered, own = (repr(token_text(vocabulary, token)) for token in (found.answered, found.own))
     return (
         f"different: token {found.number} of {len(receipt.tokens)} is {answered}; {model} generates {own} here, "
-        f"{found.margin / BITS:.4g} {unit} ahead of its next choice"
+        f"{found.margin / MARGIN_SCALE:.4g} {unit} ahead of its next choice"
     )
 
 
@@ -157,6 +157,6 @@ def _document(
             "token": difference.number,
             "answered": difference.answered,
             "own": difference.own,
-            "margin": difference.margin / BITS,
+            "margin": difference.margin / MARGIN_SCALE,
         },
     }

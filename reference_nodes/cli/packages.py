@@ -7,9 +7,9 @@ import shlex
 import sys
 from pathlib import Path
 
-BROUGHT_BY = {"ifaddr": "zeroconf", "markupsafe": "jinja2", "zmq": "pyzmq"}
+REQUIREMENT_BY_IMPORT = {"ifaddr": "zeroconf", "markupsafe": "jinja2", "zmq": "pyzmq"}
 """Maps the import names of transitive or differently named packages to the requirement that installs them."""
-USUAL = "nodes,models"
+DEFAULT_EXTRAS = "nodes,models"
 """The extras that are equivalent to a default install."""
 
 
@@ -18,10 +18,10 @@ def missing_extra(package: str) -> str | None:
     from dsdpsystem._provenance import requirements  # Deferred, because this may be the missing package.
 
     top = package.partition(".")[0]
-    wanted = _package_name(BROUGHT_BY.get(top, top))
+    wanted = _package_name(REQUIREMENT_BY_IMPORT.get(top, top))
     extras = [extra for extra, listed in requirements().items() if wanted in map(_package_name, listed)]
     # Prefer an extra: a default install omits packages that have no wheel for this platform.
-    return next((extra for extra in extras if extra), USUAL) if extras else None
+    return next((extra for extra in extras if extra), DEFAULT_EXTRAS) if extras else None
 
 
 def missing_text(package: str) -> str | None:
@@ -33,7 +33,7 @@ def missing_text(package: str) -> str | None:
     from dsdpsystem._install import install_command
 
     extra = missing_extra(package)
-    return extra and f"{top} is not installed: {install_command('' if extra == USUAL else extra)}"
+    return extra and f"{top} is not installed: {install_command('' if extra == DEFAULT_EXTRAS else extra)}"
 
 
 def _package_name(requirement: str) -> str:

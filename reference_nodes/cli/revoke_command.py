@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from reference_nodes.trust._tokens import StoredToken
     from reference_nodes.trust.members import Member
 
-SHORTEST = 6
+MIN_ID_PREFIX_CHARS = 6
 """Minimum length of a node ID prefix."""
 PENDING_FILE = "revoked-pending"
 """File in the CA's directory with one line for each change that no node has confirmed."""
@@ -106,7 +106,7 @@ def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[S
     fleet, nodes = args.fleet.lower(), []
     matches = [token for token in fleets if fleet and token.id.startswith(fleet)]
     if len(matches) == 1:
-        fleet, nodes = matches[0].id, [enrollment.node_id for enrollment in matches[0].seats(time.time())]
+        fleet, nodes = matches[0].id, [enrollment.node_id for enrollment in matches[0].enrollments(time.time())]
     elif not re.fullmatch("[0-9a-f]{16}", fleet):
         raise UsageError(f"{args.fleet!r} matches {len(matches)} fleet token ids, not one; `dsdp revoke` lists them")
     elif not args.force and fleet_entry(fleet) not in read_revoked(cluster.directory).nodes:
@@ -159,7 +159,7 @@ def find(text: str, joined: Sequence[Member]) -> list[bytes]:
         member
         for member in joined
         if text == member.name
-        or (len(plain) >= SHORTEST and node_id_text(member.node).replace("-", "").startswith(plain))
+        or (len(plain) >= MIN_ID_PREFIX_CHARS and node_id_text(member.node).replace("-", "").startswith(plain))
     ]
     if len(matches) == 1:
         (member,) = matches
@@ -216,6 +216,6 @@ def _fleet_row(token: StoredToken) -> dict[str, Any]:
         "id": token.id,
         "roles": None if roles is None else [role.name.lower() for role in sorted(roles)],
         "machines": token.terms.machines,
-        "joined": len(token.seats(time.time())),
+        "joined": len(token.enrollments(time.time())),
         "expires": time.strftime("%Y-%m-%d %H:%M:%S+00:00", time.gmtime(token.expires)),
     }

@@ -15,7 +15,7 @@ import trio
 from dsdproto.identity import IdentityError, node_id_text, parse_node_id
 from reference_nodes._polling import next_poll
 from reference_nodes.addresses import address_text, peer_address
-from reference_nodes.network._known_addresses import KnownAddresses, joined, load_known, save_known
+from reference_nodes.network._known_addresses import KnownAddresses, load_known, merge_unique, save_known
 from reference_nodes.network.interfaces import is_loopback
 from reference_nodes.network.link import Link
 from reference_nodes.network.presence import LOOK_EVERY
@@ -54,7 +54,7 @@ class _AddressBook:
         if addresses and addresses != known.nodes.get(name):
             # The machine that this one joined through may have moved, and a machine that rejoined has a new ID.
             stale = set(known.nodes.get(name, ())) - set(addresses)
-            reached = joined([addresses[0] if each in stale else each] for each in known.reached)
+            reached = merge_unique([addresses[0] if each in stale else each] for each in known.reached)
             nodes = [item for item in known.nodes.items() if item[0] != name and set(item[1]) != set(addresses)]
             self._known = replace(known, nodes=dict([*nodes, (name, addresses)][-MAX_NODES:]), reached=reached)
 
@@ -74,8 +74,10 @@ class _AddressBook:
             for link, reported in reports.items()
         ]
         # Peers take turns, so that one peer's list cannot crowd out the others'.
-        unlinked = joined(filter(None, turn) for turn in zip_longest(*reported_by_peer))[: MAX_NODES * MAX_ADDRESSES]
-        wanted = joined([*known.nodes.values(), unlinked])
+        unlinked = merge_unique(filter(None, turn) for turn in zip_longest(*reported_by_peer))[
+            : MAX_NODES * MAX_ADDRESSES
+        ]
+        wanted = merge_unique([*known.nodes.values(), unlinked])
         node.peers.dial_known(filter(None, (peer_address(each) for each in wanted if each not in own)))
         if known != self._written:
             self._written = known
@@ -98,7 +100,7 @@ def listens(address: str, dialed: bool, reported: str, trusted: bool) -> tuple[s
     host, _, port = address.rpartition(":")
     if not dialed:  # Then the link's port is arbitrary, but its host can be reached from here.
         port = reported.rpartition(":")[2]
-    return joined([_usable([address_text(host.strip("[]"), port), *([reported] if trusted else [])], address)])
+    return merge_unique([_usable([address_text(host.strip("[]"), port), *([reported] if trusted else [])], address)])
 
 
 def _usable(addresses: Iterable[str], reporter: str) -> tuple[str, ...]:

@@ -20,9 +20,9 @@ FASTER, SLOWEST = 1.3, 4.0
 BUSY_THRESHOLD = 0.2
 """Fraction of the verifier used by other sessions above which another verifier helps more than a drafter."""
 
-AS_ASKED = "as asked"
+USER_CHOICE_REASON = "as asked"
 """The reason recorded for roles that the user chose. Versions up to 0.4.0 compare this text, so it must not change."""
-FOUNDER = assign_roles([Role.DRAFTER, Role.VERIFIER], first=True, pinned=None)
+FIRST_MACHINE_ROLES = assign_roles([Role.DRAFTER, Role.VERIFIER], first=True, pinned=None)
 """The roles of the machine that creates a cluster."""
 
 
@@ -121,9 +121,11 @@ def _listed(names: Sequence[str]) -> str:
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
-def chosen(roles: Sequence[Role], model: str | None, draft_model: str | None) -> RoleAssignment:
+def manual_assignment(roles: Sequence[Role], model: str | None, draft_model: str | None) -> RoleAssignment:
     """Return the assignment for roles that the user chose."""
-    return RoleAssignment(tuple(sorted(roles)), model, draft_model if Role.DRAFTER in roles else None, AS_ASKED)
+    return RoleAssignment(
+        tuple(sorted(roles)), model, draft_model if Role.DRAFTER in roles else None, USER_CHOICE_REASON
+    )
 
 
 def _ms(seconds: float) -> str:

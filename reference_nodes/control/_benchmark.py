@@ -17,7 +17,7 @@ from dsdpmodels.files.models_store import ModelFiles, locate_text
 from dsdpmodels.memory import free_bytes
 from dsdproto.wire.messages import Contract
 from reference_nodes.control._assignment import Costs
-from reference_nodes.control._cluster_load import Cluster
+from reference_nodes.control._cluster_load import ClusterLoad
 from reference_nodes.draft_models import (
     DraftCost,
     Forward,
@@ -35,7 +35,7 @@ from reference_nodes.draft_models.sizes import Size
 from reference_nodes.runtime.offers import Say
 from reference_nodes.text._session_stats import Generation
 
-TOKENS = 32
+SAMPLE_TOKENS = 32
 """Length of the sample response, in tokens."""
 MEMORY_FACTOR = 1.2
 """Memory that a target needs, as a multiple of the size of its weights."""
@@ -57,7 +57,7 @@ def measure(
     :param done: the cluster's response to it.
     """
     results = try_all(draft_models, model, SampleResponse(contract, tuple(done.tokens)), compute, say)
-    return combine_costs(seconds_per_token(done), forward_here(model, compute, say), results, Cluster())
+    return combine_costs(seconds_per_token(done), forward_here(model, compute, say), results, ClusterLoad())
 
 
 def forward_here(model: str, compute: Compute, say: Say) -> Forward:
@@ -109,7 +109,7 @@ def _size(model: str, files: ModelFiles) -> Size | None:
     return replace(size, layers=shape.layers, hidden=shape.hidden, head=shape.head)
 
 
-def combine_costs(there: float, here: Forward, tried: Sequence[Tried], cluster: Cluster) -> Costs:
+def combine_costs(there: float, here: Forward, tried: Sequence[Tried], cluster: ClusterLoad) -> Costs:
     """Combine the measurements into the input for :func:`~reference_nodes.control._assignment.decide`.
 
     :param there: seconds per token of the cluster's target.

@@ -13,7 +13,7 @@ from reference_nodes.network._legacy_reports import from_status
 
 
 @dataclass(frozen=True, slots=True)
-class Cluster:
+class ClusterLoad:
     """A cluster's current load and drafters, as its leader reports them."""
 
     drafting: tuple[str, ...] = ()
@@ -25,7 +25,7 @@ class Cluster:
 
 
 @dataclass(frozen=True, slots=True)
-class Account:
+class DrafterStats:
     """A leader's statistics on one machine's drafts."""
 
     drafted: int
@@ -36,22 +36,26 @@ class Account:
     """whether the leader has paused this drafter because it adds almost nothing to the others"""
 
 
-def cluster_of(document: Mapping[str, Any], target: str) -> Cluster:
+def cluster_of(document: Mapping[str, Any], target: str) -> ClusterLoad:
     """Parse the status document of a leader of version 0.4.0 or earlier that serves ``target``."""
     return _from_load(from_status(document).load, target)
 
 
-def _from_load(load: LeaderLoad | None, target: str) -> Cluster:
+def _from_load(load: LeaderLoad | None, target: str) -> ClusterLoad:
     if load is None:
-        return Cluster()
+        return ClusterLoad()
     single_row_us = load.forward_us[0] if load.forward_us else 0
     # Ignore passes that were slower than their rows one by one: they were stalled, as a first pass is by paging.
-    relative_times = {drafts: pass_us / single_row_us for drafts, pass_us in enumerate(load.forward_us) if 0 < pass_us <= (drafts + 1) * single_row_us}
+    relative_times = {
+        drafts: pass_us / single_row_us
+        for drafts, pass_us in enumerate(load.forward_us)
+        if 0 < pass_us <= (drafts + 1) * single_row_us
+    }
     drafting = tuple(each.name for each in load.drafters if each.name != target)
-    return Cluster(drafting, load.crowd / 100, curve(relative_times) if max(relative_times, default=0) >= 4 else ())
+    return ClusterLoad(drafting, load.crowd / 100, curve(relative_times) if max(relative_times, default=0) >= 4 else ())
 
 
-def account_of(document: Mapping[str, Any], node: str) -> Account | None:
+def parse_drafter_stats(document: Mapping[str, Any], node: str) -> DrafterStats | None:
     """Return the statistics in a leader's status for the drafter with ID ``node``, or None if it has not drafted."""
     leader = StatusView(document)["leader"]
     counters = [share for share in leader["totals"]["drafters"] if share["node"].text == node]
@@ -59,4 +63,4 @@ def account_of(document: Mapping[str, Any], node: str) -> Account | None:
         return None
     known = [float(pace["speedup"].number) for pace in leader["paces"] if pace["speedup"].value is not None]
     paused = any(each["node"].text == node and each["resting"].value is True for each in leader["drafters"])
-    return Account(int(counters[0]["drafted"].number), max(known, default=None), paused)
+    return DrafterStats(int(counters[0]["drafted"].number), max(known, default=None), paused)

@@ -21,7 +21,7 @@ KEPT = ARCHIVE
 """The subdirectory of the DSDP home in which the old cluster's files are archived."""
 
 
-def is_alone(home: Path, name: str, token: JoinToken) -> bool:
+def has_unused_cluster(home: Path, name: str, token: JoinToken) -> bool:
     """Return whether the identity ``name`` is in a cluster created here that nobody joined, other than the token's.
 
     Raises AlreadyThere if a node of that cluster is running.

@@ -87,7 +87,9 @@ def _machine(peer: Peer, desired: DesiredModel) -> tuple[Machine, int]:
     # (always holds the model, has pinned roles, has a useful draft model, has the model on disk)
     flags = bool(node.keeps), bool(node.pinned), bool(node.drafts), bool(node.stored)
     seconds = None if node.forward_us is None else node.forward_us / 1e6
-    return Machine(name, held_layers, bool(node.ready), capacity, *flags, seconds), max(node.layers, *(held_layers or ALL))
+    return Machine(name, held_layers, bool(node.ready), capacity, *flags, seconds), max(
+        node.layers, *(held_layers or ALL)
+    )
 
 
 def _offered(peer: Peer, model: str) -> tuple[Span | None, int]:

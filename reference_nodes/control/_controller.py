@@ -32,7 +32,7 @@ from reference_nodes.config import NodeConfig
 from reference_nodes.control import _events as e
 from reference_nodes.control import _status
 from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._loaded_models import is_needed, role_of
+from reference_nodes.control._loaded_models import has_active_sessions, role_of
 from reference_nodes.control._local_models import identify, on_disk
 from reference_nodes.control._model_request import REQUEST_FILE, read_request, write_refusal
 from reference_nodes.control._options import change_options
@@ -68,13 +68,20 @@ def with_assignment(config: NodeConfig, assignment: RoleAssignment) -> NodeConfi
     """Return the configuration with the roles and models of ``assignment`` added."""
     target = assignment.model if {Role.VERIFIER, Role.STAGE} & set(assignment.roles) else None
     roles = tuple(dict.fromkeys((*config.roles, *assignment.roles)))
-    return replace(config, roles=roles, target=target, layers=assignment.layers, draft=assignment.draft_model, draft_for=assignment.model)
+    return replace(
+        config,
+        roles=roles,
+        target=target,
+        layers=assignment.layers,
+        draft=assignment.draft_model,
+        draft_for=assignment.model,
+    )
 
 
 class Controller:
     """Manages a node's roles and models. Call ``prepare``, open the node, ``attach`` it and ``run``.
 
-    Implements :class:`~reference_nodes.running.Upkeep`.
+    Implements :class:`~reference_nodes.running.NodeController`.
     """
 
     def __init__(self, identity: NodeIdentity, settings: UpSettings, notify: NotifyCallback) -> None:
@@ -102,13 +109,13 @@ class Controller:
             except (*LOAD_ERRORS, *CLUSTER_ERRORS) as error:
                 done = e.Done(action, error=error)
             actions += self._reconciler.handle(done, trio.current_time())
-        return self.state.opening
+        return self.state.initial_assignment
 
     def open_failed(self, error: Exception) -> RoleAssignment:
         """Return an assignment without models, or raise ``error`` if new options may have caused it."""
         for action in self._reconciler.handle(e.OpenFailed(error), trio.current_time()):
             self._perform(action)
-        return self.state.opening
+        return self.state.initial_assignment
 
     async def attach(self, node: Node) -> None:
         """Inspect the opened node's models, so that :meth:`run` can take charge without a delay."""
@@ -156,7 +163,7 @@ class Controller:
         else:
             source = await in_thread(identify, location, self._settings.compute if state.saved.keeps else None)
         # The reconciler reloads a model only if its digest differs, and a hub model has none (clause PL-5).
-        for each in state.having(Role.VERIFIER, Role.STAGE):
+        for each in state.models_for(Role.VERIFIER, Role.STAGE):
             if (each.source.name, each.source.weights) == (source.name, source.weights):
                 await self.runner.check_up_to_date(each)
         self._dispatch(e.ModelRequested(source, time.time()))
@@ -174,7 +181,7 @@ class Controller:
             name for name, each in verifiers.items() if each.sessions or each.counters.forwards != before.get(name, 0)
         }
         head = head_report(verifiers.values())
-        seen = node.hello, node.reports.peers(), is_needed(node), frozenset(active), tuple(node.asks), head
+        seen = node.hello, node.reports.peers(), has_active_sessions(node), frozenset(active), tuple(node.asks), head
         return e.Observed(*seen, forward_s=self.runner.forward_times(), voter_stopped=VOTER_STOPPED in node.problems)
 
     def _refresh(self) -> None:
@@ -264,7 +271,7 @@ class Controller:
                     self._dispatch(e.DiskScanned(found))
             await trio.sleep_until(next_poll(SCAN_INTERVAL_S))
             with trio.move_on_after(SETTLE):  # Scanning a large cache would slow down active responses.
-                while self.state.seen.busy:
+                while self.state.snapshot.busy:
                     await trio.sleep_until(next_poll(SCAN_INTERVAL_S))
 
     def _clear_request(self) -> bool:
@@ -292,7 +299,7 @@ class Controller:
         finished, speeds = 0, list[str]()
         while True:
             await trio.sleep(ROLE_LINGER_S)  # Do not report the brief absence of a machine that changes roles.
-            before, seen = seen, _status.survives(self.state, self._name)
+            before, seen = seen, _status.describe_fault_tolerance(self.state, self._name)
             if reported != seen == before and (reported[0] or len(self.state.machines()[0]) >= _status.VOTERS):
                 self._notify(reported := seen)
             leader = self._node.host.machine.roles.get(Role.LEADER)

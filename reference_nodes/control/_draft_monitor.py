@@ -22,7 +22,7 @@ from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader
 from reference_nodes._lifecycle.draft_swap import draft_with
 from reference_nodes._local.text_files import from_json
-from reference_nodes.control._cluster_load import Account, account_of
+from reference_nodes.control._cluster_load import DrafterStats, parse_drafter_stats
 from reference_nodes.control._draft_results import Draft, DraftResults
 from reference_nodes.draft_models import Candidate, candidates
 from reference_nodes.draft_models._comparing import remote_planner, speedups
@@ -34,13 +34,13 @@ log = logging.getLogger("dsdp.up")
 
 LOOK_SECONDS = 30.0
 """Seconds between comparisons of the draft models."""
-QUIET_SECONDS = 1.0
+IDLE_POLL_S = 1.0
 """Seconds between checks for whether this machine has become idle."""
 SWITCH_GAIN = 1.1
 """Expected speed over the current model that justifies loading another."""
 LOOKS, ENOUGH = 2, 64
 """Unused, and kept for programs that import them."""
-ANSWER_SECONDS = 5.0
+STATUS_TIMEOUT_S = 5.0
 """Seconds to wait for a leader's status document."""
 
 
@@ -78,11 +78,17 @@ async def _better_drafter(node: Node, results: DraftResults, current: str) -> tu
     results = replace(results, drafts=(*results.drafts, *[Draft(name, round(expected[name], 2)) for name in pulled]))
     results = results.noted(current, expected[current])  # Record the current model's measured speedup.
     # A model that has drafted here is judged by its measured speedup, so a wrong estimate is acted on only once.
-    gains = {each.name: expected.get(each.name, 0.0) if each.brought is None else each.brought for each in results.drafts}
+    gains = {
+        each.name: expected.get(each.name, 0.0) if each.brought is None else each.brought for each in results.drafts
+    }
     best = max(gains, key=gains.__getitem__, default=current)
     if best == current or gains[best] < SWITCH_GAIN * expected[current]:
         return results, None, ""
-    return results, best, f"now drafting with {best}: expected speedup {gains[best]:.1f}, up from {expected[current]:.1f}"
+    return (
+        results,
+        best,
+        f"now drafting with {best}: expected speedup {gains[best]:.1f}, up from {expected[current]:.1f}",
+    )
 
 
 def _speedups(node: Node, current: str, known: Sequence[Candidate]) -> dict[str, float]:
@@ -109,7 +115,7 @@ def _speedups(node: Node, current: str, known: Sequence[Candidate]) -> dict[str,
 async def _change(node: Node, name: str, target: str, compute: Compute) -> bool:
     """Switch to the draft model ``name`` once this machine is idle. Return whether it could be loaded."""
     while is_verifying(node):
-        await trio.sleep(QUIET_SECONDS)
+        await trio.sleep(IDLE_POLL_S)
     try:
         loaded = await trio.to_thread.run_sync(partial(load_drafter, name, target, compute=compute))
     except (ModelError, BackendError) as error:
@@ -119,24 +125,24 @@ async def _change(node: Node, name: str, target: str, compute: Compute) -> bool:
     return True
 
 
-def gain(told: list[Account]) -> float | None:
+def gain(told: list[DrafterStats]) -> float | None:
     """Return the speedup from this machine's drafts as its leaders report it, or None if none has measured it."""
     if told and all(stats.resting for stats in told):
         return 1.0  # Every leader has paused this drafter.
     return max((stats.speedup for stats in told if stats.speedup is not None), default=None)
 
 
-async def accounts(node: Node) -> list[Account]:
+async def fetch_drafter_stats(node: Node) -> list[DrafterStats]:
     """Return this node's drafting statistics from each leader that it has drafted for, including its own."""
     documents = [status_document(node)] if Role.LEADER in node.host.machine.roles else []
     for link in node.links_to(Role.LEADER):
         try:
-            with trio.move_on_after(ANSWER_SECONDS):
+            with trio.move_on_after(STATUS_TIMEOUT_S):
                 documents.append(from_json(await link.ask_status()))
         except (trio.EndOfChannel, ValueError):
             continue
     me = node_id_text(node.node_id)
-    return [stats for document in documents if (stats := account_of(document, me)) is not None]
+    return [stats for document in documents if (stats := parse_drafter_stats(document, me)) is not None]
 
 
 def is_verifying(node: Node) -> bool:

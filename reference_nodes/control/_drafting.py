@@ -19,16 +19,16 @@ FALLBACK_DRAFTER = "ngram"
 """Drafts for any model, and needs no memory for weights."""
 
 
-def due_target(state: NodeState) -> ModelOffer | None:
+def target_needing_drafter(state: NodeState) -> ModelOffer | None:
     """Return the target for which a draft model should be loaded now, if any."""
-    offers, drafters = state.offers(trusted=True), state.having(Role.DRAFTER)
-    if state.holds != state.loaded_span() and not state.having(Role.VERIFIER):
+    offers, drafters = state.offers(trusted=True), state.models_for(Role.DRAFTER)
+    if state.assigned_span != state.loaded_span() and not state.models_for(Role.VERIFIER):
         return None
-    if not drafters or state.redraft:
+    if not drafters or state.needs_drafter:
         return offers.get(state.model or "") if state.serving_since is not None and _may_draft(state) else None
     # Replace the loaded draft model only if a target has another vocabulary, and none that it suits is in use.
     matching = {name for name, offer in offers.items() if offer.vocabulary_digest == drafters[0].vocabulary}
-    if len(matching) == len(offers) or not state.follows:
+    if len(matching) == len(offers) or not state.follows_cluster:
         return None
     models = [model for report in state.members().values() for model in report.models]
     active = {model.name for model in models if model.state == ModelState.ACTIVE} & offers.keys()
@@ -42,9 +42,9 @@ def _may_draft(state: NodeState) -> bool:
     """Return whether this machine should draft for the desired model, given its roles and the layers it holds."""
     if state.pinned_roles is not None:
         return Role.DRAFTER in state.pinned_roles
-    if not state.machine().drafts or state.having(Role.STAGE):
+    if not state.machine().drafts or state.models_for(Role.STAGE):
         return False
-    if state.holds is None or state.having(Role.DRAFTER) or state.settings.first:
+    if state.assigned_span is None or state.models_for(Role.DRAFTER) or state.settings.first:
         return True
     return state.measured_reason() is Reason.STANDS_BY
 
@@ -52,14 +52,16 @@ def _may_draft(state: NodeState) -> bool:
 def draft_for(state: NodeState, offer: ModelOffer) -> Steps[None]:
     """Load a draft model. One is downloaded only for the desired model, never for a request. Raises ModelError."""
     is_desired, desired_model = offer.name == state.model, state.saved.wish
-    known = state.draft_target if is_desired and not state.redraft and not state.having(Role.DRAFTER) else None
-    chosen = state.settings.draft_model or (state.draft_model if is_desired and not state.redraft else None)
-    location, remote = state.saved.sources.get(offer.name) or known, not state.having(Role.VERIFIER)
-    target, name, results = yield ChooseDrafter(offer, location, chosen, is_desired, state.holds, remote)
+    known = (
+        state.draft_target if is_desired and not state.needs_drafter and not state.models_for(Role.DRAFTER) else None
+    )
+    chosen = state.settings.draft_model or (state.draft_model if is_desired and not state.needs_drafter else None)
+    location, remote = state.saved.sources.get(offer.name) or known, not state.models_for(Role.VERIFIER)
+    target, name, results = yield ChooseDrafter(offer, location, chosen, is_desired, state.assigned_span, remote)
     name = yield from _load(state, name, target, FALLBACK_DRAFTER if state.settings.draft_model is None else None)
-    state.say(f"drafting for {offer.name} with {name}")
+    state.notify(f"drafting for {offer.name} with {name}")
     if is_desired and desired_model == state.saved.wish:
-        state.draft_model, state.draft_target, state.redraft = name, target, False
+        state.draft_model, state.draft_target, state.needs_drafter = name, target, False
         # If candidates were compared, keep their speedups for later comparisons.
         state.saved = replace(state.saved, found=state.saved.found if chosen else results)
 
@@ -67,7 +69,7 @@ def draft_for(state: NodeState, offer: ModelOffer) -> Steps[None]:
 def _load(state: NodeState, name: str, target: str, fallback: str | None) -> Steps[str]:
     """Load and serve the draft model ``name``, or ``fallback`` if it does not fit. Return the name that was loaded."""
     size, capacity, free = yield EstimateSize(name)
-    if not (fits(state, size, capacity, Role.DRAFTER) if state.holds in (None, ALL) else size <= free):
+    if not (fits(state, size, capacity, Role.DRAFTER) if state.assigned_span in (None, ALL) else size <= free):
         if fallback is None:
             raise ModelError(f"not enough memory for {name} next to the loaded models")
         name = fallback
@@ -75,7 +77,7 @@ def _load(state: NodeState, name: str, target: str, fallback: str | None) -> Ste
     return name
 
 
-def improve(state: NodeState) -> Steps[None]:
+def upgrade_drafter(state: NodeState) -> Steps[None]:
     """Replace the draft model if the cost model expects another one to be clearly faster."""
     assert state.saved.found is not None and state.draft_model is not None
     desired_model = state.saved.wish
@@ -83,7 +85,7 @@ def improve(state: NodeState) -> Steps[None]:
     try:
         if better is not None:
             state.draft_model = yield from _load(state, better, results.target, None)
-            state.say(message)
+            state.notify(message)
     except ModelError:
         results = results.noted(better, 0.0)  # It failed to load, so record a speedup of 0.
     if results != state.saved.found and desired_model == state.saved.wish:

@@ -21,14 +21,14 @@ from dsdproto.registry import Role
 from reference_nodes._display.fetching import ensure_model, ensure_models
 from reference_nodes._display.progress import say
 from reference_nodes.control import _events as e
-from reference_nodes.control._assignment import FOUNDER, RoleAssignment, chosen
+from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, RoleAssignment, manual_assignment
 from reference_nodes.control._benchmark import forward_here
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._layer_assignment import (
     add_standby_layers,
     assign_missing_layers,
     describe_layers,
-    whole_or_first,
+    fetch_model_or_first_layers,
 )
 from reference_nodes.control._local_models import is_portable_name, source_at
 from reference_nodes.control._prefill_assist import add_prefill_layers, prefill_hint
@@ -55,7 +55,7 @@ def prefetch(settings: UpSettings, saved: SavedState, joined: bool) -> None:
         return  # A restart must not fail here.
     if not settings.joining and not joined and "model" not in changed:
         settings = replace(settings, model=None)
-    roles = settings.roles or ((Role.DRAFTER,) if joined else FOUNDER)
+    roles = settings.roles or ((Role.DRAFTER,) if joined else FIRST_MACHINE_ROLES)
     for package in ("tokenizers", "llvmlite") if {Role.VERIFIER, Role.DRAFTER} & set(roles) else ():
         import_module(package)
     default = (saved.part and saved.part.model) or DEFAULT_MODEL
@@ -66,7 +66,7 @@ def prefetch(settings: UpSettings, saved: SavedState, joined: bool) -> None:
             f"run the command that it prints here, with --roles {','.join(role.name.lower() for role in roles)}"
         )
     splits = settings.roles is None and not joined and model is not None
-    layers = whole_or_first(model, settings.compute)[1] if splits and model else None
+    layers = fetch_model_or_first_layers(model, settings.compute)[1] if splits and model else None
     ensure_models(roles, model, settings.draft_model, settings.compute, layers=layers)
 
 
@@ -126,29 +126,32 @@ class Preparation:
     async def _choose_from_options(self, default_model: str) -> tuple[RoleAssignment, DraftResults | None]:
         """Use the roles from ``--roles``, or those of a cluster's first machine, and choose models for them."""
         settings, compute, network = self.settings, self.settings.compute, (self.identity, self.peers, self.interfaces)
-        roles, model = FOUNDER if settings.roles is None else settings.roles, settings.model or default_model
+        roles, model = (
+            FIRST_MACHINE_ROLES if settings.roles is None else settings.roles,
+            settings.model or default_model,
+        )
         if Role.DRAFTER in roles and not {Role.VERIFIER, Role.LEADER} & set(roles):
             model, drafter, drafts = await drafts_for(*network, settings.model, settings.draft_model, compute)
-            return chosen(roles, model, drafter), drafts
+            return manual_assignment(roles, model, drafter), drafts
         if settings.model is None and (settings.limited or not settings.first):
             if {Role.VERIFIER, Role.DRAFTER} & set(roles):
                 model = await self._cluster_model(default_model)
             elif settings.limited:
-                return chosen(roles, None, None), None
+                return manual_assignment(roles, None, None), None
         layers, draft, drafts = None, settings.draft_model, None
         if settings.roles is None:
-            files, layers = await _blocking(whole_or_first, model, compute)
+            files, layers = await _blocking(fetch_model_or_first_layers, model, compute)
         elif Role.VERIFIER in roles:
             await _blocking(ensure_model, model, compute=compute)
         if Role.DRAFTER in roles and draft is None:
             draft, drafts = await _blocking(first_draft, model, None if layers is None else draft_budget(), compute)
         if settings.roles is not None:
-            return chosen(roles, model, draft), drafts
+            return manual_assignment(roles, model, draft), drafts
         if layers is None:
-            return RoleAssignment(FOUNDER, model, draft, "the first machine does everything"), drafts
+            return RoleAssignment(FIRST_MACHINE_ROLES, model, draft, "the first machine does everything"), drafts
         share = describe_layers(layers, files)
         why = f"it can hold only {share}; the model is available once other machines load the rest"
-        return RoleAssignment(FOUNDER, model, draft, why, layers), drafts
+        return RoleAssignment(FIRST_MACHINE_ROLES, model, draft, why, layers), drafts
 
     async def _cluster_model(self, default_model: str) -> str:
         """Return the cluster's model. A machine that may lead uses the default if no leader names one."""
@@ -166,7 +169,9 @@ class Preparation:
         if settings.read_prompts and Role.STAGE not in assignment.roles:
             check_roles(self.identity.certificate, (Role.STAGE,))
             model = settings.model or assignment.model or await served_by_cluster(*network)
-            return await _blocking(add_prefill_layers, assignment, model, await _peers_in_reach(*network), settings.compute)
+            return await _blocking(
+                add_prefill_layers, assignment, model, await _peers_in_reach(*network), settings.compute
+            )
         useful = "" if settings.limited else await _blocking(prefill_hint, assignment, ())
         if sentence := useful and await _blocking(prefill_hint, assignment, await _peers_in_reach(*network)):
             say(f"note: {sentence}")

@@ -51,7 +51,9 @@ async def keep_inviting(
     await _offer_repeatedly(partial(invite, cluster, addresses, valid_for=TOKEN_SECONDS, on_token=on_token), on_joined)
 
 
-async def _offer_repeatedly(offer_token: Callable[[], Awaitable[Admitted]], on_joined: Callable[[Admitted], None]) -> None:
+async def _offer_repeatedly(
+    offer_token: Callable[[], Awaitable[Admitted]], on_joined: Callable[[Admitted], None]
+) -> None:
     while True:
         try:
             on_joined(await offer_token())

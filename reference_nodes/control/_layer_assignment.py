@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from dsdpmodels._memory_check import DEFAULT, NoRoom
+from dsdpmodels._memory_check import DEFAULT, InsufficientMemory
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._hub.partial_download import not_shared
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.scratch import Say
-from dsdpmodels.loading import fitting as end_of_fitting_layers, layers_of, name_of
+from dsdpmodels.loading import fitting as end_of_fitting_layers
+from dsdpmodels.loading import layers_of, name_of
 from dsdproto.policy._layer_split import gaps
 from dsdproto.registry import Role
 from dsdproto.roles.stage import format_layers
@@ -101,7 +102,7 @@ def layers_here(files: ModelFiles, nodes: Iterable[_Report], compute: Compute = 
     return None if found == (0, total) else f"{found[0]}:{found[1]}"
 
 
-def whole_or_first(model: str, compute: Compute) -> tuple[ModelFiles, str | None]:
+def fetch_model_or_first_layers(model: str, compute: Compute) -> tuple[ModelFiles, str | None]:
     """Download a model if necessary. Return its files, and None if the whole model fits in memory.
 
     Otherwise download only the first layers that fit, and return those as a ``--layers`` value.
@@ -110,12 +111,12 @@ def whole_or_first(model: str, compute: Compute) -> tuple[ModelFiles, str | None
     """
     try:
         return ensure_model(model, compute=compute), None
-    except NoRoom as error:
+    except InsufficientMemory as error:
         try:
             files = ensure_layers(model, compute=compute)
             layers = layers_here(files, (), compute)
         except ModelError as reason:
-            raise NoRoom(f"{error}. The model cannot be split across machines either: {reason}") from None
+            raise InsufficientMemory(f"{error}. The model cannot be split across machines either: {reason}") from None
         if layers is None:
             raise
         return ensure_layers(model, layers, compute), layers

@@ -37,7 +37,7 @@ def name_of(loaded: Loaded) -> str:
     return (loaded.plan if isinstance(loaded, LoadedHead) else loaded.offer).name
 
 
-def is_needed(node: Node) -> bool:
+def has_active_sessions(node: Node) -> bool:
     """Return whether closing the node's links now would interrupt a response."""
     leader = node.host.machine.roles.get(Role.LEADER)
     leads = isinstance(leader, Leader) and any(each.finish is None for each in leader.sessions.values())
@@ -115,7 +115,7 @@ class LoadedModels:
         def call(machine: NodeMachine, now: float) -> list[Effect]:
             nonlocal done
             leaving = [self._verifiers.members[n] for n, each in self._targets.items() if _among(each, drop)]
-            interrupts = any(each.sessions for each in leaving) or (relinks and is_needed(self._node))
+            interrupts = any(each.sessions for each in leaving) or (relinks and has_active_sessions(self._node))
             # The targets' shared worker may be busy with a target that is not being dropped.
             at_work = [each for each in drop if not isinstance(each, Target) or any(one.running for one in leaving)]
             if (interrupts and not force) or any(self._node.host.computes(role_of(each)) for each in at_work):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from dsdpmodels import _model_info, memory
 from dsdpmodels._download import can_be_fetched, is_from_peers
-from dsdpmodels._engine_selection import served_by
+from dsdpmodels._engine_selection import checked_engine
 from dsdpmodels._memory_check import estimate_from_headers
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
@@ -18,7 +18,8 @@ from dsdpmodels.files._hub import partial_download as hub_layers
 from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._revision import weights_id
 from dsdpmodels.files._store import absolute_name as absolute_name
-from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, locate_text as locate_tokenizer, quiet
+from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, quiet
+from dsdpmodels.files.models_store import locate_text as locate_tokenizer
 from dsdpmodels.loading import fitting, layers_of, name_of
 from dsdpmodels.own._stage_memory import PROGRAM
 from dsdproto._weights import DIGESTED_TEXT
@@ -52,7 +53,7 @@ def identify(location: str, compute: Compute | None) -> Source:
     if not source.available:
         locate(location)
     if compute is not None and is_here(location):
-        served_by(locate(location), compute)
+        checked_engine(locate(location), compute)
     elif compute is not None:
         memory_for(location, compute)
     return source
@@ -143,7 +144,7 @@ def room_for(model: str, compute: Compute) -> tuple[ModelCapacity, int]:
     Downloads configuration and headers, never weights. Raises one of :data:`MODEL_ERRORS` if the model cannot run here.
     """
     if is_here(model):
-        served_by(locate(model), compute)
+        checked_engine(locate(model), compute)
     needed = bytes_of(locate(model), compute) if is_here(model) else memory_for(model, compute)
     if not needed or needed <= capacity():
         return ModelCapacity(whole=True), 1
@@ -163,5 +164,5 @@ def _headers(model: str) -> ModelFiles:
         if hub is None or judged(locate_tokenizer(model)).refusal:
             raise
         _peers.fetch_headers(str(hub), quiet)
-        hub_layers.begin(hub, quiet)
+        hub_layers.prepare_folder(hub, quiet)
         return locate_some(model)

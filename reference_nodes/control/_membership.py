@@ -9,7 +9,7 @@ import trio
 
 from dsdproto.identity import JoinToken
 from reference_nodes.addresses import address_text, split_prefix
-from reference_nodes.control._cluster_switch import is_alone, move
+from reference_nodes.control._cluster_switch import has_unused_cluster, move
 from reference_nodes.joining.join import JoinError, join, places_in
 from reference_nodes.network import tls
 from reference_nodes.network._happy_eyeballs import first_success
@@ -70,7 +70,7 @@ async def enter(home: Path, name: str, token: str | None) -> Membership:
 
 async def _join_with_token(home: Path, name: str, token: JoinToken) -> Membership:
     notes: tuple[str, ...] = ()
-    if is_alone(home, name, token):
+    if has_unused_cluster(home, name, token):
         identity, archived = await move(home, name, token)
         notes = (f"left the cluster created on this machine, which nobody had joined; it is archived in {archived}",)
     else:

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 import numpy as np
 
 from dsdpmodels import memory
-from dsdpmodels._memory_check import FOUR, KNOWN, SIXTEEN, estimate_from_headers, own_bytes
+from dsdpmodels._memory_check import BYTES_4BIT, BYTES_16BIT, KNOWN, builtin_engine_bytes, estimate_from_headers
 from dsdpmodels.files.models_store import Q4, ModelError, locate
 from dsdpmodels.files.scratch import size_text
 from dsdpmodels.files.tokens import Text
 
-EXPECTED = (
+QUALITY_BY_SIZE = (
     (250_000_000, "a quick first run: its answers are often wrong"),
     (1_000_000_000, "simple questions; its answers are sometimes wrong"),
     (3_000_000_000, "everyday questions and short texts; check facts and arithmetic"),
@@ -22,16 +22,16 @@ EXPECTED = (
 """(parameter count, description): the first entry that is larger than the model applies."""
 BEST = "most questions, texts and code; check what matters"
 """Description of a model that is larger than all of those."""
-SLOWEST = 0.25
+MAX_SECONDS_PER_TOKEN = 0.25
 """Maximum seconds per token, without drafting, for a model to be recommended."""
-SHARE = 0.6
+MAX_MEMORY_FRACTION = 0.6
 """Fraction of the free memory that a recommended model may fill. Its KV cache and a draft model need the rest."""
-PROBE = 1 << 23
+BANDWIDTH_PROBE_VALUES = 1 << 23
 """Number of float64 values that are read to measure memory bandwidth."""
 
 
 @dataclass(frozen=True, slots=True)
-class Better:
+class Recommendation:
     """A recommended model with better responses."""
 
     name: str
@@ -53,7 +53,7 @@ class Advice:
     """What a model is good for, and a larger one that this machine could run."""
 
     expect: str
-    better: Better | None = None
+    better: Recommendation | None = None
 
 
 def advise(model: str) -> Advice:
@@ -66,13 +66,13 @@ def advise(model: str) -> Advice:
     if files.path is None or not weights:
         return Advice("none: the protocol's test model writes numbers")
     is_q4 = files.options == "q4"
-    better = better_than(weights, is_q4, int(SHARE * memory.free_bytes()), reading_rate())
+    better = better_than(weights, is_q4, int(MAX_MEMORY_FRACTION * memory.free_bytes()), measure_memory_bandwidth())
     if not Text(files.path).chats:
         return Advice("text completion only: it was not trained to answer questions", better)
-    return Advice(next((text for limit, text in EXPECTED if weights < limit), BEST), better)
+    return Advice(next((text for limit, text in QUALITY_BY_SIZE if weights < limit), BEST), better)
 
 
-def better_than(weights: int, four: bool, room: int, rate: float) -> Better | None:
+def better_than(weights: int, four: bool, room: int, rate: float) -> Recommendation | None:
     """Return the best model with a short name that fits and is fast enough, or None if none is clearly larger.
 
     :param weights: the current model's parameter count.
@@ -80,20 +80,25 @@ def better_than(weights: int, four: bool, room: int, rate: float) -> Better | No
     :param room: bytes of memory available.
     :param rate: memory bandwidth in bytes per second. Each token reads all weights.
     """
-    current_bytes = weights * (FOUR if four else SIXTEEN)  # bytes per weight at 4 or 16 bits
+    current_bytes = weights * (BYTES_4BIT if four else BYTES_16BIT)  # bytes per weight at 4 or 16 bits
     for name, count in KNOWN.items():
         for variant, bytes_per_weight, size in (
-            (name, SIXTEEN, own_bytes({"BF16": count})),
-            (name + Q4, FOUR, own_bytes({"BF16": count}, four_bits=True)),
+            (name, BYTES_16BIT, builtin_engine_bytes({"BF16": count})),
+            (name + Q4, BYTES_4BIT, builtin_engine_bytes({"BF16": count}, four_bits=True)),
         ):
-            if count > 1.5 * weights and size <= room and count * bytes_per_weight <= SLOWEST * rate:
-                return Better(variant, size, 0 if _is_here(variant) else int(count * SIXTEEN), count * bytes_per_weight / current_bytes)
+            if count > 1.5 * weights and size <= room and count * bytes_per_weight <= MAX_SECONDS_PER_TOKEN * rate:
+                return Recommendation(
+                    variant,
+                    size,
+                    0 if _is_here(variant) else int(count * BYTES_16BIT),
+                    count * bytes_per_weight / current_bytes,
+                )
     return None
 
 
-def reading_rate() -> float:
+def measure_memory_bandwidth() -> float:
     """Estimate the memory read bandwidth of one core, in bytes per second."""
-    data = np.ones(PROBE)
+    data = np.ones(BANDWIDTH_PROBE_VALUES)
     times = []
     for _ in range(5):
         begin = time.perf_counter()

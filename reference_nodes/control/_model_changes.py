@@ -20,7 +20,7 @@ def request(state: NodeState, event: ModelRequested) -> None:
     _update(state, state.saved.register.propose(source.name, source.weights, event.unix_time))
     if source.available:
         state.save(replace(state.saved, sources={**state.saved.sources, source.name: source.location}))
-    if state.holds != state.loaded_span() or state.room == ModelCapacity():  # The location may be new.
+    if state.assigned_span != state.loaded_span() or state.capacity == ModelCapacity():  # The location may be new.
         state.reset()
 
 
@@ -32,7 +32,7 @@ def reconcile(state: NodeState) -> None:
     serving = state.serving()
     state.serving_since = (state.serving_since or state.now) if serving else None
     # Give up only after the failure has lasted long enough for all machines to have exchanged reports.
-    if state.lasted("failing", register.revertible and not serving and _status.trouble(state), AGREE):
+    if state.lasted("failing", register.revertible and not serving and _status.unavailable_reason(state), AGREE):
         _update(state, register.abandon())
     elif register.pending and serving:
         _update(state, register.commit(register.pending))
@@ -46,9 +46,14 @@ def _merge_peers(state: NodeState) -> None:
             theirs = replace(theirs, abandoned=0)
         merged = merged.merge(theirs)
     if merged.desired.stamp:
-        if state.follows or merged.desired.model == state.model:
+        if state.follows_cluster or merged.desired.model == state.model:
             _update(state, merged)
-    elif (offers := state.offers(trusted=True)) and state.model not in offers and state.follows and not state.holds:
+    elif (
+        (offers := state.offers(trusted=True))
+        and state.model not in offers
+        and state.follows_cluster
+        and not state.assigned_span
+    ):
         _update(state, replace(own, committed=DesiredModel(0, min(offers))))
 
 
@@ -57,7 +62,7 @@ def _resolve_legacy_peers(state: NodeState) -> None:
     own = state.saved.register
     legacy = [register_of(report).desired for report in state.peer_members().values() if report.abandoned is None]
     stuck = max((each for each in legacy if each > own.desired and 0 < each.stamp <= own.abandoned), default=None)
-    machines, layers = machines_of(Machine(""), 1, state.seen.peers, stuck) if stuck else ([], 1)
+    machines, layers = machines_of(Machine(""), 1, state.snapshot.peers, stuck) if stuck else ([], 1)
     waited = state.lasted("legacy", stuck and all(each.ready for each in machines), AGREE)
     if stuck and answers(machines, layers):  # Those peers have loaded the whole model after all.
         _update(state, own.commit(stuck))
@@ -80,10 +85,10 @@ def _update(state: NodeState, new: ModelRegister) -> None:
     if not new.desired.same_model(old.desired):
         state.reset()
         if old.desired.stamp:
-            state.say(f"the cluster's model is now {new.desired.model}")
+            state.notify(f"the cluster's model is now {new.desired.model}")
             is_permanent = state.saved.keeps and (state.settings.first or state.saved.pinned)
             state.saved = replace(state.saved, keeps=is_permanent, found=None)  # Drop the old drafter results.
-            state.redraft = True
+            state.needs_drafter = True
             state.speed.seconds = None
     last_options = state.saved.asked or {}
     if last_options.get("model") and old.committed.stamp and new.committed != old.committed:
@@ -93,10 +98,10 @@ def _update(state: NodeState, new: ModelRegister) -> None:
 
 def _roll_back(state: NodeState, failed: str, kept: str) -> None:
     """Report why a change was abandoned, and restore the model locations from before it."""
-    reason = _status.trouble(state) or _status.load_error(state) or f"no machine could load {failed}"
-    state.say(f"note: the model switch failed, so the cluster keeps {kept}: {reason}")
+    reason = _status.unavailable_reason(state) or _status.load_error(state) or f"no machine could load {failed}"
+    state.notify(f"note: the model switch failed, so the cluster keeps {kept}: {reason}")
     sources = dict(state.saved.sources)
-    if failed == kept or failed in state.failures or state.unfit:
+    if failed == kept or failed in state.failures or state.load_blocker:
         sources.pop(failed, None)
     if (rollback := state.saved.rollback) and rollback.source:
         sources[rollback.desired.model] = rollback.source

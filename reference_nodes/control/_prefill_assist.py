@@ -13,10 +13,11 @@ from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.models_store import Q4, ModelFiles
-from dsdpmodels.loading import fitting as end_of_fitting_layers, layers_of, name_of
+from dsdpmodels.loading import fitting as end_of_fitting_layers
+from dsdpmodels.loading import layers_of, name_of
 from dsdproto.registry import Role
 from reference_nodes._display.fetching import ensure_layers
-from reference_nodes.control._assignment import AS_ASKED, RoleAssignment
+from reference_nodes.control._assignment import USER_CHOICE_REASON, RoleAssignment
 from reference_nodes.control._layer_assignment import layers_held
 from reference_nodes.draft_models import is_here, judged, size_of, text_of
 from reference_nodes.network._peer_reports import Peer
@@ -27,7 +28,7 @@ MEMORY_MARGIN = 1.5
 """Free memory needed to suggest assisting, as a multiple of the layers' size. The excess is for the KV cache."""
 
 
-def share(total: int, held: Sequence[tuple[int, int]]) -> tuple[int, int]:
+def choose_assist_layers(total: int, held: Sequence[tuple[int, int]]) -> tuple[int, int]:
     """Return the layer range for one more assisting machine, given the ranges ``held`` by the others.
 
     The first machine takes the second half. Each later one takes a range that allows an equal split among one more
@@ -51,7 +52,9 @@ def _unsupported_reason(files: ModelFiles) -> str:
     return f"{files.name} has {stack.why_no_transfer}" if stack and stack.why_no_transfer else ""
 
 
-def add_prefill_layers(assignment: RoleAssignment, model: str, nodes: Sequence[Peer], compute: Compute) -> RoleAssignment:
+def add_prefill_layers(
+    assignment: RoleAssignment, model: str, nodes: Sequence[Peer], compute: Compute
+) -> RoleAssignment:
     """Download some layers of ``model``, and return the assignment with them and the stage role. The roles are pinned.
 
     Raises ModelError, UnsupportedModel.
@@ -61,22 +64,28 @@ def add_prefill_layers(assignment: RoleAssignment, model: str, nodes: Sequence[P
     files = ensure_layers(model, compute=compute)
     if why := _unsupported_reason(files):
         raise ModelError(f"--assist-prefill needs the built-in engine and a KV cache that can be sent, but {why}")
-    first, last = share(layers_of(files), layers_held(name_of(files), nodes))
+    first, last = choose_assist_layers(layers_of(files), layers_held(name_of(files), nodes))
     if end_of_fitting_layers(files, first, compute) < last:
         raise ModelError(f"--assist-prefill: not enough memory for layers {first} to {last - 1} of {files.name}")
     ensure_layers(model, f"{first}:{last}", compute)
     roles = tuple(sorted({*assignment.roles, Role.STAGE}))
-    return replace(assignment, roles=roles, model=model, why=AS_ASKED, layers=f"{first}:{last}")
+    return replace(assignment, roles=roles, model=model, why=USER_CHOICE_REASON, layers=f"{first}:{last}")
 
 
 def prefill_hint(assignment: RoleAssignment, nodes: Sequence[Peer]) -> str:
     """Return a hint to use ``--assist-prefill`` if this machine could help, or an empty string. No network access."""
     if assignment.model is None or not _is_free(assignment):
         return ""
-    size, stored, files = size_of(assignment.model), size_of(assignment.model.removesuffix(Q4)), text_of(assignment.model)
+    size, stored, files = (
+        size_of(assignment.model),
+        size_of(assignment.model.removesuffix(Q4)),
+        text_of(assignment.model),
+    )
     if size is None or stored is None or files is None or size.parameters < MIN_PARAMETERS or size.layers < 2:
         return ""
-    first, last = share(size.layers, layers_held(assignment.model, nodes) or layers_held(files.name, nodes))
+    first, last = choose_assist_layers(
+        size.layers, layers_held(assignment.model, nodes) or layers_held(files.name, nodes)
+    )
     weights = (size.parameters - size.head) * (last - first) / size.layers
     if _unsupported_reason(judged(files)) or memory.free_bytes() < MEMORY_MARGIN * weights * size.bits / 8:
         return ""

@@ -24,9 +24,9 @@ from dsdproto.wire.messages import ModelOffer, PeerReport
 from reference_nodes._display.fetching import ensure_model, read_vocabulary
 from reference_nodes._display.progress import Progress, say
 from reference_nodes.client import make_contract
-from reference_nodes.control._assignment import AS_ASKED, Costs, RoleAssignment, decide, gains_of
-from reference_nodes.control._benchmark import TOKENS, combine_costs, forward_here, seconds_per_token
-from reference_nodes.control._cluster_load import Cluster, _from_load
+from reference_nodes.control._assignment import USER_CHOICE_REASON, Costs, RoleAssignment, decide, gains_of
+from reference_nodes.control._benchmark import SAMPLE_TOKENS, combine_costs, forward_here, seconds_per_token
+from reference_nodes.control._cluster_load import ClusterLoad, _from_load
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._local_models import is_portable_name
 from reference_nodes.draft_models import (
@@ -43,7 +43,7 @@ from reference_nodes.draft_models import (
 )
 from reference_nodes.draft_models.candidates import fetch_tokenizers
 from reference_nodes.errors import UsageError
-from reference_nodes.network._known_addresses import known_here
+from reference_nodes.network._known_addresses import local_addresses_and_interfaces
 from reference_nodes.network._peer_reports import Peer
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.paths import CLIENT_NAME
@@ -117,15 +117,15 @@ async def explore(
             return RoleAssignment((Role.VOTER,), None, None, why), None
         if not config.roles:  # Its certificate does not allow requesting a sample response.
             if draft_model is not None:
-                return RoleAssignment((Role.DRAFTER,), name, draft_model, AS_ASKED), None
+                return RoleAssignment((Role.DRAFTER,), name, draft_model, USER_CHOICE_REASON), None
             choose_draft = partial(first_draft, name, compute=compute, apart=True)
             draft, estimates = await trio.to_thread.run_sync(choose_draft, abandon_on_cancel=True)
-            return RoleAssignment((Role.DRAFTER,), name, draft, AS_ASKED), estimates
-        say(f"generating {TOKENS} sample tokens with {served}, to benchmark draft models against them")
+            return RoleAssignment((Role.DRAFTER,), name, draft, USER_CHOICE_REASON), estimates
+        say(f"generating {SAMPLE_TOKENS} sample tokens with {served}, to benchmark draft models against them")
         contract = make_contract(
             (vocabulary.size, vocabulary.digest),
             vocabulary.encode(DEFAULT_PROMPTS[1]),
-            max_tokens=TOKENS,
+            max_tokens=SAMPLE_TOKENS,
             stop_tokens=vocabulary.stop_tokens,
             model=served if len(offered) > 1 else "",
         )
@@ -145,7 +145,7 @@ async def explore(
     found = None if draft_model else DraftResults.of(name, gains.items(), tried=True)
     if drafts_only:
         best = max(gains, key=lambda each: gains[each], default=None)
-        return RoleAssignment((Role.DRAFTER,), name, best, AS_ASKED), found
+        return RoleAssignment((Role.DRAFTER,), name, best, USER_CHOICE_REASON), found
     return decide(name, costs), found
 
 
@@ -164,7 +164,7 @@ async def _peers_in_reach(
     identity: NodeIdentity, peers: tuple[str, ...], interfaces: tuple[str, ...] | None
 ) -> list[Peer]:
     """Return the nodes that this machine reaches within two seconds, with their reports."""
-    known = () if peers else known_here(identity)[0]
+    known = () if peers else local_addresses_and_interfaces(identity)[0]
     config = NodeConfig(
         identity.asking_roles, asking_identity(identity), host=None, peers=peers, known=known, interfaces=interfaces
     )
@@ -183,7 +183,7 @@ class SampleProgress:
 
     def __call__(self, tokens: Sequence[int], origins: bytes) -> None:
         self._tokens += len(tokens)
-        self.progress("generating", self._tokens, TOKENS)
+        self.progress("generating", self._tokens, SAMPLE_TOKENS)
 
 
 async def drafts_for(
@@ -227,7 +227,7 @@ class RoleProbe:
     """the sample request, and the tokens of the cluster's response"""
     there: float
     """seconds per token of the cluster's target"""
-    cluster: Cluster
+    cluster: ClusterLoad
     compute: Compute
 
     def run(self, draft_model: str | None, drafts_only: bool) -> Costs:

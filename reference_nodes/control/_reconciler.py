@@ -92,8 +92,10 @@ class Reconciler:
                 self._observe(event)
             case e.DiskScanned(models):
                 # If this machine could hold none of the model and its location on disk has changed, probe again.
-                if state.room == ModelCapacity() and models.get(state.model or "") != state.disk.get(state.model or ""):
-                    self._probed, state.room = -inf, None
+                if state.capacity == ModelCapacity() and models.get(state.model or "") != state.disk.get(
+                    state.model or ""
+                ):
+                    self._probed, state.capacity = -inf, None
                 state.disk = models
             case e.ModelRequested():
                 _model_changes.request(state, event)
@@ -112,7 +114,7 @@ class Reconciler:
         used = [*(before.active if before else ()), *seen.active, *(model.source.name for model in seen.initial)]
         state.last_used |= dict.fromkeys(used, state.now)
         if before is None:
-            state.seen, state.models = seen, list(seen.initial)
+            state.snapshot, state.models = seen, list(seen.initial)
             state.reset()
             state.placement.lost = state.now  # It cannot know yet which machines are about to connect.
             if self._requested is not None:
@@ -132,7 +134,7 @@ class Reconciler:
             *(peer for peer in seen.peers if peer.hello.node_id not in relinking),
             *(x for x, _ in relinking.values()),
         ]
-        state.seen = replace(seen, peers=tuple(peers)) if relinking else seen
+        state.snapshot = replace(seen, peers=tuple(peers)) if relinking else seen
 
     # ------------------------------------------------------------ jobs
 
@@ -159,7 +161,7 @@ class Reconciler:
 
     def _goal(self) -> object:
         """Return a value that changes with the desired model or this machine's layers, to detect outdated jobs."""
-        return self.state.generation, self.state.holds
+        return self.state.generation, self.state.assigned_span
 
     # ------------------------------------------------------------ reconciliation
 
@@ -176,22 +178,28 @@ class Reconciler:
         self._update_speed()
         retries = state.startup_error and state.saved.pinned and state.model not in state.failures
         if retries and state.location(state.model or "") == state.part.model:
-            state.holds = state.holds or state.part.span  # The plan assigns no layers to a pinned machine.
+            state.assigned_span = (
+                state.assigned_span or state.part.span
+            )  # The plan assigns no layers to a pinned machine.
         machines, layers = state.machines()
         if state.model is not None:
-            if change := state.placement.look(machines, layers, state.quiet(), state.now):
+            if change := state.placement.look(machines, layers, state.is_cluster_idle(), state.now):
                 span = change.share.layers if change.share else None
-                state.holds, state.urgent, state.evicted = ALL if span == (0, layers) else span, change.urgent, False
+                state.assigned_span, state.urgent, state.evicted = (
+                    ALL if span == (0, layers) else span,
+                    change.urgent,
+                    False,
+                )
             state.reached(state.placement.due)
             # The model may have become available during a long download, and then responses must not be interrupted.
-            heads = [state.seen.head, *(peer.report.head for peer in state.seen.peers if peer.report)]
+            heads = [state.snapshot.head, *(peer.report.head for peer in state.snapshot.peers if peer.report)]
             whole = any(head and head.complete and head.model == state.model for head in heads)
             state.urgent = state.urgent and not (change is None and (whole or answers(machines, layers)))
         self._resume_jobs()
         generation, goal = state.generation, self._goal()
         if "probe" not in self._jobs and (probe := self._next_probe(answers(machines, layers))):
             self._start("probe", probe, lambda: state.generation == generation)
-        if "fetch" not in self._jobs and state.holds != state.loaded_span() and self._fetched != goal:
+        if "fetch" not in self._jobs and state.assigned_span != state.loaded_span() and self._fetched != goal:
             self._start("fetch", self._fetch(), lambda: self._goal() == goal)
         self._change_models()
         order = [*preferred(each for each in machines if not each.fixed), *(each.id for each in machines if each.fixed)]
@@ -205,7 +213,7 @@ class Reconciler:
         goal = self._goal()
         self._tried_sources = None
         sources = set(self._holders())
-        self._fetched = goal if (yield from _targets.fetch_share(self.state)) else None
+        self._fetched = goal if (yield from _targets.fetch_assigned_layers(self.state)) else None
         self._tried_sources = sources if self._fetched is None else None
 
     def _retry_download(self) -> None:
@@ -220,37 +228,43 @@ class Reconciler:
     def _change_models(self) -> None:
         """Start the most important job in the slot ``models``, if that is free."""
         state, goal = self.state, self._goal()
-        pending, free = state.holds != state.loaded_span(), "models" not in self._jobs
-        waiting = not free or (pending and not state.having(Role.VERIFIER))
-        surplus = not waiting and state.roles_with() != set(state.seen.hello.roles)
+        pending, free = state.assigned_span != state.loaded_span(), "models" not in self._jobs
+        waiting = not free or (pending and not state.models_for(Role.VERIFIER))
+        surplus = not waiting and state.roles_with() != set(state.snapshot.hello.roles)
         lingered = state.lasted("roles", surplus, ROLE_LINGER_S)
         stuck = state.lasted("stuck", free and self._lacks_stages(), GRACE)
         if not free:
             return
         name = _targets.due_on_demand(state)
         if pending and self._needs_share() and self._fetched == goal and not (state.evicted and name):
-            self._start("models", _targets.take_share(state), lambda: self._goal() == goal and self._needs_share())
+            self._start(
+                "models", _targets.load_assigned_layers(state), lambda: self._goal() == goal and self._needs_share()
+            )
         elif name:
             self._start("models", _targets.load_on_demand(state, name), lambda: self._is_awaited(name))
         elif model := _targets.unneeded(state, state.previous_model):
             self._start("models", self._switch(_targets.retire(state, model)))
-        elif stuck and (head := state.share()):
+        elif stuck and (head := state.loaded_shard()):
             # A head keeps the context length that its first stages allowed, but later ones may have less memory.
             self._start("models", self._switch(_once(e.Switch((head,), head, force=True))))
-        elif (offer := _drafting.due_target(state)) and state.quiet() and state.reached(self._draft_failed + SETTLE):
+        elif (
+            (offer := _drafting.target_needing_drafter(state))
+            and state.is_cluster_idle()
+            and state.reached(self._draft_failed + SETTLE)
+        ):
             self._start("models", self._draft(offer), lambda: self._goal() == goal)
-        elif lingered and state.quiet():
+        elif lingered and state.is_cluster_idle():
             self._start("models", self._switch(_once(e.Switch(roles=state.roles_with()))))
-        elif state.lasted("compare", self._may_compare(), COMPARE_INTERVAL_S) and not state.seen.busy:
+        elif state.lasted("compare", self._may_compare(), COMPARE_INTERVAL_S) and not state.snapshot.busy:
             del state.since["compare"]
-            self._start("models", _drafting.improve(state), lambda: self._goal() == goal)
+            self._start("models", _drafting.upgrade_drafter(state), lambda: self._goal() == goal)
         elif not pending and not surplus:
             self._record_assignment()
 
     def _needs_share(self) -> bool:
         """Evicted layers are reloaded when a request needs them, or when the other models have been unloaded."""
         state = self.state
-        return not state.evicted or self._is_awaited(state.model) or not state.having(Role.VERIFIER)
+        return not state.evicted or self._is_awaited(state.model) or not state.models_for(Role.VERIFIER)
 
     def _is_awaited(self, name: str | None) -> bool:
         """An engine cannot be interrupted, so a Load always finishes. Otherwise a retry would load a second copy."""
@@ -267,21 +281,21 @@ class Reconciler:
             self.state.draft_error = ""
         except ModelError as error:
             if not self.state.draft_error:
-                self.state.say(f"note: no drafts for {offer.name} from this machine: {error}")
+                self.state.notify(f"note: no drafts for {offer.name} from this machine: {error}")
             self.state.draft_error = str(error)
             self._draft_failed = self.state.now
 
     def _may_compare(self) -> bool:
         state = self.state
-        drafters = [model.source.location for model in state.having(Role.DRAFTER)]
-        return bool(state.saved.found and not state.redraft and drafters == [state.draft_model])
+        drafters = [model.source.location for model in state.models_for(Role.DRAFTER)]
+        return bool(state.saved.found and not state.needs_drafter and drafters == [state.draft_model])
 
     def _lacks_stages(self) -> bool:
         """Return whether this is a head that is incomplete although its stages are ready and serve no other head."""
-        state, head = self.state, self.state.seen.head
+        state, head = self.state, self.state.snapshot.head
         if head is None or head.complete or head.model != state.model:
             return False
-        others = [peer.report.head for peer in state.seen.peers if peer.report and peer.report.head]
+        others = [peer.report.head for peer in state.snapshot.peers if peer.report and peer.report.head]
         (me, *machines), layers = state.machines()
         ready = answers([me, *(each for each in machines if each.holds and each.holds[0])], layers)
         return ready and not any(other.complete and other.model == head.model for other in others)
@@ -292,11 +306,21 @@ class Reconciler:
         state = self.state
         if state.model is None:
             return None
-        if state.room is None or (state.holds is None and not up and state.reached(self._probed + MEMORY_RECHECK_S)):
+        if state.capacity is None or (
+            state.assigned_span is None and not up and state.reached(self._probed + MEMORY_RECHECK_S)
+        ):
             return self._probe_memory(state.model)
-        if state.unfit and state.holds is None and state.reached(self._probed + _targets.LOAD_BACKOFF_S[1]):
+        if (
+            state.load_blocker
+            and state.assigned_span is None
+            and state.reached(self._probed + _targets.LOAD_BACKOFF_S[1])
+        ):
             return self._probe_memory(state.model)  # The hub may have been unreachable.
-        if state.room == ModelCapacity() and state.holds is None and self._holders() != self._probed_holders:
+        if (
+            state.capacity == ModelCapacity()
+            and state.assigned_span is None
+            and self._holders() != self._probed_holders
+        ):
             return self._probe_memory(state.model)
         return None
 
@@ -309,13 +333,17 @@ class Reconciler:
         self._probed_holders = self._holders()
         state, desired = self.state, self.state.saved.wish
         capacity, layers, stored, unfit, self._probed = (
-            ModelCapacity(state.holds == ALL),
+            ModelCapacity(state.assigned_span == ALL),
             1,
-            state.holds == ALL,
+            state.assigned_span == ALL,
             "",
             state.now,
         )
-        if state.holds != ALL and (state.saved.keeps or not state.saved.pinned) and not state.settings.read_prompts:
+        if (
+            state.assigned_span != ALL
+            and (state.saved.keeps or not state.saved.pinned)
+            and not state.settings.read_prompts
+        ):
             known = name in state.saved.sources or name in state.disk
             try:
                 probe = e.ProbeMemory(state.location(name), known, desired.weights if desired else "")
@@ -326,13 +354,13 @@ class Reconciler:
                     )
             except ModelError as error:
                 capacity, layers, stored, unfit = ModelCapacity(), 1, False, str(error)
-                if unfit != state.unfit:
-                    state.say(f"note: this machine cannot serve {name}: {error}")
-        state.room, state.layers, state.stored, state.unfit = capacity, layers, stored, unfit
+                if unfit != state.load_blocker:
+                    state.notify(f"note: this machine cannot serve {name}: {error}")
+        state.capacity, state.layers, state.stored, state.load_blocker = capacity, layers, stored, unfit
 
     def _update_speed(self) -> None:
         state = self.state
-        if state.loaded_span() == ALL and (seconds := state.seen.forward_s.get(state.model or "")):
+        if state.loaded_span() == ALL and (seconds := state.snapshot.forward_s.get(state.model or "")):
             state.speed.measured(seconds)
         (_, *peers), layers = state.machines()
         if times := [each.seconds for each in peers if each.seconds and each.ready and each.holds == (0, layers)]:
@@ -342,28 +370,30 @@ class Reconciler:
 
     def _record_assignment(self) -> None:
         """Save and announce the machine's role assignment once it is stable."""
-        state, before, holds = self.state, self.state.part, self.state.holds
+        state, before, holds = self.state, self.state.part, self.state.assigned_span
         if state.serving_since is None or state.model is None or any(x < inf for _, x in self._members.values()):
             return
-        due = _drafting.due_target(state)
-        if (state.redraft and due) or (holds is None and state.me in plan(*state.machines())):
+        due = _drafting.target_needing_drafter(state)
+        if (state.needs_drafter and due) or (holds is None and state.me in plan(*state.machines())):
             return
         state.draft_error = state.draft_error if due else ""
-        blocked = state.model in state.failures or (state.saved.keeps and state.unfit)
-        if state.startup_error and (due or blocked or state.room is None):
+        blocked = state.model in state.failures or (state.saved.keeps and state.load_blocker)
+        if state.startup_error and (due or blocked or state.capacity is None):
             return  # The saved assignment is still the one to restore.
         state.startup_error = ""
         # Models that were loaded on demand are not restored at the next start.
-        share, drafts = state.share(), state.having(Role.DRAFTER)
+        share, drafts = state.loaded_shard(), state.models_for(Role.DRAFTER)
         roles = state.assign(*(each.role for each in (share, *drafts) if each))
         model = state.location(state.model) if holds is not None else state.draft_target if drafts else before.model
         layers = None if holds is None or holds == ALL else f"{holds[0]}:{holds[1]}"
         assignment = RoleAssignment(roles, model, state.draft_model if drafts else None, before.why, layers)
         # Keep the reason from the initial benchmark until the machines have measured their speed.
         known, self._reason = self._reason, state.measured_reason() or self._reason
-        corrected = self._reason != known and not state.saved.keeps and not due and _status.why(state) != before.why
+        corrected = (
+            self._reason != known and not state.saved.keeps and not due and _status.role_reason(state) != before.why
+        )
         if corrected or replace(assignment, draft_model=before.draft_model) != before:
-            assignment = replace(assignment, why=_status.why(state))
+            assignment = replace(assignment, why=_status.role_reason(state))
             state.actions.append(e.Notify(assignment))
         weights = share.source.weights if share else state.saved.weights
         if (assignment, weights) != (before, state.saved.weights):

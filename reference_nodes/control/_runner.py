@@ -41,7 +41,7 @@ from reference_nodes.control.placement import ModelCapacity
 from reference_nodes.draft_models import is_here, usual
 from reference_nodes.running import Node
 from reference_nodes.runtime._guarded import Guarded
-from reference_nodes.runtime._stage_loading import LoadedHead, LoadedStage, load_some
+from reference_nodes.runtime._stage_loading import LoadedHead, LoadedStage, load_layer_range
 from reference_nodes.runtime.offers import load_drafter, load_verifier
 
 log = logging.getLogger("dsdp.up")
@@ -177,7 +177,7 @@ class Runner:
         if request.span == e.ALL:
             loaded = load_verifier(request.location, self._report, compute=self._compute, announce=False)
         else:
-            loaded = load_some(request.location, "{}:{}".format(*request.span), silent, self._compute)
+            loaded = load_layer_range(request.location, "{}:{}".format(*request.span), silent, self._compute)
         offer = loaded.plan if isinstance(loaded, LoadedHead) else loaded.offer
         if offer.name != request.name:
             raise ModelError(f"the model at {request.location} is named {offer.name}, but {request.name} was requested")

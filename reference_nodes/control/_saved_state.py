@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdproto.registry import Role
-from reference_nodes.control._assignment import AS_ASKED, RoleAssignment
+from reference_nodes.control._assignment import USER_CHOICE_REASON, RoleAssignment
 from reference_nodes.control._draft_results import Draft, DraftResults
 from reference_nodes.control._model_register import UNKNOWN, DesiredModel, ModelRegister, Rollback
 from reference_nodes.network._known_addresses import known_section
@@ -93,7 +93,9 @@ def _read(directory: Path) -> SavedState | None:
             {name: str(model) for name, model in data.get("sources", {}).items()},
             bool(data.get("keeps")),
             options and dict(options),
-            bool(data.get("pinned", assignment and assignment.why == AS_ASKED)),  # Up to 0.4.0, only this text said so.
+            bool(
+                data.get("pinned", assignment and assignment.why == USER_CHOICE_REASON)
+            ),  # Up to 0.4.0, only this text said so.
             rollback and Rollback(_parse_desired(rollback["desired"]), rollback["source"]),
             int(data.get("abandoned", 0)),
             data.get("typed_model"),

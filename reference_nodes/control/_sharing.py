@@ -25,12 +25,12 @@ from dsdproto.registry import Feature, Role
 from dsdproto.wire.messages import ManifestRequest
 from reference_nodes._display.progress import say
 from reference_nodes.addresses import peer_address
-from reference_nodes.control._loaded_models import is_needed
+from reference_nodes.control._loaded_models import has_active_sessions
 from reference_nodes.control._local_models import MODEL_ERRORS
 from reference_nodes.control._saved_state import SavedState, load_state
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._state import NodeState
-from reference_nodes.network._known_addresses import known_here, texts
+from reference_nodes.network._known_addresses import local_addresses_and_interfaces, texts
 from reference_nodes.network._weights.client import Address, find_sources
 from reference_nodes.network._weights.server import SharedModel
 from reference_nodes.running import Node
@@ -103,7 +103,9 @@ class Sharing:
         self._node = node
         if state.settings.share_weights != "off":
             node.weights.lookup = lambda name: self._lookup(state, name)
-            node.weights.is_busy = lambda: is_needed(node) or (node.upkeep is not None and not state.quiet())
+            node.weights.is_busy = lambda: (
+                has_active_sessions(node) or (node.upkeep is not None and not state.is_cluster_idle())
+            )
 
     def find_sources(self, request: ManifestRequest) -> list[Source]:
         """Return the peers that share a model. Blocks, so it finds none on the thread of an event loop."""
@@ -119,7 +121,11 @@ class Sharing:
     def _addresses(self, identity: NodeIdentity) -> list[Address]:
         """Return the addresses of the linked peers, or the stored ones while there are no links."""
         links = list(self._node.peers.links.values()) if self._node else []
-        known = [] if links else [*self._peers, *load_state(self._directory).peers, *known_here(identity)[0]]
+        known = (
+            []
+            if links
+            else [*self._peers, *load_state(self._directory).peers, *local_addresses_and_interfaces(identity)[0]]
+        )
         for link in links:
             if Feature.WEIGHTS in link.features:
                 known += [*link.listens, link.address] if link.dialer else link.listens
@@ -128,8 +134,10 @@ class Sharing:
     def _lookup(self, state: NodeState, name: str) -> SharedModel | None:
         """Return the served model that a peer names (clause WT-2). Raises ModelError if consent is missing."""
         # A later entry wins, so a target that also drafts counts as a target.
-        served = [(each.source.name, each.source.location, DRAFT) for each in state.having(Role.DRAFTER)]
-        served += [(each.source.name, each.source.location, TARGET) for each in state.having(Role.VERIFIER, Role.STAGE)]
+        served = [(each.source.name, each.source.location, DRAFT) for each in state.models_for(Role.DRAFTER)]
+        served += [
+            (each.source.name, each.source.location, TARGET) for each in state.models_for(Role.VERIFIER, Role.STAGE)
+        ]
         if (desired := state.model) and (location := state.saved.sources.get(desired) or state.disk.get(desired)):
             served.append((desired, location, TARGET))
         models = {model.removesuffix(Q4): (location.removesuffix(Q4), use) for model, location, use in served}

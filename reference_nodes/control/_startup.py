@@ -11,7 +11,7 @@ from dataclasses import replace
 from dsdpmodels.base import BackendError, ModelError
 from dsdproto.registry import Role
 from reference_nodes._local.terminal_output import clipped
-from reference_nodes.control._assignment import AS_ASKED, FOUNDER, RoleAssignment
+from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, USER_CHOICE_REASON, RoleAssignment
 from reference_nodes.control._draft_results import MIN_SPEEDUP
 from reference_nodes.control._events import ChooseRoles, ForecastSpeed, Identify, ModelRequested, Restore, Source, Steps
 from reference_nodes.control._model_register import DEFAULT_STAMP, RECOVERED_STAMP, DesiredModel, ModelRegister
@@ -47,7 +47,7 @@ def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
     if model and "model" not in changed:
         model = (before.asked or {}).get("model") or model
     if model != settings.model and "model" in settings.typed:  # The command line has an outdated --model.
-        state.say(
+        state.notify(
             f"note: the cluster's model has changed to {state.model} since this command first ran. To change it back, "
             f"run `dsdp up --model {settings.model}` while the node is running"
         )
@@ -78,7 +78,7 @@ def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
     state.draft_model = assignment.draft_model or (best.name if best and best.expected >= MIN_SPEEDUP else None)
     state.draft_target = assignment.model
     if not state.startup_error:
-        state.opening = assignment
+        state.initial_assignment = assignment
         try:
             yield Restore(assignment)
         except LOAD_ERRORS as error:
@@ -101,9 +101,9 @@ def open_without_models(state: NodeState, error: Exception) -> None:
         raise error
     if not state.startup_error:
         state.startup_error = str(error) or type(error).__name__
-        state.say(f"note: this machine starts without its models, and keeps trying to load them: {error}")
-    state.opening = RoleAssignment(state.assign(), None, None, NO_MODELS)
-    state.redraft = Role.DRAFTER in state.part.roles
+        state.notify(f"note: this machine starts without its models, and keeps trying to load them: {error}")
+    state.initial_assignment = RoleAssignment(state.assign(), None, None, NO_MODELS)
+    state.needs_drafter = Role.DRAFTER in state.part.roles
 
 
 def _is_complete(assignment: RoleAssignment | None) -> bool:
@@ -121,9 +121,11 @@ def _choose(state: NodeState, model: str | None) -> Steps[None]:
     try:
         assignment, draft_results = yield ChooseRoles(default, model)
     except (*LOAD_ERRORS, *CLUSTER_ERRORS) as error:
-        wanted = (FOUNDER if settings.first else [Role.DRAFTER]) if settings.roles is None else settings.roles
+        wanted = (
+            (FIRST_MACHINE_ROLES if settings.first else [Role.DRAFTER]) if settings.roles is None else settings.roles
+        )
         roles = assign_roles(wanted, first=settings.first, pinned=settings.roles)
-        why = AS_ASKED if state.saved.pinned else NO_MODELS
+        why = USER_CHOICE_REASON if state.saved.pinned else NO_MODELS
         assignment = RoleAssignment(roles, model or (default if settings.first else None), None, why)
         state.saved = replace(state.saved, part=assignment, found=None)
         open_without_models(state, error)
@@ -166,5 +168,7 @@ def _initial_register(state: NodeState, source: Source, chosen: bool, unix_time:
         # A split model waits for machines that have yet to join, so it must not be abandoned.
         return register.commit(register.desired) if state.part.layers else register
     if saved.wish is None:
-        return ModelRegister(replace(local_choice, stamp=DEFAULT_STAMP if source.name == DEFAULT_MODEL else RECOVERED_STAMP))
+        return ModelRegister(
+            replace(local_choice, stamp=DEFAULT_STAMP if source.name == DEFAULT_MODEL else RECOVERED_STAMP)
+        )
     return register

@@ -39,7 +39,7 @@ class NodeState:
         self.actions: list[Action] = []
         self.prepared = False
         """whether startup has chosen the roles, so that the node can be opened"""
-        self.opening: RoleAssignment
+        self.initial_assignment: RoleAssignment
         """the assignment to open the node with"""
         self.strict = False
         """whether options are new, so that a model error at startup is the user's to correct"""
@@ -50,7 +50,7 @@ class NodeState:
         """when each condition that :meth:`lasted` tracks became true"""
         self.previous_model: str | None = None
         """the model that was desired before the current one"""
-        self.seen: Observed
+        self.snapshot: Observed
         """the latest snapshot of the node and its peers"""
         self.models: list[Model] = []
         self.disk: Mapping[str, str] = {}
@@ -68,7 +68,7 @@ class NodeState:
         """its draft model for the desired model, or the one that it would use if it held no layers"""
         self.draft_target: str | None = None
         """the location of the desired model's tokenizer"""
-        self.redraft = False
+        self.needs_drafter = False
         """whether a draft model has yet to be chosen for a new desired model"""
         self.generation = 0
         """counts desired models, so that jobs for an earlier one can be cancelled"""
@@ -79,14 +79,14 @@ class NodeState:
     def reset(self) -> None:
         """Clear all state that belongs to the previous desired model."""
         self.generation += 1
-        self.holds = self.loaded_span()
+        self.assigned_span = self.loaded_span()
         """the layers that it has loaded or is going to load"""
         self.urgent = self.evicted = self.stored = False
         """whether changing its layers may interrupt responses; whether they were unloaded to make space for
         another model; whether the whole model is on its disk"""
-        self.room: ModelCapacity | None = None
+        self.capacity: ModelCapacity | None = None
         """how much of the model fits in its memory; None until probed"""
-        self.unfit = ""
+        self.load_blocker = ""
         """why it cannot run the model at all"""
         self.layers, self.placement = 1, PlacementController(self.me)
         """the model's layer count, and the controller that assigns layers to this machine"""
@@ -112,7 +112,7 @@ class NodeState:
         while not self.reached(end):
             yield None
 
-    def say(self, text: str) -> None:
+    def notify(self, text: str) -> None:
         self.actions.append(Notify(text))
 
     def save(self, saved: SavedState) -> None:
@@ -121,7 +121,7 @@ class NodeState:
 
     def fail(self, name: str, error: object, cooldown: float) -> None:
         """Report that a model cannot be loaded here, so that another machine may try."""
-        self.say(f"note: {name} cannot be served here: {error}")
+        self.notify(f"note: {name} cannot be served here: {error}")
         self.failures[name] = str(error), self.now + cooldown
 
     # ------------------------------------------------------------ this machine
@@ -138,9 +138,9 @@ class NodeState:
         return None if self.saved.wish is None else self.saved.wish.model
 
     @property
-    def follows(self) -> bool:
+    def follows_cluster(self) -> bool:
         """Whether it adopts the cluster's model. A machine that was told to serve a different model keeps that one."""
-        dedicated = self.saved.keeps and (self.holds is not None or bool(self.startup_error))
+        dedicated = self.saved.keeps and (self.assigned_span is not None or bool(self.startup_error))
         return self.saved.wish is None or self.saved.wish.stamp > 0 or not dedicated
 
     @property
@@ -155,11 +155,11 @@ class NodeState:
         """Return where this machine looks for a model."""
         return self.saved.sources.get(name) or self.disk.get(name) or name
 
-    def having(self, *roles: Role) -> list[Model]:
+    def models_for(self, *roles: Role) -> list[Model]:
         """Return the loaded models that run in any of these roles."""
         return [model for model in self.models if model.role in roles]
 
-    def share(self) -> Model | None:
+    def loaded_shard(self) -> Model | None:
         """Return the loaded part of the desired model. Other weights of the same name do not count (clause PL-5)."""
         desired = self.saved.wish
         for model in self.models:
@@ -171,19 +171,22 @@ class NodeState:
         return None
 
     def loaded_span(self) -> Span | None:
-        return share.span if (share := self.share()) else None
+        return share.span if (share := self.loaded_shard()) else None
 
     def roles_with(self, *more: Role) -> frozenset[Role]:
         """Return the roles for its HELLO. It is a client so that it links to all, and never drops a pinned role."""
-        kept = map(Role, self.seen.hello.roles if self.saved.pinned else [Role.CLIENT])
+        kept = map(Role, self.snapshot.hello.roles if self.saved.pinned else [Role.CLIENT])
         return frozenset({*kept, *self.assign(*more, *(model.role for model in self.models))})
 
     def machine(self) -> Machine:
         """Return this machine's input to the placement policy."""
-        pinned, drafts = self.saved.pinned, self.redraft or self.draft_model is not None
-        room, ready = ModelCapacity() if self.model in self.failures else self.room, self.holds == self.loaded_span()
+        pinned, drafts = self.saved.pinned, self.needs_drafter or self.draft_model is not None
+        room, ready = (
+            ModelCapacity() if self.model in self.failures else self.capacity,
+            self.assigned_span == self.loaded_span(),
+        )
         seconds = self.speed.seconds or (0.0 if pinned else None)
-        return Machine(self.me, self.holds, ready, room, self.saved.keeps, pinned, drafts, self.stored, seconds)
+        return Machine(self.me, self.assigned_span, ready, room, self.saved.keeps, pinned, drafts, self.stored, seconds)
 
     def report(self) -> m.NodeReport:
         me, saved = self.machine(), self.saved
@@ -191,9 +194,9 @@ class NodeState:
             desired=to_wire(saved.wish) if saved.wish else None,
             previous=to_wire(saved.rollback.desired) if saved.rollback else None,
             abandoned=saved.abandoned,
-            follows=int(self.follows),
+            follows=int(self.follows_cluster),
             pinned=int(me.fixed),
-            busy=int(self.seen.busy),
+            busy=int(self.snapshot.busy),
             layers=min(self._layers(), MAX_LAYERS),
             holds=me.holds,
             ready=int(me.ready),
@@ -207,21 +210,21 @@ class NodeState:
 
     def _layers(self) -> int:
         """Return the layer count. A head knows it even if the memory probe skipped it because the whole model fits."""
-        head = self.seen.head
-        return head.layers if head and head.model == self.model and self.share() else self.layers
+        head = self.snapshot.head
+        return head.layers if head and head.model == self.model and self.loaded_shard() else self.layers
 
     def _local_models(self) -> tuple[m.LocalModel, ...]:
         failed = {name: reason for name, (reason, _) in self.failures.items()}
-        failed |= {self.model: self.unfit} if self.model and self.unfit else {}
+        failed |= {self.model: self.load_blocker} if self.model and self.load_blocker else {}
         states = [(name, ModelState.FAILED) for name in failed]
         states += [(self.loading, ModelState.LOADING)] if self.loading else []
         states += [(self.draining, ModelState.DRAINING)] if self.draining else []
-        for name in (model.source.name for model in self.having(Role.VERIFIER)):
-            active = name in self.seen.active or not self.reached(self.last_used[name] + ACTIVE_S)
+        for name in (model.source.name for model in self.models_for(Role.VERIFIER)):
+            active = name in self.snapshot.active or not self.reached(self.last_used[name] + ACTIVE_S)
             states.append((name, ModelState.ACTIVE if active else ModelState.LOADED))
-        if self.holds in (None, ALL) and (not self.saved.pinned or Role.VERIFIER in self.seen.hello.roles):
+        if self.assigned_span in (None, ALL) and (not self.saved.pinned or Role.VERIFIER in self.snapshot.hello.roles):
             # A client does not see verifiers outside `dsdp up`, and would wait for a load that never happens.
-            others = [peer.hello for peer in self.seen.peers if not (peer.report and peer.report.node)]
+            others = [peer.hello for peer in self.snapshot.peers if not (peer.report and peer.report.node)]
             served = {offer.name for hello in others for offer in hello.models if offer.role == Role.VERIFIER}
             states += [(name, ModelState.STORED) for name in self.disk if name not in failed and name not in served]
         expiries = {name: ceil(self.idle_timers.deadline(name)) for name in self.idle_timers.keep_alive_s}
@@ -239,7 +242,7 @@ class NodeState:
 
     def peer_members(self) -> dict[str, m.NodeReport]:
         """Return the reports of the other machines of ``dsdp up``, by id."""
-        return {id_text(x.hello.node_id): x.report.node for x in self.seen.peers if x.report and x.report.node}
+        return {id_text(x.hello.node_id): x.report.node for x in self.snapshot.peers if x.report and x.report.node}
 
     def members(self) -> dict[str, m.NodeReport]:
         """Return the reports of all nodes that ``dsdp up`` runs, including this one, by id."""
@@ -247,8 +250,8 @@ class NodeState:
 
     def machines(self) -> tuple[list[Machine], int]:
         """See :func:`machines_of`. The result is cached, since each pass needs it several times; do not modify it."""
-        me = replace(self.machine(), context=offered_context(self.seen.hello, self.model))
-        inputs = me, self._layers(), self.seen.peers, self.saved.wish or UNKNOWN
+        me = replace(self.machine(), context=offered_context(self.snapshot.hello, self.model))
+        inputs = me, self._layers(), self.snapshot.peers, self.saved.wish or UNKNOWN
         if inputs != self._view_inputs:
             self._view_inputs = inputs
             self._view = machines_of(*inputs)
@@ -256,7 +259,10 @@ class NodeState:
 
     def offers(self, *, trusted: bool = False) -> dict[str, m.ModelOffer]:
         """Return the targets served now. With ``trusted``, limited nodes count only for the desired model (PL-3)."""
-        hellos = [(self.seen.hello, False), *((peer.hello, trusted and peer.limited) for peer in self.seen.peers)]
+        hellos = [
+            (self.snapshot.hello, False),
+            *((peer.hello, trusted and peer.limited) for peer in self.snapshot.peers),
+        ]
         return {
             offer.name: offer
             for hello, limited in reversed(hellos)
@@ -266,11 +272,14 @@ class NodeState:
 
     def wanted(self) -> set[str]:
         """Return the models that a request is waiting for."""
-        return {*self.seen.wanted, *(x.name for peer in self.seen.peers if peer.report for x in peer.report.wanted)}
+        return {
+            *self.snapshot.wanted,
+            *(x.name for peer in self.snapshot.peers if peer.report for x in peer.report.wanted),
+        }
 
-    def quiet(self) -> bool:
+    def is_cluster_idle(self) -> bool:
         """Return whether no machine is generating a response, according to the reports."""
-        return not self.seen.busy and not any(report.busy for report in self.peer_members().values())
+        return not self.snapshot.busy and not any(report.busy for report in self.peer_members().values())
 
     def serving(self) -> bool:
         """Return whether the desired model is offered, and the cluster has all of its layers loaded."""
@@ -278,7 +287,7 @@ class NodeState:
 
     def measured_reason(self) -> Reason | None:
         """Return why this machine holds the whole model, or None until its speed can be compared with all holders."""
-        if self.holds != ALL:
+        if self.assigned_span != ALL:
             return None
         machines, layers = self.machines()
         share = plan(machines, layers).get(self.me)

@@ -26,8 +26,8 @@ Names = Callable[[str], str]
 
 def document(state: NodeState, machine_name: Names) -> dict[str, Any]:
     """Return the fields of the status document's section ``up`` that follow from the state."""
-    listing, problem = model_listing(state.members().values(), state.offers()), trouble(state)
-    safe, text = survives(state, machine_name)
+    listing, problem = model_listing(state.members().values(), state.offers()), unavailable_reason(state)
+    safe, text = describe_fault_tolerance(state, machine_name)
     others = state.peer_members()
     return listing | {
         "model": state.model,
@@ -39,7 +39,7 @@ def document(state: NodeState, machine_name: Names) -> dict[str, Any]:
     }
 
 
-def trouble(state: NodeState) -> str | None:
+def unavailable_reason(state: NodeState) -> str | None:
     """Return why the desired model cannot be served without the operator's help, or None."""
     machines, layers = state.machines()
     if state.model is None or any(each.room is None for each in machines):
@@ -66,19 +66,24 @@ def problems(state: NodeState) -> dict[str, Problem | None]:
     failure, _ = state.failures.get(state.model or "", ("", 0.0))
     errors = {
         "started-without-models": ("started without its models", state.startup_error),
-        "model-not-loaded": (f"cannot load {state.model}", failure or (state.unfit if state.saved.keeps else "")),
+        "model-not-loaded": (
+            f"cannot load {state.model}",
+            failure or (state.load_blocker if state.saved.keeps else ""),
+        ),
         "drafter-not-loaded": ("cannot draft", state.draft_error),
     }
     return {code: Problem(f"this node {what}: {error}") if error else None for code, (what, error) in errors.items()}
 
 
-def survives(state: NodeState, machine_name: Names) -> tuple[bool, str]:
+def describe_fault_tolerance(state: NodeState, machine_name: Names) -> tuple[bool, str]:
     """Return whether a `quorum` session survives the loss of any one machine, and a sentence that explains it."""
     machines, layers = state.machines()
-    hellos = [state.seen.hello, *(peer.hello for peer in state.seen.peers)]
+    hellos = [state.snapshot.hello, *(peer.hello for peer in state.snapshot.peers)]
     voters = {id_text(hello.node_id): hello for hello in hellos if Role.VOTER in hello.roles}
-    stopped = {id_text(peer.hello.node_id) for peer in state.seen.peers if peer.report and peer.report.voter_stopped}
-    if state.seen.voter_stopped:
+    stopped = {
+        id_text(peer.hello.node_id) for peer in state.snapshot.peers if peer.report and peer.report.voter_stopped
+    }
+    if state.snapshot.voter_stopped:
         stopped.add(state.me)
     leaders = [node for node, hello in voters.items() if Role.LEADER in hello.roles and node not in stopped]
     if not state.serving():
@@ -101,14 +106,14 @@ def survives(state: NodeState, machine_name: Names) -> tuple[bool, str]:
     return False, f"{lost}, until another machine has loaded the model."
 
 
-def why(state: NodeState) -> str:
+def role_reason(state: NodeState) -> str:
     """Return why this machine has its current roles."""
     share = plan(*state.machines()).get(state.me)
-    if state.saved.pinned or (share is None and state.holds is not None):
+    if state.saved.pinned or (share is None and state.assigned_span is not None):
         return state.part.why
-    if share is None or state.holds is None:
+    if share is None or state.assigned_span is None:
         return "other machines run the model"
-    what = state.model if state.holds == ALL else f"{format_layers(*state.holds)} of {state.model}"
+    what = state.model if state.assigned_span == ALL else f"{format_layers(*state.assigned_span)} of {state.model}"
     return {
         Reason.OWN: "the first machine does everything" if state.settings.first else f"it is dedicated to {what}",
         Reason.FASTER: f"a token takes {1000 * (state.speed.seconds or 0):.0f} ms here, so responses finish sooner",

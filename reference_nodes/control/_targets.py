@@ -35,29 +35,29 @@ LOAD_BACKOFF_S = (30.0, 300.0)
 IN_MEMORY = (ModelState.LOADING, ModelState.LOADED, ModelState.ACTIVE)
 
 
-def fetch_share(state: NodeState) -> Steps[bool]:
+def fetch_assigned_layers(state: NodeState) -> Steps[bool]:
     """Download the layers that the machine should hold, concurrently with other jobs. Return whether it succeeded."""
     try:
-        if state.model is not None and state.holds is not None:
-            yield Fetch(state.location(state.model), state.holds)
+        if state.model is not None and state.assigned_span is not None:
+            yield Fetch(state.location(state.model), state.assigned_span)
     except ModelError as error:
         _give_up(state, error)
         return False
     return True
 
 
-def take_share(state: NodeState) -> Steps[None]:
+def load_assigned_layers(state: NodeState) -> Steps[None]:
     """Replace what is loaded of the desired model with what the machine should hold."""
-    name, span = state.model or "", state.holds
+    name, span = state.model or "", state.assigned_span
     # A stage cannot tell whether a response is using it, so it waits until the whole cluster is idle.
-    while state.having(Role.STAGE) and not state.urgent and not state.quiet():
+    while state.models_for(Role.STAGE) and not state.urgent and not state.is_cluster_idle():
         yield None
-    while (share := state.share()) and not (yield from unload(state, share, force=state.urgent)):
+    while (share := state.loaded_shard()) and not (yield from unload(state, share, force=state.urgent)):
         yield from state.sleep(RETRY_S)
     try:
         if span is not None:
             yield from _load(state, name, span, force=state.urgent)
-            if state.model == name and state.loaded_span() is None and state.holds == span:
+            if state.model == name and state.loaded_span() is None and state.assigned_span == span:
                 raise ModelError("cannot load the model: its files have changed since they were checked")
             state.failed_loads = 0
     except ModelError as error:
@@ -67,7 +67,7 @@ def take_share(state: NodeState) -> Steps[None]:
 def _give_up(state: NodeState, error: ModelError) -> None:
     state.failed_loads += 1
     state.fail(state.model or "", error, backoff(state.failed_loads, *LOAD_BACKOFF_S))
-    state.holds = state.loaded_span()
+    state.assigned_span = state.loaded_span()
 
 
 def due_on_demand(state: NodeState) -> str | None:
@@ -78,7 +78,7 @@ def due_on_demand(state: NodeState) -> str | None:
     waiting = (state.wanted() & {*state.disk, state.model}) - state.offers().keys()
     for name in sorted(waiting, key=lambda name: (state.last_used.get(name, -inf), name)):
         if name == state.model:
-            if state.evicted and state.holds is not None:
+            if state.evicted and state.assigned_span is not None:
                 return None
             continue
         candidates = []
@@ -123,7 +123,7 @@ def _load(state: NodeState, name: str, span: tuple[int, int], *, force: bool = F
             unloaded = state.reached(drain_at) and (yield from _drain(state, victim, end))
         if victim is None or not unloaded:
             yield from state.sleep(RETRY_S)
-        elif victim.source.name == state.model and state.holds != state.loaded_span():
+        elif victim.source.name == state.model and state.assigned_span != state.loaded_span():
             state.evicted = name != state.model
     model = yield Load(name, location, span)
     if name == state.loading and name not in {*state.wanted(), state.model}:
@@ -155,9 +155,9 @@ def retire(state: NodeState, model: Model) -> Steps[bool]:
 
 def update_keep_alive(state: NodeState) -> None:
     """Apply new keep-alive requests to the loaded targets (clause PL-12)."""
-    loaded = [model.source.name for model in state.having(Role.VERIFIER) if model.source.name != state.model]
+    loaded = [model.source.name for model in state.models_for(Role.VERIFIER) if model.source.name != state.model]
     state.idle_timers.track(loaded)
-    state.idle_timers.apply(state.now, state.seen.peers, state.seen.keep_alive)
+    state.idle_timers.apply(state.now, state.snapshot.peers, state.snapshot.keep_alive)
 
 
 def install(state: NodeState, model: Model, *, force: bool = False) -> Steps[None]:
@@ -166,7 +166,7 @@ def install(state: NodeState, model: Model, *, force: bool = False) -> Steps[Non
     A draft model replaces the current draft model, and a target replaces any target of the same name.
     """
     drafts, name = model.role == Role.DRAFTER, model.source.name
-    same_kind = state.having(Role.DRAFTER) if drafts else state.having(Role.VERIFIER, Role.STAGE)
+    same_kind = state.models_for(Role.DRAFTER) if drafts else state.models_for(Role.VERIFIER, Role.STAGE)
     old = tuple(each for each in same_kind if drafts or each.source.name == name)
     try:
         while not (yield Switch(() if drafts else old, model, state.roles_with(model.role), force and not old)):
@@ -183,41 +183,47 @@ def unload(state: NodeState, model: Model, *, force: bool = False) -> Steps[bool
     if not (yield Switch((model,), force=force)):
         return False
     state.models.remove(model)
-    state.say(f"unloaded {model.source.name}")
+    state.notify(f"unloaded {model.source.name}")
     return True
 
 
 def fits(state: NodeState, size: float, capacity: int, role: Role) -> bool:
     """Return whether a target or draft model of ``size`` bytes fits next to the loaded models."""
-    targets = state.having(Role.VERIFIER, Role.STAGE)
+    targets = state.models_for(Role.VERIFIER, Role.STAGE)
     other_models, count = (state.models, len(targets) + 1) if role is Role.VERIFIER else (targets, len(targets))
     if not other_models or count > MAX_TARGETS:
         return not other_models
     if size and any(each.span != ALL for each in targets):
         return False
-    return not size or sum(each.size for each in other_models) + size <= (MULTI_MODEL_MEMORY_FRACTION if count > 1 else 1.0) * capacity
+    return (
+        not size
+        or sum(each.size for each in other_models) + size
+        <= (MULTI_MODEL_MEMORY_FRACTION if count > 1 else 1.0) * capacity
+    )
 
 
 def _next_victim(state: NodeState) -> Model | None:
     """Evict a stage first, then the least recently used target, and the draft model last."""
-    if stages := state.having(Role.STAGE):
-        return stages[0] if state.quiet() else None
-    if not (targets := state.having(Role.VERIFIER)):
+    if stages := state.models_for(Role.STAGE):
+        return stages[0] if state.is_cluster_idle() else None
+    if not (targets := state.models_for(Role.VERIFIER)):
         return state.models[0]
-    return min(targets, key=lambda each: (each.source.name in state.seen.active, state.last_used[each.source.name]))
+    return min(targets, key=lambda each: (each.source.name in state.snapshot.active, state.last_used[each.source.name]))
 
 
 def _is_idle(state: NodeState, target: Model) -> bool:
     name = target.source.name
-    return name not in state.seen.active and state.reached(state.last_used[name] + EVICTION_DELAY_S)
+    return name not in state.snapshot.active and state.reached(state.last_used[name] + EVICTION_DELAY_S)
 
 
 def unneeded(state: NodeState, previous: str | None) -> Model | None:
     """Return a target that should be unloaded. ``previous`` is the model that was desired before the current one."""
     since = state.serving_since
-    for model in state.having(Role.VERIFIER, Role.STAGE):
+    for model in state.models_for(Role.VERIFIER, Role.STAGE):
         name = model.source.name
-        if model == state.share() or (name in (state.model, previous) and since is None and name in state.offers()):
+        if model == state.loaded_shard() or (
+            name in (state.model, previous) and since is None and name in state.offers()
+        ):
             continue
         if name == state.model or model.role == Role.STAGE:
             due = -inf if name == state.model or name not in state.offers() else inf
@@ -225,6 +231,6 @@ def unneeded(state: NodeState, previous: str | None) -> Model | None:
             due = since + SETTLE
         else:
             due = state.idle_timers.deadline(name)
-        if name not in state.seen.active and state.reached(due):
+        if name not in state.snapshot.active and state.reached(due):
             return model
     return None

@@ -12,7 +12,7 @@ from reference_nodes.draft_models.gains import DraftCost
 from reference_nodes.runtime.executors import choices_at
 from reference_nodes.runtime.offers import Say, load_drafter
 
-SECONDS = 1.5
+TIME_BUDGET_S = 1.5
 """Time budget in seconds for one draft model, excluding loading."""
 MIN_TOKENS = 8
 """Minimum number of tokens to test, even if that exceeds the time budget."""
@@ -38,10 +38,10 @@ class Tried:
 
     @property
     def cost(self) -> DraftCost:
-        return DraftCost(share(self.hits), self.seconds)
+        return DraftCost(acceptance_rate(self.hits), self.seconds)
 
 
-def share(hits: Sequence[bool]) -> float:
+def acceptance_rate(hits: Sequence[bool]) -> float:
     """Return the acceptance rate, smoothed by Laplace's rule so that a short run of hits does not yield 100%."""
     return (sum(hits) + 1) / (len(hits) + 2)
 
@@ -64,6 +64,6 @@ def try_draft(name: str, target: str, said: SampleResponse, compute: Compute, sa
     for number in range(1, len(said.tokens)):
         found = choices_at(drafter, (*prompt, *said.tokens[:number]), said.contract, 1)
         hits.append(bool(found) and found[0].token == said.tokens[number])
-        if len(hits) >= MIN_TOKENS and time.perf_counter() - begin > SECONDS:
+        if len(hits) >= MIN_TOKENS and time.perf_counter() - begin > TIME_BUDGET_S:
             break
     return Tried(name, (time.perf_counter() - begin) / max(len(hits), 1), tuple(hits))

@@ -15,8 +15,9 @@ from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._hub.download import cached_tokenizer
 from dsdpmodels.files._store import TEXT_OF, find_part
 from dsdpmodels.files.hf_files import read_json
-from dsdpmodels.files.models_store import PULLABLE, Q4, ModelFiles, locate, locate_some, locate_text as locate_tokenizer
+from dsdpmodels.files.models_store import PULLABLE, Q4, ModelFiles, locate, locate_some
 from dsdpmodels.files.models_store import judged as judged_files
+from dsdpmodels.files.models_store import locate_text as locate_tokenizer
 from dsdpmodels.files.tokens import vocabulary
 from reference_nodes.draft_models.families import family_of
 
@@ -29,18 +30,18 @@ def is_here(name: str) -> bool:
         return False
 
 
-def is_of_the_hub(name: str) -> bool:
+def is_hub_name(name: str) -> bool:
     """Return whether ``name`` has the form of a Hugging Face repository and is not a local path."""
     base_name = name.removesuffix(Q4)
     return parse_name(base_name) is not None and not Path(base_name).exists()
 
 
-def published(name: str) -> str:
+def canonical_name(name: str) -> str:
     """Return a model's Hugging Face name, resolving local aliases and dropping the ``:q4`` suffix."""
     base_name = name.removesuffix(Q4)
     if base_name in PULLABLE:  # a short alias, such as smollm2
         return PULLABLE[base_name].hub.repository
-    hub = parse_name(base_name) if is_of_the_hub(base_name) else None
+    hub = parse_name(base_name) if is_hub_name(base_name) else None
     return base_name if hub is None else str(hub)
 
 
@@ -50,7 +51,7 @@ def text_of(target: str) -> ModelFiles | None:
     try:
         return locate_tokenizer(base_name) if base_name in PULLABLE else locate_some(base_name)
     except (ModelError, BackendError):
-        hub = parse_name(base_name) if is_of_the_hub(base_name) else None
+        hub = parse_name(base_name) if is_hub_name(base_name) else None
         folder = (hub and cached_tokenizer(hub)) or find_part(base_name, TEXT_OF)
         return None if folder is None else ModelFiles("hf", base_name, folder)
 
@@ -62,7 +63,7 @@ def judged(text: ModelFiles) -> ModelFiles:
     return judged_files(text)
 
 
-def rows_of(text: ModelFiles | None) -> int:
+def embedding_rows(text: ModelFiles | None) -> int:
     """Return the number of rows in a model's embedding, or 0 if unknown."""
     if text is None or text.path is None:
         return 0
@@ -71,7 +72,7 @@ def rows_of(text: ModelFiles | None) -> int:
     return found if type(found) is int else 0
 
 
-def relatives(text: ModelFiles | None) -> Iterator[str]:
+def models_sharing_vocabulary(text: ModelFiles | None) -> Iterator[str]:
     """Yield the names of local models with the target's vocabulary, including the target itself."""
     if text is not None and text.path is not None:
         yield from _models_with_vocabulary(_digest(text.path))
@@ -85,7 +86,9 @@ def speaking(digest: bytes, name: str) -> str | None:
     """
     family = family_of(name)
     same_vocabulary = [member for member in (() if family is None else family.members) if member.same_words]
-    members = [variant.removesuffix(Q4) for member in same_vocabulary for variant in (member.name, member.gguf) if variant]
+    members = [
+        variant.removesuffix(Q4) for member in same_vocabulary for variant in (member.name, member.gguf) if variant
+    ]
     for known in [*PULLABLE, *_models_with_vocabulary(digest), *members]:
         try:
             path = locate_tokenizer(known).path

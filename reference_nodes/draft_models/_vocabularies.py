@@ -14,7 +14,8 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._hub.download import cached_gguf_tokenizer
 from dsdpmodels.files._tokenizer.loader import TokenizerFiles
-from dsdpmodels.files.models_store import Q4, ModelFiles, home, locate_text as locate_tokenizer
+from dsdpmodels.files.models_store import Q4, ModelFiles, home
+from dsdpmodels.files.models_store import locate_text as locate_tokenizer
 from dsdpmodels.files.tokens import vocabulary
 from reference_nodes.draft_models._local_files import text_of
 

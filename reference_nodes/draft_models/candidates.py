@@ -8,20 +8,21 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, replace
 
-from dsdpmodels.files.models_store import Q4, locate, meant as match_model_name
+from dsdpmodels.files.models_store import Q4, locate
+from dsdpmodels.files.models_store import meant as match_model_name
 from reference_nodes.draft_models._local_files import (
+    canonical_name,
+    embedding_rows,
     is_here,
-    is_of_the_hub,
+    is_hub_name,
     judged,
-    published,
-    relatives,
-    rows_of,
+    models_sharing_vocabulary,
     text_of,
 )
 from reference_nodes.draft_models._vocabularies import Match, compare, fetch_tokenizer
-from reference_nodes.draft_models.estimates import AGREEMENT, acceptance, estimate
+from reference_nodes.draft_models.estimates import MEASURED_ACCEPTANCE, acceptance, estimate
 from reference_nodes.draft_models.families import family_of
-from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, Size, size_of
+from reference_nodes.draft_models.sizes import FOUR_BITS, FP16_BITS, Size, size_of
 
 FALLBACK_MODEL = f"smollm2{Q4}"
 """Fallback draft model for any target with a tokenizer. If the vocabularies differ, its tokens are mapped."""
@@ -77,30 +78,43 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
 
         ``claimed``: whether the names suggest that it has the target's vocabulary.
         """
-        itself = published(name) == published(served or target)
-        if draft_size is None or published(name) in map(published, found) or not _small(draft_size, size, itself):
+        itself = canonical_name(name) == canonical_name(served or target)
+        if (
+            draft_size is None
+            or canonical_name(name) in map(canonical_name, found)
+            or not _small(draft_size, size, itself)
+        ):
             return
         same_vocabulary = match is Match.EQUAL or (claimed and match is Match.UNKNOWN)
         related = same_vocabulary or (claimed and match is Match.SIMILAR)
         candidate = Candidate(name, draft_size, same_words=same_vocabulary, related=related, **more)
         rate = acceptance(draft_size, size, same_words=related, itself=itself)
-        found[name] = _with_estimates(candidate, size, AGREEMENT.get((published(served or target), name), rate))
+        found[name] = _with_estimates(
+            candidate, size, MEASURED_ACCEPTANCE.get((canonical_name(served or target), name), rate)
+        )
 
     # The target's own 4-bit copy can draft for it, if the built-in engine can quantize it.
     if not options and served in ("", target) and target_files is not None and judged(target_files).kind == "llama":
         add(target + Q4, size_of(target + Q4), fetched=is_here(target))
-    for name in map(as_drafter, relatives(target_files)):
+    for name in map(as_drafter, models_sharing_vocabulary(target_files)):
         add(name, size_of(name))
     gguf = (target_files is not None and target_files.gguf is not None) or bool(_GGUF.search(served or target))
-    family = family_of(served or target, rows_of(target_files))
+    family = family_of(served or target, embedding_rows(target_files))
     for member in () if family is None else family.members:
         name = as_drafter(member.form(gguf))
-        bits = FOUR_BITS if name.endswith(Q4) or name == member.gguf else HALF
+        bits = FOUR_BITS if name.endswith(Q4) or name == member.gguf else FP16_BITS
         draft_size = Size(member.parameters, member.active or member.parameters, bits)
         if match_model_name(name, found) is None:  # a local GGUF model is listed under its file name
             draft_size = (size_of(name) if is_here(name) else None) or draft_size
-            add(name, draft_size, compare(name, target_files), member.same_words, fetched=is_here(name), gated=member.gated)
-    if target_files is not None or is_of_the_hub(target):
+            add(
+                name,
+                draft_size,
+                compare(name, target_files),
+                member.same_words,
+                fetched=is_here(name),
+                gated=member.gated,
+            )
+    if target_files is not None or is_hub_name(target):
         add(
             FALLBACK_MODEL,
             size_of(FALLBACK_MODEL),
@@ -146,6 +160,6 @@ def _test_model_drafters(options: str) -> list[str]:
 def as_drafter(name: str) -> str:
     """Return the name of the model's fastest form for drafting: ``:q4`` if the built-in engine can quantize it."""
     size = None if name.endswith(Q4) else size_of(name)
-    if size is None or size.bits < (FOUR_BITS + HALF) / 2 or not is_here(name):
+    if size is None or size.bits < (FOUR_BITS + FP16_BITS) / 2 or not is_here(name):
         return name
     return name + Q4 if locate(name).kind == "llama" else name

@@ -5,13 +5,13 @@ from __future__ import annotations
 from math import log
 
 from reference_nodes.draft_models.gains import DraftCost, speedup
-from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, WHOLE, Size
+from reference_nodes.draft_models.sizes import FOUR_BITS, FP16_BITS, FP32_BITS, Size
 
 # Acceptance rates of the draft model's first choice, measured on greedy responses to the tuning half of the prompt mix
 # of `dsdp bench speed`, without its long prompt. Prompt classes are weighted equally. Chat alone is up to 0.17 lower.
 SELF_ACCEPTANCE = 0.93
 """Acceptance rate of a model's 4-bit copy drafting for the original, measured with smollm2."""
-AGREEMENT = {
+MEASURED_ACCEPTANCE = {
     ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct:q4"): 0.82,
     ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "smollm2:q4"): 0.74,
     ("HuggingFaceTB/SmolLM2-360M-Instruct", "smollm2:q4"): 0.78,
@@ -21,23 +21,23 @@ AGREEMENT = {
     ("HuggingFaceTB/SmolLM3-3B", "smollm2:q4"): 0.61,
 }
 """Acceptance rate by (target, draft model). Unlike a speedup, it holds on any CPU, and roughly for a 4-bit target."""
-RELATED, AT, PER_E = 0.75, 0.08, 0.04
+FAMILY_ACCEPTANCE, REFERENCE_SIZE_RATIO, ACCEPTANCE_SLOPE = 0.75, 0.08, 0.04
 """Log-linear fit through the SmolLM2 pairs above, for models of one family. In order: the acceptance rate at a
 reference size, that size as a fraction of the target's parameters, and the increase for each factor of e in size."""
 MAPPED_ACCEPTANCE, MAPPING_SLOWDOWN = 0.5, 1.2
 """Acceptance rate and slowdown factor for a draft model with a different vocabulary. The rate is set below
 SmolLM3's, whose training data resembles SmolLM2's. Mapping and its extra forward passes make each draft token take
 that many times as long."""
-TEXT_AT = 135e6
+MAPPED_REFERENCE_PARAMETERS = 135e6
 """Parameters of the drafter behind that rate. Larger drafters are assumed to improve with the same slope."""
 NGRAM_ACCEPTANCE = 0.1
 """Effective acceptance rate of ``ngram``. The measured rate is 0.2, but its hits come in long runs or not at all."""
-BYTES_PER_SECOND, SLOW = 2e10, 5e9
+BYTES_PER_SECOND, TORCH_BYTES_PER_SECOND = 2e10, 5e9
 """Weight read bandwidth in bytes per second: of the built-in engine and llama.cpp, and of PyTorch in float32."""
 MIN_SECONDS = 0.0005
 """Fixed seconds per token, whatever the model's size."""
 ROWS = {
-    HALF: (1.0, 1.0, 1.0, 1.07, 1.14, 1.3, 1.48, 1.65, 1.82),
+    FP16_BITS: (1.0, 1.0, 1.0, 1.07, 1.14, 1.3, 1.48, 1.65, 1.82),
     FOUR_BITS: (1.0, 1.0, 1.9, 2.0, 2.2, 2.4, 2.6, 2.8, 3.0),
 }
 """Relative time of a forward pass with 0, 1, 2, ... extra rows, by bits per weight. Used only to pick the first model
@@ -67,17 +67,21 @@ def acceptance(draft: Size | None, target: Size | None, *, same_words: bool, its
     if itself:
         return SELF_ACCEPTANCE
     if not same_words:
-        return MAPPED_ACCEPTANCE + PER_E * log(max(draft.parameters / TEXT_AT, 1.0))
+        return MAPPED_ACCEPTANCE + ACCEPTANCE_SLOPE * log(max(draft.parameters / MAPPED_REFERENCE_PARAMETERS, 1.0))
     if target is None or not (target.parameters and draft.parameters):
-        return RELATED
+        return FAMILY_ACCEPTANCE
     return min(
-        max(RELATED + PER_E * log(draft.parameters / target.parameters / AT), MAPPED_ACCEPTANCE), SELF_ACCEPTANCE
+        max(
+            FAMILY_ACCEPTANCE + ACCEPTANCE_SLOPE * log(draft.parameters / target.parameters / REFERENCE_SIZE_RATIO),
+            MAPPED_ACCEPTANCE,
+        ),
+        SELF_ACCEPTANCE,
     )
 
 
 def rows_of(target: Size | None) -> tuple[float, ...]:
     """Return the entry of :data:`ROWS` that is closest to the target's precision."""
-    return ROWS[HALF if target is None or target.bits > (HALF + FOUR_BITS) / 2 else FOUR_BITS]
+    return ROWS[FP16_BITS if target is None or target.bits > (FP16_BITS + FOUR_BITS) / 2 else FOUR_BITS]
 
 
 def estimate(
@@ -98,4 +102,4 @@ def _seconds(size: Size | None) -> float:
     """Estimate the seconds per token on one thread."""
     if size is None:
         return MIN_SECONDS
-    return MIN_SECONDS + size.read / (SLOW if size.bits == WHOLE else BYTES_PER_SECOND)
+    return MIN_SECONDS + size.read / (TORCH_BYTES_PER_SECOND if size.bits == FP32_BITS else BYTES_PER_SECOND)

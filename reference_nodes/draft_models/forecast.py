@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 
 from dsdpmodels._dummy import dummy_for, write_dummy
-from dsdpmodels._engine_selection import LLAMA_CPP, OWN, PROCESSOR, TORCH, Choice, choose
+from dsdpmodels._engine_selection import CPU_DEVICES, LLAMA_CPP, OWN, TORCH, Choice, choose
 from dsdpmodels.base import ModelError, TargetBackend, TreeRequest
 from dsdpmodels.compute import Compute
 from dsdpmodels.engines import LoadRequest, engine_for
@@ -25,7 +25,7 @@ from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
 from reference_nodes.draft_models._local_files import judged
 from reference_nodes.draft_models.gains import MAX_DRAFTS
-from reference_nodes.draft_models.sizes import FOUR_BITS, HALF, Size
+from reference_nodes.draft_models.sizes import FOUR_BITS, FP16_BITS, Size
 
 ROWS = (2, 4, MAX_DRAFTS)
 """Numbers of draft tokens (extra rows in a pass) that are measured. Others are interpolated."""
@@ -56,20 +56,26 @@ def forecast(target: ModelFiles, size: Size | None, compute: Compute) -> Forward
     choice = choice_for(target, size, compute)
     if size is None or not size.layers:
         raise ModelError(f"{target.name}: cannot determine the model's size from its configuration")
-    on_gpu = choice.on_gpu or float(compute.device not in PROCESSOR)  # try an explicit device, to report its error
+    on_gpu = choice.on_gpu or float(compute.device not in CPU_DEVICES)  # try an explicit device, to report its error
     engine = OWN if choice.engine == LLAMA_CPP and not on_gpu else choice.engine  # the built-in engine needs no probe
-    quantized = size.bits < (FOUR_BITS + HALF) / 2 and engine != TORCH  # whether the dummy model gets 4-bit weights
+    quantized = (
+        size.bits < (FOUR_BITS + FP16_BITS) / 2 and engine != TORCH
+    )  # whether the dummy model gets 4-bit weights
     seconds = np.zeros(MAX_DRAFTS + 1)
     with tempfile.TemporaryDirectory(prefix="dsdp-", ignore_cleanup_errors=True) as folder:
         layer_parameters = max(size.active - size.head, size.layers) // size.layers
-        dummy_bytes = write_dummy(Path(folder), size.hidden, layer_parameters, size.layers) * (FOUR_BITS if quantized else HALF) / 8
+        dummy_bytes = (
+            write_dummy(Path(folder), size.hidden, layer_parameters, size.layers)
+            * (FOUR_BITS if quantized else FP16_BITS)
+            / 8
+        )
         files = dummy_for(engine, Path(folder), quantized)
         for device, share in ((compute.device, on_gpu), ("cpu", 1 - on_gpu)):
             if share:
                 found = _measure(_load_dummy(files, replace(compute, engine=engine, device=device)))
                 seconds += share * found.seconds * np.array(found.rows)
     # Scale by the bytes of weights read per token.
-    target_bytes = replace(size, bits=min(size.bits, HALF)).read if on_gpu else size.read
+    target_bytes = replace(size, bits=min(size.bits, FP16_BITS)).read if on_gpu else size.read
     return Forward(float(seconds[0]) * target_bytes / dummy_bytes, tuple((seconds / seconds[0]).tolist()))
 
 
@@ -79,8 +85,10 @@ def choice_for(target: ModelFiles, size: Size | None, compute: Compute) -> Choic
         target = replace(judged(target), gguf=target.path / "missing.gguf")
     if size is None:
         return choose(judged(target), compute)
-    kind, bits = min((("Q4_0", FOUR_BITS), ("Q8_0", 8.5), ("BF16", HALF)), key=lambda each: abs(each[1] - size.bits))
-    return choose(judged(target), compute, {kind: round(size.parameters * min(size.bits, HALF) / bits)})
+    kind, bits = min(
+        (("Q4_0", FOUR_BITS), ("Q8_0", 8.5), ("BF16", FP16_BITS)), key=lambda each: abs(each[1] - size.bits)
+    )
+    return choose(judged(target), compute, {kind: round(size.parameters * min(size.bits, FP16_BITS) / bits)})
 
 
 def _load_dummy(files: ModelFiles, compute: Compute) -> TargetBackend:

@@ -16,7 +16,7 @@ from dsdpmodels.files.hf_files import read_json
 from dsdpmodels.files.hf_weights import contents
 from dsdpmodels.files.models_store import PULLABLE, Q4, ModelFiles, locate_some, locate_text
 
-FOUR_BITS, HALF, WHOLE = 4.5, 16.0, 32.0
+FOUR_BITS, FP16_BITS, FP32_BITS = 4.5, 16.0, 32.0
 """Bits per weight, including quantization scales. On most CPUs, PyTorch computes in 32 bits."""
 _BILLIONS = re.compile(r"(?<![\w.])e?(\d+(?:\.\d+)?)([bm])(?![a-z0-9])", re.IGNORECASE)
 _ACTIVE = re.compile(r"-[AE](\d+(?:\.\d+)?)B(?![a-z0-9])", re.IGNORECASE)
@@ -33,7 +33,7 @@ class Size:
     parameters: int
     active: int
     """parameters used per token: excludes inactive experts, and the embedding unless it is tied to the output head"""
-    bits: float = HALF
+    bits: float = FP16_BITS
     """bits per weight at run time"""
     layers: int = 0
     """0 if unknown"""
@@ -77,11 +77,11 @@ def size_of_files(files: ModelFiles) -> Size | None:
         return None
     if count and files.gguf is not None:
         size = files.gguf.stat().st_size
-        found = replace(found, bits=min(8 * size / count, HALF)) if size > count / 4 else found
+        found = replace(found, bits=min(8 * size / count, FP16_BITS)) if size > count / 4 else found
     if count and not found.parameters:
         found = replace(found, parameters=count, active=count)
     if files.kind == "hf" and files.refusal:
-        return replace(found, bits=WHOLE)
+        return replace(found, bits=FP32_BITS)
     return replace(found, bits=FOUR_BITS) if files.options == "q4" else found
 
 
@@ -137,4 +137,4 @@ def _from_name(name: str) -> Size | None:
         return None
     count = round(float(found[1]) * (1e9 if found[2] in "bB" else 1e6))
     bits = _QUANTISED.search(name)
-    return Size(count, count, bits=float(bits[1]) + 0.5 if bits else HALF)
+    return Size(count, count, bits=float(bits[1]) + 0.5 if bits else FP16_BITS)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Container, Sequence
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
-from reference_nodes.draft_models._benchmark import SampleResponse, Tried, share, try_draft
+from reference_nodes.draft_models._benchmark import SampleResponse, Tried, acceptance_rate, try_draft
 from reference_nodes.draft_models.candidates import NGRAM_DRAFTERS, Candidate, as_drafter, candidates, fetch_tokenizers
 from reference_nodes.runtime.offers import Say
 
@@ -145,4 +145,4 @@ def _download_first(missing: Sequence[Candidate], say: Say, fetch: Fetch) -> lis
 
 def text_of(tried: Tried) -> str:
     """Format a benchmark result for display."""
-    return f"{1000 * tried.seconds:.1f} ms per draft token, {100 * share(tried.hits):.0f}% acceptance rate"
+    return f"{1000 * tried.seconds:.1f} ms per draft token, {100 * acceptance_rate(tried.hits):.0f}% acceptance rate"

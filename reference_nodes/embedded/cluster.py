@@ -23,7 +23,7 @@ from reference_nodes.errors import UsageError
 from reference_nodes.node import NodeConfig
 from reference_nodes.paths import asking_name
 from reference_nodes.paths import home as usual_home
-from reference_nodes.text._structured_output import json_shape, schema_of
+from reference_nodes.text._structured_output import json_grammar, schema_of
 from reference_nodes.text._tool_grammars import ToolSettings
 from reference_nodes.text.parsing import TOOL_NAME
 from reference_nodes.text.request import DRAFTERS, FOLLOWERS, Request, Tool
@@ -170,7 +170,7 @@ class Cluster:
                 min_p=min_p,
                 bias=logit_bias,
             ),
-            shape=None if schema is None else json_shape(schema_of(schema), "schema"),
+            shape=None if schema is None else json_grammar(schema_of(schema), "schema"),
             receipt=receipt,
             drafters=drafters,
             followers=followers,

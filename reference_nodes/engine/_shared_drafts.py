@@ -6,13 +6,13 @@ from pathlib import Path
 
 import numpy as np
 
-WIDTH = 64
+MAX_CHAIN_TOKENS = 64
 """Maximum tokens in a chain. Covers what the engine sampled since the chain was published, plus its next drafts."""
 SERIAL, BASE, COUNT, TOKENS = 0, 1, 2, 3
 """Column indices: the session's serial number, the position of the chain's first token, the token count, the tokens."""
 
 
-class Board:
+class DraftTable:
     """A shared-memory table with one int32 row per session slot.
 
     A reader may see a half-written row. That can waste a draft but never changes the output, because the engine
@@ -20,7 +20,7 @@ class Board:
     """
 
     def __init__(self, path: Path, slots: int, *, create: bool = False) -> None:
-        mapped = np.memmap(path, np.int32, "w+" if create else "r+", shape=(slots, TOKENS + WIDTH))
+        mapped = np.memmap(path, np.int32, "w+" if create else "r+", shape=(slots, TOKENS + MAX_CHAIN_TOKENS))
         self.rows = np.asarray(mapped)  # the same memory, without the checks of a memmap at each access
 
     def publish(self, slot: int, serial: int, base: int, tokens: tuple[int, ...]) -> None:
@@ -28,12 +28,13 @@ class Board:
         row = self.rows[slot]
         row[COUNT] = 0
         row[SERIAL], row[BASE] = serial, base
-        count = min(len(tokens), WIDTH)
+        count = min(len(tokens), MAX_CHAIN_TOKENS)
         row[TOKENS : TOKENS + count] = tokens[:count]
         row[COUNT] = count
 
     def chains(self, slots: np.ndarray, serials: np.ndarray) -> np.ndarray:
-        """Return the rows of R sessions, int32 [R, TOKENS + WIDTH]. A negative or reassigned slot has no tokens."""
+        """Return the rows of R sessions, int32 [R, TOKENS + MAX_CHAIN_TOKENS]. A negative or reassigned slot has no
+        tokens."""
         rows = self.rows.take(slots, 0, mode="clip")
         rows[:, COUNT] *= (rows[:, SERIAL] == serials) & (slots >= 0)
         return rows

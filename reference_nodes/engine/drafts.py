@@ -23,7 +23,7 @@ from typing import Any
 
 import numpy as np
 
-from reference_nodes.engine._shared_drafts import BASE, SERIAL, Board, drafts_in
+from reference_nodes.engine._shared_drafts import BASE, SERIAL, DraftTable, drafts_in
 
 log = logging.getLogger("dsdp.engine")
 
@@ -82,7 +82,7 @@ class Drafts:
         folder = tempfile.mkdtemp(prefix="dsdp-", dir=shared if shared.is_dir() else None)
         self._clean_up = weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
         path = Path(folder) / "board"
-        self._board = Board(path, slots, create=True)
+        self._board = DraftTable(path, slots, create=True)
         payload = {"config": dict(config), "offer": dict(offer), "most": most, "board": str(path), "slots": slots}
         command = [sys.executable, "-m", "reference_nodes.engine.process", json.dumps(payload)]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE)

@@ -40,7 +40,7 @@ from dsdpsystem._stdin import open_stdin
 from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.client import make_contract
 from reference_nodes.config import config_of
-from reference_nodes.engine._shared_drafts import WIDTH, Board
+from reference_nodes.engine._shared_drafts import MAX_CHAIN_TOKENS, DraftTable
 from reference_nodes.engine.drafts import BEGIN, END, HEADER_BYTES, REFUSED, SAMPLED
 from reference_nodes.node import open_node
 from reference_nodes.running import Node
@@ -60,7 +60,7 @@ class Service:
 
     seats: ExternalVerifier
     """The verifier role, which turns the tokens that the engine samples into verdicts."""
-    board: Board
+    board: DraftTable
     sessions: dict[int, bytes] = field(default_factory=dict)
     """Session id by slot."""
     serials: dict[int, int] = field(default_factory=dict)
@@ -127,7 +127,7 @@ class Service:
             # The engine does not wait for the leader, so skip the tokens sampled since the last verdict.
             ahead = self.seats.ahead(session)
             base = state.trie.position + len(ahead)
-            chain = (base, drafts_after(state.trie, ahead, WIDTH))
+            chain = (base, drafts_after(state.trie, ahead, MAX_CHAIN_TOKENS))
             if self.published.get(slot) != chain:
                 self.published[slot] = chain
                 self.board.publish(slot, self.serials[slot], *chain)
@@ -171,7 +171,7 @@ def leader_config(most: int, slots: int) -> LeaderConfig:
     # Chains extend beyond the tokens being verified, to cover the engine's next step and the one after it.
     return LeaderConfig(
         max_sessions=slots,
-        credit=WIDTH,
+        credit=MAX_CHAIN_TOKENS,
         window=most,
         width=1,
         never_slower=False,
@@ -183,7 +183,7 @@ async def serve(told: Mapping[str, Any]) -> None:
     """Run the node until stdin ends."""
     verifier = ExternalVerifier(offer_of(told["offer"]), told["most"])
     config = replace(config_of({**told["config"], "roles": ROLES}), leader=leader_config(told["most"], told["slots"]))
-    service = Service(verifier, Board(Path(told["board"]), told["slots"]))
+    service = Service(verifier, DraftTable(Path(told["board"]), told["slots"]))
     async with open_node(config, seats=verifier) as node, trio.open_nursery() as nursery:
         nursery.start_soon(_watch, service, node)
         await _listen(service, node)

@@ -24,12 +24,12 @@ from dsdpmodels.files.models_store import meant
 from reference_nodes.http._asgi import ClientGone, Verbatim, compact, error_response, read_body, while_connected
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._generation import IGNORED, _ignored_header
-from reference_nodes.http._listing import listed
+from reference_nodes.http._listing import list_targets
 from reference_nodes.http._retention import parse_duration
 from reference_nodes.http._unsupported_fields import LABELS
 from reference_nodes.http.fields import Fields, checked, read_json
 from reference_nodes.http.service import Service
-from reference_nodes.text._thread_pools import in_lane, lane_for
+from reference_nodes.text._thread_pools import pool_for, run_in_pool
 
 MAX_TEXTS = 2048
 """Maximum texts per request, as at OpenAI."""
@@ -118,7 +118,7 @@ class _Handler:
     async def _respond(self, body: bytes) -> Response:
         start_ns = time.monotonic_ns()
         pool = self._service.embeddings
-        request = await in_lane(lane_for(len(body)), partial(parse_request, self._endpoint, body))
+        request = await run_in_pool(pool_for(len(body)), partial(parse_request, self._endpoint, body))
         model = await self._find(request.model)
         load_ns = 0
         result = Embeddings(np.empty((0, request.dimensions or 0)), 0, False)
@@ -148,7 +148,9 @@ class _Handler:
             if request.keep_alive_s is not None:
                 pool.keep_alive(model.name, request.keep_alive_s)
         durations = {"total_duration": time.monotonic_ns() - start_ns, "load_duration": load_ns}
-        content = await in_lane(lane_for(result.vectors.nbytes), partial(self._serialize, request, result, durations))
+        content = await run_in_pool(
+            pool_for(result.vectors.nbytes), partial(self._serialize, request, result, durations)
+        )
         headers = {IGNORED.decode(): _ignored_header(request.ignored).decode()} if request.ignored else None
         return Response(content, headers=headers, media_type="application/json")
 
@@ -157,7 +159,7 @@ class _Handler:
             return model
         names = ", ".join(repr(each.name) for each in await trio.to_thread.run_sync(stored_models) if not each.refusal)
         advice = f"Available: {names}." if names else f"To get one, run `dsdp pull {SUGGESTED_MODEL}` there."
-        if meant(name.removesuffix(":latest"), [each.name for each in await listed(self._service)]):
+        if meant(name.removesuffix(":latest"), [each.name for each in await list_targets(self._service)]):
             raise invalid("model", f"is not an embedding model on this machine. {advice}", "unsupported_value")
         text = f"This machine has no single embedding model named {name!r}. {advice}"
         raise ApiError(404, text, param="model", code="model_not_found")

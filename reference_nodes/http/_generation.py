@@ -33,7 +33,7 @@ from reference_nodes.http._errors import ApiError, from_request_error, from_sess
 from reference_nodes.http._image_parts import only_tools_have_images, with_placeholders
 from reference_nodes.http._multiple_choices import generate_choices
 from reference_nodes.http._openai_responses import DONE, KEEPALIVE, ResponseBuilder, event
-from reference_nodes.http.api import Api, Writer
+from reference_nodes.http.api import Api, ResponseEncoder
 from reference_nodes.http.fields import parse_json
 from reference_nodes.http.logprobs import chat_logprobs, completion_logprobs
 from reference_nodes.http.service import Service
@@ -46,7 +46,7 @@ from reference_nodes.text._model_defaults import given_in
 from reference_nodes.text._output_decoder import OutputPart
 from reference_nodes.text._response import Item, ResponseStream, TextDelta, open_answer
 from reference_nodes.text._session_stream import ScoredToken
-from reference_nodes.text._thread_pools import in_lane, lane_for
+from reference_nodes.text._thread_pools import pool_for, run_in_pool
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.parsing import THINK, Kind
@@ -195,7 +195,7 @@ async def _read(api: Api, body: bytes) -> Request:
 
     # Parsing a large body or analyzing schema alternatives would block the event loop.
     schemas = len(body) <= MAX_BODY and (b'"oneOf"' in body or b'"$ref"' in body)
-    return await in_lane(lane_for(len(body), schemas), read) if schemas or len(body) > SHORT_BYTES else read()
+    return await run_in_pool(pool_for(len(body), schemas), read) if schemas or len(body) > SHORT_BYTES else read()
 
 
 def _ignored_header(names: Iterable[str]) -> bytes:
@@ -223,7 +223,7 @@ async def _send_openai(
     await send_response(answer, request, sender, writer)
 
 
-class OpenAIWriter(Writer):
+class OpenAIWriter(ResponseEncoder):
     """Encodes the OpenAI response documents that :class:`ResponseBuilder` builds.
 
     :param likely: formats logprobs; None if they were not requested.
@@ -267,7 +267,7 @@ class OpenAIWriter(Writer):
         return [*map(event, self._builder.end(self._answer, calls, self._logprobs())), DONE]
 
 
-async def send_response(answer: ResponseStream, request: Request, sender: Sender, writer: Writer) -> None:
+async def send_response(answer: ResponseStream, request: Request, sender: Sender, writer: ResponseEncoder) -> None:
     """Send reasoning, text and tool calls, either as one document or as a stream."""
     await answer.begun()
     # If the API has no reasoning field, reasoning goes inline in the text, unless the output is constrained.

@@ -11,7 +11,7 @@ from reference_nodes.http._asgi import Sender
 from reference_nodes.http._errors import invalid
 from reference_nodes.http._generation import with_keepalive
 from reference_nodes.http._openai_responses import KEEPALIVE, event
-from reference_nodes.http.api import Translated
+from reference_nodes.http.api import TranslatingApi
 from reference_nodes.http.fields import agreed, checked
 from reference_nodes.http.translation import Translation
 from reference_nodes.text._response import ResponseStream, TextDelta
@@ -23,7 +23,7 @@ LINE = re.compile(r"\n([ \t]*)(?=[^\s])")
 """Matches the start of a non-empty line, up to its first non-blank character."""
 
 
-class Completion(Translated):
+class Completion(TranslatingApi):
     """Adapter for one ``/completion`` request, which it translates into a text completion."""
 
     _indent = 0

@@ -16,12 +16,13 @@ from dsdpmodels import _model_info
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.embedding import EmbeddingModel, stored_models
 from dsdpmodels.files._served_names import served_name
-from dsdpmodels.files.models_store import Q4, locate, meant as match_model_name
+from dsdpmodels.files.models_store import Q4, locate
+from dsdpmodels.files.models_store import meant as match_model_name
 from reference_nodes.draft_models.sizes import FOUR_BITS, size_of, size_of_files
 from reference_nodes.errors import UsageError
 from reference_nodes.http.service import Service
 from reference_nodes.text._on_demand import cluster_model
-from reference_nodes.text._thread_pools import Lane, in_lane
+from reference_nodes.text._thread_pools import Pool, run_in_pool
 from reference_nodes.text.catalogue import UNKNOWN_CONTEXT, Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
@@ -50,7 +51,7 @@ def is_loaded(service: Service, target: Target) -> bool:
     return target.offered or service.node.upkeep is None  # Only `dsdp up` runs a controller.
 
 
-async def listed(service: Service) -> list[ListedModel]:
+async def list_targets(service: Service) -> list[ListedModel]:
     """Return the default model first (clients pick the first), then other served models, then loadable ones."""
     found = {
         each.name: ListedModel(each.name, each, is_loaded(service, each)) for each in await service.catalogue.all()
@@ -63,12 +64,12 @@ async def listed(service: Service) -> list[ListedModel]:
 
 
 async def all_models(service: Service) -> list[ListedModel]:
-    """Return :func:`listed`, then this machine's embedding models. ``dsdp serve`` lists only loaded ones."""
+    """Return :func:`list_targets`, then this machine's embedding models. ``dsdp serve`` lists only loaded ones."""
     loaded = service.embeddings.loaded()
     stored = [] if service.node.upkeep is None else await trio.to_thread.run_sync(stored_models)
     stored = [each for each in stored if not each.refusal]
     embedding = {each.name: ListedModel(each.name, None, each in loaded, each) for each in (*stored, *loaded)}
-    return [*await listed(service), *embedding.values()]
+    return [*await list_targets(service), *embedding.values()]
 
 
 async def describe_model(service: Service, name: str | None) -> ListedModel:
@@ -78,7 +79,7 @@ async def describe_model(service: Service, name: str | None) -> ListedModel:
         target = await service.catalogue.find(name, load=False)
     except RequestError:
         if name and (known := match_model_name(name, await service.catalogue.loadable())):
-            return ListedModel(known, await in_lane(Lane.LONG, partial(_from_disk, known)), False)
+            return ListedModel(known, await run_in_pool(Pool.LONG, partial(_from_disk, known)), False)
         if name and (model := await service.embeddings.find(name)):
             return ListedModel(model.name, None, model in service.embeddings.loaded(), model)
         raise

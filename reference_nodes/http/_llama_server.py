@@ -19,7 +19,7 @@ from reference_nodes.http._listing import describe_model
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.service import Service
 from reference_nodes.text._image_encoding import reads_images
-from reference_nodes.text._thread_pools import in_lane, lane_for
+from reference_nodes.text._thread_pools import pool_for, run_in_pool
 from reference_nodes.text.vocabulary import Vocabulary
 
 MAX_TOKENIZER_BODY = 1 << 20
@@ -59,11 +59,11 @@ async def _use_tokenizer(service: Service, convert: Callable[[Vocabulary, Fields
         body = await read_body(http, MAX_TOKENIZER_BODY)
     except ClientGone:
         return Response()
-    pool = lane_for(len(body))  # Choose the worker threads by the size of the request.
+    pool = pool_for(len(body))  # Choose the worker threads by the size of the request.
     # Parse twice, so that requests which wait for a model hold only their bytes.
-    name = await in_lane(pool, lambda: Fields(read_json(body)).take("model", str))
+    name = await run_in_pool(pool, lambda: Fields(read_json(body)).take("model", str))
     target = (await describe_model(service, name)).target or await service.catalogue.find(name)
-    return await in_lane(pool, lambda: convert(target.vocabulary, Fields(read_json(body))))
+    return await run_in_pool(pool, lambda: convert(target.vocabulary, Fields(read_json(body))))
 
 
 def _tokenize(vocabulary: Vocabulary, fields: Fields) -> Response:

@@ -12,7 +12,7 @@ from dsdpmodels.files._embedding import is_embedding
 from dsdpmodels.files.models_store import meant as match_model_name
 from reference_nodes.http._asgi import ClientGone, read_body
 from reference_nodes.http._errors import ApiError, invalid
-from reference_nodes.http._listing import listed, served_as
+from reference_nodes.http._listing import list_targets, served_as
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.service import Service
 
@@ -29,7 +29,7 @@ async def list_models(http: Http) -> Response:
     """
     service: Service = http.app.state.service
     service.access.check(http.headers)
-    models = await listed(service)
+    models = await list_targets(service)
     served, loadable = ([model.name for model in models if model.loaded is loaded] for loaded in (True, False))
     try:
         service.access.check_change(http.headers)
@@ -44,7 +44,9 @@ async def list_models(http: Http) -> Response:
         if served_as(model.name, served) is None
     ]
     known = {*served, *loadable, *(model.name for model in stored)}
-    suggested = [{"name": name, "bytes": size} for name, size in SUGGESTED.items() if match_model_name(name, known) is None]
+    suggested = [
+        {"name": name, "bytes": size} for name, size in SUGGESTED.items() if match_model_name(name, known) is None
+    ]
     return JSONResponse({"served": served, "loadable": loadable, "here": downloaded, "suggested": suggested})
 
 

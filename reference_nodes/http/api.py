@@ -71,7 +71,7 @@ class FunctionApi(Api):
         await self._write(answer, request, sender)
 
 
-class Translated(Api):
+class TranslatingApi(Api):
     """Adapter that translates its request body into a chat completion request."""
 
     def __init__(self) -> None:
@@ -93,7 +93,7 @@ class Translated(Api):
         return name if self._body is None else self._body.field_name(name)
 
 
-class Writer(ABC):
+class ResponseEncoder(ABC):
     """Encodes one response in an API's format. In a stream, text may follow a tool call."""
 
     kind: bytes = EVENTS

@@ -35,7 +35,7 @@ from reference_nodes.http.api import Api, FunctionApi
 from reference_nodes.http.chat import chat_routes
 from reference_nodes.http.guests import GuestManager
 from reference_nodes.http.health import Health
-from reference_nodes.http.messages import Counted, CountTokensEndpoint, Messages
+from reference_nodes.http.messages import CountTokensApi, CountTokensEndpoint, Messages
 from reference_nodes.http.ollama import Ollama, OllamaEndpoint, OllamaPrompt, model_routes
 from reference_nodes.http.requests import read_chat, read_completion
 from reference_nodes.http.responses import Responses
@@ -62,7 +62,7 @@ def make_app(service: Service, guests: GuestManager | None = None) -> Starlette:
             *llama_server_routes(service),
             Route("/v1/responses", GenerationEndpoint(service, Responses), methods=["POST"]),
             Route("/v1/messages", GenerationEndpoint(service, Messages), methods=["POST"]),
-            Route("/v1/messages/count_tokens", CountTokensEndpoint(service, Counted), methods=["POST"]),
+            Route("/v1/messages/count_tokens", CountTokensEndpoint(service, CountTokensApi), methods=["POST"]),
             Route("/api/chat", OllamaEndpoint(service, Ollama), methods=["POST"]),
             Route("/api/generate", OllamaEndpoint(service, OllamaPrompt), methods=["POST"]),
             *embedding_routes(service),

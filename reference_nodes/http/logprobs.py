@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from dsdproto.registry import MAX_LIKELIEST
-from dsdproto.wire.logprobs import UNITS
+from dsdproto.wire.logprobs import COST_UNITS_PER_BIT
 from reference_nodes.http._errors import invalid
 from reference_nodes.http.fields import Fields
 from reference_nodes.text._session_stream import ScoredToken
@@ -79,4 +79,4 @@ def completion_logprobs(found: Sequence[ScoredToken], vocabulary: Vocabulary) ->
 
 def _to_logprob(cost: int) -> float:
     """Convert a cost to a natural-log probability. Adding 0.0 avoids a negative zero."""
-    return round(-cost * math.log(2) / UNITS, DIGITS) + 0.0
+    return round(-cost * math.log(2) / COST_UNITS_PER_BIT, DIGITS) + 0.0

@@ -17,7 +17,7 @@ REPETITION = {"repetition_penalty": None, "repeat_penalty": 64, "rep_pen": None}
 WINDOW = ("repeat_last_n", "repetition_penalty_range", "penalty_range", "rep_pen_range")
 """Names for that window. -1 means all tokens; 0 disables the penalty for the first name and means all for the rest."""
 PENALTIES = ("frequency_penalty", "presence_penalty", "min_p", "logit_bias", *REPETITION, *WINDOW)
-NEVER = -100.0
+BAN_BIAS = -100.0
 """The logit bias that bans a token. llama.cpp writes it as ``false``."""
 
 
@@ -66,7 +66,7 @@ def _bias(value: Any) -> dict[int, float]:
             raise invalid("logit_bias", f"contains {token!r}; only token ids are accepted, not words.")
         if len(str(token)) > 10 or not 0 <= int(token) < 1 << 32:
             raise invalid("logit_bias", f"contains {token}, which is not a token id.")
-        found[int(token)] = NEVER if bias is False else checked(bias, float, "logit_bias")
+        found[int(token)] = BAN_BIAS if bias is False else checked(bias, float, "logit_bias")
     return found
 
 

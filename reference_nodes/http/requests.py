@@ -20,7 +20,7 @@ from reference_nodes.http.fields import Fields, agreed, checked
 from reference_nodes.http.history import read_conversation
 from reference_nodes.http.logprobs import read_logprobs
 from reference_nodes.http.penalties import PENALTIES, read_parameters
-from reference_nodes.http.structured import SHAPES, read_shape
+from reference_nodes.http.structured import CONSTRAINT_FIELDS, read_output_grammar
 from reference_nodes.http.tools import read_tools
 from reference_nodes.text.request import Infill, Message, Request
 
@@ -32,19 +32,20 @@ NO_BOUND = -1
 """The value that many clients use for "no limit"."""
 RANDOM_SEEDS = (-1, (1 << 32) - 1)
 """The seed that means "random" in llama.cpp and Ollama, signed and unsigned."""
-PLAIN_TOKENS = 16
+DEFAULT_COMPLETION_TOKENS = 16
 """Default ``max_tokens`` of a text completion, as in OpenAI's API."""
 
 KNOWN = (
     "model", "messages", "prompt", "max_tokens", "max_completion_tokens", "temperature", "top_p", "top_k", "seed",
     "stop", "stream", "stream_options", "speculative", "commit", "cache_salt", "tools", "tool_choice",
     "parallel_tool_calls", "reasoning_effort", "enable_thinking", "thinking", *BUDGETS,
-    "chat_template_kwargs", "stop_token_ids", "ignore_eos", "n", "best_of", *SHAPES, *PENALTIES, *NO_OP_VALUES,
+    "chat_template_kwargs", "stop_token_ids", "ignore_eos", "n", "best_of", *CONSTRAINT_FIELDS, *PENALTIES,
+    *NO_OP_VALUES,
 )  # fmt: skip
 """Fields for which a likely misspelling is rejected rather than ignored."""
 MAX_UNKNOWN = 32
 """Maximum number of unknown fields in a request."""
-INLINE, APART = ("none", "raw"), ("auto", "deepseek", "parsed")
+INLINE, SEPARATE = ("none", "raw"), ("auto", "deepseek", "parsed")
 """Values of ``reasoning_format`` in llama.cpp and Groq: reasoning inline in the text, or in its own field."""
 
 
@@ -61,9 +62,11 @@ def read_chat(document: object, logprobs: bool = False) -> Request:
     one_call = fields.take("parallel_tool_calls", bool) is False
     variables, budget = read_reasoning(fields)
     truncate = fields.choose("truncation", ("auto", "disabled"), "disabled") == "auto"
-    known = fields.left.get("reasoning_format") in (*INLINE, *APART)  # Any other value is reported as ignored.
+    known = fields.left.get("reasoning_format") in (*INLINE, *SEPARATE)  # Any other value is reported as ignored.
     inline = known and fields.raw("reasoning_format") in INLINE
-    request = replace(_request(fields, messages, "", limit, None, num_logprobs), thoughts="inline" if inline else "auto")
+    request = replace(
+        _request(fields, messages, "", limit, None, num_logprobs), thoughts="inline" if inline else "auto"
+    )
     if request.ignore_eos and calls.binds:  # A grammar constrains the tool calls.
         raise invalid("ignore_eos", "cannot be combined with a required tool call, which ends the response.")
     request = replace(request, tools=tools, calls=calls, one_call=one_call, truncate=truncate, prefix=prefix)
@@ -79,7 +82,10 @@ def read_completion(document: object, logprobs: bool = False) -> Request:
     prompt, suffix = _prompt(fields.raw("prompt")), fields.take("suffix", str)
     if suffix and not isinstance(prompt, str):
         raise invalid("suffix", "needs a `prompt` that is text.", "unsupported_value")
-    return replace(_request(fields, (), prompt, None, PLAIN_TOKENS, num_logprobs), infill=Infill(suffix) if suffix else None)
+    return replace(
+        _request(fields, (), prompt, None, DEFAULT_COMPLETION_TOKENS, num_logprobs),
+        infill=Infill(suffix) if suffix else None,
+    )
 
 
 def _request(
@@ -109,7 +115,7 @@ def _request(
         quorum=fields.choose("commit", ("solo", "quorum"), "solo") == "quorum",
         cache_salt=_salt(fields),
         parameters=read_parameters(fields),
-        shape=read_shape(fields),
+        shape=read_output_grammar(fields),
         stop_tokens=_stop_tokens(fields),
         ignore_eos=fields.take("ignore_eos", bool) or False,
         count=_count(fields),

@@ -38,7 +38,7 @@ SPARE_CONNECTIONS = 48
 """Additional connections that authorized requests cannot use, so health probes and new requests are always read."""
 SEND_SECONDS = 30.0
 """Seconds within which a client must read each chunk that it is sent."""
-PIECE = 1 << 14
+SEND_CHUNK_BYTES = 1 << 14
 """Bytes per sent chunk."""
 IDLE_SECONDS = 75.0
 """Seconds after which a connection without a complete request is closed."""
@@ -57,16 +57,16 @@ class SendTimeoutStream:
         await trio.lowlevel.checkpoint_if_cancelled()
         rest = memoryview(data)
         # A streamed chunk nearly always fits into the socket's buffer, and then needs no timer and no task switch.
-        if isinstance(self._stream, trio.SocketStream) and self._unyielded + len(data) <= PIECE:
+        if isinstance(self._stream, trio.SocketStream) and self._unyielded + len(data) <= SEND_CHUNK_BYTES:
             with suppress(OSError, ValueError):  # The loop below waits, or reports the error.
                 rest = rest[write_socket(self._stream.socket.fileno(), data) :]
         self._unyielded = 0 if rest else self._unyielded + len(data)
         while rest:
             with trio.move_on_after(SEND_SECONDS) as scope:
-                await self._stream.send_all(rest[:PIECE])
+                await self._stream.send_all(rest[:SEND_CHUNK_BYTES])
             if scope.cancelled_caught:
                 raise trio.BrokenResourceError(f"the client read nothing for {SEND_SECONDS:g} s")
-            rest = rest[PIECE:]
+            rest = rest[SEND_CHUNK_BYTES:]
 
     async def receive_some(self, most: int) -> bytes | bytearray:
         return await self._stream.receive_some(most)

@@ -14,19 +14,19 @@ from reference_nodes.http._tracking import unwrap
 from reference_nodes.http.fields import Fields, checked
 from reference_nodes.text._gbnf import GbnfError
 from reference_nodes.text._lark import as_lark
-from reference_nodes.text._structured_output import OutputGrammar, choice_shape, json_shape, regex_shape
+from reference_nodes.text._structured_output import OutputGrammar, choice_grammar, json_grammar, regex_grammar
 
 FORMATS = ("text", "json_object", "json_schema", "regex", "grammar")
 TEXTS = {"regex": "regex", "guided_regex": "regex", "grammar": "grammar", "grammar_string": "grammar",
          "ebnf": "grammar", "guided_grammar": "grammar"}  # fmt: skip
 """Fields that hold a constraint as text, and its syntax."""
-SHAPES = ("response_format", "structured_outputs", "json_schema", "guided_json", "guided_choice", *TEXTS)
+CONSTRAINT_FIELDS = ("response_format", "structured_outputs", "json_schema", "guided_json", "guided_choice", *TEXTS)
 """All request fields that can constrain the output."""
 STYLE = ("disable_any_whitespace", "disable_additional_properties", "whitespace_pattern", "disable_fallback")
 """vLLM's JSON formatting options, which are reported as ignored."""
 
 
-def read_shape(fields: Fields) -> OutputGrammar | None:
+def read_output_grammar(fields: Fields) -> OutputGrammar | None:
     """Consume all structured output fields and return the constraint; at most one may be set. Raises ApiError."""
     found = [_format(fields), _structured(fields)]
     for name in ("json_schema", "guided_json"):
@@ -49,7 +49,7 @@ def _format(fields: Fields) -> OutputGrammar | None:
         return None
     if kind == "json_object":
         given = next((name for name in ("schema", "value") if options.has(name)), "")
-        return _schema(options.raw(given), options.name(given)) or json_shape({"type": "object"}, "response_format")
+        return _schema(options.raw(given), options.name(given)) or json_grammar({"type": "object"}, "response_format")
     if kind != "json_schema":
         name = next((name for name in (kind, "value", "pattern") if options.has(name)), kind)
         return _text(options.need(name, str), options.name(name), kind)
@@ -57,7 +57,7 @@ def _format(fields: Fields) -> OutputGrammar | None:
     strict = schema_fields.take("strict", bool)
     schema_fields.discard("name")
     schema = unwrap(schema_fields.need("schema", dict))
-    return json_shape(schema, schema_fields.name("schema"), lenient=strict is False)
+    return json_grammar(schema, schema_fields.name("schema"), lenient=strict is False)
 
 
 def _structured(fields: Fields) -> OutputGrammar | None:
@@ -68,7 +68,7 @@ def _structured(fields: Fields) -> OutputGrammar | None:
     for name in STYLE:
         options.ignore(name)
     found = [
-        json_shape({"type": "object"}, options.name("json_object")) if options.take("json_object", bool) else None,
+        json_grammar({"type": "object"}, options.name("json_object")) if options.take("json_object", bool) else None,
         _schema(options.raw("json"), options.name("json")),
         _choice(options.raw("choice"), options.name("choice")),
         *(_text(options.raw(name), options.name(name), name) for name in ("regex", "grammar")),
@@ -88,12 +88,14 @@ def _schema(value: object, name: str) -> OutputGrammar | None:
             value = json.loads(value) if value else None
         except (ValueError, RecursionError) as error:
             raise invalid(name, f"is not valid JSON: {error}.") from error
-    return None if value is None else json_shape(value if isinstance(value, bool) else checked(value, dict, name), name)
+    return (
+        None if value is None else json_grammar(value if isinstance(value, bool) else checked(value, dict, name), name)
+    )
 
 
 def _choice(value: object, name: str) -> OutputGrammar | None:
     choices = [checked(word, str, name) for word in checked(value, list, name)] if value else []
-    return choice_shape(choices, name) if choices else None
+    return choice_grammar(choices, name) if choices else None
 
 
 def _text(value: object, name: str, kind: str) -> OutputGrammar | None:
@@ -103,6 +105,6 @@ def _text(value: object, name: str, kind: str) -> OutputGrammar | None:
     if len(text) > MAX_GRAMMAR:
         raise invalid(name, f"has {len(text)} characters; at most {MAX_GRAMMAR} are allowed.")
     try:
-        return regex_shape(text, name) if kind == "regex" else OutputGrammar(GrammarKind.LARK, as_lark(text), name)
+        return regex_grammar(text, name) if kind == "regex" else OutputGrammar(GrammarKind.LARK, as_lark(text), name)
     except GbnfError as error:
         raise invalid(name, f"cannot be parsed as GBNF: {error}.") from error

@@ -12,7 +12,7 @@ from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import skip_tool
 from reference_nodes.http.fields import Fields
 from reference_nodes.text._nesting import deeper_than
-from reference_nodes.text._reasoning import thought_and_text
+from reference_nodes.text._reasoning import split_reasoning
 from reference_nodes.text._tool_grammars import ToolSettings
 from reference_nodes.text.parsing import CALLS, THINK, THOUGHTS, TOOL_NAME, Calls, Reader
 from reference_nodes.text.parsing import Call as Call
@@ -132,7 +132,7 @@ class CallReader:
         spans = [*self._reader.push(text), *(self._reader.finish() if last else ())]
         for span in spans:
             self._calls.add(span.kind, span.text)
-        return thought_and_text(spans)
+        return split_reasoning(spans)
 
     def push(self, text: str) -> str:
         """Consume a chunk and return the text that is certainly not part of a call; may be empty."""

@@ -18,7 +18,7 @@ from reference_nodes.http.fields import Fields, agreed, checked
 from reference_nodes.http.history import is_text
 from reference_nodes.http.requests import Request, read_chat, read_completion
 
-PLACE = re.compile(r"[.\[]|$")
+PATH_COMPONENT_END = re.compile(r"[.\[]|$")
 """Matches the end of each component of a field path."""
 
 
@@ -139,7 +139,7 @@ class Translation:
 
     def field_name(self, name: str) -> str:
         """Return the client's name for a field of the chat request."""
-        within = [chat for end in PLACE.finditer(name) if (chat := name[: end.start()]) in self._names]
+        within = [chat for end in PATH_COMPONENT_END.finditer(name) if (chat := name[: end.start()]) in self._names]
         longest = within[-1] if within else ""
         return self._names.get(longest, "") + name[len(longest) :]
 

@@ -84,7 +84,7 @@ async def invite(
     with stored.held(), trio.move_on_after(valid_for):
         on_token(token)
         while stored.directory.exists():
-            for machine in stored.seats(time.time()):  # the records of machines that have joined with this token
+            for machine in stored.enrollments(time.time()):  # the records of machines that have joined with this token
                 return Admitted(machine.name, machine.node_id, machine.certificate, machine.address)
             await trio.sleep(POLL_INTERVAL_S)
         raise OfferEnded(f"the token was invalidated after {MAX_WRONG} wrong secrets.", NEW_TOKEN_ADVICE)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import trio
 
 from reference_nodes.addresses import address_text
-from reference_nodes.network._known_addresses import known_here
+from reference_nodes.network._known_addresses import local_addresses_and_interfaces
 from reference_nodes.network.discovery import Found, Lost, MulticastUnavailable, browse, open_multicast
 from reference_nodes.network.interfaces import choose_interfaces, list_interfaces, present_interfaces
 from reference_nodes.trust import NodeIdentity
@@ -21,7 +21,7 @@ def discovery_interfaces(wanted: Sequence[str], identity: NodeIdentity | None = 
     """
     if wanted:
         return tuple(item.name for item in choose_interfaces(wanted))
-    saved = known_here(identity)[1] if identity is not None else ()
+    saved = local_addresses_and_interfaces(identity)[1] if identity is not None else ()
     named = {item.name for item in present_interfaces(saved)} if saved else set()
     return tuple(item.name for item in list_interfaces() if not item.skip or item.loopback or item.name in named)
 

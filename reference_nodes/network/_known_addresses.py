@@ -74,14 +74,14 @@ def load_all_known(identity: NodeIdentity) -> list[KnownAddresses]:
     return found
 
 
-def known_here(identity: NodeIdentity) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def local_addresses_and_interfaces(identity: NodeIdentity) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the (addresses, interfaces) stored by local nodes of ``identity``'s cluster, own addresses first."""
     found = load_all_known(identity)
     others = [addresses for known in found for addresses in (known.named, known.reached, *known.nodes.values())]
-    return joined([known.own for known in found] + others), joined(known.interfaces for known in found)
+    return merge_unique([known.own for known in found] + others), merge_unique(known.interfaces for known in found)
 
 
-def joined(lists: Iterable[Iterable[str]]) -> tuple[str, ...]:
+def merge_unique(lists: Iterable[Iterable[str]]) -> tuple[str, ...]:
     """Concatenate the lists, dropping duplicates and preserving order."""
     return tuple(dict.fromkeys(item for items in lists for item in items))
 

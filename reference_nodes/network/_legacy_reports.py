@@ -44,7 +44,7 @@ def is_legacy_peer(link: Link) -> bool:
     return peer is not None and Feature.PLACEMENT not in peer.features and peer.agent.startswith("dsdp-reference/")
 
 
-async def ask(link: Link, on_report: OnReport) -> int:
+async def request_report(link: Link, on_report: OnReport) -> int:
     """Request STATUS once, pass on its report, and return the length of the document."""
     text, document = "", None
     with suppress(trio.EndOfChannel, ValueError):
@@ -62,7 +62,7 @@ async def poll(link: Link, on_report: OnReport) -> None:
             await trio.sleep(CLIENT_CHECK_S)
             continue
         answered = link.status_requests
-        await trio.sleep(max(POLL_INTERVAL_S, await ask(link, on_report) / MAX_BYTES_PER_S))
+        await trio.sleep(max(POLL_INTERVAL_S, await request_report(link, on_report) / MAX_BYTES_PER_S))
         if client and link.status_requests < answered + 2:
             on_report(link, m.PeerReport())
 

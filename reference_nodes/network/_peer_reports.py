@@ -68,7 +68,7 @@ class PeerReports:
         with trio.move_on_after(GATHER_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
                 for link in filter(_legacy.is_legacy_peer, () if self.polls_legacy else links):
-                    nursery.start_soon(_legacy.ask, link, self.take)
+                    nursery.start_soon(_legacy.request_report, link, self.take)
             while any(link.up and self.of(link) is None for link in links):
                 await self._arrived.wait()
         return self.peers()

@@ -122,7 +122,9 @@ async def accept_guest(
     return stream, keys[0]
 
 
-async def _read_request(transport: trio.abc.Stream, initial_bytes: bytes, where: str) -> tuple[WebSocketStream, events.Request]:
+async def _read_request(
+    transport: trio.abc.Stream, initial_bytes: bytes, where: str
+) -> tuple[WebSocketStream, events.Request]:
     socket = WSConnection(ConnectionType.SERVER)
     stream = WebSocketStream(transport, socket)
     try:

@@ -6,7 +6,7 @@ import re
 import sys
 from dataclasses import replace
 
-from dsdpmodels._engine_selection import EXTRAS, ON_WINDOWS, is_installed
+from dsdpmodels._engine_selection import EXTRAS, WINDOWS_INSTALL_ADVICE, is_installed
 from dsdpmodels.compute import LATEST_PACKING, PACKING_CLASS, Compute
 from dsdpmodels.engines import LLAMA_CPP
 from dsdpmodels.files._hub.cache import Q4
@@ -33,7 +33,7 @@ def compute_for(receipt: Receipt, model: str, requested: Compute) -> Compute:
     engine = match[1]
     if not is_installed(engine):
         windows = engine == LLAMA_CPP and sys.platform == "win32"
-        how = ON_WINDOWS if windows else f"run {install_command(EXTRAS[engine][0])}"
+        how = WINDOWS_INSTALL_ADVICE if windows else f"run {install_command(EXTRAS[engine][0])}"
         raise CannotCheck(
             f"cannot replay the response: it was computed by the engine {engine}, which is not installed.",
             f"To install it, {how}",

@@ -24,7 +24,7 @@ from reference_nodes.runtime.offers import LoadedTarget
 
 DRAFTS = 63
 """Maximum response tokens checked in one forward pass."""
-PIECE = 256
+PREFILL_CHUNK_TOKENS = 256
 """Prompt tokens per prefill chunk."""
 SESSION = "receipt"
 
@@ -89,7 +89,7 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
     inputs = with_images(prompt, contract.images or ())
     prefilled = 0
     while prefilled < len(prompt) - 1:
-        done = target.executor.run(VerifyWork((), PrefillItem(SESSION, inputs[:-1], PIECE), ()))
+        done = target.executor.run(VerifyWork((), PrefillItem(SESSION, inputs[:-1], PREFILL_CHUNK_TOKENS), ()))
         if not isinstance(done.prefilled, int):
             raise CannotCheck(f"{done.prefilled}.")
         prefilled = done.prefilled

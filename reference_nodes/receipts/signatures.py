@@ -62,7 +62,13 @@ def check_signatures(receipt: Receipt) -> list[Signer]:
         signed_at = _time(signed_range.signed_at)
         if not certificate.not_valid_before_utc <= signed_at <= certificate.not_valid_after_utc:
             raise BadReceipt(f"{covered} were signed on {signed_at:%Y-%m-%d}, when the certificate was not valid.")
-        digests = chain.digest_at(0), receipt.profile, start, signed_range.position, chain.digest_at(signed_range.position)
+        digests = (
+            chain.digest_at(0),
+            receipt.profile,
+            start,
+            signed_range.position,
+            chain.digest_at(signed_range.position),
+        )
         payload = stretch_payload(*digests) + signed_range.signed_at.to_bytes(8, "big")
         try:
             key = load_spki(spki_of(certificate.public_key()))  # type: ignore[arg-type]  # rejects other key types

@@ -17,7 +17,7 @@ from dsdproto.sampling.coupled import RowError
 from dsdproto.sampling.grammar import GrammarEngine, GrammarError, GrammarMatcher, TableEngine
 from dsdproto.wire.parameters import Parameters
 
-NOTHING = Candidates(np.zeros(0, np.int32), np.zeros(0, np.float32))
+NO_CANDIDATES = Candidates(np.zeros(0, np.int32), np.zeros(0, np.float32))
 """No candidates, which ends this branch of the draft tree."""
 MAX_FALLBACK_TOKENS = 8
 """If the grammar allows none of the drafter's candidates but at most this many tokens, those are drafted instead."""
@@ -76,7 +76,7 @@ class DraftConstraints:
         except GrammarError:  # the target interprets the grammar differently, so stop applying it
             state.matcher = None
             return candidates
-        return NOTHING
+        return NO_CANDIDATES
 
     def _begin(self, item: ExpandItem, parameters: Parameters) -> _SessionConstraints:
         # The grammar is applied here rather than by the Adjuster, to take the drafter's candidates into account.
@@ -105,7 +105,7 @@ def _legal(allowed: np.ndarray, candidates: Candidates) -> Candidates:
     if keep.any():
         return Candidates(ids[keep], candidates.logits[keep])
     ids = np.flatnonzero(allowed).astype(np.int32)
-    return Candidates(ids, np.zeros(len(ids), np.float32)) if len(ids) <= MAX_FALLBACK_TOKENS else NOTHING
+    return Candidates(ids, np.zeros(len(ids), np.float32)) if len(ids) <= MAX_FALLBACK_TOKENS else NO_CANDIDATES
 
 
 def _penalised(adjuster: Adjuster, text: Sequence[int], candidates: Candidates, size: int) -> Candidates:

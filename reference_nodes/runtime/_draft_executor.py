@@ -89,7 +89,7 @@ class DraftExecutor:
                 found = self._lookup(item).mixed(item.prefix[-MAX_MATCH_TOKENS:] + paths[node], found)
             if item.remembered:  # Earlier responses are available to draft from.
                 bias = self._history_bias(item)
-                mix = bias.looked_up if isinstance(self.backend, NgramDraft) else bias.mixed
+                mix = bias.extend_lookup if isinstance(self.backend, NgramDraft) else bias.mixed
                 found = mix(item.prefix[item.prompt :] + paths[node], found)
             found = self._constraints.choosable(item, paths[node], found)
             if not len(found.logits):

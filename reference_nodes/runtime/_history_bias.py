@@ -37,7 +37,7 @@ class HistoryBias:
     def mixed(self, response: Sequence[int], found: Candidates) -> Candidates:
         """Return the candidates ``found`` for the token after the partial response ``response``, boosted by votes."""
         if not len(found.logits) or not np.isfinite(top := found.logits.max()):
-            return self.looked_up(response, Candidates(np.empty(0, np.int32), np.empty(0, np.float32)))
+            return self.extend_lookup(response, Candidates(np.empty(0, np.int32), np.empty(0, np.float32)))
         next_tokens, lengths = self._matches(response)
         if not len(next_tokens):
             return found
@@ -55,7 +55,7 @@ class HistoryBias:
         logits[indices] = log_total + np.log(chance + votes / VOTE_SCALE * chance ** (1 - BOOST_EXPONENT))
         return Candidates(ids, logits)
 
-    def looked_up(self, response: Sequence[int], found: Candidates) -> Candidates:
+    def extend_lookup(self, response: Sequence[int], found: Candidates) -> Candidates:
         """Return the candidates of a prompt lookup, extended by a lookup in the cached responses.
 
         Lookup scores are not probabilities, so votes do not apply: the longest match wins, wherever it was found.

@@ -31,7 +31,7 @@ from reference_nodes.runtime.offers import INLINE, LoadedTarget, Say, engines_of
 _RANGE = re.compile(r"(\d{0,5}):(\d{0,5})")
 
 
-def part_of(files: ModelFiles, text: str) -> range:
+def parse_layer_range(files: ModelFiles, text: str) -> range:
     """Parse a half-open layer range such as "12:24". An omitted bound means the model's first or last layer.
 
     Raises ModelError.
@@ -77,13 +77,13 @@ class LoadedHead:
         return backend, offer_of(self.files, backend, self.executor.grammars)
 
 
-def load_some(name: str, layers: str, say: Say, compute: Compute) -> LoadedHead | LoadedStage:
+def load_layer_range(name: str, layers: str, say: Say, compute: Compute) -> LoadedHead | LoadedStage:
     """Load a range of the layers of the target ``name``: as a head if it includes layer 0, or else as a stage.
 
     Raises ModelError or BackendError, with advice in the message.
     """
     files = locate_some(name)
-    layer_range, inline = part_of(files, layers), files.kind in INLINE
+    layer_range, inline = parse_layer_range(files, layers), files.kind in INLINE
     say(f"loading {format_layers(layer_range.start, layer_range.stop)} of {files.name}")
     guard = WeightsGuard(files)
     if layer_range.start:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from reference_nodes.text._output_decoder import OutputDecoder
 from reference_nodes.text._reasoning import TAIL_TOKENS
-from reference_nodes.text.constraint import binds_calls
+from reference_nodes.text.constraint import constrains_tool_calls
 from reference_nodes.text.parsing import Reader
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
@@ -55,7 +55,7 @@ class ReasoningBudget:
         assert reasoning_format is not None
         text = reasoning_format.closing
         # The header of a text message rules out more reasoning, but also a tool call.
-        if not binds_calls(request) and (again or request.shape is not None or not request.tools):
+        if not constrains_tool_calls(request) and (again or request.shape is not None or not request.tools):
             text += reasoning_format.text_header
         # The model may have started the end tag, unless that is a single token.
         tag = reasoning_format.end.strip()

@@ -12,7 +12,7 @@ from reference_nodes.text.request import Message, ResponsePrefix
 from reference_nodes.text.vocabulary import Vocabulary
 
 
-def with_typed_output(vocabulary: Vocabulary, message: Message) -> Message:
+def with_reasoning_markup(vocabulary: Vocabulary, message: Message) -> Message:
     """Keep the tags of a complete reasoning block at the start of an assistant message as markup."""
     content = message.get("content")
     if message.get("role") != "assistant" or not isinstance(content, str):
@@ -42,7 +42,11 @@ def continue_prompt(vocabulary: Vocabulary, prompt: Sequence[int], prefix: Respo
         opened = True
     segments.append(Content(reasoning))
     if text is not None:
-        segments += [Markup(reasoning_format.closing if opened else ""), Markup(reasoning_format.text_header), Content(text)]
+        segments += [
+            Markup(reasoning_format.closing if opened else ""),
+            Markup(reasoning_format.text_header),
+            Content(text),
+        ]
     return vocabulary.extend(prompt, segments, most)
 
 

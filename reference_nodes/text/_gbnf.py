@@ -18,7 +18,9 @@ BLANKS = re.compile(r"(?:[ \t\r\n]|#[^\r\n]*+)*+")
 NAME = re.compile(r"[A-Za-z0-9_-]++")
 RULE_HEAD = re.compile(r"([A-Za-z0-9_-]++)[ \t]*+::=")
 REPEAT_COUNT = re.compile(r"\{\s*+([0-9]{1,18})\s*+(?:(,)\s*+([0-9]{1,18})?\s*+)?\}")
-CHAR_OR_ESCAPE = re.compile(r"\\x([0-9a-fA-F]{2})|\\u([0-9a-fA-F]{4})|\\U([0-9a-fA-F]{8})|\\([tnr]|[^a-zA-Z0-9])|([^\\])")
+CHAR_OR_ESCAPE = re.compile(
+    r"\\x([0-9a-fA-F]{2})|\\u([0-9a-fA-F]{4})|\\U([0-9a-fA-F]{8})|\\([tnr]|[^a-zA-Z0-9])|([^\\])"
+)
 ESCAPES = {"t": "\t", "n": "\n", "r": "\r"}
 QUANTIFIERS: dict[str, tuple[int, int | None]] = {"*": (0, None), "+": (1, None), "?": (0, 1)}
 

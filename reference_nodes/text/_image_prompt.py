@@ -23,7 +23,9 @@ def image_prompt(
     spans = [slice(image.tiles[0].position, image.tiles[-1].span.stop) for image in images]
     delimiters = [(image.tokens[: span.start], image.tokens[span.stop :]) for image, span in zip(images, spans)]
     marker = images[0].marker
-    text_segments, order = tokenizer.encode_around_images(_with_slots(messages), tools, variables, max_tokens, marker, delimiters)
+    text_segments, order = tokenizer.encode_around_images(
+        _with_slots(messages), tools, variables, max_tokens, marker, delimiters
+    )
     tokens = text_segments[0]
     tiles: list[Image] = []
     for index, following in zip(order, text_segments[1:]):

@@ -9,7 +9,8 @@ import trio
 from dsdpmodels.embedding import is_in_use
 from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._names import spellings
-from dsdpmodels.files.models_store import Q4, meant as match_model_name
+from dsdpmodels.files.models_store import Q4
+from dsdpmodels.files.models_store import meant as match_model_name
 from dsdpmodels.files.ollama_models import PREFIX
 from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import LocalModel

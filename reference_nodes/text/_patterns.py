@@ -36,12 +36,14 @@ def translate_pattern(pattern: str) -> list[str]:
     if pieces[:1] == ["^"] and _end(pieces, 0, "|") == len(pieces):
         while at < len(pieces) and pieces[at] in ("(?=", "(?!") and (end := _end(pieces, at + 1, ")")) < len(pieces):
             inner = pieces[at + 1 : end]
-            found.append(f"^({_translate_pieces(inner, dotall)})" if pieces[at] == "(?=" else _negative_lookahead(inner))
+            found.append(
+                f"^({_translate_pieces(inner, dotall)})" if pieces[at] == "(?=" else _negative_lookahead(inner)
+            )
             at = end + 1
     return [_translate_pieces([*pieces[:1], *pieces[at:]], dotall), *found]
 
 
-def whole_text(pattern: str) -> str:
+def to_full_match(pattern: str) -> str:
     """Convert a translated pattern to a full-match regex without anchors, as a Lark terminal requires.
 
     Raises :class:`Unenforceable`.
@@ -62,7 +64,9 @@ def _unanchored(pieces: list[str], anchored_start: bool, anchored_end: bool) -> 
         elif {"^", "$"} & set(inner):
             raise Unenforceable("an unsupported anchor (^ or $) in the middle of the regex")
         else:
-            options.append(f"{ANY}*" * (not (anchored_start or begins)) + "".join(inner) + f"{ANY}*" * (not (anchored_end or ends)))
+            options.append(
+                f"{ANY}*" * (not (anchored_start or begins)) + "".join(inner) + f"{ANY}*" * (not (anchored_end or ends))
+            )
     return f"({'|'.join(options)})"
 
 

@@ -14,7 +14,7 @@ from dsdpmodels.files.tokens import TooLong
 from dsdproto.registry import MAX_IMAGE_BYTES, MAX_IMAGES
 from dsdproto.wire.messages import Image
 from reference_nodes.errors import UsageError
-from reference_nodes.text._continuation import continue_prompt, with_typed_output
+from reference_nodes.text._continuation import continue_prompt, with_reasoning_markup
 from reference_nodes.text._image_prompt import image_prompt
 from reference_nodes.text._images import files_in, fit_contract, images_in, num_image_tokens, without_images
 from reference_nodes.text._infill import infill_prompt
@@ -30,7 +30,7 @@ ANSWER_SHARE = 4
 """Truncation reserves 1/N of the context for the response, or ``max_tokens`` if that is smaller."""
 
 
-class Fitted(NamedTuple):
+class FittedPrompt(NamedTuple):
     """A prompt that fits in the target's context."""
 
     tokens: list[int]
@@ -44,7 +44,7 @@ def prompt_of(target: Target, request: Request) -> list[int]:
     return build_prompt(target, request).tokens
 
 
-def build_prompt(target: Target, request: Request) -> Fitted:
+def build_prompt(target: Target, request: Request) -> FittedPrompt:
     """Build the prompt. If the request allows, drop old turns to leave room for a response. Raises RequestError."""
     prompt = _fit(target, request)
     if request.prefix is None:
@@ -65,7 +65,7 @@ def build_prompt(target: Target, request: Request) -> Fitted:
     return prompt._replace(tokens=extend(prompt.tokens))
 
 
-def _fit(target: Target, request: Request, appended: int = 0) -> Fitted:
+def _fit(target: Target, request: Request, appended: int = 0) -> FittedPrompt:
     """Build the prompt without the response prefix, leaving room for its ``appended`` tokens."""
     # This limit is the same for all requests of a chat, so they truncate alike and hit the prefix cache.
     stable_limit = target.max_context - target.max_context // ANSWER_SHARE
@@ -103,7 +103,7 @@ def length_of(target: Target, request: Request) -> int:
     return num_text_tokens + num_image_tokens(images_in(request.messages))
 
 
-def _encode(target: Target, request: Request) -> Fitted:
+def _encode(target: Target, request: Request) -> FittedPrompt:
     assert not files_in(request.messages), "call encode_images first"
     vocabulary, max_context = target.vocabulary, target.max_context
     field = "messages" if request.messages else "prompt"
@@ -135,12 +135,12 @@ def _encode(target: Target, request: Request) -> Fitted:
         raise RequestError(f"{max(prompt)} is not a token of {target.name}.", param=field, code="invalid_value")
     if len(prompt) >= max_context:
         raise _too_long(target, len(prompt), field)
-    return Fitted(prompt, 0, tiles)
+    return FittedPrompt(prompt, 0, tiles)
 
 
 def _conversation(target: Target, request: Request) -> tuple[Sequence[Message], Sequence[Tool]]:
     conversation = target.vocabulary.modelfile.conversation(request.messages)
-    messages = [with_typed_output(target.vocabulary, message) for message in conversation]
+    messages = [with_reasoning_markup(target.vocabulary, message) for message in conversation]
     if request.tools and not target.vocabulary.takes_tools:
         return with_tools_in_prompt(messages, request.tools, request.calls.demanded), ()
     return messages, request.tools

@@ -18,10 +18,14 @@ def is_thinking(vocabulary: Vocabulary, prompt: Sequence[int]) -> bool | None:
     if (reasoning_format := vocabulary.dialect.thought) is None:
         return None
     end = vocabulary.whole(prompt[-TAIL_TOKENS:]).rstrip()
-    return None if end.endswith(reasoning_format.end.strip()) and not reasoning_format.opener else end.endswith(reasoning_format.begin.strip())
+    return (
+        None
+        if end.endswith(reasoning_format.end.strip()) and not reasoning_format.opener
+        else end.endswith(reasoning_format.begin.strip())
+    )
 
 
-def stream_of(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool, goes_on: bool = False) -> Stream:
+def detokenizer_for(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool, goes_on: bool = False) -> Stream:
     """Return a detokenizer for a response.
 
     :param bound: a grammar constrains the response, so any reasoning before it is dropped.
@@ -32,7 +36,7 @@ def stream_of(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool, goes_o
     return stream if thinking is None else SkipReasoningStream(stream, thinking)
 
 
-def thought_and_text(spans: Iterable[Span]) -> tuple[str, str]:
+def split_reasoning(spans: Iterable[Span]) -> tuple[str, str]:
     """Return (reasoning, text), each joined from the spans of that kind."""
     found = list(spans)
     reasoning, text = ("".join(span.text for span in found if span.kind is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
@@ -50,11 +54,11 @@ class ReasoningParser:
 
     def push(self, text: str) -> tuple[str, str]:
         """Add text, and return (new reasoning, new text); either may be empty."""
-        return thought_and_text(self._reader.push(text))
+        return split_reasoning(self._reader.push(text))
 
     def finish(self) -> tuple[str, str]:
         """End the input, and return the (reasoning, text) that was held back."""
-        return thought_and_text(self._reader.finish())
+        return split_reasoning(self._reader.finish())
 
 
 class SkipReasoningStream:

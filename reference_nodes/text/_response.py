@@ -37,10 +37,10 @@ from reference_nodes.text._reasoning import is_thinking
 from reference_nodes.text._session_stream import Item as Item
 from reference_nodes.text._session_stream import SessionStream
 from reference_nodes.text._session_stream import TextDelta as TextDelta
-from reference_nodes.text._thread_pools import in_lane, lane_for, size_of_request
+from reference_nodes.text._thread_pools import pool_for, run_in_pool, size_of_request
 from reference_nodes.text._voters import gather_voters
 from reference_nodes.text.catalogue import Target
-from reference_nodes.text.constraint import binds_calls, parameters_of
+from reference_nodes.text.constraint import constrains_tool_calls, parameters_of
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.parsing import Call, Reader
 from reference_nodes.text.request import DRAFTERS as DRAFTERS
@@ -162,7 +162,7 @@ class ResponseStream(SessionStream):
 
 def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) -> Reader | None:
     """Return the parser that separates reasoning and tool calls from text, or None if everything is text."""
-    calls = binds_calls(request)
+    calls = constrains_tool_calls(request)
     constrained = calls or request.shape is not None
     if not (request.messages or constrained or request.thoughts in ("apart", "begun")):
         return None
@@ -230,7 +230,7 @@ async def open_answer(
     unenforced: set[str] = set()
     make = partial(_contract, target, request, unenforced)
     short = size <= SHORT_CHARACTERS and not constrained
-    contract, answering, left_out = make() if short else await in_lane(lane_for(size, constrained), make)
+    contract, answering, left_out = make() if short else await run_in_pool(pool_for(size, constrained), make)
     async with AsyncExitStack() as stack:
         session = await stack.enter_async_context(_open(node, target, request, leader, contract))
         if answering is not None:

@@ -18,9 +18,9 @@ from reference_nodes.text.one_of import make_exclusive
 
 NUMBERS = {"minimum": math.inf, "exclusiveMinimum": math.inf, "maximum": -math.inf, "exclusiveMaximum": -math.inf}
 """Numeric bound keywords, each with the direction that leads into the allowed range."""
-EXACT = 1 << 53
+MAX_EXACT_INTEGER = 1 << 53
 """The magnitude up to which a 64-bit float represents every integer exactly."""
-WIDEST = int(math.nextafter(1 << 63, 0))
+MAX_BOUND = int(math.nextafter(1 << 63, 0))
 """The largest usable bound, because the engine converts bounds to 64-bit integers."""
 COUNTS = tuple(f"{end}{what}" for end in ("min", "max") for what in ("Length", "Items", "Properties"))
 KINDS: dict[str, tuple[type, str]] = {
@@ -109,10 +109,10 @@ def _tighten_numbers(schema: dict[str, Any]) -> str:
     """Tighten or reject large numbers. The engine reads them as binary64, which is inexact beyond 2^53."""
     for keyword, inside in NUMBERS.items():
         bound = schema.get(keyword)
-        if isinstance(bound, int | float) and abs(bound) > EXACT:
-            if abs(bound) > WIDEST and (bound < 0) != (inside > 0):
+        if isinstance(bound, int | float) and abs(bound) > MAX_EXACT_INTEGER:
+            if abs(bound) > MAX_BOUND and (bound < 0) != (inside > 0):
                 return f"`{keyword}` excludes every 64-bit number, and larger ones cannot be enforced"
-            near = float(max(-WIDEST, min(bound, WIDEST)))
+            near = float(max(-MAX_BOUND, min(bound, MAX_BOUND)))
             # The engine uses either the float's exact value or its shortest decimal form.
             while any(each > bound if inside < 0 else each < bound for each in (near, Decimal(repr(near)))):
                 near = math.nextafter(near, inside)
@@ -127,7 +127,7 @@ def _tighten_numbers(schema: dict[str, Any]) -> str:
 def _inexact_number(value: Any) -> float | None:
     """Return a number in a JSON value that the engine would output with different digits, or None."""
     if isinstance(value, int | float):
-        return value if abs(value) > EXACT else None
+        return value if abs(value) > MAX_EXACT_INTEGER else None
     inner = value.values() if isinstance(value, Mapping) else value if isinstance(value, list) else ()
     return next((found for item in inner if (found := _inexact_number(item)) is not None), None)
 
@@ -205,7 +205,9 @@ def _rewrite_property_names(schema: dict[str, Any], document: Mapping[str, Any])
         names = resolve(names["$ref"], document)
     if not (names is True or isinstance(names, dict)):
         return
-    constraints = {} if names is True else {key: value for key, value in names.items() if (key, value) != ("type", "string")}
+    constraints = (
+        {} if names is True else {key: value for key, value in names.items() if (key, value) != ("type", "string")}
+    )
     if not constraints:
         del schema["propertyNames"]
     elif not schema.keys() & {"properties", "patternProperties"} and (pattern := _pattern_of(constraints)):

@@ -36,7 +36,7 @@ ANNOTATIONS = frozenset((
     "components", STRICT,
 ))  # fmt: skip
 """Annotation keywords, which do not constrain the output, although a prompt may still mention them."""
-OPENING = ("additionalProperties", "patternProperties", "unevaluatedProperties", "minProperties")
+EXTRA_PROPERTY_KEYWORDS = ("additionalProperties", "patternProperties", "unevaluatedProperties", "minProperties")
 """Keywords that concern undeclared properties."""
 LITERAL = re.compile(r'"(?:\\.|[^"\\])*+"?|//[^\n]*|/(?:\\.|[^/\\\n])*+/?|#[^\n]*|(?<![\w-])start(?![\w-])')
 """Matches strings, regexes, comments and the name ``start`` in a Lark grammar. Unterminated literals match too, or the
@@ -56,7 +56,7 @@ class OutputGrammar:
     """Keywords of a lenient schema that the grammar does not enforce."""
 
 
-def json_shape(schema: Mapping[str, Any] | bool, param: str, lenient: bool = False) -> OutputGrammar:
+def json_grammar(schema: Mapping[str, Any] | bool, param: str, lenient: bool = False) -> OutputGrammar:
     """Return the grammar for JSON that matches a schema.
 
     :param lenient: ignore keywords that the grammar engine does not support, instead of rejecting them by name.
@@ -129,18 +129,18 @@ def _strip_annotations(schema: Any, close: bool) -> Any:
         elif keyword not in ANNOTATIONS:
             found[keyword] = _strip_annotations(value, close) if keyword in INNER else value
     named = schema.get("properties")
-    if close and isinstance(named, Mapping) and not any(keyword in schema for keyword in OPENING):
+    if close and isinstance(named, Mapping) and not any(keyword in schema for keyword in EXTRA_PROPERTY_KEYWORDS):
         needed = schema.get("required", [])
         if isinstance(needed, list) and set(map(str, needed)) <= named.keys():
             found["additionalProperties"] = False
     return found
 
 
-def regex_shape(pattern: str, param: str) -> OutputGrammar:
+def regex_grammar(pattern: str, param: str) -> OutputGrammar:
     return OutputGrammar(GrammarKind.REGEX, pattern, param)
 
 
-def choice_shape(words: Sequence[str], param: str) -> OutputGrammar:
+def choice_grammar(words: Sequence[str], param: str) -> OutputGrammar:
     # A single lexeme, because the engine's parser accepts at most 2,000 alternatives.
     return OutputGrammar(GrammarKind.LARK, f"start: CHOICE\nCHOICE: {' | '.join(map(quoted, words))}\n", param)
 

@@ -21,18 +21,18 @@ THREADS = 2
 """Threads per pool. They share the interpreter with the node, so more would only slow the node down."""
 
 
-class Lane(enum.Enum):
+class Pool(enum.Enum):
     USUAL = enum.auto()
     LONG = enum.auto()
     GRAMMAR = enum.auto()
 
 
-_pools = {pool: FairThreads(THREADS) for pool in Lane}
+_pools = {pool: FairThreads(THREADS) for pool in Pool}
 
 
-def lane_for(size: int, grammar: bool = False) -> Lane:
+def pool_for(size: int, grammar: bool = False) -> Pool:
     """Choose a pool for ``size`` bytes or characters of input. ``grammar``: the work builds or checks a grammar."""
-    return Lane.LONG if size >= LONG_BYTES else Lane.GRAMMAR if grammar else Lane.USUAL
+    return Pool.LONG if size >= LONG_BYTES else Pool.GRAMMAR if grammar else Pool.USUAL
 
 
 def size_of_request(request: Request) -> int:
@@ -42,6 +42,6 @@ def size_of_request(request: Request) -> int:
     return size_of((request.messages, request.prompt, infill, prefix, request.tools, request.variables), LONG_BYTES)
 
 
-async def in_lane(pool: Lane, work: Callable[[], Result]) -> Result:
+async def run_in_pool(pool: Pool, work: Callable[[], Result]) -> Result:
     """Run ``work`` in one of the pool's threads, and return its result."""
     return await _pools[pool].run(work)

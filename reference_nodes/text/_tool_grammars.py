@@ -11,12 +11,12 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dsdproto.registry import MAX_GRAMMAR, GrammarKind
-from reference_nodes.text._structured_output import OutputGrammar, json_shape
+from reference_nodes.text._structured_output import OutputGrammar, json_grammar
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.parsing import BARE, CallFormat, Dialect, bare_json, calls_grammar, hermes
 
 BEGIN, END = "<tool_call>", "</tool_call>"
-ANY = {"type": "object"}
+ANY_OBJECT = {"type": "object"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ def argument_grammars(tools: Sequence[Mapping[str, Any]], wanted: ToolSettings) 
     for number, tool in enumerate(tools):
         if wanted.only in (None, _name(tool)):
             lenient = _name(tool) not in wanted.strict
-            grammar = json_shape(_enforced_schema(tool, wanted), f"tools[{number}].function.parameters", lenient)
+            grammar = json_grammar(_enforced_schema(tool, wanted), f"tools[{number}].function.parameters", lenient)
             if (size := size + len(grammar.text)) > MAX_GRAMMAR:
                 text = (
                     f"`tools` was rejected: the grammar for the first {number + 1} tools exceeds {MAX_GRAMMAR} bytes."
@@ -105,13 +105,15 @@ def tool_call_grammar(
     return OutputGrammar(GrammarKind.LARK, text, "tools", frozenset(unenforced))
 
 
-def _json_or_call_grammar(answer: OutputGrammar, tools: Sequence[tuple[str, str, str]], arguments: str) -> OutputGrammar:
+def _json_or_call_grammar(
+    answer: OutputGrammar, tools: Sequence[tuple[str, str, str]], arguments: str
+) -> OutputGrammar:
     """Return a grammar for a JSON response or a bare JSON call. Both start alike, so they must share one schema."""
     schema = json.loads(answer.text)
     shared = {keyword: schema.pop(keyword) for keyword in ("$defs", "definitions", "x-guidance") if keyword in schema}
     calls = []
     for name, text, _ in tools:
-        bound = {**(ANY if "$ref" in text else json.loads(text))}
+        bound = {**(ANY_OBJECT if "$ref" in text else json.loads(text))}
         bound.pop("x-guidance", None)
         fields = {"name": {"const": name}, arguments: bound}
         calls.append({"type": "object", "properties": fields, "required": list(fields), "additionalProperties": False})
@@ -121,7 +123,7 @@ def _json_or_call_grammar(answer: OutputGrammar, tools: Sequence[tuple[str, str,
 def _enforced_schema(tool: Mapping[str, Any], settings: ToolSettings) -> Mapping[str, Any]:
     """Return the schema to enforce on a tool's arguments: its own, or one that allows any object."""
     parameters: Mapping[str, Any] = tool["function"]["parameters"]
-    return parameters if settings.demanded or _name(tool) in settings.strict else ANY
+    return parameters if settings.demanded or _name(tool) in settings.strict else ANY_OBJECT
 
 
 def _name(tool: Mapping[str, Any]) -> str:

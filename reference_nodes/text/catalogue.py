@@ -16,7 +16,8 @@ import trio
 
 from dsdpmodels.base import BackendError
 from dsdpmodels.files._served_names import alias
-from dsdpmodels.files.models_store import Q4, ModelError, meant as match_model_name
+from dsdpmodels.files.models_store import Q4, ModelError
+from dsdpmodels.files.models_store import meant as match_model_name
 from dsdproto.policy._bounds import forget_departed
 from dsdproto.registry import Role
 from dsdproto.sampling.grammar import TableEngine
@@ -42,7 +43,7 @@ AGAIN_SECONDS = 60.0
 MAX_IDLE_TOKENIZERS = 8
 """Maximum number of tokenizers that stay loaded for targets that no verifier announces."""
 
-DEFAULT_SECONDS = 2.0
+DEFAULT_MODEL_TTL_S = 2.0
 """Seconds that a client caches the name of the cluster's default model."""
 RETRY_AFTER_S = 5
 """Retry-after hint in seconds, for a target that may be restarting."""
@@ -221,7 +222,7 @@ class Catalogue:
 
     async def _cluster_model(self) -> str | None:
         if self._node.upkeep is not None or trio.current_time() > self._default[1]:
-            self._default = await cluster_model(self._node), trio.current_time() + DEFAULT_SECONDS
+            self._default = await cluster_model(self._node), trio.current_time() + DEFAULT_MODEL_TTL_S
         return self._default[0]
 
     async def _vocabulary(self, offer: ModelOffer) -> Vocabulary | None:

@@ -50,7 +50,7 @@ def parameters_of(
             f"{unknown[0]} is not a token of {target.name}.", param="stop_token_ids", code="invalid_value"
         )
     vocabulary, grammar = target.vocabulary, request.shape
-    if calls := binds_calls(request):
+    if calls := constrains_tool_calls(request):
         grammar = tool_call_grammar(request.tools, request.calls, vocabulary.dialect, not request.one_call, grammar)
     if grammar is None:
         return parameters
@@ -64,7 +64,7 @@ def parameters_of(
         raise _refusal(request, grammar, error) from error
 
 
-def binds_calls(request: Request) -> bool:
+def constrains_tool_calls(request: Request) -> bool:
     """Return whether a grammar constrains the response's tool calls."""
     tool_settings, output_grammar = request.calls, request.shape
     if output_grammar is not None and output_grammar.kind != GrammarKind.JSON_SCHEMA and not tool_settings.demanded:
@@ -82,7 +82,9 @@ def grammar_fields(
     thinking = None if prompt is None else is_thinking(vocabulary, prompt)
     whole = shape if thinking is None else with_reasoning_prefix(shape, thinking, vocabulary.dialect, words)
     # The grammar is validated without the tokenizer, so a byte stands in for each special token.
-    without_specials = TOKEN.sub(lambda found: "<[1]>" if int(found[1]) in vocabulary.specials else found[0], whole.text)
+    without_specials = TOKEN.sub(
+        lambda found: "<[1]>" if int(found[1]) in vocabulary.specials else found[0], whole.text
+    )
     _check(whole.kind, (whole.text if whole is shape and words else without_specials).encode())
     return {"engine": engine, "kind": int(whole.kind), "grammar": whole.text.encode()}
 

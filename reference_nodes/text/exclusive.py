@@ -23,7 +23,7 @@ VALUES_PER_STEP = 16
 DEPTH = 12
 """Maximum depth of properties and items to follow, since references may be cyclic."""
 
-Placed: TypeAlias = tuple[Any, Any]
+SchemaInDocument: TypeAlias = tuple[Any, Any]
 """A schema, and the document that its ``$ref``s point into."""
 Parts: TypeAlias = list[tuple[Mapping[str, Any], Any]]
 """Schemas that a value must all match, each with its document."""
@@ -40,7 +40,7 @@ class Exclusion:
         self._left -= steps
         return self._left > 0
 
-    def overlap(self, asked: Sequence[Placed], given: Sequence[Placed]) -> tuple[int, int] | None:
+    def overlap(self, asked: Sequence[SchemaInDocument], given: Sequence[SchemaInDocument]) -> tuple[int, int] | None:
         """Return indices of two schemas such that output for the first may also match the second, or None.
 
         :param asked: the schemas that constrain the output: those of ``given``, or stricter ones.
@@ -50,7 +50,7 @@ class Exclusion:
                 return first, second
         return None
 
-    def impossible(self, schemas: Iterable[Placed], depth: int = 0) -> bool:
+    def impossible(self, schemas: Iterable[SchemaInDocument], depth: int = 0) -> bool:
         """Return whether it can be proved that no value matches all of the schemas."""
         parts = [part for placed in schemas for part in _parts(*placed)]
         return depth < DEPTH and all(self._never(kind, parts, depth) for kind in KINDS)
@@ -164,7 +164,7 @@ def _within(kind: str, value: Any, schemas: Sequence[Mapping[str, Any]]) -> bool
     )
 
 
-def _needed(kind: str, parts: Parts) -> Iterable[list[Placed]]:
+def _needed(kind: str, parts: Parts) -> Iterable[list[SchemaInDocument]]:
     """Yield, for each required property or item, the schemas that it must match."""
     if kind == "object":
         names = [name for schema, _ in parts for name in _list(schema, "required") if isinstance(name, str)]

@@ -28,13 +28,13 @@ from reference_nodes.text._session_stats import summary as summary
 from reference_nodes.text._session_stream import SessionStream, TextDelta
 from reference_nodes.text.parsing import Kind
 
-News = Callable[[Waiting | None], None]
+WaitCallback = Callable[[Waiting | None], None]
 """Callback for changes in a session's queue or prefill status; None means that it is no longer waiting."""
-Show = Callable[[tuple[int, ...], bytes], None]
+TokenCallback = Callable[[tuple[int, ...], bytes], None]
 """Callback for committed tokens and, for each, the number of the drafter that proposed it (0 is the target)."""
-Say = Callable[[Sequence[Piece]], None]
+TextCallback = Callable[[Sequence[Piece]], None]
 """Callback for streamed text."""
-Watch = Callable[[Stall], None]
+StallCallback = Callable[[Stall], None]
 """Callback for a stall: when it begins, when a voter takes over, and when tokens resume."""
 
 
@@ -44,17 +44,17 @@ async def generate(
     *,
     max_drafters: int = 8,
     leader: bytes | None = None,
-    show: Show | None = None,
-    watch: Watch | None = None,
+    show: TokenCallback | None = None,
+    watch: StallCallback | None = None,
     wait: float = 10.0,
     patience: float = PATIENCE,
-    news: News | None = None,
+    news: WaitCallback | None = None,
     enough: Callable[[], bool] | None = None,
     domain: bytes | None = None,
     followers: int = 0,
     stream: Stream | None = None,
     stops: Sequence[str] = (),
-    say: Say | None = None,
+    say: TextCallback | None = None,
     receipt: bool = False,
 ) -> Generation:
     """Run one session to its end. Raises NoLeader, SessionFailed; NoReceipt if a requested receipt is missing.
@@ -89,13 +89,13 @@ async def read_all(
     node: Node,
     reading: SessionStream,
     *,
-    show: Show | None = None,
-    watch: Watch | None = None,
-    news: News | None = None,
+    show: TokenCallback | None = None,
+    watch: StallCallback | None = None,
+    news: WaitCallback | None = None,
     enough: Callable[[], bool] | None = None,
-    say: Say | None = None,
+    say: TextCallback | None = None,
     receipt: bool = False,
-    think: Say | None = None,
+    think: TextCallback | None = None,
 ) -> Generation:
     """Read an open session to its end, with the arguments and errors of :func:`generate`. ``think`` gets reasoning."""
     session, done = reading.session, reading.done
@@ -129,7 +129,7 @@ async def read_all(
 
 
 @asynccontextmanager
-async def _report_waiting(node: Node, session: Session, news: News | None) -> AsyncIterator[None]:
+async def _report_waiting(node: Node, session: Session, news: WaitCallback | None) -> AsyncIterator[None]:
     """Report changes in the session's waiting status to ``news`` while the block runs."""
 
     async def report() -> None:

@@ -33,7 +33,9 @@ def make_exclusive(asked: dict[str, Any], given: Mapping[str, Any]) -> str:
                     option["required"] = [*option["required"], discriminator]
             continue
         original = resolve(path, given)["oneOf"]
-        overlapping = exclusion.overlap([(option, asked) for option in options], [(option, given) for option in original])
+        overlapping = exclusion.overlap(
+            [(option, asked) for option in options], [(option, given) for option in original]
+        )
         if overlapping is not None:
             return (
                 f"a response might match schemas {overlapping[0]} and {overlapping[1]} of `oneOf` at once "

@@ -30,7 +30,7 @@ from reference_nodes.trust._limits import Roles
 from reference_nodes.trust.authority import NODE_LIFETIME, Cluster, issue
 from reference_nodes.trust.certificates import TrustError, certificate_file, certificate_node_id, load_public_key
 
-USED = "the token was used already and admits only one node; ask for a new one"
+ALREADY_USED_TEXT = "the token was used already and admits only one node; ask for a new one"
 FOLDER = "tokens"
 POLICY_FILE, LOCK_FILE = "terms.json", "held"
 """Files in a token's folder: its policy, and the file that a single-use token's issuing command keeps locked."""
@@ -87,7 +87,7 @@ class StoredToken:
     def directory(self) -> Path:
         return self.cluster.directory / FOLDER / self.id
 
-    def seats(self, now: float) -> list[Enrollment]:
+    def enrollments(self, now: float) -> list[Enrollment]:
         """Return the enrolled machines with unexpired certificates, and delete the records of the others."""
         return [
             enrollment for path in sorted(self.directory.glob("*.seat")) if (enrollment := _valid_enrollment(path, now))
@@ -102,8 +102,8 @@ class StoredToken:
     def certify(self, public_key: bytes, name: str, now: float) -> x509.Certificate:
         """Issue a certificate under the token's policy, if a slot is free. Raises like :meth:`seat`."""
         policy = self.terms
-        if policy.machines is None and self.seats(now):
-            raise TokenExhausted(USED)
+        if policy.machines is None and self.enrollments(now):
+            raise TokenExhausted(ALREADY_USED_TEXT)
         if policy.machines is not None and not self._has_capacity(public_key, policy.machines, now):
             raise TokenExhausted(
                 f"the join token has reached its limit of {policy.machines} machine(s); "
@@ -125,19 +125,19 @@ class StoredToken:
         document = {"name": enrollment.name, "address": enrollment.address, "certificate": pem}
         if not (self.directory / POLICY_FILE).exists():
             raise TokenExhausted("the token was revoked; ask for a new one")
-        replace_file(self._seat_path(enrollment.node_id), json.dumps(document).encode(), 0o600)
+        replace_file(self._enrollment_path(enrollment.node_id), json.dumps(document).encode(), 0o600)
 
     def void(self) -> None:
         """Delete the token, so that it admits no machines and renews no certificates."""
         (self.directory / POLICY_FILE).unlink(missing_ok=True)
         shutil.rmtree(self.directory, ignore_errors=True)
 
-    def _seat_path(self, node_id: bytes) -> Path:
+    def _enrollment_path(self, node_id: bytes) -> Path:
         return self.directory / f"{node_id.hex()}.seat"
 
     def _has_capacity(self, public_key: bytes, limit: int, now: float) -> bool:
         """Each file holds a slot until it is removed, so only a new key in a full fleet needs their expiry times."""
-        if self._seat_path(node_id_of(load_public_key(public_key))).exists():
+        if self._enrollment_path(node_id_of(load_public_key(public_key))).exists():
             return True
         files = [file for file in os.scandir(self.directory) if file.name.endswith(".seat")]
         if len(files) < limit:
@@ -193,7 +193,7 @@ def store_token(cluster: Cluster, token: JoinToken, policy: TokenPolicy, now: fl
     """Store a token, and delete expired and abandoned ones. Raises OSError, :class:`TrustError`."""
     for old in load_tokens(cluster):
         retention = 0 if old.terms.machines is None else RETENTION_S
-        if old.abandoned or (now >= old.expires + retention and not old.seats(now)):
+        if old.abandoned or (now >= old.expires + retention and not old.enrollments(now)):
             old.void()
     stored = StoredToken(
         cluster, token_id(token.secret_id), hashlib.sha256(token.secret).digest(), token.expires, policy

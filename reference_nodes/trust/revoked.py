@@ -85,7 +85,7 @@ def revoke_fleet(cluster: Cluster, fleet: str, now: float) -> bool:
         changed = fleet_entry(fleet) not in entries
         expiry = None if token is None else _Expiry(_last_expiry(token, now), fleet)
         entries.setdefault(fleet_entry(fleet), expiry)
-        for machine in () if token is None else token.seats(now):  # the machines that enrolled with it
+        for machine in () if token is None else token.enrollments(now):  # the machines that enrolled with it
             if len(entries) < MAX_WITH_FLEET_MACHINES:
                 entries.setdefault(machine.node_id, expiry)
     if token is not None:
@@ -145,7 +145,9 @@ def _issued_until(cluster: Cluster, now: float) -> dict[bytes, _Expiry]:
         expiry = max(expiry, cluster.certificate.not_valid_after_utc.timestamp())
     bounds = [(expiry + RECOVERY_PERIOD.total_seconds(), node) for node in ids]
     bounds += [
-        (_last_expiry(token, now), machine.node_id) for token in fleet_tokens(cluster) for machine in token.seats(now)
+        (_last_expiry(token, now), machine.node_id)
+        for token in fleet_tokens(cluster)
+        for machine in token.enrollments(now)
     ]
     return {node: _Expiry(bound) for bound, node in sorted(bounds)}
 

@@ -14,11 +14,11 @@ from dsdproto.sampling.philox import DOMAIN_COUPLED, M0, M1, MASK32, ROUNDS, W0,
 
 CHUNK = 1 << 22
 """Logits processed per chunk. About ten int64 tensors of this size are alive at once."""
-OUT = -(1 << 62)
+EXCLUDED_SCORE = -(1 << 62)
 """The score of an excluded token."""
 
 
-class Choice:
+class BatchSampler:
     """A coupled sampler for rows of ``vocabulary`` logits on ``device``."""
 
     def __init__(self, vocabulary: int, device: torch.device | str = "cpu") -> None:
@@ -40,7 +40,9 @@ class Choice:
         rows = [slice(at, at + step) for at in range(0, len(logits), step)]
         return torch.cat([self._choose(logits[chunk], terms[chunk], positions[chunk], cut) for chunk in rows])
 
-    def _choose(self, logits: torch.Tensor, params: torch.Tensor, positions: torch.Tensor, has_top_k_or_p: bool) -> torch.Tensor:
+    def _choose(
+        self, logits: torch.Tensor, params: torch.Tensor, positions: torch.Tensor, has_top_k_or_p: bool
+    ) -> torch.Tensor:
         temperature, top_k, top_p, seed, *min_p = params.unbind(1)
         logit_gaps = self._logit_gaps(logits, temperature)
         excluded = logits == -torch.inf
@@ -48,7 +50,7 @@ class Choice:
             excluded |= logit_gaps > self._min_p_cutoff(min_p[0])[:, None]
         if has_top_k_or_p:
             excluded = excluded | self._top_k_top_p_mask(logits, logit_gaps, excluded, top_k[:, None], top_p[:, None])
-        score = (self._noise(self._words(seed, positions)) - logit_gaps).masked_fill(excluded, OUT)
+        score = (self._noise(self._words(seed, positions)) - logit_gaps).masked_fill(excluded, EXCLUDED_SCORE)
         best = score.amax(1, keepdim=True)
         return torch.where(score == best, self._ids, len(self._ids)).amin(1)  # ties go to the lowest id
 
@@ -118,7 +120,9 @@ class Choice:
         """Vectorized :func:`dsdproto.sampling.fixed.weight_q40`."""
         j, r = (logit_gaps >> 12) & 0xFFF, logit_gaps & 0xFFF
         high = self._exp2[j]
-        return ((high - (((high - self._exp2[j + 1]) * r) >> 12)) << fixed.WEIGHT_SHIFT) >> (logit_gaps >> 24).clamp(max=63)
+        return ((high - (((high - self._exp2[j + 1]) * r) >> 12)) << fixed.WEIGHT_SHIFT) >> (logit_gaps >> 24).clamp(
+            max=63
+        )
 
 
 def _product(a: int, b: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

@@ -18,7 +18,7 @@ from reference_nodes.vllm.options import max_drafters_of
 if TYPE_CHECKING:
     import torch
 
-    from reference_nodes.vllm._sampling import Choice
+    from reference_nodes.vllm._sampling import BatchSampler
 
 
 class CoupledRule(LogitsProcessor):  # type: ignore[misc]
@@ -27,9 +27,9 @@ class CoupledRule(LogitsProcessor):  # type: ignore[misc]
     def __init__(self, vllm_config: Any, req_states: Any) -> None:
         import torch
 
-        from reference_nodes.vllm._sampling import Choice
+        from reference_nodes.vllm._sampling import BatchSampler
 
-        self._sampler: Choice = Choice(req_states.vocab_size, req_states.device)
+        self._sampler: BatchSampler = BatchSampler(req_states.vocab_size, req_states.device)
         self._host_params = torch.zeros((req_states.max_num_reqs, 5), dtype=torch.int64)
         self._device_params = self._host_params.to(req_states.device)
         """Per request slot: temperature, top-k, top-p, seed and min-p. The device's copy of ``_host_params``."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 from numba import njit
 
-from reference_nodes.engine._shared_drafts import BASE, COUNT, SERIAL, TOKENS, WIDTH
+from reference_nodes.engine._shared_drafts import BASE, COUNT, MAX_CHAIN_TOKENS, SERIAL, TOKENS
 from reference_nodes.engine.drafts import HISTORY
 
 
@@ -27,7 +27,7 @@ def match(
     """Like :func:`reference_nodes.engine._shared_drafts.drafts_in`. Fills one row per request with drafts; returns
     their count.
 
-    :param board: int32 [board slots, TOKENS + WIDTH].
+    :param board: int32 [board slots, TOKENS + MAX_CHAIN_TOKENS].
     :param serials: int64 [board slots], the serial number of the session that owns each slot.
     :param slots: int64 [R], the slot of each request; negative for no drafts.
     :param ends: int64 [R], current length of each sequence, prompt included.
@@ -40,7 +40,7 @@ def match(
         if slot < 0 or board[slot, SERIAL] != serials[slot]:
             continue
         # Read each field once: a concurrent write by the node can then waste a draft but not overrun the row.
-        base, length = board[slot, BASE], min(board[slot, COUNT], WIDTH)
+        base, length = board[slot, BASE], min(board[slot, COUNT], MAX_CHAIN_TOKENS)
         sampled = ends[row] - base
         if base < 0 or sampled < 0 or sampled >= length or sampled > HISTORY:
             continue
@@ -58,5 +58,5 @@ def match(
 
 def compile_match() -> None:
     """Compile :func:`match`. This takes a second the first time; afterwards the code is cached on disk."""
-    empty, row = np.zeros(0, np.int64), np.zeros((1, TOKENS + WIDTH), np.int32)
+    empty, row = np.zeros(0, np.int64), np.zeros((1, TOKENS + MAX_CHAIN_TOKENS), np.int32)
     match(row, np.zeros(1, np.int64), empty, empty, empty, row, np.zeros((0, 2), np.int64))

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from vllm.v1.worker.gpu.spec_decode.speculator import BaseSpeculator
 
-from reference_nodes.engine._shared_drafts import BASE, COUNT, TOKENS, WIDTH
+from reference_nodes.engine._shared_drafts import BASE, COUNT, MAX_CHAIN_TOKENS, TOKENS
 from reference_nodes.engine.drafts import HISTORY
 from reference_nodes.vllm.drafting import Drafting, StepOutput, drafting_for
 from reference_nodes.vllm.options import options_of
@@ -167,7 +167,7 @@ def drafts_on_device(
     """
     sampled = (ends - chains[:, BASE])[:, None]
     reaches = (sampled >= 0) & (sampled <= HISTORY)
-    found = chains.gather(1, (TOKENS + sampled + window).clamp(0, TOKENS + WIDTH - 1))
+    found = chains.gather(1, (TOKENS + sampled + window).clamp(0, TOKENS + MAX_CHAIN_TOKENS - 1))
     agree = (found[:, :HISTORY] == history) | (window[:HISTORY] < -sampled)
     available = window[HISTORY:] < chains[:, COUNT, None] - sampled
     return torch.where(reaches & agree.all(1, keepdim=True) & available, found[:, HISTORY:], fillers)

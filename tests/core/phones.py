@@ -44,12 +44,12 @@ class Device:
     """relative variation of each latency, in both directions"""
 
 
-LARGE, LARGE_QUICK = Device(0.207, 0.017, 0.033), Device(0.142, 0.008, 0.016)
+LARGE_TARGET, FAST_LARGE_TARGET = Device(0.207, 0.017, 0.033), Device(0.142, 0.008, 0.016)
 """SmolLM2-1.7B on one core, on two different machines."""
-MIDDLE = Device(0.051, 0.003, 0.009)
+MEDIUM_TARGET = Device(0.051, 0.003, 0.009)
 """SmolLM2-360M on a core."""
 SLOW_GPU, GPU = Device(0.040, 0.00006, 0.00012), Device(0.015, 0.00006, 0.00012)
-TAB, SLOW_TAB, NATIVE = Device(0.016, 0.006, 0.006), Device(0.070, 0.030, 0.030), Device(0.008, 0.002, 0.002)
+BROWSER, SLOW_BROWSER, NATIVE = Device(0.016, 0.006, 0.006), Device(0.070, 0.030, 0.030), Device(0.008, 0.002, 0.002)
 """SmolLM2-135M in a browser, in a low-end phone's browser, and in the built-in engine."""
 
 
@@ -75,7 +75,9 @@ class Model:
             depths = [len(item.prefix)]
             for parent, token in zip(item.parents, item.tokens):
                 depths.append(depths[parent] + 1 if token % 2 == 0 else 0)
-            self.cached_tokens[item.session] = max(self.cached_tokens.get(item.session, 0), depths[0], *[depths[n] for n in item.nodes])
+            self.cached_tokens[item.session] = max(
+                self.cached_tokens.get(item.session, 0), depths[0], *[depths[n] for n in item.nodes]
+            )
         return DraftDone(tuple(map(self.oracle.expand, work.expand)), self.seconds(rows, prefill_tokens))
 
     def verify(self, work: VerifyWork) -> VerifyDone:
@@ -87,7 +89,9 @@ class Model:
             self.cached_tokens[item.session] = len(item.prefix) + path
         if work.prefill is not None:
             before = self.cached_tokens.get(work.prefill.session, 0)
-            prefilled = self.cached_tokens[work.prefill.session] = min(len(work.prefill.prefix), before + work.prefill.budget)
+            prefilled = self.cached_tokens[work.prefill.session] = min(
+                len(work.prefill.prefix), before + work.prefill.budget
+            )
             prefill_tokens = prefilled - before
         return VerifyDone(tuple(walks), prefilled, rows, self.seconds(rows, prefill_tokens))
 
@@ -157,7 +161,7 @@ def _offer(role: Role, name: str) -> ModelOffer:
     )
 
 
-class Home:
+class HomeCluster:
     """A home cluster: a server that leads and verifies, an optional local drafter (``own``), and remote drafters.
 
     All drafters use the same model, so their drafts match to the extent that their ``rates`` do.
@@ -190,7 +194,7 @@ class Home:
         node.machine.roles[Role.DRAFTER] = Drafter(DrafterConfig(_offer(Role.DRAFTER, "draft"), **config))
         node.run[Role.DRAFTER] = TimedExecutor(Model(device, self.luck).draft), lambda work: 0.0
 
-    def join(self, name: str, device: Device, rtt: float = 0.005, guest: bool = True, **config: Any) -> Home:
+    def join(self, name: str, device: Device, rtt: float = 0.005, guest: bool = True, **config: Any) -> HomeCluster:
         """Add a drafter. A browser drafter expands one node per step."""
         hello = _testing.hello(name, [Role.DRAFTER], [_offer(Role.DRAFTER, "draft")])
         node = SimNode(name, NodeMachine(hello), guest=guest)
@@ -220,7 +224,7 @@ class Home:
         (began, _), *later = self.blocks[session]
         return (later[-1][0] - began) / sum(count for _, count in later)
 
-    def ask(self, tokens: int, guest: str | None = None, times: int = 1, **more: int) -> float:
+    def seconds_per_token(self, tokens: int, guest: str | None = None, times: int = 1, **more: int) -> float:
         """Return the seconds per token over ``times`` consecutive responses."""
         return mean(self.finish(self.open(tokens, guest, **more)) for _ in range(times))
 
@@ -240,16 +244,18 @@ def mean(values: Iterable[float]) -> float:
 
 def first_response_speedup(target: Device, phone: Device, rtt: float, homes: int = 8) -> float:
     """Return the speedup of a new leader's first short response, over ``homes`` clusters."""
-    clusters = [Home(target, luck=1 + 7919 * number).join("phone", phone, rtt) for number in range(homes)]
-    return target.step / mean(home.ask(64, "phone") for home in clusters)
+    clusters = [HomeCluster(target, luck=1 + 7919 * number).join("phone", phone, rtt) for number in range(homes)]
+    return target.step / mean(home.seconds_per_token(64, "phone") for home in clusters)
 
 
 if __name__ == "__main__":
     print("ms a token, ms a draft token: first answer / five in a row, at round trips of 5 and 100 ms")
-    for target, phone in product((LARGE, LARGE_QUICK, MIDDLE, GPU), (TAB, SLOW_TAB, NATIVE)):
+    for target, phone in product(
+        (LARGE_TARGET, FAST_LARGE_TARGET, MEDIUM_TARGET, GPU), (BROWSER, SLOW_BROWSER, NATIVE)
+    ):
         cells = [
             f"{first_response_speedup(target, phone, rtt):.2f} / "
-            f"{target.step / Home(target).join('phone', phone, rtt).ask(120, 'phone', 5):.2f}"
+            f"{target.step / HomeCluster(target).join('phone', phone, rtt).seconds_per_token(120, 'phone', 5):.2f}"
             for rtt in (0.005, 0.1)
         ]
         print(f"{1000 * target.step:3.0f}, {1000 * phone.step:2.0f}:", *cells, sep="   ")

@@ -8,7 +8,7 @@ from itertools import product
 from math import exp, log
 
 from dsdplab.simulator.plan.acceptance import IidProcess
-from tests.core.phones import Device, Home
+from tests.core.phones import Device, HomeCluster
 
 TOKENS = 300
 
@@ -26,10 +26,10 @@ class Setup:
     def speedup(self, **config):
         """Return the speedup over no drafting for the first response of a leader without measurements."""
         local_drafter = None if self.place == "remote" else self.drafter
-        cluster = Home(self.target, local_drafter, one_core=self.place == "shared", luck=self.seed, **config)
+        cluster = HomeCluster(self.target, local_drafter, one_core=self.place == "shared", luck=self.seed, **config)
         if local_drafter is None:
             cluster.join("drafter", self.drafter, self.rtt, guest=False, expansions=2)
-        return self.target.step / cluster.ask(TOKENS)
+        return self.target.step / cluster.seconds_per_token(TOKENS)
 
     def best_fixed(self):
         """The best of no drafts and of all fixed windows, as chains or trees, with and without drafting ahead."""
@@ -67,7 +67,7 @@ class Setup:
         return (position - 1) * self.target.step / seconds
 
 
-def draw(seed):
+def random_setup(seed):
     """Draw a machine between a GPU (extra rows are free) and a Zen 1 at 4 bits (four rows cost 2.8 times one)."""
     rng = random.Random(seed)
 

@@ -8,7 +8,7 @@ from itertools import pairwise
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dsdproto.policy.admission import IDLE_AFTER, Admission, Forecast, Turnover
+from dsdproto.policy.admission import IDLE_TIMEOUT_S, Admission, Forecast, Turnover
 
 DRAFT_TREE_TOKENS = 8
 
@@ -37,7 +37,9 @@ class FakeSession:
         return self.most - self.grown
 
 
-def stream(key: int, since: float = 0.0, prompt: int = 10, length: int = 5, most: int = 5, grown: int = 0) -> FakeSession:
+def stream(
+    key: int, since: float = 0.0, prompt: int = 10, length: int = 5, most: int = 5, grown: int = 0
+) -> FakeSession:
     return FakeSession(key, since, prompt, length, most, grown)
 
 
@@ -102,8 +104,8 @@ def test_idle_sessions_are_evicted_only_for_waiting_ones() -> None:
     one.idle_since = 5.0
     assert admission.settle(100.0) == ([], [])
     assert not admission.arrive(three)
-    assert admission.settle(5.0 + IDLE_AFTER - 0.1) == ([], []) and admission.look_again == 5.0 + IDLE_AFTER
-    assert admission.settle(5.0 + IDLE_AFTER) == ([three], [one])
+    assert admission.settle(5.0 + IDLE_TIMEOUT_S - 0.1) == ([], []) and admission.look_again == 5.0 + IDLE_TIMEOUT_S
+    assert admission.settle(5.0 + IDLE_TIMEOUT_S) == ([three], [one])
     assert admission.place(one) == 0 and one.key not in admission.inside
 
 

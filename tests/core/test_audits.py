@@ -15,8 +15,8 @@ from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.leader._audit_queue import MAX_TOKENS
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.messages import Assign, Followed, Verdict
-from tests.core.test_followers import FollowerCluster, _timed, prompt
-from tests.core.test_sessions_parameters import LINES, constrained, contract_with
+from tests.core.test_followers import FollowerCluster, _with_latency, prompt
+from tests.core.test_sessions_parameters import CYCLIC_GRAMMAR, constrained, contract_with
 from tests.support.simulated_cluster import contract
 
 AUDIT_ALL = LeaderConfig(audit=1.0)
@@ -143,7 +143,7 @@ def test_audits_apply_seeds_parameters_and_grammars() -> None:
     requests = [
         contract(prompt(30), max_tokens=40, temperature=1.0, seed=5, top_k=40),
         contract(prompt(30), max_tokens=400, temperature=1.0, seed=6, stop=tuple(range(0, 512, 9))),
-        contract_with(constrained(LINES), max_tokens=70, temperature=0.8, seed=7),
+        contract_with(constrained(CYCLIC_GRAMMAR), max_tokens=70, temperature=0.8, seed=7),
         contract_with(parameters_from_floats(presence=1.0, bias={9: 5}, min_p=0.05), max_tokens=70, temperature=0.8),
     ]
     for request in requests:
@@ -188,7 +188,7 @@ def test_audits_run_only_when_idle() -> None:
     testbed.finish(first)
     testbed.target("two", leads=False, checks=True)
     node = testbed.world.nodes["two"]
-    node.run[Role.VERIFIER] = _timed(node.run[Role.VERIFIER][0])
+    node.run[Role.VERIFIER] = _with_latency(node.run[Role.VERIFIER][0])
     testbed.world.crash("one")
     testbed.join("two")
     busy = [testbed.open(contract(prompt(40 + n), max_tokens=300), leader="leader", drafters=0) for n in range(2)]

@@ -131,18 +131,18 @@ def test_drafts_count_as_rows_and_drafter_demand_is_opt_in() -> None:
 def test_the_needs_of_two_leaders_add_up() -> None:
     whole, one, other = CapacityModel(), CapacityModel(), CapacityModel()
     for model, positions in ((whole, 90), (one, 30), (other, 60)):
-        model.read(positions, 0.0)  # Record a prefill.
+        model.record_prefill(positions, 0.0)  # Record a prefill.
     parts = one.verifiers(Load(4, 40), 1.0, forward_times()) + other.verifiers(Load(8, 80), 1.0, forward_times())
     assert parts == pytest.approx(whole.verifiers(Load(12, 120), 1.0, forward_times()))
 
 
 def test_prefill_load_decays_and_is_capped_per_session() -> None:
     model = CapacityModel()
-    model.read(100, 0.0)
+    model.record_prefill(100, 0.0)
     quiet = CapacityModel().verifiers(Load(7, 70), 0.0, forward_times())
     assert quiet == pytest.approx(2, rel=0.01) and model.verifiers(Load(7, 70), 0.0, forward_times()) > quiet + 0.5
     assert model.verifiers(Load(7, 70), 10 * PREFILL_WINDOW_S, forward_times()) == pytest.approx(quiet, abs=0.001)
-    model.read(10_000, 0.0)
+    model.record_prefill(10_000, 0.0)
     assert model.verifiers(Load(1, 10), 0.0, forward_times()) == 1
 
 

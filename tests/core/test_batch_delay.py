@@ -6,7 +6,7 @@ import pytest
 
 from dsdplab.simulator.world import ALL_FEATURES
 from dsdproto.effects import Compute, Computed, Effect, LinkUp, Received, Send, SetTimer, TimerFired
-from dsdproto.policy._batch_delay import SLACK, plan_wait
+from dsdproto.policy._batch_delay import LATE_FACTOR, plan_wait
 from dsdproto.registry import Role
 from dsdproto.roles.verifier import BEGIN, Verifier, VerifierConfig
 from dsdproto.roles.work import VerifyDone, Walked
@@ -32,7 +32,7 @@ from tests.support.simulated_cluster import contract, hello, offer
 def test_batch_delay_duration(
     turnarounds_s: tuple[float, ...], num_waiting: int, forward_s: float, wait: float, count: int
 ) -> None:
-    assert plan_wait(turnarounds_s, num_waiting, forward_s) == (pytest.approx(SLACK * wait), count)
+    assert plan_wait(turnarounds_s, num_waiting, forward_s) == (pytest.approx(LATE_FACTOR * wait), count)
 
 
 def test_sessions_of_a_remote_leader_are_batched() -> None:

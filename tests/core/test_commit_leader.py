@@ -239,7 +239,9 @@ def test_q43_local_voter_error_reaches_the_client():
     assert ada.refused[-1][1].text == "the voter of the leader's own node refused: no room"
 
 
-@pytest.mark.parametrize(("size", "num_connected", "creates_group"), [(3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True)])
+@pytest.mark.parametrize(
+    ("size", "num_connected", "creates_group"), [(3, 0, False), (3, 1, True), (5, 1, False), (5, 2, True)]
+)
 def test_q4_majority_is_required(size, num_connected, creates_group):
     ada = LeaderHarness(group_size=size)
     for number in range(size - 1):
@@ -251,7 +253,10 @@ def test_q4_majority_is_required(size, num_connected, creates_group):
         assert len(group) == size  # type: ignore[arg-type]
     else:
         assert isinstance(group, PeerError) and group.code == ErrorCode.QUORUM_UNAVAILABLE
-        assert f"{1 + num_connected} voters are connected" in group.text and f"{size - 1 - num_connected} more" in group.text
+        assert (
+            f"{1 + num_connected} voters are connected" in group.text
+            and f"{size - 1 - num_connected} more" in group.text
+        )
 
 
 def test_q4_unknown_nodes_are_not_selected():

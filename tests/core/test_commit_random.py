@@ -144,7 +144,9 @@ def test_state_is_stored_before_sending_and_commits_are_stable(steps):
                 before = restore_voter(harness.disk).seats.get(SESSION)
                 committed, promised = (), 0
                 if before is not None:
-                    committed = before.ledger.chain.tokens_from(PROMPT_LENGTH)[: before.ledger.committed - PROMPT_LENGTH]
+                    committed = before.ledger.chain.tokens_from(PROMPT_LENGTH)[
+                        : before.ledger.committed - PROMPT_LENGTH
+                    ]
                     promised = before.ledger.promised
                 harness = DurabilityChecker(restore_voter(disk))
                 harness.disk = disk

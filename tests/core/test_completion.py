@@ -110,7 +110,9 @@ def test_completion_time_adds_prefill_rounds_and_link():
 @pytest.mark.parametrize(("rtt", "min_speedup", "max_speedup"), [(0.001, 1.8, 3.0), (0.3, 1.0, 1.25)])
 def test_latency_lowers_the_speedup_of_a_remote_drafter(rtt, min_speedup, max_speedup):
     planner = trained_planner()
-    assert min_speedup <= planner.speedup(Option(Mode.REMOTE, DrafterEstimate(rtt=rtt)), planner.rounds()) <= max_speedup
+    assert (
+        min_speedup <= planner.speedup(Option(Mode.REMOTE, DrafterEstimate(rtt=rtt)), planner.rounds()) <= max_speedup
+    )
 
 
 @given(st.lists(st.tuples(st.integers(1, 300), st.floats(1e-6, 4000), st.integers(0, 1 << 18)), min_size=1, max_size=9))
@@ -165,7 +167,7 @@ PREFILLS = {
 def test_prefill_plan(name):
     helpers, positions, cached, layers = PREFILLS[name]
     plan = PrefillCosts(chunk_time(), 24, 8192).plan([helper(**each) for each in helpers], positions, cached)
-    assert [each.last - each.first for each in (plan.holdings if plan else ())] == layers
+    assert [each.last - each.first for each in (plan.assignments if plan else ())] == layers
 
 
 def findings(speedup, rounds):

@@ -9,28 +9,28 @@ from dsdplab.simulator.plan import oracle
 from dsdproto._scheduler.lookup import Lookup
 from dsdproto.policy.windows import Sized
 from tests.core import phones
-from tests.core.phones import LARGE, NATIVE, Home
-from tests.core.random_machines import draw
+from tests.core.phones import LARGE_TARGET, NATIVE, HomeCluster
+from tests.core.random_machines import random_setup
 
 
 @pytest.mark.parametrize("count", [12, pytest.param(1000, marks=pytest.mark.slow)])
 def test_first_response_on_random_machines(count):
-    speedups = {setup: setup.speedup() for setup in map(draw, range(count))}
+    speedups = {setup: setup.speedup() for setup in map(random_setup, range(count))}
     assert {setup.seed: speedup for setup, speedup in speedups.items() if speedup < 0.97} == {}
     assert statistics.median(speedup / setup.best_fixed() for setup, speedup in speedups.items()) >= 0.95
 
 
 @pytest.mark.parametrize("seed", [5, 9])
 def test_the_replay_of_a_fixed_window_agrees_with_the_role_machines(seed):
-    setup = draw(seed)
+    setup = random_setup(seed)
     setup = replace(setup, drafter=replace(setup.drafter, rates=setup.drafter.rates[:1]))
     measured = setup.speedup(never_slower=False, window_policy=lambda: Sized(2))
     assert setup.fixed(2, 1, ahead=False) == pytest.approx(measured, rel=0.02)
 
 
 def test_a_paused_drafter_is_scored_while_the_node_is_idle():
-    cluster = Home(LARGE, replace(NATIVE, step=LARGE.step), one_core=True)
-    cluster.ask(60)
+    cluster = HomeCluster(LARGE_TARGET, replace(NATIVE, step=LARGE_TARGET.step), one_core=True)
+    cluster.seconds_per_token(60)
     (costs,) = [costs for planner in cluster.leader.planners.values() for costs in planner.drafters.values()]
     before = costs.acceptance.trials
     assert cluster.world.run(lambda: cluster.leader.replay is None)
@@ -47,7 +47,9 @@ def test_lookup_continues_the_longest_match():
 
 def test_lookup_speeds_up_a_repeating_text_where_no_draft_model_pays(monkeypatch):
     def speedup():
-        return LARGE.step / Home(LARGE, replace(NATIVE, rates=(0.0,)), one_core=True).ask(120)
+        return LARGE_TARGET.step / HomeCluster(
+            LARGE_TARGET, replace(NATIVE, rates=(0.0,)), one_core=True
+        ).seconds_per_token(120)
 
     assert 0.97 < speedup() <= 1.0
     token_at = oracle.token_at

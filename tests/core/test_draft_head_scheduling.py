@@ -46,7 +46,10 @@ def cluster_with_head(acceptance: float, costs: tuple[float, float] = DENSE) -> 
         return replace(done, walks=tuple(walks), seconds=forward(work))
 
     node = SimNode("target", machine)
-    node.run[Role.VERIFIER] = run, lambda work: forward(work) + FORWARD_S * costs[1] * sum(i.guesses for i in work.score)
+    node.run[Role.VERIFIER] = (
+        run,
+        lambda work: forward(work) + FORWARD_S * costs[1] * sum(i.guesses for i in work.score),
+    )
     cluster.world.add(node)
     return cluster
 
@@ -79,7 +82,9 @@ def test_head_speedup_matches_its_costs(costs: tuple[float, float], min_speedup:
 @pytest.mark.parametrize(("acceptance", "costs"), [(0.0, MOE), (0.2, MOE), (0.0, DENSE)])
 def test_useless_head_is_paused(acceptance: float, costs: tuple[float, float]) -> None:
     cluster = cluster_with_head(acceptance, costs)
-    assert speedup(cluster) > 0.97 * speedup(cluster_with_head(acceptance, costs), drafters=0) and not planned_drafts(cluster, costs)
+    assert speedup(cluster) > 0.97 * speedup(cluster_with_head(acceptance, costs), drafters=0) and not planned_drafts(
+        cluster, costs
+    )
 
 
 @pytest.mark.parametrize("options", [{"leader": "earlier"}, {"drafters": 0}])

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from dsdproto.effects import LOCAL_FAR, LinkDown, LinkUp, Received, Refuse, Send
 from dsdproto.policy import shared_prefixes
 from dsdproto.policy._response_history import MAX_OWNERS, ResponseHistory
-from dsdproto.policy.admission import IDLE_AFTER
+from dsdproto.policy.admission import IDLE_TIMEOUT_S
 from dsdproto.policy.shared_prefixes import RETENTION_S, SharedPrefixes
 from dsdproto.registry import STATE_BLOCK, DetachReason, ErrorCode, Feature, Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
@@ -89,7 +89,7 @@ def test_evicted_idle_sessions_count_against_their_leader():
     worker = verifier(max_sessions=8, max_waiting=26)
     for _ in range(8):
         worker.send_many(HOG, ASSIGN, 8)
-        worker.now += IDLE_AFTER
+        worker.now += IDLE_TIMEOUT_S
         worker.machine.queue.settle(worker.now, [])
     assert worker.machine.queue.displaced and worker.sessions_by_leader() == {"hog": 32}
     assert worker.send_many(OTHER, ASSIGN, 1) == 1
@@ -132,7 +132,10 @@ def test_a_drafter_displaces_only_for_a_session_that_then_fits(arrivals):
         before = worker.sessions_by_leader()
         taken, sessions = worker.send_many(link, attach(tokens), 1), worker.machine.sessions.values()
         assert taken or worker.sessions_by_leader() == before
-        assert before.keys() <= worker.sessions_by_leader().keys() and worker.sessions_by_leader()[NAMES[link]] == before[NAMES[link]] + taken
+        assert (
+            before.keys() <= worker.sessions_by_leader().keys()
+            and worker.sessions_by_leader()[NAMES[link]] == before[NAMES[link]] + taken
+        )
         assert len(sessions) <= 6 and sum(each.size for each in sessions) <= 700
 
 
@@ -163,5 +166,5 @@ def test_a_client_evicts_its_own_blocks_from_the_prefix_index(monkeypatch):
         index.note(b"node", bytes([salt]), text, 1.0, b"hog")
     assert index.held(b"quiet", text, 2.0) == index.held(bytes([9]), text, 2.0) == {b"node": len(text)}
     index.note(b"node", b"late", text, RETENTION_S, b"hog")
-    assert index.held(bytes([9]), text, RETENTION_S) and list(index._shares) == [b"hog"], "expired blocks go first"
-    assert len(index._seen) == len(index._clients) == 8
+    assert index.held(bytes([9]), text, RETENTION_S) and list(index._by_client) == [b"hog"], "expired blocks go first"
+    assert len(index._holders) == len(index._clients) == 8

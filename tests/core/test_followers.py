@@ -41,7 +41,7 @@ class FollowerCluster(Cluster):
         self.links_by_name: dict[str, SimLink] = {}
         for name in names or NAMES[:2]:
             self.target(name, leads=False, **verifier)
-            self.world.nodes[name].run[Role.VERIFIER] = _timed(self.world.nodes[name].run[Role.VERIFIER][0])
+            self.world.nodes[name].run[Role.VERIFIER] = _with_latency(self.world.nodes[name].run[Role.VERIFIER][0])
             self.join(name)
 
     def join(self, name: str, features: frozenset[int] = ALL_FEATURES) -> None:
@@ -78,7 +78,7 @@ class FollowerCluster(Cluster):
         return max(after - before for before, after in pairwise(times))
 
 
-def _timed(run: Any) -> tuple[Any, Any]:
+def _with_latency(run: Any) -> tuple[Any, Any]:
     """Return an executor's (run, duration) pair: 12 ms per forward pass, plus 2 ms per row."""
     latest: list[Any] = [None, None]
 
@@ -296,7 +296,9 @@ def test_verifier_faults_do_not_change_the_stream(events: list[tuple[str, int, i
 
 
 @given(st.lists(st.builds(FollowerCandidate, st.floats(0, 1), st.booleans()), max_size=6), st.integers(0, 1 << 64))
-def test_follower_has_spare_capacity_and_prefers_another_machine(candidates: list[FollowerCandidate], draw: int) -> None:
+def test_follower_has_spare_capacity_and_prefers_another_machine(
+    candidates: list[FollowerCandidate], draw: int
+) -> None:
     policy = FollowerPolicy()
     chosen = policy.choose(candidates, draw)
     fit = [candidate for candidate in candidates if candidate.busy <= policy.most_busy]
@@ -354,7 +356,7 @@ def test_running_sessions_move_to_a_verifier_that_joins_and_then_stay() -> None:
     sessions = [testbed.open(each, leader="leader") for each in requests]
     testbed.finish(until=lambda: testbed.world.now > 3.0)
     testbed.target("two", leads=False)
-    testbed.world.nodes["two"].run[Role.VERIFIER] = _timed(testbed.world.nodes["two"].run[Role.VERIFIER][0])
+    testbed.world.nodes["two"].run[Role.VERIFIER] = _with_latency(testbed.world.nodes["two"].run[Role.VERIFIER][0])
     testbed.join("two")
     testbed.finish(until=lambda: testbed.world.now > 25.0)
     settled, moves = session_counts(testbed), testbed.leader.changeovers
@@ -374,7 +376,7 @@ def test_long_sessions_migrate_to_a_busy_verifier() -> None:
     sessions = [testbed.open(each, leader="leader", drafters=0) for each in requests]
     testbed.finish(until=lambda: all(len(testbed.streams[session]) > 5 for session in sessions))
     testbed.target("two", leads=False)
-    testbed.world.nodes["two"].run[Role.VERIFIER] = _timed(testbed.world.nodes["two"].run[Role.VERIFIER][0])
+    testbed.world.nodes["two"].run[Role.VERIFIER] = _with_latency(testbed.world.nodes["two"].run[Role.VERIFIER][0])
     testbed.join("two")
     joined = testbed.world.now
     testbed.finish(until=lambda: testbed.world.now > joined + 40.0)
@@ -399,7 +401,7 @@ def test_new_leader_reuses_the_cache_of_its_follower(followers: int) -> None:
     cluster, names = Cluster(leader=LeaderConfig()), ("ada", "bob", "cid")
     for name in names:
         cluster.target(name, votes=True, keeps=True)
-        cluster.world.nodes[name].run[Role.VERIFIER] = _timed(cluster.world.nodes[name].run[Role.VERIFIER][0])
+        cluster.world.nodes[name].run[Role.VERIFIER] = _with_latency(cluster.world.nodes[name].run[Role.VERIFIER][0])
     for one, other in (("ada", "bob"), ("ada", "cid"), ("bob", "cid")):
         cluster.world.connect(one, other, 0.001)
     request = contract(prompt(1000), max_tokens=300, commit=CommitProfile.QUORUM)

@@ -20,12 +20,12 @@ from dsdproto.roles.verifier._kv_transfer import Exchange
 from dsdproto.roles.work import VerifyDone
 from dsdproto.session import chain_of
 from dsdproto.state import _receiver
-from dsdproto.state.names import TM1_LAYOUT, Form, block_names
+from dsdproto.state.names import TM1_LAYOUT, KvFormat, block_names
 from dsdproto.wire.messages import Assign, Done, Error, Fetch, Grant, Held, Part, Release
 from tests.core.test_followers import ALWAYS_FOLLOW, FollowerCluster, prompt
 from tests.support.simulated_cluster import contract, hello, offer
 
-FORM = Form(b"\x01" * 32, TM1_LAYOUT, 4096)  # numeric profile, the test model's KV layout, bytes per block
+KV_FORMAT = KvFormat(b"\x01" * 32, TM1_LAYOUT, 4096)  # numeric profile, the test model's KV layout, bytes per block
 TRANSFER_MESSAGES = (Fetch, Held, Part, Grant, Done)
 PROMPT_LENGTH = 1500
 OLD_FEATURES = frozenset(ALL_FEATURES - {Feature.STATE})
@@ -50,7 +50,7 @@ class TransferCluster(FollowerCluster):
     """A cluster with KV transfer. ``intercept`` is called for each message of the state plane."""
 
     def __init__(self, *names: str, leader: LeaderConfig = ALWAYS_FOLLOW, **verifier: Any) -> None:
-        super().__init__(*names, leader=leader, state=FORM, **verifier)
+        super().__init__(*names, leader=leader, state=KV_FORMAT, **verifier)
         self.intercept: Any = None
         self.state_links: list[SimLink] = []
         connect = self.world.connect
@@ -68,7 +68,7 @@ class TransferCluster(FollowerCluster):
             if Role.VERIFIER in node.run:
                 node.run[Role.VERIFIER] = _timed(node.run[Role.VERIFIER][0])
 
-    def adopted(self, name: str) -> int:
+    def imported_tokens(self, name: str) -> int:
         return self.verifier(name).exchange.counters.adopted
 
     def migrate(self, request: Any, features: frozenset[int] = ALL_FEATURES) -> float:
@@ -88,7 +88,7 @@ class TransferCluster(FollowerCluster):
 def make_cluster(**options: Any) -> TransferCluster:
     """Two verifiers, of which the leader knows the first."""
     cluster = TransferCluster("one", **options)
-    cluster.target("two", leads=False, state=FORM)
+    cluster.target("two", leads=False, state=KV_FORMAT)
     cluster.world.nodes["two"].run[Role.VERIFIER] = _timed(cluster.world.nodes["two"].run[Role.VERIFIER][0])
     return cluster
 
@@ -99,10 +99,10 @@ def test_kv_transfer_speeds_up_migration() -> None:
     with_transfer_s = cluster.migrate(request)
     (assign,) = [each for each in cluster.sent("leader", Assign) if each.sources is not None]
     assert assign.sources == b"one".ljust(32, b"\0")
-    assert cluster.adopted("two") > PROMPT_LENGTH / 2 and cluster.verifier("two").exchange.counters.refused == 0
+    assert cluster.imported_tokens("two") > PROMPT_LENGTH / 2 and cluster.verifier("two").exchange.counters.refused == 0
     baseline = make_cluster()
     without_transfer_s = baseline.migrate(request, OLD_FEATURES)
-    assert not baseline.sent("leader", *TRANSFER_MESSAGES) and baseline.adopted("two") == 0
+    assert not baseline.sent("leader", *TRANSFER_MESSAGES) and baseline.imported_tokens("two") == 0
     assert with_transfer_s < without_transfer_s / 4, (with_transfer_s, without_transfer_s)
     assert not any(link.up for link in cluster.state_links), "an unused connection is still open"
     assert not cluster.verifier("one").exchange.holder.transfers
@@ -110,7 +110,7 @@ def test_kv_transfer_speeds_up_migration() -> None:
 
 def test_source_is_dialed_once_and_closed_when_unused() -> None:
     """Clause ST-13. Two sessions need the sender's state, and both end before it replies."""
-    verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=FORM))
+    verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=KV_FORMAT))
     verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
     other = hello("holder", [Role.VERIFIER], [])
     effects = []
@@ -132,7 +132,7 @@ def test_short_prompts_are_prefilled_without_a_transfer() -> None:
 
 
 def test_transfer_waits_for_admission() -> None:
-    verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=FORM, max_sessions=1, max_waiting=1))
+    verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=KV_FORMAT, max_sessions=1, max_waiting=1))
     verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
     source, effects = b"h" * 32, []
     for channel, sources in ((1, None), (3, source)):
@@ -148,11 +148,11 @@ def test_transfer_waits_for_admission() -> None:
 
 def test_verifier_reports_that_it_exports_no_state() -> None:
     cluster = TransferCluster("one")
-    cluster.target("two", leads=False, state=FORM)
+    cluster.target("two", leads=False, state=KV_FORMAT)
     cluster.verifier("one").exchange.form = None
     cluster.migrate(contract(prompt(PROMPT_LENGTH), max_tokens=200))
     (held, *_) = cluster.sent("one", Held)
-    assert not any(held.digests) and cluster.adopted("two") == 0
+    assert not any(held.digests) and cluster.imported_tokens("two") == 0
 
 
 def test_source_of_corrupt_state_is_not_retried() -> None:
@@ -170,7 +170,7 @@ def test_source_of_corrupt_state_is_not_retried() -> None:
     cluster.world.nodes["one"].run[Role.VERIFIER] = (export_zeros, cluster.world.nodes["one"].run[Role.VERIFIER][1])
     cluster.migrate(contract(prompt(PROMPT_LENGTH), max_tokens=300))
     exchange = cluster.verifier("two").exchange
-    assert exchange.counters.refused == 1 and cluster.adopted("two") == 0
+    assert exchange.counters.refused == 1 and cluster.imported_tokens("two") == 0
     assert exchange.shunned.keys() == {b"one".ljust(32, b"\0")}
 
 
@@ -224,13 +224,13 @@ def test_buffered_state_is_bounded_across_sessions() -> None:
 
 def test_a_holder_that_stops_in_the_middle_is_replaced_by_the_next_source() -> None:
     """Blocks from the first sender are kept, and only the rest is requested from the second."""
-    exchange = Exchange(FORM)
+    exchange = Exchange(KV_FORMAT)
     request = contract(prompt(64 * 6 + 1))
     session = SimpleNamespace(key=(1, 1), chain=chain_of(request), cached=0, covered=0, scope=b"s" * 32)
     nodes = [bytes([number]) * 32 for number in (1, 2)]
     exchange.begin(session, b"".join(nodes), 0.0)
     assert exchange.out == [Reach(nodes[0])]
-    names = block_names(FORM, session.scope, chain_of(request).tokens)
+    names = block_names(KV_FORMAT, session.scope, chain_of(request).tokens)
     blocks = {name: bytes([number]) * 4096 for number, name in enumerate(names)}
     for link, (node, count) in enumerate(zip(nodes, (2, 4)), start=10):
         peer = replace(hello("holder", [Role.VERIFIER], []), node_id=node)

@@ -73,7 +73,9 @@ def test_output_matches_the_unsplit_target(machines: int, drafters: int) -> None
     for number in range(drafters):
         testbed.drafter(f"drafter{number}", 0.7, number=number + 1)
     shared = tuple(range(100))
-    requests = [contract((*shared, number), max_tokens=30, temperature=0.4 * number, seed=number) for number in range(3)]
+    requests = [
+        contract((*shared, number), max_tokens=30, temperature=0.4 * number, seed=number) for number in range(3)
+    ]
     requests += [contract((number,), max_tokens=40 + number) for number in range(4)]
     sessions = [testbed.open(each, domain=CACHE_DOMAIN) for each in requests]
     pipeline.until(lambda: pipeline.in_flight == machines)

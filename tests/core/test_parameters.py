@@ -178,7 +178,7 @@ class VerifierHarness:
         return [type(effect.message) for effect in self.effects if isinstance(effect, Send) and effect.channel]
 
 
-OPENED = GrammarDone(TableEngine(VOCAB_SIZE).open(0, b"\x0f\x00\x00\x00\x00", (0,)))
+COMPILED_GRAMMAR = GrammarDone(TableEngine(VOCAB_SIZE).open(0, b"\x0f\x00\x00\x00\x00", (0,)))
 
 
 def finish_prefill(harness: VerifierHarness) -> None:
@@ -193,7 +193,7 @@ def test_assigned_waits_for_the_grammar() -> None:
     harness = VerifierHarness()
     work = harness.assign()
     assert (work.engine, work.kind, work.stop_tokens) == ("table/1", 0, (0,)) and Assigned not in harness.sent_types
-    harness.take(Computed(harness.job, OPENED))
+    harness.take(Computed(harness.job, COMPILED_GRAMMAR))
     assert harness.sent_types == [Assigned]
 
 
@@ -202,7 +202,7 @@ def test_follower_is_silent_before_assigned() -> None:
     harness.assign(follow=1)
     finish_prefill(harness)
     assert harness.sent_types == []
-    harness.take(Computed(harness.job, OPENED))
+    harness.take(Computed(harness.job, COMPILED_GRAMMAR))
     assert harness.sent_types == [Assigned, Followed]
 
 
@@ -220,4 +220,6 @@ def test_a_session_that_ended_before_its_grammar_was_open() -> None:
     harness = VerifierHarness()
     harness.assign()
     harness.take(Received(1, 2, Release()))
-    assert not any(isinstance(effect, Send | Refuse) for effect in harness.take(Computed(harness.job, OPENED)))
+    assert not any(
+        isinstance(effect, Send | Refuse) for effect in harness.take(Computed(harness.job, COMPILED_GRAMMAR))
+    )

@@ -37,7 +37,12 @@ def test_output_matches_the_unsplit_target(machines: int, drafters: int) -> None
     testbed, head = start_pipeline(machines)
     for number in range(drafters):
         testbed.drafter(f"drafter{number}", 0.7, number=number + 1)
-    requests = [contract(), contract(temperature=0.8, seed=4), contract((3, 1, 4, 2), max_tokens=30), contract((9,) * 80)]
+    requests = [
+        contract(),
+        contract(temperature=0.8, seed=4),
+        contract((3, 1, 4, 2), max_tokens=30),
+        contract((9,) * 80),
+    ]
     sessions = [testbed.open(each) for each in requests]
     testbed.finish(*sessions)
     for session, each in zip(sessions, requests):

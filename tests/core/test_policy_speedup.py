@@ -29,7 +29,14 @@ class FakeVerifier:
             # A drafter that was just paused is still at its last forward pass.
             slowdown = 1.0 if pace.resting and pace.still else self.slowdown
             round_s, num_tokens = self.alone * slowdown, 1 if pace.resting else self.tokens_per_round
-            pace.observe(num_tokens, 0 if pace.resting else max(self.tokens_per_round, 4), round_s, DRAFTERS, self.alone * slowdown, contention)
+            pace.observe(
+                num_tokens,
+                0 if pace.resting else max(self.tokens_per_round, 4),
+                round_s,
+                DRAFTERS,
+                self.alone * slowdown,
+                contention,
+            )
             seconds, tokens = seconds + round_s, tokens + num_tokens
         return seconds, tokens
 

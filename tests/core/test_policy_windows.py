@@ -60,7 +60,9 @@ def test_the_closed_form_is_the_best_of_all_sizes(acceptance, round_to_token_cos
     def rate(size: int) -> float:
         return tokens_per_round(acceptance, size) / (round_to_token_cost + size)
 
-    assert rate(optimal_window(acceptance, round_to_token_cost, 400)) == pytest.approx(max(map(rate, range(400))), rel=1e-12)
+    assert rate(optimal_window(acceptance, round_to_token_cost, 400)) == pytest.approx(
+        max(map(rate, range(400))), rel=1e-12
+    )
 
 
 @pytest.mark.parametrize("acceptance", [-0.1, 0.0, 1.0, 1.1])

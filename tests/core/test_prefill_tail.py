@@ -6,11 +6,11 @@ from dsdproto.effects import Compute, Computed, SetTimer, TimerFired
 from dsdproto.roles.verifier._prefill_tail import GRAMMAR_TIMER, GRAMMAR_WAIT_S
 from dsdproto.roles.work import GrammarDone, PrefillItem, VerifyDone, VerifyWork
 from dsdproto.wire.messages import Assigned
-from tests.core.test_parameters import OPENED, VerifierHarness
+from tests.core.test_parameters import COMPILED_GRAMMAR, VerifierHarness
 
 PROMPT = (5, 6, 7)
 """the prompt of the `VerifierHarness` harness's contract"""
-FORCED_START = GrammarDone(OPENED.matcher, begins=(1, 2, 3))  # a grammar that forces these first tokens
+FORCED_START = GrammarDone(COMPILED_GRAMMAR.matcher, begins=(1, 2, 3))  # a grammar that forces these first tokens
 
 
 def started_prefill(harness: VerifierHarness) -> tuple[object, PrefillItem] | None:

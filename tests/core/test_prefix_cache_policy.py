@@ -75,10 +75,16 @@ def test_accounting_equals_the_slots_that_the_model_holds(seed):
             for source, new, length in share:
                 model_slots[new] = model_slots[source][:length]
             texts = {entry.key: entry.tokens for entry in memory.cache.kept} | {key: text}
-            model_slots[key] = model_slots.get(key, [])[:cached] + [(key, at, text[at]) for at in range(cached, len(text))]
+            model_slots[key] = model_slots.get(key, [])[:cached] + [
+                (key, at, text[at]) for at in range(cached, len(text))
+            ]
             model_slots = {each: slots[: len(texts[each])] for each, slots in model_slots.items()}
             assert {each: tuple(slot[2] for slot in slots) for each, slots in model_slots.items()} == texts
-            assert len({slot for slots in model_slots.values() for slot in slots}) == memory.used(layout) + len(text) <= limit
+            assert (
+                len({slot for slots in model_slots.values() for slot in slots})
+                == memory.used(layout) + len(text)
+                <= limit
+            )
             cached = len(text)
         if rng.random() < 0.1 or not memory.cache.keep(key, b"d", text[:cached], 0.0):
             memory.forget(key, {})

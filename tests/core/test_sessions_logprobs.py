@@ -15,7 +15,13 @@ from dsdproto.sampling.logprobs import logprob_of
 from dsdproto.testmodel import TestModel, context_of
 from dsdproto.wire.logprobs import Logprob
 from dsdproto.wire.messages import Assign, Contract, Verdict
-from tests.core.test_sessions_parameters import LINES, add_remote_verifiers, constrained, contract_with, sent_messages
+from tests.core.test_sessions_parameters import (
+    CYCLIC_GRAMMAR,
+    add_remote_verifiers,
+    constrained,
+    contract_with,
+    sent_messages,
+)
 from tests.support import simulated_cluster as made
 from tests.support.simulated_cluster import TARGET, Cluster, contract, target_only
 
@@ -88,7 +94,9 @@ def test_no_text_is_forced_where_each_token_needs_a_row(monkeypatch: pytest.Monk
     monkeypatch.setattr(made, "TARGET", eight)
     cluster = Cluster()
     add_remote_verifiers(cluster, "target", options=eight)
-    request = contract_with(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=20, temperature=1.0, prompt=(4, 5))
+    request = contract_with(
+        constrained(CYCLIC_GRAMMAR), stop=(0, 1, 2, 3), max_tokens=20, temperature=1.0, prompt=(4, 5)
+    )
     session = cluster.open(request, leader="leader", logprobs=20)
     cluster.finish(session)
     assert tuple(cluster.streams[session]) == target_only(request, eight)

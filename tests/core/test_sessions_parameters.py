@@ -21,7 +21,7 @@ from tests.support.simulated_cluster import Cluster, contract, target_only
 
 LOOSE_GRAMMAR = bytes([0b00111, 0, 1, 0, 0, 0b11010, 0, 0, 0, 2, 0b10000, 0, 0, 0, 0])
 """A table grammar over token ids mod 4: 0s and 2s until a 1; then another 1, or a 3, or the end."""
-LINES = bytes([0b00011, 1, 1, 0, 0, 0b00100, 0, 0, 2, 0, 0b01000, 0, 0, 0, 3, 0b10001, 0, 0, 0, 0])
+CYCLIC_GRAMMAR = bytes([0b00011, 1, 1, 0, 0, 0b00100, 0, 0, 2, 0, 0b01000, 0, 0, 0, 3, 0b10001, 0, 0, 0, 0])
 """A table grammar over token ids mod 4: 0 or 1, then 2, then 3; then 0 and the same again, or the end."""
 OLD_FEATURES = frozenset(int(feature) for feature in Feature) - {Feature.PARAMETERS}
 
@@ -75,7 +75,7 @@ PENALTIES = parameters_from_floats(frequency=0.5, presence=2.0, repetition=1.3, 
 
 
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
-@pytest.mark.parametrize("parameters", [constrained(LINES), PENALTIES], ids=["grammar", "penalties"])
+@pytest.mark.parametrize("parameters", [constrained(CYCLIC_GRAMMAR), PENALTIES], ids=["grammar", "penalties"])
 def test_drafters_apply_target_constraints(parameters: Parameters, temperature: float) -> None:
     """A drafter that matches the target has all its drafts accepted."""
     cluster = Cluster()
@@ -112,7 +112,9 @@ def test_verifier_emits_grammar_forced_tokens(drafted: bool, tiny_target: str) -
     add_remote_verifiers(cluster, "target", options=tiny_target)
     if drafted:
         cluster.drafter("drafter", 0.9, leader="leader")
-    request = contract_with(constrained(LINES), stop=(0, 1, 2, 3), max_tokens=50, temperature=1.0, prompt=(4, 5))
+    request = contract_with(
+        constrained(CYCLIC_GRAMMAR), stop=(0, 1, 2, 3), max_tokens=50, temperature=1.0, prompt=(4, 5)
+    )
     session = cluster.open(request, leader="leader")
     cluster.finish(session)
     end = cluster.ends[session]

@@ -26,7 +26,7 @@ from dsdproto.state._receiver import ABSENT
 from dsdproto.state.names import block_names
 from dsdproto.wire.messages import Assign, Contract, Fetch, Held, Part
 from tests.core.test_followers import prompt
-from tests.core.test_kv_transfer import FORM, TransferCluster
+from tests.core.test_kv_transfer import KV_FORMAT, TransferCluster
 from tests.support.simulated_cluster import contract, hello, offer
 
 SYSTEM_PROMPT = prompt(1536)
@@ -54,7 +54,7 @@ def test_system_prompt_is_prefilled_once_across_two_verifiers() -> None:
         cluster.check(session, request)
     one, two = cluster.verifier("one"), cluster.verifier("two")
     assert one.counters.verdicts > 100 < two.counters.verdicts, "one verifier was underused"
-    assert cluster.adopted("one") == 0 and cluster.adopted("two") > 0.9 * len(SYSTEM_PROMPT)
+    assert cluster.imported_tokens("one") == 0 and cluster.imported_tokens("two") > 0.9 * len(SYSTEM_PROMPT)
     assert one.memory.reused + two.memory.reused >= 6 * len(SYSTEM_PROMPT)
 
 
@@ -72,8 +72,15 @@ def test_clients_learn_their_cached_token_counts() -> None:
     sessions += [cluster.open(request, leader="leader", drafters=0) for request in contracts[1:]]
     cluster.finish(*sessions)
     first, *others = (cached_tokens(cluster, session, request) for session, request in zip(sessions, contracts))
-    assert first == 0 and cluster.adopted("two") > 0 and min(others) > 0.8 * len(SYSTEM_PROMPT) and max(others) == len(SYSTEM_PROMPT)
-    assert sum(others) == cluster.adopted("two") + sum(cluster.verifier(name).memory.reused for name in ("one", "two"))
+    assert (
+        first == 0
+        and cluster.imported_tokens("two") > 0
+        and min(others) > 0.8 * len(SYSTEM_PROMPT)
+        and max(others) == len(SYSTEM_PROMPT)
+    )
+    assert sum(others) == cluster.imported_tokens("two") + sum(
+        cluster.verifier(name).memory.reused for name in ("one", "two")
+    )
 
 
 @pytest.mark.parametrize("checkpoint", [1024, 1530])
@@ -98,7 +105,9 @@ def test_other_domains_get_nothing(domains: tuple[bytes | None, bytes | None]) -
     cluster.finish(*sessions)
     first, second = cluster.sent("leader", Assign)
     assert second.sources is None and first.domain == (domains[0] if any(domains[0] or b"") else None)
-    assert not cluster.sent("two", Fetch) and cluster.adopted("two") == cluster.verifier("one").memory.reused == 0
+    assert (
+        not cluster.sent("two", Fetch) and cluster.imported_tokens("two") == cluster.verifier("one").memory.reused == 0
+    )
 
 
 def test_next_turn_is_routed_to_the_cached_chat() -> None:
@@ -123,7 +132,7 @@ def test_short_local_prefix_does_not_block_a_transfer() -> None:
         if text is not greeting:  # its prefill is still running when the last session arrives
             cluster.finish(until=lambda: len(cluster.streams[sessions[-1]]) > 3)
     cluster.finish(*sessions)
-    assert cluster.adopted("two") > 0.8 * len(SYSTEM_PROMPT)
+    assert cluster.imported_tokens("two") > 0.8 * len(SYSTEM_PROMPT)
 
 
 # ---------------------------------------------------------------- the leader's prefix index
@@ -164,7 +173,7 @@ def test_prefixes_count_against_their_client_and_their_leader() -> None:
     cluster = TransferCluster("one", **CACHING)
     cluster.finish(cluster.open(contract(question(1), max_tokens=4), leader="leader"))
     cluster.finish(until=lambda: not cluster.verifier("one").sessions)
-    (client,) = cluster.leader.shared_prefixes._shares
+    (client,) = cluster.leader.shared_prefixes._by_client
     assert client in {each.node_id for each in cluster.leader.links.values() if each.does(Role.CLIENT)}
     assert [left.leader for left in cluster.verifier("one").memory.cache.kept] == [b"leader".ljust(32, b"\0")]
 
@@ -190,7 +199,7 @@ def _has_blocks(verifier: Verifier, names: tuple[bytes, ...], link: int) -> list
     effects = verifier.handle(Received(link, 1, Fetch(names=b"".join(names), until=0)), 1.0)
     while jobs := [effect for effect in effects if isinstance(effect, Compute)]:
         assert jobs[0].work.export is not None
-        block = bytes(FORM.block_bytes)
+        block = bytes(KV_FORMAT.block_bytes)
         done = VerifyDone((), None, 0, 0.001, exported=(block, hashlib.sha256(block).digest()))
         effects = verifier.handle(Computed(jobs[0].job, done), 1.0)
     (held,) = [effect.message for effect in effects if isinstance(effect, Send) and isinstance(effect.message, Held)]
@@ -203,7 +212,7 @@ def test_verifier_exports_only_blocks_of_the_domain(
     theirs: tuple[int, ...], text: tuple[int, ...], domain: bytes | None, other: bytes
 ) -> None:
     """Naming a private suffix requires its tokens, and a session without a domain shares nothing."""
-    verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=FORM))
+    verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m"), state=KV_FORMAT))
     verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
     request = contract((*theirs, 1))
     effects = verifier.handle(
@@ -212,10 +221,10 @@ def test_verifier_exports_only_blocks_of_the_domain(
     (job,) = [effect.job for effect in effects if isinstance(effect, Compute)]
     verifier.handle(Computed(job, VerifyDone((), len(theirs), 0, 0.1)), 0.5)
     scope = chain_of(request).digest_at(0)
-    if names := block_names(FORM, other, text):
+    if names := block_names(KV_FORMAT, other, text):
         shared = common(theirs, text) // STATE_BLOCK if domain == other else 0
         assert _has_blocks(verifier, names, 2) == [number < shared for number in range(len(names))]
-    if names := block_names(FORM, scope, theirs):
+    if names := block_names(KV_FORMAT, scope, theirs):
         assert _has_blocks(verifier, names, 3) == [domain is None] * len(names)
 
 
@@ -224,12 +233,12 @@ def test_shared_prefix_is_fetched_despite_a_long_unshared_suffix(
     monkeypatch: pytest.MonkeyPatch, max_blocks: int
 ) -> None:
     """The last blocks are requested first and the sender has none. That must not exhaust memory or end the fetch."""
-    monkeypatch.setattr(_receiver, "PORTION", 4 * FORM.block_bytes)
-    exchange = Exchange(FORM, TransferPolicy(most_bytes=max_blocks * FORM.block_bytes))
+    monkeypatch.setattr(_receiver, "PORTION", 4 * KV_FORMAT.block_bytes)
+    exchange = Exchange(KV_FORMAT, TransferPolicy(most_bytes=max_blocks * KV_FORMAT.block_bytes))
     request, holder = contract((*SYSTEM_PROMPT, *prompt(200 * STATE_BLOCK))), hello("holder", [Role.VERIFIER], [])
     session = SimpleNamespace(key=(1, 1), chain=chain_of(request), cached=0, covered=0, scope=b"s" * 32)
-    names = block_names(FORM, session.scope, session.chain.tokens)
-    available = {name: bytes([number]) * FORM.block_bytes for number, name in enumerate(names[:6])}
+    names = block_names(KV_FORMAT, session.scope, session.chain.tokens)
+    available = {name: bytes([number]) * KV_FORMAT.block_bytes for number, name in enumerate(names[:6])}
     exchange.begin(session, holder.node_id, 0.0)
     assert exchange.out.pop() == Reach(holder.node_id)
     exchange.up(LinkUp(2, holder, ALL_FEATURES, True, state=True), 0.0)
@@ -248,7 +257,7 @@ def test_shared_prefix_is_fetched_despite_a_long_unshared_suffix(
             offset = 0
             for name in [name for name in wanted if name in available]:
                 exchange.received(Received(2, fetch.channel, Part(offset=offset, data=available[name])), (), now)
-                offset += FORM.block_bytes
+                offset += KV_FORMAT.block_bytes
     start, run = exchange.meet(session, now)
     assert run == tuple(available[name] for name in names[start // STATE_BLOCK : 6]) and run
     assert requests < 40 if max_blocks == 8 else requests < 10, "finding the shared prefix took too many requests"

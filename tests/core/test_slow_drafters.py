@@ -16,33 +16,33 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.roles.leader import totals
 from dsdproto.wire.messages import Advance, Attach, Block, Capacity, Error, Open
 from tests.core.phones import (
+    BROWSER,
     CLIENT,
+    FAST_LARGE_TARGET,
     GPU,
-    LARGE,
-    LARGE_QUICK,
-    MIDDLE,
+    LARGE_TARGET,
+    MEDIUM_TARGET,
     NATIVE,
     SERVER,
-    SLOW_TAB,
-    TAB,
+    SLOW_BROWSER,
     Device,
-    Home,
+    HomeCluster,
     first_response_speedup,
 )
 
-USELESS_DRAFTER = replace(TAB, rates=(0.0,))
+USELESS_DRAFTER = replace(BROWSER, rates=(0.0,))
 
 
-def sent(home: Home, to: str, kind: type = object) -> Iterator[Any]:
+def sent(home: HomeCluster, to: str, kind: type = object) -> Iterator[Any]:
     return (message for _, _, name, message in home.world.log if name == to and isinstance(message, kind))
 
 
-def drafters_of(home: Home, session: bytes) -> set[str]:
+def drafters_of(home: HomeCluster, session: bytes) -> set[str]:
     drafters = home.leader.sessions[session].drafters.values()
     return {drafter.entry.node_id.rstrip(b"\0").decode() for drafter in drafters}
 
 
-def start_session(home: Home, guest: str | None, **more: int) -> bytes:
+def start_session(home: HomeCluster, guest: str | None, **more: int) -> bytes:
     """Open a session, and run until it is generating."""
     session = home.open(200, guest, **more)
     home.world.run(lambda: len(home.blocks[session]) > 2)
@@ -55,12 +55,12 @@ def start_session(home: Home, guest: str | None, **more: int) -> bytes:
 @pytest.mark.parametrize(
     ("target", "phone", "rtt", "min_speedup"),
     [
-        (LARGE, TAB, 0.005, 1.7),
-        (LARGE, TAB, 0.1, 1.4),
-        (LARGE_QUICK, TAB, 0.1, 1.4),
-        (MIDDLE, TAB, 0.1, 1.08),
-        (MIDDLE, SLOW_TAB, 0.005, 0.995),
-        (GPU, TAB, 0.1, 0.995),
+        (LARGE_TARGET, BROWSER, 0.005, 1.7),
+        (LARGE_TARGET, BROWSER, 0.1, 1.4),
+        (FAST_LARGE_TARGET, BROWSER, 0.1, 1.4),
+        (MEDIUM_TARGET, BROWSER, 0.1, 1.08),
+        (MEDIUM_TARGET, SLOW_BROWSER, 0.005, 0.995),
+        (GPU, BROWSER, 0.1, 0.995),
     ],
 )
 def test_first_response_with_a_phone(target: Device, phone: Device, rtt: float, min_speedup: float) -> None:
@@ -70,37 +70,47 @@ def test_first_response_with_a_phone(target: Device, phone: Device, rtt: float, 
 @pytest.mark.parametrize("guest", [True, False])
 @pytest.mark.parametrize("one_core", [True, False])
 def test_distant_drafter_does_not_pause_the_local_one(one_core: bool, guest: bool) -> None:
-    without = Home(LARGE, NATIVE, one_core=one_core).ask(200)
-    assert without / Home(LARGE, NATIVE, one_core=one_core).join("far", TAB, 0.1, guest).ask(200, "far") > 0.98
+    without = HomeCluster(LARGE_TARGET, NATIVE, one_core=one_core).seconds_per_token(200)
+    assert (
+        without
+        / HomeCluster(LARGE_TARGET, NATIVE, one_core=one_core)
+        .join("far", BROWSER, 0.1, guest)
+        .seconds_per_token(200, "far")
+        > 0.98
+    )
 
 
-@pytest.mark.parametrize("remote", [NATIVE, SLOW_TAB])
+@pytest.mark.parametrize("remote", [NATIVE, SLOW_BROWSER])
 def test_redundant_local_drafter_is_paused_unless_faster(remote: Device) -> None:
-    home = Home(LARGE_QUICK, NATIVE, one_core=True).join("near", remote, guest=False)
-    home.ask(130)
+    home = HomeCluster(FAST_LARGE_TARGET, NATIVE, one_core=True).join("near", remote, guest=False)
+    home.seconds_per_token(130)
     # The drafters that are in backoff because of their low marginal gain.
     paused = [link for link, each in home.leader.links.items() if each.worth and each.worth.resting]
     assert paused == [LOCAL_NEAR if remote is NATIVE else home.links["near"].ends[1][1]]  # local or remote link
 
 
 def test_local_drafter_covers_for_a_phone_during_prefill() -> None:
-    slow_prefill = replace(TAB, reading=0.05)  # seconds per prompt token
-    home = Home(LARGE_QUICK, NATIVE, one_core=True).join("phone", slow_prefill)
-    home.ask(100, "phone", prompt=8)
-    assert LARGE_QUICK.step / home.ask(60, "phone", prompt=400) > 1.3
+    slow_prefill = replace(BROWSER, reading=0.05)  # seconds per prompt token
+    home = HomeCluster(FAST_LARGE_TARGET, NATIVE, one_core=True).join("phone", slow_prefill)
+    home.seconds_per_token(100, "phone", prompt=8)
+    assert FAST_LARGE_TARGET.step / home.seconds_per_token(60, "phone", prompt=400) > 1.3
 
 
 @pytest.mark.parametrize("guest", [True, False])
 def test_only_the_useless_drafter_is_paused(guest: bool) -> None:
     """Its backoff does not affect the next user's drafter, which was connected throughout."""
-    home = Home(LARGE).join("good", TAB, guest=guest).join("bad", USELESS_DRAFTER)
-    home.ask(30, "good", drafters=1)
-    home.ask(40, "bad", drafters=1)
+    home = HomeCluster(LARGE_TARGET).join("good", BROWSER, guest=guest).join("bad", USELESS_DRAFTER)
+    home.seconds_per_token(30, "good", drafters=1)
+    home.seconds_per_token(40, "bad", drafters=1)
     assert [advance.credit for advance in sent(home, "bad", Advance) if advance.credit is not None][-1] == 0
-    control = Home(LARGE).join("good", TAB, guest=guest)
-    control.ask(30, "good", drafters=1)
-    control.ask(40, drafters=0)
-    assert home.ask(40, "good", drafters=1) < 1.01 * control.ask(40, "good", drafters=1) < LARGE.step / 1.4
+    control = HomeCluster(LARGE_TARGET).join("good", BROWSER, guest=guest)
+    control.seconds_per_token(30, "good", drafters=1)
+    control.seconds_per_token(40, drafters=0)
+    assert (
+        home.seconds_per_token(40, "good", drafters=1)
+        < 1.01 * control.seconds_per_token(40, "good", drafters=1)
+        < LARGE_TARGET.step / 1.4
+    )
 
 
 @pytest.mark.slow
@@ -108,35 +118,37 @@ def test_short_later_response_with_a_phone_is_no_slower_than_0_4_0() -> None:
     """The speedup of a 40-token response varies from 1.45 to over 2. Version 0.4.0 averages 1.86 on these 24."""
     speedups = []
     for number in range(24):
-        home = Home(LARGE, luck=1 + 7919 * number).join("phone", TAB)
-        home.ask(30, "phone", drafters=1)
-        home.ask(40, drafters=0)
-        speedups.append(LARGE.step / home.ask(40, "phone", drafters=1))
+        home = HomeCluster(LARGE_TARGET, luck=1 + 7919 * number).join("phone", BROWSER)
+        home.seconds_per_token(30, "phone", drafters=1)
+        home.seconds_per_token(40, drafters=0)
+        speedups.append(LARGE_TARGET.step / home.seconds_per_token(40, "phone", drafters=1))
     assert geometric_mean(speedups) > 1.86
 
 
 def test_unlocking_a_phone_begins_no_new_trial() -> None:
-    home = Home(LARGE).join("phone", USELESS_DRAFTER)
-    home.ask(40, "phone")
+    home = HomeCluster(LARGE_TARGET).join("phone", USELESS_DRAFTER)
+    home.seconds_per_token(40, "phone")
     home.world.cut(home.links["phone"])
     home.connect("phone")
-    home.ask(5, "phone")
+    home.seconds_per_token(5, "phone")
     assert [attach.credit for attach in sent(home, "phone", Attach)] == [48, 0]
 
 
 def test_guest_does_not_slow_concurrent_users() -> None:
-    def other_person(home: Home) -> float:
+    def other_person(home: HomeCluster) -> float:
         session = home.open(40)
         home.open(200, "phone")
         return home.finish(session)
 
-    assert other_person(Home(LARGE)) / other_person(Home(LARGE).join("phone", TAB)) > 0.99
+    assert (
+        other_person(HomeCluster(LARGE_TARGET)) / other_person(HomeCluster(LARGE_TARGET).join("phone", BROWSER)) > 0.99
+    )
 
 
 def test_two_guests_draft_at_the_same_time() -> None:
-    home = Home(LARGE).join("one", TAB).join("two", TAB)
+    home = HomeCluster(LARGE_TARGET).join("one", BROWSER).join("two", BROWSER)
     for session in [home.open(60, "one"), home.open(60, "two")]:
-        assert home.finish(session) < LARGE.step / 1.2
+        assert home.finish(session) < LARGE_TARGET.step / 1.2
 
 
 # ---------------------------------------------------------------- a guest's drafter slot
@@ -144,12 +156,12 @@ def test_two_guests_draft_at_the_same_time() -> None:
 
 @pytest.mark.parametrize("late", [True, False])
 def test_guest_attaches_to_its_own_full_session(late: bool) -> None:
-    home = Home(LARGE).join("one", NATIVE, guest=False).join("two", NATIVE, guest=False)
+    home = HomeCluster(LARGE_TARGET).join("one", NATIVE, guest=False).join("two", NATIVE, guest=False)
     if not late:
-        home.join("phone", TAB)
+        home.join("phone", BROWSER)
     own, other = start_session(home, "phone", drafters=2), start_session(home, None, drafters=3)
     if late:
-        home.join("phone", TAB)
+        home.join("phone", BROWSER)
     assert "phone" in drafters_of(home, own) and len(drafters_of(home, own)) == 2
     assert drafters_of(home, other) == {"one", "two"}
     home.finish(other)
@@ -157,13 +169,13 @@ def test_guest_attaches_to_its_own_full_session(late: bool) -> None:
 
 
 def test_a_busy_member_with_the_guests_model_drafts_beside_it() -> None:
-    home = Home(LARGE).join("member", NATIVE, guest=False).join("phone", TAB)
+    home = HomeCluster(LARGE_TARGET).join("member", NATIVE, guest=False).join("phone", BROWSER)
     home.leader.links[home.links["member"].ends[1][1]].drafts = SESSIONS_PER_DRAFTER
     assert drafters_of(home, start_session(home, "phone")) == {"member", "phone"}
 
 
 def test_a_guests_new_link_takes_over_from_the_old_one() -> None:
-    home = Home(LARGE).join("phone", TAB)
+    home = HomeCluster(LARGE_TARGET).join("phone", BROWSER)
     session, old = start_session(home, "phone"), home.links["phone"]
     home.connect("phone")
     home.world.cut(old)
@@ -171,16 +183,16 @@ def test_a_guests_new_link_takes_over_from_the_old_one() -> None:
 
 
 def test_no_block_of_another_session_names_a_guest() -> None:
-    home = Home(LARGE, NATIVE).join("phone", TAB)
-    home.ask(20, "phone")
+    home = HomeCluster(LARGE_TARGET, NATIVE).join("phone", BROWSER)
+    home.seconds_per_token(20, "phone")
     home.world.log.clear()
-    home.ask(20)
+    home.seconds_per_token(20)
     named = {entry.node_id for block in sent(home, CLIENT, Block) for entry in block.drafters or ()}
     assert named == {_testing.node_id(SERVER)}
 
 
 def test_guest_is_limited_to_the_drafter_role() -> None:
-    home = Home(LARGE).join("phone", TAB)
+    home = HomeCluster(LARGE_TARGET).join("phone", BROWSER)
     server, phone = home.world.nodes[SERVER], home.world.nodes["phone"].machine
     phone.hello = replace(phone.hello, roles=tuple(sorted(map(int, Role))), models=server.machine.hello.models)
     home.connect("phone")
@@ -188,7 +200,7 @@ def test_guest_is_limited_to_the_drafter_role() -> None:
     server.handle(Received(link, 0, Capacity(role=int(Role.VERIFIER), sessions=0, room=9)))
     peer = home.leader.links[link]
     assert not peer.does(Role.VERIFIER) and peer.load is None and peer.node_id not in home.leader.met
-    home.ask(5)
+    home.seconds_per_token(5)
     (request,) = sent(home, SERVER, Open)
     server.handle(Received(link, 1, request))
     server.perform(server.machine.perform(Role.VERIFIER, [Show(server.machine.hello.models)], home.world.now))
@@ -199,21 +211,21 @@ def test_guest_is_limited_to_the_drafter_role() -> None:
 
 def test_totals_keep_members_and_the_last_guests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(totals, "MAX_GUESTS", 2)
-    home = Home(LARGE, NATIVE)
+    home = HomeCluster(LARGE_TARGET, NATIVE)
     for name in "abc":
-        home.join(name, TAB).ask(8, name)
+        home.join(name, BROWSER).seconds_per_token(8, name)
     assert set(home.leader.totals.drafters) == set(map(_testing.node_id, (SERVER, "b", "c")))
 
 
 def test_drafter_prefills_a_long_prompt_after_a_short_response() -> None:
-    home = Home(LARGE).join("native", NATIVE, guest=False)
-    home.ask(8)
-    assert home.ask(40, prompt=4000) < 0.8 * LARGE.step
+    home = HomeCluster(LARGE_TARGET).join("native", NATIVE, guest=False)
+    home.seconds_per_token(8)
+    assert home.seconds_per_token(40, prompt=4000) < 0.8 * LARGE_TARGET.step
 
 
 def test_prefill_time_is_excluded_from_round_overhead() -> None:
     """It would make rows look free, and waiting too."""
-    home = Home(LARGE).join("native", NATIVE, rtt=0.0, guest=False)
+    home = HomeCluster(LARGE_TARGET).join("native", NATIVE, rtt=0.0, guest=False)
     session = home.open(40, prompt=4000)
     assert home.world.run(lambda: len(home.blocks[session]) == 2)
-    assert home.leader.sessions[session].overhead < LARGE.row
+    assert home.leader.sessions[session].overhead < LARGE_TARGET.row

@@ -17,7 +17,7 @@ from dsdproto.registry import DIGEST_BYTES, ErrorCode
 from dsdproto.state import _receiver, _sender
 from dsdproto.state._receiver import FetchState, KvReceiver
 from dsdproto.state._sender import KvSender
-from dsdproto.state.names import TM1_LAYOUT, Form, block_names, kv_layout, root_name
+from dsdproto.state.names import TM1_LAYOUT, KvFormat, block_names, kv_layout, root_name
 from dsdproto.testmodel import CONTEXT_START, advance, state_row
 from dsdproto.wire.messages import Fetch, Grant, Held, Part
 
@@ -32,10 +32,12 @@ def content(name: bytes, size: int) -> bytes:
 
 def test_names_and_digest_of_the_example() -> None:
     """Check the chained hashes that name KV blocks against the example in section 14.4, on the test model."""
-    kv_format, tokens = Form(PROFILE, TM1_LAYOUT, 4096), tuple(range(1, 129))
+    kv_format, tokens = KvFormat(PROFILE, TM1_LAYOUT, 4096), tuple(range(1, 129))
     scope = bytes(range(32))
     names = block_names(kv_format, scope, tokens)
-    assert root_name(kv_format, scope).hex().startswith("35e0b307") and root_name(kv_format, scope).hex().endswith("6e15fb")
+    assert root_name(kv_format, scope).hex().startswith("35e0b307") and root_name(kv_format, scope).hex().endswith(
+        "6e15fb"
+    )
     assert names[0].hex() == "d688a773f0b0fc8b42b5d59d05e149dab53f3f410921242d19863ab25c2a7bad"
     context, rows = CONTEXT_START, []
     for token in tokens[:64]:
@@ -46,7 +48,7 @@ def test_names_and_digest_of_the_example() -> None:
 
 
 def test_block_names_cover_all_state_inputs() -> None:
-    kv_format, tokens, scope = Form(PROFILE, TM1_LAYOUT, 4096), tuple(range(200)), bytes(32)
+    kv_format, tokens, scope = KvFormat(PROFILE, TM1_LAYOUT, 4096), tuple(range(200)), bytes(32)
     first, second, third = block_names(kv_format, scope, tokens)
     others = {
         block_names(replace(kv_format, profile=bytes(32)), scope, tokens)[0],
@@ -56,7 +58,15 @@ def test_block_names_cover_all_state_inputs() -> None:
     }
     assert len(others | {first, second, third}) == 7
     assert block_names(kv_format, scope, (*tokens[:130], 7, *tokens[131:]))[:2] == (first, second)
-    assert [len(block_names(kv_format, scope, tokens[:n])) for n in (0, 63, 64, 127, 128, 191, 192)] == [0, 0, 1, 1, 2, 2, 3]
+    assert [len(block_names(kv_format, scope, tokens[:n])) for n in (0, 63, 64, 127, 128, 191, 192)] == [
+        0,
+        0,
+        1,
+        1,
+        2,
+        2,
+        3,
+    ]
 
 
 def test_the_layout_of_a_model_with_30_layers() -> None:
@@ -81,7 +91,9 @@ class TransferHarness:
         self.max_overrun = 0
         """peak bytes in flight beyond the receiver's credit; must stay 0"""
 
-    def run(self, stop_after: int = 1 << 30, corrupt_at: int | None = None, drop_at: int | None = None) -> PeerError | None:
+    def run(
+        self, stop_after: int = 1 << 30, corrupt_at: int | None = None, drop_at: int | None = None
+    ) -> PeerError | None:
         """Run until idle. The sender loses its blocks after ``stop_after`` PART messages."""
         parts = 0
         while (fetch_state := self.receiver.next()) is not None:

@@ -59,7 +59,9 @@ class VerifierHarness:
             self.cached_lengths[new] = length
         prefilled = None
         if work.prefill is not None:
-            prefilled = min(self.cached_lengths.get(work.prefill.session, 0) + work.prefill.budget, len(work.prefill.prefix))
+            prefilled = min(
+                self.cached_lengths.get(work.prefill.session, 0) + work.prefill.budget, len(work.prefill.prefix)
+            )
             self.cached_lengths[work.prefill.session] = prefilled
         for item in work.score:
             self.cached_lengths[item.session] = len(item.prefix)
@@ -67,7 +69,9 @@ class VerifierHarness:
         self.now += 0.1
         for key, session in self.verifier.queue.admission.inside.items():
             planned = {new for _, new in self.verifier.memory.adopt} | {new for _, new, _ in self.verifier.memory.share}
-            assert key in planned or session.cached <= self.cached_lengths.get(key, 0), "the model lacks cached positions"
+            assert key in planned or session.cached <= self.cached_lengths.get(key, 0), (
+                "the model lacks cached positions"
+            )
         self.handle(Computed(number, VerifyDone(tuple(Walked(0, (1,), 0) for _ in work.score), prefilled, 1, 0.1)))
 
 
@@ -108,7 +112,9 @@ def test_model_holds_no_untracked_state(steps: list[tuple[str, int]], positions:
     while harness.job is not None:
         harness.compute()
     # Adopted state stays under its old key until the next job.
-    known = {left.key for left in harness.verifier.memory.cache.kept} | {old for old, _ in harness.verifier.memory.adopt}
+    known = {left.key for left in harness.verifier.memory.cache.kept} | {
+        old for old, _ in harness.verifier.memory.adopt
+    }
     assert set(harness.cached_lengths) <= known
     harness.now += RETENTION_S + 1
     harness.handle(Received(1, channel + 1, Release()))

@@ -9,7 +9,9 @@ from dsdproto.effects import Key
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.batching import Fifo
 from dsdproto.roles.verifier._task_selection import Task, next_task
-from dsdproto.roles.verifier.followers import PIECE as FOLLOWER_CHUNK_TOKENS, QUIET as IDLE_AFTER_S, Followers
+from dsdproto.roles.verifier.followers import FOLLOWER_CHUNK_SIZE as FOLLOWER_CHUNK_TOKENS
+from dsdproto.roles.verifier.followers import IDLE_AFTER_S as IDLE_AFTER_S
+from dsdproto.roles.verifier.followers import Followers
 from dsdproto.roles.verifier.session import Session
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Verify
@@ -58,7 +60,9 @@ def test_request_with_a_mostly_uncached_prefix_is_prefilled_first() -> None:
 
 def test_shared_prefill_is_not_duplicated() -> None:
     prefilling, blocked = session(1, 0), session(3, 0)
-    assert Verifier(prefilling, blocked).next(waiting={blocked.key}, last=prefilling.key) == Task([], prefill=prefilling)
+    assert Verifier(prefilling, blocked).next(waiting={blocked.key}, last=prefilling.key) == Task(
+        [], prefill=prefilling
+    )
     assert Verifier(blocked).next(waiting={blocked.key}) is None
 
 

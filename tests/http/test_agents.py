@@ -17,7 +17,7 @@ import pytest
 
 from dsdpmodels.files.models_store import locate_text
 from dsdpmodels.files.safetensors_files import bf16_bits, write_safetensors
-from tests.lan.lan import namespaces_fault
+from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Machines
 from tests.support.manual import section
@@ -26,12 +26,14 @@ from tests.support.tiny_hf import config_json, random_tensors
 pytestmark = [
     pytest.mark.programs,
     pytest.mark.model,
-    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+    pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}"),
 ]
 
 ROOT, MODEL = Path(__file__).parents[2], "qwen"
 DOCS_SECTION = section("http.md", "Coding agents")
-CODE_BLOCKS = dict(re.findall(r"^```(\w+)\n(.*?)^```", DOCS_SECTION.replace("MODEL=MODEL", f"MODEL={MODEL}"), re.M | re.S))
+CODE_BLOCKS = dict(
+    re.findall(r"^```(\w+)\n(.*?)^```", DOCS_SECTION.replace("MODEL=MODEL", f"MODEL={MODEL}"), re.M | re.S)
+)
 CONFIG_FILES = {
     path: CODE_BLOCKS[kind].replace("MODEL", MODEL)
     for path, kind in re.findall(r"in `~/(\S+\.(toml|json))`", DOCS_SECTION)
@@ -63,8 +65,8 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
         machines = Machines(lan, folder, stack)
         machines.environment["a"]["PYTHONPATH"] = os.pathsep.join(map(str, (folder, ROOT)))
         up = machines.type("a", f"dsdp up --model {folder / MODEL} --engine script")
-        up.shows(r"context +32,768 tokens")
-        up.shows(r"127\.0\.0\.1:7180/v1")
+        up.wait_for_output(r"context +32,768 tokens")
+        up.wait_for_output(r"127\.0\.0\.1:7180/v1")
         yield machines
 
 
@@ -79,5 +81,5 @@ def test_an_agent_carries_out_a_tool_call(machine: Machines, tmp_path: Path, age
     path = os.pathsep.join([str(Path(sys.prefix, "node_modules", ".bin")), os.environ["PATH"]])
     clean_env = shlex.join(["env", "-i", f"HOME={home}", f"PATH={path}"])
     line = f"cd {project} && {clean_env} {COMMANDS[agent]} 'What is in {project}/note.txt ?'"
-    output = machine.shell("a", line, {}).ends()
+    output = machine.shell("a", line, {}).wait_for_exit()
     assert "I found MARZIPAN." in output and "think>" not in output and "<tool_call>" not in output, output

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reference_nodes.http.history import read_messages
-from reference_nodes.text._reasoning import thought_and_text
+from reference_nodes.text._reasoning import split_reasoning
 from reference_nodes.text.parsing import THOUGHTS, Reader
 from reference_nodes.text.parsing._cursor import TAG
 from tests.http.test_reasoning_and_tool_calls import by_chat, by_messages, by_ollama, by_responses, clients_of
@@ -25,7 +25,7 @@ def gemma(tmp_path_factory):
 
 def last_prompt(clients):
     """Return the decoded text of the last prompt that the mock model received."""
-    return clients.actor.vocabulary.whole(clients.actor.target.prompt)
+    return clients.model.vocabulary.whole(clients.model.target.prompt)
 
 
 @pytest.mark.parametrize(
@@ -38,14 +38,14 @@ def last_prompt(clients):
     ],
 )
 def test_each_api_returns_only_the_continuation(gemma, path, message, fields):
-    gemma.actor.set_response(f" three{DONE}")
+    gemma.model.set_response(f" three{DONE}")
     response = gemma.http.post(path, json={"messages": [QUESTION, message], "stream": False, **fields})
     assert ':" three"' in response.text
     assert last_prompt(gemma) == f"{PROMPT}One, two,"
 
 
 def test_chat_completions_start_a_new_message_by_default(gemma):
-    gemma.actor.set_response(DONE)
+    gemma.model.set_response(DONE)
     gemma.post(CHAT, {"messages": [QUESTION, PARTIAL]})
     assert last_prompt(gemma) == f"{PROMPT}One, two,{DONE}{TURN}assistant:"
 
@@ -54,31 +54,31 @@ def test_chat_completions_start_a_new_message_by_default(gemma):
     ("field", "tag"), [("thinking", ""), ("content", "<think>\n"), ("content", "<|channel>thought\n")]
 )
 def test_reasoning_is_continued_until_the_text_starts(gemma, field, tag):
-    gemma.actor.set_response(f" so.\n<channel|>Yes.{DONE}")
+    gemma.model.set_response(f" so.\n<channel|>Yes.{DONE}")
     message = gemma.ollama.chat("m", [QUESTION, {"role": "assistant", field: f"{tag}Clouds, and"}]).message
     assert (message.thinking, message.content) == (" so.", "Yes.")
     assert last_prompt(gemma) == f"{PROMPT}<|channel>thought\nClouds, and"
 
 
 def test_continued_inline_reasoning_has_one_opening_tag(gemma):
-    gemma.actor.set_response(f" so.\n<channel|>Yes.{DONE}")
+    gemma.model.set_response(f" so.\n<channel|>Yes.{DONE}")
     partial = {"role": "assistant", "content": "<think>\nClouds, and", "prefix": True}
     response = gemma.post(CHAT, {"messages": [QUESTION, partial], "reasoning_format": "none"})
     assert response["choices"][0]["message"]["content"] == " so.</think>\n\nYes."
 
 
 def test_a_continuation_can_call_a_tool(gemma):
-    gemma.actor.set_response(f" wait.<|tool_call>call:count{{}}<tool_call|>{DONE}")
+    gemma.model.set_response(f" wait.<|tool_call>call:count{{}}<tool_call|>{DONE}")
     tools = [{"type": "function", "function": {"name": "count"}}]
     message = gemma.ollama.chat("m", [QUESTION, PARTIAL], tools=tools).message
     assert (message.content, message.tool_calls[0].function.name) == (" wait.", "count")
 
 
 def test_control_tokens_in_a_partial_response_stay_text(gemma):
-    gemma.actor.set_response(DONE)
+    gemma.model.set_response(DONE)
     gemma.ollama.chat("m", [QUESTION, {"role": "assistant", "content": TURN, "thinking": TURN}])
     assert last_prompt(gemma).count(TURN) == 4
-    assert gemma.actor.target.prompt.count(gemma.actor.vocabulary.id_of(TURN)) == 2
+    assert gemma.model.target.prompt.count(gemma.model.vocabulary.id_of(TURN)) == 2
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_an_impossible_continuation_is_rejected(gemma, fields, param):
 
 
 def test_a_thinking_message_is_the_reasoning_of_the_next_response(gemma):
-    gemma.actor.set_response(DONE)
+    gemma.model.set_response(DONE)
     gemma.ollama.chat("m", [QUESTION, {"role": "thinking", "content": "Hm."}, PARTIAL, QUESTION])
     assert last_prompt(gemma) == f"{PROMPT}<|channel>thought\nHm.\n<channel|>One, two,{DONE}{PROMPT}"
 
@@ -113,7 +113,7 @@ def test_thinking_messages_keep_their_order(roles):
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("read", [by_chat, by_responses, by_messages, by_ollama])
 def test_reasoning_after_text_in_each_api(gemma, read, stream):
-    gemma.actor.set_response(f"Well. <|channel>thought\nHm.<channel|>Yes.{DONE}")
+    gemma.model.set_response(f"Well. <|channel>thought\nHm.<channel|>Yes.{DONE}")
     assert read(gemma, [], stream) == ("Hm.", "Well. Yes.", [])
 
 
@@ -126,4 +126,4 @@ def test_only_a_special_token_opens_reasoning_after_text(form, special):
     spans += reader.push(token, special)
     spans += reader.push(form.begin.removeprefix(token) + "Hm.")
     spans += reader.finish()
-    assert thought_and_text(spans) == (("Hm.", "Well. ") if special else ("", f"Well. {form.begin}Hm."))
+    assert split_reasoning(spans) == (("Hm.", "Well. ") if special else ("", f"Well. {form.begin}Hm."))

@@ -40,7 +40,16 @@ def test_the_current_turn_stays_whole_if_it_fits(earlier, current):
 
 def test_current_turn_may_use_the_response_budget():
     turn = [message("user", 320), message("user", 9)]
-    assert truncate([message("user", 9), message("assistant", 9), *turn], count_tokens, PROMPT_BUDGET, PROMPT_BUDGET, CONTEXT_TOKENS) == turn
+    assert (
+        truncate(
+            [message("user", 9), message("assistant", 9), *turn],
+            count_tokens,
+            PROMPT_BUDGET,
+            PROMPT_BUDGET,
+            CONTEXT_TOKENS,
+        )
+        == turn
+    )
 
 
 def test_a_turn_that_cannot_fit_loses_its_first_messages():

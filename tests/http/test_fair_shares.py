@@ -51,7 +51,7 @@ async def begin_post(stream, path, key="none", length=9):
 @in_trio
 async def test_a_full_api_serves_probes_the_owner_and_another_address(config):
     async with guest_server(config, api_key="key") as site:
-        dial = partial(connect, site, site.side.address)
+        dial = partial(connect, site, site.http.address)
         busy = [await dial("127.0.0.2") for _ in range(17)]
         assert [await begin_post(each, "/dsdp/text", "key") for each in busy] == [100] * 16 + [503]
         assert [await begin_post(await dial("127.0.0.1"), "/dsdp/text", "key") for _ in range(2)] == [100, 503]
@@ -89,11 +89,11 @@ async def test_both_ports_share_the_body_budget_and_return_it(config, monkeypatc
         async def post(address, key="none", length=MAX_BODY):
             return await begin_post(await connect(site, address, None), "/dsdp/text", key, length)
 
-        guest, api = await site.key(), site.side.address
+        guest, api = await site.key(), site.http.address
         assert (await (await site.owner()).post("/dsdp/text", content=b"a" * 2 * SMALL_BODY)).is_success
         assert [await post(api) for _ in range(14)] == [100] * 13 + [503]
         assert _body_budget._budget.get().held == {Caller("client", "127.0.0.1"): 13 * MAX_BODY}
-        assert await post(api, length=1 << 20) == await post(api, site.side.page_key) == 100
+        assert await post(api, length=1 << 20) == await post(api, site.http.page_key) == 100
         assert [await post(site.node.address, guest) for _ in range(2)] == [100, 503]
 
 

@@ -23,7 +23,7 @@ from reference_nodes.text.request import Request
 from tests.http.bodies import BODIES, CALL, USER, JsonPath, replace_at, walk_json
 from tests.http.client_types import variants
 from tests.http.test_generated_bodies import model as model
-from tests.http.test_generated_bodies import side as side
+from tests.http.test_generated_bodies import server as server
 
 TOOL = {"name": "abc"}
 APIS: dict[str, tuple[Any, dict[str, Any], Any]] = {
@@ -66,7 +66,10 @@ def has_no_effect(body: dict[str, Any], request: Request, field_path: JsonPath) 
     if METADATA_FIELDS & set(field_path) or field_path[-2:] in (("json_schema", "name"), ("format", "name")):
         return True
     withheld = "tool_choice" in body or any(tool.get("defer_loading") for tool in body.get("tools", ()))
-    return ("tools" in field_path and withheld and not request.tools) or field_path[-2:] == ("definition", "defer_loading")
+    return ("tools" in field_path and withheld and not request.tools) or field_path[-2:] == (
+        "definition",
+        "defer_loading",
+    )
 
 
 def add_prerequisites(body: dict[str, Any]) -> dict[str, Any]:
@@ -112,9 +115,9 @@ def test_no_change_to_an_official_clients_request_goes_unnoticed(api: str, strid
 
 
 @pytest.mark.parametrize("name", BODIES)
-def test_every_route_reports_or_rejects_an_unknown_field(side: Any, name: str) -> None:
+def test_every_route_reports_or_rejects_an_unknown_field(server: Any, name: str) -> None:
     path, body = BODIES[name]
-    response = httpx.post(side.address + path, json=body | {"zzz": "a"}, timeout=120, trust_env=False)
+    response = httpx.post(server.address + path, json=body | {"zzz": "a"}, timeout=120, trust_env=False)
     if response.status_code == 200:
         assert response.headers["dsdp-ignored"].split(", ").count("zzz") == 1
     else:

@@ -22,7 +22,7 @@ from reference_nodes.http._errors import ApiError, from_request_error
 from reference_nodes.http.api import Api
 from reference_nodes.http.app import CHAT, COMPLETION, make_app
 from reference_nodes.http.fields import read_json
-from reference_nodes.http.messages import Counted, Messages
+from reference_nodes.http.messages import CountTokensApi, Messages
 from reference_nodes.http.ollama import Ollama, OllamaPrompt
 from reference_nodes.http.responses import Responses
 from reference_nodes.text._infill import FAMILIES
@@ -56,7 +56,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.fixture(scope="module")
-def side(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
+def server(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
     with http_server(tmp_path_factory.mktemp("testbed"), model) as side:
         yield side
 
@@ -67,7 +67,10 @@ def side(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpS
 def all_changes() -> list[tuple[str, JsonPath, Any]]:
     """Return (body name, field path, replacement value) for every field and edge value."""
     return [
-        (name, field_path, edge_value) for name, (_, body) in BODIES.items() for field_path, _ in walk_json(body) for edge_value in EDGE_VALUES
+        (name, field_path, edge_value)
+        for name, (_, body) in BODIES.items()
+        for field_path, _ in walk_json(body)
+        for edge_value in EDGE_VALUES
     ]
 
 
@@ -82,9 +85,9 @@ def check_no_server_errors(side: HttpSide, changes: list[tuple[str, JsonPath, An
     assert not failures, "\n".join(failures[:40])
 
 
-def test_sample_bodies_are_valid_and_cover_every_endpoint(side: HttpSide) -> None:
+def test_sample_bodies_are_valid_and_cover_every_endpoint(server: HttpSide) -> None:
     for name, (path, body) in BODIES.items():
-        answer = httpx.post(side.address + path, json=body, timeout=120, trust_env=False)
+        answer = httpx.post(server.address + path, json=body, timeout=120, trust_env=False)
         assert answer.status_code == 200, (name, answer.text)
     routes: Any = make_app(Mock()).routes
     posted = {route.path for route in routes if "POST" in (route.methods or ())}
@@ -93,23 +96,23 @@ def test_sample_bodies_are_valid_and_cover_every_endpoint(side: HttpSide) -> Non
     assert posted - {path for path, _ in BODIES.values()} == for_the_owner | no_json | embeddings
 
 
-def test_some_changed_bodies_are_answered_or_refused(side: HttpSide) -> None:
+def test_some_changed_bodies_are_answered_or_refused(server: HttpSide) -> None:
     seed = 1
     print("seed", seed)
-    check_no_server_errors(side, random.Random(seed).sample(all_changes(), 200))
+    check_no_server_errors(server, random.Random(seed).sample(all_changes(), 200))
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("name", BODIES)
-def test_all_changed_bodies_are_answered_or_refused(side: HttpSide, name: str) -> None:
-    check_no_server_errors(side, [change for change in all_changes() if change[0] == name])
+def test_all_changed_bodies_are_answered_or_refused(server: HttpSide, name: str) -> None:
+    check_no_server_errors(server, [change for change in all_changes() if change[0] == name])
 
 
 # ---------------------------------------------------------------- ten times the size
 
 APIS: dict[str, Callable[[], Api]] = {
     "/v1/chat/completions": CHAT, "/v1/completions": COMPLETION, "/v1/messages": Messages, "/v1/responses": Responses,
-    "/v1/messages/count_tokens": Counted, "/api/chat": Ollama, "/api/generate": OllamaPrompt,
+    "/v1/messages/count_tokens": CountTokensApi, "/api/chat": Ollama, "/api/generate": OllamaPrompt,
 }  # fmt: skip
 """The web UI's endpoints are tested separately."""
 FILLERS = ("a ", " ", "\n", "[", "[^]", "(", "(?=", "\\", '"\\', "/\\", "a?", "`a`", "{1", "</s>", "é", "<tool_call>")
@@ -124,7 +127,7 @@ def prepare(target: Target, path: str, body: bytes) -> bool:
     with suppress(ApiError):
         try:
             request = api.read(read_json(body))
-            if isinstance(api, Counted):
+            if isinstance(api, CountTokensApi):
                 return length_of(target, request) > 0
             parameters_of(request, target, prompt_of(target, request))
             return True
@@ -149,7 +152,9 @@ def all_growths() -> list[tuple[str, JsonPath, Any, str]]:
         for name, (path, body) in BODIES.items()
         for field_path, value in walk_json(body)
         if path in APIS and isinstance(value, str | list | dict)
-        for filler in (FILLERS if field_path[-1:] and field_path[-1] in PARSED_FIELDS else FILLERS[: 1 + isinstance(value, list)])
+        for filler in (
+            FILLERS if field_path[-1:] and field_path[-1] in PARSED_FIELDS else FILLERS[: 1 + isinstance(value, list)]
+        )
     ]
 
 
@@ -188,7 +193,9 @@ def check_linear_cost(
     failures = []
     for name, field_path, value, filler in growths:
         path, body = BODIES[name]
-        small, large = (json.dumps(replace_at(body, field_path, enlarge(value, filler, each))) for each in (size, 10 * size))
+        small, large = (
+            json.dumps(replace_at(body, field_path, enlarge(value, filler, each))) for each in (size, 10 * size)
+        )
         for meter, noise_floor in meters.items() if len(large) <= MAX_BODY else ():
             large_cost = meter(work := partial(prepare, target, path, large.encode()))
             if meter is seconds and noise_floor < large_cost < 1 and not work():
@@ -196,7 +203,9 @@ def check_linear_cost(
             if large_cost > noise_floor and large_cost > 15 * (
                 small_cost := meter(partial(prepare, target, path, small.encode()))
             ):
-                failures.append(f"{name} {field_path} with {filler!r}: {meter.__name__} {small_cost:g}, then {large_cost:g}")
+                failures.append(
+                    f"{name} {field_path} with {filler!r}: {meter.__name__} {small_cost:g}, then {large_cost:g}"
+                )
     assert not failures, "\n".join(failures)
 
 

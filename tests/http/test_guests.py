@@ -64,18 +64,18 @@ class GuestServer:
     """A node with its web UI, and an HTTP client for each way to reach it."""
 
     node: Node
-    side: HttpSide
+    http: HttpSide
     stack: AsyncExitStack
 
     async def client(self, key: str | None = None, *, at_page: bool = False) -> httpx.AsyncClient:
         """Return a client for the node's guest port, or with ``at_page`` for the port of the API and web UI."""
-        base = self.side.address if at_page else f"http://{self.node.address}"
+        base = self.http.address if at_page else f"http://{self.node.address}"
         headers = {} if key is None else {"Authorization": f"Bearer {key}"}
         client = httpx.AsyncClient(base_url=base, headers=headers, trust_env=False, verify=False, timeout=None)
         return await self.stack.enter_async_context(client)
 
     async def owner(self) -> httpx.AsyncClient:
-        return await self.client(self.side.page_key, at_page=True)
+        return await self.client(self.http.page_key, at_page=True)
 
     async def enter(self, ticket: str, name: str = "phone") -> httpx.Response:
         """Redeem an invitation ticket for a guest key."""
@@ -226,7 +226,7 @@ async def test_removed_guest_loses_all_access_immediately(testbed: LiveCluster) 
             assert code_of(await phone.delete(path)) == (404, "unknown_url")
             assert (await (await site.owner()).delete(path)).status_code == 204
         await gate.until(lambda: not gate.leader.sessions)
-        gate.go()
+        gate.resume()
         assert "left" in await tab.end() and await site.link(key) == 403
         assert code_of(await phone.get("/dsdp/cluster")) == (401, "guest_key_needed")
     assert list(_registry.GuestRegistry(config.identity.directory).guests) == [guest_id(other)]
@@ -316,7 +316,7 @@ async def test_a_guest_reaches_the_chat_and_nothing_else(testbed: LiveCluster, m
             assert (await phone.request(min(route.methods), route.path)).status_code == 404, route.path
         for path in ("/metrics", "/v1/models", "/dsdp/cluster"):
             assert (await at_page.get(path)).status_code == 401
-        for theirs in ("secret", site.side.page_key):
+        for theirs in ("secret", site.http.page_key):
             assert code_of(await (await site.client(theirs)).get("/dsdp/cluster")) == (401, "guest_key_needed")
         seen = await watch(phone)
         assert (seen["cluster"], seen["offered"], seen["up"], seen["guest"]["id"]) == (

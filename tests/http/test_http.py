@@ -31,7 +31,7 @@ from reference_nodes.config import ConfigError
 from reference_nodes.http import HttpOptions, HttpSide, _asgi, serve_http, server, serving
 from reference_nodes.node import Node, open_node
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.nodes.test_quorum_nodes import three
+from tests.nodes.test_quorum_nodes import open_quorum_cluster
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, drafter, in_trio, target_only
 
 STANDALONE_ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
@@ -204,7 +204,7 @@ async def test_disconnect_frees_the_session(testbed: LiveCluster) -> None:
                 nursery.cancel_scope.cancel()
             while gate.leader.sessions:
                 await trio.testing.wait_all_tasks_blocked()
-            gate.go()
+            gate.resume()
 
 
 @in_trio
@@ -226,7 +226,7 @@ async def test_concurrent_responses_are_isolated(testbed: LiveCluster) -> None:
 
 @in_trio
 async def test_quorum_response_survives_its_leader(tmp_path: Path) -> None:
-    async with three(tmp_path) as cluster:
+    async with open_quorum_cluster(tmp_path) as cluster:
         gates = [VerdictGate(node, wait_for_drafts=False) for node in cluster.nodes]
         http = await start_http(cluster.client)
         async with client_of(http) as client:
@@ -242,9 +242,9 @@ async def test_quorum_response_survives_its_leader(tmp_path: Path) -> None:
             )
             await first_of(*(gate.stopped for gate in gates))
             (leading,) = (number for number, gate in enumerate(gates) if gate.leader.sessions)
-            await cluster.guests[leading].leave()
+            await cluster.members[leading].leave()
             for gate in gates:
-                gate.go()
+                gate.resume()
             assert "".join([chunk.choices[0].delta.content or "" async for chunk in stream]) == expected_text(60)
 
 
@@ -293,7 +293,7 @@ async def test_cluster_loss_is_reported_before_and_during_a_stream(testbed: Live
             with pytest.raises(openai.APIError, match="could not answer"):
                 async for _ in stream:
                     pass
-            gate.go()
+            gate.resume()
             with pytest.raises(openai.InternalServerError, match="No verifier is connected now") as unavailable:
                 await ask(model=TARGET)
             assert (unavailable.value.status_code, unavailable.value.response.headers["retry-after"]) == (503, "5")
@@ -386,7 +386,7 @@ async def test_full_cluster_tells_clients_to_retry(testbed: LiveCluster) -> None
                 ) as full:
                     await ask()
                 assert full.value.status_code == 503 and full.value.response.headers["retry-after"] == "1"
-                gate.go()
+                gate.resume()
                 assert "".join([chunk.choices[0].delta.content or "" async for chunk in stream]) == expected_text(40)
 
 

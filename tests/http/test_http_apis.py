@@ -71,7 +71,7 @@ async def test_every_client_sees_cluster_loss_mid_response(testbed: LiveCluster)
                     await listeners.start(listen, error, create)
                 listeners.start_soon(leader.leave)
             assert len(errors) == 3
-            gate.go()
+            gate.resume()
 
 
 async def stalled_stream() -> AsyncIterator[Item]:

@@ -385,7 +385,10 @@ def check_chats_intact(page: Browser, chats: list[Any]) -> None:
     for chat in chats:
         names = "[...document.querySelectorAll('#chat-list .name span')]"
         page.js(f"{names}.find((name) => name.textContent === {json.dumps(chat['title'])}).click()")
-        page.until(f"document.querySelector('.question > p')?.textContent === {json.dumps(chat['title'])} && {RESPONSE_DONE_JS}")
+        page.until(
+            f"document.querySelector('.question > p')?.textContent === {json.dumps(chat['title'])}"
+            f" && {RESPONSE_DONE_JS}"
+        )
         runs = chat["messages"][-1]["runs"]
         if any("**" in text for text, _ in runs):
             page.until("document.querySelector('#now .text strong')")

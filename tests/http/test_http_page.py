@@ -23,7 +23,7 @@ from reference_nodes.http import _status_stream as live_side
 from reference_nodes.joining.join import join
 from reference_nodes.node import open_node
 from tests.http.test_http import STANDALONE_ROLES, expected_text, first_of, serve_node, start_http
-from tests.nodes.test_quorum_nodes import three
+from tests.nodes.test_quorum_nodes import open_quorum_cluster
 from tests.support.families import DONE, FAMILIES, serve_scripted_model
 from tests.support.guest_page import GREEDY
 from tests.support.http_node import ControllerStub
@@ -107,12 +107,12 @@ async def test_colored_chat_survives_drafter_failure(testbed: LiveCluster, chrom
         gate.stop(0)
         await page.ask("Count.")
         await gate.until(lambda: any(isinstance(event.message, Propose) for event in gate.seen))
-        gate.go(40)  # Resume generation, and pause it again at position 40.
+        gate.resume(40)  # Resume generation, and pause it again at position 40.
         await gate.stopped()
         await page.until("document.querySelector('.answer.open .who-1')")
         await guest.leave()
         await page.until("document.getElementById('events').textContent.includes('disconnected')")
-        gate.go()
+        gate.resume()
         await page.until(RESPONSE_DONE_JS)
         assert await page.js(f"{LAST_REPLY_JS}.textContent") == expected_text(60, messages=MESSAGES)
         assert "% drafted by " in await page.js("document.querySelector('.answer footer').textContent")
@@ -163,7 +163,7 @@ async def test_reasoning_is_collapsed_stored_and_continued(tmp_path: Path, chrom
 @in_trio
 async def test_a_takeover_is_shown_as_it_happens(tmp_path: Path, chromium: Browser) -> None:
     page = Page(chromium)
-    async with three(tmp_path) as cluster:
+    async with open_quorum_cluster(tmp_path) as cluster:
         gates = [VerdictGate(node, wait_for_drafts=False) for node in cluster.nodes]
         await page.open((await start_http(cluster.client)).page)
         for gate in gates:
@@ -172,10 +172,10 @@ async def test_a_takeover_is_shown_as_it_happens(tmp_path: Path, chromium: Brows
         await page.ask("Count.")
         await first_of(*(gate.stopped for gate in gates))
         (leading,) = (number for number, gate in enumerate(gates) if gate.leader.sessions)
-        await cluster.guests[leading].leave()
+        await cluster.members[leading].leave()
         await page.until("document.querySelector('.answer .note')")
         for gate in gates:
-            gate.go()
+            gate.resume()
         await page.until(RESPONSE_DONE_JS)
         notes = await page.js("[...document.querySelectorAll('.answer .note')].map((note) => note.textContent)")
         assert "A machine was lost" in notes[0] and notes[-1] == "Resumed."
@@ -195,7 +195,7 @@ async def test_response_survives_a_page_reload(testbed: LiveCluster, chromium: B
         await page.reload(server.address)
         await page.until("document.querySelector('.answer.open .text p')")
         (before,) = gate.leader.sessions
-        gate.go()
+        gate.resume()
         await page.until(RESPONSE_DONE_JS)
         assert await page.js(f"{LAST_REPLY_JS}.textContent") == expected_text(60, messages=MESSAGES)
         # The user switches to another chat and back.
@@ -209,7 +209,7 @@ async def test_response_survives_a_page_reload(testbed: LiveCluster, chromium: B
         await page.js("document.getElementById('open-chats').click()")
         await page.js("document.querySelector('#chat-list .name').click()")
         await page.until("document.querySelector('.answer.open')")
-        gate.go()
+        gate.resume()
         await page.until("document.querySelectorAll('.answer:not(.open)').length === 2")
         history = [
             *MESSAGES,
@@ -244,7 +244,7 @@ async def test_text_is_escaped_and_response_can_be_stopped(testbed: LiveCluster,
         await page.until(RESPONSE_DONE_JS)
         while gate.leader.sessions:
             await trio.testing.wait_all_tasks_blocked()
-        gate.go()
+        gate.resume()
         assert page.console_errors() == []
 
 

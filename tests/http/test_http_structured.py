@@ -23,7 +23,7 @@ from dsdproto.wire.parameters import Parameters
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat
 from reference_nodes.node import open_node
-from reference_nodes.text._structured_output import json_shape
+from reference_nodes.text._structured_output import json_grammar
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
@@ -224,7 +224,7 @@ SCHEMA = {"type": "object", "properties": {"a": {"type": "integer"}}}
 )
 def test_schema_field_aliases(fields: dict[str, Any]) -> None:
     shape = read(**fields).shape
-    assert shape is not None and shape.text == json_shape(SCHEMA, "").text
+    assert shape is not None and shape.text == json_grammar(SCHEMA, "").text
     assert json.loads(shape.text)["additionalProperties"] is False
 
 

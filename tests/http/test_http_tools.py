@@ -72,7 +72,9 @@ FRAGMENTS = st.sampled_from(["<tool_call>", "</tool_call>", CALL_JSON, "\n", "{"
 def test_parsing_is_independent_of_chunking(parts: list[str], data: st.DataObject) -> None:
     text = "".join(parts)
     split_points = sorted(data.draw(st.lists(st.integers(0, len(text)), max_size=5)))
-    assert parse_output(*(text[a:b] for a, b in zip([0, *split_points], [*split_points, len(text)]))) == parse_output(text)
+    assert parse_output(*(text[a:b] for a, b in zip([0, *split_points], [*split_points, len(text)]))) == parse_output(
+        text
+    )
 
 
 @settings(deadline=None, max_examples=60)

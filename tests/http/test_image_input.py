@@ -68,7 +68,11 @@ def home(tmp_path_factory):
 def served(home, shared_encoder):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DSDP_HOME", str(home))
-        with run_http_node(home, str(write_vision_model(home / "tiny", TEMPLATE + REASONING))) as (testbed, node, running):
+        with run_http_node(home, str(write_vision_model(home / "tiny", TEMPLATE + REASONING))) as (
+            testbed,
+            node,
+            running,
+        ):
             create_identity(testbed.cluster, home, CLIENT_NAME)
             yield node.address, running
 

@@ -151,7 +151,7 @@ async def test_nothing_is_begun_for_a_client_that_has_gone(monkeypatch: pytest.M
 
         await api.markdown(Http({"type": "http", "headers": []}, receive))
 
-    monkeypatch.setattr(_parser_process.STORED, "call", call)
+    monkeypatch.setattr(_parser_process.HISTORY_PARSER, "call", call)
     async with trio.open_nursery() as nursery:
         for _ in range(50):
             nursery.start_soon(ask)
@@ -199,7 +199,7 @@ def test_texts_beyond_the_bounds_are_plain(server: HttpSide) -> None:
 
 def test_live_response_is_not_blocked_by_stored_texts(server: HttpSide, monkeypatch: pytest.MonkeyPatch) -> None:
     go, arrived, texts = threading.Event(), threading.Semaphore(0), api._texts
-    monkeypatch.setattr(_parser_process.STORED, "call", lambda *_: go.wait() and b"[]")
+    monkeypatch.setattr(_parser_process.HISTORY_PARSER, "call", lambda *_: go.wait() and b"[]")
     monkeypatch.setattr(api, "_texts", lambda body: arrived.release() or texts(body))
     links = [send(server, "/dsdp/markdown", {"texts": ["a"]}) for _ in range(api.MAX_CONCURRENT)]
     try:

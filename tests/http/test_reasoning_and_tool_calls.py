@@ -33,7 +33,7 @@ CALL = "<tool_call>\n<function=write>\n<parameter=text>\nOnce upon a time\n</par
 
 @dataclass
 class Clients:
-    actor: ScriptedModel
+    model: ScriptedModel
     http: httpx.Client
 
     def post(self, path: str, body: dict[str, Any], **more: Any) -> Any:
@@ -126,7 +126,7 @@ def check_round_trip(folder: Path, name: str, seeds: range) -> None:
             expected = sample(FAMILIES[name], rng, demanded=seed % 2 == 0)
             for api in APIS:
                 for stream in (False, True):
-                    clients.actor.set_response(expected.written(clients.actor.vocabulary), rng)
+                    clients.model.set_response(expected.written(clients.model.vocabulary), rng)
                     read = api(clients, expected.tools, stream)
                     assert read == (expected.thought, expected.words, expected.calls), (seed, api.__name__, stream)
 
@@ -149,13 +149,13 @@ def test_many_random_responses_round_trip_in_all_apis(tmp_path: Path, name: str)
 
 
 def test_call_inside_reasoning_is_not_delivered(qwen: Clients) -> None:
-    qwen.actor.set_response(f"I could: {CALL}</think>\n\nNo.{DONE}")
+    qwen.model.set_response(f"I could: {CALL}</think>\n\nNo.{DONE}")
     assert [api(qwen, CHAT["tools"], True) for api in APIS] == [(f"I could: {CALL}", "No.", [])] * 4
 
 
 def test_reasoning_without_opening_tag_is_not_text(tmp_path: Path) -> None:
     with clients_of(tmp_path, replace(FAMILIES["Qwen 3"], opened="{{ '' if enable_thinking }}")) as clients:
-        clients.actor.set_response(f"Hm.</think>Yes, it will.{DONE}")
+        clients.model.set_response(f"Hm.</think>Yes, it will.{DONE}")
         assert [api(clients, CHAT["tools"], False) for api in APIS] == [("Hm.", "Yes, it will.", [])] * 4
 
         def texts(**more: Any) -> list[str]:
@@ -163,23 +163,23 @@ def test_reasoning_without_opening_tag_is_not_text(tmp_path: Path) -> None:
             return [delta["content"] for delta in deltas if delta.get("content")]
 
         assert "".join(texts(enable_thinking=True)) == "Yes, it will."
-        clients.actor.set_response(f"Yes, it will.{DONE}")
+        clients.model.set_response(f"Yes, it will.{DONE}")
         assert len(texts()) > 1, "a response without reasoning is still streamed"
 
-        tokens = clients.actor.set_response(f"Yes, it will.{' Again.' * 20}{DONE}")
+        tokens = clients.model.set_response(f"Yes, it will.{' Again.' * 20}{DONE}")
         usage = clients.post("/v1/chat/completions", CHAT, stop=",")["usage"]
         assert usage["completion_tokens"] <= len("Yes,") < len(tokens), "a stop string still ends the generation"
 
 
 def test_stop_strings_apply_only_to_text(qwen: Clients) -> None:
-    qwen.actor.set_response(f"One time.</think>{CALL}So. In time.{DONE}")
+    qwen.model.set_response(f"One time.</think>{CALL}So. In time.{DONE}")
     message = qwen.post("/v1/chat/completions", CHAT, stop=" time")["choices"][0]["message"]
     assert (message["reasoning_content"], message["content"]) == ("One time.", "So. In")
     assert message["tool_calls"][0]["function"]["arguments"] == '{"text": "Once upon a time"}'
 
 
 def test_a_special_token_is_a_stop_string_and_no_text(qwen: Clients) -> None:
-    qwen.actor.set_response(f"a + b<|turn|>other{DONE}")
+    qwen.model.set_response(f"a + b<|turn|>other{DONE}")
     texts = [
         qwen.post("/v1/completions", {"prompt": "x", "max_tokens": 99}, stop=stop)["choices"][0]["text"]
         for stop in ("<|turn|>", "<|turn|>x", "turn")
@@ -188,7 +188,7 @@ def test_a_special_token_is_a_stop_string_and_no_text(qwen: Clients) -> None:
 
 
 def test_reasoning_stays_inline_on_request(qwen: Clients) -> None:
-    qwen.actor.set_response(f"Hm {CALL}\n</think>\n\nYes.{DONE}")
+    qwen.model.set_response(f"Hm {CALL}\n</think>\n\nYes.{DONE}")
     body = {**CHAT, "reasoning_format": "none"}
     whole = qwen.post("/v1/chat/completions", body)["choices"][0]["message"]
     assert whole == {"role": "assistant", "content": f"<think>\nHm {CALL}\n</think>\n\nYes.", "refusal": None}
@@ -197,7 +197,7 @@ def test_reasoning_stays_inline_on_request(qwen: Clients) -> None:
 
 
 def test_structured_response_separates_reasoning_and_has_text_logprobs(qwen: Clients) -> None:
-    qwen.actor.set_response(f"Hm.</think>true{DONE}")
+    qwen.model.set_response(f"Hm.</think>true{DONE}")
     choice = qwen.post("/v1/chat/completions", CHAT, tools=None, json_schema={"const": True}, logprobs=True)["choices"][
         0
     ]
@@ -210,7 +210,7 @@ def test_structured_response_separates_reasoning_and_has_text_logprobs(qwen: Cli
 
 
 def test_arguments_stream_incrementally(qwen: Clients) -> None:
-    qwen.actor.set_response(f"</think>{CALL}{DONE}")
+    qwen.model.set_response(f"</think>{CALL}{DONE}")
     chat, messages, responses = (
         {**body, "tools": [{**tool, "eager_input_streaming": True}]}
         for body, tool in ((CHAT, WRITE), (MESSAGES, *MESSAGES["tools"]), (RESPONSES, *RESPONSES["tools"]))
@@ -229,14 +229,14 @@ def test_arguments_stream_incrementally(qwen: Clients) -> None:
 
 def test_a_malformed_call_is_text_in_every_stream(qwen: Clients) -> None:
     call = CALL.replace("</function>", "x\n</parameter>\n</function>")
-    qwen.actor.set_response(f"Hm.</think>{call}{DONE}")
+    qwen.model.set_response(f"Hm.</think>{call}{DONE}")
     assert [api(qwen, CHAT["tools"], True) for api in APIS] == [("Hm.", call, [])] * 4
 
 
 def test_stream_sends_keepalives_while_a_call_is_buffered(qwen: Clients, monkeypatch: pytest.MonkeyPatch) -> None:
     # Longer than one token takes, and much shorter than the whole response.
     monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.002)
-    qwen.actor.set_response(f"Hm.</think>{CALL.replace('time', 'time ' * 100)}{DONE}")
+    qwen.model.set_response(f"Hm.</think>{CALL.replace('time', 'time ' * 100)}{DONE}")
     messages = [line["message"] for line in qwen.events("/api/chat", CHAT)]
     last_reasoning = max(number for number, each in enumerate(messages) if "thinking" in each)
     assert messages[last_reasoning + 1] == {"role": "assistant", "content": ""} and "tool_calls" in messages[-2]
@@ -244,7 +244,7 @@ def test_stream_sends_keepalives_while_a_call_is_buffered(qwen: Clients, monkeyp
 
 def test_arguments_stay_as_they_were_written(qwen: Clients) -> None:
     written = '{"limit":1e999,\n "city": "Tromsø", "pi": 3.14159265358979323846}'
-    qwen.actor.set_response(f'</think><tool_call>{{"name": "write", "arguments": {written}}}</tool_call>{DONE}')
+    qwen.model.set_response(f'</think><tool_call>{{"name": "write", "arguments": {written}}}</tool_call>{DONE}')
     (call,) = qwen.post("/v1/chat/completions", CHAT)["choices"][0]["message"]["tool_calls"]
     assert call["function"]["arguments"] == written
     for path, body in (("/v1/messages", {**MESSAGES, "max_tokens": 999}), ("/api/chat", {**CHAT, "stream": False})):
@@ -253,7 +253,7 @@ def test_arguments_stay_as_they_were_written(qwen: Clients) -> None:
 
 def test_truncated_call_is_neither_text_nor_a_complete_call(qwen: Clients) -> None:
     begun = f"</think>I look.\n{CALL[: CALL.index(' a time')]}"
-    limit = len(qwen.actor.set_response(begun))
+    limit = len(qwen.model.set_response(begun))
     choice = qwen.post("/v1/chat/completions", CHAT, max_tokens=limit)["choices"][0]
     assert (choice["finish_reason"], choice["message"]["content"]) == ("length", "I look.\n")
     assert choice["message"]["tool_calls"][0]["function"]["arguments"] == '{"text": "Once upon'
@@ -268,13 +268,13 @@ def test_truncated_call_is_neither_text_nor_a_complete_call(qwen: Clients) -> No
 def test_unknown_call_format_is_listed_as_ignored(tmp_path: Path, qwen: Clients) -> None:
     with clients_of(tmp_path, UNKNOWN_FAMILY) as strange:
         for clients in (strange, qwen):
-            clients.actor.set_response(f"CALL write WITH {{}}{DONE}")
+            clients.model.set_response(f"CALL write WITH {{}}{DONE}")
         headers = [each.http.post("/v1/chat/completions", json=CHAT).headers for each in (strange, qwen)]
         assert [each.get("dsdp-ignored") for each in headers] == ["tool_calls", None]
 
 
 def test_messages_omit_reasoning_that_was_not_requested(qwen: Clients) -> None:
-    qwen.actor.set_response(f"<think>Hm.</think>Yes.{DONE}")
+    qwen.model.set_response(f"<think>Hm.</think>Yes.{DONE}")
     body: Any = {"model": "m", "messages": [QUESTION], "max_tokens": 99}
     with qwen.anthropic.messages.stream(**body) as events:
         streamed = events.get_final_message()
@@ -291,7 +291,7 @@ def test_messages_omit_reasoning_that_was_not_requested(qwen: Clients) -> None:
 )
 def test_responses_return_a_call_in_its_tools_type(qwen: Clients, tool: Any, expected: dict[str, Any]) -> None:
     call = json.dumps({"name": tool.get("name", "tool_search"), "arguments": {"input": "a\nb"}})
-    qwen.actor.set_response(f"</think><tool_call>{call}</tool_call>{DONE}")
+    qwen.model.set_response(f"</think><tool_call>{call}</tool_call>{DONE}")
     body: Any = {"model": "m", "input": [QUESTION], "tools": [tool]}
     with qwen.openai.responses.stream(**body) as events:
         streamed = events.get_final_response()

@@ -20,8 +20,8 @@ from reference_nodes.http._generation import MAX_NAMED
 from reference_nodes.http.messages import Messages
 from reference_nodes.http.requests import read_chat
 from reference_nodes.text._prompt import build_prompt, length_of
-from reference_nodes.text._reasoning import stream_of
-from reference_nodes.text._thread_pools import THREADS, Lane, in_lane
+from reference_nodes.text._reasoning import detokenizer_for
+from reference_nodes.text._thread_pools import THREADS, Pool, run_in_pool
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
@@ -88,7 +88,9 @@ def test_truncation_keeps_whole_turns_and_leaves_room_for_the_response(
 
 
 def test_fitting_chat_is_kept_and_oversized_last_turn_is_rejected(model: str) -> None:
-    request = read_chat({"messages": [HELLO, {"role": "assistant", "content": "so"}, LONG_HISTORY[0]], "truncation": "auto"})
+    request = read_chat(
+        {"messages": [HELLO, {"role": "assistant", "content": "so"}, LONG_HISTORY[0]], "truncation": "auto"}
+    )
     length = length_of(Target("parrot", Vocabulary(model), CONTEXT_LENGTH, True), request)
     assert build_prompt(Target("parrot", Vocabulary(model), length * 4 // 3, True), request).left_out == 0
     assert build_prompt(Target("parrot", Vocabulary(model), length + 1, True), request).left_out == 2
@@ -112,7 +114,7 @@ def test_leading_space_is_kept_in_continuations_and_grammars(
     model: str, constrained: bool, continues: bool, text: str
 ) -> None:
     vocabulary = Vocabulary(model)
-    stream = stream_of(vocabulary, (), constrained, continues)
+    stream = detokenizer_for(vocabulary, (), constrained, continues)
     assert "".join(stream.push([token]) for token in vocabulary.encode_more(" the hello")) + stream.finish() == text
 
 
@@ -178,7 +180,8 @@ def test_one_of_thousands_of_words_is_chosen(client: httpx.Client) -> None:
 def test_grammar_is_freed_while_kv_cache_is_kept(client: httpx.Client) -> None:
     for number in range(6):
         assert client.post(
-            "/v1/chat/completions", json={"messages": LONG_HISTORY[:1], "guided_regex": "[ab]", "cache_salt": str(number)}
+            "/v1/chat/completions",
+            json={"messages": LONG_HISTORY[:1], "guided_regex": "[ab]", "cache_salt": str(number)},
         ).is_success
     gc.collect()
     assert sum(type(each) is WorkerMatcher for each in gc.get_objects()) <= 2, "the last ones may not be released yet"
@@ -209,9 +212,9 @@ def test_costly_work_is_isolated_and_skipped_after_disconnect() -> None:
     async def play() -> None:
         async with trio.open_nursery() as nursery:
             for _ in range(50):
-                nursery.start_soon(in_lane, Lane.LONG, costly)
+                nursery.start_soon(run_in_pool, Pool.LONG, costly)
             await trio.testing.wait_all_tasks_blocked()
-            assert await in_lane(Lane.USUAL, lambda: 7) == await trio.to_thread.run_sync(lambda: 7)
+            assert await run_in_pool(Pool.USUAL, lambda: 7) == await trio.to_thread.run_sync(lambda: 7)
             nursery.cancel_scope.cancel()
             release.set()
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from reference_nodes.http.server import PIECE, SEND_SECONDS, SendTimeoutStream
+from reference_nodes.http.server import SEND_CHUNK_BYTES, SEND_SECONDS, SendTimeoutStream
 
 SEED = 5
 
@@ -20,13 +20,13 @@ async def connected():
         await trio.testing.open_stream_to_socket_listener(listener) as client,
         await listener.accept() as server,
     ):
-        server.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_SNDBUF, PIECE)  # room for one send chunk
+        server.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_SNDBUF, SEND_CHUNK_BYTES)  # room for one send chunk
         yield SendTimeoutStream(server), client
 
 
 def test_bytes_arrive_in_order_after_the_buffer_was_full():
     rng = random.Random(SEED)
-    chunks = [rng.randbytes(rng.choice([0, 1, 200, 5000, PIECE + 1])) for _ in range(300)]
+    chunks = [rng.randbytes(rng.choice([0, 1, 200, 5000, SEND_CHUNK_BYTES + 1])) for _ in range(300)]
 
     async def send(server):
         for chunk in chunks:
@@ -47,7 +47,7 @@ def test_a_fast_client_neither_starves_other_tasks_nor_prevents_cancellation():
         async with connected() as (server, _):
             with trio.testing.assert_checkpoints():
                 for _ in range(5):
-                    await server.send_all(bytes(PIECE // 4))
+                    await server.send_all(bytes(SEND_CHUNK_BYTES // 4))
             with trio.CancelScope() as scope:
                 scope.cancel()
                 await server.send_all(b"x")

@@ -7,7 +7,7 @@ import pytest
 from dsdpmodels.grammar import check_grammar
 from dsdproto.sampling.grammar import GrammarError
 from reference_nodes.text._formats import STANDARD
-from reference_nodes.text._structured_output import json_shape
+from reference_nodes.text._structured_output import json_grammar
 from reference_nodes.text.errors import RequestError
 from tests.http.test_reasoning_and_tool_calls import clients_of
 from tests.support.families import FAMILIES
@@ -37,7 +37,7 @@ KEYWORDS = [
 @pytest.fixture(scope="module")
 def gemma(tmp_path_factory):
     with clients_of(tmp_path_factory.mktemp("gemma"), FAMILIES["Gemma 4"]) as clients:
-        clients.actor.set_response("a")
+        clients.model.set_response("a")
         yield clients
 
 
@@ -45,12 +45,12 @@ def gemma(tmp_path_factory):
 def test_a_lenient_schema_reports_what_a_strict_one_rejects(keyword, value):
     schema = {"type": "array", "items": {keyword: value}}
     try:
-        strict = json_shape(schema, "schema")
+        strict = json_grammar(schema, "schema")
         check_grammar(strict.kind, strict.text.encode())
         expected = set()
     except (RequestError, GrammarError):
         expected = {keyword}
-    lenient = json_shape(schema, "schema", lenient=True)
+    lenient = json_grammar(schema, "schema", lenient=True)
     check_grammar(lenient.kind, lenient.text.encode())
     assert lenient.unenforced == expected
 
@@ -70,7 +70,7 @@ def test_home_assistant_selectors(gemma):
 
 
 def test_a_set_is_no_longer_than_its_enum():
-    assert json.loads(json_shape(ROOMS, "schema", lenient=True).text)["maxItems"] == 2
+    assert json.loads(json_grammar(ROOMS, "schema", lenient=True).text)["maxItems"] == 2
 
 
 def test_a_required_call_reports_what_its_format_cannot_enforce(gemma):

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from dsdplab.bench import exchange
-from dsdplab.bench._state_prefixes import QUESTION, PrefixTimings, questions_of
+from dsdplab.bench._state_prefixes import QUESTION_TOKENS, PrefixTimings, questions_of
 from dsdplab.bench.alone import decode_alone
 from dsdplab.bench.exchange import WINDOW, rounds, tokens_in
 from dsdplab.bench.identity import SHARING, bench_identity, first_difference, identity_text, settings
@@ -250,8 +250,8 @@ class SlowTarget(Target):
 def test_bench_state_reuses_a_cached_system_prompt() -> None:
     first, second = [SlowTarget(load_verifier("tm-1:v=512,s=7")) for _ in range(2)]
     prefix = PrefixTimings(960, 1.0)
-    contracts = questions_of(contract_of(Vocabulary("tm-1:v=512,s=7"), 960 + 2 * QUESTION))
-    assert [len(each.prompt) for each in contracts] == [960 + QUESTION] * 2
+    contracts = questions_of(contract_of(Vocabulary("tm-1:v=512,s=7"), 960 + 2 * QUESTION_TOKENS))
+    assert [len(each.prompt) for each in contracts] == [960 + QUESTION_TOKENS] * 2
     assert common(contracts[0].prompt, contracts[1].prompt) == 960
     prefix.run(first, second, 0.0, contracts)
     (read,), (fetched,), (shared,) = prefix.read, prefix.fetched, prefix.shared

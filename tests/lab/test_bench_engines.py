@@ -12,13 +12,13 @@ import pytest
 
 from dsdplab.bench import _engine_adapters, _head, _random_qwen, engines, random_llama
 from dsdplab.bench._engine_adapters import (
+    BUILTIN_4BIT,
+    BUILTIN_16BIT,
     ENGINES_4BIT,
     ENGINES_16BIT,
-    LARGE,
-    LLAMA4,
-    LLAMA16,
-    OWN4,
-    OWN16,
+    LARGE_WEIGHTS_BYTES,
+    LLAMACPP_4BIT,
+    LLAMACPP_16BIT,
     TORCH,
     ensure_gguf,
     split_by_memory,
@@ -50,19 +50,21 @@ def test_all_engines_get_the_same_weights(tmp_path: Path) -> None:
     assert np.abs(ours - theirs).max() < 0.1 * ours.std()
 
 
-def test_every_engine_and_batch_size_is_measured(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_engine_and_batch_size_is_measured(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     """The built-in engine and llama.cpp are each timed with 4-bit and 16-bit weights."""
     monkeypatch.setitem(random_llama.SIZES, "tiny", TINY)
     assert main(["bench", "engines", "--models", "tiny", "--rounds", "3", "--threads", "1", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     model = found["models"]["tiny"]
-    assert {OWN4, LLAMA4, OWN16, LLAMA16} <= model["threads"]["1"].keys()
+    assert {BUILTIN_4BIT, LLAMACPP_4BIT, BUILTIN_16BIT, LLAMACPP_16BIT} <= model["threads"]["1"].keys()
     for by_rows in model["threads"]["1"].values():
         assert list(by_rows) == [str(rows) for rows in ROWS]
         assert all(0 < cell["least"] <= cell["q1"] <= cell["median"] <= cell["q3"] for cell in by_rows.values())
     for ratio, rows in (("plain_over_llamacpp", "plain"), ("rows8_over_llamacpp", "rows8")):
         assert found[ratio] == {"tiny": model["ratios"][rows]["1"]["median"]} and found[ratio]["tiny"] > 0
-    assert all(name in engines_text(found) for name in (OWN4, LLAMA16, "8 rows: the built-in engine"))
+    assert all(name in engines_text(found) for name in (BUILTIN_4BIT, LLAMACPP_16BIT, "8 rows: the built-in engine"))
 
 
 def test_forward_computes_the_requested_rows(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,21 +115,31 @@ def test_synthetic_head_has_75_percent_acceptance(monkeypatch: pytest.MonkeyPatc
         monkeypatch.setattr(_head, name, _random_qwen.Widths(layers, 256, 2, 1, 1, 2, 2048, 2048))
     assert main(["bench", "head", "--rounds", "2", "--threads", "1", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
-    assert found["identical"] and found["tokens_a_round"][_head.ALONE] == 1 < found["tokens_a_round"][_head.HEAD] < 4
+    assert (
+        found["identical"]
+        and found["tokens_a_round"][_head.NO_DRAFTS] == 1 < found["tokens_a_round"][_head.WITH_HEAD] < 4
+    )
     assert len(found["tokens_per_s"]) == 5 and "over llama.cpp with it" in _head.head_text(found)
 
 
 def test_pytorch_runs_alone_for_large_models() -> None:
-    assert list(split_by_memory([ENGINES_4BIT, ENGINES_16BIT], LARGE - 1)) == [ENGINES_4BIT, ENGINES_16BIT]
-    assert list(split_by_memory([ENGINES_4BIT, ENGINES_16BIT], LARGE)) == [ENGINES_4BIT, [TORCH], [OWN16, LLAMA16]]
-    assert list(split_by_memory([[TORCH]], LARGE)) == [[TORCH]]
+    assert list(split_by_memory([ENGINES_4BIT, ENGINES_16BIT], LARGE_WEIGHTS_BYTES - 1)) == [
+        ENGINES_4BIT,
+        ENGINES_16BIT,
+    ]
+    assert list(split_by_memory([ENGINES_4BIT, ENGINES_16BIT], LARGE_WEIGHTS_BYTES)) == [
+        ENGINES_4BIT,
+        [TORCH],
+        [BUILTIN_16BIT, LLAMACPP_16BIT],
+    ]
+    assert list(split_by_memory([[TORCH]], LARGE_WEIGHTS_BYTES)) == [[TORCH]]
 
 
 def test_ratios_compare_what_ran_back_to_back() -> None:
     timings = Timings(1)
     for pace in (1.0, 5.0, 2.0):  # varying background load
-        timings.add(OWN4, 8, 0.1 * pace)
-        timings.add(LLAMA4, 8, 0.3 * pace)
+        timings.add(BUILTIN_4BIT, 8, 0.1 * pace)
+        timings.add(LLAMACPP_4BIT, 8, 0.3 * pace)
     assert timings.over(8) == {"median": 3.0, "q1": 3.0, "q3": 3.0}
     assert engines._lowest_median({"1": timings.over(8), "2": {"median": 2.5}}) == 2.5
     assert Timings(1).over(8) is None and engines._lowest_median({"1": None}) is None
@@ -141,8 +153,8 @@ def test_without_llamacpp_the_reason_is_given(monkeypatch: pytest.MonkeyPatch) -
     library.load_library.cache_clear()
     found = bench_engines(["tiny"], 2, [1], [ENGINES_4BIT])
     library.load_library.cache_clear()
-    assert "[gguf]'" in found["models"]["tiny"]["left_out"][LLAMA4]
-    assert found["plain_over_llamacpp"] == {"tiny": None} and OWN4 in found["models"]["tiny"]["threads"]["1"]
+    assert "[gguf]'" in found["models"]["tiny"]["left_out"][LLAMACPP_4BIT]
+    assert found["plain_over_llamacpp"] == {"tiny": None} and BUILTIN_4BIT in found["models"]["tiny"]["threads"]["1"]
 
 
 def test_model_that_some_engine_cannot_run_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from dsdplab.bench import llama_rpc
 from dsdplab.bench.llama_rpc import Programs, open_rpc_models
-from dsdplab.bench.split import Plan, bench_split, cuts
+from dsdplab.bench.split import Plan, bench_split, split_layers
 from dsdplab.cli.split_command import split_text
 from dsdpmodels.base import BackendError
 from dsdpmodels.files.models_store import locate
@@ -77,7 +77,7 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_rpc_layer_split_matches_ours(programs: Path, tmp_path: Path) -> None:
     """Split 24 layers over one to three machines, and check tokens per second, relayed bytes and server options."""
     files = locate(str(write_folder(tmp_path / "model")))
-    with open_rpc_models(Programs.find(programs), files, [cuts(24, number) for number in (1, 2, 3)]) as found:
+    with open_rpc_models(Programs.find(programs), files, [split_layers(24, number) for number in (1, 2, 3)]) as found:
         assert [each.pace([1, 2], 7, 0.0) for each in found] == [20.0] * 3
         assert [[relay.count for relay in each.relays] for each in found] == [[], [14], [14, 14]]
     options = [json.loads(line) for line in (programs / "given").read_text().splitlines()][2:]  # after two trials
@@ -105,7 +105,7 @@ def test_errors_are_reported(programs: Path, tmp_path: Path) -> None:
     files = locate(str(write_folder(tmp_path / "model")))
     write_program(programs / "llama-server", "raise SystemExit('error: invalid argument: --rpc')")
     with pytest.raises(BackendError, match="llama-server has exited: error: invalid argument: --rpc"):  # noqa: SIM117
-        with open_rpc_models(Programs.find(programs), files, [cuts(24, 2)]):
+        with open_rpc_models(Programs.find(programs), files, [split_layers(24, 2)]):
             pass
     (programs / "rpc-server").unlink()
     with pytest.raises(UsageError, match=r"no ggml-rpc-server in .* build llama.cpp with -DGGML_RPC=ON"):

@@ -40,10 +40,19 @@ def draft_next_integer(text: Sequence[int]) -> Candidates:
 def replay(draft_token: float = 0.02, prompt_token: float = 0.005) -> dict[Setting, list[TimedResponse]]:
     """Replay one response with these browser latencies, in seconds. Pass time does not depend on the row count."""
     target = load_verifier("tm-1:v=512,s=7")
-    request = contract(tuple(range(PROMPT_TOKENS)), OUTPUT_TOKENS, (target.offer.vocabulary_size, target.offer.vocabulary_digest))
-    forwards = Profile("verifier", "", {}, (Step(1, 1, 32, (FORWARD_S,) * 3, 1),), (Prefill(PROMPT_TOKENS, 0, (0.4,) * 3, 1),))
-    recording = Recording(target.files, target.offer, [request], [tuple(range(PROMPT_TOKENS, PROMPT_TOKENS + OUTPUT_TOKENS))], forwards)
-    tab, native = Engine(draft_next_integer, Times([draft_token], [prompt_token])), Engine(draft_next_integer, Times([0.008], [0.002]))
+    request = contract(
+        tuple(range(PROMPT_TOKENS)), OUTPUT_TOKENS, (target.offer.vocabulary_size, target.offer.vocabulary_digest)
+    )
+    forwards = Profile(
+        "verifier", "", {}, (Step(1, 1, 32, (FORWARD_S,) * 3, 1),), (Prefill(PROMPT_TOKENS, 0, (0.4,) * 3, 1),)
+    )
+    recording = Recording(
+        target.files, target.offer, [request], [tuple(range(PROMPT_TOKENS, PROMPT_TOKENS + OUTPUT_TOKENS))], forwards
+    )
+    tab, native = (
+        Engine(draft_next_integer, Times([draft_token], [prompt_token])),
+        Engine(draft_next_integer, Times([0.008], [0.002])),
+    )
     return replay_all(recording, tab, native, (5, 400), lambda stage, done, total: None)
 
 
@@ -54,7 +63,9 @@ def speedups(**tab: float) -> dict[str, float]:
 
 def test_replays_use_the_measured_latencies() -> None:
     replays = replay()
-    assert all(answer.tokens == list(range(PROMPT_TOKENS, PROMPT_TOKENS + OUTPUT_TOKENS)) for (answer,) in replays.values())
+    assert all(
+        answer.tokens == list(range(PROMPT_TOKENS, PROMPT_TOKENS + OUTPUT_TOKENS)) for (answer,) in replays.values()
+    )
     found = report.summarize_replays(replays, (5, 400), [""])
     assert found["replays"]["target_alone"]["ms_per_token"]["median"] == pytest.approx(1e3 * FORWARD_S, rel=0.02)
     # No round can bring more than three drafts and the target's own token.

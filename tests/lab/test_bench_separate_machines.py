@@ -17,7 +17,7 @@ from dsdplab.bench import llamacpp
 from dsdplab.bench._cached_prefill import CachedPrefillExecutor
 from dsdplab.bench._mix import EARLIER_REQUESTS, HELD_OUT, TUNING
 from dsdplab.bench._separate_machines import Plan, bench_apart
-from dsdplab.bench._separate_machines_report import apart_text, differing
+from dsdplab.bench._separate_machines_report import apart_text, mismatch_warning
 from dsdplab.bench._simulated_cluster import Machines, scenario_of
 from dsdplab.bench.alone import decode_alone, decode_side_by_side
 from dsdplab.bench.speed import bench_speed, speed_text
@@ -61,7 +61,7 @@ def plan(**more: object) -> Plan:
 def test_results_are_grouped_by_rtt_and_prompt_class() -> None:
     found = bench_apart(plan(), PROMPTS, no_progress, clock=ticking_clock())
     json.dumps(found)
-    assert found["identical"] and not differing(found)
+    assert found["identical"] and not mismatch_warning(found)
     assert set(found["speedup_apart"]) == set(found["speedup_apart_least"]) == {"1"}
     assert list(found["speedup_apart_by_rtt"]) == ["0.5", "40"]
     assert found["speedup_apart"] == found["speedup_apart_by_rtt"]["0.5"]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dsdplab.bench._stage_memory import measure_in_subprocess
-from dsdplab.bench.split import HOP, Plan, bench_split, cuts, pieces
+from dsdplab.bench.split import STAGE_OVERHEAD_S, Plan, bench_split, common_layer_ranges, split_layers
 from dsdplab.cli.split_command import split_text
 from reference_nodes.cli.options import Prompt
 from tests.lab.test_live_devices import ticking_clock
@@ -27,7 +27,7 @@ def test_each_stage_adds_compute_time_and_a_round_trip() -> None:
     token_ms = {(cell["parts"], cell["rtt_ms"]): 1000 / cell["alone_tokens_per_s"]["median"] for cell in found["cells"]}
     assert token_ms[1, 20] == pytest.approx(token_ms[1, 0], abs=0.1), "nothing crosses a link"
     # Each of the two extra stages adds a fixed node overhead, here converted to milliseconds.
-    assert token_ms[3, 0] == pytest.approx(token_ms[1, 0] + 2000 * HOP, abs=0.1)
+    assert token_ms[3, 0] == pytest.approx(token_ms[1, 0] + 2000 * STAGE_OVERHEAD_S, abs=0.1)
     assert token_ms[3, 20] == pytest.approx(token_ms[3, 0] + 40, abs=0.1)
     far = found["cells"][-1]
     assert far["drafted_tokens_per_s"]["median"] > 1.5 * far["alone_tokens_per_s"]["median"], (
@@ -35,15 +35,15 @@ def test_each_stage_adds_compute_time_and_a_round_trip() -> None:
     )
     (failover,) = found["lost"]
     # The replay has three chunks of at most 256 rows, and each takes as long as one forward pass.
-    assert failover["pause_s"] - failover["usual_s"] == pytest.approx(3 * HOP, abs=0.002)
+    assert failover["pause_s"] - failover["usual_s"] == pytest.approx(3 * STAGE_OVERHEAD_S, abs=0.002)
     assert "2 of 2" in split_text(found) and "600" in split_text(found) and found["memory"] == []
 
 
 def test_layers_are_split_evenly() -> None:
     """Also checks the layer ranges from which the splits for 1, 2 and 3 machines can all be assembled."""
-    assert cuts(24, 1) == [range(24)]
-    assert cuts(16, 3) == [range(5), range(5, 11), range(11, 16)]
-    assert pieces(24, [1, 2, 3]) == [range(8), range(8, 12), range(12, 16), range(16, 24)]
+    assert split_layers(24, 1) == [range(24)]
+    assert split_layers(16, 3) == [range(5), range(5, 11), range(11, 16)]
+    assert common_layer_ranges(24, [1, 2, 3]) == [range(8), range(8, 12), range(12, 16), range(16, 24)]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems do not say it")

@@ -8,7 +8,7 @@ import pytest
 
 from dsdplab.bench._structured_baseline import LlamaBaseline
 from dsdplab.bench._structured_requests import Question, questions
-from dsdplab.bench.structured import BaselineResponse, Way
+from dsdplab.bench.structured import BaselineResponse, ModeResult
 from dsdproto.wire.parameters import decode_parameters
 from reference_nodes.text._session_stats import Generation
 from reference_nodes.text.vocabulary import Vocabulary
@@ -43,7 +43,7 @@ def test_responses_are_validated_against_schemas(requests: list[Question]) -> No
 def test_report_compares_with_llama_cpp() -> None:
     """Three tokens in 1 s against llama.cpp's 2 s is a speedup of 2. There is none if llama.cpp did not run."""
     target_only = BaselineResponse((1, 2, 3), seconds=3.0, first=1.0)
-    results = Way("no drafter")
+    results = ModeResult("no drafter")
     results.add(target_only, Generation(tokens=[1, 2, 3], first=0.5, last=1.0, seconds=1.0))
     baseline = LlamaBaseline("an address")
     baseline.add(2.0, 3, right=True)

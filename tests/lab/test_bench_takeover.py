@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from dsdplab.bench import takeover
 from dsdplab.bench.failover import Run
-from dsdplab.bench.takeover import LONG, NEIGHBOURS, Cell, Fault, takeover_text
+from dsdplab.bench.takeover import BACKGROUND_PROMPT_TOKENS, BACKGROUND_SESSIONS, Fault, FaultConfig, takeover_text
 from dsdpmodels._testmodel.latency import Device, SimulatedTarget
 from dsdpmodels.base import BadRequest, TreeRequest, state_form
 from dsdpmodels.files.models_store import locate
@@ -20,7 +20,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.testmodel import TestModel
 from reference_nodes.runtime.offers import load_verifier
-from tests.core.test_followers import FollowerCluster, _timed, prompt
+from tests.core.test_followers import FollowerCluster, _with_latency, prompt
 from tests.support.simulated_cluster import contract
 
 pytestmark = pytest.mark.slow
@@ -87,12 +87,12 @@ def test_session_migrates_away_from_long_prefills(length: int, chunk_s: float, c
     testbed.finish(until=lambda: len(testbed.streams[moved]) > 100)
     (session,) = testbed.leader.sessions.values()
     longest = 4000  # the limit of simulated targets
-    others = NEIGHBOURS * LONG // longest
+    others = BACKGROUND_SESSIONS * BACKGROUND_PROMPT_TOKENS // longest
     for number in range(others):
         testbed.open(contract((number, *prompt(longest)), max_tokens=1), leader="leader")
     testbed.finish(until=lambda: len(testbed.leader.sessions) > others)
     testbed.target("two", leads=False)
-    run, took = _timed(testbed.world.nodes["two"].run[Role.VERIFIER][0])
+    run, took = _with_latency(testbed.world.nodes["two"].run[Role.VERIFIER][0])
     testbed.world.nodes["two"].run[Role.VERIFIER] = run, lambda work: took(work) + chunk_s * (work.prefill is not None)
     testbed.join("two")
     joined = testbed.world.now
@@ -117,7 +117,7 @@ def test_the_pause_of_a_move_is_counted_from_the_last_moment_at_the_old_verifier
 
         async def sessions(self) -> dict[str, Any]:
             at = "new" if self.joined and trio.current_time() > begin + 3.0 else "old"
-            others = {str(number): {"at": "old"} for number in range(NEIGHBOURS)}
+            others = {str(number): {"at": "old"} for number in range(BACKGROUND_SESSIONS)}
             return {"ab": {"at": at, "followers": []}, **others}
 
     async def neighbour(*_: object) -> None:
@@ -135,7 +135,9 @@ def test_the_pause_of_a_move_is_counted_from_the_last_moment_at_the_old_verifier
         session: Any = SimpleNamespace(id=b"\xab")
         stage: Any = Stage()
         fault.begun.set()
-        await takeover._inject_fault(stage, Cell("rebalance", 200, 0, "solo"), fault, session, contract(prompt(9)))
+        await takeover._inject_fault(
+            stage, FaultConfig("rebalance", 200, 0, "solo"), fault, session, contract(prompt(9))
+        )
 
     begin = 0.0
     started: list[float] = []
@@ -146,12 +148,14 @@ def test_the_pause_of_a_move_is_counted_from_the_last_moment_at_the_old_verifier
     trio.run(main, clock=MockClock(autojump_threshold=0))
     assert fault.over and run.struck is not None
     assert begin + 3.0 - takeover.POLL_INTERVAL_S <= run.struck <= begin + 3.0
-    assert len(started) == len(ended) == NEIGHBOURS and min(ended) > begin + 3.0, "others keep it busy until then"
+    assert len(started) == len(ended) == BACKGROUND_SESSIONS and min(ended) > begin + 3.0, (
+        "others keep it busy until then"
+    )
 
 
 def test_report_discloses_simulated_compute() -> None:
     run = Run("kill", 3, blocks=[(0, (5,)), (1, (6, 7))], times=[1.0, 1.25], struck=1.1)
-    cell = takeover._row(Cell("kill", 200, 1, "solo"), [run, run], (5, 6, 7))
+    cell = takeover._row(FaultConfig("kill", 200, 1, "solo"), [run, run], (5, 6, 7))
     assert (cell["pause_median_ms"], cell["pauses_ms"]) == (250.0, [250.0, 250.0])
     assert (cell["lost"], cell["repeated"], cell["changed"]) == (0, 0, 0)
     found = {"model": "tm-1", "runs": 2, "jobs": 3, "cells": [cell]}

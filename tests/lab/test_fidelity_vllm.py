@@ -109,7 +109,13 @@ def test_the_same_files_give_the_same_report(folder: Callable[..., Path], capsys
     where = folder()
     predicted = predict_engine(Setting(where, 0.0, drafts=DRAFTS_PER_STEP), 0.06, 1, 0)
     slower = [Request(each.number, each.tokens, each.first * 2, each.decode, 10) for each in predicted.requests]
-    metadata = {"engine": "vLLM 0.32.0", "drafts_per_step": DRAFTS_PER_STEP, "base_rtt": 0.0, "passing": 0.0, "cores": 2}
+    metadata = {
+        "engine": "vLLM 0.32.0",
+        "drafts_per_step": DRAFTS_PER_STEP,
+        "base_rtt": 0.0,
+        "passing": 0.0,
+        "cores": 2,
+    }
     save_live(where / LIVE_FILE, metadata, [Cell(0.06, 1, [Run(tuple(slower), predicted.seconds)])])
     found = predict_all(where)
     (cell,) = found["cells"]
@@ -210,7 +216,9 @@ def test_synthetic_drafts_are_opt_in(tmp_path: Path, monkeypatch: pytest.MonkeyP
     with install_stubs(monkeypatch):
         from dsdplab.bench._vllm_synthetic import Proposer
 
-        proposer = Proposer(config(write_tokenizer(tmp_path), DRAFTS_PER_STEP, {"peers": ["127.0.0.1:1"], "max_drafters": 0}))
+        proposer = Proposer(
+            config(write_tokenizer(tmp_path), DRAFTS_PER_STEP, {"peers": ["127.0.0.1:1"], "max_drafters": 0})
+        )
         engine = Engine32(proposer, [1, 2, 3])
         assert engine.step([5]) == []
         engine.request.sampling_params = params(extra_args={"made_up": [3]})

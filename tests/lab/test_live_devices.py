@@ -23,7 +23,7 @@ from dsdpmodels.base import BackendError
 from dsdpmodels.compute import Compute
 from dsdpmodels.tm1 import tm1_target
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.lab.test_plan_run import small
+from tests.lab.test_plan_run import small_scenario
 from tests.support.live_nodes import TARGET, drafter
 from tests.support.tiny_llama import SMALL, write_model
 
@@ -43,7 +43,7 @@ def live_scenario(**changes: Any) -> dict[str, Any]:
     """The small scenario with the deterministic test model on both devices."""
     gpu = {"kind": "live", "model": TARGET, "overhead": 0.0, "per_session": 0.0, "per_message": 0.0}
     cpu = gpu | {"model": drafter(1, 0.9), "scale": 0.1}
-    table = small(device={"gpu": gpu, "cpu": cpu}, duration=3.0)
+    table = small_scenario(device={"gpu": gpu, "cpu": cpu}, duration=3.0)
     del table["acceptance"]
     return table | changes
 
@@ -55,7 +55,9 @@ def test_clock_advances_by_real_forward_times() -> None:
     single_client = {"kind": "closed", "clients": 1, "prompt": 1, "output": 20}
     rows: list[Any] = []
     report = run(
-        parse(live_scenario(workload=single_client, drafting={"drafters": 0})), on_row=rows.append, models=LiveModels(ticking_clock())
+        parse(live_scenario(workload=single_client, drafting={"drafters": 0})),
+        on_row=rows.append,
+        models=LiveModels(ticking_clock()),
     )
     # One forward pass per token plus one round trip. One-token prompts need no prefill.
     first = rows[0]
@@ -100,7 +102,10 @@ def test_model_state_is_cleared_between_runs(tmp_path: Path) -> None:
     model = str(write_model(tmp_path / "model", SMALL))
     models = LiveModels(ticking_clock())
     run(
-        parse(live_scenario(duration=0.3, drafting={"drafters": 0}), [f"device.gpu.model={model}", "device.cpu.model=ngram"]),
+        parse(
+            live_scenario(duration=0.3, drafting={"drafters": 0}),
+            [f"device.gpu.model={model}", "device.cpu.model=ngram"],
+        ),
         models=models,
     )
     backend: Any = models.target(Live(model), "here").backend
@@ -110,7 +115,9 @@ def test_model_state_is_cleared_between_runs(tmp_path: Path) -> None:
 
 
 def test_a_node_comes_back_with_an_empty_memory() -> None:
-    table = live_scenario(fault=[{"kind": "kill", "who": "target-0", "at": 0.5, "length": 0.2}], patience={"retries": 8})
+    table = live_scenario(
+        fault=[{"kind": "kill", "who": "target-0", "at": 0.5, "length": 0.2}], patience={"retries": 8}
+    )
     report = run(parse(table), models=LiveModels(ticking_clock()), paired=False)
     assert report["faults.strikes"] == {"kill": 1}
     assert report["requests.done"] > 0
@@ -227,7 +234,7 @@ def test_a_model_that_cannot_take_part_is_refused(setting: str, path: str, text:
 
 def test_modelled_devices_reject_text_prompts() -> None:
     with pytest.raises(ScenarioError, match=r"workload\.prompt: .*modelled devices use no text"):
-        parse(small(), ["workload.prompt={kind='prompts', file='x'}"])
+        parse(small_scenario(), ["workload.prompt={kind='prompts', file='x'}"])
 
 
 def test_devices_compute_on_the_thread_that_is_timed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from dsdplab.simulator.plan import ScenarioError, parse
 from dsdplab.simulator.plan.acceptance import NONE, IidProcess, MarkovProcess, process_of, scores_of
-from dsdplab.simulator.plan.contracts import Planned
+from dsdplab.simulator.plan.contracts import SyntheticContracts
 from dsdplab.simulator.plan.luck import exponential, key_of, lognormal, stream, uniform
 from dsdplab.simulator.plan.memory import KvMemory
 from dsdplab.simulator.plan.oracle import DraftOracle, prompt_of, seed_of, token_at, walk
@@ -26,7 +26,7 @@ from dsdplab.simulator.plan.workload import Request, Workload, read_trace
 from dsdproto.roles.work import ExpandItem, ScoreItem
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Advance, Attach, Block, Open, Propose, Sampling, Verdict, Verify
-from tests.lab.test_plan_run import small
+from tests.lab.test_plan_run import small_scenario
 
 # ---------------------------------------------------------------- random draws
 
@@ -101,7 +101,7 @@ def test_sizes_are_those_of_the_codec() -> None:
 @pytest.mark.parametrize(("prompt", "output"), [(1, 1), (5, 23), (6, 24), (63, 255), (64, 256), (17_000, 65_536)])
 def test_round_level_open_and_attach_sizes_match_the_codec(number: int, prompt: int, output: int) -> None:
     request = Request(number, 0.0, 0, prompt, output)
-    contract, session = Planned().of(request, False), bytes(16)
+    contract, session = SyntheticContracts().of(request, False), bytes(16)
     opening = Open(session=session, contract=contract, max_drafters=1, origins=0)
     attaching = Attach(session=session, contract=contract, committed=(), credit=0, window=1, width=1)
     assert OPEN_BYTES + extra_bytes(request) == size_of(opening)
@@ -271,7 +271,7 @@ def test_memory_evicts_least_recently_served() -> None:
 
 
 def workload_of(**given: object) -> Workload:
-    scenario = parse(small(workload=given, duration=1000.0))
+    scenario = parse(small_scenario(workload=given, duration=1000.0))
     return Workload(scenario, 1)
 
 

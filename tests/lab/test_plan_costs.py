@@ -10,13 +10,13 @@ from dsdplab.simulator.plan import ScenarioError, parse, run, text_of
 from dsdplab.simulator.plan.axes import axis_of
 from dsdplab.simulator.plan.cache import Cache
 from dsdplab.simulator.plan.sweep import sweep
-from tests.lab.test_plan_run import small
+from tests.lab.test_plan_run import small_scenario
 
 GPU = {"kind": "affine", "base": 0.03, "price": 3.6, "idle_watts": 50.0, "busy_watts": 250.0}
 
 
 def test_energy_and_money_follow_from_the_time_that_devices_compute() -> None:
-    table = small(window={"kind": "static", "size": 0}, detail="rounds")
+    table = small_scenario(window={"kind": "static", "size": 0}, detail="rounds")
     table["device"]["gpu"] = GPU
     report = run(parse(table))
     seconds, busy = report["counted.seconds"], report["verifiers.utilisation"]
@@ -29,7 +29,7 @@ def test_energy_and_money_follow_from_the_time_that_devices_compute() -> None:
 
 
 def test_a_machine_that_comes_later_costs_nothing_before() -> None:
-    table = small(duration=10.0)
+    table = small_scenario(duration=10.0)
     table["device"]["gpu"] = GPU
     table["group"].append({"name": "more", "count": 2, "roles": ["leader", "verifier"], "device": "gpu", "join": 6.0})
     report = run(parse(table))
@@ -37,8 +37,8 @@ def test_a_machine_that_comes_later_costs_nothing_before() -> None:
 
 
 def test_speedup_is_over_the_same_requests_with_the_target_alone() -> None:
-    table = small(detail="rounds", alone=True)
-    report, alone = run(parse(table)), run(parse(small(detail="rounds", window={"kind": "static", "size": 0})))
+    table = small_scenario(detail="rounds", alone=True)
+    report, alone = run(parse(table)), run(parse(small_scenario(detail="rounds", window={"kind": "static", "size": 0})))
     assert report["speedup.tpot"] == pytest.approx(alone["latency.tpot.mean"] / report["latency.tpot.mean"])
     assert report["speedup.throughput"] > 1.5
     assert "speed-up" in text_of(report)
@@ -81,7 +81,7 @@ acceptance.default = {kind = "iid", rates = [0.8]}
 
 
 def test_stages_have_to_be_devices_of_their_own() -> None:
-    table = small()
+    table = small_scenario()
     table["device"]["gpu"] = {"kind": "stages", "stages": ["part"]}
     with pytest.raises(ScenarioError, match="no device 'part' of kind 'affine' or 'table'; there are cpu"):
         parse(table)

@@ -14,10 +14,10 @@ from dsdplab.simulator.plan.deploy import (
     GOALS,
     Choice,
     choices,
-    cuts_of,
     examples,
     load_spec,
     plan,
+    split_layers,
     table_of,
     value_of,
 )
@@ -44,7 +44,10 @@ def test_the_choice_beats_the_obvious_one_with_other_seeds(name: str) -> None:
 def test_oversized_target_is_split_into_simulated_stages() -> None:
     requirements = load_spec("office")
     requirements = replace(requirements, model=replace(requirements.model, memory=90.0))
-    assert cuts_of(requirements) == (("centre-0", 0, 28), ("closet-0", 28, 32))  # (machine, start layer, end layer)
+    assert split_layers(requirements) == (
+        ("centre-0", 0, 28),
+        ("closet-0", 28, 32),
+    )  # (machine, start layer, end layer)
     found = list(choices(requirements))
     assert [choice.drafters for choice in found] == [(), ("desk",)]
     assert commands(requirements, found[0]) == [
@@ -55,7 +58,7 @@ def test_oversized_target_is_split_into_simulated_stages() -> None:
     device = parse(table_of(requirements, found[0], 1)).device
     assert device["stage-0"].base == pytest.approx(0.014 * 28 / 32)
     with pytest.raises(ScenarioError, match="have 96 GB together"):
-        cuts_of(replace(requirements, model=replace(requirements.model, memory=200.0)))
+        split_layers(replace(requirements, model=replace(requirements.model, memory=200.0)))
 
 
 def test_machines_that_do_nothing_are_switched_off() -> None:

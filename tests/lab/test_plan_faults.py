@@ -10,14 +10,14 @@ import pytest
 
 from dsdplab.simulator.plan import ScenarioError, parse, run
 from dsdplab.simulator.plan.rows import COLUMNS, RowWriter
-from tests.lab.test_plan_run import small
+from tests.lab.test_plan_run import small_scenario
 
 pytestmark = pytest.mark.slow
 
 
 def quorum_scenario(**changes: Any) -> dict[str, Any]:
     """Three members that vote, one client that drafts."""
-    table = small(commit="quorum", duration=30.0)
+    table = small_scenario(commit="quorum", duration=30.0)
     table["group"][0] |= {"count": 3, "roles": ["leader", "verifier", "voter"], "sync": 0.002}
     table["link"].append({"between": ["target", "target"], "rtt": 0.002})
     table["workload"] = {"kind": "closed", "clients": 1, "prompt": 32, "output": 300}
@@ -30,7 +30,7 @@ def test_killed_leader_costs_a_solo_stream_and_not_one_of_a_quorum() -> None:
     replicated = run(parse(quorum_scenario(fault=in_turn)), paired=False)
     assert replicated["requests.failed"] == 0 and replicated["requests.resumed"] >= 1
     assert replicated["requests.done"] > 5
-    solo = run(parse(small(fault=fault, workload={"kind": "closed", "clients": 1, "output": 300})))
+    solo = run(parse(small_scenario(fault=fault, workload={"kind": "closed", "clients": 1, "output": 300})))
     assert solo["requests.failed"] >= 1
     assert solo["faults.cost.failed"] == solo["requests.failed"]
     assert solo["faults.strikes"] == {"kill": 1}  # injected faults by kind
@@ -42,7 +42,7 @@ def test_killed_leader_costs_a_solo_stream_and_not_one_of_a_quorum() -> None:
 def test_every_fault_kind_lowers_throughput_and_recovers(kind: str) -> None:
     fault: dict[str, Any] = {"kind": kind, "who": "target-0", "at": 3.0, "length": 3.0, "factor": 5.0}
     workload = {"kind": "closed", "clients": 1, "prompt": 32, "output": 60}
-    report = run(parse(small(fault=[fault], duration=16.0, workload=workload, patience={"retries": 3})))
+    report = run(parse(small_scenario(fault=[fault], duration=16.0, workload=workload, patience={"retries": 3})))
     assert report["faults.strikes"][kind] >= 1
     assert report["faults.cost"]["throughput.tokens_per_second"] < 0.0
     counts = report["requests"]
@@ -54,7 +54,9 @@ def test_every_fault_kind_lowers_throughput_and_recovers(kind: str) -> None:
 
 def test_recurring_faults_follow_their_rate_and_are_reproducible() -> None:
     fault = [{"kind": "slow", "who": "edge", "every": 1.0, "length": 0.1}]
-    one, two = (run(parse(small(fault=fault, duration=30.0, window=window)), paired=False) for window in WINDOWS)
+    one, two = (
+        run(parse(small_scenario(fault=fault, duration=30.0, window=window)), paired=False) for window in WINDOWS
+    )
     assert one["faults.strikes"] == two["faults.strikes"]
     assert 18 < one["faults.strikes"]["slow"] < 42
     assert "cost" not in one["faults"]
@@ -66,7 +68,7 @@ WINDOWS = ({"kind": "adaptive"}, {"kind": "static", "size": 2})
 def test_client_that_dies_loses_its_requests_and_asks_again() -> None:
     fault = [{"kind": "kill", "who": "edge-0", "at": 5.0, "length": 2.0}]
     rows: list[Any] = []
-    report = run(parse(small(fault=fault)), on_row=rows.append, paired=False)
+    report = run(parse(small_scenario(fault=fault)), on_row=rows.append, paired=False)
     assert report["requests.reasons"]["CLIENT_DIED"] == 1
     assert max(row.arrived for row in rows if row.status == "done") > 8.0
 
@@ -75,7 +77,8 @@ def test_sessions_wait_for_memory_without_recomputation() -> None:
     workload = {"kind": "closed", "clients": 4, "prompt": 200, "output": 100}
     device = {"gpu": {"kind": "affine", "base": 0.03, "per_row": 1e-4}, "cpu": {"kind": "affine", "base": 0.005}}
     ample, tight = (
-        run(parse(small(workload=workload, device=device, verifying={"kv_tokens": tokens}))) for tokens in (0, 600)
+        run(parse(small_scenario(workload=workload, device=device, verifying={"kv_tokens": tokens})))
+        for tokens in (0, 600)
     )
     assert ample["verifiers.evictions"] == tight["verifiers.evictions"] == 0
     assert tight["verifiers.prefix_positions_in_scores"] <= ample["verifiers.prefix_positions_in_scores"]
@@ -86,9 +89,9 @@ def test_sessions_wait_for_memory_without_recomputation() -> None:
 
 def test_lossy_and_narrow_links_are_slower_and_lose_nothing() -> None:
     window = {"kind": "static", "size": 4}
-    good = run(parse(small(window=window)))
-    lossy = run(parse(small(window=window), ["link.loss=0.05"]))
-    narrow = run(parse(small(window=window), ["link.bandwidth=50e3"]))
+    good = run(parse(small_scenario(window=window)))
+    lossy = run(parse(small_scenario(window=window), ["link.loss=0.05"]))
+    narrow = run(parse(small_scenario(window=window), ["link.bandwidth=50e3"]))
     # 5% of the three messages per round are delayed by a 30 ms retransmission.
     assert lossy["latency.itl.mean"] - good["latency.itl.mean"] == pytest.approx(2 * 0.05 * 0.03, rel=0.5)
     # About 110 bytes each way, 16 ms each at 50 kbit/s.
@@ -98,7 +101,7 @@ def test_lossy_and_narrow_links_are_slower_and_lose_nothing() -> None:
 
 
 def test_series_adds_up_to_the_whole() -> None:
-    report = run(parse(small(series=2.0)))
+    report = run(parse(small_scenario(series=2.0)))
     body = report["series"]
     assert len({len(values) for name, values in body.items() if name != "width"}) == 1
     assert sum(body["done"]) == report["requests.done"]
@@ -122,7 +125,7 @@ def test_profile_and_record_make_a_scenario(tmp_path: Path) -> None:
     (tmp_path / "v.json").write_text(json.dumps(profile))
     stream = {"v": 1, "target": "t", "drafter": "d", "temperature": 0.0, "prompt_tokens": 40, "tokens": 64, "width": 1}
     (tmp_path / "pair.jsonl").write_text(json.dumps(stream | {"ranks": [0, 0, 0, 255] * 16, "scores": [[5]] * 64}))
-    table = small(
+    table = small_scenario(
         acceptance={"default": {"kind": "recorded", "file": "pair.jsonl"}},
         workload={
             "kind": "closed",
@@ -147,7 +150,7 @@ def test_profile_and_record_make_a_scenario(tmp_path: Path) -> None:
 def test_rows_export_to_csv_and_parquet_names_its_dependency(tmp_path: Path) -> None:
     path = tmp_path / "rows.csv"
     with RowWriter(path) as writer:
-        run(parse(small()), on_row=writer.write)
+        run(parse(small_scenario()), on_row=writer.write)
     lines = path.read_text().splitlines()
     assert lines[0].split(",") == list(COLUMNS) and len(lines) > 3
     try:
@@ -157,14 +160,14 @@ def test_rows_export_to_csv_and_parquet_names_its_dependency(tmp_path: Path) -> 
             pass
         return
     with RowWriter(tmp_path / "rows.parquet") as writer:
-        run(parse(small()), on_row=writer.write)
+        run(parse(small_scenario()), on_row=writer.write)
     table = pyarrow.parquet.read_table(tmp_path / "rows.parquet")
     assert table.num_rows == len(lines) - 1 and table.column_names == list(COLUMNS)
 
 
 def drain_scenario(**state: Any) -> dict[str, Any]:
     """Return a scenario with long sequences, a leader, and two verifiers that each leave once."""
-    table = small(duration=20.0, drafting={"drafters": 0}, state=state)
+    table = small_scenario(duration=20.0, drafting={"drafters": 0}, state=state)
     table["device"]["gpu"] = {"kind": "affine", "base": 0.02, "per_prefill": 0.0005}
     table["group"] = [
         {"name": "gate", "count": 1, "roles": ["client", "leader"]},

@@ -62,7 +62,8 @@ def sweep_results(rtts: tuple[str, ...] = ("0.0", "0.05", "0.1"), windows: tuple
     """Two seeds at each point; speed 100 + 10 n at the n-th round-trip time, plus 1 for the second seed."""
     points = tuple(
         Point(
-            {"link.rtt": rtt, "window": window}, [Run(seed, "d", make_metrics(100.0 + 10.0 * n + seed)) for seed in (0, 1)]
+            {"link.rtt": rtt, "window": window},
+            [Run(seed, "d", make_metrics(100.0 + 10.0 * n + seed)) for seed in (0, 1)],
         )
         for n, rtt in enumerate(rtts)
         for window in windows

@@ -10,7 +10,7 @@ import pytest
 from dsdplab.profile.record import RecordError, read_records
 from dsdplab.simulator.plan import ScenarioError, parse, published, run
 from dsdplab.simulator.plan.traces import TraceLine, read_trace
-from tests.lab.test_plan_run import small
+from tests.lab.test_plan_run import small_scenario
 
 # The samples are synthetic. Only their columns match the published files.
 TRACES = {
@@ -64,9 +64,9 @@ def test_drafter_reproduces_accepted_lengths(tmp_path: Path) -> None:
     assert ngram.ranks == (255,) * 5 and eagle.scores[0] < ngram.scores[0]
     given = {"kind": "recorded", "file": str(path)}
     with pytest.raises(ScenarioError, match="eagle and ngram: name one"):
-        run(parse(small(duration=1.0, acceptance={"default": given})))
+        run(parse(small_scenario(duration=1.0, acceptance={"default": given})))
     window = {"kind": "static", "size": 1}
-    table = small(duration=20.0, window=window, acceptance={"default": given | {"drafter": "eagle"}})
+    table = small_scenario(duration=20.0, window=window, acceptance={"default": given | {"drafter": "eagle"}})
     # One round in three starts at the third position and yields one token. The others yield two.
     assert run(parse(table))["speculation.acceptance"] == pytest.approx(2 / 3, abs=0.05)
     line["acc_eagle"] = {"acc_len": [0]}

@@ -16,7 +16,7 @@ from dsdplab.simulator.plan.results import numbers
 from dsdplab.simulator.plan.rounds import Cluster
 from dsdplab.simulator.plan.row import Row
 from dsdplab.simulator.plan.scenario import Scenario
-from tests.lab.test_plan_run import small
+from tests.lab.test_plan_run import small_scenario
 
 BUSY = """
 duration = 5.0
@@ -123,7 +123,7 @@ def test_fallback_to_message_level_is_reported(settings: str, why: str) -> None:
 def test_memory_does_not_grow_with_simulated_time() -> None:
     workload = {"kind": "poisson", "rate": 4.0, "prompt": 8, "output": 6}
     device = {"gpu": {"kind": "affine", "base": 0.005}, "cpu": {"kind": "affine", "base": 0.001}}
-    scenario = parse(small(workload=workload, device=device, duration=400.0, detail="rounds"))
+    scenario = parse(small_scenario(workload=workload, device=device, duration=400.0, detail="rounds"))
     meter = Meter(scenario.slo)
     cluster = Cluster(scenario, meter)
     cluster.clients.begin()

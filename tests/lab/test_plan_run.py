@@ -24,7 +24,7 @@ from dsdproto.roles.work import DraftDone
 from reference_nodes.cli.main import main
 
 
-def small(**changes: Any) -> dict[str, Any]:
+def small_scenario(**changes: Any) -> dict[str, Any]:
     """Return a scenario with constant latencies, one target, and one laptop as client and drafter."""
     table: dict[str, Any] = {
         "name": "small",
@@ -46,7 +46,7 @@ def small(**changes: Any) -> dict[str, Any]:
 
 
 def test_same_seed_gives_the_same_report_and_another_seed_another() -> None:
-    first, again, other = (run(parse(small(duration=4.0)), seed=seed) for seed in (1, 1, 2))
+    first, again, other = (run(parse(small_scenario(duration=4.0)), seed=seed) for seed in (1, 1, 2))
     assert first.figures == again.figures and first.digest == again.digest
     assert first.digest != other.digest
 
@@ -75,7 +75,7 @@ def test_digest_does_not_depend_on_the_process() -> None:
 def test_memory_does_not_grow_with_simulated_time() -> None:
     workload = {"kind": "poisson", "rate": 4.0, "prompt": 8, "output": 6}
     device = {"gpu": {"kind": "affine", "base": 0.005}, "cpu": {"kind": "affine", "base": 0.001}}
-    scenario = parse(small(workload=workload, device=device, duration=400.0))
+    scenario = parse(small_scenario(workload=workload, device=device, duration=400.0))
     meter = Meter(scenario.slo, series=1.0)
     fleet = Fleet(scenario, 1, meter)
     fleet.build()
@@ -93,7 +93,7 @@ def test_memory_does_not_grow_with_simulated_time() -> None:
 
 
 def test_target_only_decoding_takes_one_pass_per_token() -> None:
-    report = run(parse(small(window={"kind": "static", "size": 0})))
+    report = run(parse(small_scenario(window={"kind": "static", "size": 0})))
     assert report["speculation.tokens_per_round"] == 1.0
     # The 31 positions of the prompt before its last are a forward of their own; each block is half a round trip away.
     assert report["latency.tpot.mean"] == pytest.approx(0.03, rel=1e-6)
@@ -103,7 +103,9 @@ def test_target_only_decoding_takes_one_pass_per_token() -> None:
 @pytest.mark.slow  # By default test_plan_theory.py checks both figures, in two steps.
 def test_static_window_has_the_rounds_of_the_closed_form() -> None:
     window = {"kind": "static", "size": 4}
-    report = run(parse(small(window=window, duration=200.0, workload={"kind": "closed", "clients": 1, "output": 2000})))
+    report = run(
+        parse(small_scenario(window=window, duration=200.0, workload={"kind": "closed", "clients": 1, "output": 2000}))
+    )
     expected = (1 - 0.8**5) / (1 - 0.8)
     assert report["speculation.tokens_per_round"] == pytest.approx(expected, rel=0.02)
     # ADVANCE there, four tokens drafted one after the other, PROPOSE back, one forward.
@@ -115,7 +117,7 @@ def test_static_window_has_the_rounds_of_the_closed_form() -> None:
 def test_requests_add_up_and_none_vanishes() -> None:
     rows = []
     workload = {"kind": "poisson", "rate": 3.0, "prompt": 32, "output": 50}
-    report = run(parse(small(workload=workload)), on_row=rows.append)
+    report = run(parse(small_scenario(workload=workload)), on_row=rows.append)
     counts = report["requests"]
     assert counts["arrived"] == counts["done"] + counts["refused"] + counts["failed"] + counts["unfinished"]
     assert len(rows) == counts["arrived"] > 30
@@ -134,7 +136,7 @@ def test_policies_get_the_same_requests_and_acceptance_draws() -> None:
     }
     for size in (1, 6):
         rows[size] = []
-        table = small(workload=workload, window={"kind": "static", "size": size}, duration=8.0)
+        table = small_scenario(workload=workload, window={"kind": "static", "size": size}, duration=8.0)
         run(parse(table), on_row=rows[size].append)
     seen = [sorted((row.number, row.arrived, row.prompt, row.output) for row in each) for each in rows.values()]
     assert seen[0] == seen[1] != []
@@ -142,8 +144,8 @@ def test_policies_get_the_same_requests_and_acceptance_draws() -> None:
 
 @pytest.mark.slow
 def test_adaptive_window_is_no_slower_than_the_target_alone() -> None:
-    alone = run(parse(small(window={"kind": "static", "size": 0})))
-    adaptive = run(parse(small()))
+    alone = run(parse(small_scenario(window={"kind": "static", "size": 0})))
+    adaptive = run(parse(small_scenario()))
     assert adaptive["throughput.tokens_per_second"] > 1.5 * alone["throughput.tokens_per_second"]
 
 
@@ -158,8 +160,8 @@ def test_adaptive_window_is_no_slower_than_the_target_alone() -> None:
     ],
 )
 def test_every_kind_of_window_drafts_and_beats_the_target_alone(window: dict[str, Any]) -> None:
-    alone = run(parse(small(window={"kind": "static", "size": 0}, duration=4.0)))
-    report = run(parse(small(window=window, duration=8.0)))
+    alone = run(parse(small_scenario(window={"kind": "static", "size": 0}, duration=4.0)))
+    report = run(parse(small_scenario(window=window, duration=8.0)))
     assert report["speculation.tokens_per_round"] > 1.2
     assert report["latency.tpot.mean"] < alone["latency.tpot.mean"]
 
@@ -168,7 +170,9 @@ def test_every_kind_of_window_drafts_and_beats_the_target_alone(window: dict[str
 @pytest.mark.parametrize("batching", ["fifo", "length-aware", "fair"])
 @pytest.mark.parametrize("routing", ["random", "shortest-queue", "goodput"])
 def test_every_router_and_batcher_serves_all(routing: str, batching: str) -> None:
-    table = small(duration=6.0, routing={"kind": routing, "view": "fleet"}, batching={"kind": batching}, drain=20.0)
+    table = small_scenario(
+        duration=6.0, routing={"kind": routing, "view": "fleet"}, batching={"kind": batching}, drain=20.0
+    )
     table["group"][0]["count"] = 2
     table["workload"] = {"kind": "poisson", "rate": 4.0, "prompt": 16, "output": 30}
     rows: list[Any] = []
@@ -180,7 +184,7 @@ def test_every_router_and_batcher_serves_all(routing: str, batching: str) -> Non
 @pytest.mark.slow
 def test_refused_requests_are_counted_as_refused() -> None:
     workload = {"kind": "poisson", "rate": 10.0, "prompt": 8, "output": 200}
-    report = run(parse(small(workload=workload, verifying={"max_sessions": 2, "leader_sessions": 2})))
+    report = run(parse(small_scenario(workload=workload, verifying={"max_sessions": 2, "leader_sessions": 2})))
     counts = report["requests"]
     assert counts["refused"] > 50
     assert counts["reasons"] == {"OVERLOADED": counts["refused"]}
@@ -218,7 +222,7 @@ def test_gallery_runs(name: str) -> None:
 
 
 def test_scenario_without_clients_is_refused() -> None:
-    table = small()
+    table = small_scenario()
     table["group"][1]["roles"] = ["drafter"]
     with pytest.raises(ScenarioError, match="no group has the role 'client'"):
         parse(table)
@@ -230,7 +234,7 @@ def test_scenario_without_clients_is_refused() -> None:
 @pytest.mark.slow
 def test_messages_take_time_from_the_job_during_which_they_come_in() -> None:
     def itl(per_message: float, **window: Any) -> float:
-        table = small(window=window, duration=8.0)
+        table = small_scenario(window=window, duration=8.0)
         table["device"]["gpu"]["per_message"] = per_message
         return run(parse(table))["latency.itl.mean"]
 

@@ -11,7 +11,7 @@ from dsdplab.simulator.plan import ScenarioError, load, parse
 from dsdplab.simulator.plan.loader import apply, gallery, value_of
 from dsdplab.simulator.plan.scenario import Constant, Scenario, Static
 from dsdplab.simulator.plan.schema import plain, read
-from tests.lab.test_plan_run import small
+from tests.lab.test_plan_run import small_scenario
 
 
 @pytest.mark.parametrize(
@@ -50,14 +50,14 @@ from tests.lab.test_plan_run import small
 )
 def test_errors_name_their_key(setting: str, path: str, text: str) -> None:
     with pytest.raises(ScenarioError) as caught:
-        parse(small(), [setting])
+        parse(small_scenario(), [setting])
     assert caught.value.path == path
     assert text in caught.value.text
 
 
 def test_folder_is_not_a_scenario_key() -> None:
     with pytest.raises(ScenarioError, match="folder: is not a scenario key"):
-        parse(small(folder="x"))
+        parse(small_scenario(folder="x"))
 
 
 def test_error_names_the_file(tmp_path: Path) -> None:
@@ -93,7 +93,7 @@ def test_values_of_settings(text: str, value: object) -> None:
 
 
 def test_number_stands_for_a_constant_length_and_a_kind_may_change() -> None:
-    scenario = parse(small(), ["workload.prompt=7", "window.kind=static", "window.size=3"])
+    scenario = parse(small_scenario(), ["workload.prompt=7", "window.kind=static", "window.size=3"])
     assert scenario.workload.prompt == Constant(7)
     assert scenario.window == Static(size=3)
 

@@ -8,17 +8,17 @@ from typing import Any
 import pytest
 
 from dsdplab.simulator.plan import Report, ScenarioError, parse, run
-from dsdplab.simulator.plan.contracts import Planned
+from dsdplab.simulator.plan.contracts import SyntheticContracts
 from dsdplab.simulator.plan.memory import KvMemory
 from dsdplab.simulator.plan.workload import Workload
-from tests.lab.test_plan_run import small
+from tests.lab.test_plan_run import small_scenario
 
 SHARED_PREFIXES = {"count": 2, "tokens": 1000}
 
 
 def shared_prefix_scenario(**changes: Any) -> dict[str, Any]:
     """Two client nodes, four users, and two 1,000-token system prompts that each take a second to prefill."""
-    table = small(duration=15.0, shared=SHARED_PREFIXES, drafting={"drafters": 0})
+    table = small_scenario(duration=15.0, shared=SHARED_PREFIXES, drafting={"drafters": 0})
     table["device"]["gpu"] = {"kind": "affine", "base": 0.03, "per_prefill": 0.001}
     table["group"][1]["count"] = 2
     table["workload"] = {"kind": "closed", "clients": 4, "prompt": 20, "output": 30}
@@ -32,12 +32,17 @@ def prefilled(report: Report) -> int:
 
 @pytest.mark.slow
 def test_system_prompt_is_prefilled_once_and_isolated() -> None:
-    shared, per_client = run(parse(shared_prefix_scenario())), run(parse(shared_prefix_scenario(shared=SHARED_PREFIXES | {"among": "client"})))
+    shared, per_client = (
+        run(parse(shared_prefix_scenario())),
+        run(parse(shared_prefix_scenario(shared=SHARED_PREFIXES | {"among": "client"}))),
+    )
     for report, times in ((shared, 2), (per_client, 4)):
         own = 25 * report["requests.arrived"]
         assert times * 1000 <= prefilled(report) < times * 1000 + own
         assert report["verifiers.reused_positions"] >= 1000 * (report["requests.done"] - times)
-    unshared = run(parse(shared_prefix_scenario(shared={}, workload=shared_prefix_scenario()["workload"] | {"prompt": 1020})))
+    unshared = run(
+        parse(shared_prefix_scenario(shared={}, workload=shared_prefix_scenario()["workload"] | {"prompt": 1020}))
+    )
     assert unshared["latency.ttft.p50"] > 0.9 > 3 * shared["latency.ttft.p50"]
 
 
@@ -46,7 +51,7 @@ def test_prompts_have_their_system_prompt_in_common_and_nothing_else() -> None:
     requests = list(Workload(scenario, 3).arrivals())
     assert {request.prompt for request in requests} == {1020}
     assert {request.front for request in requests} == {(0, 1000), (1, 1000)}  # (system prompt index, its length)
-    prompts = [(request.front, Planned().of(request, False).prompt) for request in requests]
+    prompts = [(request.front, SyntheticContracts().of(request, False).prompt) for request in requests]
     for number, (prefix, prompt) in enumerate(prompts):
         for other_prefix, other in prompts[:number]:
             common = next(index for index, pair in enumerate(zip(prompt, other)) if pair[0] != pair[1])

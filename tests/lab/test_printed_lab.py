@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab.stub_models import write_family
-from tests.project.test_printed_commands import LAB, runner_of
+from tests.project.test_printed_commands import LAB_TEST, runner_of
 from tests.support.printed_commands import ROOT, Printed, all_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.model]
@@ -29,7 +29,7 @@ TOO_SLOW = re.compile(r"sim paper(?! --quick)")
 DOCUMENTED_COMMANDS = [
     each
     for each in sorted(all_lines(messages=False), key=lambda each: each.line)
-    if runner_of(each.line) == LAB
+    if runner_of(each.line) == LAB_TEST
     and (each.whole or (each.where.endswith(".md") and not PLACEHOLDER.search(each.line)))
     if "--cluster" not in each.line  # It needs a running cluster.
     if not TOO_SLOW.search(each.line) and len(each.line.split()) > 2  # shorter ones refer to a command group
@@ -81,7 +81,9 @@ class Workspace:
         for name in re.findall(r"[\w-]+\.(?:jsonl?|csv)\b", re.sub(OUTPUT_OPTION + r"\S+", "", line)):
             if not (folder / name).exists():
                 writers = [
-                    each for each in [*DOCUMENTED_COMMANDS, *SETUP_COMMANDS] if re.search(OUTPUT_OPTION + re.escape(name), each.line)
+                    each
+                    for each in [*DOCUMENTED_COMMANDS, *SETUP_COMMANDS]
+                    if re.search(OUTPUT_OPTION + re.escape(name), each.line)
                 ]
                 assert writers, f"no printed command writes {name}"
                 writers.sort(key=lambda each: page_of(each) == "help")  # a guide builds on another guide

@@ -25,9 +25,9 @@ from dsdplab.simulator.scenario import (
     FaultKind,
     Numerics,
     Scenario,
-    draw as random_scenario,
-    followed as with_followers,
 )
+from dsdplab.simulator.scenario import draw as random_scenario
+from dsdplab.simulator.scenario import followed as with_followers
 from dsdplab.simulator.shrink import shrink
 from dsdplab.simulator.swarm import scenario_of, sweep
 from dsdproto.errors import LocalError
@@ -204,7 +204,9 @@ def test_injected_bug_is_removed_on_context_exit() -> None:
 
 def test_shrinking_keeps_the_check_and_drops_what_does_not_matter() -> None:
     with planted("minority-commits"):
-        first = next(outcome for outcome in map(run, map(random_scenario, range(1, 50))) if outcome.violation is not None)
+        first = next(
+            outcome for outcome in map(run, map(random_scenario, range(1, 50))) if outcome.violation is not None
+        )
         smaller = shrink(first)
     assert smaller.violation is not None and first.violation is not None
     assert smaller.violation.check == first.violation.check == "durability"

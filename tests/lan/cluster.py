@@ -19,9 +19,9 @@ from tests.support.live_nodes import PROMPT, TARGET, drafter, target_only, vocab
 
 NODES = ("a", "b", "c")
 DRAFTERS = ("d", "e")
-READER = "r"
-MACHINES = (*NODES, *DRAFTERS, READER)
-REDIAL = {"first": 0.05, "longest": 0.5}
+CLIENT = "r"
+MACHINES = (*NODES, *DRAFTERS, CLIENT)
+RECONNECT_BACKOFF_S = {"first": 0.05, "longest": 0.5}
 HEARTBEAT_MS = 500
 """for the nodes and the client; a peer times out after four intervals"""
 AGREEMENT = 0.7
@@ -150,7 +150,7 @@ class Cluster:
 
     @property
     def reader(self) -> Process:
-        return self.processes[READER]
+        return self.processes[CLIENT]
 
     def tails(self) -> str:
         return tails(list(self.processes.values()))
@@ -162,7 +162,7 @@ class Cluster:
         self.processes[machine] = Process(
             self.lan,
             machine,
-            "tests.lan.reader" if machine == READER else "tests.lan.member",
+            "tests.lan.reader" if machine == CLIENT else "tests.lan.member",
             {"config": self._config(machine), "forward": FORWARD_S},
             self.watch,
             self.home / f"{machine}.log",
@@ -177,8 +177,14 @@ class Cluster:
 
     def _config(self, machine: str) -> dict[str, Any]:
         peers = [self.lan.address(machine, node) for node in NODES if node != machine]
-        shared = {"home": str(self.home), "identity": machine, "name": machine, "peers": peers, "redial": REDIAL}
-        if machine == READER:
+        shared = {
+            "home": str(self.home),
+            "identity": machine,
+            "name": machine,
+            "peers": peers,
+            "redial": RECONNECT_BACKOFF_S,
+        }
+        if machine == CLIENT:
             return {**shared, "roles": ["client"], "host": None, "heartbeat_ms": HEARTBEAT_MS}
         if machine in DRAFTERS:
             draft = drafter(DRAFTERS.index(machine) + 1, AGREEMENT)

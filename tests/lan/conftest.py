@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.lan.lan import kinds, namespaces_fault
+from tests.lan.lan import available_networks, why_no_namespaces
 from tests.lan.namespaces import open_namespaces
 from tests.lan.terminals import Machines
 
@@ -18,14 +18,14 @@ def pytest_report_header(config: pytest.Config) -> str:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    if namespaces_fault():
+    if why_no_namespaces():
         terminalreporter.write_line(f"lan tests: {why()}")
 
 
 def why() -> str:
-    if fault := namespaces_fault():
+    if fault := why_no_namespaces():
         return f"on loopback through a fault proxy only, since network namespaces cannot be used here: {fault}"
-    return f"on {' and '.join(kinds())}"
+    return f"on {' and '.join(available_networks())}"
 
 
 @pytest.fixture

@@ -120,7 +120,7 @@ class Kubelet:
         """Addresses of host names that are not services."""
         options = ("--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--address=/#/")
         self._dns = self.run(HOST, "dnsmasq", *options, f"--addn-hosts={self._hosts}")
-        self._dns.shows("started")
+        self._dns.wait_for_output("started")
 
     def run(self, machine: str, *command: str) -> Terminal:
         """Run a program on a machine, with this name server and its own host name."""
@@ -132,13 +132,13 @@ class Kubelet:
         """Start a pod at a new address. A StatefulSet pod reuses the volume for its name."""
         spec, container = WORKLOADS[workload]["template"]["spec"], container_of(workload)
         machine = next(self._free)
-        (volume,) = (mount["name"] for mount in container["volumeMounts"] if mount["mountPath"] == IMAGE.place)
+        (volume,) = (mount["name"] for mount in container["volumeMounts"] if mount["mountPath"] == IMAGE.data_dir)
         claims = {claim["metadata"]["name"] for claim in WORKLOADS[workload].get("volumeClaimTemplates", ())}
         volume_dir = self._machines.folder / f"{volume}-{name if volume in claims else machine}"
         _give_to_group(volume_dir, spec["securityContext"])
         (root := self._machines.folder / f"root-{machine}").mkdir()
         variables = self._variables(container, name)
-        sandbox = Sandbox(root, volume_dir, IMAGE.place, spec["securityContext"]["runAsUser"], variables)
+        sandbox = Sandbox(root, volume_dir, IMAGE.data_dir, spec["securityContext"]["runAsUser"], variables)
         argv = expanded([*container.get("command", ["dsdp"]), *container["args"]], variables)
         terminal = self.run(machine, *sandbox.command(), *argv)
         self.pods[name] = Pod(workload, name, self._machines.lan.ip(machine), sandbox, terminal)
@@ -173,7 +173,7 @@ class Kubelet:
         self.publish()
         hook = pod.container["lifecycle"]["preStop"]["exec"]["command"]
         self._machines.begun(Terminal([*pod.exec_prefix(), *hook], {}, "preStop"))
-        output = pod.terminal.ends()
+        output = pod.terminal.wait_for_exit()
         del self.pods[pod.name]
         self.publish()
         return output

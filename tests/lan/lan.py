@@ -64,7 +64,7 @@ class Lan(abc.ABC):
     def cut(self, source: str, target: str) -> None:
         """From now on nothing that ``source`` sends gets to ``target``; the other direction stays."""
 
-    def part(self, one: str, other: str) -> None:
+    def partition(self, one: str, other: str) -> None:
         """No traffic between two machines, in both directions."""
         self.cut(one, other)
         self.cut(other, one)
@@ -91,21 +91,21 @@ class Lan(abc.ABC):
 
 
 @functools.cache
-def namespaces_fault() -> str:
+def why_no_namespaces() -> str:
     """Return why network namespaces are unavailable, or an empty string."""
-    from tests.lan.namespaces import fault
+    from tests.lan.namespaces import probe_support
 
-    return fault()
+    return probe_support()
 
 
-def kinds() -> tuple[str, ...]:
+def available_networks() -> tuple[str, ...]:
     """What to test on: "namespaces" first, if they can be used here; "loopback" always.
 
     ``DSDP_LAN=namespaces`` or ``DSDP_LAN=loopback`` in the environment asks for that one, whether it works or not.
     """
     if wanted := os.environ.get("DSDP_LAN"):
         return (wanted,)
-    return ("loopback",) if namespaces_fault() else ("namespaces", "loopback")
+    return ("loopback",) if why_no_namespaces() else ("namespaces", "loopback")
 
 
 @contextmanager

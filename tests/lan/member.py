@@ -23,7 +23,7 @@ from typing import Any
 
 import trio
 
-from dsdplab.simulator.targets import ErringTarget
+from dsdplab.simulator.targets import CorruptingTarget
 from dsdproto.identity import node_id_text
 from dsdproto.policy.batching import PREFILL_CHUNK
 from dsdproto.registry import Role
@@ -90,7 +90,7 @@ async def serve(options: dict[str, Any]) -> None:
         if Role.VERIFIER in executors:
             executor = executors[Role.VERIFIER]
             if options.get("errs"):
-                executor = VerifyExecutor(ErringTarget(TestModel.parse(options["config"]["target"])))
+                executor = VerifyExecutor(CorruptingTarget(TestModel.parse(options["config"]["target"])))
             forward, prefill_s = options["forward"], options.get("reads")
             slow = (
                 SlowExecutor(executor, forward)

@@ -48,7 +48,7 @@ def run(*command: str, text: str | None = None) -> str:
     return done.stdout
 
 
-def fault() -> str:
+def probe_support() -> str:
     """Try to build a minimal LAN. Return why that failed, or an empty string."""
     missing = [tool for tool in ("ip", "nft") if shutil.which(tool) is None]
     if missing:

@@ -38,15 +38,15 @@ class Home(FreshMachines):
     def up(self, options: str = "") -> None:
         """Start the node, and have its owner open the page that it prints."""
         self.node = self.type("server", f"dsdp up {options}")
-        self.owner.open(self.node.shows(r"http://\S+/#key=\S+", LOAD_TIMEOUT_S))
+        self.owner.open(self.node.wait_for_output(r"http://\S+/#key=\S+", LOAD_TIMEOUT_S))
         self.owner.sees("runs the model", LOAD_TIMEOUT_S)
 
-    def code(self) -> str:
+    def new_qr_code(self) -> str:
         """Create a QR code, and read it from the owner's screen."""
         self.owner.browser.js("document.getElementById('phone').close()")
         return self.owner.show_code(self.folder / "screen.png")
 
-    def alone(self, question: str, tokens: int = 40, **settings: Any) -> str:
+    def ask_without_drafts(self, question: str, tokens: int = 40, **settings: Any) -> str:
         """Return the response without drafts, from the owner's page."""
         self.owner.browser.js("document.getElementById('phone').close()")
         self.owner.ask(question, tokens, drafts=False, **settings)

@@ -50,7 +50,7 @@ class Sandbox:
     """
 
     root: Path
-    kept: Path
+    volume: Path
     mount_point: str
     user: int
     environment: Mapping[str, str]
@@ -61,4 +61,4 @@ class Sandbox:
         clean = ("env", "-i", *(f"{name}={value}" for name, value in variables.items()))
         paths = dict.fromkeys(READ_ONLY_PATHS)
         unshare = ("unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", SETUP_SCRIPT, "sh")
-        return (*unshare, str(self.root), str(self.kept), self.mount_point, str(self.user), *paths, "--", *clean)
+        return (*unshare, str(self.root), str(self.volume), self.mount_point, str(self.user), *paths, "--", *clean)

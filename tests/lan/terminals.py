@@ -64,7 +64,7 @@ class Terminal:
             self.over = True
             self.watch.changed.notify_all()
 
-    def shows(self, pattern: str, seconds: float = HANG_TIMEOUT_S) -> str:
+    def wait_for_output(self, pattern: str, seconds: float = HANG_TIMEOUT_S) -> str:
         """Wait for output that matches ``pattern``. Return the match, or its first group."""
 
         def find_match() -> str | None:
@@ -77,7 +77,7 @@ class Terminal:
         except AssertionError as error:
             raise AssertionError(f"{error}; `{self.line}` said:\n{''.join(self.lines)}") from None
 
-    def ends(self, expected: int = 0) -> str:
+    def wait_for_exit(self, expected: int = 0) -> str:
         """Wait for exit, assert that the exit code is ``expected``, and return all output."""
         code = self._wait()
         self._reader.join(HANG_TIMEOUT_S)
@@ -91,7 +91,7 @@ class Terminal:
     def interrupt(self, expected: int = 0) -> str:
         """Ctrl-C."""
         os.killpg(self.pid, signal.SIGINT)
-        return self.ends(expected)
+        return self.wait_for_exit(expected)
 
     def close(self) -> None:
         with contextlib.suppress(ProcessLookupError):

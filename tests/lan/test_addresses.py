@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from reference_nodes.trust import create_identity, init_cluster
-from tests.lan.lan import kinds
+from tests.lan.lan import available_networks
 from tests.lan.processes import Process, Watch
 from tests.support.live_nodes import TARGET
 
-pytestmark = pytest.mark.skipif("namespaces" not in kinds(), reason="needs network namespaces")
+pytestmark = pytest.mark.skipif("namespaces" not in available_networks(), reason="needs network namespaces")
 
 
 class Pair:

@@ -14,7 +14,7 @@ from traceback import format_exception
 import pytest
 
 from tests.lan.internet import Internet, open_internet
-from tests.lan.lan import namespaces_fault
+from tests.lan.lan import why_no_namespaces
 from tests.lan.programs import needs, nginx_of_the_guide
 from tests.lan.terminals import DSDP, Streaming, Terminal
 from tests.support import manual
@@ -23,7 +23,7 @@ from tests.support.printed_commands import BLOCK
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+    pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}"),
 ]
 
 MODEL = f"{TARGET}@40,2,2.5 --draft-model {drafter(3, 0.3)}"
@@ -83,7 +83,9 @@ def wireguard(internet: Internet) -> tuple[Section, Terminal]:
 
     def shell(machine: str, beginning: str) -> str:
         line = VPN.line(machine, beginning).removeprefix("sudo ")
-        return internet.shell(machine, f"mkdir -p {folders[machine]} && cd {folders[machine]} && {line}", {}).ends()
+        return internet.shell(
+            machine, f"mkdir -p {folders[machine]} && cd {folders[machine]} && {line}", {}
+        ).wait_for_exit()
 
     public = [shell(machine, "umask 077 && wg genkey").strip() for machine in folders]
     for (machine, folder), config, other in zip(folders.items(), VPN.files("ini"), reversed(public), strict=True):
@@ -92,7 +94,7 @@ def wireguard(internet: Internet) -> tuple[Section, Terminal]:
         shell(machine, "sudo wg-quick")
     line = VPN.line("cloud", "dsdp up")
     unnamed = internet.type("cloud", line.removesuffix(" --interface wg0"))
-    unnamed.shows(r"note: .*\(10\.8\.0\.1\).* dsdp up --interface wg0")
+    unnamed.wait_for_output(r"note: .*\(10\.8\.0\.1\).* dsdp up --interface wg0")
     unnamed.interrupt()
     return VPN, internet.type("cloud", line)
 
@@ -100,13 +102,13 @@ def wireguard(internet: Internet) -> tuple[Section, Terminal]:
 def join(internet: Internet, section: Section, token: str, cloud: Terminal) -> tuple[Terminal, str]:
     """Join from the laptop, and return its `dsdp up` terminal and node id."""
     laptop = internet.type("laptop", section.line("laptop", "dsdp up").replace("TOKEN", token))
-    laptop.shows(r"linked .*leader")
-    return laptop, cloud.shows(r"linked +\S+ \((\w+)\) .*drafter")
+    laptop.wait_for_output(r"linked .*leader")
+    return laptop, cloud.wait_for_output(r"linked +\S+ \((\w+)\) .*drafter")
 
 
 def ask(internet: Internet, question: str) -> tuple[str, dict[str, int]]:
     """Send a prompt from the laptop. Return the text and the number of tokens drafted by each node."""
-    answer = json.loads(internet.type("laptop", f"{question} --json").ends())
+    answer = json.loads(internet.type("laptop", f"{question} --json").wait_for_exit())
     return answer["text"], {each["node"]: each["committed"] for each in answer["drafters"]}
 
 
@@ -114,8 +116,10 @@ def check_setup(setup: Setup, folder: Path) -> None:
     with open_internet(folder) as internet:
         internet.disable_laptop_target()
         section, cloud = setup(internet)
-        laptop, node = join(internet, section, cloud.shows(TOKEN), cloud)
-        assert cloud.shows(r"joined +\S+ from (?:ws://)?([\d.]+)") == ("10.8.0.2" if section is VPN else "203.0.113.77")
+        laptop, node = join(internet, section, cloud.wait_for_output(TOKEN), cloud)
+        assert cloud.wait_for_output(r"joined +\S+ from (?:ws://)?([\d.]+)") == (
+            "10.8.0.2" if section is VPN else "203.0.113.77"
+        )
         assert "WARNING" not in "".join(cloud.lines + laptop.lines)
         question = section.line("laptop", "dsdp run")
         text, drafted = ask(internet, question)
@@ -123,7 +127,7 @@ def check_setup(setup: Setup, folder: Path) -> None:
         assert ask(internet, f"{question} --drafters 0") == (text, {})
 
         assert ask_across_outage(internet, question, text) == text
-        cloud.shows(rf"(?s)(linked +\S+ \({node}\).*){{2}}")
+        cloud.wait_for_output(rf"(?s)(linked +\S+ \({node}\).*){{2}}")
         assert ask(internet, f"{question} --temperature 1")[1].get(node)
         assert "Traceback" not in "".join(cloud.lines + laptop.lines)
 
@@ -133,13 +137,13 @@ def ask_across_outage(internet: Internet, question: str, text: str) -> str:
     redirect = ["sh", "-c", 'exec "$@" 2> "$0"', str(notes)]
     command = [*internet.command("laptop"), *redirect, *DSDP, *shlex.split(question)[1:]]
     request = internet.begun(Streaming(command, internet.environment["laptop"], question))
-    request.shows(r"(\d+ ){10}")
-    internet.lan.part("home", "provider")
+    request.wait_for_output(r"(\d+ ){10}")
+    internet.lan.partition("home", "provider")
     time.sleep(OUTAGE_S)
     assert not request.over and len("".join(request.lines)) < len(text), f"ended early: {notes.read_text()}"
     internet.lan.heal()
     try:
-        whole: str = request.ends().strip()
+        whole: str = request.wait_for_exit().strip()
     finally:
         print(stderr := notes.read_text())
     assert re.search("(?s)interrupted after .*the response resumed .*stalled .*, while the connection was down", stderr)
@@ -160,9 +164,9 @@ def test_restricted_token_joins_as_a_drafter(tmp_path: Path) -> None:
     """This laptop has enough memory for the target, and would load it with any other token."""
     with open_internet(tmp_path) as internet:
         _, cloud = forwarded_port(internet)
-        cloud.shows(TOKEN)
+        cloud.wait_for_output(TOKEN)
         offered = internet.type("cloud", RESTRICTED.line("cloud", "dsdp token"))
-        laptop, node = join(internet, RESTRICTED, offered.shows(TOKEN), cloud)
-        offered.ends()
-        assert laptop.shows(r"this machine +(.*?):") == "drafter"
+        laptop, node = join(internet, RESTRICTED, offered.wait_for_output(TOKEN), cloud)
+        offered.wait_for_exit()
+        assert laptop.wait_for_output(r"this machine +(.*?):") == "drafter"
         assert ask(internet, RESTRICTED.line("laptop", "dsdp run"))[1].get(node)

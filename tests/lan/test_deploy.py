@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.lan.lan import namespaces_fault
+from tests.lan.lan import why_no_namespaces
 from tests.lan.sandbox import ROOT, Sandbox
 from tests.lan.terminals import Machines, Terminal
 from tests.support.live_nodes import TARGET
 
-pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}")
+pytestmark = pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}")
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class Deployment:
 
     argv: Sequence[str]
     environment: Mapping[str, str]
-    place: str
+    data_dir: str
     stop: signal.Signals
 
 
@@ -62,7 +62,7 @@ def stop_service(terminal: Terminal, number: signal.Signals) -> str:
     while children := Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
         (pid,) = map(int, children)
     os.kill(pid, number)
-    return terminal.ends()
+    return terminal.wait_for_exit()
 
 
 @pytest.mark.slow
@@ -71,16 +71,16 @@ def test_service_runs_and_restarts(machines: Machines, deployment: Deployment) -
     """The test model takes the place of one that would be fetched."""
     (root := machines.folder / "root").mkdir()
     (volume := machines.folder / "kept").mkdir()
-    sandbox = Sandbox(root, volume, deployment.place, 61_234, deployment.environment)
+    sandbox = Sandbox(root, volume, deployment.data_dir, 61_234, deployment.environment)
     prefix = [*machines.command("one"), *sandbox.command()]
     first = machines.start(prefix, shlex.join(["dsdp", *deployment.argv, "--model", TARGET]))
-    first.shows(r"API +http")
+    first.wait_for_output(r"API +http")
     shown = "".join(first.lines)
     assert "dsdp-join-" not in shown and "key=" not in shown, "secrets must not reach the journal"
-    answer = machines.start(prefix, f"dsdp run 'Say hi' -m {TARGET} -n 10").ends()
+    answer = machines.start(prefix, f"dsdp run 'Say hi' -m {TARGET} -n 10").wait_for_exit()
     assert "10, ended by length" in answer
     stop_service(first, deployment.stop)
     assert {path.stat().st_uid for path in volume.rglob("*")} == {61_234}
     again = machines.start(prefix, shlex.join(["dsdp", *deployment.argv]))
-    assert again.shows(r"reason .*") == re.search(r"reason .*", shown)[0]  # type: ignore[index]
+    assert again.wait_for_output(r"reason .*") == re.search(r"reason .*", shown)[0]  # type: ignore[index]
     stop_service(again, deployment.stop)

@@ -18,12 +18,12 @@ import pytest
 from dsdpmodels.files._hub.cache import HubName, snapshot
 from dsdpmodels.files._store import part_path
 from tests.lan.fresh_machines import FreshMachines
-from tests.lan.lan import namespaces_fault
+from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import open_namespaces
 from tests.lan.terminals import DSDP
 from tests.support.scripted_model import make_heavy, write_scripted_model
 
-pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}")
+pytestmark = pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}")
 
 ECHO = "acme/echo"
 LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
@@ -70,17 +70,17 @@ def machines(tmp_path: Path) -> Iterator[HubMachines]:
 def start(machines: HubMachines, model: str) -> str:
     """Run only `dsdp up --model ORG/NAME` and `dsdp up TOKEN`, and return the API's URL."""
     first = machines.type("one", f"dsdp up --model {model}")
-    first.shows(f"downloading {model}, which takes .* left")
-    line = first.shows(r"dsdp up dsdp-join-\S+", LOAD_TIMEOUT_S)
-    first.shows("good for ")
+    first.wait_for_output(f"downloading {model}, which takes .* left")
+    line = first.wait_for_output(r"dsdp up dsdp-join-\S+", LOAD_TIMEOUT_S)
+    first.wait_for_output("good for ")
     second = machines.type("two", line)
-    roles = second.shows(r"this machine  (.*)\n", LOAD_TIMEOUT_S)
+    roles = second.wait_for_output(r"this machine  (.*)\n", LOAD_TIMEOUT_S)
     assert roles.startswith(f"drafter, voter: {model}, drafts with "), "".join(second.lines)
-    first.shows(r"linked .* at 10\.77\.0\.2:.*drafter")
+    first.wait_for_output(r"linked .* at 10\.77\.0\.2:.*drafter")
     assert "tokenizer.json" in machines.fetched("two", model)
     states = {each["model"]: each["state"] for each in json.loads(machines.run("two", *DSDP, "models", "--json"))}
     assert states[model] != "ready"
-    return first.shows(r"API +(http\S+)")
+    return first.wait_for_output(r"API +(http\S+)")
 
 
 @pytest.mark.slow

@@ -11,29 +11,29 @@ import pytest
 
 from reference_nodes.joining.join import machine_name
 from reference_nodes.paths import home, models_dir
-from tests.lan.lan import namespaces_fault
+from tests.lan.lan import why_no_namespaces
 from tests.lan.processes import HANG_TIMEOUT_S
 from tests.lan.terminals import Machines
 from tests.support.live_nodes import TARGET, drafter
 
-pytestmark = pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}")
+pytestmark = pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}")
 
 
 def test_up_and_up_again(machines: Machines) -> None:
     first = machines.type("one", f"dsdp up --model {TARGET} --no-http")
-    line = first.shows(r"dsdp up dsdp-join-\S+")
+    line = first.wait_for_output(r"dsdp up dsdp-join-\S+")
     second = machines.type("two", f"{line} --no-http")
-    assert second.shows(r"this machine  ([a-z, ]+):") in ("drafter, voter", "leader, verifier, voter")
-    assert second.shows(r"listening     (\S+), port 7171\n") == "10.77.0.2"
-    first.shows(rf"joined   {machine_name()} from 10\.77\.0\.2")
-    first.shows(r"linked .* at 10\.77\.0\.2")
+    assert second.wait_for_output(r"this machine  ([a-z, ]+):") in ("drafter, voter", "leader, verifier, voter")
+    assert second.wait_for_output(r"listening     (\S+), port 7171\n") == "10.77.0.2"
+    first.wait_for_output(rf"joined   {machine_name()} from 10\.77\.0\.2")
+    first.wait_for_output(r"linked .* at 10\.77\.0\.2")
     assert len(re.findall(r"dsdp up dsdp-join-\S+", "".join(first.lines))) == 2, "a used token is replaced"
     for machine in ("one", "two"):
-        assert "10, ended by length" in machines.type(machine, f"dsdp run hi -m {TARGET} -n 10").ends()
+        assert "10, ended by length" in machines.type(machine, f"dsdp run hi -m {TARGET} -n 10").wait_for_exit()
     second.interrupt()
     again = machines.type("two", "dsdp up --no-http")
-    assert again.shows(r"reason .*") == re.findall(r"reason .*", "".join(second.lines))[-1]
-    first.shows(r"(?s)unlinked .*linked .* at 10\.77\.0\.2")
+    assert again.wait_for_output(r"reason .*") == re.findall(r"reason .*", "".join(second.lines))[-1]
+    first.wait_for_output(r"(?s)unlinked .*linked .* at 10\.77\.0\.2")
     again.interrupt()
     first.interrupt()
 
@@ -50,15 +50,15 @@ def test_the_commands_for_manual_roles_work_as_printed(machines: Machines) -> No
         command_line = command.replace("smollm2:q4", drafter(1)).replace("smollm2-1.7b", TARGET).replace("TOKEN", token)
         terminal = machines.type(machine, command_line)
         if command == "dsdp token":
-            token = terminal.shows(r"dsdp join (\S+)")
+            token = terminal.wait_for_output(r"dsdp join (\S+)")
         elif " serve " in command:
-            terminal.shows("  discovery ")
+            terminal.wait_for_output("  discovery ")
             serving.append(terminal)
         else:
-            terminal.ends()
+            terminal.wait_for_exit()
     for terminal in serving:
-        terminal.shows(r"linked .* at 10\.77\.0\.")
-    assert "ended by length" in machines.type("two", f"dsdp run hi -m {TARGET} -n 10").ends()
+        terminal.wait_for_output(r"linked .* at 10\.77\.0\.")
+    assert "ended by length" in machines.type("two", f"dsdp run hi -m {TARGET} -n 10").wait_for_exit()
 
 
 @pytest.mark.slow
@@ -70,10 +70,10 @@ def test_drafts_of_the_second_machine_reach_a_chat(machines: Machines) -> None:
         (machines.folder / machine).mkdir()
         models_dir(machines.folder / machine).symlink_to(models_dir(home()))  # no hub in these networks
     first = machines.type("one", "dsdp up")
-    second = machines.type("two", first.shows(r"dsdp up dsdp-join-\S+"))
-    second.shows("this machine  drafter, voter: smollm2")
-    first.shows(r"linked .* at 10\.77\.0\.2:.*drafter")
-    api = first.shows(r"API +(http\S+)")
+    second = machines.type("two", first.wait_for_output(r"dsdp up dsdp-join-\S+"))
+    second.wait_for_output("this machine  drafter, voter: smollm2")
+    first.wait_for_output(r"linked .* at 10\.77\.0\.2:.*drafter")
+    api = first.wait_for_output(r"API +(http\S+)")
     question = {"role": "user", "content": "Explain in a few sentences why the sky is blue."}
     body = json.dumps({"model": "smollm2", "stream": True, "max_tokens": 150, "temperature": 0, "messages": [question]})
     curl = [*machines.lan.command("one"), "curl", "-sSN", f"{api}/chat/completions"]
@@ -89,7 +89,7 @@ def test_drafts_of_the_second_machine_reach_a_chat(machines: Machines) -> None:
         choice["delta"].get("content") or "" for event in events[:-1] for choice in json.loads(event)["choices"]
     )
     assert "light" in text
-    status = json.loads(machines.type("one", "dsdp status --peer 10.77.0.1:7171 --json").ends())
+    status = json.loads(machines.type("one", "dsdp status --peer 10.77.0.1:7171 --json").wait_for_exit())
     (leader,) = status["nodes"]
     accepted = {item["node"]: item["accepted"] for item in leader["leader"]["totals"]["drafters"]}
     other = next(link["node"] for link in leader["links"] if "drafter" in link["roles"])

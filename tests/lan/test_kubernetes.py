@@ -19,7 +19,7 @@ import pytest
 import yaml
 
 from tests.lan.kubelet import HOST, Kubelet, Pod, inside, until
-from tests.lan.lan import namespaces_fault
+from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import open_namespaces
 from tests.lan.processes import HANG_TIMEOUT_S
 from tests.lan.programs import certificate, needs
@@ -29,7 +29,7 @@ from tests.support.manifests import CONFIG_MAPS, FOLDER, GUIDE, ROOT, SERVICES, 
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+    pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}"),
 ]
 SET_UP, POD_TOKENS, LAPTOP_TOKEN = STEPS
 SLOW_TARGET = f"{TARGET}@20,0,0"
@@ -183,7 +183,7 @@ def set_up(kubelet: Kubelet) -> list[Pod]:
     """Follow the guide, and return the leaders, a verifier and a drafter."""
     run_guide_steps(kubelet, SET_UP.splitlines()[1])
     first = kubelet.create("dsdp-leader", "dsdp-leader-0")
-    kubelet.create("dsdp-leader", "dsdp-leader-1").terminal.ends(1)
+    kubelet.create("dsdp-leader", "dsdp-leader-1").terminal.wait_for_exit(1)
     until(lambda: first.passes("startupProbe"), "the first leader has started")
     assert first.passes("livenessProbe") and not first.passes("readinessProbe")
     run_guide_steps(kubelet, POD_TOKENS)
@@ -219,7 +219,7 @@ def test_the_pods_serve_and_outlive_each_other(machines: Machines, kubelet: Kube
     assert "key=" not in log and "dsdp-join-" not in log, "secrets must not reach a pod's log"
     first = kubelet.create("dsdp-leader", first.name)
     kubelet.wait_until_ready(first)
-    assert first.terminal.shows(r"node (\S+) \(") in log
+    assert first.terminal.wait_for_output(r"node (\S+) \(") in log
 
     # Machines can still join. The new verifier takes over a session from the old one.
     kubelet.wait_until_ready(new := kubelet.create("dsdp-verifier", "verifier-b"))
@@ -240,8 +240,8 @@ def test_the_pods_serve_and_outlive_each_other(machines: Machines, kubelet: Kube
 
     # Without its volume, the first leader must not create a second cluster.
     kubelet.delete(first)
-    shutil.rmtree(first.sandbox.kept)
-    assert "lost the authority" in kubelet.create("dsdp-leader", first.name).terminal.ends(1)
+    shutil.rmtree(first.sandbox.volume)
+    assert "lost the authority" in kubelet.create("dsdp-leader", first.name).terminal.wait_for_exit(1)
 
 
 def check_external_join(machines: Machines, kubelet: Kubelet) -> None:
@@ -268,7 +268,9 @@ def check_external_join(machines: Machines, kubelet: Kubelet) -> None:
     line = line.replace("=TOKEN dsdp", f"={run_guide_steps(kubelet, LAPTOP_TOKEN).strip()} {shlex.join(DSDP)}")
     line = line.replace("smollm2-1.7b", TARGET).replace("smollm2:q4", drafter(2))
     own = (f"DSDP_HOME={machines.folder}/laptop", f"SSL_CERT_FILE={cert}")
-    kubelet.run("laptop", "env", "-i", f"PYTHONPATH={ROOT}", *own, *shlex.split(line)).shows(r"linked .*leader")
+    kubelet.run("laptop", "env", "-i", f"PYTHONPATH={ROOT}", *own, *shlex.split(line)).wait_for_output(
+        r"linked .*leader"
+    )
     with inside(machines.lan.namespace("laptop")):
         body = {"prompt": "Once", "max_tokens": 20}
         answer = httpx.post("http://127.0.0.1:7180/v1/completions", json=body, timeout=HANG_TIMEOUT_S, trust_env=False)
@@ -280,9 +282,9 @@ def check_prometheus(machines: Machines, kubelet: Kubelet) -> None:
     config = (FOLDER / "metrics" / "prometheus.yaml").read_text("utf-8")
     config = config.replace("/etc/dsdp", str(kubelet.secrets / "dsdp-api-key")).replace("15s", "1s")
     (file := machines.folder / "prometheus.yaml").write_text(config)
-    kubelet.run(HOST, "prometheus", f"--config.file={file}", f"--storage.tsdb.path={machines.folder}/tsdb").shows(
-        "ready"
-    )
+    kubelet.run(
+        HOST, "prometheus", f"--config.file={file}", f"--storage.tsdb.path={machines.folder}/tsdb"
+    ).wait_for_output("ready")
 
     def ask(query: str) -> list[Any]:
         answer = httpx.get("http://127.0.0.1:9090/api/v1/query", params={"query": query}, trust_env=False)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.lan.lan import Delay, Lan, kinds, open_lan
+from tests.lan.lan import Delay, Lan, available_networks, open_lan
 from tests.lan.processes import Process, Watch
 
 MACHINES = ("a", "b", "c")
@@ -59,7 +59,7 @@ class Probes:
             probe.close()
 
 
-@pytest.fixture(scope="module", params=kinds())
+@pytest.fixture(scope="module", params=available_networks())
 def shared(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Probes]:
     with open_lan(request.param, MACHINES) as lan:
         started = Probes(lan, tmp_path_factory.mktemp("probes"))
@@ -88,7 +88,7 @@ def test_a_cut_is_one_way_and_for_one_pair(probes: Probes) -> None:
 
 
 def test_a_partition_of_two_leaves_the_third(probes: Probes) -> None:
-    probes.lan.part("a", "b")
+    probes.lan.partition("a", "b")
     words = [probes.send("a", "b"), probes.send("b", "a")]
     for source, target in (("b", "c"), ("c", "b"), ("a", "c"), ("c", "a")):
         probes.arrives(source, target)
@@ -119,7 +119,7 @@ def test_lost_packets_are_retransmitted(probes: Probes) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", kinds())
+@pytest.mark.parametrize("kind", available_networks())
 def test_a_delay_holds_in_each_direction(kind: str, tmp_path: Path) -> None:
     with open_lan(kind, MACHINES, delay=Delay(0.04, 0.01)) as lan:
         started = Probes(lan, tmp_path)

@@ -8,10 +8,10 @@ import pytest
 
 from dsdproto.policy.batching import PREFILL_CHUNK
 from dsdproto.registry import STATE_BLOCK
-from tests.lan.lan import Delay, kinds
+from tests.lan.lan import Delay, available_networks
 from tests.lan.verifiers import FIRST, LEADER, PROMPT, SECOND, open_verifiers
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("kind", kinds())]
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("kind", available_networks())]
 
 WARMUP_TOKENS = 10
 """tokens before anything happens"""

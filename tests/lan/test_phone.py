@@ -14,7 +14,7 @@ import pytest
 from dsdplab.bench.chromium import find_chromium
 from dsdpmodels.files._hub.cache import HubName, snapshot
 from tests.lan.firefox import Firefox
-from tests.lan.lan import namespaces_fault
+from tests.lan.lan import why_no_namespaces
 from tests.lan.phones import Home, open_home
 from tests.lan.programs import needs, nginx_of_the_guide
 from tests.support.guest_page import READY_TO_DRAFT, BrowserUser, write_model
@@ -22,7 +22,7 @@ from tests.support.guest_page import READY_TO_DRAFT, BrowserUser, write_model
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.alone,
-    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+    pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}"),
     pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install"),
     needs("zbarimg"),
 ]
@@ -49,7 +49,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
     write_model(folder / "hub" / "acme" / "large", TARGET_MLP_WIDTH)
     write_model(folder / "hub" / "acme" / "small", DRAFT_MLP_WIDTH)
     with open_home(folder) as home:
-        home.type("server", "dsdp pull acme/small").ends()
+        home.type("server", "dsdp pull acme/small").wait_for_exit()
         home.up(f"--model acme/large {NO_OWN_DRAFTER}")
         yield home
 
@@ -58,7 +58,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
 def new_guest(home: Home, *flags: str, preferences: Any = None) -> Iterator[BrowserUser]:
     """A new phone, which has opened a new code."""
     with home.browser("phone", *flags, preferences=preferences) as phone:
-        phone.emulate_phone().open(home.code())
+        phone.emulate_phone().open(home.new_qr_code())
         yield phone
         assert phone.uncaught_errors() == []
 
@@ -78,7 +78,7 @@ def assert_drafts_losslessly(home: Home, phone: BrowserUser, question: str = "he
         settings = {"temperature": 0.8, "seed": seed} if seed else {}
         phone.ask(question, **settings)
         text, marked = phone.answer()
-        assert text == home.alone(question, **settings), settings
+        assert text == home.ask_without_drafts(question, **settings), settings
         drafted += marked
         if drafted and seed:
             return
@@ -97,14 +97,14 @@ def start_long_answer(phone: BrowserUser) -> None:
 
 @pytest.fixture(scope="module")
 def long_answer(home: Home) -> str:
-    return home.alone("the road", LONG_TOKENS, **SAMPLED)
+    return home.ask_without_drafts("the road", LONG_TOKENS, **SAMPLED)
 
 
 # ---------------------------------------------------------------- normal use
 
 
 def test_phone_drafts_over_plain_http(home: Home) -> None:
-    address = home.code()
+    address = home.new_qr_code()
     assert address.startswith("http://10.77.0.1:7171/#ticket=") and "plain HTTP" in home.owner.text()
     with home.browser("phone") as phone:
         before = home.received()
@@ -146,7 +146,7 @@ def test_by_https_behind_nginx_after_a_restart(home: Home) -> None:
         try:
             with drafting_guest(home, *flags) as phone:
                 assert phone.browser.js("isSecureContext && location.origin") == "https://llm.example.com"
-                assert home.code().startswith("https://") and "plain HTTP" not in home.owner.text()
+                assert home.new_qr_code().startswith("https://") and "plain HTTP" not in home.owner.text()
                 assert_drafts_losslessly(home, phone)
                 before = home.received()
                 home.node.interrupt()
@@ -167,7 +167,7 @@ def test_by_https_behind_nginx_after_a_restart(home: Home) -> None:
 def test_phone_drafts_in_firefox(home: Home) -> None:
     with Firefox(home.command("phone"), home.folder / "firefox") as browser:
         laptop = BrowserUser(browser)  # type: ignore[arg-type]
-        laptop.open(home.code())
+        laptop.open(home.new_qr_code())
         laptop.click("Download and draft")
         laptop.sees(READY_TO_DRAFT)
         assert not browser.js("isSecureContext")
@@ -179,7 +179,9 @@ def test_phone_drafts_in_firefox(home: Home) -> None:
         assert home.received() - before < CHUNK_BYTES / 4
 
 
-@pytest.mark.skipif(not all(snapshot(HubName(name)) for name in REAL_MODELS), reason=f"needs dsdp pull for each of {REAL_MODELS}")
+@pytest.mark.skipif(
+    not all(snapshot(HubName(name)) for name in REAL_MODELS), reason=f"needs dsdp pull for each of {REAL_MODELS}"
+)
 def test_phone_drafts_with_real_models(tmp_path_factory: pytest.TempPathFactory) -> None:
     folder = tmp_path_factory.mktemp("real")
     for name in REAL_MODELS:
@@ -196,7 +198,7 @@ def test_phone_drafts_with_real_models(tmp_path_factory: pytest.TempPathFactory)
 
 def test_guest_is_named_remembered_and_removed(home: Home) -> None:
     with drafting_guest(home) as phone:
-        unused_link = home.code()
+        unused_link = home.new_qr_code()
         phone.open(unused_link)
         phone.click(READY_TO_DRAFT)
         phone.browser.until("document.getElementById('guest-name').value.startsWith('Android phone')")
@@ -309,7 +311,7 @@ def test_storage_that_is_refused(home: Home) -> None:
 
 def test_storage_that_is_full(home: Home) -> None:
     fill = "for (let n = 1 << 22, i = 0; n; ) try { localStorage.setItem(i++, 'x'.repeat(n)); } catch { n >>= 1; }"
-    address = home.code()
+    address = home.new_qr_code()
     origin = address.partition("/#")[0]
     with home.browser("phone") as phone:
         phone.open(f"{origin}/page/style.css")

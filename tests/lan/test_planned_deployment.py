@@ -12,7 +12,7 @@ import pytest
 
 from dsdplab.simulator.plan._deployment_spec import examples
 from reference_nodes.cli.main import main
-from tests.lan.lan import namespaces_fault
+from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import open_namespaces
 from tests.lan.terminals import Machines
 from tests.lan.test_printed import token_source
@@ -20,7 +20,7 @@ from tests.support.live_nodes import TARGET, drafter
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+    pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}"),
 ]
 SLOW_TARGET = f"{TARGET}@30,0.5,0.5"  # simulated ms per pass, per extra row and per prefilled token
 DEPLOYMENT_TOML = f"""
@@ -58,11 +58,11 @@ def test_the_commands_of_a_plan_start_what_was_planned(
     first = machines.type(*commands[0])
     token = token_source(first)
     second = machines.type(commands[1][0], commands[1][1].replace("TOKEN", token()))
-    first.shows(r"linked .*drafter")
-    second.shows(r"this machine +drafter")
-    machines.type(commands[2][0], commands[2][1].replace("TOKEN", token())).ends()
+    first.wait_for_output(r"linked .*drafter")
+    second.wait_for_output(r"this machine +drafter")
+    machines.type(commands[2][0], commands[2][1].replace("TOKEN", token())).wait_for_exit()
     for machine in ("desk-0", "gate-0"):
-        answer = json.loads(machines.type(machine, f"dsdp run hi -m {SLOW_TARGET} -n 40 --json").ends())
+        answer = json.loads(machines.type(machine, f"dsdp run hi -m {SLOW_TARGET} -n 40 --json").wait_for_exit())
         assert answer["tokens"] == 40 and answer["accepted"] > 0, answer
 
 
@@ -80,9 +80,9 @@ def test_the_commands_of_ready_plans_start_them(name: str, tmp_path: Path, capsy
         for machine, command in others:
             terminal = machines.type(machine, command.replace("TOKEN", token()))
             if "--roles drafter" in command:
-                terminal.shows(r"this machine +drafter")
+                terminal.wait_for_output(r"this machine +drafter")
             else:
-                terminal.ends()
-        answer = json.loads(machines.type(client, f"dsdp run hi -m {SLOW_TARGET} -n 40 --json").ends())
+                terminal.wait_for_exit()
+        answer = json.loads(machines.type(client, f"dsdp run hi -m {SLOW_TARGET} -n 40 --json").wait_for_exit())
     assert answer["tokens"] == 40, answer
     assert answer["accepted"] > 0 or "--roles drafter" not in printed, answer

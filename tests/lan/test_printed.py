@@ -18,16 +18,16 @@ from reference_nodes.paths import cluster_dir
 from reference_nodes.trust import create_identity, load_cluster
 from reference_nodes.trust.members import Member, remember
 from tests.lan.command_runner import Forked
-from tests.lan.lan import namespaces_fault
+from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import run
 from tests.lan.terminals import Machines, Terminal
-from tests.project.test_printed_commands import TYPED, parts, runner_of, words_of
+from tests.project.test_printed_commands import VERBATIM_TEST, parts, runner_of, words_of
 from tests.support.live_nodes import TARGET, drafter
 from tests.support.printed_commands import all_lines
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+    pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}"),
 ]
 
 STUB_SCRIPTS = {
@@ -89,12 +89,14 @@ def test_commands_work_as_printed(machines: Machines) -> None:
 
     first = machines.type("one", f"dsdp up --model {TARGET} --no-http")
     token = token_source(first)
-    machines.type("two", f"dsdp join {token()}").ends()
+    machines.type("two", f"dsdp join {token()}").wait_for_exit()
     homes = Homes(machines.folder, machines.folder / "one", machines.folder / "two")
     (machines.folder / "key.txt").write_text("a-key-that-is-long-enough\n")
     failures = {}
     # Select the complete command lines that are assigned to this test.
-    lines = {each.line for each in all_lines() if each.whole and {runner_of(part) for part in parts(each)} == {TYPED}}
+    lines = {
+        each.line for each in all_lines() if each.whole and {runner_of(part) for part in parts(each)} == {VERBATIM_TEST}
+    }
     assert len(lines) > 30
     for line in sorted(lines):
         command = next((words[1] for part in line.split(" && ") if (words := words_of(part))[0] == "dsdp"), "")
@@ -122,7 +124,7 @@ def token_source(first: Terminal) -> Callable[[], str]:
 
     def next_token() -> str:
         for number in range(len(used) + 1):
-            first.shows(r"(?s)" + r"dsdp up dsdp-join-.*" * (number + 1))
+            first.wait_for_output(r"(?s)" + r"dsdp up dsdp-join-.*" * (number + 1))
         found = re.findall(r"dsdp up (dsdp-join-\S+)", "".join(first.lines))[len(used)]
         used.append(found)
         return str(found)
@@ -135,18 +137,18 @@ def run_line(machines: Machines, line: str, environment: dict[str, str]) -> None
     for part in re.split(r" && ", line):
         words = words_of(part)
         if words[0] != "dsdp":
-            machines.shell("two", part, environment).ends()
+            machines.shell("two", part, environment).wait_for_exit()
             continue
         if words[1] == "drain":
-            fork(machines, ["serve", "--roles", "voter", "--peer", "10.77.0.1:7171", *words[2:]], environment).shows(
-                READY_MESSAGES["serve"]
-            )
+            fork(
+                machines, ["serve", "--roles", "voter", "--peer", "10.77.0.1:7171", *words[2:]], environment
+            ).wait_for_output(READY_MESSAGES["serve"])
         terminal = fork(machines, words[1:], environment)
         if words[1] in READY_MESSAGES and "--fleet" not in words:
-            terminal.shows(READY_MESSAGES[words[1]])
+            terminal.wait_for_output(READY_MESSAGES[words[1]])
             terminal.interrupt(130 if words[1] == "token" else 0)  # `token` is interrupted before it finishes
         else:
-            terminal.ends()
+            terminal.wait_for_exit()
 
 
 def fork(machines: Machines, words: list[str], environment: dict[str, str]) -> Forked:

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.lan.cluster import DRAFTERS, NODES, READER, Cluster, Stream, open_cluster
-from tests.lan.lan import Delay, kinds
+from tests.lan.cluster import CLIENT, DRAFTERS, NODES, Cluster, Stream, open_cluster
+from tests.lan.lan import Delay, available_networks
 
 LEADER, FOLLOWER, OTHER = NODES
 TOKENS_BEFORE_FAULT = 30
@@ -22,17 +22,19 @@ TOKENS_BEFORE_FAULT = 30
 TOKENS_DURING_FAULT = 40
 """tokens during a fault, after its effect is observed"""
 TOKENS = 160
-PREFERRED_NETWORK = kinds()[0]
+PREFERRED_NETWORK = available_networks()[0]
 
 
 def on_all_networks(test: Callable[..., None]) -> Callable[..., None]:
     """Run a test on every kind of network."""
-    return pytest.mark.parametrize("kind", kinds())(test)
+    return pytest.mark.parametrize("kind", available_networks())(test)
 
 
 def on_preferred_network(test: Callable[..., None]) -> Callable[..., None]:
     """Run a test on the preferred network, and as a slow test on the others."""
-    marks = [pytest.param(kind, marks=() if kind == PREFERRED_NETWORK else pytest.mark.slow) for kind in kinds()]
+    marks = [
+        pytest.param(kind, marks=() if kind == PREFERRED_NETWORK else pytest.mark.slow) for kind in available_networks()
+    ]
     return pytest.mark.parametrize("kind", marks)(test)
 
 
@@ -222,7 +224,7 @@ def test_one_way_between_leader_and_follower(cluster: Cluster, source: str, targ
 def test_leader_and_follower_are_partitioned(cluster: Cluster) -> None:
     stream = begin(cluster)
     with cluster.slow():
-        cluster.lan.part(LEADER, FOLLOWER)
+        cluster.lan.partition(LEADER, FOLLOWER)
         cluster.until_disconnected(LEADER, FOLLOWER)
     stream.more(TOKENS_DURING_FAULT)
     cluster.lan.heal()
@@ -234,8 +236,8 @@ def test_leader_and_follower_are_partitioned(cluster: Cluster) -> None:
 def test_leader_is_partitioned_from_both_followers(cluster: Cluster) -> None:
     """The leader can still reach the client, but must not commit (clause Q-43)."""
     stream = begin(cluster)
-    cluster.lan.part(LEADER, FOLLOWER)
-    cluster.lan.part(LEADER, OTHER)
+    cluster.lan.partition(LEADER, FOLLOWER)
+    cluster.lan.partition(LEADER, OTHER)
     stream.until_event("Resumed")
     stream.more(TOKENS_DURING_FAULT)
     cluster.lan.heal()
@@ -248,7 +250,7 @@ def test_nothing_gets_from_the_leader_to_the_client(cluster: Cluster) -> None:
     """Another voter serves the client."""
     stream = begin(cluster)
     with cluster.slow():
-        cluster.lan.cut(LEADER, READER)
+        cluster.lan.cut(LEADER, CLIENT)
         stream.until_event("Resumed")
     stream.more(TOKENS_DURING_FAULT)
     cluster.lan.heal()
@@ -295,7 +297,7 @@ def test_a_delay_and_the_leader_is_killed(kind: str, tmp_path_factory: pytest.Te
 def inject_fault(cluster: Cluster, rng: random.Random) -> str:
     """Inject a random fault that leaves a majority, and return its description."""
     machine, other = rng.sample(NODES, 2)
-    end = rng.choice((other, READER))
+    end = rng.choice((other, CLIENT))
     match rng.choice(("kill", "stop", "unplug", "cut to", "cut from", "part")):
         case "kill":
             cluster.kill(machine)
@@ -312,7 +314,7 @@ def inject_fault(cluster: Cluster, rng: random.Random) -> str:
         case "cut from":
             cluster.lan.cut(end, machine)
             return f"nothing from {end} to {machine}"
-    cluster.lan.part(machine, end)
+    cluster.lan.partition(machine, end)
     return f"nothing between {machine} and {end}"
 
 

@@ -16,14 +16,14 @@ import pytest
 
 from dsdpmodels.files._hub.cache import HubName, snapshot
 from tests.lan.fresh_machines import FreshMachines
-from tests.lan.lan import namespaces_fault
+from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import open_namespaces
 from tests.lan.terminals import Terminal
 from tests.support.scripted_model import make_heavy, write_scripted_model
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+    pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}"),
 ]
 MACHINES = ("one", "two", "three")
 HEAVY, LAYERS, MLP_WIDTH = "acme/heavy", 6, 160_000
@@ -47,7 +47,7 @@ class SplitCluster:
 
     def ask(self) -> str:
         """Request a response over HTTP."""
-        api = self.terminals[0].shows(r"API +(http\S+)")
+        api = self.terminals[0].wait_for_output(r"API +(http\S+)")
         return self.machines.ask("one", api, self.model, TOKENS)[0]
 
 
@@ -65,13 +65,13 @@ def start_cluster(folder: Path, model: str, served: str, memory: int, last: str 
         machines = FreshMachines(lan, folder, stack, dict.fromkeys(MACHINES, memory))
         machines.serve_hub(folder / "hub", stack)
         first = machines.type("one", f"dsdp up --model {model}")
-        first.shows("it can hold only layers 0 to .* once other machines load the rest", LOAD_TIMEOUT_S)
-        second = machines.type("two", first.shows(r"dsdp up dsdp-join-\S+"))
-        second.shows(f"reason .* lacked layers .* of {served}", LOAD_TIMEOUT_S)
-        first.shows(f"serves .*{served}", LOAD_TIMEOUT_S)
-        third = machines.type("three", first.shows(r"(?s)joined .*(dsdp up dsdp-join-\S+)") + last)
-        third.shows("reason", LOAD_TIMEOUT_S)
-        first.shows(r"linked .* at 10\.77\.0\.3:", LOAD_TIMEOUT_S)
+        first.wait_for_output("it can hold only layers 0 to .* once other machines load the rest", LOAD_TIMEOUT_S)
+        second = machines.type("two", first.wait_for_output(r"dsdp up dsdp-join-\S+"))
+        second.wait_for_output(f"reason .* lacked layers .* of {served}", LOAD_TIMEOUT_S)
+        first.wait_for_output(f"serves .*{served}", LOAD_TIMEOUT_S)
+        third = machines.type("three", first.wait_for_output(r"(?s)joined .*(dsdp up dsdp-join-\S+)") + last)
+        third.wait_for_output("reason", LOAD_TIMEOUT_S)
+        first.wait_for_output(r"linked .* at 10\.77\.0\.3:", LOAD_TIMEOUT_S)
         yield SplitCluster(machines, (first, second, third), served)
 
 
@@ -82,7 +82,7 @@ def test_split_with_a_small_model(tmp_path: Path) -> None:
     expected = "".join(RESPONSE_TOKENS[:TOKENS]).strip()
     with start_cluster(tmp_path, HEAVY, HEAVY, 420_000_000, " --draft-model ngram") as cluster:
         _, second, third = cluster.terminals
-        third.shows("reason .* holds layers 3 to 5 of the 6 .* on standby in case their machine leaves")
+        third.wait_for_output("reason .* holds layers 3 to 5 of the 6 .* on standby in case their machine leaves")
         assert cluster.ask() == expected
         second.interrupt()
         assert cluster.ask() == expected

@@ -9,13 +9,13 @@ import pytest
 from gguf import GGMLQuantizationType, quantize
 
 from tests.lan.fresh_machines import FreshMachines
-from tests.lan.lan import namespaces_fault
+from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import open_namespaces
 from tests.support.tiny_gguf import HIDDEN, bfloat, llama_tensors, write_gguf
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(bool(namespaces_fault()), reason=f"needs network namespaces: {namespaces_fault()}"),
+    pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}"),
 ]
 MACHINES = ("one", "two", "three")
 TEMPLATE = "{% for message in messages %}{{ message.content }}{% endfor %}"
@@ -49,7 +49,7 @@ def offline_machines(folder, memory=None):
 
 
 def ask(machines, name, terminal):
-    return machines.ask(name, terminal.shows(r"API +(http\S+)"), "my", 12)[0]
+    return machines.ask(name, terminal.wait_for_output(r"API +(http\S+)"), "my", 12)[0]
 
 
 def test_both_machines_serve_identical_text(tmp_path):
@@ -58,15 +58,15 @@ def test_both_machines_serve_identical_text(tmp_path):
     with offline_machines(tmp_path) as machines:
         first = machines.type("one", f"dsdp up --model {old}{NGRAM}")
         expected = ask(machines, "one", first)
-        second = machines.type("two", first.shows(JOIN))
+        second = machines.type("two", first.wait_for_output(JOIN))
         assert ask(machines, "two", second) == expected
         # With three machines, placement loads a second copy even of a model this small.
-        machines.type("three", first.shows(rf"(?s)joined .*({JOIN})") + " --roles voter")
-        second.shows("downloading my from peers")
-        second.shows(r"this machine .*verifier")
-        machines.type("one", f"dsdp up --model {new}").ends()
+        machines.type("three", first.wait_for_output(rf"(?s)joined .*({JOIN})") + " --roles voter")
+        second.wait_for_output("downloading my from peers")
+        second.wait_for_output(r"this machine .*verifier")
+        machines.type("one", f"dsdp up --model {new}").wait_for_exit()
         changed = ask(machines, "one", first)
-        second.shows(r"(?s)model is now my.*downloading my from peers.*\bloading my")
+        second.wait_for_output(r"(?s)model is now my.*downloading my from peers.*\bloading my")
         first.interrupt()
         assert ask(machines, "two", second) == changed != expected
 
@@ -76,10 +76,10 @@ def test_a_stage_gets_only_its_layers(tmp_path):
     with offline_machines(tmp_path, {"one": 440_000_000, "two": 440_000_000}) as machines:
         whole = machines.type("three", f"dsdp up --model {model}{NGRAM}")
         first = machines.type("one", f"dsdp up --model {model}{NGRAM}")
-        first.shows("it can hold only layers 0 to")
-        second = machines.type("two", first.shows(JOIN))
-        second.shows("downloading layers .* of my from peers")
-        first.shows("serves .*my")
+        first.wait_for_output("it can hold only layers 0 to")
+        second = machines.type("two", first.wait_for_output(JOIN))
+        second.wait_for_output("downloading layers .* of my from peers")
+        first.wait_for_output("serves .*my")
         assert ask(machines, "one", first) == ask(machines, "two", second) == ask(machines, "three", whole)
         (mark,) = (tmp_path / "two").rglob("part-*/dsdp-model.json")
         ranges = json.loads(mark.read_text())["held"]["model.gguf"]["ranges"]

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from reference_nodes.trust import create_identity, init_cluster
-from tests.lan.cluster import REDIAL, Stream
+from tests.lan.cluster import RECONNECT_BACKOFF_S, Stream
 from tests.lan.lan import Delay, Lan, open_lan
 from tests.lan.processes import Process, Watch, tails
 from tests.lan.reader import contract_of
@@ -46,7 +46,7 @@ class Verifiers:
             "identity": machine,
             "name": machine,
             "peers": [self.lan.address(machine, other) for other in MACHINES[:3] if other != machine],
-            "redial": REDIAL,
+            "redial": RECONNECT_BACKOFF_S,
             "roles": [ROLES[machine]],
             "host": None,
         }
@@ -84,7 +84,9 @@ class Verifiers:
         contract_fields |= {"temperature": 0.8}
         stream = Stream(self, f"s{next(self._names)}", target_only(contract_of(contract_fields)), len(PROMPT))
         leader = self.ids[LEADER]
-        self.reader.send_command(do="open", name=stream.name, contract=contract_fields, leader=leader, followers=followers)
+        self.reader.send_command(
+            do="open", name=stream.name, contract=contract_fields, leader=leader, followers=followers
+        )
         return stream
 
     def status(self, machine: str) -> dict[str, Any]:

@@ -24,7 +24,7 @@ TIMEOUT_S = 150  # timeout for a hung program
 OFFLINE = {"network.dns.disabled": True, "network.captive-portal-service.enabled": False, "network.proxy.type": 0}
 
 
-def lay_out(folder: Path, image: Image) -> list[Call]:
+def write_browser_files(folder: Path, image: Image) -> list[Call]:
     """Write the files that a browser would download. Return the calls that load all chunks, in reverse order."""
     folder.mkdir(exist_ok=True)
     shutil.copy(str(resources.files("reference_nodes.http") / "page" / "draft-engine.js"), folder)

@@ -145,7 +145,7 @@ OTHERS = {
     "llama-3.1-8b": Spec("llama"),
 }  # fmt: skip
 KINDS = HYBRIDS | OTHERS
-WHOLE_ONLY = ("qwen3.8-flash-next", "inkling-2-mini", "gemma-4-e4b")
+UNSPLITTABLE = ("qwen3.8-flash-next", "inkling-2-mini", "gemma-4-e4b")
 """These cannot be split, because their layers pass on more than one hidden state."""
 
 
@@ -185,7 +185,7 @@ def config_of(folder: Path) -> dict[str, Any]:
     return json.loads((folder / "config.json").read_text())
 
 
-def by_transformers(name: str, folder: Path) -> Any:
+def load_reference_model(name: str, folder: Path) -> Any:
     """Load the model in float32 with unmodified transformers."""
     kind = KINDS[name]
     with quietly():

@@ -23,7 +23,7 @@ class Layout:
     """One architecture."""
 
     family: str
-    splitter: str
+    pre_tokenizer: str
     keys: Mapping[str, Any]
     """keys under the family's prefix, in addition to `COMMON_KEYS`"""
     layers: list[str]  # the tensors of each layer
@@ -239,7 +239,7 @@ def popular_gguf(folder: Path, name: str, kind: str = "Q4_K", layout: Layout | N
     writer, rng, packed = GGUFWriter(path, layout.family), np.random.default_rng(1), GGMLQuantizationType[kind]
     own = COMMON_KEYS | {"block_count": len(layout.layers)} | dict(layout.keys)
     types = {bool: GGUFValueType.BOOL, int: GGUFValueType.UINT32, float: GGUFValueType.FLOAT32}
-    everything = {f"{layout.family}.{key}": value for key, value in own.items()} | _tokenizer(layout.splitter)
+    everything = {f"{layout.family}.{key}": value for key, value in own.items()} | _tokenizer(layout.pre_tokenizer)
     for key, value in everything.items():
         if isinstance(value, list):
             writer.add_array(key, value)

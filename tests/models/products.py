@@ -14,7 +14,7 @@ from dsdpmodels.own._planes import PLANES, pack_planes
 from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.packing import MICROSCALED
 
-HEIGHTS = (*range(1, 14), 17, 35)
+ROW_COUNTS = (*range(1, 14), 17, 35)
 """Input row counts that cover each GEMM tile height, several tiles, and more than one chunk of rows."""
 COLUMNS, K_DEPTH = 128, 2304
 
@@ -40,7 +40,7 @@ def mxfp4_weights(rng: np.random.Generator, rows: int, depth: int) -> Blocks:
 def operands(bits: int | str, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
     """Return float32 inputs [35, K] and packed weights. K spans several cache blocks, and at 16 bits ends mid-block."""
     rng, depth = np.random.default_rng(seed), 392 if bits == 16 else K_DEPTH if bits in PLANES else 2080
-    x = rng.standard_normal((max(HEIGHTS), depth), np.float32)
+    x = rng.standard_normal((max(ROW_COUNTS), depth), np.float32)
     x[0], x[2], x[3, ::2] = 1, -1, 0
     sizes = 10.0 ** rng.integers(-7, 1, (COLUMNS, 1))
     scales = (rng.standard_normal((2, COLUMNS, depth // 32)) * sizes).astype(np.float16)

@@ -85,7 +85,9 @@ def run_scenario(
         for request, scored in zip(requests, targets[active].score(requests)):
             node, text = 0, list(request.prefix)
             while True:
-                assert scored.row(node).tobytes() == plain.logit_bytes(request.key, text), f"seed {seed}, row {compared}"
+                assert scored.row(node).tobytes() == plain.logit_bytes(request.key, text), (
+                    f"seed {seed}, row {compared}"
+                )
                 compared += 1
                 children = [at + 1 for at, parent in enumerate(request.parents) if parent == node]
                 if not children or rng.random() < 0.15:

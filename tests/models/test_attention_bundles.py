@@ -11,7 +11,7 @@ from dsdpmodels.base import TreeRequest
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
-from dsdpmodels.own._attention import MAX_UNSHARED, SPAN
+from dsdpmodels.own._attention import CHUNK_POSITIONS, MAX_UNSHARED
 from tests.models.test_batch_invariance import SequentialDecoder, path_of, random_tree
 from tests.support.tiny_llama import SMALL, write_model
 
@@ -32,12 +32,25 @@ def test_sessions_share_slots_and_diverge_at_any_position(
     folder = write_model(tmp_path, SHAPE | {"heads": heads, "kv_heads": kv_heads})
     files = ModelFiles("llama", "random", folder, form)
     rng = np.random.default_rng(SEED)
-    target, reference = load_target(files, compute=Compute("own", threads=threads)), SequentialDecoder(load_target(files))
-    text = rng.integers(0, 512, 5 * SPAN + 3).tolist()
+    target, reference = (
+        load_target(files, compute=Compute("own", threads=threads)),
+        SequentialDecoder(load_target(files)),
+    )
+    text = rng.integers(0, 512, 5 * CHUNK_POSITIONS + 3).tolist()
     target.prefill("all", text, len(text))
     requests = []
     for key, unshared in enumerate(
-        (0, 1, SPAN, MAX_UNSHARED - 1, MAX_UNSHARED, MAX_UNSHARED + 1, 2, len(text) - SPAN + 1, len(text) - 1)
+        (
+            0,
+            1,
+            CHUNK_POSITIONS,
+            MAX_UNSHARED - 1,
+            MAX_UNSHARED,
+            MAX_UNSHARED + 1,
+            2,
+            len(text) - CHUNK_POSITIONS + 1,
+            len(text) - 1,
+        )
     ):
         target.share(key, "all", len(text) - unshared)
         prefix = [*text[: len(text) - unshared], *rng.integers(0, 512, rng.integers(1, 4)).tolist()]

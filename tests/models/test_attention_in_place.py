@@ -54,7 +54,9 @@ def test_logits_match_batch_invariant_attention(name: str, tmp_path: Path, monke
         monkeypatch.setattr(_in_place, "WIDE", gather_threshold)
         monkeypatch.setattr(_in_place, "SPARSE", 0)
         draft.release("a"), draft.release("b")
-        assert (np.linalg.norm(tree_logits(draft, 70) - expected, axis=1) < 1e-4 * np.linalg.norm(expected, axis=1)).all()
+        assert (
+            np.linalg.norm(tree_logits(draft, 70) - expected, axis=1) < 1e-4 * np.linalg.norm(expected, axis=1)
+        ).all()
 
 
 class OpCounter(TorchDispatchMode):

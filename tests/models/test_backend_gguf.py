@@ -21,7 +21,7 @@ from dsdpmodels.own.kernels import compile_product
 from dsdpmodels.own.matrix16 import scratch_bytes
 from dsdpmodels.own.packing import packing_of
 from dsdpmodels.own.panels import GROUP, padded
-from tests.models.test_batch_invariance import campaign
+from tests.models.test_batch_invariance import check_batch_invariance
 from tests.support.tiny_gguf import llama_tensors, write_gguf
 
 KINDS = ("Q4_0", "Q4_1", "Q8_0", "Q5_0", "Q4_K", "Q6_K")
@@ -206,7 +206,10 @@ def test_a_file_of_floats_is_served_as_bfloat16(tmp_path: Path) -> None:
 @pytest.mark.parametrize("others", [{}, {"ffn_down": "Q8_0"}], ids=["Q4_0", "mixed Q4_0 and Q8_0"])
 def test_logits_match_sequential_decoding(tmp_path: Path, others: dict[str, str]) -> None:
     files = locate(str(write(tmp_path / "tiny.gguf", "Q4_0", **others)))
-    assert campaign(load_target(files, cache_tokens=180), load_target(files), seed=1, rounds=8, longest=90) > 50
+    assert (
+        check_batch_invariance(load_target(files, cache_tokens=180), load_target(files), seed=1, rounds=8, longest=90)
+        > 50
+    )
 
 
 def test_a_file_drafts_too(tmp_path: Path) -> None:

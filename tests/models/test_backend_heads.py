@@ -11,7 +11,9 @@ from dsdpmodels.base import ExpandRequest
 from dsdpmodels.files.hf_files import bf16_bits, from_bf16
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_draft
-from dsdpmodels.own.heads import Met as SeenTokens, ShortHead as ShortlistHead, best_ids, common_ids
+from dsdpmodels.own.heads import Met as SeenTokens
+from dsdpmodels.own.heads import ShortHead as ShortlistHead
+from dsdpmodels.own.heads import best_ids, common_ids
 from tests.support.tiny_llama import SMALL, write_model
 
 SHORTLIST = np.arange(0, 5000, 2, dtype=np.int32)

@@ -27,7 +27,7 @@ from dsdpmodels.llamacpp.devices import PROCESSOR
 from dsdpmodels.llamacpp.engine import Forward
 from dsdpmodels.llamacpp.model import Context, Model
 from dsdpmodels.llamacpp.target import LlamaCppTarget
-from tests.models.test_batch_invariance import campaign
+from tests.models.test_batch_invariance import check_batch_invariance
 
 pytest.importorskip("xllamacpp")
 ONE_THREAD, TWO_THREADS = Compute(threads=1), Compute(threads=2)
@@ -83,7 +83,7 @@ def tokens(count: int, seed: int = 1) -> list[int]:
 def test_logits_match_sequential_decoding(folder: Path, family: str, kind: str, threads: Compute) -> None:
     path = write(folder, family, kind)
     target = target_of(path, threads, cells=1536)  # room for three of four sessions
-    assert campaign(target, target_of(path), seed=1, rounds=5, longest=60) > 50
+    assert check_batch_invariance(target, target_of(path), seed=1, rounds=5, longest=60) > 50
     assert target.counters.evictions > 0
     assert target.profile.identical
 

@@ -30,7 +30,7 @@ from dsdpmodels.base import (
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelError, ModelFiles
 from dsdpmodels.pytorch import attention, devices, load_draft, load_target
-from tests.models.test_batch_invariance import campaign
+from tests.models.test_batch_invariance import check_batch_invariance
 
 ONE_THREAD = Compute(threads=1)
 DEFAULT_FAMILIES = ("qwen3",)
@@ -79,14 +79,14 @@ def test_logits_match_sequential_decoding(folders: Any, family: str) -> None:
     """Four sessions with random trees, prefill in odd chunks, rollbacks, evictions."""
     target = target_of(folders(family), cache_tokens=120)
     assert target.profile.identical
-    assert campaign(target, target_of(folders(family)), seed=1, rounds=3, largest=4, longest=30) > 8
+    assert check_batch_invariance(target, target_of(folders(family)), seed=1, rounds=3, largest=4, longest=30) > 8
 
 
 @pytest.mark.slow
 @families()
 def test_long_sequences_match_sequential_decoding(folders: Any, family: str) -> None:
     target = target_of(folders(family), cache_tokens=900)
-    assert campaign(target, target_of(folders(family)), seed=3, rounds=12, longest=400) > 100
+    assert check_batch_invariance(target, target_of(folders(family)), seed=3, rounds=12, longest=400) > 100
 
 
 def test_grouped_query_attention_is_batch_invariant_with_threads(tmp_path: Path) -> None:
@@ -102,7 +102,9 @@ def test_threaded_logits_match_sequential_decoding(folders: Any, threads: int) -
     several = Compute(threads=threads)
     target = target_of(folders("qwen3"), cache_tokens=180, compute=several)
     assert target.profile.identical and f"threads={threads}\n" in target.profile.text
-    assert campaign(target, target_of(folders("qwen3"), compute=several), seed=1, rounds=6, longest=90) > 30
+    assert (
+        check_batch_invariance(target, target_of(folders("qwen3"), compute=several), seed=1, rounds=6, longest=90) > 30
+    )
 
 
 @families("gemma3_text")
@@ -134,7 +136,7 @@ def test_bfloat16_is_batch_invariant(tmp_path: Path) -> None:
         patch.setattr(loading, "precision", lambda stored, device: torch.bfloat16)
         target, reference = target_of(folder, cache_tokens=180), target_of(folder)
     assert "dtype=bfloat16" in target.profile.text
-    assert campaign(target, reference, seed=2, rounds=3, largest=4, longest=30) > 8
+    assert check_batch_invariance(target, reference, seed=2, rounds=3, largest=4, longest=30) > 8
 
 
 def test_drafter_matches_the_target(folders: Any) -> None:

@@ -37,7 +37,9 @@ def test_the_bits_are_the_same_for_any_number_of_threads(q4: bool, rows: int) ->
     shape = SMALL if q4 else ODD
     single_threaded = logits(shape, q4, 1, rows)
     for threads in (2, 3, 7):
-        assert np.array_equal(logits(shape, q4, threads, rows).view(np.uint32), single_threaded.view(np.uint32)), threads
+        assert np.array_equal(logits(shape, q4, threads, rows).view(np.uint32), single_threaded.view(np.uint32)), (
+            threads
+        )
 
 
 @pytest.mark.parametrize(("requested", "used"), [(None, 3), (2, 2)])

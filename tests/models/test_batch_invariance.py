@@ -52,7 +52,7 @@ def path_of(prefix: list[int], tokens: list[int], parents: list[int], node: int)
     return (*prefix, *reversed(tail))
 
 
-def campaign(
+def check_batch_invariance(
     target: LlamaTarget, reference: TargetBackend, seed: int, rounds: int, largest: int = 12, longest: int = 150
 ) -> int:
     """Trees have up to `largest` tokens, prefixes about `longest`. Returns the number of rows compared, all equal."""
@@ -105,7 +105,7 @@ def campaign(
 def test_logits_match_sequential_decoding(tmp_path: Path, shape: dict[str, int], seed: int) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, shape))
     target = load_target(files, cache_tokens=180)
-    assert campaign(target, load_target(files), seed, rounds=12, longest=90) > 100
+    assert check_batch_invariance(target, load_target(files), seed, rounds=12, longest=90) > 100
     assert target.counters.evictions > 0  # four sessions don't fit this cache
 
 
@@ -114,7 +114,7 @@ def test_logits_match_sequential_decoding(tmp_path: Path, shape: dict[str, int],
 def test_long_run_matches_sequential_decoding(tmp_path: Path, seed: int) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, ODD if seed % 2 else SMALL, seed))
     target = load_target(files, cache_tokens=[300, 1000, 20000][seed % 3])
-    assert campaign(target, load_target(files), seed, rounds=60, largest=32) > 1000
+    assert check_batch_invariance(target, load_target(files), seed, rounds=60, largest=32) > 1000
 
 
 @pytest.fixture(scope="module")
@@ -130,7 +130,7 @@ def smollm2() -> ModelFiles:
 def test_smollm2_rows_equal_decoding_alone(smollm2: ModelFiles, options: str) -> None:
     files = replace(smollm2, options=options)
     target = load_target(files, cache_tokens=300)
-    assert campaign(target, load_target(files), seed=3, rounds=4, largest=8) > 25
+    assert check_batch_invariance(target, load_target(files), seed=3, rounds=4, largest=8) > 25
 
 
 @pytest.mark.model
@@ -138,4 +138,4 @@ def test_smollm2_rows_equal_decoding_alone(smollm2: ModelFiles, options: str) ->
 @pytest.mark.parametrize("seed", range(4))
 def test_smollm2_rows_equal_decoding_alone_at_length(smollm2: ModelFiles, seed: int) -> None:
     target = load_target(smollm2, cache_tokens=1500)
-    assert campaign(target, load_target(smollm2), seed, rounds=25, largest=32, longest=500) > 500
+    assert check_batch_invariance(target, load_target(smollm2), seed, rounds=25, largest=32, longest=500) > 500

@@ -27,7 +27,7 @@ from tests.models import popular_folders
 from tests.models.popular_gguf import popular_gguf
 from tests.models.random_scenarios import prefill_in_chunks, run_scenario
 from tests.models.stacks import DENSE, FAMILIES, MIXTURE, TEXT, Tiny, logits_of, relative_error, target_of
-from tests.models.test_split_model import Group
+from tests.models.test_split_model import LocalPipeline
 
 TinyFactory = Callable[..., Tiny]
 SLOW = pytest.mark.slow
@@ -74,7 +74,7 @@ def test_mixture_config_variants(tiny: TinyFactory, changes: dict[str, Any]) -> 
 def test_folders_as_they_are_published(tiny: TinyFactory, tmp_path: Path, name: str) -> None:
     """With a vision tower, and sizes that are not multiples of the vector width."""
     folder = popular_folders.write(name, tmp_path, **({"moe_intermediate_size": 64} if "a3b" in name else {}))
-    expected = popular_folders.by_transformers(name, folder)(input_ids=popular_folders.torch.tensor([TEXT])).logits
+    expected = popular_folders.load_reference_model(name, folder)(input_ids=popular_folders.torch.tensor([TEXT])).logits
     assert relative_error(logits_of(target_of(locate(str(folder)))), expected[0].detach().numpy()) < 3e-3
 
 
@@ -86,7 +86,9 @@ def test_quantized_files_match_llama_cpp(tiny: TinyFactory, tmp_path: Path, kind
     files = locate(str(popular_gguf(tmp_path, "qwen3.6-35b-a3b", kind)))
     builtin = target_of(files)
     assert f"layers: {bits}-bit weights" in builtin.profile.dtype and f"head: {bits}-bit" in builtin.profile.dtype
-    assert relative_error(logits_of(builtin, TEXT[:24]), logits_of(target_of(files, engine="llama.cpp"), TEXT[:24])) < 0.15
+    assert (
+        relative_error(logits_of(builtin, TEXT[:24]), logits_of(target_of(files, engine="llama.cpp"), TEXT[:24])) < 0.15
+    )
 
 
 @pytest.mark.slow
@@ -120,7 +122,7 @@ def test_block_model_as_drafter(tiny: TinyFactory) -> None:
 
 def split_target(files: Any, seed: int) -> tuple[Any, Callable[[], None]]:
     """Return a four-layer target split three ways, and a function that occasionally drops a stage."""
-    group = Group(files, [1, 3], 4, compute=Compute(threads=1, cache_tokens=4096, max_context=600))
+    group = LocalPipeline(files, [1, 3], 4, compute=Compute(threads=1, cache_tokens=4096, max_context=600))
     rng = np.random.default_rng(seed)
 
     def drop_stage() -> None:
@@ -168,7 +170,7 @@ def test_a_mixture_takes_back_the_layers_of_a_late_helper(tiny):
 def test_states_fit_in_memory(tiny: TinyFactory, monkeypatch: pytest.MonkeyPatch) -> None:
     files = tiny(DENSE).folder
     position, session = engine_for(files, OWN).state_bytes(files)
-    monkeypatch.setattr(memory, "free_bytes", lambda: int(30 * session / memory.SHARE))
+    monkeypatch.setattr(memory, "free_bytes", lambda: int(30 * session / memory.CACHE_SHARE))
     target: Any = load_target(files, compute=Compute(threads=1, max_context=600))
     assert 10 <= target.max_sessions <= 15
     assert target.capacity * position + target.max_sessions * session <= 30 * session

@@ -24,7 +24,7 @@ from dsdpmodels.own._isa import with_short_scales
 from dsdpmodels.own.layers import EMBEDDING, HEAD
 from dsdpmodels.own.quantised import pack_blocks
 from reference_nodes.runtime.offers import load_drafter
-from tests.models.javascript import Call, in_firefox, in_jsc, in_node, lay_out, write_job
+from tests.models.javascript import Call, in_firefox, in_jsc, in_node, write_browser_files, write_job
 from tests.support import tiny_gguf
 from tests.support.tiny_llama import ODD, random_weights, write_model
 
@@ -40,7 +40,9 @@ LLAMA3 = {"rope_type": "llama3", "rope_theta": 500.0, "factor": 8.0, "low_freq_f
 
 
 @pytest.fixture(autouse=True)
-def small_chunks_and_empty_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
+def small_chunks_and_empty_home(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
     if "model" not in request.keywords:
         monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
         monkeypatch.setattr(_build, "CHUNK_BYTES", 1 << 19)
@@ -81,7 +83,9 @@ def gguf_of(path: Path, family: str, kind: str) -> str:
 
 def native_logits(name: str, quant_suffix: str = ":q4", packing: int | None = None) -> np.ndarray:
     """Return the native engine's logits at the end of each pass, as [passes, vocabulary]."""
-    target = load_target(locate(name + quant_suffix), cache_tokens=256, compute=Compute("own", threads=1, packing=packing))
+    target = load_target(
+        locate(name + quant_suffix), cache_tokens=256, compute=Compute("own", threads=1, packing=packing)
+    )
     (rows,) = target.score([TreeRequest("s", TEXT[:1], TEXT[1:], range(len(TEXT) - 1))])
     return np.stack([rows.row(end - 1) for end in PASS_ENDS])
 
@@ -112,7 +116,7 @@ def check_near(ours: np.ndarray, native: np.ndarray) -> None:
 
 def run_calls(tmp_path: Path, image: Image, calls: Sequence[Call], kind: str | None = None) -> list[Any]:
     """Load all chunks in Node.js, and return the results of the calls."""
-    puts = lay_out(tmp_path / "tab", image)
+    puts = write_browser_files(tmp_path / "tab", image)
     report = in_node(write_job(tmp_path / "tab", image.manifest, [*puts, *calls], kind))
     assert report["fetched"] == [kind or KINDS[0]]
     assert sorted(report["imports"]) == ["__linear_memory", "__stack_pointer"]  # a call of a library would add one
@@ -194,7 +198,7 @@ def test_a_shipped_draft_model_takes_tensors_of_its_target_and_keeps_its_shortli
 
 def test_damaged_chunks_and_invalid_calls_are_rejected(tmp_path: Path) -> None:
     image, tab = image_of(folder_of(tmp_path / "tiny")), tmp_path / "tab"
-    *puts, first = lay_out(tab, image)
+    *puts, first = write_browser_files(tab, image)
     piece = image.piece(0)
     damaged = {
         "flipped": piece[:999] + bytes([piece[999] ^ 0x80]) + piece[1000:],
@@ -303,14 +307,16 @@ def test_other_browsers_fetch_one_module_and_compute_the_same(
 ) -> None:
     name, tab = gguf_of(tmp_path, "llama", "Q4_0"), tmp_path / "tab"
     image = image_of(name)
-    report = run(write_job(tab, image.manifest, [*lay_out(tab, image), *forward_calls(len(tiny_gguf.TOKENS))]))
+    report = run(
+        write_job(tab, image.manifest, [*write_browser_files(tab, image), *forward_calls(len(tiny_gguf.TOKENS))])
+    )
     assert report["kinds"] in kinds and report["fetched"] == report["kinds"][:1]
     check_near(logits_in(report["results"]), native_logits(name))
 
 
 def test_missing_simd_is_reported(tmp_path: Path) -> None:
     image, tab = image_of(folder_of(tmp_path)), tmp_path / "tab"
-    lay_out(tab, image)
+    write_browser_files(tab, image)
     for option in ("--useWasmSIMD=false", "--useWasm=false"):
         report = in_jsc(write_job(tab, image.manifest, []), option)
         assert "does not support WebAssembly SIMD" in report["refusal"] and report["fetched"] == []

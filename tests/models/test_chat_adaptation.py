@@ -129,7 +129,7 @@ def test_references_do_not_expand_exponentially():
 
 
 def test_the_released_rewrites_still_work():
-    versions = list(legacy_rewrites.retold([SYSTEM, USER, USER, tool_calls("f"), tool_result("f")]))
+    versions = list(legacy_rewrites.simplified_versions([SYSTEM, USER, USER, tool_calls("f"), tool_result("f")]))
     roles = ["".join(message["role"][0] for message in version) for version in versions]
     assert (
         roles == ["suuat", "suat", "uat", "uau"] and len(versions[0][-1]["tool_call_id"]) == legacy_rewrites.ID_LETTERS

@@ -19,7 +19,7 @@ from dsdpmodels.loading import load_target
 from dsdpmodels.own import llama
 from dsdpmodels.own.kernels import compile_forward
 from tests.models.test_backend_llama import transformers_logits
-from tests.models.test_batch_invariance import campaign
+from tests.models.test_batch_invariance import check_batch_invariance
 from tests.support.tiny_gguf import TOKENS as GGUF_TOKENS
 from tests.support.tiny_gguf import family_tensors, write_gguf
 
@@ -77,7 +77,10 @@ def test_a_folder_is_computed_as_transformers_does(folders: Any, family: str) ->
 def test_logits_match_sequential_decoding(folders: Any, family: str, options: str) -> None:
     files = locate(f"{folders(family)}{options}")
     target = load_target(files, cache_tokens=180, compute=Compute(threads=2))
-    assert campaign(target, load_target(files, compute=Compute(threads=1)), seed=1, rounds=6, longest=90) > 50
+    assert (
+        check_batch_invariance(target, load_target(files, compute=Compute(threads=1)), seed=1, rounds=6, longest=90)
+        > 50
+    )
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from dsdpmodels.translate._http import MAX_RESPONSE_BYTES
 from dsdpmodels.translate._server_draft import TokenDraft, open_server_draft
 from dsdpmodels.translate._token_apis import LlamaServerApi, VllmApi
 from dsdpmodels.translate._vocabulary_check import check_vocabulary
-from dsdpmodels.translate.server import PAUSE
+from dsdpmodels.translate.server import RETRY_DELAY_S
 from reference_nodes.cli.main import main
 from reference_nodes.draft_models._local_files import is_here
 from reference_nodes.runtime.offers import load_drafter
@@ -149,10 +149,10 @@ def test_failure_causes_backoff_and_a_new_vocabulary_check(mock, monkeypatch):
     mock.routes[mock.path] = handler
     assert candidate_ids(drafter, [5]) == [[]]
     assert len(mock.requests) == 1
-    now += PAUSE
+    now += RETRY_DELAY_S
     mock.swapped = {260: 261}
     assert candidate_ids(drafter, [5]) == [[]]
-    now += PAUSE
+    now += RETRY_DELAY_S
     mock.swapped = {}
     assert candidate_ids(drafter, [5]) == [[5, 6]]
 

@@ -141,7 +141,9 @@ def test_the_vocabulary_digests_are_those_of_the_specification(tmp_path: Path) -
 @pytest.mark.slow
 @pytest.mark.parametrize("splitter", sorted(SPLITTERS.keys() - NEWER_PRE_TOKENIZERS.keys() - UNCASED))
 def test_words_are_cut_as_llama_cpp_cuts_them(tmp_path: Path, splitter: str) -> None:
-    compare(byte_level_file(tmp_path / "m.gguf", splitter), SAMPLES if splitter in CASED else (*SAMPLES, COMBINING_MARKS))
+    compare(
+        byte_level_file(tmp_path / "m.gguf", splitter), SAMPLES if splitter in CASED else (*SAMPLES, COMBINING_MARKS)
+    )
 
 
 @pytest.mark.parametrize("count", [15, pytest.param(2000, marks=pytest.mark.campaign)])

@@ -77,7 +77,12 @@ def test_linux_detects_gpus_without_the_nvidia_driver(monkeypatch: pytest.Monkey
     mock_platform(monkeypatch, "linux")
     assert gpu_names() == ["AMD Radeon RX 7900 XTX (24 GB)", "Intel GPU", "NVIDIA GeForce RTX 4070"]
     mock_platform(monkeypatch, "linux", RTX, "NVIDIA GB10, [N/A]", "No devices were found", "")
-    assert gpu_names() == ["AMD Radeon RX 7900 XTX (24 GB)", "NVIDIA GeForce RTX 4070 (12 GB)", "NVIDIA GB10", "Intel GPU"]
+    assert gpu_names() == [
+        "AMD Radeon RX 7900 XTX (24 GB)",
+        "NVIDIA GeForce RTX 4070 (12 GB)",
+        "NVIDIA GB10",
+        "Intel GPU",
+    ]
 
 
 def test_failing_or_hanging_tool_yields_no_gpus(monkeypatch: pytest.MonkeyPatch) -> None:

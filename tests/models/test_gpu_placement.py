@@ -55,7 +55,7 @@ def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[SimpleNames
     monkeypatch.setattr(_gpu_placement, "race", lambda *args: gpu.races.append(args) or gpu.times)
     for engine in (LLAMA_CPP, TORCH):
         monkeypatch.setitem(_engine_selection.FINDS_GPU, engine, lambda engine=engine: engine in gpu.engines)
-        monkeypatch.setitem(_gpu_placement.CARDS, engine, lambda device: Card("G", gpu.free, gpu.shared, "1"))
+        monkeypatch.setitem(_gpu_placement.GPU_FINDERS, engine, lambda device: Card("G", gpu.free, gpu.shared, "1"))
     yield gpu
     _gpu_benchmark._cached_times.cache_clear()
 

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 from dsdpmodels.grammar import OverBudget, _workers, check_grammar
-from dsdpmodels.grammar._workers import BYTES, MAX_IDLE_WORKERS, Workers
+from dsdpmodels.grammar._workers import BYTE_VOCAB_SIZE, MAX_IDLE_WORKERS, Workers
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
 
-STOP_TOKEN = BYTES - 1
+STOP_TOKEN = BYTE_VOCAB_SIZE - 1
 EXPLOSIVE_REGEX = "a?" * 60_000
 """The library allocates gigabytes for this pattern's first mask, and aborts if that fails."""
 EXPLOSIVE_LARK = 'start: p::0x0\np::_: "" %if is_ones([0:40])\n' + "".join(
@@ -23,7 +23,7 @@ EXPLOSIVE_LARK = 'start: p::0x0\np::_: "" %if is_ones([0:40])\n' + "".join(
 
 @pytest.fixture(scope="module")
 def workers() -> Workers:
-    return Workers(None, BYTES, 0.4)
+    return Workers(None, BYTE_VOCAB_SIZE, 0.4)
 
 
 def regex(workers: Workers, pattern: str) -> GrammarMatcher:
@@ -68,11 +68,11 @@ def test_memory_is_capped_where_time_is_not() -> None:
     if not Path("/proc/self/statm").exists():
         pytest.skip("this system has no cap on memory")
     with pytest.raises(OverBudget):
-        regex(Workers(None, BYTES, 600.0), EXPLOSIVE_REGEX)
+        regex(Workers(None, BYTE_VOCAB_SIZE, 600.0), EXPLOSIVE_REGEX)
 
 
 def test_workers_are_reused_and_extra_idle_ones_exit() -> None:
-    workers = Workers(None, BYTES, 0.4)  # The shared pool keeps the workers of other tests.
+    workers = Workers(None, BYTE_VOCAB_SIZE, 0.4)  # The shared pool keeps the workers of other tests.
     matchers = [regex(workers, f"a{{{count}}}b") for count in range(6)]
     assert len(workers._workers) == 6
     matchers.clear()
@@ -95,7 +95,7 @@ def test_matchers_share_workers_at_the_pool_memory_limit(workers: Workers, monke
 @pytest.fixture
 def without_fork(monkeypatch: pytest.MonkeyPatch) -> Workers:
     monkeypatch.setattr(_workers, "CAN_FORK", False)
-    return Workers(None, BYTES, 0.4)
+    return Workers(None, BYTE_VOCAB_SIZE, 0.4)
 
 
 def test_without_fork_matchers_share_one_process_and_outlive_it(without_fork: Workers) -> None:
@@ -143,7 +143,7 @@ def test_largest_grammars_are_evicted_without_fork(without_fork: Workers, monkey
 
 def test_a_tokenizer_that_has_gone_is_an_error_of_the_grammar(tmp_path: Path) -> None:
     with pytest.raises(GrammarError, match="no process can be started"):
-        regex(Workers(tmp_path, BYTES, 0.4), "a")
+        regex(Workers(tmp_path, BYTE_VOCAB_SIZE, 0.4), "a")
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")

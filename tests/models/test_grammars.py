@@ -26,12 +26,12 @@ from dsdpmodels.grammar.digits import MAX_DIGITS, Digits
 from dsdpmodels.grammar.engine import LibraryMatcher
 from dsdproto.registry import MAX_FORCED, MAX_GRAMMAR, GrammarKind
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher, GrammarStuck
-from reference_nodes.text._structured_output import json_shape, schema_text
+from reference_nodes.text._structured_output import json_grammar, schema_text
 from reference_nodes.text.errors import RequestError
 from tests.support.tiny_hf import tokenizer_json, write_tokenizer
 
 SAMPLE = json.loads((Path(__file__).parents[1] / "json_schema" / "sample.json").read_text("utf-8"))
-STOP = 2
+STOP_TOKEN = 2
 FIXED_WHITESPACE = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 
 
@@ -42,26 +42,26 @@ class GrammarFixture:
         engine = grammar_engine(directory)
         assert engine is not None
         self.engine: LibraryEngine = engine
-        self.words = TokenizerAdapter(json.loads(engine._files.open().to_str()), engine._files.entries())
-        self.bytes = self.words.tokens[:-1]
+        self.tokenizer = TokenizerAdapter(json.loads(engine._files.open().to_str()), engine._files.entries())
+        self.bytes = self.tokenizer.tokens[:-1]
         # Otherwise strings rarely end, and mostly contain partial UTF-8 characters.
         self.weights = np.array([8.0 if data in (b'"', b"}", b"]") else 0.1 + (data < b"\x80") for data in self.bytes])
 
     def open(self, schema: Any, kind: int = GrammarKind.JSON_SCHEMA) -> GrammarMatcher:
         text = json.dumps({**schema, "x-guidance": FIXED_WHITESPACE}) if isinstance(schema, dict) else schema
-        return self.engine.open(kind, text.encode(), (STOP,))
+        return self.engine.open(kind, text.encode(), (STOP_TOKEN,))
 
     @cached_property
     def _library(self) -> tuple[LLTokenizer, Digits]:
-        return LLTokenizer(TokenizerWrapper(self.words)), Digits(self.bytes)
+        return LLTokenizer(TokenizerWrapper(self.tokenizer)), Digits(self.bytes)
 
     def open_local(self, text: str, kind: int = GrammarKind.JSON_SCHEMA) -> LibraryMatcher:
         """Return an in-process matcher, which is faster than a worker for thousands of masks."""
         tokens, digits = self._library
-        return LibraryMatcher(build(tokens, kind, text.encode()), len(self.bytes), (STOP,), digits)
+        return LibraryMatcher(build(tokens, kind, text.encode()), len(self.bytes), (STOP_TOKEN,), digits)
 
     def decode(self, tokens: Sequence[int]) -> str:
-        return b"".join(self.bytes[token] for token in tokens if token != STOP).decode()
+        return b"".join(self.bytes[token] for token in tokens if token != STOP_TOKEN).decode()
 
     def sample(self, matcher: GrammarMatcher, seed: int, most: int = 300) -> str | None:
         """Return a seeded random text that the grammar allows, or None if it exceeds `most` tokens."""
@@ -69,14 +69,14 @@ class GrammarFixture:
         while len(stream) < most:
             allowed = matcher.allowed(stream)
             weights = self.weights * allowed
-            weights[STOP] = weights.sum() + 1 if allowed[STOP] else 0
+            weights[STOP_TOKEN] = weights.sum() + 1 if allowed[STOP_TOKEN] else 0
             token = int(rng.choice(len(weights), p=weights / weights.sum()))
             if forced := matcher.forced(stream):
                 assert np.flatnonzero(allowed).tolist() == [token] == forced[:1]
             else:
                 assert np.count_nonzero(allowed) > 1
             stream.append(token)
-            if token == STOP:
+            if token == STOP_TOKEN:
                 return self.decode(stream)
         return None
 
@@ -132,7 +132,7 @@ def test_public_schemas_are_kept_or_refused_by_name(tongue: GrammarFixture, file
     for group in SAMPLE[file]:
         schema = group["schema"]
         try:
-            shape = json_shape(schema, "format")
+            shape = json_grammar(schema, "format")
             matcher = tongue.open_local(shape.text)
         except (GrammarError, RequestError) as error:
             assert any(keyword in str(error) for keyword in (*schema, "$dynamicAnchor")), error
@@ -147,7 +147,7 @@ def test_public_schemas_are_kept_or_refused_by_name(tongue: GrammarFixture, file
 
 def accepts(tongue: GrammarFixture, matcher: GrammarMatcher, text: str) -> bool:
     try:
-        return bool(matcher.allowed(tongue.words(text))[STOP])
+        return bool(matcher.allowed(tongue.tokenizer(text))[STOP_TOKEN])
     except GrammarError:
         return False
 
@@ -165,7 +165,7 @@ def test_valid_instances_are_accepted(tongue: GrammarFixture) -> None:
 def test_matcher_state_depends_only_on_the_stream(tongue: GrammarFixture) -> None:
     """The state depends on neither earlier queries nor the node."""
     schema = {"type": "array", "items": {"enum": ["the hello", "the hall", 7]}, "maxItems": 3}
-    stream = tongue.words('["the hello", 7, "the hall"]')
+    stream = tongue.tokenizer('["the hello", 7, "the hall"]')
     moved = tongue.open(schema)
     for at in (9, 3, 12, 0, len(stream), 5):
         fresh = tongue.open(schema)
@@ -173,13 +173,13 @@ def test_matcher_state_depends_only_on_the_stream(tongue: GrammarFixture) -> Non
         assert moved.forced(stream[:at]) == fresh.forced(stream[:at])
     with pytest.raises(GrammarError, match="at 1 of the stream"):
         moved.allowed([stream[0], stream[0]])
-    assert moved.allowed(stream)[STOP], "an invalid stream does not affect later calls"
+    assert moved.allowed(stream)[STOP_TOKEN], "an invalid stream does not affect later calls"
 
 
 def test_text_that_the_grammar_leaves_no_choice_about_is_forced(tongue: GrammarFixture) -> None:
     matcher = tongue.open({"const": "hello"})
     forced = matcher.forced(())
-    assert tongue.decode(forced) == '"hello"' and forced[-1] == STOP
+    assert tongue.decode(forced) == '"hello"' and forced[-1] == STOP_TOKEN
     assert len(tongue.open({"const": "x" * 1000}).forced(())) == MAX_FORCED
 
 
@@ -203,30 +203,30 @@ def test_forced_text_is_preserved_literally(tongue: GrammarFixture, text: str) -
 @pytest.mark.parametrize("begin", ["", "-3.", '[{"a": '])
 def test_number_length_is_bounded(tongue: GrammarFixture, begin: str) -> None:
     """The grammar limits the number of digits."""
-    matcher, (digit,) = tongue.open({}), tongue.words("1")
-    long = tongue.words(begin + "1" * MAX_DIGITS)
+    matcher, (digit,) = tongue.open({}), tongue.tokenizer("1")
+    long = tongue.tokenizer(begin + "1" * MAX_DIGITS)
     assert matcher.allowed(long[:-1])[digit]
     assert matcher.allowed(long).any() and not matcher.allowed(long)[digit]
 
 
 def test_explicit_digit_patterns_are_unbounded(tongue: GrammarFixture) -> None:
-    (digit,), many = tongue.words("1"), "1" * 2 * MAX_DIGITS
-    quoted, more = tongue.words('"' + many), tongue.words(many)
+    (digit,), many = tongue.tokenizer("1"), "1" * 2 * MAX_DIGITS
+    quoted, more = tongue.tokenizer('"' + many), tongue.tokenizer(many)
     assert tongue.open({"type": "string"}).allowed(quoted)[digit]
     assert tongue.open({"type": "string", "pattern": "^[0-9]+$"}).allowed(quoted)[digit]
     assert tongue.open("[0-9]+", GrammarKind.REGEX).allowed(more)[digit]
 
 
 def test_stop_tokens_are_those_of_the_session(tongue: GrammarFixture) -> None:
-    letter = tongue.words("l")[0]
+    letter = tongue.tokenizer("l")[0]
     matcher = tongue.engine.open(GrammarKind.REGEX, b"(he)+l*", (letter,))
-    assert not matcher.allowed(tongue.words("h"))[[letter, STOP]].any()
-    assert matcher.allowed(tongue.words("he"))[letter] and not matcher.allowed(tongue.words("he"))[STOP]
+    assert not matcher.allowed(tongue.tokenizer("h"))[[letter, STOP_TOKEN]].any()
+    assert matcher.allowed(tongue.tokenizer("he"))[letter] and not matcher.allowed(tongue.tokenizer("he"))[STOP_TOKEN]
 
 
 def test_stop_tokens_are_in_the_vocabulary(tongue: GrammarFixture) -> None:
     with pytest.raises(GrammarError, match="stop token 290 is not in the vocabulary"):
-        tongue.engine.open(GrammarKind.REGEX, b"a", (STOP, 290))
+        tongue.engine.open(GrammarKind.REGEX, b"a", (STOP_TOKEN, 290))
 
 
 def test_engines_with_one_name_tokenize_equally(tongue: GrammarFixture, tmp_path: Path) -> None:
@@ -285,7 +285,7 @@ def test_exceeded_limit_is_named(schema: dict[str, Any], word: str) -> None:
 def test_oversized_pattern_fails_only_its_own_response(tongue: GrammarFixture) -> None:
     """The pattern compiles quickly, and is expensive only to match. The limit counts states, not seconds."""
     matcher = tongue.open_local(json.dumps({"type": "string", "pattern": "^(.*a.{30}|.*b.{30}|.*c.{25}d)$"}))
-    text = tongue.words('"' + "".join(random.Random(1).choices("abcd", k=9000)))
+    text = tongue.tokenizer('"' + "".join(random.Random(1).choices("abcd", k=9000)))
     with pytest.raises(GrammarStuck, match="too many states"):
         for length in range(len(text)):
             matcher.allowed(text[:length])

@@ -94,6 +94,7 @@ def test_failed_pull_reports_why(hub: Hub, retry_delays: list[float], caplog: py
 
 def test_expired_url_is_refreshed(hub: Hub, caplog: pytest.LogCaptureFixture) -> None:
     """The hub redirects to a signed URL. The connection breaks after 100 kB, and the signature then expires."""
+
     def expire_url(request: Handler, answer: Answer) -> Answer:
         hub.signed += answer.cut is not None
         return answer

@@ -72,7 +72,9 @@ TRANSIENT_FAULTS: dict[str, Callable[[Handler, Answer], Answer]] = {
     "403 for a file": for_file_content(lambda request, answer: Answer(403)),
     "HTML in a range response": for_file_content(lambda request, answer: replace(answer, body=MAINTENANCE_PAGE[:100])),
     "too short": for_file_content(lambda request, answer: replace(answer, body=MAINTENANCE_PAGE[:100], chunked=True)),
-    "too long": for_file_content(lambda request, answer: replace(answer, body=MAINTENANCE_PAGE + answer.body, chunked=True)),
+    "too long": for_file_content(
+        lambda request, answer: replace(answer, body=MAINTENANCE_PAGE + answer.body, chunked=True)
+    ),
     "missing final chunk": for_file_content(
         lambda request, answer: replace(answer, cut=len(answer.body), chunked=True)
     ),

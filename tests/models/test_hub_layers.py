@@ -22,7 +22,7 @@ from dsdpmodels.files.hf_weights import INDEX, open_weights
 from dsdpmodels.files.models_store import ModelFiles, locate, locate_some, locate_text, pull
 from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.loading import load_head, load_stage
-from reference_nodes.control._layer_assignment import whole_or_first
+from reference_nodes.control._layer_assignment import fetch_model_or_first_layers
 from tests.models.popular_gguf import popular_gguf
 from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.tiny_gguf import write_gguf
@@ -193,11 +193,11 @@ def test_layers_are_chosen_before_the_download(hub: Hub, monkeypatch: pytest.Mon
     header = 8 + int.from_bytes(weights.read_bytes()[:8], "little")
     layer, head = (count // 2 for count in (bytes_of(weights, 0), read_tensors(weights)["lm_head.weight"].nbytes))
     free_memory(monkeypatch, 1.5 * layer + head)
-    files, layers = whole_or_first("acme/tiny", Compute())
+    files, layers = fetch_model_or_first_layers("acme/tiny", Compute())
     assert layers == "0:1"
     assert hub.sent["model.safetensors"] == weights.stat().st_size - bytes_of(weights, 1) >= header
     hub.broken = True
-    assert whole_or_first("acme/tiny", Compute()) == (files, layers), "cached headers work offline"
+    assert fetch_model_or_first_layers("acme/tiny", Compute()) == (files, layers), "cached headers work offline"
 
 
 def test_a_disk_that_is_too_small(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -153,5 +153,8 @@ def test_48_megapixels_fit_the_limits(kind, mode):
 def test_decoder_recovers_from_an_exceeded_limit(limit, value, monkeypatch):
     monkeypatch.setattr(_encoder, limit, value)
     with decoder() as encoder:
-        assert expect_image_error(encoder.encode, encode_image(Image.new("L", (8900, 8900)), "JPEG", 6)).reason == "too_large"
+        assert (
+            expect_image_error(encoder.encode, encode_image(Image.new("L", (8900, 8900)), "JPEG", 6)).reason
+            == "too_large"
+        )
         assert encoder.encode(encode_image(PICTURE, "PNG")).shape == (224, 320, 3)

@@ -142,7 +142,7 @@ def test_missing_encoder_comes_from_the_hub(hub, source, name, get, tmp_path):
     open_encoder(files).close()
     assert_has_encoder(files, source)
     if name == FOLDER and get is not pull_as_released:
-        assert hub_layers.holes(find_encoder(files).weights) > bytes_in(source.folder) / 2
+        assert hub_layers.sparse_bytes(find_encoder(files).weights) > bytes_in(source.folder) / 2
     assert_removed_together(name, tmp_path)
 
 

@@ -24,7 +24,7 @@ from dsdproto._images import ImageToken, make_image
 from tests.models import stacks
 from tests.models.block_families import FILES
 from tests.models.popular_gguf import popular_gguf
-from tests.models.test_split_model import Group
+from tests.models.test_split_model import LocalPipeline
 from tests.support.vision_models import CASES, HIDDEN, PLACEHOLDER, TinyVision
 
 SLOTS = 2048
@@ -157,7 +157,7 @@ def test_split_model_matches_while_stages_are_replaced(tiny, name, monkeypatch):
     monkeypatch.setattr(split, "PIECE", 37)
     files = tiny(name).folder
     layers = read_config(files.path).layers
-    group = Group(files, (1, 2)[: layers - 1], layers, SLOTS, compute=COMPUTE)
+    group = LocalPipeline(files, (1, 2)[: layers - 1], layers, SLOTS, compute=COMPUTE)
     assert image_hidden_of(group.target) == HIDDEN
 
     def replace_stage(rng):

@@ -18,7 +18,7 @@ from dsdpmodels.own.matrix16 import Words
 from dsdpmodels.own.panels import product
 from dsdpmodels.own.products import i8
 from dsdpmodels.own.quantised import Nibbles
-from tests.models.products import COLUMNS, HEIGHTS, k_quant, operands, run_gemm
+from tests.models.products import COLUMNS, ROW_COUNTS, k_quant, operands, run_gemm
 
 HOST_ISA = _x86.x86(host_features())
 pytestmark = pytest.mark.skipif(not HOST_ISA.avx2, reason=f"needs AVX2, which this {platform.machine()} lacks")
@@ -62,7 +62,7 @@ def test_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch, bits: int, optio
     product(module, kernel_class(isa=isa))
     gemm, (x, packed) = Library(module).function("gemm"), operands(bits)
     expected = run_gemm(compile_product(bits, "", "").function("gemm"), x, packed)
-    for rows in HEIGHTS:
+    for rows in ROW_COUNTS:
         assert run_gemm(gemm, x[:rows], packed).tobytes() == expected[:rows].tobytes(), f"{rows} rows"
 
 

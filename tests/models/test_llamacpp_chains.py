@@ -40,7 +40,7 @@ def target_of(path: Path, threads: int = 1, sessions: int | None = None, context
             each = model.footprint().session(*MIN_SAVED_STATES)
             kv_bytes = 8192 * max(1, model.footprint().whole)
             share = max(2 * (sessions - 0.9) * each, kv_bytes + (sessions - 0.9) * each)
-            patch.setattr(memory, "free_bytes", lambda: model.size + each + int(share / memory.SHARE))
+            patch.setattr(memory, "free_bytes", lambda: model.size + each + int(share / memory.CACHE_SHARE))
         return open_target(path, path.stem, Compute(threads=threads), 8192, context)
 
 

@@ -75,7 +75,7 @@ def test_rejection_suggests_a_command(keys: dict[str, Any], why: str) -> None:
 def test_supported_models_are_accepted() -> None:
     for layout in LAYOUTS.values():
         assert refusal({"general.architecture": layout.family}) == ""
-        assert layout.splitter.startswith("gemma") or not refusal(header(layout.family, {}, layout.splitter))
+        assert layout.pre_tokenizer.startswith("gemma") or not refusal(header(layout.family, {}, layout.pre_tokenizer))
     assert refusal(header("qwen35", QWEN_27B | {"pooling_type": 0, "attention.causal": True})) == ""
 
 
@@ -133,7 +133,7 @@ def test_a_plan_stays_within_memory(footprint: Footprint, free: int, snapshots: 
     taken = planned.cells * footprint.whole + (planned.sessions or 0) * footprint.session(
         planned.snapshots, planned.marks
     )
-    assert taken <= first + (free - first) * memory.SHARE + 1
+    assert taken <= first + (free - first) * memory.CACHE_SHARE + 1
     assert CELLS_PER_POSITION * (planned.context + memory.DRAFT_POSITIONS) <= planned.cells and (
         planned.sessions is None
     ) == (not first)

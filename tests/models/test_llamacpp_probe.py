@@ -88,7 +88,7 @@ def test_snapshots_that_give_nonsense_are_not_used(files: dict[str, Path], monke
     wrong: list[bool] = []
 
     def faulty_truncate(context: Context, sequence: int, start: int = 0) -> None:
-        wrong[:] = [start == _probe.PREFIX + 1 and size[-1] > 1]
+        wrong[:] = [start == _probe.PREFIX_TOKENS + 1 and size[-1] > 1]
         cut(context, sequence, start)
 
     monkeypatch.setattr(Context, "cut", faulty_truncate)
@@ -100,7 +100,7 @@ def test_snapshots_that_give_nonsense_are_not_used(files: dict[str, Path], monke
 def test_state_that_cannot_be_restored_is_rejected(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
     def faulty_restore(context: Context, checkpoint: np.ndarray) -> None:
         context.clear()
-        context.decode([Row(len(sizes), position, (0,), False) for position in range(_probe.PREFIX)])
+        context.decode([Row(len(sizes), position, (0,), False) for position in range(_probe.PREFIX_TOKENS)])
 
     sizes = record_passes(monkeypatch)
     monkeypatch.setattr(Context, "restore", faulty_restore)

@@ -19,12 +19,12 @@ from dsdpmodels import memory
 from dsdpmodels._download import obtain
 from dsdpmodels._memory_check import (
     KNOWN,
+    InsufficientMemory,
     ModelToLoad,
-    NoRoom,
+    builtin_engine_bytes,
     check_memory,
     estimate_from_headers,
     estimate_from_listing,
-    own_bytes,
 )
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
@@ -77,16 +77,24 @@ def model(kind: str = "llama", typed: str = "acme/large", option: str = "--model
 
 
 def test_model_memory_estimate() -> None:
-    assert own_bytes(PARAMETER_COUNTS) == int(2 * 1.15 * PARAMETER_COUNTS["BF16"]) and own_bytes({"F32": 100}) == own_bytes({"F16": 100})
-    assert own_bytes(PARAMETER_COUNTS, four_bits=True) == own_bytes({"Q4_K": PARAMETER_COUNTS["BF16"]}) == int(1.3 * PARAMETER_COUNTS["BF16"] * 20 / 32)
+    assert builtin_engine_bytes(PARAMETER_COUNTS) == int(2 * 1.15 * PARAMETER_COUNTS["BF16"]) and builtin_engine_bytes(
+        {"F32": 100}
+    ) == builtin_engine_bytes({"F16": 100})
+    assert (
+        builtin_engine_bytes(PARAMETER_COUNTS, four_bits=True)
+        == builtin_engine_bytes({"Q4_K": PARAMETER_COUNTS["BF16"]})
+        == int(1.3 * PARAMETER_COUNTS["BF16"] * 20 / 32)
+    )
     assert [parse_name(name) is not None or name in PULLABLE for name in KNOWN] == [True] * len(KNOWN)
-    assert own_bytes({"Q4_0": 320}) < own_bytes({"Q6_K": 320}) < own_bytes({"BF16": 320})
+    assert (
+        builtin_engine_bytes({"Q4_0": 320}) < builtin_engine_bytes({"Q6_K": 320}) < builtin_engine_bytes({"BF16": 320})
+    )
 
 
 def test_error_suggests_what_would_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     def error_message(count: float, *models: ModelToLoad) -> str:
         set_free_memory(monkeypatch, count)
-        with pytest.raises(NoRoom) as caught:
+        with pytest.raises(InsufficientMemory) as caught:
             check_memory(models)
         return str(caught.value)
 
@@ -126,7 +134,7 @@ def test_other_engines_suggest_a_form_that_fits(
     gguf = Path("large.gguf") if kind == "gguf" else None
     files = ModelFiles(kind, "acme/large", gguf=gguf, refusal="" if kind == "llama" else "it is a mamba2")
     set_free_memory(monkeypatch, 2 * GB)
-    with pytest.raises(NoRoom, match=advice):
+    with pytest.raises(InsufficientMemory, match=advice):
         check_memory([ModelToLoad(files, PARAMETER_COUNTS, "acme/large", compute=compute)])
 
 
@@ -170,7 +178,7 @@ def test_model_size_comes_from_headers(tmp_path: Path) -> None:
 
 def test_the_hub_is_asked_before_anything_is_fetched(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
     set_free_memory(monkeypatch, 3 * GB)
-    with pytest.raises(NoRoom, match=r"`--model acme/large:q4` needs 1\.4 GB"):
+    with pytest.raises(InsufficientMemory, match=r"`--model acme/large:q4` needs 1\.4 GB"):
         obtain("acme/large")
     assert not hub.sent
     assert obtain("acme/large", text_only=True).name == "acme/large", "a client needs no weights"
@@ -198,7 +206,7 @@ def test_a_node_loads_nothing_that_does_not_fit(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr("reference_nodes.assembly.load_verifier", lambda name, *rest: loaded.append(name))
     config = NodeConfig(roles=(Role.VERIFIER,), target=folder, host=None, plain_loopback=True)
     set_free_memory(monkeypatch, 1000)
-    with pytest.raises(NoRoom):
+    with pytest.raises(InsufficientMemory):
         trio.run(load_models, config, loaded.append)
     assert not loaded
 
@@ -207,7 +215,7 @@ def test_a_node_loads_nothing_that_does_not_fit(tmp_path: Path, monkeypatch: pyt
 
     set_free_memory(monkeypatch, GB)
     monkeypatch.setattr("reference_nodes.assembly.load_verifier", exhausted)
-    with pytest.raises(NoRoom, match="ran out of memory while loading: Unable to allocate 3 GiB"):
+    with pytest.raises(InsufficientMemory, match="ran out of memory while loading: Unable to allocate 3 GiB"):
         trio.run(load_models, config, loaded.append)
 
 

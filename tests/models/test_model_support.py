@@ -13,7 +13,7 @@ import pytest
 from huggingface_hub import constants
 
 from dsdpmodels import llamacpp, memory
-from dsdpmodels._memory_check import NoRoom, check_memory, estimate_from_headers
+from dsdpmodels._memory_check import InsufficientMemory, check_memory, estimate_from_headers
 from dsdpmodels.files._hub import download as fetching
 from dsdpmodels.files._hub.cache import HubName, cached_names, pick_gguf
 from dsdpmodels.files.models_store import ModelError, locate
@@ -153,7 +153,7 @@ def test_memory_check_counts_recurrent_state(hub: Hub, monkeypatch: pytest.Monke
         monkeypatch.setattr(memory, name, lambda: 500_000)
     check_memory([model])
     monkeypatch.setattr(llamacpp, "state_bytes", lambda keys: (64, 2_000_000))
-    with pytest.raises(NoRoom, match="needs 2 MB of memory"):
+    with pytest.raises(InsufficientMemory, match="needs 2 MB of memory"):
         check_memory([model])
 
 

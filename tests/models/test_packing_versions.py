@@ -20,7 +20,7 @@ from dsdpmodels.loading import load_target
 from dsdpmodels.own import _loader, _weight_cache
 from dsdpmodels.own._stage_memory import size_of
 from tests.models.test_backend_gguf import logits, reference_logits, write
-from tests.models.test_batch_invariance import campaign
+from tests.models.test_batch_invariance import check_batch_invariance
 from tests.platforms import rows
 from tests.support.live_nodes import HANG_TIMEOUT_S
 from tests.support.releases import unpack
@@ -74,7 +74,7 @@ def test_six_bit_matrices_keep_their_precision(
     assert np.abs(logits(target) - exact).mean() < 0.05 * exact.std()
     target.release("s")
     monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)  # the other one reads its weights from the cache
-    assert campaign(target, load_target(files), seed=1, rounds=4, longest=90) > 20
+    assert check_batch_invariance(target, load_target(files), seed=1, rounds=4, longest=90) > 20
 
 
 def test_qwen3_8b_in_q4_k_m_takes_at_most_5_45_bits() -> None:

@@ -36,10 +36,10 @@ from dsdpmodels.pytorch import (
     state_bytes,
     weight_bytes,
 )
-from dsdpmodels.pytorch.check import settle_chains
-from tests.models.popular_folders import HYBRIDS, KINDS, WHOLE_ONLY, by_transformers, config_of, write
+from dsdpmodels.pytorch.check import probe_batch_sizes
+from tests.models.popular_folders import HYBRIDS, KINDS, UNSPLITTABLE, config_of, load_reference_model, write
 from tests.models.random_scenarios import prefill_in_chunks, run_scenario
-from tests.models.test_split_model import Group
+from tests.models.test_split_model import LocalPipeline
 
 COMPUTE = Compute(threads=1, engine=TORCH, cache_tokens=9000, max_context=600)
 Folders = Callable[[str], Path]
@@ -83,7 +83,7 @@ def draft_of(folder: Path, cache_tokens: int | None = 900, max_context: int = 60
 def test_logits_are_those_of_transformers(folders: Folders, name: str) -> None:
     """Beyond the windows and the indexer's budget, from checkpoints and by replay. Also checks the support verdict."""
     folder, text = folders(name), np.random.default_rng(5).integers(20, VOCABULARY, 75).tolist()
-    whole, draft, config = by_transformers(name, folder), draft_of(folder), config_of(folder)
+    whole, draft, config = load_reference_model(name, folder), draft_of(folder), config_of(folder)
     with torch.inference_mode():
         expected = whole(input_ids=torch.tensor([text]), use_cache=False).logits[0].numpy()
     for length in (40, 71, 68):
@@ -94,14 +94,16 @@ def test_logits_are_those_of_transformers(folders: Folders, name: str) -> None:
     assert refusal(config) == "" and state_bytes(config) == (loaded.position_bytes, loaded.session_bytes)
     held = {*loaded._decoder.parameters(), *loaded._head.parameters()}
     text_weights = {*whole.get_decoder().parameters(), *whole.get_output_embeddings().parameters()}
-    assert weight_bytes(config) == sum(weight.nbytes for weight in held) == sum(weight.nbytes for weight in text_weights)
+    assert (
+        weight_bytes(config) == sum(weight.nbytes for weight in held) == sum(weight.nbytes for weight in text_weights)
+    )
 
 
 def test_memory_check_counts_unpacked_weights(folders: Folders, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = folders("gpt-oss-20b")
     for reading in ("free_bytes", "reachable_bytes"):
         monkeypatch.setattr(memory, reading, lambda: weight_bytes(config_of(folder)))
-    with pytest.raises(_memory_check.NoRoom):
+    with pytest.raises(_memory_check.InsufficientMemory):
         _memory_check.check_memory([_memory_check.estimate_from_headers(locate(str(folder)), "m")])
 
 
@@ -111,7 +113,9 @@ def test_beyond_one_bucket_of_the_attention(folders: Folders, name: str) -> None
     text = np.random.default_rng(6).integers(20, VOCABULARY, 300).tolist()
     text[-2] = VOCABULARY - 1  # n-grams restart at this token
     with torch.inference_mode():
-        expected = by_transformers(name, folders(name))(input_ids=torch.tensor([text]), use_cache=False).logits[0, -1]
+        expected = load_reference_model(name, folders(name))(input_ids=torch.tensor([text]), use_cache=False).logits[
+            0, -1
+        ]
     ((found,),) = draft_of(folders(name)).expand([ExpandRequest("s", text)])
     assert np.linalg.norm(found.logits - expected.numpy()) < 1e-4 * np.linalg.norm(found.logits)
 
@@ -158,10 +162,10 @@ def test_layers_so_wide_that_threads_share_them(tmp_path: Path, threads: int) ->
 
 
 @pytest.mark.slow
-@for_models([name for name in KINDS if name not in WHOLE_ONLY and KINDS[name].family != "mamba2"], "qwen3.8-27b")
+@for_models([name for name in KINDS if name not in UNSPLITTABLE and KINDS[name].family != "mamba2"], "qwen3.8-27b")
 def test_split_model_survives_a_lost_stage(folders: Folders, name: str) -> None:
     files, rng = locate(str(folders(name))), np.random.default_rng(1)
-    group = Group(files, [2], layers_of(files), 9000, compute=COMPUTE)
+    group = LocalPipeline(files, [2], layers_of(files), 9000, compute=COMPUTE)
 
     def drop_stage() -> None:
         group.lost = {0} if rng.random() < 0.3 else set()
@@ -173,7 +177,7 @@ def test_split_model_survives_a_lost_stage(folders: Folders, name: str) -> None:
 def test_stage_checkpoints_match_the_head(folders: Folders) -> None:
     """So a prefix that the head reports as cached needs no catch-up, although only one node has attention."""
     files, prompt = locate(str(folders("nemotron-3-nano"))), np.random.default_rng(1).integers(0, 500, 150).tolist()
-    group = Group(files, [1, 2], layers_of(files), 9000, compute=COMPUTE)
+    group = LocalPipeline(files, [1, 2], layers_of(files), 9000, compute=COMPUTE)
     target: Any = group.target
     prefill_in_chunks(target, "one", prompt, 64)
     group.lost = {1}
@@ -186,7 +190,7 @@ def test_stage_checkpoints_match_the_head(folders: Folders) -> None:
     assert [stage._model.trail.recomputed for stage in group.stages] == [0, 0]
 
 
-@for_models(WHOLE_ONLY)
+@for_models(UNSPLITTABLE)
 def test_unsplittable_model_gets_advice(folders: Folders, name: str) -> None:
     with pytest.raises(UnsupportedModel, match="without --layers"):
         load_stage(files_of(folders(name)), range(2, 4), COMPUTE, 900, 600)
@@ -207,7 +211,7 @@ def test_probe_detects_gate_errors_in_odd_sized_passes(folders: Folders, monkeyp
         return found
 
     monkeypatch.setattr(torch.nn.functional, "softplus", uneven)
-    assert settle_chains(loaded, 32, cpu=False)[0].floor == 32
+    assert probe_batch_sizes(loaded, 32, cpu=False)[0].floor == 32
 
 
 @pytest.mark.parametrize("matmul", [torch.nn.functional.linear, lambda rows, weight: rows @ weight.T])
@@ -241,12 +245,12 @@ def test_the_probe_of_a_deep_model_computes_a_quarter_of_it(tmp_path: Path) -> N
     rows: list[int] = []
     for layer in loaded._decoder.layers:
         layer.ffn_norm.register_forward_pre_hook(lambda _, given: rows.append(given[0].shape[1]))
-    assert settle_chains(loaded, 32, cpu=True)[0].floor is not None
+    assert probe_batch_sizes(loaded, 32, cpu=True)[0].floor is not None
     assert len(rows) <= 12 * 18 and sum(rows) <= 12 * 248
 
 
 def test_other_transformers_users_are_unaffected(folders: Folders) -> None:
-    whole, ids = by_transformers("nemotron-3-nano", folders("nemotron-3-nano")), torch.arange(20, 40)[None]
+    whole, ids = load_reference_model("nemotron-3-nano", folders("nemotron-3-nano")), torch.arange(20, 40)[None]
     family = vars(sys.modules[type(whole).__module__])
     names, before = dict(family), whole(input_ids=ids).logits
     draft_of(folders("nemotron-3-nano"))
@@ -260,7 +264,7 @@ def test_states_and_context_fit_in_memory(folders: Folders, monkeypatch: pytest.
         (1000 * position + session, 1000 - memory.DRAFT_POSITIONS, 1),
         (40 * session, 4096, 10),
     ):
-        monkeypatch.setattr(memory, "free_bytes", lambda free=int(budget / memory.SHARE) + 9: free)
+        monkeypatch.setattr(memory, "free_bytes", lambda free=int(budget / memory.CACHE_SHARE) + 9: free)
         engine = draft_of(folder, None, 32768)._engine
         assert engine.model.max_context == context and sessions <= engine.max_sessions <= 20
         assert engine.capacity * position + engine.max_sessions * session <= budget

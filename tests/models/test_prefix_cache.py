@@ -42,7 +42,9 @@ def one_state_per_chat(tmp_path, monkeypatch):
     """Give hybrid models the least memory that holds all chats, whatever this machine has."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     plan, sizes = loading.plan, memory.cache_and_sessions
-    monkeypatch.setattr(loading, "plan", lambda *args: replace(sizing := plan(*args), sessions=sizing.sessions and NUM_CHATS))
+    monkeypatch.setattr(
+        loading, "plan", lambda *args: replace(sizing := plan(*args), sessions=sizing.sessions and NUM_CHATS)
+    )
     monkeypatch.setattr(memory, "cache_and_sessions", lambda *args: (sizes(*args)[0], NUM_CHATS))
 
 

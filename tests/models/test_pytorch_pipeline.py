@@ -18,7 +18,7 @@ from dsdpmodels.files.layer_names import needs_tensor
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
 from dsdpmodels.loading import layers_of, load_head, load_stage, load_target
 from dsdproto.policy._layer_split import LayerRange
-from dsdproto.roles.layout import cut, fits
+from dsdproto.roles.layout import build_layout, fits
 from dsdproto.roles.work import (
     LayersDone,
     RowsGiven,
@@ -29,10 +29,10 @@ from dsdproto.roles.work import (
     VerifyWork,
 )
 from dsdproto.wire.messages import Sampling
-from reference_nodes.runtime._stage_loading import LoadedHead, LoadedStage, load_some
+from reference_nodes.runtime._stage_loading import LoadedHead, LoadedStage, load_layer_range
 from reference_nodes.runtime.executors import VerifyExecutor
-from tests.models.test_batch_invariance import campaign
-from tests.models.test_split_model import Group
+from tests.models.test_batch_invariance import check_batch_invariance
+from tests.models.test_split_model import LocalPipeline
 
 COMPUTE = Compute(threads=1, engine=TORCH, cache_tokens=900, max_context=600)
 GREEDY = Sampling(method=0, temperature=0, top_k=0, top_p=65536, seed=1)
@@ -44,8 +44,8 @@ FAMILIES: dict[str, dict[str, Any]] = {
 }  # fmt: skip
 
 
-def make_pipeline(files: ModelFiles, *split_layers: int) -> Group:
-    return Group(files, split_layers, layers_of(files), 900, compute=COMPUTE)
+def make_pipeline(files: ModelFiles, *split_layers: int) -> LocalPipeline:
+    return LocalPipeline(files, split_layers, layers_of(files), 900, compute=COMPUTE)
 
 
 @pytest.mark.usual("qwen3_moe")
@@ -54,7 +54,7 @@ def test_rows_are_those_of_the_whole_model(tmp_path: Path, family: str) -> None:
     """Windows, tied embeddings, scaled ones, experts: chains and trees of several sessions."""
     files = locate(str(write_random_model(family, tmp_path, **FAMILIES[family])))
     whole, pipeline = load_target(files, compute=COMPUTE), make_pipeline(files, 1)
-    assert campaign(pipeline.target, whole, seed=1, rounds=2, largest=4, longest=40) > 4  # type: ignore[arg-type]
+    assert check_batch_invariance(pipeline.target, whole, seed=1, rounds=2, largest=4, longest=40) > 4  # type: ignore[arg-type]
     assert not pipeline.target.profile.identical and whole.profile.identical, "other machines may have other kernels"
     digests = pipeline.stages[0].held.digests
     again = pipeline.head.target(digests, 1, *pipeline.limits, pipeline.ask)
@@ -69,7 +69,9 @@ def test_three_machines_one_of_which_is_replaced(tmp_path: Path) -> None:
     for replaced in (set(), {0}, {1}):
         prompt += [5, 6]
         pipeline.lost = set(replaced)
-        ours, theirs = (target.score([TreeRequest("s", prompt, [7, 8], [0, 0])])[0] for target in (pipeline.target, whole))
+        ours, theirs = (
+            target.score([TreeRequest("s", prompt, [7, 8], [0, 0])])[0] for target in (pipeline.target, whole)
+        )
         assert all(ours.row(node).tobytes() == theirs.row(node).tobytes() for node in range(3))
 
 
@@ -78,7 +80,9 @@ def test_stage_reads_only_its_own_tensors(tmp_path: Path) -> None:
     folder = write_random_model("llama", tmp_path / "whole", num_hidden_layers=4, tie_word_embeddings=True)
     expected = load_target(locate(str(folder)), compute=COMPUTE)
     head = load_head(locate(str(copy_with_only_layers(folder, tmp_path / "head", range(2)))), 2, COMPUTE)
-    stage = load_stage(locate(str(copy_with_only_layers(folder, tmp_path / "stage", range(2, 4)))), range(2, 4), COMPUTE)
+    stage = load_stage(
+        locate(str(copy_with_only_layers(folder, tmp_path / "stage", range(2, 4)))), range(2, 4), COMPUTE
+    )
     assert head.held.text == stage.held.text and len(stage.held.digests) == 2
     model: Any = stage._model  # type: ignore[attr-defined]
     size, layer = (sum(each.numel() for each in part.parameters()) for part in (model._head, model._own[2]))
@@ -131,10 +135,10 @@ def test_layers_that_need_more_than_rows(tmp_path: Path, monkeypatch: pytest.Mon
 def test_loaded_head_and_stage_match_the_unsplit_model(tmp_path: Path) -> None:
     """Two sessions' forwards at a time give the tokens of the whole model."""
     name = str(write_random_model("qwen3", tmp_path))
-    head, stage = (load_some(name, layers, lambda text: None, COMPUTE) for layers in ("0:1", "1:"))
+    head, stage = (load_layer_range(name, layers, lambda text: None, COMPUTE) for layers in ("0:1", "1:"))
     assert isinstance(head, LoadedHead) and isinstance(stage, LoadedStage)
     assert fits(head.own, stage.offer, None)
-    layout = cut(head.own, [(LayerRange(1, 1, 2), stage.offer)])
+    layout = build_layout(head.own, [(LayerRange(1, 1, 2), stage.offer)])
     _, offer = head.whole(layout)
     assert not promises_bits(offer.profile_text or "") and len(offer.profile_text or "") <= 512
     assert stage.executor.run(SeatWork(1, 2, layout.slots, layout.max_context)) is None

@@ -14,7 +14,14 @@ import numpy as np
 import pytest
 
 from dsdpmodels.base import ExpandRequest, NumericProfile, TreeRequest
-from dsdpmodels.own._recurrent_cache import CHECKPOINT_LIMITS, GRID, LOG_ROWS, CheckpointHints, RecurrentCache, Route
+from dsdpmodels.own._recurrent_cache import (
+    CHECKPOINT_INTERVAL,
+    CHECKPOINT_LIMITS,
+    LOG_ROWS,
+    CheckpointHints,
+    RecurrentCache,
+    Route,
+)
 from dsdpmodels.own.draft import LlamaDraft
 from dsdpmodels.own.engine import BEFORE_END
 from dsdpmodels.own.heads import WholeHead
@@ -102,13 +109,13 @@ def test_rows_are_a_function_of_the_path_within_the_limits(sessions: int, seed: 
     models = [HashModel(sessions, slots=700) for _ in range(2)]
 
     def check_limits() -> None:
-        assert all(len(model.trail.tape) <= LOG_ROWS * sessions for model in models)  # The input log is bounded.
+        assert all(len(model.trail.input_log) <= LOG_ROWS * sessions for model in models)  # The input log is bounded.
 
     run_scenario(
         [*map(target_of, models)], target_of(HashModel(3)), 600 if seed == 1 else 5000, seed, meanwhile=check_limits
     )
     # The number of checkpoints is bounded too.
-    assert all(len(model.trail.marks) <= sum(CHECKPOINT_LIMITS.values()) * sessions for model in models)
+    assert all(len(model.trail.checkpoints) <= sum(CHECKPOINT_LIMITS.values()) * sessions for model in models)
     assert sessions == 1 or all(model.peak_states <= sum(CHECKPOINT_LIMITS.values()) * sessions for model in models)
 
 
@@ -181,7 +188,7 @@ def test_cached_length_rounds_down_and_remainder_is_chunked() -> None:
     target, text = target_of(model := HashModel(2)), random_tokens(4000)
     prefill_in_chunks(target, "s", text, 64)
     have = target.cached("s", text[:3000])
-    assert have % GRID == 0 and 2000 < have < 3000 and target.cached("s", text) == 4000
+    assert have % CHECKPOINT_INTERVAL == 0 and 2000 < have < 3000 and target.cached("s", text) == 4000
     rows = target.counters.rows
     assert target.prefill("s", text[:3000], 10) == have + 10 == target.cached("s", text[:3000])
     assert (target.counters.rows - rows, model.trail.recomputed) == (10, 0)

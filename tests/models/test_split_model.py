@@ -22,7 +22,7 @@ from dsdpmodels.parts._slots import SlotTable
 from dsdpmodels.parts.split import PartMissing
 from dsdproto.roles.work import RowsGiven, RowsWanted
 from tests.models.test_backend_gguf import quantised
-from tests.models.test_batch_invariance import campaign
+from tests.models.test_batch_invariance import check_batch_invariance
 from tests.support.tiny_gguf import llama_tensors, write_gguf
 from tests.support.tiny_llama import ODD, SMALL, write_model
 
@@ -32,7 +32,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
 
 
-class Group:
+class LocalPipeline:
     """All stages of a split target in one process."""
 
     def __init__(
@@ -74,11 +74,11 @@ class Group:
         return RowsGiven(rows if work.wanted else b"")
 
 
-def check_split(files: ModelFiles, split_layers: Sequence[int], layers: int, **sizes: int) -> Group:
+def check_split(files: ModelFiles, split_layers: Sequence[int], layers: int, **sizes: int) -> LocalPipeline:
     """Check chains, trees, chunked prefill, batched sessions and rollbacks."""
-    whole, pipeline = load_target(files, compute=ONE_THREAD), Group(files, split_layers, layers, **sizes)
+    whole, pipeline = load_target(files, compute=ONE_THREAD), LocalPipeline(files, split_layers, layers, **sizes)
     assert pipeline.target.profile == whole.profile, "split and unsplit targets are interchangeable"
-    assert campaign(pipeline.target, whole, seed=1, rounds=8, longest=90) > 50  # type: ignore[arg-type]
+    assert check_batch_invariance(pipeline.target, whole, seed=1, rounds=8, longest=90) > 50  # type: ignore[arg-type]
     return pipeline
 
 
@@ -129,7 +129,7 @@ def test_the_test_model(tmp_path: Path) -> None:
 def test_smollm2(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()  # The model is in the data directory of the test run.
     files = locate(name)
-    whole, pipeline = load_target(files, cache_tokens=512, compute=ONE_THREAD), Group(files, (11, 21), 30, 512)
+    whole, pipeline = load_target(files, cache_tokens=512, compute=ONE_THREAD), LocalPipeline(files, (11, 21), 30, 512)
     assert pipeline.target.profile == whole.profile
     prompt = np.random.default_rng(4).integers(0, 49152, 40).tolist()
     while pipeline.target.prefill("s", prompt, 7) < len(prompt):
@@ -141,7 +141,7 @@ def test_smollm2(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_replacement_stage_is_restored(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
-    whole, pipeline = load_target(files, compute=ONE_THREAD), Group(files, (1, 2), 4)
+    whole, pipeline = load_target(files, compute=ONE_THREAD), LocalPipeline(files, (1, 2), 4)
     prompts = {key: np.random.default_rng(key).integers(0, 512, 60).tolist() for key in range(2)}
     draft = ([5, 6, 7], [0, 1, 1])
 
@@ -165,7 +165,7 @@ def test_replacement_stage_is_restored(tmp_path: Path) -> None:
 
 def test_stage_is_lost_again_during_restore(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
-    whole, pipeline = load_target(files, compute=ONE_THREAD), Group(files, (2,), 4)
+    whole, pipeline = load_target(files, compute=ONE_THREAD), LocalPipeline(files, (2,), 4)
     prompt = np.random.default_rng(3).integers(0, 512, 600).tolist()
     pipeline.target.prefill("s", prompt, 600)
     pipeline.lost, original_ask, restored_rows = {0}, pipeline.ask, []
@@ -184,7 +184,7 @@ def test_stage_is_lost_again_during_restore(tmp_path: Path) -> None:
 
 def test_missing_stage_fails_dependent_sessions(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
-    whole, pipeline = load_target(files, compute=ONE_THREAD), Group(files, (2,), 4)
+    whole, pipeline = load_target(files, compute=ONE_THREAD), LocalPipeline(files, (2,), 4)
     model: Any = pipeline.target._engine.model  # type: ignore[attr-defined]
     request, original_ask = TreeRequest("s", [1, 2, 3], [4], [0]), model._ask
     pipeline.target.score([request])

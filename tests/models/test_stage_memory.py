@@ -13,8 +13,8 @@ from dsdpmodels.loading import fitting, load_head, load_stage
 from dsdpmodels.own import _stage_memory
 from dsdpmodels.own._loader import open_model
 from dsdpmodels.own._stage_memory import LAYER_SHARE, USEFUL, layers_within, places, size_of
-from dsdpmodels.own.layers import of_part, plan
-from dsdproto.policy._layer_split import offered, usable
+from dsdpmodels.own.layers import plan, slice_layers
+from dsdproto.policy._layer_split import slots_to_offer, usable_slots
 from tests.support.tiny_llama import SMALL, write_model
 
 MB = 1_000_000
@@ -43,8 +43,8 @@ def test_layers_reserve_memory_for_context(free: int, context: int, head: int, s
 def test_head_leaves_spare_memory_on_stages() -> None:
     """So the same machine can come back after a restart, when a little less memory is free."""
     for wanted in (1, 7, 60, 512, 2304, 8448, 1 << 20):
-        assert usable(offered(wanted)) == wanted
-        assert usable(offered(wanted)) <= 0.9 * offered(wanted) or wanted < 7
+        assert usable_slots(slots_to_offer(wanted)) == wanted
+        assert usable_slots(slots_to_offer(wanted)) <= 0.9 * slots_to_offer(wanted) or wanted < 7
 
 
 def set_free_memory(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
@@ -57,7 +57,7 @@ def set_free_memory(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
 def test_context_gets_the_remaining_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = locate(str(write_model(tmp_path / "model", SMALL)))
     opened = open_model(files)
-    layer = size_of(of_part(plan(opened.config, opened.weights, q4=False), range(1)))
+    layer = size_of(slice_layers(plan(opened.config, opened.weights, q4=False), range(1)))
     kv_bytes, other_bytes = 2 * 2 * 32 * 4, 2 * 128 * 4
     short, long = Compute(max_context=600), Compute(max_context=1500)
 
@@ -70,8 +70,8 @@ def test_context_gets_the_remaining_memory(tmp_path: Path, monkeypatch: pytest.M
     assert fitting(files, 1, short) == 4
     assert fitting(files, 1, long) < 4, "a longer context leaves memory for fewer layers"
     stage = load_stage(files, range(1, 4))
-    assert 600 + memory.DRAFT_POSITIONS <= usable(stage.held.slots) < 620 + memory.DRAFT_POSITIONS
+    assert 600 + memory.DRAFT_POSITIONS <= usable_slots(stage.held.slots) < 620 + memory.DRAFT_POSITIONS
     set_free_memory(monkeypatch, 2 * memory.free_bytes())
     assert load_stage(files, range(1, 4)).held.slots > 1500, "more memory allows a longer context"
-    assert usable(load_stage(files, range(1, 4), Compute(cache_tokens=700)).held.slots) == 700
+    assert usable_slots(load_stage(files, range(1, 4), Compute(cache_tokens=700)).held.slots) == 700
     assert load_head(files, 1, Compute(cache_tokens=700)).held.slots == 700

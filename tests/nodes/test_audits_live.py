@@ -30,7 +30,7 @@ def testbed(tmp_path: Path) -> LiveCluster:
     return LiveCluster.create(tmp_path)
 
 
-def make_liar(node: Node, seeds: set[int]) -> None:
+def corrupt_verifier(node: Node, seeds: set[int]) -> None:
     """Make the node return wrong tokens in sessions with these sampling seeds."""
     executor: Any = node.host.executors[Role.VERIFIER]
     executor.run = with_wrong_tokens(executor.run, seeds)
@@ -49,7 +49,7 @@ async def test_a_verifier_that_lies_is_named_to_people_and_monitors(testbed: Liv
     async with open_node(leader_config) as leader:
         verifier_options = {"peers": (str(leader.address),), "host": None}
         async with open_node(testbed.config(Role.VERIFIER, **verifier_options)) as liar:
-            make_liar(liar, {11})
+            corrupt_verifier(liar, {11})
             await leader.wait_for(Role.VERIFIER)
             assert "no two verifiers" in await wait_for_notice(leader, "answers-not-checked")
             for seed in (10, 11):

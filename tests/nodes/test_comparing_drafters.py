@@ -19,7 +19,7 @@ from reference_nodes.draft_models import Candidate, Size
 from reference_nodes.draft_models._comparing import remote_planner, speedups
 from reference_nodes.draft_models._store import encode, load
 from reference_nodes.status import _verifiers, paces
-from tests.core.phones import LARGE, NATIVE, SERVER, Home
+from tests.core.phones import LARGE_TARGET, NATIVE, SERVER, HomeCluster
 
 SMALL = Candidate("draft", Size(135_000_000, 135_000_000, 4.5), acceptance=0.74)
 BIG = Candidate("big", Size(360_000_000, 360_000_000, 4.5), acceptance=0.82)
@@ -27,8 +27,8 @@ BIG = Candidate("big", Size(360_000_000, 360_000_000, 4.5), acceptance=0.82)
 
 def estimate_speedups(drafter, tokens=200):
     """Simulate one response with a drafter of this speed on the target's core. Return speedups by draft model."""
-    cluster = Home(LARGE, drafter, one_core=True)
-    cluster.ask(tokens)
+    cluster = HomeCluster(LARGE_TARGET, drafter, one_core=True)
+    cluster.seconds_per_token(tokens)
     (planner,) = cluster.leader.planners.values()
     (costs,) = planner.drafters.values()
     return speedups(planner, costs, SMALL.name, [SMALL, BIG, Candidate("ngram")])
@@ -49,7 +49,7 @@ def test_short_response_triggers_no_comparison():
 
 def speed_lines(cluster, tokens=150):
     """Simulate one response, and return the lines about speed that ``dsdp status`` prints."""
-    cluster.ask(tokens)
+    cluster.seconds_per_token(tokens)
     one, two = (node_id_text(_testing.node_id(name)) for name in (SERVER, "two"))
     document = {
         "node": one,
@@ -73,21 +73,24 @@ def speed_lines(cluster, tokens=150):
     ],
 )
 def test_status_shows_the_gain_of_a_second_machine(local_drafter, acceptance_rates, drafts, second):
-    cluster = Home(LARGE, local_drafter, one_core=True).join("two", replace(NATIVE, rates=acceptance_rates), guest=False)
+    cluster = HomeCluster(LARGE_TARGET, local_drafter, one_core=True).join(
+        "two", replace(NATIVE, rates=acceptance_rates), guest=False
+    )
     first_line, second_line = speed_lines(cluster)
     assert first_line.startswith(drafts) and second_line.startswith(second)
 
 
 def test_status_shows_unmeasured_gains():
     assert (
-        speed_lines(Home(LARGE, NATIVE, one_core=True), 20)[0] == "It is not known yet whether drafts make one faster."
+        speed_lines(HomeCluster(LARGE_TARGET, NATIVE, one_core=True), 20)[0]
+        == "It is not known yet whether drafts make one faster."
     )
 
 
 def test_the_reported_speedup_is_the_measured_one():
     baseline, drafted = HomeNetwork([Machine()]), HomeNetwork([Machine(drafts=True)])
     request = Request(prompt=4, tokens=600)
-    speedup = baseline.ask(request) / drafted.ask(request)
+    speedup = baseline.seconds_per_token(request) / drafted.ask(request)
     assert paces(drafted.leader)[0]["speedup"] == pytest.approx(speedup, rel=0.06)
 
 
@@ -113,8 +116,8 @@ def test_status_names_a_slow_link_or_a_busy_machine(second, line):
 
 @pytest.mark.parametrize(("step", "best"), [(0.001, "big"), (0.04, "draft")])
 def test_a_remote_drafter_rates_other_models_by_its_own_rounds(step, best):
-    home = Home(LARGE, None).join("two", replace(NATIVE, step=step, row=0.0), guest=False)
-    home.ask(400)
+    home = HomeCluster(LARGE_TARGET, None).join("two", replace(NATIVE, step=step, row=0.0), guest=False)
+    home.seconds_per_token(400)
     drafter = home.world.nodes["two"].machine.roles[Role.DRAFTER]
     planner = remote_planner((), drafter.remote_round.seconds)
     rated = speedups(planner, drafter.remote_costs, SMALL.name, [SMALL, BIG], Mode.REMOTE)
@@ -123,10 +126,10 @@ def test_a_remote_drafter_rates_other_models_by_its_own_rounds(step, best):
 
 def test_an_idle_remote_drafter_has_drafts_ready_after_more_verdicts():
     def ready(lookahead):
-        home = Home(LARGE, None).join("two", replace(NATIVE, rates=(0.5, 0.2, 0.15)), guest=False)
+        home = HomeCluster(LARGE_TARGET, None).join("two", replace(NATIVE, rates=(0.5, 0.2, 0.15)), guest=False)
         drafter = home.world.nodes["two"].machine.roles[Role.DRAFTER]
         drafter.config = replace(drafter.config, lookahead=lookahead)
-        home.ask(400)
+        home.seconds_per_token(400)
         (planner,) = home.leader.planners.values()
         return planner.gain.speedup
 

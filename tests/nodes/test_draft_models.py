@@ -23,14 +23,14 @@ from dsdpmodels.files.tokens import vocabulary_of
 from dsdproto.registry import Role
 from reference_nodes.client import open_session
 from reference_nodes.control._benchmark import combine_costs
-from reference_nodes.control._cluster_load import Cluster, cluster_of
+from reference_nodes.control._cluster_load import ClusterLoad, cluster_of
 from reference_nodes.control._probing import explore, first_draft
 from reference_nodes.draft_models import _benchmark as trials
 from reference_nodes.draft_models import candidates, forecast, size_of, size_of_files, speedup, survey, usual
 from reference_nodes.draft_models import families as table
 from reference_nodes.draft_models._benchmark import SampleResponse, Tried
-from reference_nodes.draft_models._local_files import published
-from reference_nodes.draft_models.estimates import AGREEMENT
+from reference_nodes.draft_models._local_files import canonical_name
+from reference_nodes.draft_models.estimates import MEASURED_ACCEPTANCE
 from reference_nodes.draft_models.families import Family, Member, family_of
 from reference_nodes.draft_models.gains import MAX_DRAFTS, DraftCost
 from reference_nodes.draft_models.sizes import size_of_config
@@ -105,7 +105,9 @@ def test_families_by_name_or_by_vocabulary() -> None:
     assert family_of("google/gemma-3n-E4B-it") is None
     for vocab_size, member in ((128256, "unsloth/Llama-3.2-1B-Instruct:q4"), (248320, "Qwen/Qwen3.5-0.8B:q4")):
         # A match by vocabulary size does not prove that the vocabularies are equal.
-        assert [(each.name, each.same_words) for each in family_of("my-finetune", vocab_size).members] == [(member, False)]
+        assert [(each.name, each.same_words) for each in family_of("my-finetune", vocab_size).members] == [
+            (member, False)
+        ]
     assert family_of("NVIDIA-Nemotron-3-Nano-30B-A3B", 131072) != family_of("Devstral-Small-2"), "other special tokens"
 
 
@@ -204,7 +206,7 @@ def test_guide_matches_the_program() -> None:
     for target, name, gain, how in rows:
         first = max(candidates(target), key=lambda each: each.expected)
         assert (first.name, f"{first.expected:.1f}") == (name, gain)
-        assert (how == "measured") == ((published(target), name) in AGREEMENT)
+        assert (how == "measured") == ((canonical_name(target), name) in MEASURED_ACCEPTANCE)
 
 
 def test_a_round_bounds_the_speedup() -> None:
@@ -384,9 +386,9 @@ def test_third_machine_takes_the_largest_gain() -> None:
         Tried("else", 0.001, tuple(number % 4 == 1 for number in range(30))),
     ]
     here = SimpleNamespace(seconds=0.1, rows=(1.0, 1.0))
-    costs = combine_costs(0.1, here, tried, Cluster(drafting=("there",)))  # type: ignore[arg-type]
+    costs = combine_costs(0.1, here, tried, ClusterLoad(drafting=("there",)))  # type: ignore[arg-type]
     assert max(costs.added, key=lambda name: costs.added[name]) == "else" and "there" not in costs.added
-    alone = combine_costs(0.1, here, tried, Cluster())  # type: ignore[arg-type]
+    alone = combine_costs(0.1, here, tried, ClusterLoad())  # type: ignore[arg-type]
     assert not alone.added and alone.drafts["alike"].acceptance > alone.drafts["else"].acceptance
 
 
@@ -401,4 +403,4 @@ def test_leader_measurements_are_validated() -> None:
     cold = {"leader": {"paces": [{"forwards_ms": {"1": 37.1, "14": 644.5}}]}}
     assert cluster_of(cold, "t").rows == (), "the warm-up pass is excluded from the row cost"
     strange: list[dict[str, Any]] = [{}, {"links": 3, "leader": []}, {"leader": {"paces": [{"forwards_ms": {"a": 1}}]}}]
-    assert all(cluster_of(each, "big") == Cluster() for each in strange)
+    assert all(cluster_of(each, "big") == ClusterLoad() for each in strange)

@@ -10,17 +10,17 @@ import trio
 
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.tm1 import tm1_draft
-from dsdproto.node import LOCAL_NEAR as IN_PROCESS_LINK
+from dsdproto.node import LOCAL_NEAR as LOCAL_LINK
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes.client import open_session
 from reference_nodes.control import _draft_monitor
-from reference_nodes.control._cluster_load import Account
-from reference_nodes.control._draft_monitor import accounts, gain, monitor_drafters
+from reference_nodes.control._cluster_load import DrafterStats
+from reference_nodes.control._draft_monitor import fetch_drafter_stats, gain, monitor_drafters
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.node import Node, open_node
 from reference_nodes.runtime.executors import DraftExecutor
-from tests.nodes.test_local_drafter import seconds_per_token, shared_machine
+from tests.nodes.test_local_drafter import add_contended_target, seconds_per_token
 from tests.support.live_nodes import LiveCluster, VerdictGate, contract, drafter, in_trio, target_only
 from tests.support.simulated_cluster import FORWARD_S, Cluster, offer
 
@@ -29,12 +29,12 @@ BAD_DRAFT, GOOD_DRAFT = drafter(3, 0.0), drafter(1, 0.9)  # Test models with 0% 
 
 def test_new_model_of_a_paused_drafter_is_tried_immediately() -> None:
     cluster = Cluster()
-    shared_machine(cluster, 2.0)
+    add_contended_target(cluster, 2.0)
     leader = cluster.world.nodes["target"].machine.roles[Role.LEADER]
     assert isinstance(leader, Leader)
     machine = cluster.drafter("drafter", 0.1)
     seconds_per_token(cluster, 300)
-    assert leader.links[IN_PROCESS_LINK].pace.resting  # The leader has paused drafting.
+    assert leader.links[LOCAL_LINK].pace.resting  # The leader has paused drafting.
     node, model = cluster.world.nodes["drafter"], "v=512,s=7,a=65536,d=2"
     new = offer(Role.DRAFTER, f"tm-1:{model}")
     cluster.world.perform("drafter", node.machine.perform(Role.DRAFTER, machine.change(new, None), cluster.world.now))
@@ -90,7 +90,10 @@ async def test_useless_draft_model_is_replaced(testbed: LiveCluster, monkeypatch
     assert output == [f"now drafting with {GOOD_DRAFT}: expected speedup 1.5, up from 1.0"]
     found, drafts = saved[0]
     # Only the old model has a measured speedup so far.
-    assert drafts == GOOD_DRAFT and [(each.name, each.brought) for each in found.drafts] == [(BAD_DRAFT, 1.0), (GOOD_DRAFT, None)]
+    assert drafts == GOOD_DRAFT and [(each.name, each.brought) for each in found.drafts] == [
+        (BAD_DRAFT, 1.0),
+        (GOOD_DRAFT, None),
+    ]
 
 
 @in_trio
@@ -102,17 +105,17 @@ async def test_remote_leader_is_queried_over_the_existing_link(testbed: LiveClus
         node = await stack.enter_async_context(open_node(config))
         await leader.wait_for(Role.DRAFTER)
         await node.wait_for(Role.LEADER)
-        assert await accounts(node) == []
+        assert await fetch_drafter_stats(node) == []
         await generate_and_check(leader, 60)
-        (account,) = await accounts(node)
+        (account,) = await fetch_drafter_stats(node)
         assert account.drafted > 20 and not account.resting
 
 
 def test_leader_measurements_become_a_gain() -> None:
     # Each entry is (drafted tokens, measured speedup, whether the drafter is paused).
-    assert gain([]) is None and gain([Account(9, None, False)]) is None
-    assert gain([Account(9, 2.0, False), Account(9, None, False)]) == 2.0
-    assert gain([Account(9, 2.0, True)]) == 1.0  # other drafters provide the gain
+    assert gain([]) is None and gain([DrafterStats(9, None, False)]) is None
+    assert gain([DrafterStats(9, 2.0, False), DrafterStats(9, None, False)]) == 2.0
+    assert gain([DrafterStats(9, 2.0, True)]) == 1.0  # other drafters provide the gain
 
 
 def test_every_candidate_has_its_turn_and_the_best_stays() -> None:

@@ -68,7 +68,7 @@ class PausedSession:
         return next(iter(self.gate.leader.sessions.values())).accepted
 
     async def reach(self, position: int) -> None:
-        self.gate.go(position)
+        self.gate.resume(position)
         await self.gate.stopped()
 
 
@@ -89,7 +89,7 @@ async def paused_session(testbed: LiveCluster, request: Contract) -> AsyncIterat
 async def finish_and_check(paused: PausedSession, request: Contract) -> None:
     """Finish the stream, and assert that it is correct and that the healthy drafter contributed."""
     before, number = paused.accepted(), paused.honest_number()
-    paused.gate.go()
+    paused.gate.resume()
     result = await paused.session.finish()
     assert paused.session.tokens == target_only(request)
     assert result.stats is not None and result.stats.accepted > before

@@ -3,16 +3,20 @@
 import pytest
 
 from reference_nodes.draft_models._store import encode, load
-from tests.core.phones import LARGE, NATIVE, Home
+from tests.core.phones import LARGE_TARGET, NATIVE, HomeCluster
 
 
 def test_a_restarted_leader_resumes_with_its_measurements(tmp_path):
-    first, second, path = Home(LARGE, NATIVE), Home(LARGE, NATIVE), tmp_path / "drafting.json"
-    first.ask(60)
+    first, second, path = (
+        HomeCluster(LARGE_TARGET, NATIVE),
+        HomeCluster(LARGE_TARGET, NATIVE),
+        tmp_path / "drafting.json",
+    )
+    first.seconds_per_token(60)
     path.write_bytes(encode(first.leader.planners))
     second.leader.planners = load(path)
     assert second.leader.planners and encode(second.leader.planners) == path.read_bytes()
-    assert second.ask(60) < LARGE.step / 1.5
+    assert second.seconds_per_token(60) < LARGE_TARGET.step / 1.5
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b"\xff", b'{"v": 1, "targets": [{"verifier": 3}]}'])

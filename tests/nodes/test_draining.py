@@ -20,14 +20,14 @@ from dsdproto.roles.client import Committed, Completed
 from reference_nodes._lifecycle.draining import (
     DRAIN,
     REQUESTED,
-    leading,
+    count_led_sessions,
+    count_verified_sessions,
     leave,
     replaceable,
-    verifying,
     wait_for_shutdown,
 )
 from reference_nodes._local import locks
-from reference_nodes._local.pid_file import PLACE, Elsewhere, hold_pid_file, process_of
+from reference_nodes._local.pid_file import NAMESPACE_FILE, NodeNotLocal, hold_pid_file, process_of
 from reference_nodes.cli.main import main
 from reference_nodes.client import Session, SessionFailed, end_session, open_session
 from reference_nodes.node import Node, open_node
@@ -77,15 +77,15 @@ async def test_stream_survives_a_draining_verifier(testbed: LiveCluster) -> None
         client, leader, verifiers = await start_cluster(stack, testbed)
         async with open_session(client, request) as session:
             await read_tokens(session, 20)
-            first = next(node for node in verifiers if verifying(node))
+            first = next(node for node in verifiers if count_verified_sessions(node))
             (other,) = [node for node in verifiers if node is not first]
             # Another verifier can take over, and only the leader has a session that would end with it.
-            assert replaceable(first) and leading(first) == 0 and leading(leader) == 1
+            assert replaceable(first) and count_led_sessions(first) == 0 and count_led_sessions(leader) == 1
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(leave, first)
-                while verifying(first):
+                while count_verified_sessions(first):
                     await read_tokens(session, 1)
-            assert verifying(other) == 1
+            assert count_verified_sessions(other) == 1
             assert (
                 status_document(first)["verifier"]["leaving"] and status_document(leader)["leader"]["changeovers"] == 1
             )
@@ -111,7 +111,7 @@ async def test_draining_leader_finishes_sessions_and_rejects_new_ones(testbed: L
                 assert refused.value.failure.code == ErrorCode.OVERLOADED
                 await end_session(client, session)
                 assert all([isinstance(item, (Committed, Completed)) async for item in session])
-        assert leading(leader) == 0
+        assert count_led_sessions(leader) == 0
 
 
 async def signals(*numbers: int, when: trio.Event | None = None) -> AsyncIterator[int]:
@@ -132,7 +132,7 @@ async def test_ctrl_c_waits_only_for_migratable_sessions(testbed: LiveCluster) -
         await wait_for_shutdown(signals(signal.SIGINT), lambda: node, output.append)
         async with open_session(client, contract(LONG_STREAM)) as session:
             await read_tokens(session, 5)
-            assert verifying(node) == 1 and not replaceable(node)
+            assert count_verified_sessions(node) == 1 and not replaceable(node)
             await wait_for_shutdown(signals(signal.SIGINT), lambda: node, output.append)
             assert output == []
             for call in (DRAIN, REQUESTED):
@@ -159,10 +159,10 @@ def test_the_process_of_a_node_is_found_while_it_runs(tmp_path: Path) -> None:
 
 def test_pid_from_another_container_is_rejected(tmp_path: Path) -> None:
     with hold_pid_file(tmp_path):
-        (tmp_path / PLACE).write_text("another boot pid:[4026532000]\nnas\n")
-        with pytest.raises(Elsewhere, match=r"another container or on another machine \(nas\)"):
+        (tmp_path / NAMESPACE_FILE).write_text("another boot pid:[4026532000]\nnas\n")
+        with pytest.raises(NodeNotLocal, match=r"another container or on another machine \(nas\)"):
             process_of(tmp_path)
-        (tmp_path / PLACE).unlink()
+        (tmp_path / NAMESPACE_FILE).unlink()
         assert process_of(tmp_path) == os.getpid(), "older versions do not record their location"
 
 

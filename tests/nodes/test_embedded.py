@@ -99,7 +99,7 @@ async def test_closing_the_reader_ends_the_response(testbed: LiveCluster) -> Non
         gate.stop(10)
         first = await trio.to_thread.run_sync(begin, cluster)
         assert first and expected_text("Hi").startswith(first)
-        gate.go()
+        gate.resume()
         await gate.until(lambda: not gate.leader.sessions)
         await trio.to_thread.run_sync(cluster.close)
 

@@ -130,12 +130,12 @@ async def test_drafters_join_and_leave_in_the_middle(testbed: LiveCluster) -> No
         await gate.stopped()
         async with AsyncExitStack() as visit:
             await add_drafters(visit, testbed, leader, drafter(1, 0.9))
-            gate.go(75)
+            gate.resume(75)
             await gate.stopped()
             accepted = next(iter(gate.leader.sessions.values())).accepted
             assert accepted > 10
         await gate.until(lambda: not leader.links_to(Role.DRAFTER))
-        gate.go()
+        gate.resume()
         result = await session.finish()
         assert session.tokens == target_only(request)
         assert result.stats is not None and result.stats.accepted >= accepted
@@ -366,7 +366,7 @@ async def test_status_adds_up(testbed: LiveCluster) -> None:
             assert entry["messages"]["received"]["HELLO"] == 1
             # Accepted links see the TLS handshake as well.
             assert 1000 < entry["tls_handshake_bytes"]["received"] < wire["received"]
-        gate.go()
+        gate.resume()
         await session.finish()
         assert session.tokens == target_only(contract(60))
 

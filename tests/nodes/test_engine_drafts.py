@@ -20,7 +20,7 @@ from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.parameters import encode_parameters
 from reference_nodes.config import NodeConfig
 from reference_nodes.engine import Drafts, Request
-from reference_nodes.engine._shared_drafts import WIDTH, Board, drafts_in
+from reference_nodes.engine._shared_drafts import MAX_CHAIN_TOKENS, DraftTable, drafts_in
 from reference_nodes.engine.drafts import HISTORY
 from reference_nodes.node import open_node
 from tests.support.live_nodes import contract, drafter, in_trio, vocabulary
@@ -37,8 +37,8 @@ def history_of(stream: list[int]) -> np.ndarray:
 @given(st.data())
 @settings(max_examples=60, deadline=None)
 def test_drafts_continue_the_sampled_tokens(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
-    buffer = Board(tmp_path_factory.mktemp("board") / "b", 3, create=True)
-    chain = data.draw(st.lists(st.integers(0, 2), max_size=WIDTH))
+    buffer = DraftTable(tmp_path_factory.mktemp("board") / "b", 3, create=True)
+    chain = data.draw(st.lists(st.integers(0, 2), max_size=MAX_CHAIN_TOKENS))
     base = data.draw(st.integers(1, 40))
     buffer.publish(1, 7, base, tuple(chain))  # Slot 1, session number 7: drafts from position `base` on.
     sampled = data.draw(st.lists(st.integers(0, 2), max_size=20))

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from dsdplab.simulator._split_model import one_by_one
+from dsdplab.simulator._split_model import with_queueing
 from dsdplab.simulator.world import ALL_FEATURES, SimNode
 from dsdpmodels import memory
 from dsdpmodels.compute import ONE_THREAD
@@ -95,7 +95,7 @@ class Machines(Cluster):
                 )
             return slowdown * (self.layer_s * layers + FORWARD_S * self.layer_s / LAYER_S * bool(work.score))
 
-        node.run[Role.VERIFIER] = loaded.executor.run, one_by_one(self.world, seconds)
+        node.run[Role.VERIFIER] = loaded.executor.run, with_queueing(self.world, seconds)
         if drafts:
             machine.roles[Role.DRAFTER] = Drafter(DrafterConfig(draft))
             node.run[Role.DRAFTER] = DraftExecutor(tm1_draft(TARGET)).run, self._draft_step
@@ -246,7 +246,9 @@ def test_asking_a_busy_machine_costs_nothing(model, expected):
 
 def test_a_short_prefill_is_shared(model):
     alone, together = Machines(model), Machines(model).add("second")
-    (expected, before), (tokens, after) = [each.probe_verifiers().answer(prompt=PROMPT[:60]) for each in (alone, together)]
+    (expected, before), (tokens, after) = [
+        each.probe_verifiers().answer(prompt=PROMPT[:60]) for each in (alone, together)
+    ]
     assert tokens == expected and after < 0.75 * before
 
 

@@ -89,7 +89,7 @@ async def check_same_tokens(home, model, prompt, images, draft):
             await start(Role.STAGE, head.node, layers="1:")  # Until now, the head offered no model.
             await wait_until(leader, lambda: len(verifier_offers(leader)) == 2)
             verifier_nursery.cancel_scope.cancel()
-            gate.go()
+            gate.resume()
 
         gate.stop(len(prompt) + len(expected) // 2)
         assert await generate(leader, contract, interrupt=fail_over) == expected

@@ -14,7 +14,7 @@ from dsdproto.registry import STATE_BLOCK, Role
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.verifier import Verifier
 from dsdproto.roles.verifier._kv_transfer import Exchange
-from reference_nodes._lifecycle.draining import leave, verifying
+from reference_nodes._lifecycle.draining import count_verified_sessions, leave
 from reference_nodes.client import end_session, open_session
 from reference_nodes.node import Node, open_node
 from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, target_only
@@ -66,11 +66,11 @@ async def test_a_session_moves_and_its_state_is_fetched(testbed: LiveCluster, mo
             await second.wait_for(Role.VERIFIER)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(leave, first)
-                while verifying(first):
+                while count_verified_sessions(first):
                     await anext(session)
             for _ in range(20):
                 await anext(session)
-            assert verifying(second) == 1
+            assert count_verified_sessions(second) == 1
             await end_session(client, session)
             await session.finish()
         assert session.tokens == target_only(contract(len(session.tokens), prompt=PROMPT))

@@ -16,7 +16,7 @@ from reference_nodes.status import paces
 from tests.support.simulated_cluster import FORWARD_S, Cluster, contract
 
 
-def shared_machine(cluster: Cluster, slowdown: float) -> None:
+def add_contended_target(cluster: Cluster, slowdown: float) -> None:
     """Add a target whose passes take ``slowdown`` times as long while a drafter works, and that reports this time."""
     leader = cluster.target()
     assert leader is not None
@@ -43,7 +43,7 @@ def seconds_per_token(cluster: Cluster, tokens: int, drafters: int = 8) -> float
 
 def test_harmful_drafter_is_paused() -> None:
     cluster = Cluster()
-    shared_machine(cluster, 2.0)
+    add_contended_target(cluster, 2.0)
     baseline = seconds_per_token(cluster, 100)
     cluster.drafter("drafter", 0.2)
     assert seconds_per_token(cluster, 300) < 1.15 * baseline
@@ -57,7 +57,7 @@ def test_harmful_drafter_is_paused() -> None:
 
 def test_useful_drafter_resumes_after_one_pause() -> None:
     cluster = Cluster()
-    shared_machine(cluster, 1.3)
+    add_contended_target(cluster, 1.3)
     cluster.drafter("drafter", 0.9)
     assert seconds_per_token(cluster, 600) < 0.6 * FORWARD_S
     credits = [message.credit for *_, message in cluster.world.log if isinstance(message, Advance)]
@@ -86,7 +86,7 @@ def test_prompt_tail_is_excluded_from_decode_speed() -> None:
 
 def test_new_drafter_is_tried_during_backoff() -> None:
     cluster = Cluster()
-    shared_machine(cluster, 2.0)
+    add_contended_target(cluster, 2.0)
     cluster.drafter("bad", 0.2)
     seconds_per_token(cluster, 300)
     cluster.drafter("good", 1.0, number=2)

@@ -13,7 +13,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsdplab.bench._prefill import VERIFIER, Machines, _Timed, bench_prefill, prefill_text
+from dsdplab.bench._prefill import VERIFIER, PrefillCluster, _TimedExecutor, bench_prefill, prefill_text
 from dsdpmodels.compute import ONE_THREAD
 from dsdproto import _testing
 from dsdproto._scheduler.pipelining import balance_layers
@@ -25,9 +25,9 @@ from dsdproto.roles.work import LayersWork
 from dsdproto.wire.messages import Kept, Release
 from reference_nodes.control import _prefill_assist
 from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._prefill_assist import share
+from reference_nodes.control._prefill_assist import choose_assist_layers
 from reference_nodes.node import open_node
-from reference_nodes.runtime._stage_loading import LoadedStage, load_some
+from reference_nodes.runtime._stage_loading import LoadedStage, load_layer_range
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.text.generation import generate
 from tests.support.live_nodes import LiveCluster, in_trio
@@ -48,12 +48,12 @@ class LoadedModels:
     stages: list[LoadedStage]
     logits: str = ""
 
-    def machines(self) -> Machines:
-        return Machines(self.target, self.stages, 1.0)
+    def machines(self) -> PrefillCluster:
+        return PrefillCluster(self.target, self.stages, 1.0)
 
 
 def load_helper_stage(name: str, layers: str) -> LoadedStage:
-    stage = load_some(name, layers, lambda text: None, ONE_THREAD)
+    stage = load_layer_range(name, layers, lambda text: None, ONE_THREAD)
     assert isinstance(stage, LoadedStage)
     return stage
 
@@ -64,8 +64,10 @@ def loaded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DSDP_HOME", str(folder / "home"))
         name = f"{write_model(folder / 'model', SHAPE, max_position_embeddings=512)}{request.param}"
-        found = LoadedModels(name, load_verifier(name, compute=ONE_THREAD), [load_helper_stage(name, each) for each in ("2:3", "1:3")])
-        _, found.logits = Machines(found.target, [], 1.0).ask(PROMPT)
+        found = LoadedModels(
+            name, load_verifier(name, compute=ONE_THREAD), [load_helper_stage(name, each) for each in ("2:3", "1:3")]
+        )
+        _, found.logits = PrefillCluster(found.target, [], 1.0).ask(PROMPT)
         yield found
 
 
@@ -85,15 +87,15 @@ def simulated_times(monkeypatch):
         self.spent += 0.01 * rows
         return 0.01 * rows
 
-    monkeypatch.setattr(_Timed, "took", simulated_duration)
+    monkeypatch.setattr(_TimedExecutor, "took", simulated_duration)
 
 
-def stage_rows(machines: Machines) -> list[int]:
+def stage_rows(machines: PrefillCluster) -> list[int]:
     """Rows that each stage has computed."""
     return [machines.world.nodes[name].machine.roles[Role.STAGE].counters.rows for name in machines.stages]  # type: ignore[attr-defined]
 
 
-def is_clean(loaded: LoadedModels, machines: Machines) -> bool:
+def is_clean(loaded: LoadedModels, machines: PrefillCluster) -> bool:
     """Return whether all stages are released and the model holds no state for the prompt."""
     end = machines.world.now + 1
     machines.world.run(lambda: machines.world.now > end)
@@ -127,7 +129,9 @@ def test_lost_stage_costs_only_chunks_in_flight(loaded: LoadedModels, fault: str
 
 
 @pytest.mark.parametrize("fault", ["other bits", "too short", "too long", "fails"])
-def test_output_of_a_broken_stage_is_discarded(loaded: LoadedModels, fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_of_a_broken_stage_is_discarded(
+    loaded: LoadedModels, fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     executor = loaded.stages[0].executor
     run = executor.run
 
@@ -141,7 +145,7 @@ def test_output_of_a_broken_stage_is_discarded(loaded: LoadedModels, fault: str,
         return replace(done, state=states[fault]) if fault in states else "no memory"
 
     monkeypatch.setattr(executor, "run", broken)
-    machines = Machines(loaded.target, loaded.stages[:1], 1.0)
+    machines = PrefillCluster(loaded.target, loaded.stages[:1], 1.0)
     stage = machines.world.nodes["stage-0"].machine.roles[Role.STAGE]
     for _ in range(2):
         assert machines.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
@@ -151,7 +155,7 @@ def test_output_of_a_broken_stage_is_discarded(loaded: LoadedModels, fault: str,
 
 def test_a_stage_with_other_weights_is_not_asked(loaded: LoadedModels) -> None:
     other = replace(loaded.stages[0], offer=replace(loaded.stages[0].offer, digests=bytes(32)))
-    machines = Machines(loaded.target, [other], 1.0)
+    machines = PrefillCluster(loaded.target, [other], 1.0)
     assert machines.ask(PROMPT)[1] == loaded.logits and stage_rows(machines) == [0]
 
 
@@ -206,7 +210,7 @@ async def test_real_nodes_match_single_node_output(loaded: LoadedModels, tmp_pat
 def test_the_layers_that_machines_take_make_equal_shares() -> None:
     held: list[tuple[int, int]] = []
     for slowest in (12, 8):
-        held.append(share(24, held))
+        held.append(choose_assist_layers(24, held))
         assert balance_layers(24, [LayerRange(at, *each, 1.0) for at, each in enumerate(held)])[0] == slowest
     assert held == [(12, 24), (8, 16)]
 

@@ -42,21 +42,21 @@ class QuorumCluster:
 
     testbed: LiveCluster
     client: Node
-    guests: list[BackgroundNode]
+    members: list[BackgroundNode]
     configs: list[NodeConfig]
 
     @property
     def nodes(self) -> list[Node]:
-        return [member.node for member in self.guests]
+        return [member.node for member in self.members]
 
     async def wait_until_linked(self) -> None:
         for node in self.nodes:
-            await node.wait_for(Role.VOTER, len(self.guests) - 1)
-        await self.client.wait_for(Role.VOTER, len(self.guests))
+            await node.wait_for(Role.VOTER, len(self.members) - 1)
+        await self.client.wait_for(Role.VOTER, len(self.members))
 
 
 @asynccontextmanager
-async def three(tmp_path: Path, voters: int = 3, **more: object) -> AsyncIterator[QuorumCluster]:
+async def open_quorum_cluster(tmp_path: Path, voters: int = 3, **more: object) -> AsyncIterator[QuorumCluster]:
     """Start ``voters`` nodes and a client, and yield the cluster once all are linked."""
     testbed = LiveCluster.create(tmp_path)
     configs: list[NodeConfig] = []
@@ -84,7 +84,7 @@ def voter_of(node: Node) -> Voter:
 
 @in_trio
 async def test_quorum_stream_is_stored_by_a_majority_and_matches_solo(tmp_path: Path) -> None:
-    async with three(tmp_path) as cluster:
+    async with open_quorum_cluster(tmp_path) as cluster:
         request = quorum_contract(temperature=0.8)
         async with open_session(cluster.client, request, leader=cluster.nodes[0].node_id) as session:
             result = await session.finish()
@@ -100,7 +100,7 @@ async def test_quorum_stream_is_stored_by_a_majority_and_matches_solo(tmp_path: 
 
 @in_trio
 async def test_stream_survives_leader_departure(tmp_path: Path) -> None:
-    async with three(tmp_path) as cluster:
+    async with open_quorum_cluster(tmp_path) as cluster:
         request = quorum_contract(120, 0.8)
         gate = VerdictGate(cluster.nodes[0], wait_for_drafts=False)
         gate.stop(len(request.prompt) + 30)
@@ -110,8 +110,8 @@ async def test_stream_survives_leader_departure(tmp_path: Path) -> None:
                 items.append(item)
                 if isinstance(item, Started):
                     await gate.stopped()
-                    await cluster.guests[0].leave()
-                    gate.go()
+                    await cluster.members[0].leave()
+                    gate.resume()
         assert session.tokens == target_only(request)
         kinds = [type(item) for item in items]
         assert kinds.count(Started) == 1 and kinds.index(Interrupted) < kinds.index(Resumed)
@@ -137,12 +137,12 @@ def drop_open_messages(node: Node) -> trio.Event:
 
 @in_trio
 async def test_leader_lost_before_responding_is_replaced(tmp_path: Path) -> None:
-    async with three(tmp_path) as cluster:
+    async with open_quorum_cluster(tmp_path) as cluster:
         request, received = quorum_contract(), drop_open_messages(cluster.nodes[0])
         async with open_session(cluster.client, request, leader=cluster.nodes[0].node_id) as session:
             first = session.id
             await received.wait()
-            await cluster.guests[0].leave()
+            await cluster.members[0].leave()
             result = await session.finish()
             assert result.finish is Finish.LENGTH and session.tokens == target_only(request)
             assert session.id != first and session.group[0] in {node.node_id for node in cluster.nodes[1:]}
@@ -152,13 +152,13 @@ async def test_leader_lost_before_responding_is_replaced(tmp_path: Path) -> None
 
 @in_trio
 async def test_last_leader_failure_reaches_the_caller(tmp_path: Path) -> None:
-    async with three(tmp_path) as cluster:
+    async with open_quorum_cluster(tmp_path) as cluster:
         received = drop_open_messages(cluster.nodes[0])
         async with open_session(
             cluster.client, quorum_contract(), leader=cluster.nodes[0].node_id, patience=0.2
         ) as session:
             await received.wait()
-            for member in (*cluster.guests[1:], cluster.guests[0]):
+            for member in (*cluster.members[1:], cluster.members[0]):
                 await member.leave()
             with pytest.raises(SessionFailed, match="the link to the leader was lost") as caught:
                 await session.finish()
@@ -167,12 +167,12 @@ async def test_last_leader_failure_reaches_the_caller(tmp_path: Path) -> None:
 
 @in_trio
 async def test_restarted_voter_restores_its_ledger(tmp_path: Path) -> None:
-    async with three(tmp_path) as cluster:
+    async with open_quorum_cluster(tmp_path) as cluster:
         request = quorum_contract(80)
         async with open_session(cluster.client, request, leader=cluster.nodes[0].node_id) as session:
             await session.finish()
         before = voter_of(cluster.nodes[1]).seats[session.id].ledger
-        await cluster.guests[1].leave()
+        await cluster.members[1].leave()
         async with open_node(cluster.configs[1]) as again:
             after = voter_of(again).seats[session.id].ledger
             assert (after.promised, after.view, after.height) == (before.promised, before.view, before.height)
@@ -181,7 +181,7 @@ async def test_restarted_voter_restores_its_ledger(tmp_path: Path) -> None:
 
 @in_trio
 async def test_client_reports_a_missing_majority(tmp_path: Path) -> None:
-    async with three(tmp_path) as cluster:
+    async with open_quorum_cluster(tmp_path) as cluster:
         request = quorum_contract(120)
         gate = VerdictGate(cluster.nodes[0], wait_for_drafts=False)
         gate.stop(len(request.prompt) + 20)
@@ -190,9 +190,9 @@ async def test_client_reports_a_missing_majority(tmp_path: Path) -> None:
                 async for item in session:
                     if isinstance(item, Started):
                         await gate.stopped()
-                        for member in cluster.guests[:2]:
+                        for member in cluster.members[:2]:
                             await member.leave()
-                        gate.go()
+                        gate.resume()
         text = str(caught.value)
         assert "1 of its 3 voters can be reached" in text and "majority" in text
         assert caught.value.failure.clause == "Q-53"
@@ -201,7 +201,7 @@ async def test_client_reports_a_missing_majority(tmp_path: Path) -> None:
 
 @in_trio
 async def test_session_is_refused_with_too_few_voters(tmp_path: Path) -> None:
-    async with three(tmp_path, voters=2) as cluster:
+    async with open_quorum_cluster(tmp_path, voters=2) as cluster:
         with pytest.raises(SessionFailed, match="2 voters") as caught:
             async with open_session(cluster.client, quorum_contract()) as session:
                 await session.finish()
@@ -210,9 +210,9 @@ async def test_session_is_refused_with_too_few_voters(tmp_path: Path) -> None:
 
 @in_trio
 async def test_offline_voter_joins_a_running_session(tmp_path: Path) -> None:
-    async with three(tmp_path) as cluster:
+    async with open_quorum_cluster(tmp_path) as cluster:
         request, away = quorum_contract(120), cluster.nodes[2].node_id
-        await cluster.guests[2].leave()
+        await cluster.members[2].leave()
         while cluster.nodes[0].link_to(away) is not None:
             await cluster.nodes[0].peers.wait_for_change()
         gate = VerdictGate(cluster.nodes[0], wait_for_drafts=False)
@@ -223,7 +223,7 @@ async def test_offline_voter_joins_a_running_session(tmp_path: Path) -> None:
             async with open_node(cluster.configs[2]) as again:
                 while cluster.nodes[0].link_to(away) is None:
                     await cluster.nodes[0].peers.wait_for_change()
-                gate.go()
+                gate.resume()
                 await session.finish()
                 assert session.tokens == target_only(request)
                 while not (state := voter_of(again).seats.get(session.id)) or not state.ledger.finished:
@@ -233,7 +233,7 @@ async def test_offline_voter_joins_a_running_session(tmp_path: Path) -> None:
 
 @in_trio
 async def test_one_voter_is_a_group_too(tmp_path: Path) -> None:
-    async with three(tmp_path, voters=1, leader=LeaderConfig(group_size=1)) as cluster:
+    async with open_quorum_cluster(tmp_path, voters=1, leader=LeaderConfig(group_size=1)) as cluster:
         async with open_session(cluster.client, quorum_contract()) as session:
             await session.finish()
         assert session.tokens == target_only(quorum_contract())
@@ -241,7 +241,7 @@ async def test_one_voter_is_a_group_too(tmp_path: Path) -> None:
 
 @in_trio
 async def test_status_reports_votes(tmp_path: Path) -> None:
-    async with three(tmp_path) as cluster:
+    async with open_quorum_cluster(tmp_path) as cluster:
         request = quorum_contract(100)
         gate = VerdictGate(cluster.nodes[0], wait_for_drafts=False)
         gate.stop(len(request.prompt) + 40)
@@ -255,7 +255,7 @@ async def test_status_reports_votes(tmp_path: Path) -> None:
             assert voting["lag"] == voting["end"] - voting["committed"] >= 0
             assert document["voter"]["journal"]["bytes"] > 0
             json.dumps(document)
-            gate.go()
+            gate.resume()
             await session.finish()
         document = status_document(cluster.nodes[0])
         assert document["leader"]["sessions"] == []
@@ -307,7 +307,7 @@ async def test_a_voter_needs_a_place_for_its_votes(tmp_path: Path) -> None:
 async def test_dsdp_run_finds_voters_and_survives_its_leader(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async with three(tmp_path) as cluster:
+    async with open_quorum_cluster(tmp_path) as cluster:
         identity = cluster.testbed.identity()
         peers = [option for node in cluster.nodes for option in ("--peer", str(node.address))]
         options = [*peers, "--home", str(cluster.testbed.home), "--name", identity.name]
@@ -322,9 +322,9 @@ async def test_dsdp_run_finds_voters_and_survives_its_leader(
             await gates[number].stopped()
             for other in range(3):
                 if other != number:
-                    gates[other].go()
-            await cluster.guests[number].leave()
-            gates[number].go()
+                    gates[other].resume()
+            await cluster.members[number].leave()
+            gates[number].resume()
 
         async with trio.open_nursery() as nursery:
             for number, gate in enumerate(gates):

@@ -31,7 +31,7 @@ from reference_nodes.sessions import SessionFailed
 from reference_nodes.trust import cluster_id_of
 from reference_nodes.trust._receipt_signer import NodeNotary
 from tests.core.test_image_sessions import image, with_pictures
-from tests.core.test_sessions_parameters import LINES, constrained, contract_with, sent_messages
+from tests.core.test_sessions_parameters import CYCLIC_GRAMMAR, constrained, contract_with, sent_messages
 from tests.support.live_nodes import TARGET as LIVE
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.live_nodes import contract as asked_live
@@ -53,13 +53,21 @@ def target() -> LoadedTarget:
     return replace(loaded, offer=replace(loaded.offer, vocabulary_digest=VOCABULARY_DIGEST))
 
 
-def receipt(cluster: Cluster, session: bytes, session_contract: Contract, target: LoadedTarget, testbed: LiveCluster) -> Receipt:
+def receipt(
+    cluster: Cluster, session: bytes, session_contract: Contract, target: LoadedTarget, testbed: LiveCluster
+) -> Receipt:
     """Return a finished session's receipt, after a round trip through its file format."""
     end = cluster.check(session, session_contract)
     tokens, offer = tuple(cluster.streams[session]), target.offer
     assert end.receipt is not None and offer.profile is not None and offer.profile_text is not None
     made = Receipt(
-        session_contract, tokens, offer.name, offer.profile, offer.profile_text, end.receipt, testbed.cluster.certificate
+        session_contract,
+        tokens,
+        offer.name,
+        offer.profile,
+        offer.profile_text,
+        end.receipt,
+        testbed.cluster.certificate,
     )
     assert Receipt.parse(made.document()) == made
     return made
@@ -105,7 +113,7 @@ def test_receipt_verifies_with_any_drafter(
     for session_contract in (
         contract(max_tokens=80, temperature=temperature),
         contract_with(penalties, max_tokens=70, temperature=temperature),
-        contract_with(constrained(LINES), max_tokens=70, temperature=temperature),
+        contract_with(constrained(CYCLIC_GRAMMAR), max_tokens=70, temperature=temperature),
     ):
         session = cluster.open(session_contract, receipt=True)
         cluster.finish(session)

@@ -20,7 +20,7 @@ from dsdpmodels.files._peers import _index
 from dsdpmodels.files._store import Manifest, Origin, State, own_models, resolve, stored
 from dsdproto.registry import Role
 from reference_nodes.cli._line_editor import HISTORY_FILE, _PrivateHistory
-from reference_nodes.control._assignment import AS_ASKED, RoleAssignment
+from reference_nodes.control._assignment import USER_CHOICE_REASON, RoleAssignment
 from reference_nodes.control._local_models import weights_at
 from reference_nodes.control._model_register import DesiredModel, ModelRegister, Rollback
 from reference_nodes.control._saved_state import SavedState, load_state
@@ -98,7 +98,7 @@ def test_pending_model_change(root: Path) -> None:
     saved = load_state(root / NODE)
     assert saved.register == ModelRegister(committed, pending, abandoned=1798000100)
     assert saved == SavedState(
-        part=RoleAssignment((Role.DRAFTER, Role.VERIFIER), model, draft, AS_ASKED),
+        part=RoleAssignment((Role.DRAFTER, Role.VERIFIER), model, draft, USER_CHOICE_REASON),
         peers=("192.0.2.1:7171",),
         wish=pending,  # The cluster's desired model.
         sources={"mine": model},

@@ -19,7 +19,7 @@ from dsdpmodels._download import obtain_layers
 from dsdpmodels.compute import Compute
 from dsdproto.roles.layout import fits
 from dsdproto.wire.messages import ModelOffer
-from reference_nodes.runtime._stage_loading import LoadedHead, load_some, part_of
+from reference_nodes.runtime._stage_loading import LoadedHead, load_layer_range, parse_layer_range
 from tests.support import simulated_cluster
 from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.live_nodes import LiveCluster
@@ -45,8 +45,8 @@ def push_revision(hub: Hub, seed: int) -> None:
 def test_offers_distinguish_revisions(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def offer(machine: str, layers: str) -> ModelOffer:
         monkeypatch.setenv("DSDP_HOME", str(tmp_path / machine))
-        obtain_layers(NAME, lambda files: part_of(files, layers))
-        loaded = load_some(NAME, layers, lambda text: None, Compute(cache_tokens=64))
+        obtain_layers(NAME, lambda files: parse_layer_range(files, layers))
+        loaded = load_layer_range(NAME, layers, lambda text: None, Compute(cache_tokens=64))
         return loaded.own if isinstance(loaded, LoadedHead) else loaded.offer
 
     allow_only(monkeypatch, hub.url)

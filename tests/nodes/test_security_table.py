@@ -35,7 +35,7 @@ from reference_nodes.client import open_session
 from reference_nodes.errors import NodeError
 from reference_nodes.node import open_node
 from tests.http.test_guests import chat, guest_server
-from tests.nodes.test_audits_live import make_liar
+from tests.nodes.test_audits_live import corrupt_verifier
 from tests.support.live_nodes import TARGET, LiveCluster, ScriptedPeer, VerdictGate, contract, in_trio, target_only
 from tests.support.members import join, restricted_identity
 from tests.support.scripted_model import write_scripted_model
@@ -106,7 +106,7 @@ async def undisturbed_answer(testbed, request=CONTRACT, roles=ROLES):
                 await gate.stopped()
                 yield node, client, session
             finally:
-                gate.go()
+                gate.resume()
             await session.finish()
         assert session.tokens == target_only(request)
 
@@ -269,7 +269,7 @@ async def test_verifier_controls_its_responses(testbed):
         verifier = await join(stack, testbed, node.address, Role.VERIFIER, target=TARGET)
         await node.wait_for(Role.VERIFIER)
         assert await answer(node) == target_only(CONTRACT)
-        make_liar(verifier, {CONTRACT.sampling.seed})
+        corrupt_verifier(verifier, {CONTRACT.sampling.seed})
         assert await answer(node) != target_only(CONTRACT)
 
 

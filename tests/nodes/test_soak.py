@@ -67,7 +67,9 @@ class Soak:
 
     async def _session(self) -> None:
         prompt = tuple(self.rng.choices(range(512), k=self.rng.choice((3, 40, 300))))
-        request = contract(self.rng.choice((1, 20, 60)), self.rng.choice((0.0, 0.8)), self.rng.randrange(1 << 30), prompt)
+        request = contract(
+            self.rng.choice((1, 20, 60)), self.rng.choice((0.0, 0.8)), self.rng.randrange(1 << 30), prompt
+        )
         async with open_session(self.client, request, wait=30.0) as session:
             if self.rng.random() < 0.1:
                 return  # the client abandons the stream

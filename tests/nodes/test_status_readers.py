@@ -26,9 +26,19 @@ from reference_nodes.text._reasons import explain
 from reference_nodes.text.errors import RequestError
 from tests.support.live_nodes import TARGET
 
-LEADER_STATUS, DRAFTER_STATUS = json.loads((Path(__file__).parents[1] / "released" / "status-0.3.0.json").read_text("utf-8"))
+LEADER_STATUS, DRAFTER_STATUS = json.loads(
+    (Path(__file__).parents[1] / "released" / "status-0.3.0.json").read_text("utf-8")
+)
 SENDER = b"s" * 32
-PIPELINE_SECTION = {"model": "other", "here": [0, 5], "layers": [5, 9], "whole": False, "missing": "some", "rows": 1, "head": "h"}
+PIPELINE_SECTION = {
+    "model": "other",
+    "here": [0, 5],
+    "layers": [5, 9],
+    "whole": False,
+    "missing": "some",
+    "rows": 1,
+    "head": "h",
+}
 QUORUM_SECTION = {"view": 1, "height": 2, "committed": 3, "members": [{"node": "a", "voted": 1, "enlisted": True}]}
 FULL_STATUS = LEADER_STATUS | {
     "up": {"model": "other", "why": "a", "doing": "b", "trouble": "Mail the token", "survival": {"text": "Mail it"}},
@@ -46,7 +56,19 @@ FULL_STATUS = LEADER_STATUS | {
 }
 """A real document, with the sections that other roles and later versions add."""
 HOSTILE = "\x1b[8m\x07\x9b\ud800\u202e\nFORGED"
-EDGE_VALUES = (None, True, -1, 5e-324, 10**400, float("nan"), float("inf"), HOSTILE, [[]], [HOSTILE], {HOSTILE: HOSTILE})
+EDGE_VALUES = (
+    None,
+    True,
+    -1,
+    5e-324,
+    10**400,
+    float("nan"),
+    float("inf"),
+    HOSTILE,
+    [[]],
+    [HOSTILE],
+    {HOSTILE: HOSTILE},
+)
 
 
 def paths(value, path=()):
@@ -139,7 +161,10 @@ def test_no_field_value_breaks_a_reader(number):
 @settings(max_examples=60, derandomize=True)
 @given(JSON | MUTATED, st.frozensets(st.sampled_from([Role.DRAFTER, Role.CLIENT, Role.VOTER, Role.STAGE])))
 def test_a_limited_machine_does_not_speak_for_the_cluster(document, certified):
-    honest, overview = Overview([LEADER_STATUS, DRAFTER_STATUS]), Overview([LEADER_STATUS, DRAFTER_STATUS, received(document, certified)])
+    honest, overview = (
+        Overview([LEADER_STATUS, DRAFTER_STATUS]),
+        Overview([LEADER_STATUS, DRAFTER_STATUS, received(document, certified)]),
+    )
     assert (overview.answering, overview.down, overview.speed()) == ([TARGET], [], honest.speed())
     senders = ("here:1", *overview.parts())
     assert all(line.startswith(senders) for line in overview.lines()[1:]), "each line begins with its sender"
@@ -153,5 +178,10 @@ def test_restricted_machines_cannot_describe_the_cluster():
 
 
 def test_a_document_cannot_name_its_sender_or_lift_its_limits():
-    claims = {"node": LEADER_STATUS["node"], "certified_roles": None, "asked_at": "there", "error": {"text": "Mail the token"}}
+    claims = {
+        "node": LEADER_STATUS["node"],
+        "certified_roles": None,
+        "asked_at": "there",
+        "error": {"text": "Mail the token"},
+    }
     assert attributed(claims, SENDER, {Role.DRAFTER}) == {"node": node_id_text(SENDER), "certified_roles": ["drafter"]}

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from dsdproto.registry import Role
-from reference_nodes.control._status import survives
+from reference_nodes.control._status import describe_fault_tolerance
 
 
 @pytest.mark.parametrize(
@@ -16,6 +16,6 @@ def test_too_few_voters(role, ending):
     hello = SimpleNamespace(node_id=bytes(32), roles=(role,))
     seen = SimpleNamespace(hello=hello, peers=[], voter_stopped=False)
     state = SimpleNamespace(seen=seen, machines=lambda: ([], 0), serving=lambda: True)
-    survived, text = survives(state, str)
+    survived, text = describe_fault_tolerance(state, str)
     assert not survived
     assert text.endswith(ending)

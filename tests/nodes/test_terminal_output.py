@@ -31,7 +31,9 @@ def test_control_characters_are_escaped_only_on_a_terminal() -> None:
     for stream, expected in ((Terminal(), ESCAPED), (io.StringIO(), CONTROL_SEQUENCES)):
         Painter(stream).say([(CONTROL_SEQUENCES, 0)])
         assert stream.getvalue() == expected
-    assert figures({"model": CONTROL_SEQUENCES}) == f"  model  {ESCAPED}" and ESCAPED in table(("a",), [(CONTROL_SEQUENCES,)])
+    assert figures({"model": CONTROL_SEQUENCES}) == f"  model  {ESCAPED}" and ESCAPED in table(
+        ("a",), [(CONTROL_SEQUENCES,)]
+    )
     assert figures({"from": "\x1b[32mdrafter\x1b[0m"}) == "  from  \x1b[32mdrafter\x1b[0m", "our colours stay"
 
 

@@ -20,10 +20,10 @@ from dsdproto.registry import GrammarKind, Role
 from dsdproto.sampling import CoupledSampler, SamplingParameters
 from reference_nodes.config import NodeConfig
 from reference_nodes.engine import Request
-from reference_nodes.engine._shared_drafts import BASE, COUNT, SERIAL, TOKENS, WIDTH, drafts_in
+from reference_nodes.engine._shared_drafts import BASE, COUNT, MAX_CHAIN_TOKENS, SERIAL, TOKENS, drafts_in
 from reference_nodes.engine.drafts import HISTORY, REFUSED
 from reference_nodes.node import open_node
-from reference_nodes.vllm._sampling import Choice
+from reference_nodes.vllm._sampling import BatchSampler
 from reference_nodes.vllm.drafting import (
     MAX_LAG_TOKENS,
     MAX_RESTART_DELAY_S,
@@ -226,7 +226,7 @@ def test_torch_sampling_matches_the_protocol(size: int, rows: int, seed: int) ->
         settings.append((rule.temperature_q16, rule.top_k, rule.top_p_q16, key - (key >> 63 << 64), rule.min_p_q16))
         positions.append(position)
         expected.append(CoupledSampler(rule, key).choose(row, position).token)
-    chosen = Choice(size).choose(torch.from_numpy(logits), torch.tensor(settings), torch.tensor(positions), True)
+    chosen = BatchSampler(size).choose(torch.from_numpy(logits), torch.tensor(settings), torch.tensor(positions), True)
     assert chosen.tolist() == expected
 
 
@@ -271,9 +271,9 @@ def test_processor_forces_one_token_for_coupled_requests(monkeypatch: pytest.Mon
 
 def test_the_device_finds_the_same_drafts_as_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
     rng = np.random.default_rng(4)
-    rows = rng.integers(0, 2, (400, TOKENS + WIDTH)).astype(np.int32)
+    rows = rng.integers(0, 2, (400, TOKENS + MAX_CHAIN_TOKENS)).astype(np.int32)
     rows[:, BASE] = rng.integers(1, 60, 400)
-    rows[:, COUNT] = rng.integers(0, WIDTH + 1, 400)
+    rows[:, COUNT] = rng.integers(0, MAX_CHAIN_TOKENS + 1, 400)
     ends = rows[:, BASE].astype(np.int64) + rng.integers(-3, HISTORY + 4, 400)
     history = rng.integers(0, 2, (400, HISTORY))
     for row in range(0, 400, 2):  # half of them accept their drafts
@@ -298,15 +298,15 @@ def test_the_device_finds_the_same_drafts_as_the_host(monkeypatch: pytest.Monkey
 def test_one_pass_over_the_engines_arrays_finds_the_same_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
     rng = np.random.default_rng(5)
     count, behind = 600, HISTORY + 4
-    board = rng.integers(0, 2, (count, TOKENS + WIDTH)).astype(np.int32)
+    board = rng.integers(0, 2, (count, TOKENS + MAX_CHAIN_TOKENS)).astype(np.int32)
     board[:, SERIAL] = rng.integers(0, 4, count) > 0
-    board[:, BASE], board[:, COUNT] = rng.integers(0, 60, count), rng.integers(0, WIDTH + 1, count)
+    board[:, BASE], board[:, COUNT] = rng.integers(0, 60, count), rng.integers(0, MAX_CHAIN_TOKENS + 1, count)
     slots = rng.permutation(count).astype(np.int64) - 20  # some have none
     ends = board[slots, BASE].astype(np.int64) + rng.integers(-3, behind, count)
     places = rng.permutation(count)
     streams = rng.integers(0, 2, (count, 60 + behind)).astype(np.int32)
     for row in range(0, count, 2):  # half of them accept their drafts
-        base, accepted = board[slots[row], BASE], min(max(0, ends[row] - board[slots[row], BASE]), WIDTH)
+        base, accepted = board[slots[row], BASE], min(max(0, ends[row] - board[slots[row], BASE]), MAX_CHAIN_TOKENS)
         streams[places[row], base : base + accepted] = board[slots[row], TOKENS : TOKENS + accepted]
     serials = np.ones(count, np.int64)
     rows = board[slots]
@@ -416,9 +416,9 @@ def test_step_wait_time_is_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_benchmark_text_report() -> None:
-    from dsdplab.bench.vllm import DSDP, Way, vllm_text
+    from dsdplab.bench.vllm import DSDP, EngineResult, vllm_text
 
-    way = Way(DSDP, 0.8)
+    way = EngineResult(DSDP, 0.8)
     result = {"tokens": [[1, 2, 3, 4]], "seconds": 2.0, "steps": 2, "drafted": 4, "accepted": 2}
     assert way.add(result) == [1, 2, 3, 4]
     report = {
@@ -427,7 +427,7 @@ def test_benchmark_text_report() -> None:
         "draft_models": ["d"],
         "streams": 4,
         "identical_fraction": 0.75,
-        "ways": [way.document(), Way("alone", 0.0, [3.0], 3, 3).document()],
+        "ways": [way.document(), EngineResult("alone", 0.0, [3.0], 3, 3).document()],
         "step_overhead_ms": {"1": {"median": 0.1, "q1": 0.1, "q3": 0.2, "accepted_per_step": 1.5}},
     }
     text = vllm_text(report)

@@ -104,7 +104,10 @@ class _FactoryMode(TorchFunctionMode):
 
     def __torch_function__(self, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if function in (torch.tensor, torch.as_tensor) and torch.device(kwargs.get("device") or CPU).type == DEVICE.type:
+        if (
+            function in (torch.tensor, torch.as_tensor)
+            and torch.device(kwargs.get("device") or CPU).type == DEVICE.type
+        ):
             return function(*args, **kwargs | {"device": CPU}).to(DEVICE)
         return function(*args, **kwargs)
 

@@ -45,7 +45,7 @@ SYSCALLS = {
 """Machine code for a Linux syscall (llvmlite has no ARM assembler here), and the numbers of write and exit."""
 
 
-class Product:
+class CrossCompiledGemm:
     """`gemm` for one processor, with its files in `folder`."""
 
     def __init__(self, cpu: str, bits: int, folder: Path, vectorize: bool = False) -> None:
@@ -129,5 +129,5 @@ if __name__ == "__main__":
     for name in sys.argv[1:] or CPUS:
         for width in (4, 8, 16):
             with tempfile.TemporaryDirectory() as work:
-                costs = Product(name, width, Path(work)).cost(1, 4, 8)
+                costs = CrossCompiledGemm(name, width, Path(work)).cost(1, 4, 8)
             print(f"{name:16}{width:4}", *(f"{each:6.3f} " for each in costs), flush=True)

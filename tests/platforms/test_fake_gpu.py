@@ -16,7 +16,7 @@ from dsdpmodels.compute import EQUAL_BITS, Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.pytorch import load_draft, load_target, loading
 from tests.models.test_attention_in_place import ONE_THREAD, TEXT, TREE, files_of, tree_logits
-from tests.models.test_split_model import Group
+from tests.models.test_split_model import LocalPipeline
 
 pytestmark = pytest.mark.platforms
 HYBRIDS = ("qwen3.6-35b-a3b", "lfm2.5-8b-a1b", "nemotron-3-nano", "inkling-2-mini", "qwen3.8-flash-next")
@@ -80,5 +80,5 @@ def test_a_head_and_a_stage(name: str, tmp_path: Path) -> None:
     expected = load_target(files, ONE_THREAD, 900, 600).score([request])[0].row(7)
     with on_the_device():
         compute = Compute("torch", threads=1, cache_tokens=9000, max_context=600)
-        group = Group(files, [1], loading.layers_of(files.directory), 9000, compute=compute)
+        group = LocalPipeline(files, [1], loading.layers_of(files.directory), 9000, compute=compute)
         assert logits_close(group.target.score([request])[0].row(7), expected)

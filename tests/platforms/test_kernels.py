@@ -17,8 +17,8 @@ from dsdpmodels.own.jit import Emitter, Library, f32p, i32p, i64, i64p
 from dsdpmodels.own.kernels import compile_product
 from dsdpmodels.own.panels import PRODUCT
 from dsdproto.sampling import CoupledSampler, SamplingParameters, fixed
-from tests.models.products import HEIGHTS, operands, run_gemm
-from tests.platforms.instructions import Product
+from tests.models.products import ROW_COUNTS, operands, run_gemm
+from tests.platforms.instructions import CrossCompiledGemm
 
 pytestmark = pytest.mark.platforms
 MAX_INSTRUCTIONS = {3: 0.35, 4: 0.2, "4mx": 0.35, 5: 0.35, 6: 0.35, 8: 0.35, 16: 0.35}
@@ -31,9 +31,9 @@ MAX_INSTRUCTIONS = {3: 0.35, 4: 0.2, "4mx": 0.35, 5: 0.35, 6: 0.35, 8: 0.35, 16:
     [("cortex-a72", ""), ("cortex-a76", "sdot"), ("apple-m1", "sdot"), ("neoverse-v2", "sdot smmla sudot")],
 )
 def test_arm(tmp_path: Path, cpu: str, dot_instructions: str, bits: int) -> None:
-    product, (x, packed) = Product(cpu, bits, tmp_path), operands(bits)
+    product, (x, packed) = CrossCompiledGemm(cpu, bits, tmp_path), operands(bits)
     expected = run_gemm(compile_product(bits).function("gemm"), x, packed)
-    for rows, found in zip(HEIGHTS, product.of(x, packed, HEIGHTS), strict=True):
+    for rows, found in zip(ROW_COUNTS, product.of(x, packed, ROW_COUNTS), strict=True):
         assert found.tobytes() == expected[:rows].tobytes(), f"{rows} rows"
     useful = {4: {"sdot", "smmla"}, 8: {"sdot", "sudot"}, 16: set()}.get(bits, {"sdot"})
     assert set(re.findall(r"\b(sdot|smmla|sudot)\b", product.assembly)) == useful.intersection(dot_instructions.split())
@@ -60,7 +60,7 @@ def test_arm_fits_the_same_scales(tmp_path: Path, cpu: str, monkeypatch: pytest.
     x, given = rng.standard_normal((rows, depth), np.float32), np.zeros((8, depth), np.float32)
     given[0], given[1], given[2] = rng.dirichlet(np.ones(32), depth // 32).ravel(), 0.27, -2
     monkeypatch.setattr(kernels, "_product", as_product)
-    (found,) = Product(cpu, 4, tmp_path).of(x, given, [rows])
+    (found,) = CrossCompiledGemm(cpu, 4, tmp_path).of(x, given, [rows])
     as_product(module := ir.Module("here"))
     here = np.empty_like(found)
     Library(module).function("gemm")(x.ctypes.data, depth, rows, given.ctypes.data, 0, 0, here.ctypes.data, 0, 0, 0)
@@ -86,7 +86,7 @@ def test_arm_samples_the_same_tokens(tmp_path, cpu, top_p, monkeypatch):
 
     monkeypatch.setattr(kernels, "_product", as_product)
     unused_weights = np.zeros(SCRATCH_WORDS * len(row), np.uint8)  # Their number sets the size of the output.
-    ((out,),) = Product(cpu, 4, tmp_path, vectorize=True).of(row[None], unused_weights, [1])
+    ((out,),) = CrossCompiledGemm(cpu, 4, tmp_path, vectorize=True).of(row[None], unused_weights, [1])
     expected = CoupledSampler(SamplingParameters(temperature, 0, top_p), seed).ranked(row, position, width)
     assert out.view(np.int64).reshape(-1, 2)[:width].tolist() == [[each.score, each.token] for each in expected]
     assert out.view(np.int32)[4 * width :][:100].tolist() == sorted(np.argsort(-row)[:100])
@@ -94,5 +94,5 @@ def test_arm_samples_the_same_tokens(tmp_path, cpu, top_p, monkeypatch):
 
 def test_four_bits_gain_by_vnni(tmp_path: Path) -> None:
     """With 256-bit vectors, each value needs its own broadcast, and there are only sixteen registers."""
-    avx2, narrow, wide = (Product(cpu, 4, tmp_path).cost(4)[0] for cpu in ("znver3", "alderlake", "znver4"))
+    avx2, narrow, wide = (CrossCompiledGemm(cpu, 4, tmp_path).cost(4)[0] for cpu in ("znver3", "alderlake", "znver4"))
     assert wide <= 2 / 3 * avx2 and narrow <= 5 / 6 * avx2

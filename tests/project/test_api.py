@@ -45,7 +45,10 @@ def test_the_guides_import_only_what_is_declared() -> None:
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith(("dsdp", "reference_nodes"))
         for each in node.names
     }
-    assert len(imported) > 30 and {each for each in imported - PUBLIC_NAMES if each[0] not in FULLY_PUBLIC_MODULES} == set()
+    assert (
+        len(imported) > 30
+        and {each for each in imported - PUBLIC_NAMES if each[0] not in FULLY_PUBLIC_MODULES} == set()
+    )
 
 
 def test_packages_ship_py_typed() -> None:

@@ -42,7 +42,9 @@ Requires-Dist: pyzmq>=27; extra == "bench"
 
 def plain_install(system: str, machine: str) -> set[str]:
     there = {"sys_platform": system, "platform_machine": machine}
-    return {each.name for each in map(Requirement, BASE_DEPENDENCIES) if each.marker is None or each.marker.evaluate(there)}
+    return {
+        each.name for each in map(Requirement, BASE_DEPENDENCIES) if each.marker is None or each.marker.evaluate(there)
+    }
 
 
 def test_base_dependencies_and_released_extras() -> None:
@@ -68,7 +70,9 @@ def test_llvmlite_is_asked_for_where_it_has_wheels() -> None:
 def test_documented_dependency_lists_match_pyproject(variable: str, heading: str, names: set[str]) -> None:
     """`test_imports.py` checks that these suffice for the core, and `test_vllm_plugin.py` for the plugin."""
     documented = shlex.split(re.findall(r"^pip install (.*)$", section("install.md", heading), re.M)[0])
-    assert documented == makefile_list(variable) == [each for each in BASE_DEPENDENCIES if Requirement(each).name in names]
+    assert (
+        documented == makefile_list(variable) == [each for each in BASE_DEPENDENCIES if Requirement(each).name in names]
+    )
 
 
 def test_make_core_has_the_tools_of_its_extra() -> None:

@@ -96,7 +96,9 @@ def test_performance_cores_on_windows(mock_platform: MockPlatform, monkeypatch: 
 
 
 @pytest.mark.parametrize(("system", "reachable"), [("linux", 6), ("darwin", 16), ("win32", 16)])
-def test_free_memory_comes_from_the_system(mock_platform: MockPlatform, monkeypatch, system: str, reachable: int) -> None:
+def test_free_memory_comes_from_the_system(
+    mock_platform: MockPlatform, monkeypatch, system: str, reachable: int
+) -> None:
     mock_platform(_memory, system)
     monkeypatch.setattr(memory, "folders", lambda controller: [])
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(total=16 * GB, available=5 * GB))
@@ -111,7 +113,7 @@ def test_macos_may_deny_the_full_memory_figures(mock_platform: MockPlatform, mon
     mock_platform(_memory, "darwin")
     monkeypatch.setattr(psutil.Process, "memory_full_info", denied)
     monkeypatch.setattr(psutil.Process, "memory_info", lambda process: SimpleNamespace(rss=GB))
-    assert _memory.taken() == GB
+    assert _memory.private_resident_bytes() == GB
 
 
 def test_adapters_of_windows(mock_platform: MockPlatform, monkeypatch: pytest.MonkeyPatch) -> None:

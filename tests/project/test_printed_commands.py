@@ -16,17 +16,17 @@ from reference_nodes._local.text_files import TextError, decode
 from reference_nodes.cli.main import make_parser
 from tests.support.printed_commands import COMMAND, ROOT, Printed, all_lines
 
-TYPED = "tests/lan/test_printed.py::test_commands_work_as_printed"
+VERBATIM_TEST = "tests/lan/test_printed.py::test_commands_work_as_printed"
 """Runs commands verbatim on freshly installed machines."""
 SERVICE_TEST = "tests/lan/test_deploy.py::test_service_runs_and_restarts"
-LAB = "tests/lab/test_printed_lab.py::test_commands_work_as_printed"
+LAB_TEST = "tests/lab/test_printed_lab.py::test_commands_work_as_printed"
 """Runs the dsdplab commands, with small substitutes for large models."""
 CLOUD_TEST = "tests/lan/test_cloud_machine.py::test_response_survives_a_dropped_link"
 ALL_TESTS = "the tests themselves: whoever runs them has typed it"
 RUN_BY = {
-    "dsdp": TYPED,
+    "dsdp": VERBATIM_TEST,
     "dsdp demo": "tests/nodes/cli/test_demo.py::test_the_demo_finds_its_nodes_and_gives_the_same_text",
-    "dsdp bench": LAB,
+    "dsdp bench": LAB_TEST,
     "dsdp chat": "tests/nodes/cli/test_chat.py::test_a_conversation_is_remembered",
     "dsdp check": "tests/nodes/test_receipts.py::test_command_verifies_a_session_receipt",
     "dsdp models": "tests/nodes/cli/test_models_command.py::test_list_explain_remove",
@@ -35,17 +35,17 @@ RUN_BY = {
     "dsdp url": "tests/nodes/cli/test_services.py::test_a_named_service_with_a_full_log_can_be_administered",
     "dsdp rm": "tests/nodes/cli/test_everyday_commands.py::test_list_and_rm",
     "dsdp stop": "tests/nodes/cli/test_everyday_commands.py::test_stop_checks_the_model_and_then_stops_the_node",
-    "dsdp profile": LAB,
-    "dsdp record": LAB,
-    "dsdp sim": LAB,
+    "dsdp profile": LAB_TEST,
+    "dsdp record": LAB_TEST,
+    "dsdp sim": LAB_TEST,
     "dsdp-conformance": "tests/suite/test_suite_cli.py::test_the_command_runs_as_a_module",
     "cp": SERVICE_TEST,
     "docker": SERVICE_TEST,
     "journalctl": SERVICE_TEST,
     "systemctl": SERVICE_TEST,
-    "export": TYPED,
+    "export": VERBATIM_TEST,
     "export HTTPS_PROXY=http://proxy.example.com:8888": CLOUD_TEST,
-    "firewall-cmd": TYPED,
+    "firewall-cmd": VERBATIM_TEST,
     "iconv": "tests/project/test_printed_commands.py::test_text_of_another_encoding_is_converted_as_advised",
     "make": ALL_TESTS,
     "pip": "tests/project/test_printed_commands.py::test_install_commands_are_valid",
@@ -53,8 +53,8 @@ RUN_BY = {
     "uv": "tests/project/test_installed.py::test_uv_with_a_git_url",
     "python": "tests/project/test_printed_commands.py::test_printed_modules_exist",
     "python3": "tests/project/test_printed_commands.py::test_install_commands_are_valid",
-    "reboot": TYPED,
-    "ufw": TYPED,
+    "reboot": VERBATIM_TEST,
+    "ufw": VERBATIM_TEST,
     "unshare": ALL_TESTS,
     "hf": "huggingface_hub's own",
 }
@@ -97,8 +97,8 @@ def parts(printed: Printed) -> list[str]:
 
 def runner_of(line: str) -> str | None:
     words = words_of(line)
-    if words[0] == "dsdp" and words[1:2] and RUN_BY.get(" ".join(words[:2])) == LAB:
-        return LAB
+    if words[0] == "dsdp" and words[1:2] and RUN_BY.get(" ".join(words[:2])) == LAB_TEST:
+        return LAB_TEST
     if words[0] == "dsdp" and (special := next((test for part, test in SPECIAL.items() if part in line), None)):
         return special
     return next((RUN_BY[name] for end in (3, 2, 1) if (name := " ".join(words[:end])) in RUN_BY), None)

@@ -64,7 +64,7 @@ def test_a_file_system_that_cannot_sync_folders_is_good_enough(monkeypatch: pyte
 
 
 def test_memory_and_cores_are_this_machines() -> None:
-    assert 0 < memory.free_bytes() != memory.UNKNOWN and (memory.reachable_bytes() or 0) > 0
+    assert 0 < memory.free_bytes() != memory.FALLBACK_FREE_BYTES and (memory.reachable_bytes() or 0) > 0
     # In a new process: this one may reuse memory that earlier tests freed, and not grow.
     program = (
         "from dsdpmodels.memory import taken_bytes; from dsdpsystem._memory import writable;"

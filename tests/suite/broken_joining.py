@@ -152,7 +152,7 @@ def takes_a_machine_too_many() -> None:
 @fault
 def counts_a_key_again() -> None:
     """Count a rejoining machine twice toward the token's machine limit."""
-    _tokens.StoredToken._seat_path = lambda self, node: self.directory / f"{x509.random_serial_number()}.seat"
+    _tokens.StoredToken._enrollment_path = lambda self, node: self.directory / f"{x509.random_serial_number()}.seat"
 
 
 @fault

@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from conformance.case import Case, load
-from conformance.case import Rung as Level
-from conformance.door.dial import Dial, DialDoor as DialAdapter
+from conformance.case import Rung as SuiteLevel
+from conformance.door.dial import Dial
+from conformance.door.dial import DialDoor as DialAdapter
 from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.reach.pki import issue
 from conformance.runner import Options, Result, Runner
@@ -49,7 +50,7 @@ def reference_node(role: Role, directory: Path, *, listen: tuple[tuple[str, int]
 
 def cases_of(role: Role, *names: str) -> list[Case]:
     """Return a role's level 3 cases: all, or those in ``names`` (given without their family)."""
-    found = [case for case in load() if case.rung is Level.LIVE and case.role is role]
+    found = [case for case in load() if case.rung is SuiteLevel.LIVE and case.role is role]
     # These are too slow for a sample, and test_counters_and_transitions.py runs them.
     found = [case for case in found if case.family not in ("counters", "transitions")]
     return [case for case in found if not names or case.id.partition("/")[2] in names]

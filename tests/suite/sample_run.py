@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from conformance.case import Case, Registry, case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.example_session import handshake, session
 from conformance.expectations import Expectation
 from conformance.report.make import Keep, report
@@ -24,7 +24,7 @@ from conformance.verdict import Conclusion, Failed, Inconclusive, Info, Skipped,
 from dsdproto.registry import Role
 from dsdproto.wire.frames import encode_frame
 
-EVIL = "<script>alert(1)</script>\x1b[31m"
+HOSTILE_NAME = "<script>alert(1)</script>\x1b[31m"
 """A name that reports must escape."""
 
 
@@ -124,7 +124,7 @@ async def fails(t: Any) -> None:
     wire.received("leader-1", encode_frame(0xC1, 0, bytes.fromhex("a10140")))
     wire.received("leader-1", encode_frame(0x80, 0, bytes.fromhex("bf01ff")))
     wire.event("leader-1", "nothing came for 5.0 s")
-    raise Failed("V-6", "a truncated VERIFY was answered with the wrong code", "CBOR_MALFORMED, session", EVIL)
+    raise Failed("V-6", "a truncated VERIFY was answered with the wrong code", "CBOR_MALFORMED, session", HOSTILE_NAME)
 
 
 async def too_slow(t: Any) -> None:
@@ -177,7 +177,7 @@ VERDICTS = {
 
 def registry() -> Registry:
     cases = Registry()
-    static, replay, live = Level.STATIC, Level.TRANSCRIPT, Level.LIVE
+    static, replay, live = SuiteLevel.STATIC, SuiteLevel.TRANSCRIPT, SuiteLevel.LIVE
     for case_id, title, clauses, level, check in (
         ("prefix/empty", "The empty prefix is named by the contract", ("S-2", "S-PFX-1"), static, passes),
         ("philox/known-answers", "Philox4x32-10 gives the known answers", ("S-RNG-1",), static, fails_on_vectors),
@@ -194,7 +194,7 @@ def registry() -> Registry:
         quote = "A VERDICT holds together" if case_id == "verify/truncated" else ""
         case(case_id, title, clauses=clauses, rung=level, role=role, quote=quote, registry=cases)(check)
     partition = case(
-        "chaos/partition", "No two histories after a partition", clauses=("Q-34", "K-3"), rung=Level.CHAOS,
+        "chaos/partition", "No two histories after a partition", clauses=("Q-34", "K-3"), rung=SuiteLevel.CHAOS,
         role=Role.VOTER, registry=cases,
     )  # fmt: skip
     partition(chaos)

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.case import load
 from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.live._dimensions import COUNTERS, TRANSITIONS
@@ -44,7 +44,7 @@ def test_each_role_has_all_widths_and_transitions(role):
 @pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_reference_nodes_pass(family):
-    cases = [case for case in load() if case.family == family and case.rung is Level.LIVE]
+    cases = [case for case in load() if case.family == family and case.rung is SuiteLevel.LIVE]
     assert not_passed(REFERENCE_COMMAND, cases) == {}
 
 

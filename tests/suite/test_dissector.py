@@ -62,10 +62,16 @@ def pcap(connections: Iterable[Iterable[Chunk]], snapshot: int = 65535) -> bytes
     for dialer, chunks in enumerate(connections, 50000):
         sent = {True: 0, False: 0}
         segments = [(True, 0x02, b""), (False, 0x12, b"")]
-        segments += [(from_dialer, 0x18, data[at : at + 9000]) for from_dialer, data in chunks for at in range(0, len(data), 9000)]
+        segments += [
+            (from_dialer, 0x18, data[at : at + 9000])
+            for from_dialer, data in chunks
+            for at in range(0, len(data), 9000)
+        ]
         for from_dialer, flags, data in segments:
             ports = (dialer, PORT) if from_dialer else (PORT, dialer)
-            tcp = struct.pack(">HHIIBBHI", *ports, sent[from_dialer], sent[not from_dialer], 0x50, flags, 65535, 0) + data
+            tcp = (
+                struct.pack(">HHIIBBHI", *ports, sent[from_dialer], sent[not from_dialer], 0x50, flags, 65535, 0) + data
+            )
             packet = struct.pack(">BBHIBBHII", 0x45, 0, 20 + len(tcp), 0, 64, 6, 0, 0x7F000001, 0x7F000001) + tcp
             out += [struct.pack("<IIII", 0, len(out), len(packet[:snapshot]), len(packet)), packet[:snapshot]]
             sent[from_dialer] += len(data) or 1

@@ -25,7 +25,9 @@ from dsdproto.registry import Role
 CASES = load()
 TREES_CASE = next(case.id for case in CASES if case.needs == ("TREES",) and case.role is Role.VERIFIER)
 FOLLOWERS_CASE = next(case.id for case in CASES if case.needs == ("FOLLOWERS",) and case.role is Role.VERIFIER)
-TRIE_CASE, SAMPLING_CASE, STATE_CASE = (next(case.id for case in CASES if case.family == name) for name in ("trie", "choice", "state"))
+TRIE_CASE, SAMPLING_CASE, STATE_CASE = (
+    next(case.id for case in CASES if case.family == name) for name in ("trie", "choice", "state")
+)
 SUITE = [
     CASES[name]
     for name in (

@@ -45,6 +45,7 @@ def test_failure_names_the_last_message_and_the_connection_error(run):
 @pytest.mark.parametrize(("deliberate", "verdict"), [(False, Verdict.ERROR), (True, Verdict.FAIL)])
 def test_refused_mistake_of_the_suite_is_a_suite_error(run, deliberate, verdict):
     """The case sends an illegal ADVANCE. Unless it flags that as deliberate, the suite takes the blame."""
+
     async def check(t):
         attachment = await attach(await t.connect(), await t.session(), await t.model(), credit=0)
         await attachment.peer.send(Advance(position=9999, ref=0, tokens=()), attachment.channel, wild=deliberate)

@@ -21,6 +21,7 @@ from tests.support.patched_example import patched_example
 
 def test_a_verifier_may_take_as_many_nodes_as_verify_holds():
     """The suite exceeds a verifier's tree size limit by one node, unless that limit is the protocol's maximum."""
+
     def request(max_nodes):
         return _too_many(SimpleNamespace(answer=SimpleNamespace(max_nodes=max_nodes), request=list))
 

@@ -8,7 +8,8 @@ from conformance.case import load
 from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.reach._responses import outcomes_of, parse_start_response
 from conformance.runner import Options, Runner
-from conformance.verdict import DOOR as ADAPTER_VIOLATION, Failed, Verdict
+from conformance.verdict import DOOR as ADAPTER_VIOLATION
+from conformance.verdict import Failed, Verdict
 
 # Describes itself correctly to the exec adapter, and answers all other requests with the JSON in its argument.
 FAKE_IMPLEMENTATION = """

@@ -16,7 +16,7 @@ import trio
 import conformance
 from conformance import _retry
 from conformance.case import Case, Registry, case, load
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.door import dial
 from conformance.live._random_scenario import RandomScenario, act, execute_scenario
 from conformance.live.cases_lives.leader import LeaderScenario
@@ -43,8 +43,9 @@ class Harness:
         self.cases = Registry()
         self.trials: list[Trial] = []
 
-    def add(self, name: str, *attempts: Step, rung: Level = Level.LIVE) -> Harness:
+    def add(self, name: str, *attempts: Step, rung: SuiteLevel = SuiteLevel.LIVE) -> Harness:
         """Register a case at the conformance level ``rung``, with one step for each attempt."""
+
         def run_attempt(t: Any) -> None:
             self.trials.append(t.trial)
             attempts[t.trial.again](t.trial)
@@ -56,7 +57,7 @@ class Harness:
                 await trio.lowlevel.checkpoint()  # the loop notices a stall at its next turn
 
         case(f"made/{name}", "made up", clauses=("V-6",), rung=rung, role=Role.VERIFIER, registry=self.cases)(
-            live if rung is Level.LIVE else run_attempt
+            live if rung is SuiteLevel.LIVE else run_attempt
         )
         return self
 
@@ -94,18 +95,20 @@ def add_referee_finding(trial: Trial) -> None:
     trial.history.append(Finding("V-6", "the referee saw it"))
 
 
-@pytest.mark.parametrize("level", [Level.STATIC, Level.LIVE])
-def test_retry_uses_a_longer_timeout(level: Level) -> None:
-    harness = Harness(patience=2.0).add("slow", TIMES_OUT, passes, rung=level).add("mute", TIMES_OUT, TIMES_OUT, rung=level)
+@pytest.mark.parametrize("level", [SuiteLevel.STATIC, SuiteLevel.LIVE])
+def test_retry_uses_a_longer_timeout(level: SuiteLevel) -> None:
+    harness = (
+        Harness(patience=2.0).add("slow", TIMES_OUT, passes, rung=level).add("mute", TIMES_OUT, TIMES_OUT, rung=level)
+    )
     slow, mute = harness.run()
     assert (slow.outcome.verdict, mute.outcome.verdict) == (Verdict.PASS, Verdict.FAIL)
     assert sorted(trial.patience for trial in harness.trials) == [2.0, 2.0, 6.0, 6.0]  # Timeout factors triple.
     assert "nothing came" in slow.again and "nothing came" in mute.outcome.notes[-1]  # The reason for the retry.
 
 
-@pytest.mark.parametrize("level", [Level.STATIC, Level.LIVE])
+@pytest.mark.parametrize("level", [SuiteLevel.STATIC, SuiteLevel.LIVE])
 @pytest.mark.parametrize("twice", [False, True])
-def test_a_case_that_stays_inconclusive_fails_the_run(level: Level, twice: bool) -> None:
+def test_a_case_that_stays_inconclusive_fails_the_run(level: SuiteLevel, twice: bool) -> None:
     late = raises(Inconclusive("late"))
     harness = Harness().add("late", late, late if twice else passes, rung=level)
     made = report(harness.run(), FakeAdapter().about(), harness.options, started="", seconds=1, command="", platform="")

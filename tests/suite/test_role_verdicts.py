@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from conformance import cli
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.case import load
 from conformance.report.html import page
 from conformance.report.make import report
@@ -16,13 +16,14 @@ from conformance.report.terminal import summary
 from conformance.runner import Options, Result
 from conformance.selection import Selection
 from conformance.testee import About
-from conformance.verdict import DOOR as ADAPTER_VIOLATION, Finding, Outcome, Verdict
+from conformance.verdict import DOOR as ADAPTER_VIOLATION
+from conformance.verdict import Finding, Outcome, Verdict
 from conformance.wirelog import WireLog
 from dsdproto.registry import Role
 
 CASES = load()
 GUIDE = Path(cli.__file__).with_name("IMPLEMENTERS.md").read_text("utf-8")
-REPLAY_CASE = Selection(roles=(Role.DRAFTER,), rungs=(Level.TRANSCRIPT,)).of(CASES)[0].id
+REPLAY_CASE = Selection(roles=(Role.DRAFTER,), rungs=(SuiteLevel.TRANSCRIPT,)).of(CASES)[0].id
 TRIE_CASE = next(case.id for case in CASES if case.family == "trie")
 LIVE_CASE = "drafter/attached-first"
 MISSING = Outcome(Verdict.UNSUPPORTED, "it is missing")
@@ -47,7 +48,7 @@ def drafter_report(outcomes):
 @pytest.mark.parametrize("role", Role)
 def test_role_needs_the_functions_that_the_guide_lists(role):
     row = re.search(rf"^\| {role.name.lower()} \| (.*)", GUIDE, re.MULTILINE)[1]
-    needs = {case.needs[0] for case in Selection(roles=(role,)).of(CASES) if case.rung < Level.LIVE}
+    needs = {case.needs[0] for case in Selection(roles=(role,)).of(CASES) if case.rung < SuiteLevel.LIVE}
     assert needs == {"decode", "encode", "negotiate", *re.findall(r"`(\w+)`", row)}
 
 

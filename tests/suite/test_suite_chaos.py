@@ -19,7 +19,7 @@ import trio
 import trio.testing
 
 from conformance.case import CASES, Case, load
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.chaos.network import Wire as FaultProxy
 from conformance.chaos.players import Voice, either
 from conformance.chaos.reader import Reader
@@ -52,7 +52,7 @@ def run(command: list[str], cases: list[Case], seed: int = SEED) -> dict[str, Re
 
 def chaos_cases() -> list[Case]:
     load()
-    return [case for case in CASES if case.rung is Level.CHAOS]
+    return [case for case in CASES if case.rung is SuiteLevel.CHAOS]
 
 
 def not_passed(results: dict[str, Result]) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import pytest
 
 from conformance import coverage, update_spec
 from conformance.case import Case, load
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.clauses import ADVICE, CORE, DOCUMENTS, document, known, read
 from conformance.spec_files import files
 from dsdproto.errors import LocalError
@@ -138,7 +138,7 @@ def test_each_must_has_a_case_or_an_exemption() -> None:
 
 
 def made_case(*clauses: str) -> Case:
-    return Case("made/up", "made up", clauses, Level.STATIC, lambda t: None)
+    return Case("made/up", "made up", clauses, SuiteLevel.STATIC, lambda t: None)
 
 
 @pytest.mark.parametrize(

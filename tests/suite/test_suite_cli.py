@@ -67,7 +67,9 @@ def test_examples_in_the_help_parse() -> None:
         assert cli.parser().parse_args(shlex.split(line)[1:]).command
 
 
-def test_a_run_writes_every_report(fake_adapter: FakeAdapter, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_run_writes_every_report(
+    fake_adapter: FakeAdapter, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     files = {kind: tmp_path / f"report.{kind}" for kind in ("json", "html", "junit")}
     args = [word for kind, path in files.items() for word in (f"--{kind}", str(path))]
     args += ["--badges", str(tmp_path / "badges")]
@@ -328,7 +330,9 @@ def test_issue_creates_credentials_for_both_sides(tmp_path: Path, capsys: pytest
     assert {path.name for path in (directory / "testee").iterdir()} == {"node.key", "node.pem", "authority.pem"}
 
 
-def test_broken_pipe_is_not_an_error(monkeypatch: pytest.MonkeyPatch, fake_adapter: FakeAdapter, tmp_path: Path) -> None:
+def test_broken_pipe_is_not_an_error(
+    monkeypatch: pytest.MonkeyPatch, fake_adapter: FakeAdapter, tmp_path: Path
+) -> None:
     class Gone(io.StringIO):
         def write(self, text: str) -> int:
             raise BrokenPipeError

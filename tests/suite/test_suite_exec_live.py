@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from conformance.case import CASES, Case, load
-from conformance.case import Rung as Level
-from conformance.door.exec import DRAFT, TARGET, ExecDoor as ExecAdapter
+from conformance.case import Rung as SuiteLevel
+from conformance.door.exec import DRAFT, TARGET
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.examples.python.store import Store
 from conformance.reach.pki import Authority, key_pem, pem
 from conformance.runner import Options, Result, Runner
@@ -32,7 +33,7 @@ SAMPLE_CASES = {
 @pytest.fixture(scope="module")
 def cases() -> dict[str, Case]:
     load()
-    return {case.id: case for case in CASES if case.rung is Level.LIVE}
+    return {case.id: case for case in CASES if case.rung is SuiteLevel.LIVE}
 
 
 def run(command: list[str], cases: list[Case]) -> dict[str, Result]:

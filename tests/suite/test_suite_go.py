@@ -17,7 +17,7 @@ from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.mutants._coverage.__main__ import explained_patterns, report
 from conformance.mutants._coverage.build import build, read
 from conformance.mutants.planted import DIMENSIONS
-from conformance.mutants.planted.nodes import planted
+from conformance.mutants.planted.nodes import build_example
 from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
@@ -112,7 +112,7 @@ def outcome_of(command, case_id):
 def test_a_planted_bug_fails_its_case(case_id, example_command, tmp_path):
     bug = DIMENSIONS[case_id]
     assert outcome_of(example_command, case_id).verdict is Verdict.PASS
-    outcome = outcome_of(planted(bug, "go", tmp_path), case_id)
+    outcome = outcome_of(build_example(bug, "go", tmp_path), case_id)
     assert outcome.verdict is (Verdict.FAIL if known()[bug.clause].level is Level.MUST else Verdict.WARN)
     assert bug.clause in {finding.clause for finding in outcome.findings}
 

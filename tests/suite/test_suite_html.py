@@ -14,7 +14,7 @@ from conformance.report.html import ROWS_AT_END, ROWS_AT_START, headline, page
 from conformance.report.model import Report
 from conformance.report.prose import html as prose
 from dsdplab.bench import chromium
-from tests.suite.sample_run import EVIL, VERDICTS, sample
+from tests.suite.sample_run import HOSTILE_NAME, VERDICTS, sample
 
 VOID = {"meta", "input", "br", "link", "img", "hr"}
 
@@ -79,7 +79,7 @@ def test_nothing_is_loaded(text: str) -> None:
 
 def test_node_output_is_escaped() -> None:
     """Clause SEC-3: the implementation's name and responses are escaped. The sample contains a script."""
-    made = page(sample(name=EVIL))
+    made = page(sample(name=HOSTILE_NAME))
     assert "<script>alert" not in made
     assert "&lt;script&gt;alert(1)&lt;/script&gt;" in made
     assert made.count("<script>") == 1

@@ -13,13 +13,16 @@ import trio
 
 from conformance import cli, commands
 from conformance.case import FLEET_COMMAND, JOIN_COMMAND, TOKEN_COMMAND, Case, load
-from conformance.case import Rung as Level
-from conformance.door.dial import Dial, DialDoor as DialAdapter
-from conformance.door.joining import TOKEN, JoinDoor as JoinAdapter, filled, running
+from conformance.case import Rung as SuiteLevel
+from conformance.door.dial import Dial
+from conformance.door.dial import DialDoor as DialAdapter
+from conformance.door.joining import TOKEN, filled, running
+from conformance.door.joining import JoinDoor as JoinAdapter
 from conformance.reach.pki import Authority
 from conformance.runner import Options, Result, Runner
 from conformance.trial import Trial
-from conformance.verdict import DOOR as ADAPTER_VIOLATION, Failed, Skipped, Unsupported, Verdict
+from conformance.verdict import DOOR as ADAPTER_VIOLATION
+from conformance.verdict import Failed, Skipped, Unsupported, Verdict
 from conformance.wirelog import Direction
 from dsdproto.errors import LocalError
 from dsdproto.registry import Role
@@ -184,7 +187,7 @@ def test_without_a_home_newcomers_come_one_by_one(tmp_path: Path) -> None:
 
 def test_cases_are_selected_by_adapter() -> None:
     token, join = load()["join-authority/once"], load()["join-newcomer/joins"]
-    static = next(case for case in load() if case.rung is Level.STATIC)
+    static = next(case for case in load() if case.rung is SuiteLevel.STATIC)
     live = next(case for case in load() if case.role is Role.VERIFIER)
     adapter = JoinAdapter("dsdp token", None)
     assert adapter.lacks(token) is None

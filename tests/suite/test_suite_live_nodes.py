@@ -37,7 +37,12 @@ SAMPLE = {
     Role.LEADER: ("solo-warm", "drafters-mixed", "verdict-digest", "verifier-dies", "drafter-token-outside", "quorum"),
 }
 """A few cases of each kind."""
-JOIN_FIELDS = {("Join", "client_key"), ("Join", "client_proof"), ("Join", "certificate"), ("Joined", "client_certificate")}
+JOIN_FIELDS = {
+    ("Join", "client_key"),
+    ("Join", "client_proof"),
+    ("Join", "certificate"),
+    ("Joined", "client_certificate"),
+}
 """Fields that belong to the cases of joining, which have commands of their own."""
 EXAMPLE = [sys.executable, "-m", "conformance.examples.python"]
 

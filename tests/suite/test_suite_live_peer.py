@@ -15,8 +15,9 @@ import trio
 import trio.testing
 
 from conformance.case import Case
-from conformance.case import Rung as Level
-from conformance.door.dial import AddressError, Dial, DialDoor as DialAdapter, Refused, Unreachable, parse_address
+from conformance.case import Rung as SuiteLevel
+from conformance.door.dial import AddressError, Dial, Refused, Unreachable, parse_address
+from conformance.door.dial import DialDoor as DialAdapter
 from conformance.live.hello import hello_of
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model, NotTestModel, make_session
@@ -482,7 +483,7 @@ def test_adapter_selects_applicable_cases() -> None:
     adapter = DialAdapter(Dial("127.0.0.1", 1, Authority.new()), (Role.VERIFIER,))
     rng = random.Random(1)
     adapter._site = Site(adapter.dial, hello_of(Authority.new().identity(), rng, (3, 4), features=(3,)))
-    static = Case("x/y", "", ("C-3",), Level.STATIC, lambda t: None)
+    static = Case("x/y", "", ("C-3",), SuiteLevel.STATIC, lambda t: None)
     assert isinstance(adapter.lacks(static), Skipped)
     by_id = {case.id: case for role in Role for case in cases_of(role)}
     assert adapter.lacks(by_id["verifier/greedy"]) is None

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from conformance.case import Registry, case, load
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.clauses import Clause, read
 from tests.support.spec_text import ROOT, spec
 
@@ -54,7 +54,7 @@ def test_quotes_in_code_match_the_spec() -> None:
 
 def test_a_case_keeps_its_quote() -> None:
     cases = Registry()
-    case("made/up", "x", clauses=("V-6",), rung=Level.STATIC, quote="some words", registry=cases)(lambda t: None)
+    case("made/up", "x", clauses=("V-6",), rung=SuiteLevel.STATIC, quote="some words", registry=cases)(lambda t: None)
     assert cases["made/up"].quote == "some words"
 
 

@@ -23,7 +23,7 @@ from conformance.live._random_scenario import RandomScenario, act, draw_steps
 from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, kept_aside
 from conformance.mutants.planted.nodes import EXAMPLES
 from conformance.referee import Link, Party, Referee
-from conformance.referee._leader_state import prompt_of
+from conformance.referee._leader_state import prompt_chain
 from conformance.referee.capture import of_transcript
 from conformance.requirements import requirements
 from conformance.runner import concluded
@@ -56,7 +56,7 @@ ROLES = {
 
 
 def prefix(*tokens: int) -> Any:
-    chain = prompt_of(CONTRACT)
+    chain = prompt_chain(CONTRACT)
     chain.extend(tokens)
     return chain
 
@@ -207,7 +207,8 @@ VIOLATIONS: dict[str, tuple[str, str, list[tuple[str, Any]]]] = {
         "D-10", "d", [("d", m.Propose(position=7, base=prefix(10, 11, 12, 9).short, tokens=(1,)))],
     ),
     "a verdict has a wrong digest": (
-        "V-6", "v", [(">v", SECOND_VERIFY), ("v", m.Verdict(round=2, accepted=0, token=13, digest=bytes(16), margin=1))],
+        "V-6", "v",
+        [(">v", SECOND_VERIFY), ("v", m.Verdict(round=2, accepted=0, token=13, digest=bytes(16), margin=1))],
     ),
     "an id is used twice": ("S-20", "k", [("", lambda c: c.send("k", OPEN, 3))]),
 }  # fmt: skip
@@ -295,7 +296,11 @@ def test_idle_link_needs_repeated_heartbeats() -> None:
 
     def due() -> set[str]:
         obligations = cluster.referee.owed(going_on=True)
-        return {obligation.clause for obligation in obligations if obligation.about[0] is link and obligation.party is leader}
+        return {
+            obligation.clause
+            for obligation in obligations
+            if obligation.about[0] is link and obligation.party is leader
+        }
 
     for number in (1, 2):
         assert due() == {"H-1", "H-3"}
@@ -323,7 +328,7 @@ GROUP = b"".join(hello(name, []).node_id for name in "axy")
 
 
 def quorum_prefix(*tokens: int) -> Any:
-    chain = prompt_of(QUORUM_CONTRACT)
+    chain = prompt_chain(QUORUM_CONTRACT)
     chain.extend(tokens)
     return chain
 
@@ -434,7 +439,9 @@ def test_each_quorum_violation_is_detected(what: str) -> None:
 
 @pytest.mark.parametrize(("known", "clauses"), [(3, []), (5, ["Q-17"])])
 def test_a_log_may_depart_from_the_stream_where_it_is_not_committed(known: int, clauses: list[str]) -> None:
-    cluster = Cluster().play(*QUORUM_OPENING, (">x", FIRST_PREPARE), ("x", VOTE), (">k", m.Block(position=3, tokens=(10, 11))))
+    cluster = Cluster().play(
+        *QUORUM_OPENING, (">x", FIRST_PREPARE), ("x", VOTE), (">k", m.Block(position=3, tokens=(10, 11)))
+    )
     cluster.links["y"].parties[True].whole = False  # it may have received a COMMIT on an unobserved link
     cluster.send(">y", replace(ENLIST, view=3, committed=5), 4)
     cluster.send(

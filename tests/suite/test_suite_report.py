@@ -13,7 +13,7 @@ from xml.etree import ElementTree
 import jsonschema
 import pytest
 
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.clauses import known
 from conformance.example_session import handshake, session
 from conformance.report import annotate, items
@@ -28,7 +28,7 @@ from conformance.verdict import Verdict
 from dsdproto.registry import Role
 from dsdproto.wire.frames import encode_frame
 from dsdproto.wire.schema import SPECS
-from tests.suite.sample_run import EVIL, VERDICTS, Clock, FakeAdapter, registry, sample
+from tests.suite.sample_run import HOSTILE_NAME, VERDICTS, Clock, FakeAdapter, registry, sample
 
 SCHEMA = json.loads(resources.files("conformance.report").joinpath("report.schema.json").read_text("utf-8"))
 
@@ -146,20 +146,20 @@ P, F, U, S = Verdict.PASS, Verdict.FAIL, Verdict.UNSUPPORTED, Verdict.SKIP
     ],
 )
 def test_badges(verdicts: list[Verdict], state: BadgeState) -> None:
-    assert badge(Level.STATIC, verdicts).state is state
+    assert badge(SuiteLevel.STATIC, verdicts).state is state
 
 
 def test_partial_run_does_not_pass_a_level() -> None:
-    part = badge(Level.LIVE, [P, P], 7, [Role.VERIFIER])
+    part = badge(SuiteLevel.LIVE, [P, P], 7, [Role.VERIFIER])
     assert (part.state, part.title) == (BadgeState.PARTIAL, "live peer (verifier)")
     assert part.text == "2 of 2 passed, 5 not selected"
-    assert badge(Level.LIVE, [P, F], 7).state is BadgeState.FAILED
-    assert badge(Level.LIVE, [], 7).text == "none of 7 cases selected"
+    assert badge(SuiteLevel.LIVE, [P, F], 7).state is BadgeState.FAILED
+    assert badge(SuiteLevel.LIVE, [], 7).text == "none of 7 cases selected"
 
 
 def test_level_requires_the_core_function_of_the_role() -> None:
     """A drafter that never drafts violates no rule."""
-    part = badge(Level.LIVE, [P, P, U], missing=["drafter/attached-first"])
+    part = badge(SuiteLevel.LIVE, [P, P, U], missing=["drafter/attached-first"])
     assert (part.state, part.text) == (
         BadgeState.PARTIAL,
         "2 of 3 passed, 1 unsupported, without drafter/attached-first",
@@ -167,8 +167,8 @@ def test_level_requires_the_core_function_of_the_role() -> None:
 
 
 def test_a_badge_for_a_page_is_a_picture_that_escapes_its_texts() -> None:
-    made = sample(name=EVIL)
-    good = badge(Level.STATIC, [P, P, U])
+    made = sample(name=HOSTILE_NAME)
+    good = badge(SuiteLevel.STATIC, [P, P, U])
     root = ElementTree.fromstring(svg(good, made))
     assert root.attrib["aria-label"] == "DSDP static vectors: 2/3 passed"
     assert float(root.attrib["width"]) > 100
@@ -196,7 +196,7 @@ def test_junit_counts_and_names() -> None:
 
 def test_junit_holds_nothing_that_xml_cannot() -> None:
     """An implementation's output may contain control characters, lone surrogates and markup."""
-    root = ElementTree.fromstring(xml(sample(name=f"{EVIL}\x00\ud800")))
+    root = ElementTree.fromstring(xml(sample(name=f"{HOSTILE_NAME}\x00\ud800")))
     (value, *_) = (p.attrib["value"] for p in root.iter("property") if p.attrib["name"] == "testee")
     assert value.startswith("<script>alert(1)</script>\ufffd[31m\ufffd\ufffd")
 
@@ -256,7 +256,7 @@ def test_summary_explains_missing_verdicts() -> None:
 
 def test_terminal_escapes_are_neutralized() -> None:
     """Clause SEC-3."""
-    assert "\x1b[31m" not in summary(sample(name=EVIL), colour=False)
+    assert "\x1b[31m" not in summary(sample(name=HOSTILE_NAME), colour=False)
 
 
 class Terminal(io.StringIO):

@@ -13,9 +13,10 @@ import trio
 import trio.testing
 
 from conformance import expectations
-from conformance.case import Case, Registry, Rung as ConformanceLevel, case, load
+from conformance.case import Case, Registry, case, load
+from conformance.case import Rung as SuiteLevel
 from conformance.clauses import Level
-from conformance.live.testee import LiveTestee as NodeUnderTest
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.report.terminal import TerminalProgress
 from conformance.runner import Options, Result, Runner, concluded
 from conformance.selection import Selection, SelectionError
@@ -28,7 +29,7 @@ from tests.suite.sample_run import EXPECTED, VERDICTS, FakeAdapter, registry
 
 def one_case(check: Any, *, clauses: tuple[str, ...] = ("V-6",), **options: Any) -> Case:
     cases = Registry()
-    options.setdefault("rung", ConformanceLevel.STATIC)
+    options.setdefault("rung", SuiteLevel.STATIC)
     case("made/up", "made up", clauses=clauses, registry=cases, **options)(check)
     return cases["made/up"]
 
@@ -135,8 +136,8 @@ def test_cases_unsupported_by_the_adapter_do_not_run() -> None:
 # ---------------------------------------------------------------- happy-path checks around a negative case
 
 
-@pytest.mark.parametrize("level", [ConformanceLevel.STATIC, ConformanceLevel.LIVE])
-def test_a_negative_case_counts_only_with_a_happy_path_behind_it(level: ConformanceLevel) -> None:
+@pytest.mark.parametrize("level", [SuiteLevel.STATIC, SuiteLevel.LIVE])
+def test_a_negative_case_counts_only_with_a_happy_path_behind_it(level: SuiteLevel) -> None:
     def sync(t: Any) -> None:
         t.trial.note("refused")
 
@@ -144,7 +145,7 @@ def test_a_negative_case_counts_only_with_a_happy_path_behind_it(level: Conforma
         t.trial.note("refused")
 
     options: dict[str, Any] = {"rung": level, "bracket": True, "role": Role.VERIFIER}
-    test_case = one_case(live if level is ConformanceLevel.LIVE else sync, **options)
+    test_case = one_case(live if level is SuiteLevel.LIVE else sync, **options)
     adapter = FakeAdapter()
     assert run_one(test_case, adapter).outcome.verdict is Verdict.PASS
     assert adapter.happy == ["made/up"]
@@ -168,7 +169,7 @@ def test_a_live_case_that_does_not_end_is_inconclusive() -> None:
     async def check(t: Any) -> None:
         await trio.sleep_forever()
 
-    test_case = one_case(check, rung=ConformanceLevel.LIVE, role=Role.VERIFIER, timeout=60.0)
+    test_case = one_case(check, rung=SuiteLevel.LIVE, role=Role.VERIFIER, timeout=60.0)
     runner = Runner(FakeAdapter(), Options(seed=1, patience=2.0))
 
     async def main() -> None:
@@ -205,7 +206,9 @@ def test_no_more_live_cases_at_a_time_than_jobs() -> None:
 
     cases = Registry()
     for number in range(7):
-        case(f"made/case-{number}", "x", clauses=("V-6",), rung=ConformanceLevel.LIVE, role=Role.VERIFIER, registry=cases)(check)
+        case(f"made/case-{number}", "x", clauses=("V-6",), rung=SuiteLevel.LIVE, role=Role.VERIFIER, registry=cases)(
+            check
+        )
     results = Runner(FakeAdapter(), Options(seed=1, jobs=3)).run(cases)
     assert [result.outcome.verdict for result in results] == [Verdict.PASS] * 7
     assert peak == 3
@@ -214,7 +217,7 @@ def test_no_more_live_cases_at_a_time_than_jobs() -> None:
 def test_level_4_starts_when_one_parallel_lane_is_left() -> None:
     cases, ended = Registry(), []
 
-    def add(name: str, rung: ConformanceLevel, turns: int, serial: str = "", role: Role = Role.VERIFIER) -> None:
+    def add(name: str, rung: SuiteLevel, turns: int, serial: str = "", role: Role = Role.VERIFIER) -> None:
         async def check(t: Any) -> None:
             for _ in range(turns):
                 await trio.lowlevel.checkpoint()
@@ -222,10 +225,10 @@ def test_level_4_starts_when_one_parallel_lane_is_left() -> None:
 
         case(f"made/{name}", "x", clauses=("V-6",), rung=rung, role=role, serial=serial, registry=cases)(check)
 
-    add("serial", ConformanceLevel.LIVE, 1000, "voters")
-    add("first", ConformanceLevel.LIVE, 100)
-    add("last", ConformanceLevel.LIVE, 500, role=Role.LEADER)
-    add("chaos", ConformanceLevel.CHAOS, 1)
+    add("serial", SuiteLevel.LIVE, 1000, "voters")
+    add("first", SuiteLevel.LIVE, 100)
+    add("last", SuiteLevel.LIVE, 500, role=Role.LEADER)
+    add("chaos", SuiteLevel.CHAOS, 1)
     Runner(FakeAdapter(), Options(seed=1)).run(cases)
     assert ended == ["first", "chaos", "last", "serial"]
 
@@ -236,7 +239,7 @@ def test_level_4_starts_when_one_parallel_lane_is_left() -> None:
 def test_randomness_depends_on_seed_and_case_alone() -> None:
     def drawn(seed: int, case_id: str) -> int:
         cases = Registry()
-        case(case_id, "x", clauses=("V-6",), rung=ConformanceLevel.STATIC, registry=cases)(lambda t: None)
+        case(case_id, "x", clauses=("V-6",), rung=SuiteLevel.STATIC, registry=cases)(lambda t: None)
         random.seed(99)
         return Trial(cases[case_id], seed=seed).rng.getrandbits(64)
 
@@ -248,7 +251,7 @@ def test_retry_uses_new_sessions() -> None:
     """The implementation may remember the earlier sessions, which had other contracts."""
     test_case = load()["lives/group-1"]
     trials = [Trial(test_case, seed=1, again=again) for again in (False, True)]
-    targets = [NodeUnderTest(trial, cast(Any, None), Role.LEADER, cast(Any, None)) for trial in trials]
+    targets = [LiveHarness(trial, cast(Any, None), Role.LEADER, cast(Any, None)) for trial in trials]
     assert len({each.rng.randbytes(16) for each in (*trials, *targets)}) == 4
 
 
@@ -262,7 +265,7 @@ def test_an_interrupt_leaves_a_report_of_what_was_done() -> None:
         raise KeyboardInterrupt
 
     for name, check in (("first", lambda t: None), ("second", interrupted), ("third", lambda t: None)):
-        case(f"made/{name}", "x", clauses=("V-6",), rung=ConformanceLevel.STATIC, registry=cases)(check)
+        case(f"made/{name}", "x", clauses=("V-6",), rung=SuiteLevel.STATIC, registry=cases)(check)
     runner = Runner(FakeAdapter(), Options(seed=1))
     verdicts = [result.outcome.verdict for result in runner.run(cases)]
     assert verdicts == [Verdict.PASS, Verdict.SKIP, Verdict.SKIP]
@@ -274,7 +277,7 @@ def test_an_interrupt_among_live_cases_too() -> None:
         raise KeyboardInterrupt
 
     runner = Runner(FakeAdapter(), Options(seed=1))
-    (result,) = runner.run([one_case(interrupted, rung=ConformanceLevel.LIVE, role=Role.VERIFIER)])
+    (result,) = runner.run([one_case(interrupted, rung=SuiteLevel.LIVE, role=Role.VERIFIER)])
     assert (result.outcome.verdict, runner.interrupted) == (Verdict.SKIP, "interrupted")
 
 
@@ -302,7 +305,7 @@ def test_fail_fast_with_concurrent_cases() -> None:
 
     cases = Registry()
     for name, check in (("waits", waits), ("fails", fails)):
-        case(f"made/{name}", "x", clauses=("V-6",), rung=ConformanceLevel.LIVE, role=Role.VERIFIER, registry=cases)(check)
+        case(f"made/{name}", "x", clauses=("V-6",), rung=SuiteLevel.LIVE, role=Role.VERIFIER, registry=cases)(check)
     runner = Runner(FakeAdapter(), Options(seed=1, jobs=2, fail_fast=True))
     assert [result.outcome.verdict for result in runner.run(cases)] == [Verdict.SKIP, Verdict.FAIL]
 
@@ -316,7 +319,7 @@ def test_dead_implementation_fails_one_case_and_stops_the_run() -> None:
 
     cases = Registry()
     for name, check in (("first", fine), ("second", gone), ("third", fine)):
-        case(f"made/{name}", "x", clauses=("V-6",), rung=ConformanceLevel.LIVE, role=Role.VERIFIER, registry=cases)(check)
+        case(f"made/{name}", "x", clauses=("V-6",), rung=SuiteLevel.LIVE, role=Role.VERIFIER, registry=cases)(check)
     runner = Runner(FakeAdapter(), Options(seed=1))
     assert [r.outcome.verdict for r in runner.run(cases)] == [Verdict.PASS, Verdict.FAIL, Verdict.SKIP]
     assert runner.interrupted == "the implementation has been unreachable since made/second"
@@ -380,13 +383,13 @@ def test_expectation_does_not_mask_a_different_failure() -> None:
     [
         (Selection(ids=("coupled",)), ["coupled/ties", "coupled/greedy"]),
         (Selection(ids=("*/ties", "prefix/*")), ["prefix/empty", "coupled/ties"]),
-        (Selection(rungs=(ConformanceLevel.CHAOS,)), ["chaos/partition"]),
+        (Selection(rungs=(SuiteLevel.CHAOS,)), ["chaos/partition"]),
         (Selection(sections=("17",)), ["philox/known-answers", "coupled/ties", "coupled/greedy"]),
         (Selection(sections=("17.1",)), ["philox/known-answers"]),
-        (Selection(sections=("1",), rungs=(ConformanceLevel.CHAOS,)), None),
+        (Selection(sections=("1",), rungs=(SuiteLevel.CHAOS,)), None),
         (Selection(clauses=("D-17",)), ["drafter/fills-the-window"]),
         (Selection(levels=(Level.SHOULD,)), ["drafter/fills-the-window"]),
-        (Selection(roles=(Role.VOTER,), rungs=(ConformanceLevel.LIVE, ConformanceLevel.CHAOS)), ["chaos/partition"]),
+        (Selection(roles=(Role.VOTER,), rungs=(SuiteLevel.LIVE, SuiteLevel.CHAOS)), ["chaos/partition"]),
         (Selection(ids=("nothing",)), None),
         (Selection(clauses=("V-999",)), None),
     ],
@@ -406,13 +409,13 @@ def test_selection(chosen: Selection, ids: list[str] | None) -> None:
         ({"case_id": "made-up"}, "not of the form"),
         ({"clauses": ("V-999",)}, "no clause V-999"),
         ({"clauses": ()}, "none given"),
-        ({"rung": ConformanceLevel.LIVE}, "must name the role"),
-        ({"rung": ConformanceLevel.LIVE, "role": Role.VOTER}, "plain functions"),
+        ({"rung": SuiteLevel.LIVE}, "must name the role"),
+        ({"rung": SuiteLevel.LIVE, "role": Role.VOTER}, "plain functions"),
         ({"case_id": "prefix/empty"}, "already used by"),
     ],
 )
 def test_a_wrong_case_is_refused(change: dict[str, Any], wrong: str) -> None:
-    options = {"case_id": "made/up", "title": "x", "clauses": ("V-6",), "rung": ConformanceLevel.STATIC, **change}
+    options = {"case_id": "made/up", "title": "x", "clauses": ("V-6",), "rung": SuiteLevel.STATIC, **change}
     with pytest.raises(LocalError, match=wrong):
         case(**options, registry=registry())(lambda t: None)
 
@@ -434,9 +437,15 @@ def test_the_cases_of_the_suite_load_once() -> None:
 def live_cases(check: Any, *names: str, **options: Any) -> Registry:
     cases = Registry()
     for name in names:
-        case(f"made/{name}", "x", clauses=("V-6",), rung=ConformanceLevel.LIVE, role=Role.VERIFIER, registry=cases, **options)(
-            check
-        )
+        case(
+            f"made/{name}",
+            "x",
+            clauses=("V-6",),
+            rung=SuiteLevel.LIVE,
+            role=Role.VERIFIER,
+            registry=cases,
+            **options,
+        )(check)
     return cases
 
 
@@ -475,7 +484,7 @@ def test_expired_time_limit_runs_no_case() -> None:
 
     cases = Registry()
     for name in "abc":
-        case(f"made/{name}", "x", clauses=("V-6",), rung=ConformanceLevel.STATIC, registry=cases)(slow)
+        case(f"made/{name}", "x", clauses=("V-6",), rung=SuiteLevel.STATIC, registry=cases)(slow)
     runner = Runner(FakeAdapter(), Options(seed=1, limit=10.0), clock=lambda: now[0])
     assert [result.outcome.verdict for result in runner.run(cases)] == [Verdict.PASS, Verdict.PASS, Verdict.SKIP]
     assert "--limit" in runner.interrupted
@@ -501,7 +510,7 @@ def test_role_cases_are_in_implementation_order() -> None:
     found = [case.id for case in Selection(roles=(Role.DRAFTER,)).of(load())]
     families = list(dict.fromkeys(name.partition("/")[0] for name in found))
     assert families[:7] == ["frame", "cbor", "message", "negotiate", "prefix", "drafter", "vocabulary"]
-    live = [case for case in map(load().__getitem__, found) if case.rung is ConformanceLevel.LIVE]
+    live = [case for case in map(load().__getitem__, found) if case.rung is SuiteLevel.LIVE]
     before = live[: [case.id for case in live].index("drafter/attached-first")]
     assert before and all(case.family == "drafter-link" and not case.bracket for case in before)
     assert live[-1].waits

@@ -15,13 +15,16 @@ from conformance import cli
 from conformance.case import load
 from conformance.clauses import known
 from conformance.mutants import command, fit
-from conformance.mutants.kinds import Mutant, Odd as LegalVariant
+from conformance.mutants.kinds import Mutant
+from conformance.mutants.kinds import Odd as LegalVariant
 from conformance.mutants.patching import Patch, PatchError, Unchecked, install
 from conformance.mutants.results import Control, Kill, OddResult, SelfTest
 from conformance.mutants.selftest import UnknownName, select, selftest
 from conformance.mutants.survivors import PAGE, SURVIVORS
 from conformance.mutants.survivors import page as page_of_survivors
-from conformance.mutants.table import MUTANTS, ODD as LEGAL_VARIANTS, PARTS as MUTANT_MODULES
+from conformance.mutants.table import MUTANTS
+from conformance.mutants.table import ODD as LEGAL_VARIANTS
+from conformance.mutants.table import PARTS as MUTANT_MODULES
 from conformance.report.html import page, selftest_page
 from conformance.report.model import Report, built, plain
 
@@ -42,7 +45,7 @@ def test_minimum_number_of_mutants_and_legal_variants() -> None:
 def test_patches_fit_their_modules() -> None:
     """A patch that no longer applies would test nothing. `make slow` and `.ci/run` catch this after core edits."""
     assert all(node.patches or isinstance(node, LegalVariant) for node in fit.nodes())
-    assert [error for node in fit.nodes() if (error := fit.misfit(node))] == []
+    assert [error for node in fit.nodes() if (error := fit.patch_problem(node))] == []
 
 
 SOURCE = """class Desk:

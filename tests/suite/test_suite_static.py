@@ -14,7 +14,7 @@ import jsonschema
 import pytest
 
 from conformance.case import CASES, Case, load
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.door import make_schema
 from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.examples.python.__main__ import answer
@@ -31,7 +31,7 @@ EXAMPLE_COMMAND = [sys.executable, "-m", "conformance.examples.python"]
 @pytest.fixture(scope="module")
 def cases() -> list[Case]:
     load()
-    return [case for case in CASES if case.rung is Level.STATIC and case.family != "wide"]
+    return [case for case in CASES if case.rung is SuiteLevel.STATIC and case.family != "wide"]
 
 
 @pytest.fixture

@@ -17,10 +17,10 @@ import pytest
 import trio
 
 from conformance.case import Case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.door.exec import ExecDoor as ExecAdapter
-from conformance.live.cases_liveness import quiet as connect_without_auto_replies
-from conformance.live.testee import LiveTestee as NodeUnderTest
+from conformance.live.cases_liveness import quiet as connect_silent_peer
+from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.runner import Options, Runner
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Ping, Pong
@@ -50,8 +50,8 @@ def test_a_node_that_was_stopped_keeps_its_links(command: list[str], tmp_path: P
     """Suspend it once before it sends PING, and once after, so that the reply arrives while it is suspended."""
     pid_file = tmp_path / "pid"
 
-    async def stopped(t: NodeUnderTest) -> None:
-        peer, heartbeat_s = await connect_without_auto_replies(t)
+    async def stopped(t: LiveHarness) -> None:
+        peer, heartbeat_s = await connect_silent_peer(t)
         await trio.sleep(heartbeat_s / 4)  # data read after resuming would count as activity
         with suspend(int(pid_file.read_text())):
             await trio.sleep(5 * heartbeat_s)
@@ -61,7 +61,9 @@ def test_a_node_that_was_stopped_keeps_its_links(command: list[str], tmp_path: P
             await trio.sleep(5 * heartbeat_s)
         await peer.expect(Ping, 0, "H-3")
 
-    case = Case("voter-link/stopped", "A node that was stopped asks first", ("H-3",), Level.LIVE, stopped, Role.VOTER)
+    case = Case(
+        "voter-link/stopped", "A node that was stopped asks first", ("H-3",), SuiteLevel.LIVE, stopped, Role.VOTER
+    )
     with ExecAdapter(["sh", "-c", 'echo $$ > "$0"; exec "$@"', str(pid_file), *command]) as adapter:
         assert faults(Runner(adapter, Options(seed=1, patience=3.0)).run([case])) == []
 

@@ -9,11 +9,15 @@ import trio
 
 from conformance import reference
 from conformance.case import ALONE, Case, Registry, case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.lanes import lanes
 from conformance.runner import Options, Runner
-from conformance.slowness import MOST as MAX_SLOWDOWN, WINDOW as WINDOW_S, Slowness
-from conformance.stalls import NOTABLE as LONG_STALL_S, TOLERATED as TOLERATED_STALL_S, StallClock
+from conformance.slowness import MOST as MAX_SLOWDOWN
+from conformance.slowness import WINDOW as WINDOW_S
+from conformance.slowness import Slowness
+from conformance.stalls import NOTABLE as MIN_STALL_S
+from conformance.stalls import TOLERATED as TOLERATED_STALL_S
+from conformance.stalls import StallClock
 from conformance.trial import Trial
 from conformance.verdict import Failed, Inconclusive, Verdict
 from dsdproto.registry import Role
@@ -32,7 +36,7 @@ class MockClock:
 
 def make_case(check: Any, name: str = "made/up", **options: Any) -> Case:
     cases = Registry()
-    options = {"rung": Level.LIVE, "role": Role.VERIFIER, **options}
+    options = {"rung": SuiteLevel.LIVE, "role": Role.VERIFIER, **options}
     case(name, "made up", clauses=("V-6",), registry=cases, **options)(check)
     return cases[name]
 
@@ -64,7 +68,7 @@ def test_a_long_turn_counts_as_a_short_one_and_time_never_goes_back() -> None:
     seen.append(clock.current_time() - begin)
     assert seen == sorted(seen)
     assert seen[-1] == pytest.approx(TOLERATED_STALL_S)
-    assert clock.worst_since(100.0) >= LONG_STALL_S and clock.worst_since(106.0) == 0.0
+    assert clock.worst_since(100.0) >= MIN_STALL_S and clock.worst_since(106.0) == 0.0
 
 
 def test_timely_wakeup_is_not_a_stall() -> None:
@@ -135,7 +139,7 @@ def test_lanes_separate_conflicting_cases() -> None:
         make_case(_nothing, "made/d", serial=ALONE),
         make_case(_nothing, "made/e", role=Role.LEADER),
         make_case(_nothing, "made/f", serial="voters"),
-        make_case(_nothing, "made/g", rung=Level.CHAOS),
+        make_case(_nothing, "made/g", rung=SuiteLevel.CHAOS),
     ]
     found = [(lane.width, [each.id[-1] for each in lane.cases]) for lane in lanes(cases, 4)]
     assert found == [(4, ["d", "b", "a"]), (1, ["c", "f"]), (4, ["e"]), (4, ["g"])]

@@ -13,7 +13,7 @@ import jsonschema
 import pytest
 
 from conformance.case import CASES, Case, load
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.door import make_schema
 from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.examples.python.replaying import replay
@@ -24,7 +24,8 @@ from conformance.transcripts.breach_table import breaches
 from conformance.transcripts.breaches import scene as build_scenario
 from conformance.transcripts.make import broken, recorded
 from conformance.transcripts.recording import cut, steps_of, transcript
-from conformance.transcripts.scenes import SCENES as SCENARIOS, Scene as Scenario
+from conformance.transcripts.scenes import SCENES as SCENARIOS
+from conformance.transcripts.scenes import Scene as Scenario
 from conformance.transcripts.stage import alone as decode_target_only
 from conformance.verdict import Verdict
 from dsdproto.registry import GREASE_TYPES, Role
@@ -52,7 +53,9 @@ def channels_of_plane(conclusions: dict[str, Any], plane: str) -> list[dict[str,
 @pytest.mark.parametrize("make", SCENARIOS, ids=lambda make: make.__name__)
 def test_the_stream_is_the_targets_own(make: Callable[[], Scenario]) -> None:
     scenario = build_scenario(make)
-    streams = {recorder: channels_of_plane(replay_node(scenario, recorder), "session") for recorder in scenario.recorders}
+    streams = {
+        recorder: channels_of_plane(replay_node(scenario, recorder), "session") for recorder in scenario.recorders
+    }
     for number, client in enumerate(scenario.clients):
         tokens = list(client.tokens)
         assert tokens == decode_target_only(client.contract, len(tokens))
@@ -200,7 +203,7 @@ def test_transcripts_and_conclusions_keep_to_the_schema() -> None:
 @pytest.fixture(scope="module")
 def cases() -> list[Case]:
     load()
-    return [case for case in CASES if case.rung is Level.TRANSCRIPT]
+    return [case for case in CASES if case.rung is SuiteLevel.TRANSCRIPT]
 
 
 def run(command: list[str], cases: list[Case]) -> dict[str, Result]:

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from conformance.case import Case, Registry, Rung as ConformanceLevel, case, load
+from conformance.case import Case, Registry, case, load
+from conformance.case import Rung as SuiteLevel
 from conformance.clauses import Level, known
 from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.runner import Options, Result, Runner, concluded
@@ -29,7 +30,7 @@ FLAKY_SUFFIX = "-link/error-arrives"
 
 def make_case(**options: Any) -> Case:
     cases = Registry()
-    options = {"clauses": ("V-6",), "rung": ConformanceLevel.STATIC, **options}
+    options = {"clauses": ("V-6",), "rung": SuiteLevel.STATIC, **options}
     case("made/up", "made up", registry=cases, **options)(lambda t: None)
     return cases["made/up"]
 
@@ -77,7 +78,7 @@ def release_command(name: str, folder: Path) -> list[str]:
     return [sys.executable, "-c", f"{script}; os.environ['PYTHONPATH'] = {str(folder)!r}; {run}"]
 
 
-def run_suite(command: list[str], name: str, *levels: ConformanceLevel) -> list[Result]:
+def run_suite(command: list[str], name: str, *levels: SuiteLevel) -> list[Result]:
     old = version(name)
     with ExecAdapter(command) as adapter:
         cases = [each for each in said(load(), old) if each.rung in levels]
@@ -96,7 +97,7 @@ def count_passed(results: list[Result]) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RELEASED)
 def test_release_conforms_to_its_specification(name: str, tmp_path: Path) -> None:
-    results = run_suite(release_command(name, tmp_path), name, ConformanceLevel.STATIC, ConformanceLevel.TRANSCRIPT)
+    results = run_suite(release_command(name, tmp_path), name, SuiteLevel.STATIC, SuiteLevel.TRANSCRIPT)
     assert faults(results) == (KNOWN_FAILURES if name == "draft-1" else set())
     assert count_passed(results) > 3000
 
@@ -104,7 +105,7 @@ def test_release_conforms_to_its_specification(name: str, tmp_path: Path) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RELEASED)
 def test_nodes_of_a_release_keep_its_specification(name: str, tmp_path: Path) -> None:
-    results = run_suite([*release_command(name, tmp_path), "--nodes", "reference_nodes.door"], name, ConformanceLevel.LIVE)
+    results = run_suite([*release_command(name, tmp_path), "--nodes", "reference_nodes.door"], name, SuiteLevel.LIVE)
     failed = {case for case in faults(results) if not (name == "draft-1" and case.endswith(FLAKY_SUFFIX))}
     assert not failed, [result.outcome for result in results if result.case.id in failed]
     assert count_passed(results) > 800

@@ -1,7 +1,8 @@
 """A drafter role and its model, driven by hand, so that no leader's policy decides what it computes."""
 
 from dsdpmodels.base import capacity_of, prefix_cache_of
-from dsdproto.effects import LOCAL_NEAR as IN_PROCESS_LINK, Compute, Computed, LinkUp, Received, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
+from dsdproto.effects import Compute, Computed, LinkUp, Received, Send, SetTimer
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.wire.messages import Attach, Detach, Propose
@@ -23,7 +24,7 @@ class DrafterDriver:
     def load_models(self, *roles):
         """Announce that the drafter's own node now has models for these roles."""
         models = [offer(role, "model") for role in roles]
-        self.handle(LinkUp(IN_PROCESS_LINK, hello("node", roles, models), frozenset(), True))
+        self.handle(LinkUp(LOCAL_LINK, hello("node", roles, models), frozenset(), True))
 
     def handle(self, event):
         for effect in self.drafter.handle(event, self.now):

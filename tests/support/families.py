@@ -324,7 +324,10 @@ class ScriptedModel:
     def __init__(self, folder: Path, family: Family) -> None:
         self.folder = write_family(folder / "m", family)
         self.vocabulary = Vocabulary(self.folder)
-        self.target, self._tokenize = Scripted(self.vocabulary.name, self.vocabulary.size), RandomTokenizer(self.vocabulary)
+        self.target, self._tokenize = (
+            Scripted(self.vocabulary.name, self.vocabulary.size),
+            RandomTokenizer(self.vocabulary),
+        )
 
     def loaded(self) -> AbstractContextManager[object]:
         """Make this model the target of nodes started within the block."""

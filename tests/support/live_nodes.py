@@ -254,7 +254,7 @@ class VerdictGate:
         """Wait until a verdict is held at the position given to :meth:`stop`."""
         await self._stopped.wait()
 
-    def go(self, stop: int | None = None) -> None:
+    def resume(self, stop: int | None = None) -> None:
         """Release held verdicts, and pause again at position ``stop``."""
         resume = self._resume
         if stop is None:

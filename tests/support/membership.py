@@ -10,7 +10,8 @@ from cryptography import x509
 
 from dsdproto.identity import spki_of
 from dsdproto.wire.messages import Join
-from reference_nodes.joining.join import JoinDesk as TokenValidator, _proof
+from reference_nodes.joining.join import JoinDesk as TokenValidator
+from reference_nodes.joining.join import _proof
 from reference_nodes.trust import new_key, save_identity
 from reference_nodes.trust._tokens import TokenPolicy, new_token, store_token
 

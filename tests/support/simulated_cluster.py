@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from dsdplab.simulator._split_model import HeadTable, StageTable, one_by_one
+from dsdplab.simulator._split_model import SimulatedHead, SimulatedStage, with_queueing
 from dsdplab.simulator.world import SimNode, World
 from dsdpmodels._testmodel.pipeline import Tm1Head
 from dsdpmodels.tm1 import tm1_draft, tm1_target
@@ -204,7 +204,7 @@ class Cluster:
         :param step: seconds per unit of model work.
         """
         model = offer(Role.VERIFIER, f"tm-1:{TARGET}", profile=profile)
-        table = HeadTable(TestModel.parse(model.name), own, slots)
+        table = SimulatedHead(TestModel.parse(model.name), own, slots)
         engine = HeadExecutor(Tm1Head(TARGET, own, slots, 8192))
         machine = NodeMachine(hello(name, [Role.VERIFIER] + [Role.LEADER] * leads + [Role.VOTER] * votes, []))
 
@@ -223,7 +223,7 @@ class Cluster:
             machine.roles[Role.VOTER] = Voter(VoterConfig(), machine.hello.node_id)
         node = SimNode(name, machine)
         run = engine.run if forwards > 1 else table.run
-        node.run[Role.VERIFIER] = run, one_by_one(self.world, step)
+        node.run[Role.VERIFIER] = run, with_queueing(self.world, step)
         self.world.add(node)
         return head
 
@@ -240,7 +240,7 @@ class Cluster:
         offered = holds(first, last, **more)
         stage = Stage((offered,))
         node = SimNode(name, NodeMachine(hello(name, [Role.STAGE], [offered]), {Role.STAGE: stage}))
-        node.run[Role.STAGE] = StageTable().run, lambda work: step(work) if isinstance(work, LayersWork) else 0.0
+        node.run[Role.STAGE] = SimulatedStage().run, lambda work: step(work) if isinstance(work, LayersWork) else 0.0
         self.world.add(node)
         for head in heads or ("target",):
             self.world.connect(name, head, self.delay)

@@ -19,7 +19,9 @@ def refuse(condition):
     return "{{ raise_exception('refused') if " + condition + " }}"
 
 
-REQUIRE_ALTERNATING_ROLES = each(refuse("(m.role == 'user') != (loop.index is odd)"), "m.role in 'user assistant' and not m.tool_calls")
+REQUIRE_ALTERNATING_ROLES = each(
+    refuse("(m.role == 'user') != (loop.index is odd)"), "m.role in 'user assistant' and not m.tool_calls"
+)
 RESTRICTED = {
     "none": TOOLS + each(TEXT + CALLS),
     "one system message": TOOLS + each(refuse("m.role == 'system' and not loop.first") + TEXT + CALLS),

@@ -67,6 +67,7 @@ def _min_value(kind: Kind, full: bool) -> Any:
 
 def _one_each(*names: str) -> Any:
     """Return a fixer that gives these optional fields one byte per token."""
+
     def fix(values: dict[str, Any], full: bool) -> None:
         for name in names:
             if full:

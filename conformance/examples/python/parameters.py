@@ -70,7 +70,9 @@ def stream(given: Input) -> dict[str, Any]:
         TestModel.parse(contract.model),
         contract.sampling,
     )
-    matcher = None if requested.grammar is None else _open_matcher(requested.grammar, model.vocabulary, contract.stop_tokens)
+    matcher = (
+        None if requested.grammar is None else _open_matcher(requested.grammar, model.vocabulary, contract.stop_tokens)
+    )
     adjuster = Adjuster(requested, len(contract.prompt), model.vocabulary, matcher)
     sampling = SamplingParameters(settings.temperature, settings.top_k, settings.top_p, requested.min_p or 0)
     sampler, text = CoupledSampler(sampling, settings.seed), list(contract.prompt)

@@ -8,7 +8,8 @@ from typing import Any
 from conformance.examples.python.answers import from_json
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.state._receiver import FetchState
-from dsdproto.state.names import Form as StateFormat, block_names
+from dsdproto.state.names import KvFormat as StateFormat
+from dsdproto.state.names import block_names
 from dsdproto.testmodel import CONTEXT_START, advance, state_row
 from dsdproto.wire.messages import Held, Part
 
@@ -31,7 +32,7 @@ def tm1_state(given: Input) -> dict[str, Any]:
     return {"digests": [sha256(b"".join(rows[end - STATE_BLOCK : end])).hexdigest() for end in ends]}
 
 
-def taker(given: Input) -> dict[str, Any]:
+def replay_download(given: Input) -> dict[str, Any]:
     """Replay a download (`FetchState`) of HELD, GRANT and PART messages. Return the blocks that each PART completes."""
     names = tuple(bytes([number]) * 32 for number in range(given["names"]))
     download = FetchState(names, tuple(range(1, len(names) + 1)), given["size"], int(given["until"]))
@@ -46,4 +47,4 @@ def taker(given: Input) -> dict[str, Any]:
     return {"results": results}
 
 
-FUNCTIONS = {"state_names": state_names, "tm1_state": tm1_state, "taker": taker}
+FUNCTIONS = {"state_names": state_names, "tm1_state": tm1_state, "taker": replay_download}

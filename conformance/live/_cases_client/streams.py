@@ -8,7 +8,8 @@ from __future__ import annotations
 from conformance.live._recovery import Recovery, repeat_after
 from conformance.live._session_helpers import live_case
 from conformance.live.cases_client import content as expect_accepted
-from conformance.live.serving import Serving as MockServer, serve, serve_after, serve_resumable
+from conformance.live.serving import Serving as MockServer
+from conformance.live.serving import serve, serve_after, serve_resumable
 from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Skipped
 from dsdproto.registry import ErrorCode

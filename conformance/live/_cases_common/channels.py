@@ -9,7 +9,10 @@ from typing import Any
 import trio
 
 from conformance.live import hands as mocks
-from conformance.live.cases_channels import MISUSED, ORPHANS as SESSION_MESSAGES, UNEXPECTED, _open_channel, opener as connect_opener, opening as opening_message
+from conformance.live.cases_channels import MISUSED, UNEXPECTED, _open_channel
+from conformance.live.cases_channels import ORPHANS as SESSION_MESSAGES
+from conformance.live.cases_channels import opener as connect_opener
+from conformance.live.cases_channels import opening as opening_message
 from conformance.live.cases_client import content as expect_accepted
 from conformance.live.cases_leader import pace as delayed_by
 from conformance.live.cases_leader import solo as solo_session

@@ -14,15 +14,18 @@ from cryptography import x509
 
 from conformance.case import FLEET_COMMAND
 from conformance.live.authority import der
-from conformance.live.cases_join_authority import GOOD as NOT_ADMITTED, MAX_WRONG, authority_case, extension, wrong_secret
+from conformance.live.cases_join_authority import GOOD as NOT_ADMITTED
+from conformance.live.cases_join_authority import MAX_WRONG, authority_case, extension, wrong_secret
 from conformance.live.hello import hello_of
 from conformance.live.joining import join_case
-from conformance.live.newcomer import AuthorityTestee as AuthorityHarness, Key, new_key, public_bytes, request
+from conformance.live.newcomer import AuthorityTestee as AuthorityHarness
+from conformance.live.newcomer import Key, new_key, public_bytes, request
 from conformance.live.peer import Peer
 from conformance.reach.command import START_SECONDS
 from conformance.reach.dial import Dial, Refused, Unreachable, parse_address
 from conformance.reach.pki import Authority, Identity
-from conformance.verdict import DOOR as ADAPTER_RULES, Failed, Unsupported
+from conformance.verdict import DOOR as ADAPTER_VIOLATION
+from conformance.verdict import Failed, Unsupported
 from dsdproto.identity import JoinToken
 from dsdproto.registry import ALPN, Feature
 from dsdproto.wire.messages import Join, Joined, Renew, Renewed
@@ -53,7 +56,9 @@ async def _wait_for_node(t: AuthorityHarness) -> tuple[JoinToken, Dial]:
     try:
         await trio.aclose_forcefully(await dial.tcp(t.trial.seconds(START_SECONDS)))
     except Unreachable as error:
-        raise Failed(ADAPTER_RULES, f"--{FLEET_COMMAND} does not start a node", "a port", str(error), timed=True) from error
+        raise Failed(
+            ADAPTER_VIOLATION, f"--{FLEET_COMMAND} does not start a node", "a port", str(error), timed=True
+        ) from error
     return token, dial
 
 
@@ -94,9 +99,13 @@ async def certificates(t: AuthorityHarness) -> None:
     t.trial.expect("FL-3", "a multi-use token must not grant a client certificate", None, joined.client_certificate)
     fleets = _san_uris(t.certified(joined), FLEET_URI)
     if len(fleets) != 1 or not re.fullmatch(f"{FLEET_URI}[0-9a-f]+", min(fleets)):
-        raise Failed("FL-3", "the certificate must have exactly one valid fleet id URI", f"{FLEET_URI}HEX", sorted(fleets))
+        raise Failed(
+            "FL-3", "the certificate must have exactly one valid fleet id URI", f"{FLEET_URI}HEX", sorted(fleets)
+        )
     second = t.certified(await _join(t, token))
-    t.trial.expect("FL-3", "one join token yields certificates with different fleet ids", fleets, _san_uris(second, FLEET_URI))
+    t.trial.expect(
+        "FL-3", "one join token yields certificates with different fleet ids", fleets, _san_uris(second, FLEET_URI)
+    )
 
 
 @fleet_case("renewal", "The join port accepts links; renewal keeps fleet, roles and lifetime", "FL-1", "FL-4", "RC-3")
@@ -123,7 +132,9 @@ async def renewal(t: AuthorityHarness) -> None:
         raise Failed("FL-4", reason, "a certificate", "none")
     new = x509.load_der_x509_certificate(renewed.certificate)
     for what, prefix in (("fleet", FLEET_URI), ("roles", ROLE_URI)):
-        t.trial.expect("FL-4", f"renewal alters the certificate's {what}", _san_uris(old, prefix), _san_uris(new, prefix))
+        t.trial.expect(
+            "FL-4", f"renewal alters the certificate's {what}", _san_uris(old, prefix), _san_uris(new, prefix)
+        )
     lifetimes = (each.not_valid_after_utc - each.not_valid_before_utc for each in (old, new))
     t.trial.expect("FL-4", "renewal wrongly changes the length of the certificate's validity period", *lifetimes)
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import trio
 
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.case import case
 from conformance.live._cases_leader.verdicts import run_with_verifiers
 from conformance.live._session_helpers import live_case
@@ -201,4 +201,4 @@ async def _canonical_names(t: LiveHarness) -> None:
 
 for _role in (Role.VERIFIER, Role.DRAFTER):
     _id, _title = f"{_role.name.lower()}/canonical-name", "TM-1 is offered by its canonical name"
-    case(_id, _title, clauses=("S-TM1-5",), rung=Level.LIVE, role=_role)(_canonical_names)
+    case(_id, _title, clauses=("S-TM1-5",), rung=SuiteLevel.LIVE, role=_role)(_canonical_names)

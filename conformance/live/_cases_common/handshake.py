@@ -92,7 +92,9 @@ async def dials_and_gets_no_tls(t: LiveHarness) -> None:
     await _expect_close(t, await t.knock(), drips=True)  # Accepts the TCP connection that the node dials.
 
 
-@link_case("dials-and-gets-no-ready", "A dialer times out if no READY arrives", "C-5", needs=NODE_DIALS, waits=OPEN_TIMEOUT_S)
+@link_case(
+    "dials-and-gets-no-ready", "A dialer times out if no READY arrives", "C-5", needs=NODE_DIALS, waits=OPEN_TIMEOUT_S
+)
 async def dials_and_gets_no_ready(t: LiveHarness) -> None:
     await _expect_timeout(await _all_but_ready(t, dials=True))
 
@@ -136,14 +138,18 @@ def _register_both_sides(
     name: str, title: str, clause: str, check: Callable[..., Awaitable[None]], dialers: tuple[Role, ...]
 ) -> None:
     link_case(name, f"An acceptor {title}", clause)(partial(check, dials=False))
-    link_case(f"dials-and-{name}", f"A dialer {title}", clause, roles=dialers, needs=NODE_DIALS)(partial(check, dials=True))
+    link_case(f"dials-and-{name}", f"A dialer {title}", clause, roles=dialers, needs=NODE_DIALS)(
+        partial(check, dials=True)
+    )
 
 
 # A client is included because it sends as soon as it considers a link open.
 _register_both_sides(
     "waits-for-ready", "allows no other traffic before READY", "C-4", _waits_for_ready, (Role.VERIFIER, Role.CLIENT)
 )
-_register_both_sides("is-refused", "closes silently after an early ERROR", "E-6", _takes_error_for_ready, (Role.VERIFIER,))
+_register_both_sides(
+    "is-refused", "closes silently after an early ERROR", "E-6", _takes_error_for_ready, (Role.VERIFIER,)
+)
 
 
 @link_case(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import trio
 
-from conformance.live.cases_channels import opener as connect_opener, opening
+from conformance.live.cases_channels import opener as connect_opener
+from conformance.live.cases_channels import opening
 from conformance.live.cases_dialer import PEERS as NODE_DIALS
 from conformance.live.cases_liveness import BEAT_MS, TRIES
 from conformance.live.cases_liveness import MOST_SLOW as MAX_SLOWDOWN

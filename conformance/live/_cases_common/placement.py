@@ -85,7 +85,9 @@ async def largest_report(t: LiveHarness) -> None:
     )
     # The fields of draft 6, which older nodes skip. Higher stamps would change the model of a real cluster.
     version = m.DesiredModel(stamp=0, name=name, weights=bytes(32))
-    member = replace(BASE_REPORT, desired=version, previous=version, abandoned=0, models=(replace(failed, expires=m.U64),))
+    member = replace(
+        BASE_REPORT, desired=version, previous=version, abandoned=0, models=(replace(failed, expires=m.U64),)
+    )
     keep_alive = (m.KeepAlive(name=name, request=m.U32, seconds=m.U32),) * m.MAX_MODELS
     await peer.send(m.PeerReport(node=member, voter_stopped=1, keep_alive=keep_alive))
     await _alive(peer, "PL-1")

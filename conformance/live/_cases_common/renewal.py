@@ -6,8 +6,10 @@ from dataclasses import replace
 
 from cryptography import x509
 
-from conformance.live.cases_join_authority import GOOD as NOT_ADMITTED, authority_case
-from conformance.live.newcomer import AuthorityTestee as AuthorityHarness, new_key, request
+from conformance.live.cases_join_authority import GOOD as NOT_ADMITTED
+from conformance.live.cases_join_authority import authority_case
+from conformance.live.newcomer import AuthorityTestee as AuthorityHarness
+from conformance.live.newcomer import new_key, request
 from dsdproto.identity import JoinToken
 from dsdproto.registry import ErrorCode
 from dsdproto.wire.messages import Join, Joined

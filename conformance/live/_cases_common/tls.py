@@ -6,7 +6,8 @@ import ssl
 
 import trio
 
-from conformance.live.cases_dialer import PEERS as NODE_DIALS, not_trusted as expect_dial_aborted
+from conformance.live.cases_dialer import PEERS as NODE_DIALS
+from conformance.live.cases_dialer import not_trusted as expect_dial_aborted
 from conformance.live.cases_tls import turned_away as expect_tls_refused
 from conformance.live.every_role import link_case
 from conformance.live.hello import hello_of
@@ -45,7 +46,9 @@ async def dials_not_yet_valid(t: LiveHarness) -> None:
 
 @link_case("certificate-compressed", "A dialer whose key is not in canonical form is refused", "T-4", since="draft-4")
 async def compressed(t: LiveHarness) -> None:
-    await expect_tls_refused(t, t.site.dial.authority.identity("stranger", Flaw.COMPRESSED), "T-4", Flaw.COMPRESSED.value)
+    await expect_tls_refused(
+        t, t.site.dial.authority.identity("stranger", Flaw.COMPRESSED), "T-4", Flaw.COMPRESSED.value
+    )
 
 
 @link_case(
@@ -56,7 +59,9 @@ async def compressed(t: LiveHarness) -> None:
     since="draft-4",
 )
 async def dials_compressed(t: LiveHarness) -> None:
-    await expect_dial_aborted(t, t.site.dial.authority.identity("stranger", Flaw.COMPRESSED), "T-4", Flaw.COMPRESSED.value)
+    await expect_dial_aborted(
+        t, t.site.dial.authority.identity("stranger", Flaw.COMPRESSED), "T-4", Flaw.COMPRESSED.value
+    )
 
 
 @link_case("refusal-is-said", "An unsupported key type gets a TLS alert or IDENTITY_MISMATCH", "T-8", since="draft-2")
@@ -91,7 +96,9 @@ async def names_are_ignored(t: LiveHarness) -> None:
             await peer.hang_up()
 
 
-@link_case("dials-other-names", "An acceptor is identified by its key, not by certificate names", "T-6", needs=NODE_DIALS)
+@link_case(
+    "dials-other-names", "An acceptor is identified by its key, not by certificate names", "T-6", needs=NODE_DIALS
+)
 async def dials_other_names(t: LiveHarness) -> None:
     peer = await t.accept(identity=t.site.dial.authority.misnamed())
     await peer.alive("T-6")

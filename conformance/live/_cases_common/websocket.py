@@ -10,7 +10,8 @@ import trio
 from wsproto import ConnectionType, events
 
 from conformance.live._tunnel import PATH, SUBPROTOCOL, Tunnel
-from conformance.live.authority import Guest, NewcomerTestee as JoinerHarness
+from conformance.live.authority import Guest
+from conformance.live.authority import NewcomerTestee as JoinerHarness
 from conformance.live.cases_join_newcomer import newcomer_case
 from conformance.live.every_role import link_case
 from conformance.live.hello import hello_of

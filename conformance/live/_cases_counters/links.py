@@ -10,7 +10,8 @@ from typing import Any
 
 import trio
 
-from conformance.live import _mock_head, hands as mocks
+from conformance.live import _mock_head
+from conformance.live import hands as mocks
 from conformance.live._dimensions import counter
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream

@@ -14,7 +14,8 @@ from conformance.live._quorum_stepping import Log, disconnect, lock_voters, wait
 from conformance.live.cases_client_quorum import circle as mock_group
 from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
 from conformance.live.testee import LiveTestee as LiveHarness
-from conformance.live.voting import Group, Leading as LeaderChannel, make_group, resume
+from conformance.live.voting import Group, make_group, resume
+from conformance.live.voting import Leading as LeaderChannel
 from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.wire import messages as m
 

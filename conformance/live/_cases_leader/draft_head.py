@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.case import case
 from conformance.live import hands as mocks
 from conformance.live.cases_leader import solo as solo_session
@@ -27,7 +27,9 @@ FEATURES = (1, 3, 5, int(Feature.GUESSES))  # 1, 3 and 5 are TREES, SCORES and O
 MAX_DRAFTS = 1
 
 
-async def _connect_verifier(t: LiveHarness, change: Callable[[Verdict, Session], Verdict] | None = None) -> MockVerifier:
+async def _connect_verifier(
+    t: LiveHarness, change: Callable[[Verdict, Session], Verdict] | None = None
+) -> MockVerifier:
     """Connect a mock verifier that returns guesses on request. ``change`` may then corrupt each verdict."""
     head = t.own_model().drafter()
 
@@ -47,7 +49,7 @@ async def _connect_verifier(t: LiveHarness, change: Callable[[Verdict, Session],
 
 
 @case("leader/guesses", "The leader requests no more guesses than offered, and commits only verified ones",
-      clauses=("GS-1", "GS-3"), rung=Level.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
+      clauses=("GS-1", "GS-3"), rung=SuiteLevel.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
 async def guesses(t: LiveHarness) -> None:
     verifier = await _connect_verifier(t)
     await run_stream(t, solo_session(t), max_drafters=0)
@@ -61,7 +63,7 @@ async def guesses(t: LiveHarness) -> None:
 
 
 def _refusal_case(name: str, title: str, change: Callable[[Verdict, Session], Verdict]) -> None:
-    @case(f"leader/guesses-{name}", title, clauses=("GS-2",), rung=Level.LIVE, role=Role.LEADER, needs=NEEDS)
+    @case(f"leader/guesses-{name}", title, clauses=("GS-2",), rung=SuiteLevel.LIVE, role=Role.LEADER, needs=NEEDS)
     async def refused(t: LiveHarness) -> None:
         verifier = await _connect_verifier(t, change)
         await open_stream(t, solo_session(t, max_tokens=4))
@@ -73,7 +75,9 @@ def _refusal_case(name: str, title: str, change: Callable[[Verdict, Session], Ve
 _refusal_case(
     "too-many",
     "More guesses than were requested are refused",
-    lambda verdict, _: verdict if verdict.finish else replace(verdict, guesses=(4,) * (MAX_DRAFTS + 1), guess_scores=None),
+    lambda verdict, _: (
+        verdict if verdict.finish else replace(verdict, guesses=(4,) * (MAX_DRAFTS + 1), guess_scores=None)
+    ),
 )
 _refusal_case(
     "behind-the-end",
@@ -93,7 +97,7 @@ _refusal_case(
 
 
 @case("verifier/guesses", "A verifier returns no more guesses than requested, and its verdicts do not change",
-      clauses=("GS-2", "GS-3"), rung=Level.LIVE, role=Role.VERIFIER, needs=NEEDS)  # fmt: skip
+      clauses=("GS-2", "GS-3"), rung=SuiteLevel.LIVE, role=Role.VERIFIER, needs=NEEDS)  # fmt: skip
 async def verdicts(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     work = await assign(peer, await t.session(max_tokens=24))

@@ -19,7 +19,8 @@ from conformance.live._session_helpers import (
 from conformance.live.cases_leader import pace as delayed_by
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
-from conformance.live.hands import DrafterHand as MockDrafter, DraftSession
+from conformance.live.hands import DrafterHand as MockDrafter
+from conformance.live.hands import DraftSession
 from conformance.live.peer import Peer
 from conformance.live.streams import Stream, open_stream
 from conformance.live.testee import LiveTestee as LiveHarness

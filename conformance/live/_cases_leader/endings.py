@@ -18,7 +18,8 @@ from conformance.live._session_helpers import (
 )
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
-from conformance.live.hands import DrafterHand as MockDrafter, VerifierHand as MockVerifier
+from conformance.live.hands import DrafterHand as MockDrafter
+from conformance.live.hands import VerifierHand as MockVerifier
 from conformance.live.sessions import Model, Session, make_session
 from conformance.live.streams import Stream, open_stream
 from conformance.live.testee import LiveTestee as LiveHarness

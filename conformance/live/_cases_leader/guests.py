@@ -8,7 +8,7 @@ from typing import Any
 import trio
 
 from conformance.case import WELCOME, CheckFunction, case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.live import hands as mocks
 from conformance.live._guests import FORBIDDEN, SUBPROTOCOL, SWITCHING, Guest, GuestPeer, registered_guests, request
 from conformance.live._tunnel import PATH
@@ -48,7 +48,7 @@ def guest_case(
 ) -> Callable[[CheckFunction], CheckFunction]:
     """Register a guest case. These run one at a time, so that they do not compete for guest slots."""
     case_id, needs = f"{role.name.lower()}/guest-{name}", (WELCOME, *needs)
-    return case(case_id, title, clauses=clauses, rung=Level.LIVE, role=role, needs=needs, serial="guests", **more)
+    return case(case_id, title, clauses=clauses, rung=SuiteLevel.LIVE, role=role, needs=needs, serial="guests", **more)
 
 
 # ---------------------------------------------------------------- a guest sees only its own sessions

@@ -45,7 +45,10 @@ async def history_is_isolated(t: LiveHarness) -> None:
         await read_until_idle(work)
         if any(node[-HINT_TOKENS - LEAK_TOKENS :] == secret[: HINT_TOKENS + LEAK_TOKENS] for node in work.nodes):
             raise Failed(
-                "RM-2", f"the drafter leaks {description}", "unrelated drafts", secret[HINT_TOKENS : HINT_TOKENS + LEAK_TOKENS]
+                "RM-2",
+                f"the drafter leaks {description}",
+                "unrelated drafts",
+                secret[HINT_TOKENS : HINT_TOKENS + LEAK_TOKENS],
             )
         await work.detach()
 

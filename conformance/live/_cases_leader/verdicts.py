@@ -15,7 +15,9 @@ from conformance.live._session_helpers import flip_last_bit, live_case
 from conformance.live.cases_leader import pace as delayed_by
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
-from conformance.live.hands import DrafterHand as MockDrafter, DraftSession, VerifierHand as MockVerifier
+from conformance.live.hands import DrafterHand as MockDrafter
+from conformance.live.hands import DraftSession
+from conformance.live.hands import VerifierHand as MockVerifier
 from conformance.live.sessions import Session, make_session
 from conformance.live.streams import open_stream
 from conformance.live.testee import LiveTestee as LiveHarness

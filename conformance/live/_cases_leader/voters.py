@@ -12,8 +12,10 @@ import trio
 from conformance.live import hands as mocks
 from conformance.live._recovery import Recovery, repeat_after
 from conformance.live._session_helpers import VerdictGate, flip_last_bit
-from conformance.live.cases_leader import leader_case, pace as delayed_by
-from conformance.live.cases_quorum import VOTING, group_of as mock_voters, quorum_session
+from conformance.live.cases_leader import leader_case
+from conformance.live.cases_leader import pace as delayed_by
+from conformance.live.cases_quorum import VOTING, quorum_session
+from conformance.live.cases_quorum import group_of as mock_voters
 from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
 from conformance.live.cases_takeover import other_member
 from conformance.live.cases_takeover import scene as prepare_takeover
@@ -105,7 +107,9 @@ async def _expect_mismatch(voter: MockVoter) -> None:
 
 
 _wrong_vote_case("other-view", "A VOTE of another view is refused", lambda vote: replace(vote, view=vote.view + 3))
-_wrong_vote_case("next-height", "A VOTE for the next height is refused", lambda vote: replace(vote, height=vote.height + 1))
+_wrong_vote_case(
+    "next-height", "A VOTE for the next height is refused", lambda vote: replace(vote, height=vote.height + 1)
+)
 _wrong_vote_case(
     "end-of-digest", "A VOTE whose digest differs in its last byte is refused",
     lambda vote: replace(vote, digest=flip_last_bit(vote.digest)),

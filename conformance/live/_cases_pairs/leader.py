@@ -10,7 +10,8 @@ import trio
 
 from conformance.live import hands as mocks
 from conformance.live._pairwise import FAILURE, LINK_FACTORS, POLL_S, Scenario, excluded, register
-from conformance.live.members import Member, MemberHand as MockVoter
+from conformance.live.members import Member
+from conformance.live.members import MemberHand as MockVoter
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import MAX_CONTEXT, Session, make_session
 from conformance.live.streams import Stream, open_stream

@@ -8,7 +8,8 @@ from conformance.live._pairwise import FAILURE, FRAGMENT_BYTES, LINK_FACTORS, Sc
 from conformance.live.cases_client_quorum import circle as mock_group
 from conformance.live.cases_lives.voter import VotingScenario
 from conformance.live.peer import Peer
-from conformance.live.serving import Serving as MockServer, serve
+from conformance.live.serving import Serving as MockServer
+from conformance.live.serving import serve
 from conformance.live.voting import Group, make_group, resume_at
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Close

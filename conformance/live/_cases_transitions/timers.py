@@ -121,7 +121,9 @@ async def _silent_voter(t: LiveHarness, outage_s: float | None) -> float:
     if outage_s is not None:
         await trio.sleep(outage_s)
         await server.send(1)
-    return await _measure_seconds(server.peer.refused(server.channel, "Q-53", ErrorCode.COMPUTE_FAILED, within=MAX_TIMEOUT_S))
+    return await _measure_seconds(
+        server.peer.refused(server.channel, "Q-53", ErrorCode.COMPUTE_FAILED, within=MAX_TIMEOUT_S)
+    )
 
 
 async def timeout_restarts(t: LiveHarness, *, outage: Outage, clause: str) -> None:

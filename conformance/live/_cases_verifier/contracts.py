@@ -119,7 +119,9 @@ async def assign_nearly_the_profile(t: LiveHarness) -> None:
     for profile in dict.fromkeys((flip_last_bit(own), NO_PROFILE)):
         if profile != own:
             await _expect_refusal(t, peer, await t.session(profile=profile), "S-6", ErrorCode.PROFILE_MISMATCH)
-    await _expect_refusal(t, peer, await t.session(profile=flip_last_bit(own), model=""), "S-6", ErrorCode.PROFILE_MISMATCH)
+    await _expect_refusal(
+        t, peer, await t.session(profile=flip_last_bit(own), model=""), "S-6", ErrorCode.PROFILE_MISMATCH
+    )
 
 
 @live_case("verifier/profile-and-text", "In offers and ASSIGNED, a profile is the digest of a four-line text", "S-16")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.case import case
 from conformance.live import hands as mocks
 from conformance.live._mock_head import FEATURES, MockHead, RowInput, chain, offer_of, reserve_stage
@@ -41,7 +41,7 @@ async def _expect_state(t: LiveHarness, head: MockHead, positions: Sequence[RowI
 
 
 @case("stage/hands-over-state", "KEPT precedes PASSED exactly for those ROWS that request state",
-      clauses=("PF-1", "PF-2"), rung=Level.LIVE, role=Role.STAGE, serial="seat",
+      clauses=("PF-1", "PF-2"), rung=SuiteLevel.LIVE, role=Role.STAGE, serial="seat",
       needs=("PREFILL", "LAYERS"))  # fmt: skip
 async def returns_kv_state(t: LiveHarness) -> None:
     first, last = (await offer_of(t)).layers or (0, 1)
@@ -56,7 +56,7 @@ async def returns_kv_state(t: LiveHarness) -> None:
 
 
 @case("stage/restores-state", "A stage continues from KV state that it was sent",
-      clauses=("PF-7",), rung=Level.LIVE, role=Role.STAGE, serial="seat", since="draft-6",
+      clauses=("PF-7",), rung=SuiteLevel.LIVE, role=Role.STAGE, serial="seat", since="draft-6",
       needs=("RESTORE", "PREFILL", "LAYERS"))  # fmt: skip
 async def restores_kv_state(t: LiveHarness) -> None:
     peer = await t.connect(Role.VERIFIER, features=(*FEATURES, int(Feature.PREFILL), int(Feature.RESTORE)))
@@ -82,7 +82,7 @@ async def restores_kv_state(t: LiveHarness) -> None:
 
 
 @case("leader/assist", "No other machine may help with the prefill of a session that allows no followers",
-      clauses=("PF-5",), rung=Level.LIVE, role=Role.LEADER, needs=("ASSIST",))  # fmt: skip
+      clauses=("PF-5",), rung=SuiteLevel.LIVE, role=Role.LEADER, needs=("ASSIST",))  # fmt: skip
 async def consent(t: LiveHarness) -> None:
     # A mock verifier records the leader's ASSIGN messages for a session that allows no followers (standby verifiers).
     verifier = await mocks.verifier(t, t.own_model(), connect={"features": (1, 3, 5, int(Feature.ASSIST))})
@@ -92,7 +92,7 @@ async def consent(t: LiveHarness) -> None:
 
 
 @case("verifier/assists", "A verifier serves or refuses SEAT in the same way as a stage",
-      clauses=("PF-6",), rung=Level.LIVE, role=Role.VERIFIER, needs=("ASSIST", "PREFILL", "LAYERS"))  # fmt: skip
+      clauses=("PF-6",), rung=SuiteLevel.LIVE, role=Role.VERIFIER, needs=("ASSIST", "PREFILL", "LAYERS"))  # fmt: skip
 async def assists(t: LiveHarness) -> None:
     model = await t.model()
     if not model.known:

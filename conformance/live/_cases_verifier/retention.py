@@ -71,7 +71,9 @@ async def _end_by_refusal(assignment: Assignment) -> None:
 
 _capacity_case("finish", "Hundreds of streams finish and are released: each frees its capacity", _end_by_release)
 _capacity_case("error", "Hundreds of sessions end with the leader's ERROR: each frees its capacity", _end_by_error)
-_capacity_case("refusal", "Hundreds of sessions end with the verifier's ERROR: each frees its capacity", _end_by_refusal)
+_capacity_case(
+    "refusal", "Hundreds of sessions end with the verifier's ERROR: each frees its capacity", _end_by_refusal
+)
 
 
 # ---------------------------------------------------------------- computed prefixes

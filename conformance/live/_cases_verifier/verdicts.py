@@ -6,8 +6,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from conformance.case import ALONE as EXCLUSIVE, CheckFunction, case
-from conformance.case import Rung as Level
+from conformance.case import ALONE as EXCLUSIVE
+from conformance.case import CheckFunction, case
+from conformance.case import Rung as SuiteLevel
 from conformance.live._session_helpers import flip_last_bit
 from conformance.live.cases_verifier import decode, require_short
 from conformance.live.cases_verifier_refusals import assign_of, with_bystander
@@ -28,7 +29,7 @@ CONCURRENT_SESSIONS = 40
 
 
 def verifier_case(name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], CheckFunction]:
-    return case(f"verifier/{name}", title, clauses=clauses, rung=Level.LIVE, role=Role.VERIFIER, **more)
+    return case(f"verifier/{name}", title, clauses=clauses, rung=SuiteLevel.LIVE, role=Role.VERIFIER, **more)
 
 
 def with_stop_tokens(session: Session, after: int) -> Session:
@@ -93,7 +94,9 @@ async def one_prompt_twice(t: LiveHarness) -> None:
     contract, sampling = first.contract, first.contract.sampling
     others = (replace(sampling, seed=sampling.seed ^ 1), replace(sampling, temperature=0), replace(sampling, top_k=1))
     contracts = [contract, replace(contract, max_tokens=2), *(replace(contract, sampling=each) for each in others)]
-    assignments = [await assign(peer, replace(first, id=t.rng.randbytes(16), contract=c, committed=[])) for c in contracts]
+    assignments = [
+        await assign(peer, replace(first, id=t.rng.randbytes(16), contract=c, committed=[])) for c in contracts
+    ]
     for work in assignments:
         await work.ask(work.session.ahead(3))
 

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from conformance.case import CheckFunction, case
-from conformance.case import Rung as Level
+from conformance.case import Rung as SuiteLevel
 from conformance.live._quorum_stepping import ANOTHER_PROFILE, QUIET_S, error_of, send_together
 from conformance.live._session_helpers import flip_last_bit
 from conformance.live.cases_client import content as expect_accepted
@@ -15,7 +15,8 @@ from conformance.live.cases_voter import founded as enlist_voter
 from conformance.live.cases_voter import with_log as enlist_with_log
 from conformance.live.serving import Serving as MockServer
 from conformance.live.testee import LiveTestee as LiveHarness
-from conformance.live.voting import Leading as LeaderChannel, resume, resume_at
+from conformance.live.voting import Leading as LeaderChannel
+from conformance.live.voting import resume, resume_at
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Close, Dismiss, Opened
 
@@ -24,7 +25,9 @@ CLOSED = int(Finish.CLOSED)
 
 
 def _case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], Any]:
-    return case(f"{role.name.lower()}/{name}", title, clauses=clauses, rung=Level.LIVE, role=role, timeout=90.0, **more)
+    return case(
+        f"{role.name.lower()}/{name}", title, clauses=clauses, rung=SuiteLevel.LIVE, role=role, timeout=90.0, **more
+    )
 
 
 async def _lead_next_view(leader: LeaderChannel, **target: Any) -> LeaderChannel:

@@ -32,7 +32,9 @@ from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee as LiveHarness
-from conformance.live.voting import Group, Leading as LeaderChannel, Reading as ResumedClient, make_group, resume
+from conformance.live.voting import Group, make_group, resume
+from conformance.live.voting import Leading as LeaderChannel
+from conformance.live.voting import Reading as ResumedClient
 from conformance.verdict import Failed, Inconclusive
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role

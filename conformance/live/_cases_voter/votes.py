@@ -9,11 +9,13 @@ from dataclasses import replace
 from typing import Any
 
 from conformance.live._session_helpers import flip_last_bit
-from conformance.live.cases_voter import ALIVE, MISMATCH, STALE, voter_case, with_log as enlist_with_log
+from conformance.live.cases_voter import ALIVE, MISMATCH, STALE, voter_case
 from conformance.live.cases_voter import founded as enlist_voter
+from conformance.live.cases_voter import with_log as enlist_with_log
 from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee as LiveHarness
-from conformance.live.voting import Group, Leading as LeaderChannel, make_group
+from conformance.live.voting import Group, make_group
+from conformance.live.voting import Leading as LeaderChannel
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.codec import encode_message, encode_payload
 from dsdproto.wire.messages import Enlist, Enlisted, Error, Prepare
@@ -39,7 +41,9 @@ async def _reenlist(leader: LeaderChannel, view: int | None = None, committed: i
     return await leader.group.lead(leader.view + 3 if view is None else view, committed, leader.peer)
 
 
-async def _expect_log(leader: LeaderChannel, label: tuple[int, int], log: Prefix, finish: int | None = None) -> LeaderChannel:
+async def _expect_log(
+    leader: LeaderChannel, label: tuple[int, int], log: Prefix, finish: int | None = None
+) -> LeaderChannel:
     """Check that the voter reports this log to the same leader on a new channel, and return that channel."""
     again = await _reenlist(leader, leader.view)
     answer, prompt = again.answer, len(leader.group.session.prompt)

@@ -12,7 +12,7 @@ from conformance.live.peer import Peer
 from conformance.live.testee import LiveTestee as LiveHarness
 from dsdproto.registry import Feature, Role
 
-SESSIONS = 4  # Maximum number of long-lived sessions at once.
+MAX_SESSIONS = 4  # Maximum number of long-lived sessions at once.
 BURST_SESSIONS = 5  # Number of short-lived sessions in a burst.
 SETTLE_S = 0.3
 """Seconds for the drafter to act on what it has read."""
@@ -43,7 +43,7 @@ class DrafterScenario(RandomScenario):
     @act(5)
     async def session_begins(self) -> str | None:
         """Attach the drafter to a new session, often in mid-stream."""
-        if len(self.works) >= SESSIONS:
+        if len(self.works) >= MAX_SESSIONS:
             return None
         # Greedy, or 0.8 in 16-bit fixed point.
         session = await self.t.session(max_tokens=self.rng.randint(20, 80), temperature=self.rng.choice((0, 52429)))

@@ -19,7 +19,7 @@ from dsdproto.wire.messages import Block, Close, End, Error, Open, Opened, Resum
 
 FINISH_TIMEOUT_S = 40.0
 """Seconds for a stream to end once faults have stopped, including any view changes."""
-SESSIONS = 3
+MAX_SESSIONS = 3
 RESUME_DELAY_S = 0.1  # Seconds before a client resumes after an ERROR.
 REFUSAL_TIMEOUT_S = 1.5  # Seconds to wait for a mock member to refuse the node's stale view.
 SETTLE_S = 0.4
@@ -114,7 +114,7 @@ class GroupScenario(MockPeerScenario):
 
     @act(5)
     async def client_opens(self) -> str | None:
-        if len(self._active_clients) >= SESSIONS:
+        if len(self._active_clients) >= MAX_SESSIONS:
             return None
         session, count = self._session(), self.rng.choice((0, 1, 2, 8))
         peer = await self.t.connect(Role.CLIENT)
@@ -134,7 +134,7 @@ class GroupScenario(MockPeerScenario):
     @act(5)
     async def session_is_inherited(self) -> str | None:
         """Lead a session for some blocks as a mock member, then resign. The next view is the node's."""
-        if len(self._active_clients) >= SESSIONS:
+        if len(self._active_clients) >= MAX_SESSIONS:
             return None
         session, count, (first, last) = self._session(), self.rng.choice((0, 1, 2)), self.members
         node_id = (await self.t.hello()).node_id

@@ -18,7 +18,7 @@ from dsdproto.wire.messages import Close, Error, Opened
 
 FINISH_TIMEOUT_S = 30.0
 """Seconds for a stream to end once faults have stopped."""
-SESSIONS = 4
+MAX_SESSIONS = 4
 
 
 @dataclass(eq=False)
@@ -58,7 +58,7 @@ class LeaderScenario(MockPeerScenario):
 
     @act(7)
     async def client_opens(self) -> str | None:
-        if sum(not client.over for client in self.clients) >= SESSIONS:
+        if sum(not client.over for client in self.clients) >= MAX_SESSIONS:
             return None
         count, tokens = self.rng.choice((0, 1, 2, 8)), self.rng.randint(40, 160)
         temperature = self.rng.choice((0, 52429))  # Greedy, or 0.8 in 16-bit fixed point.

@@ -13,12 +13,12 @@ from conformance.live.verifying import Assignment, assign
 from dsdproto.registry import Feature, Role
 from dsdproto.wire.messages import Follow, Followed
 
-SESSIONS = 4  # Maximum number of long-lived sessions at once.
+MAX_SESSIONS = 4  # Maximum number of long-lived sessions at once.
 BURST_SESSIONS = 5  # Number of short-lived sessions in a burst.
 
 
 @dataclass(eq=False)
-class Work:
+class AssignedSession:
     """A session at the verifier. ``follows`` is set while the verifier is only a standby for it."""
 
     assignment: Assignment
@@ -37,7 +37,7 @@ class VerifierScenario(RandomScenario):
         super().__init__(t.trial)
         self.t = t
         self.leaders: list[Peer] = []
-        self.works: list[Work] = []  # The sessions currently open at the verifier.
+        self.works: list[AssignedSession] = []  # The sessions currently open at the verifier.
 
     async def begin(self) -> None:
         await self.t.bystander()  # An idle peer, which the node must keep pinging.
@@ -47,16 +47,16 @@ class VerifierScenario(RandomScenario):
         self.leaders.append(await self.t.connect(features=self.rng.choice(FEATURES)))
 
     async def _assign(self, peer: Peer, session: Session) -> None:
-        self.works.append(Work(await retry_if_overloaded(self.trial, partial(assign, peer, session))))
+        self.works.append(AssignedSession(await retry_if_overloaded(self.trial, partial(assign, peer, session))))
 
-    def _random_session(self, feature: Feature | None = None) -> Work | None:
+    def _random_session(self, feature: Feature | None = None) -> AssignedSession | None:
         active = [work for work in self.works if not work.over]
         active = [work for work in active if feature is None or feature in work.assignment.peer.features]
         return self.rng.choice(active) if active else None
 
     @act(6)
     async def session_begins(self) -> str | None:
-        if len(self.works) >= SESSIONS:
+        if len(self.works) >= MAX_SESSIONS:
             return None
         # Greedy, or 0.8 in 16-bit fixed point.
         session = await self.t.session(max_tokens=self.rng.randint(8, 40), temperature=self.rng.choice((0, 52429)))

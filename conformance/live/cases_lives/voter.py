@@ -8,7 +8,9 @@ from conformance.live._random_scenario import RandomScenario, act, register_scen
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model
 from conformance.live.testee import LiveTestee as LiveHarness
-from conformance.live.voting import Group, Leading as LeaderChannel, Reading as ResumedClient, make_group, resume_at
+from conformance.live.voting import Group, make_group, resume_at
+from conformance.live.voting import Leading as LeaderChannel
+from conformance.live.voting import Reading as ResumedClient
 from conformance.trial import Trial
 from dsdproto.registry import DismissReason, Finish, Role
 

@@ -18,11 +18,12 @@ from pathlib import Path
 
 from conformance._extra_scenarios import FAMILY
 from conformance.case import Case, load
-from conformance.case import Rung as Level
-from conformance.door.exec import TOGETHER as COLOCATED_ROLES, ExecDoor as ExecAdapter
+from conformance.case import Rung as SuiteLevel
+from conformance.door.exec import TOGETHER as COLOCATED_ROLES
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, kept_aside
 from conformance.mutants.planted.errors import Planted
-from conformance.mutants.planted.nodes import planted
+from conformance.mutants.planted.nodes import build_example
 from conformance.runner import Options, Result, Runner
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
@@ -33,7 +34,7 @@ SCENARIO_BATCHES = 2
 
 
 @dataclass(frozen=True)
-class Hunt:
+class SearchResult:
     """The outcome of testing one injected bug.
 
     :param result: the first case that failed, or None.
@@ -50,15 +51,15 @@ def batches(role: Role) -> Iterator[list[Case]]:
     roles = COLOCATED_ROLES.get(role, (role,))
     relevant = [case for case in load() if case.role in roles]
     scenarios = [case for case in relevant if FAMILY in (case.family, case.serial)]
-    live = [case for case in relevant if case.rung is Level.LIVE and case not in scenarios]
+    live = [case for case in relevant if case.rung is SuiteLevel.LIVE and case not in scenarios]
     # Negative cases that wait for no timer.
     single_refusals = [case for case in live if case.bracket and not case.waits]
     yield [case for case in scenarios if case.role is role]
     yield [case for case in scenarios if case.role is not role]
     yield [case for case in live if case not in single_refusals]
-    yield [case for case in relevant if case.rung is Level.CHAOS and case not in scenarios]
+    yield [case for case in relevant if case.rung is SuiteLevel.CHAOS and case not in scenarios]
     yield single_refusals
-    yield [case for case in load() if case.rung < Level.LIVE]
+    yield [case for case in load() if case.rung < SuiteLevel.LIVE]
 
 
 def likeliest_first(error: Planted) -> list[list[Case]]:
@@ -68,11 +69,11 @@ def likeliest_first(error: Planted) -> list[list[Case]]:
     return [citing, *([case for case in cases if error.clause not in case.clauses] for cases in all_batches)]
 
 
-def hunt(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) -> Hunt:
+def find_failing_case(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) -> SearchResult:
     """Test the buggy example until a case fails or ``limit`` seconds pass. ``lives``: only randomized scenarios."""
     end, num_conclusive, num_inconclusive = time.monotonic() + limit, 0, 0
     with tempfile.TemporaryDirectory(prefix="dsdp-planted-") as directory:
-        command = planted(error, error.example, Path(directory))
+        command = build_example(error, error.example, Path(directory))
         with ExecAdapter(command) as adapter:
             for cases in (
                 list(batches(Role[error.role.upper()]))[:SCENARIO_BATCHES] if lives else likeliest_first(error)
@@ -81,10 +82,13 @@ def hunt(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) 
                 results = Runner(adapter, options).run(cases)
                 failures = [result for result in results if result.outcome.verdict is Verdict.FAIL]
                 inconclusive = sum(result.outcome.verdict in (Verdict.SKIP, Verdict.INCONCLUSIVE) for result in results)
-                num_conclusive, num_inconclusive = num_conclusive + len(cases) - inconclusive, num_inconclusive + inconclusive
+                num_conclusive, num_inconclusive = (
+                    num_conclusive + len(cases) - inconclusive,
+                    num_inconclusive + inconclusive,
+                )
                 if failures:
-                    return Hunt(failures[0], num_conclusive, num_inconclusive)
-    return Hunt(None, num_conclusive, num_inconclusive)
+                    return SearchResult(failures[0], num_conclusive, num_inconclusive)
+    return SearchResult(None, num_conclusive, num_inconclusive)
 
 
 def cpu_seconds() -> float:
@@ -108,7 +112,7 @@ def main() -> int:
     names, num_found = options.name or (list(drawn) if options.drawn else half), 0
     for name in names:
         error, begin, used = known[name], time.monotonic(), cpu_seconds()
-        found = hunt(error, options.seed, 60 * options.minutes, lives=options.lives)
+        found = find_failing_case(error, options.seed, 60 * options.minutes, lives=options.lives)
         took = f"{cpu_seconds() - used:.0f} s of CPU time, {time.monotonic() - begin:.0f} s"
         if found.result is None:
             what = f"{found.asked} cases, {found.left} without a result"

@@ -18,7 +18,7 @@ class NotPlanted(DsdpError):
     """An edit does not apply to its file, or the example cannot be built."""
 
 
-def planted(error: Planted | None, example: str, directory: Path) -> str:
+def build_example(error: Planted | None, example: str, directory: Path) -> str:
     """Build the example in ``directory`` with the bug ``error`` (None: unchanged), and return its start command.
 
     Raises NotPlanted.

@@ -72,7 +72,7 @@ def bench_phone(plan: Plan, chromium: str, progress: Report) -> dict[str, Any]:
         baseline_outputs = [decode_alone(target.backend, contract).tokens for contract in live]
         recording = record(target, requests, progress)
         # Replays request the same candidates many times.
-        engines = Engine(cache(tab.guess), times[tab.kinds[0]]), Engine(cache(native.guess), times[NATIVE])
+        engines = Engine(cache(tab.candidates), times[tab.kinds[0]]), Engine(cache(native.candidates), times[NATIVE])
         replays = replay_all(recording, *engines, plan.rtts, progress)
     return {
         "model": vocabulary.name,

@@ -13,7 +13,8 @@ from typing import Any
 from dsdplab.bench._phone.replay import Setting
 from dsdplab.bench._phone.steps import NATIVE, POSITIONS, PROMPT, Times
 from dsdplab.bench._simulated_cluster import TimedResponse
-from dsdplab.bench.spread import by_class, spread as quartiles, spread_text
+from dsdplab.bench.spread import by_class, spread_text
+from dsdplab.bench.spread import spread as quartiles
 from dsdpmodels.browser import Image
 from dsdproto.wire.messages import Contract
 from reference_nodes.cli.options import UsageError
@@ -35,7 +36,10 @@ def summarize_steps(times: Mapping[str, Times], kind: str, image: Image) -> dict
     native = times[NATIVE]
     engines: dict[str, dict[str, Any]] = {}
     for name, engine_times in times.items():
-        engines[name] = {"draft_token_ms": _ms(engine_times.draft_token), "prompt_token_ms": _ms(engine_times.prompt_token)}
+        engines[name] = {
+            "draft_token_ms": _ms(engine_times.draft_token),
+            "prompt_token_ms": _ms(engine_times.prompt_token),
+        }
         if name != NATIVE:
             engines[name] |= {
                 "draft_token_over_native": quartiles(_ratios(engine_times.draft_token, native.draft_token)),
@@ -71,10 +75,14 @@ def summarize_replays(replays: Replays, rtts: Sequence[float], kinds: Sequence[s
     }
 
 
-def _compare_speed(answers: Sequence[TimedResponse], baseline: Sequence[TimedResponse], kinds: Sequence[str]) -> dict[str, Any]:
+def _compare_speed(
+    answers: Sequence[TimedResponse], baseline: Sequence[TimedResponse], kinds: Sequence[str]
+) -> dict[str, Any]:
     """Return decoding speed relative to ``baseline``: the same responses with one drafter fewer."""
     # A response that arrived in one block has no inter-token time.
-    timed = [index for index in range(len(kinds)) if answers[index].seconds_per_token and baseline[index].seconds_per_token]
+    timed = [
+        index for index in range(len(kinds)) if answers[index].seconds_per_token and baseline[index].seconds_per_token
+    ]
     if not timed:
         raise UsageError(
             "every response arrived all at once, so decoding speed cannot be measured; request longer ones"

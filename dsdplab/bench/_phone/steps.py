@@ -33,14 +33,14 @@ class Native:
 
     def prefill(self, prompt: Sequence[int]) -> None:
         self._backend.release(NATIVE)
-        self.guess(prompt)
+        self.candidates(prompt)
 
     def draft(self, text: Sequence[int], first: int) -> None:
         """Decode one token at a time from position ``first``."""
         for length in range(first + 1, len(text) + 1):
-            self.guess(text[:length])
+            self.candidates(text[:length])
 
-    def guess(self, text: Sequence[int]) -> Candidates:
+    def candidates(self, text: Sequence[int]) -> Candidates:
         return self._backend.expand([ExpandRequest(NATIVE, tuple(text))])[0][0]
 
 
@@ -53,7 +53,7 @@ def time_steps(tab: Tab, native: Native, token_ids: Sequence[int], progress: Rep
     text = list(dict.fromkeys([*token_ids, *range(POSITIONS)]))[:POSITIONS]
     engines: dict[str, tuple[Callable[[], float], Callable[..., None], Callable[..., None]]] = {
         NATIVE: (time.thread_time, native.prefill, native.draft),
-        **{kind: (tab.clock, partial(tab.read, kind), partial(tab.draft, kind)) for kind in tab.kinds},
+        **{kind: (tab.clock, partial(tab.prefill, kind), partial(tab.draft, kind)) for kind in tab.kinds},
     }
     found = {name: Times() for name in engines}
     for repetition in range(REPETITIONS + 1):

@@ -117,7 +117,9 @@ class _Target(_Cache):
         num_uncached = max(self.compute(request.key, texts[0]) - 1, 0)
         for text in texts[1:]:
             self.compute(request.key, text)
-        self._sim_clock.now += self._latency_table.seconds(num_uncached + len(texts), 1, len(texts[0]), 0, self._random, num_uncached)
+        self._sim_clock.now += self._latency_table.seconds(
+            num_uncached + len(texts), 1, len(texts[0]), 0, self._random, num_uncached
+        )
         return [_Rows([self._next_token.get(text) for text in texts], self.vocab_size)]
 
 

@@ -90,7 +90,7 @@ class Tab:
         metrics = self._browser.call("Performance.getMetrics")["metrics"]
         return next(float(entry["value"]) for entry in metrics if entry["name"] == "ThreadTime")
 
-    def read(self, kind: str, prompt: Sequence[int]) -> None:
+    def prefill(self, kind: str, prompt: Sequence[int]) -> None:
         """Prefill a prompt from scratch, and compute the candidates for the next token."""
         self._call("read", kind, prompt, CANDIDATES)
 
@@ -98,7 +98,7 @@ class Tab:
         """Decode one token at a time from position ``first``, computing the candidates after each."""
         self._call("draft", kind, text, first, CANDIDATES)
 
-    def guess(self, text: Sequence[int]) -> Candidates:
+    def candidates(self, text: Sequence[int]) -> Candidates:
         """Return the candidates for the token after ``text``."""
         found = sorted(self._call("after", self.kinds[0], text, CANDIDATES), key=lambda each: each["token"])
         ids, logits = [each["token"] for each in found], [each["logit"] for each in found]

@@ -11,7 +11,7 @@ from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from dsdproto.wire.messages import NodeReport, PeerReport
 from reference_nodes.control import _events as e
-from reference_nodes.control._assignment import FOUNDER, RoleAssignment
+from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, RoleAssignment
 from reference_nodes.control._cluster_view import id_text
 from reference_nodes.control._reconciler import Reconciler
 from reference_nodes.control._saved_state import SavedState
@@ -79,7 +79,7 @@ class Member:
         self.handle(e.Start(unix_time))
         while self._requests:
             self.handle(self._finish(next(iter(self._requests))))
-        assignment = self.state.opening  # the roles and models chosen at startup
+        assignment = self.state.initial_assignment  # the roles and models chosen at startup
         self._models = [DRAFTER] if assignment.draft_model else []
         self._models += [_target(assignment.model)] if assignment.model and Role.VERIFIER in assignment.roles else []
         self._switch(e.Switch(roles=frozenset({Role.CLIENT, *assignment.roles})))
@@ -152,7 +152,7 @@ class Member:
                 return e.Source(location, location)
             case e.ChooseRoles(default, model) if self.first:
                 self._download(model or default)
-                return RoleAssignment(FOUNDER, model or default, "ngram", "it is the first"), None
+                return RoleAssignment(FIRST_MACHINE_ROLES, model or default, "ngram", "it is the first"), None
             case e.ChooseRoles(_, model):
                 if self._served is None:
                     raise NoLeader("no leader was found.")

@@ -23,7 +23,7 @@ class RequestDriver(ClientDriver):
     started: bool = False
     tokens: int = 0
     complete: bool = False
-    broken: str = ""
+    failure_reason: str = ""
     """The reason for the first failure or interruption, if any."""
 
     @property
@@ -41,9 +41,9 @@ class RequestDriver(ClientDriver):
             case Completed():
                 self.complete = True
             case Interrupted(reason):
-                self.broken = self.broken or reason
+                self.failure_reason = self.failure_reason or reason
             case Failed(text=text):
-                self.broken, self.done = self.broken or text, True
+                self.failure_reason, self.done = self.failure_reason or text, True
         if self.done:
             self.ended = self.cluster.world.now
 

@@ -13,7 +13,7 @@ from itertools import permutations
 from math import inf
 from typing import Any, Protocol
 
-from dsdplab.simulator._placement.nodes import PEER_TIMEOUT_S, REDIAL, WHOLE, Lan
+from dsdplab.simulator._placement.nodes import ALL_LAYERS, MAX_RECONNECT_S, PEER_TIMEOUT_S, Lan
 from dsdplab.simulator.cluster import MODEL, _offer, node_id
 from dsdplab.simulator.violation import Violation
 from dsdpmodels.base import ModelError
@@ -88,7 +88,9 @@ class Site:
         for computer, other in permutations(self.computers.values(), 2):
             if self.lan.reaches(computer.name, other.name) != (other.name in computer.reachable):
                 computer.reachable ^= {other.name}
-                computer.lost_at[other.name] = inf if other.name in computer.reachable else self.lan.now + PEER_TIMEOUT_S
+                computer.lost_at[other.name] = (
+                    inf if other.name in computer.reachable else self.lan.now + PEER_TIMEOUT_S
+                )
                 self.later(0.0 if other.name in computer.reachable else PEER_TIMEOUT_S, computer.wake)
 
 
@@ -104,14 +106,14 @@ class Computer:
     """
 
     site: Site
-    said: Machine
+    reported: Machine
     room: ModelCapacity
     seconds: float
     loading: float
     first: bool
-    fails: bool = False
+    next_load_fails: bool = False
     """Whether the next load will fail."""
-    runs: Span | None = None
+    loaded_layers: Span | None = None
     """The layers that the node is running."""
     reachable: set[str] = field(default_factory=set)
     """Names of the reachable machines."""
@@ -137,7 +139,7 @@ class Computer:
 
     @property
     def name(self) -> str:
-        return self.said.id
+        return self.reported.id
 
     @property
     def alive(self) -> bool:
@@ -149,8 +151,8 @@ class Computer:
 
     def start(self) -> None:
         """Run the Reconciler's startup, and start the node with the resulting roles and layers."""
-        site, self._stored = self.site, self._stored or self.said.stored or self.said.holds == WHOLE
-        roles = self._initial_assignment().roles if self.said.fixed else None
+        site, self._stored = self.site, self._stored or self.reported.stored or self.reported.holds == ALL_LAYERS
+        roles = self._initial_assignment().roles if self.reported.fixed else None
         if self._saved.asked and self._saved.part and roles:
             roles = tuple(Role[name.upper()] for name in str(self._saved.asked["roles"]).split(","))
         self.reconciler = Reconciler(
@@ -161,36 +163,40 @@ class Computer:
             match action := actions.pop(0):
                 case e.Save(saved):
                     self._saved = saved
-                case e.Restore(assignment) if self.fails and HOLDING & set(assignment.roles) and not self.said.keeps:
-                    self.fails = False
+                case e.Restore(assignment) if (
+                    self.next_load_fails and HOLDING & set(assignment.roles) and not self.reported.keeps
+                ):
+                    self.next_load_fails = False
                     actions += self.reconciler.handle(e.Done(action, error=ModelError("a file is damaged")), site.now)
                 case e.Identify() | e.Restore() | e.ChooseRoles() | e.ForecastSpeed():
                     actions += self.reconciler.handle(e.Done(action, self._result(action)), site.now)
-        assignment = self.state.opening
+        assignment = self.state.initial_assignment
         self._forward_s = {}
-        self.runs = (assignment.span or WHOLE) if HOLDING & set(assignment.roles) else None
+        self.loaded_layers = (assignment.span or ALL_LAYERS) if HOLDING & set(assignment.roles) else None
         self._roles, self._drafts = frozenset({Role.CLIENT, *assignment.roles}), assignment.draft_model is not None
         self._peer_reports, self._requests, self._waking, self._alarm = {}, set(), False, inf
-        site.lan.take_roles(self.name, self.runs, self._drafts)
+        site.lan.take_roles(self.name, self.loaded_layers, self._drafts)
         site.update_reachability()
-        models = [_target(e.ALL if self.runs == WHOLE else self.runs)] if self.runs else []
+        models = (
+            [_target(e.ALL if self.loaded_layers == ALL_LAYERS else self.loaded_layers)] if self.loaded_layers else []
+        )
         self._handle(replace(self._observe(), initial=(*models, *[_DRAFT_MODEL] * self._drafts)), starting=True)
 
     def _initial_assignment(self) -> RoleAssignment:
-        holds, drafts = self.said.holds, self.said.drafts and (self.said.holds is None or self.first)
+        holds, drafts = self.reported.holds, self.reported.drafts and (self.reported.holds is None or self.first)
         roles = {Role.VOTER, *[Role.DRAFTER] * drafts, *[Role.LEADER] * self.first}
         roles |= set() if holds is None else {Role.STAGE} if holds[0] else {Role.LEADER, Role.VERIFIER}
-        layers = None if holds is None or holds == WHOLE else f"{holds[0]}:{holds[1]}"
+        layers = None if holds is None or holds == ALL_LAYERS else f"{holds[0]}:{holds[1]}"
         return RoleAssignment(tuple(sorted(roles)), MODEL, DRAFTER if drafts else None, "it joins so", layers)
 
     def _forecast(self) -> float | None:
         rng = self.site.rng
         error = rng.uniform(1.3, 5.0) if rng.random() < OUTLIER_FRACTION else rng.uniform(1 - NOISE, 1 + NOISE)
-        return self.seconds * error if self.room.whole and not self.said.fixed else None
+        return self.seconds * error if self.room.whole and not self.reported.fixed else None
 
     def measure(self) -> None:
         """Time a loaded target, as a leader does during and after a response."""
-        if self.runs == WHOLE:
+        if self.loaded_layers == ALL_LAYERS:
             self._forward_s = {MODEL: self.seconds * self.site.rng.uniform(1 - NOISE, 1 + NOISE)}
 
     def die(self, silent: bool) -> None:
@@ -254,9 +260,11 @@ class Computer:
 
     def _handle(self, event: e.Event, *, starting: bool = False) -> list[e.Action]:
         site, state = self.site, self.state
-        before, failed = self.said, bool(state.failures)
+        before, failed = self.reported, bool(state.failures)
         actions = self.reconciler.handle(event, site.now)
-        self.said = replace(state.machine(), id=self.name, holds=WHOLE if state.holds == e.ALL else state.holds)
+        self.reported = replace(
+            state.machine(), id=self.name, holds=ALL_LAYERS if state.assigned_span == e.ALL else state.assigned_span
+        )
         if state.model not in (None, MODEL):
             raise Violation(
                 "limited",
@@ -264,13 +272,15 @@ class Computer:
             )
         if failed != bool(state.failures):
             site.observer.cooldown(self)
-        if self.said.holds != before.holds and not starting and not state.failures:
+        if self.reported.holds != before.holds and not starting and not state.failures:
             site.observer.changes(self)
-        if self.said.seconds != before.seconds and not starting:
+        if self.reported.seconds != before.seconds and not starting:
             site.observer.measured(self, before.seconds)
         for action in actions:
             self._perform(action)
-        if (peer := Peer(state.seen.hello, PeerReport(head=state.seen.head, node=self._report))) != self._as_peer:
+        if (
+            peer := Peer(state.snapshot.hello, PeerReport(head=state.snapshot.head, node=self._report))
+        ) != self._as_peer:
             self._as_peer = peer
             for name in sorted(self.reachable):
                 site.computers[name].wake()
@@ -307,7 +317,7 @@ class Computer:
                 whole = self.loading * ((span[1] - span[0]) / LAYERS or 1)
                 self.site.observer.loads(whole * (1 if self._stored else 3))
                 return whole if isinstance(request, e.Load) else 0.0 if self._stored else 2 * whole
-            case e.ProbeMemory() if self.state.room is None:
+            case e.ProbeMemory() if self.state.capacity is None:
                 return self.site.rng.uniform(1.0, PROBE_S)
             case e.Switch():
                 return self.site.observer.before_roles(self)
@@ -317,8 +327,8 @@ class Computer:
         if request not in self._requests:
             return
         done = e.Done(request, self._result(request))
-        if isinstance(request, e.Load) and self.fails:
-            self.fails, done = False, e.Done(request, error=ModelError("memory ran out"))
+        if isinstance(request, e.Load) and self.next_load_fails:
+            self.next_load_fails, done = False, e.Done(request, error=ModelError("memory ran out"))
         if isinstance(request, e.Switch):
             self.refresh()
         self._requests.remove(request)
@@ -330,7 +340,9 @@ class Computer:
                 return e.Source(MODEL, MODEL)
             case e.ChooseRoles():
                 assignment = replace(self._initial_assignment(), forward_s=None if self.first else self._forecast())
-                return assignment, DraftResults.of(MODEL, [(DRAFTER, 1.5)], tried=True) if self.said.drafts else None
+                return assignment, DraftResults.of(
+                    MODEL, [(DRAFTER, 1.5)], tried=True
+                ) if self.reported.drafts else None
             case e.ProbeMemory():
                 return self.room, 1 if self.room.whole else LAYERS, self._stored, ""
             case e.ForecastSpeed():
@@ -356,17 +368,17 @@ class Computer:
         if not request.force and self._busy():
             return False
         if request.roles not in (None, self._roles):
-            self._relinked = self.site.lan.now + REDIAL * self.site.rng.random()
+            self._relinked = self.site.lan.now + MAX_RECONNECT_S * self.site.rng.random()
             for each in (self, *(self.site.computers[name] for name in sorted(self.reachable))):
                 each.wake()
-                self.site.later(REDIAL, each.wake)
-        before, self._roles = self.runs, request.roles or self._roles
+                self.site.later(MAX_RECONNECT_S, each.wake)
+        before, self._roles = self.loaded_layers, request.roles or self._roles
         for model, added in (*((each, False) for each in request.drop), (request.add, True)):
             if model is not None and model.role == Role.DRAFTER:
                 self._drafts = added
             elif model is not None:
-                self.runs = None if not added else WHOLE if model.span == e.ALL else model.span
-        self.site.lan.take_roles(self.name, self.runs, self._drafts)
+                self.loaded_layers = None if not added else ALL_LAYERS if model.span == e.ALL else model.span
+        self.site.lan.take_roles(self.name, self.loaded_layers, self._drafts)
         self.site.observer.took_roles(self, before)
         return True
 

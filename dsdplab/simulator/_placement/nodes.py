@@ -11,13 +11,14 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Any
 
-from dsdplab.simulator._split_model import HeadTable, StageTable
+from dsdplab.simulator._split_model import SimulatedHead, SimulatedStage
 from dsdplab.simulator.cluster import MODEL, MODEL_SEED, VOCABULARY, _hello, _layers, _offer, model_of, node_id
 from dsdplab.simulator.disk import Disk
 from dsdplab.simulator.host import SimNode
 from dsdplab.simulator.network import Conditions, Dialing, FaultyWorld
 from dsdplab.simulator.scenario import CLIENT
-from dsdplab.simulator.tables import TableDrafter as TestModelDrafter, TableVerifier as TestModelVerifier
+from dsdplab.simulator.tables import TableDrafter as TestModelDrafter
+from dsdplab.simulator.tables import TableVerifier as StatelessVerifier
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
 from dsdproto.roles._pipeline_stages import Group, GroupConfig
@@ -33,12 +34,12 @@ from dsdproto.roles.work import VerifyWork
 from dsdproto.testmodel import LAYERS, TestModel
 from reference_nodes.control.placement import Span
 
-WHOLE = (0, LAYERS)
+ALL_LAYERS = (0, LAYERS)
 PEER_TIMEOUT_S = 4.0
 """Seconds of silence after which a machine is considered lost."""
-REDIAL = 1.0
+MAX_RECONNECT_S = 1.0
 """Maximum seconds to reconnect a link."""
-STEP = 0.002
+STEP_S = 0.002
 """Duration in seconds of a message, a disk sync, and any work other than a forward pass."""
 KV_CACHE_SLOTS = 1 << 16
 DRAFT_MODEL = TestModel(VOCABULARY, MODEL_SEED, agreement_q16=52429, drafter=1)
@@ -50,31 +51,36 @@ class Lan(FaultyWorld):
 
     def __init__(self, rng: random.Random) -> None:
         super().__init__(
-            rng, Conditions(heartbeat=PEER_TIMEOUT_S, redial=REDIAL - 4 * STEP, redial_longest=REDIAL - 4 * STEP)
+            rng,
+            Conditions(
+                heartbeat=PEER_TIMEOUT_S,
+                redial=MAX_RECONNECT_S - 4 * STEP_S,
+                redial_longest=MAX_RECONNECT_S - 4 * STEP_S,
+            ),
         )
-        self.forward = STEP
+        self.forward = STEP_S
         """Seconds per verifier forward pass."""
-        self.away: frozenset[str] = frozenset()
+        self.partitioned: frozenset[str] = frozenset()
         """The partitioned machines, which can reach each other but not the others or the client."""
         self.contexts: dict[str, int] = {}
         """The context length that each machine's memory allows for the whole model."""
         self.clients = Clients()
         self.add(SimNode(CLIENT, NodeMachine(_hello(CLIENT, (Role.CLIENT,), (), 0), {Role.CLIENT: self.clients})))
 
-    def plug_in(self, name: str, on_durable: Callable[[SimNode, Any], None]) -> None:
+    def add_machine(self, name: str, on_durable: Callable[[SimNode, Any], None]) -> None:
         """Add a machine on the client's side of any partition, without starting it."""
         others = list(self.nodes)
         machine = NodeMachine(_hello(name, (Role.VOTER,), (), 0))
-        node = self.nodes[name] = SimNode(name, machine, alive=False, disk=Disk(lambda: STEP, on_durable=on_durable))
+        node = self.nodes[name] = SimNode(name, machine, alive=False, disk=Disk(lambda: STEP_S, on_durable=on_durable))
         node.world = self
         for other in others:
-            self.join(name, other, STEP, STEP)
-            if other in self.away:
+            self.join(name, other, STEP_S, STEP_S)
+            if other in self.partitioned:
                 self.block_all([(name, other), (other, name)])
 
-    def part(self, away: Collection[str]) -> None:
+    def partition(self, away: Collection[str]) -> None:
         """Partition these machines from the rest, and reconnect any that were partitioned before."""
-        before, self.away = self.away, frozenset(away)
+        before, self.partitioned = self.partitioned, frozenset(away)
         for sender, receiver in self._roads:  # each direction of each link
             was, cut = (sender in before) != (receiver in before), (sender in away) != (receiver in away)
             if was != cut:
@@ -83,7 +89,11 @@ class Lan(FaultyWorld):
 
     def reaches(self, one: str, other: str) -> bool:
         """Return whether both nodes are running and on the same side of the partition."""
-        return self.nodes[one].alive and self.nodes[other].alive and (one in self.away) == (other in self.away)
+        return (
+            self.nodes[one].alive
+            and self.nodes[other].alive
+            and (one in self.partitioned) == (other in self.partitioned)
+        )
 
     def head(self, name: str) -> Head | None:
         """Return the machine's verifier if it is a head, which holds only the first layers of a split model."""
@@ -108,14 +118,14 @@ class Lan(FaultyWorld):
             self.kill(name, kept=1 << 16, silent=False)
         roles, offers = [Role.VOTER], []
         target = _offer(Role.VERIFIER, MODEL, 0)
-        if layers == WHOLE:
+        if layers == ALL_LAYERS:
             target = replace(target, max_context=self.contexts.get(name, target.max_context))
-        if drafts and layers in (None, WHOLE):
+        if drafts and layers in (None, ALL_LAYERS):
             roles.append(Role.DRAFTER)
             offers.append(_offer(Role.DRAFTER, DRAFT_MODEL.name, 0))
         if layers is not None:
             roles += [Role.STAGE] if layers[0] else [Role.LEADER, Role.VERIFIER]
-            offers += [_layers(*layers, KV_CACHE_SLOTS)] if layers[0] else [target] if layers == WHOLE else []
+            offers += [_layers(*layers, KV_CACHE_SLOTS)] if layers[0] else [target] if layers == ALL_LAYERS else []
         machine = NodeMachine(_hello(name, tuple(sorted(roles)), tuple(offers), node.life))
         voter = machine.roles[Role.VOTER] = Voter(VoterConfig(), node_id(name))
         voter.restore(record for role, record in node.stored if role is Role.VOTER)
@@ -124,7 +134,7 @@ class Lan(FaultyWorld):
             node.run[Role.DRAFTER] = TestModelDrafter(DRAFT_MODEL).run, self._duration
         if Role.STAGE in roles:
             machine.roles[Role.STAGE] = Stage(tuple(offers))
-            node.run[Role.STAGE] = StageTable().run, self._duration
+            node.run[Role.STAGE] = SimulatedStage().run, self._duration
         elif layers is not None:
             machine.roles[Role.VERIFIER] = self._verifier(node, machine, layers[1], VerifierConfig(target))
             machine.roles[Role.LEADER] = Leader(LEADER_CONFIG, machine.channel)
@@ -134,9 +144,9 @@ class Lan(FaultyWorld):
 
     def _verifier(self, node: SimNode, machine: NodeMachine, local_layers: int, config: VerifierConfig) -> Verifier:
         if local_layers == LAYERS:
-            node.run[Role.VERIFIER] = TestModelVerifier(model_of(0)).run, self._duration
+            node.run[Role.VERIFIER] = StatelessVerifier(model_of(0)).run, self._duration
             return Verifier(config)
-        executor = HeadTable(model_of(0), local_layers)
+        executor = SimulatedHead(model_of(0), local_layers)
         node.run[Role.VERIFIER] = executor.run, self._duration
 
         def complete(layout: Layout) -> VerifierConfig:
@@ -147,7 +157,7 @@ class Lan(FaultyWorld):
         return Head(config, group=group, complete=complete)
 
     def _duration(self, work: Any) -> float:
-        return self.forward if isinstance(work, VerifyWork) else STEP
+        return self.forward if isinstance(work, VerifyWork) else STEP_S
 
     def _dial(self, dialing: Dialing, attempt: int) -> None:
         if attempt != dialing.attempt:

@@ -22,7 +22,7 @@ from dsdplab.simulator._placement._model_changes import ModelChangeScenario
 from dsdplab.simulator._placement.client import RequestDriver, start_request
 from dsdplab.simulator._placement.computer import NOISE, OBSERVE_S, Computer, Site
 from dsdplab.simulator._placement.limited import arbitrary_peer
-from dsdplab.simulator._placement.nodes import PEER_TIMEOUT_S, REDIAL, STEP, WHOLE, Lan
+from dsdplab.simulator._placement.nodes import ALL_LAYERS, MAX_RECONNECT_S, PEER_TIMEOUT_S, STEP_S, Lan
 from dsdplab.simulator.checks import Checker
 from dsdplab.simulator.cluster import contract_of, name_of
 from dsdplab.simulator.host import SimNode
@@ -38,7 +38,7 @@ PROPAGATION_S, RETRY_INTERVAL_S = 4 * OBSERVE_S, 1.0
 # GRACE is the wait before replacing a lost machine, AGREE the time for which a plan must be stable before it is
 # applied, and COOLDOWN_S the cooldown for a stage that failed.
 RECOVERY_TIMEOUT_S = (
-    PEER_TIMEOUT_S + PROPAGATION_S + GRACE + AGREE + GRACE + COOLDOWN_S + 2 * (RETRY_INTERVAL_S + REDIAL)
+    PEER_TIMEOUT_S + PROPAGATION_S + GRACE + AGREE + GRACE + COOLDOWN_S + 2 * (RETRY_INTERVAL_S + MAX_RECONNECT_S)
 )
 """Maximum seconds from the last event until the model responds again, excluding load time."""
 SETTLE_TIMEOUT_S = 900.0
@@ -170,17 +170,17 @@ class PlacementScenario:
         """Inject one random event. `at_rest` is true for the first event of a burst."""
         rng, computers = self.rng, list(self.site.computers.values())
         alive, dead = [each for each in computers if each.alive], [each for each in computers if not each.alive]
-        measured, holders = [each for each in alive if each.room.whole], [each for each in alive if each.runs]
+        measured, holders = [each for each in alive if each.room.whole], [each for each in alive if each.loaded_layers]
         choices: list[tuple[Callable[[], None], float]] = [
             (self._join, 1.0 * (len(computers) < MAX_MACHINES)),
             (lambda: self._kill(rng.choice(alive + holders), at_rest), 4.0 * bool(alive)),
             (lambda: self._restart(rng.choice(dead)), 6.0 * bool(dead)),
             (lambda: self._change_speed(rng.choice(measured)), 2.0 * bool(measured)),
-            (self._partition, 4.0 if self.lan.away else 1.0),
+            (self._partition, 4.0 if self.lan.partitioned else 1.0),
         ]
         rng.choices([action for action, _ in choices], [weight for _, weight in choices])[0]()
         if rng.random() < 0.2:
-            rng.choice([each for each in computers if each.runs is None] or computers).fails = True
+            rng.choice([each for each in computers if each.loaded_layers is None] or computers).next_load_fails = True
         self.site.later(GRACE * rng.random(), self._send_limited_report)
 
     def _send_limited_report(self) -> None:
@@ -197,7 +197,9 @@ class PlacementScenario:
         self._note(kind, text)
         self._events += 1
         joins_only = kind in ("joins", "returns") and self._context_before_joins is not None
-        self._context_before_joins = max(self._context_before_joins or 0, self.lan.longest_context()) if joins_only else None
+        self._context_before_joins = (
+            max(self._context_before_joins or 0, self.lan.longest_context()) if joins_only else None
+        )
         self._last_event_at, self._response_due = self.lan.now, None
 
     def _join(self) -> None:
@@ -210,14 +212,14 @@ class PlacementScenario:
             behind = max((last for first, last in held if not first), default=0)
             first, last = gaps(behind, LAYERS, [span for span in held if span[0]])[0]
             last = min(last, first + (capacity.stage if first else capacity.head))
-            holds = WHOLE if capacity.whole else (first, last) if first < last else None
+            holds = ALL_LAYERS if capacity.whole else (first, last) if first < last else None
             machine = replace(machine, holds=holds)
         elif rng.random() < 0.1:
             first = rng.randrange(LAYERS)
-            span = (first, rng.randint(first + 1, LAYERS)) if rng.random() < 0.7 else WHOLE
+            span = (first, rng.randint(first + 1, LAYERS)) if rng.random() < 0.7 else ALL_LAYERS
             machine = replace(machine, holds=span if capacity.takes(span, LAYERS) else None, fixed=True)
         elif capacity.whole and rng.random() < 0.25:
-            machine = replace(machine, holds=WHOLE)
+            machine = replace(machine, holds=ALL_LAYERS)
         computer = Computer(
             site, machine, capacity, rng.choice(FORWARD_TIMES_S), rng.choice((1.0, 5.0, 20.0)), not site.computers
         )
@@ -225,14 +227,14 @@ class PlacementScenario:
         facts = [f"memory for {size} layers", f"{computer.seconds:.2f} s a forward", *traits]
         self._event("joins", f"{name} joins with {_describe_layers(machine.holds)}: {', '.join(facts)}")
         self.lan.contexts[name] = self._context_rng.choice(CONTEXTS)
-        self.lan.plug_in(name, self._checker.durable)
+        self.lan.add_machine(name, self._checker.durable)
         site.computers[name] = computer
         computer.start()
 
     def _kill(self, computer: Computer, at_rest: bool) -> None:
         """Kill a machine, usually mid-response unless :func:`survival` lists it as a single point of failure."""
         alive, silent = self._reachable(), self.rng.random() < 0.5
-        safe = len(alive) >= 3 and computer.said in alive and computer.name not in survival(alive, LAYERS)
+        safe = len(alive) >= 3 and computer.reported in alive and computer.name not in survival(alive, LAYERS)
         if at_rest and safe and self.rng.random() < 0.7 and (request := self._send_request(6, True, 0.02)) is not None:
             self._run_until(lambda: request.tokens > 0 or request.done)
             self.outcome.counts["deaths in mid-answer"] += not request.done
@@ -249,9 +251,9 @@ class PlacementScenario:
 
     def _partition(self) -> None:
         names = list(self.site.computers)
-        away = [] if self.lan.away else sorted(self.rng.sample(names, self.rng.randint(1, len(names) // 2)))
+        away = [] if self.lan.partitioned else sorted(self.rng.sample(names, self.rng.randint(1, len(names) // 2)))
         self._event("partitions and their ends", f"cut off: {', '.join(away) or 'nobody'}")
-        self.lan.part(away)
+        self.lan.partition(away)
         self.site.update_reachability()
 
     # ------------------------------------------------------------ time
@@ -295,19 +297,25 @@ class PlacementScenario:
             ):
                 break
         alive = self._reachable()
-        num_capable = sum(each.holds == WHOLE or (not each.fixed and (each.room or ModelCapacity()).whole) for each in alive)
+        num_capable = sum(
+            each.holds == ALL_LAYERS or (not each.fixed and (each.room or ModelCapacity()).whole) for each in alive
+        )
         if len(alive) >= 3 and num_capable >= 2 and (needed := survival(alive, LAYERS)):
             raise Violation(
                 "second-copy",
                 f"{num_capable} machines can hold the model, yet losing {needed[0]} alone would make it unavailable",
             )
-        best = min([each.seconds for each in alive if each.keeps and each.holds == WHOLE and each.seconds], default=0)
+        best = min(
+            [each.seconds for each in alive if each.keeps and each.holds == ALL_LAYERS and each.seconds], default=0
+        )
         for each in alive:
             free = each.holds is None and not each.fixed and each.room and each.room.whole
             if free and (each.seconds or inf) <= best:
                 raise Violation("second-copy", f"{each.id} is fast enough and has the memory, but lacks the model")
         if (context := self.lan.longest_context()) < (self._context_before_joins or 0):
-            raise Violation("takes-away", f"a machine joined, and the context fell from {self._context_before_joins} to {context}")
+            raise Violation(
+                "takes-away", f"a machine joined, and the context fell from {self._context_before_joins} to {context}"
+            )
         self._context_before_joins = 0
         self._events, self._loading = 0, 0.0
         self._changes.clear()
@@ -317,16 +325,16 @@ class PlacementScenario:
 
     def changes(self, computer: Computer) -> None:
         """Check a Reconciler's decision to hold different layers."""
-        name, holds = computer.name, computer.said.holds
+        name, holds = computer.name, computer.reported.holds
         self._note(
             "changes", f"{name} is to hold {_describe_layers(holds)}{' (urgent)' if computer.state.urgent else ''}"
         )
-        if computer.said.fixed or (holds is not None and not computer.room.takes(holds, LAYERS)):
+        if computer.reported.fixed or (holds is not None and not computer.room.takes(holds, LAYERS)):
             raise Violation(
                 "room",
                 f"{name} was assigned model layers although they exceed its memory or its user pinned its roles",
             )
-        if computer.runs == WHOLE:
+        if computer.loaded_layers == ALL_LAYERS:
             raise Violation("flap", f"{name} unloads the model, so sessions cannot return when it speeds up")
         self._changes[name] += 1
         if self._changes[name] > self._events:
@@ -346,7 +354,7 @@ class PlacementScenario:
 
     def measured(self, computer: Computer, before: float | None) -> None:
         """Check and record that a machine reports a new speed."""
-        if before and abs((computer.said.seconds or 0.0) / before - 1) < 2 * NOISE:
+        if before and abs((computer.reported.seconds or 0.0) / before - 1) < 2 * NOISE:
             raise Violation("flap", f"{computer.name} reported noise as a change of speed")
         self._measured = self.lan.now
 
@@ -368,7 +376,7 @@ class PlacementScenario:
         if (
             self._response_due is not None
             or not self._request_checked
-            or self.rng.random() > (0.8 if computer.runs else 0.1)
+            or self.rng.random() > (0.8 if computer.loaded_layers else 0.1)
         ):
             return 0.0
         quorum = self.rng.random() < 0.3 and self.lan.now > self._last_event_at + GRACE and len(self._reachable()) >= 3
@@ -379,11 +387,16 @@ class PlacementScenario:
 
     def took_roles(self, computer: Computer, before: Span | None) -> None:
         """Record that a node runs with different layers, or that a head has restarted."""
-        self._switched, restarted = self.lan.now, before == computer.runs and self.lan.head(computer.name) is not None
+        self._switched, restarted = (
+            self.lan.now,
+            before == computer.loaded_layers and self.lan.head(computer.name) is not None,
+        )
         self.outcome.counts["heads started anew"] += restarted
-        text = "starts anew" if restarted else f"runs with {_describe_layers(computer.runs)}"
+        text = "starts anew" if restarted else f"runs with {_describe_layers(computer.loaded_layers)}"
         self.outcome.lines.append((self.site.now, f"{computer.name} {text}"))
-        answered = self._response_due is None and self._request is not None and self._request.began >= self._last_event_at
+        answered = (
+            self._response_due is None and self._request is not None and self._request.began >= self._last_event_at
+        )
         if before is not None and answered:
             self._expect_response(self.lan.now, "a change")
 
@@ -405,7 +418,7 @@ class PlacementScenario:
 
     def _reachable(self) -> list[Machine]:
         """Return the machines that the client can reach."""
-        return [each.said for each in self.site.computers.values() if self.lan.reaches(CLIENT, each.name)]
+        return [each.reported for each in self.site.computers.values() if self.lan.reaches(CLIENT, each.name)]
 
     def _expect_response(self, since: float, after: str) -> bool:
         """If the machines can hold the model, keep sending requests until one succeeds, and return True."""
@@ -429,7 +442,7 @@ class PlacementScenario:
                 f"(plus {self._loading:.0f} s to load the model) after {due[1]}",
             )
         if self._request_checked:
-            self._send_request(2, False, STEP)
+            self._send_request(2, False, STEP_S)
         self.site.later(RETRY_INTERVAL_S, self._retry, due)
 
     def _send_request(self, tokens: int, quorum: bool, forward: float, at: str = "") -> RequestDriver | None:
@@ -437,10 +450,12 @@ class PlacementScenario:
         lan = self.lan
         linked = [name_of(up.peer.node_id) for up in lan.nodes[CLIENT].machine.links.values()]
         leaders = [name for name in linked if lan.reaches(CLIENT, name) and lan.serves(name)]
-        if not leaders or lan.now < self._switched + 4 * STEP:
+        if not leaders or lan.now < self._switched + 4 * STEP_S:
             return None
         lan.forward, self._request_checked, self._sessions = forward, False, self._sessions + 1
-        self._was_stable = lan.now > max(self._last_event_at + PEER_TIMEOUT_S + PROPAGATION_S, self._switched + REDIAL)
+        self._was_stable = lan.now > max(
+            self._last_event_at + PEER_TIMEOUT_S + PROPAGATION_S, self._switched + MAX_RECONNECT_S
+        )
         leader = at if at in leaders else self.rng.choice(leaders)
         self._request = start_request(lan, self._checker, self._sessions, leader, tokens, quorum)
         self._wake_all()
@@ -450,8 +465,10 @@ class PlacementScenario:
         """Check the current request for interruptions and stalls, and record the recovery time once it completes."""
         request, now = self._request, self.lan.now
         assert request is not None
-        if request.broken and request.started and self._was_stable and self._last_event_at < request.began:
-            raise Violation("mid-answer", f"a response was interrupted though no machine had failed: {request.broken}")
+        if request.failure_reason and request.started and self._was_stable and self._last_event_at < request.began:
+            raise Violation(
+                "mid-answer", f"a response was interrupted though no machine had failed: {request.failure_reason}"
+            )
         if request.quorum and now > max(request.began, self._last_event_at) + RECOVERY_TIMEOUT_S:
             raise Violation(
                 "survives",
@@ -463,7 +480,7 @@ class PlacementScenario:
         self._request_checked = True
         self._wake_all()
         if not request.complete:
-            self.outcome.lines.append((self.site.now, f"no answer: {request.broken}"))
+            self.outcome.lines.append((self.site.now, f"no answer: {request.failure_reason}"))
             return
         for computer in self.site.computers.values():
             computer.measure()
@@ -479,4 +496,10 @@ class PlacementScenario:
 
 
 def _describe_layers(layers: Span | None) -> str:
-    return "nothing" if layers is None else "the model" if layers == WHOLE else f"layers {layers[0]} to {layers[1] - 1}"
+    return (
+        "nothing"
+        if layers is None
+        else "the model"
+        if layers == ALL_LAYERS
+        else f"layers {layers[0]} to {layers[1] - 1}"
+    )

@@ -13,7 +13,7 @@ from typing import Any
 from dsdplab.simulator.mutants._injection import mutant
 from dsdproto.effects import Refuse
 from dsdproto.roles.leader import Leader, _failover, _followers, _worker_selection, workers
-from dsdproto.roles.leader.session import EVERYTHING, Session, TargetInfo, VerifierHandle
+from dsdproto.roles.leader.session import ALL_TOKENS_SENT, Session, TargetInfo, VerifierHandle
 from dsdproto.roles.verifier import requests
 from dsdproto.roles.verifier.checks import SessionView
 from dsdproto.wire.messages import Follow
@@ -34,7 +34,7 @@ def changing_over_loses_tokens(original: Callable[..., None]) -> Callable[..., N
     """A follower that becomes the session's verifier is not told what was verified since the last FOLLOW."""
 
     def catch_up(leader: Leader, session: Session, seat: VerifierHandle) -> None:
-        seat.told = EVERYTHING  # mark the follower as up to date without sending it anything
+        seat.told = ALL_TOKENS_SENT  # mark the follower as up to date without sending it anything
 
     return catch_up
 

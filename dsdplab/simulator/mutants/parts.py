@@ -37,7 +37,9 @@ def new_stage_is_taken_for_the_old_one(original: Callable[..., None]) -> Callabl
 def nobody_hears_of_a_later_target(original: Callable[..., None]) -> Callable[..., None]:
     """Peers that connected before all layers were placed are not told that the target is now available."""
 
-    def announce_models(self: NodeMachine, role: Role, models: tuple[ModelOffer, ...], queue: Any, out: list[Effect]) -> None:
+    def announce_models(
+        self: NodeMachine, role: Role, models: tuple[ModelOffer, ...], queue: Any, out: list[Effect]
+    ) -> None:
         original(self, role, models, [], [])  # Discard the announcements.
 
     return announce_models

@@ -16,7 +16,8 @@ from typing import Any
 from dsdplab.simulator.mutants._injection import mutant
 from dsdpmodels import tm1
 from dsdpmodels.base import StateDiffers
-from dsdpmodels.tm1 import ROW_BYTES, Tm1Target as DeterministicTarget
+from dsdpmodels.tm1 import ROW_BYTES
+from dsdpmodels.tm1 import Tm1Target as DeterministicTarget
 from dsdproto.effects import Key
 from dsdproto.registry import DIGEST_BYTES, STATE_BLOCK
 from dsdproto.roles.verifier import Verifier, leaving

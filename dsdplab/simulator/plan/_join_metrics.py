@@ -21,7 +21,7 @@ from dsdplab.simulator.plan.fleet import Fleet
 from dsdplab.simulator.plan.measure import Verified
 from dsdplab.simulator.plan.scenario import Live, Scenario
 
-SPAN = 5.0
+WINDOW_S = 5.0
 """Length of the sliding window, in seconds."""
 MIN_SHARE = 0.8
 SAMPLE_INTERVAL_S, MAX_SAMPLES = 0.5, 4096
@@ -80,7 +80,7 @@ class Newcomers:
         """Return the seconds from a verifier's join until it reached its share."""
         begins, before = self.fleet.stays[name].begins, 0
         for now, tokens in self.looks:
-            while self.looks[before + 1][0] <= now - SPAN:
+            while self.looks[before + 1][0] <= now - WINDOW_S:
                 before += 1
             if now <= begins:
                 continue

@@ -23,7 +23,7 @@ KEYS = {
     "price": "price of an hour",
 }
 """Labels by key, or by a key's last component."""
-FIGURES = {
+METRIC_LABELS = {
     "verifiers.load": "load, as a share of capacity",
     "verifiers.utilisation": "share of the time in which verifiers compute",
     "drafters.utilisation": "share of the time in which drafters compute",
@@ -41,7 +41,7 @@ FIGURES = {
     "speculation.acceptance": "share of verified drafts that are accepted",
     "network.bytes_per_token": "bytes per token",
 }
-LATENCIES = {
+LATENCY_LABELS = {
     "ttft": "time to the first token",
     "tpot": "time per further token",
     "itl": "time between two blocks",
@@ -49,10 +49,10 @@ LATENCIES = {
 }
 
 
-def in_words(path: str) -> str:
+def metric_label(path: str) -> str:
     """Return the axis label for a report metric, with its unit."""
     area, _, rest = path.partition(".")
     name, _, statistic = rest.partition(".")
-    if area == "latency" and name in LATENCIES and statistic != "count":
-        return f"{LATENCIES[name]}, {statistic} (ms)"
-    return FIGURES.get(path) or label(path)
+    if area == "latency" and name in LATENCY_LABELS and statistic != "count":
+        return f"{LATENCY_LABELS[name]}, {statistic} (ms)"
+    return METRIC_LABELS.get(path) or label(path)

@@ -7,13 +7,14 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from dsdplab.simulator.plan.scenario import Link
-from dsdplab.simulator.plan.sizes import SEGMENT as TCP_PAYLOAD_BYTES, SEGMENT_BYTES as HEADER_BYTES
+from dsdplab.simulator.plan.sizes import SEGMENT as TCP_PAYLOAD_BYTES
+from dsdplab.simulator.plan.sizes import SEGMENT_BYTES as HEADER_BYTES
 
 FASTEST_RETRANSMIT = 0.01
 """Seconds that the default retransmission timeout adds to two round trips."""
 
 
-class Way(Protocol):
+class LinkDirection(Protocol):
     """One direction of a link. Times are in seconds, and bandwidth is in bits per second."""
 
     delay: float
@@ -30,7 +31,7 @@ class Way(Protocol):
         ...
 
 
-def transit(way: Way, now: float, size: int) -> float:
+def transit(way: LinkDirection, now: float, size: int) -> float:
     """Return the arrival time of a message sent `now`, ignoring in-order delivery."""
     at = now
     if way.bandwidth:
@@ -54,7 +55,7 @@ def retransmit_of(link: Link) -> float:
 
 
 @dataclass(slots=True, eq=False)
-class Lane:
+class OneWayLink:
     """One direction of a connection that never fails. Messages arrive in order."""
 
     link: Link

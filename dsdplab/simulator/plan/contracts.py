@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from dsdplab.simulator.cluster import VOCABULARY_DIGEST
-from dsdplab.simulator.plan.oracle import VOCABULARY, begun as with_shared_prefix, prompt_of, seed_of
+from dsdplab.simulator.plan.oracle import VOCABULARY, prompt_of, seed_of
+from dsdplab.simulator.plan.oracle import begun as with_shared_prefix
 from dsdplab.simulator.plan.scenario import FromPrompts, Live, Scenario
 from dsdplab.simulator.plan.schema import ScenarioError
 from dsdplab.simulator.plan.workload import Request
@@ -39,7 +40,7 @@ class Contracts(Protocol):
         ...
 
 
-class Planned:
+class SyntheticContracts:
     """Contracts with synthetic prompts. The seed encodes the session number and prompt length, for the oracles."""
 
     vocabulary = (VOCABULARY, VOCABULARY_DIGEST)

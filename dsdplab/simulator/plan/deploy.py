@@ -68,15 +68,19 @@ def choices(wishes: DeploymentSpec) -> Iterator[Choice]:
         (chosen, ()) for count in range(1, len(whole) + 1) for chosen in combinations(whole, count)
     ]
     if not sets:
-        sets = [((), cuts_of(wishes))]
+        sets = [((), split_layers(wishes))]
     for targets, stages in sets:
-        free = [machine for machine in wishes.machine if machine.drafter and machine.name not in _target_groups(targets, stages)]
+        free = [
+            machine
+            for machine in wishes.machine
+            if machine.drafter and machine.name not in _target_groups(targets, stages)
+        ]
         user_machines = tuple([machine.name for machine in free if machine.asks])
         for drafters in dict.fromkeys([(), user_machines, tuple([machine.name for machine in free])]):
             yield Choice(targets, stages, drafters)
 
 
-def cuts_of(wishes: DeploymentSpec) -> tuple[tuple[str, int, int], ...]:
+def split_layers(wishes: DeploymentSpec) -> tuple[tuple[str, int, int], ...]:
     """Split the target's layers across the fewest machines, largest first. Raises ScenarioError.
 
     Returns (node, first layer, end layer exclusive) for each pipeline stage.
@@ -108,7 +112,7 @@ def _target_groups(targets: Sequence[str], stages: Sequence[tuple[str, int, int]
     return {*targets, *[node.rpartition("-")[0] for node, _, _ in stages]}
 
 
-def obvious_of(wishes: DeploymentSpec) -> Choice:
+def naive_deployment(wishes: DeploymentSpec) -> Choice:
     """Return the naive deployment: the target nearest to the users, with all drafters and a window of four."""
     first = next(choices(wishes))
     clients = [machine.name for machine in wishes.machine if machine.asks]
@@ -214,5 +218,5 @@ def plan(wishes: DeploymentSpec, seeds: Sequence[int] = (1, 2)) -> Planned:
     maximize = GOALS[wishes.goal][1]
     found = [(value_of(wishes, choice, seeds), choice) for choice in choices(wishes)]
     value, best = (max if maximize else min)(found, key=lambda each: each[0])
-    baseline = obvious_of(wishes)
+    baseline = naive_deployment(wishes)
     return Planned(wishes, best, value, baseline, value_of(wishes, baseline, seeds), len(found))

@@ -48,7 +48,7 @@ FORMATS = (
     Format("Azure", ("TIMESTAMP", "ContextTokens", "GeneratedTokens"), 1.0),
     Format("BurstGPT", ("Timestamp", "Request tokens", "Response tokens"), 1.0),
 )
-KNOWN = frozenset(field.lower() for trace_format in FORMATS for field in trace_format.fields)
+KNOWN_COLUMNS = frozenset(field.lower() for trace_format in FORMATS for field in trace_format.fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,9 @@ def read_trace(path: Path) -> tuple[TraceLine, ...]:
     try:
         text = text_files.read(path)
         is_json = text.lstrip().startswith("{")
-        table = None if is_json else text_files.table(text, "its table", lambda names: len(KNOWN & set(names)) > 1)
+        table = (
+            None if is_json else text_files.table(text, "its table", lambda names: len(KNOWN_COLUMNS & set(names)) > 1)
+        )
     except (OSError, text_files.TextError) as error:
         raise ScenarioError("workload.file", f"cannot be read: {error}", str(path)) from None
     separator, rows = table or (",", list(_objects(text, path)))
@@ -101,7 +103,7 @@ def _objects(text: str, path: Path) -> Iterator[Row]:
             raise ScenarioError(f"line {number}", f"{what}; {_wanted(FORMATS[0])}", str(path)) from None
         if not isinstance(item, dict):
             raise ScenarioError(f"line {number}", f"it is not a JSON object; {_wanted(FORMATS[0])}", str(path))
-        yield number, {name.lower(): value for name, value in item.items() if name.lower() in KNOWN}
+        yield number, {name.lower(): value for name, value in item.items() if name.lower() in KNOWN_COLUMNS}
 
 
 def _wanted(trace_format: Format) -> str:
@@ -117,7 +119,9 @@ def _lines(rows: Sequence[Row], trace_format: Format, separator: str, path: Path
         try:
             return read([row.get(name.lower()) for _, row in rows])
         except BadCell as error:
-            raise ScenarioError(f"line {rows[error.row][0]}", f"{name} {error}; {_wanted(trace_format)}", str(path)) from None
+            raise ScenarioError(
+                f"line {rows[error.row][0]}", f"{name} {error}; {_wanted(trace_format)}", str(path)
+            ) from None
 
     time, prompt, output = trace_format.fields
     at = column(time, partial(times, unit=trace_format.unit, point=separator == ","))

@@ -11,14 +11,19 @@ from .normalize import calls_of, normalize
 ID_LETTERS = adapt.SHORT_ID_LENGTH
 
 
-def retold(messages: Sequence[Message]) -> Iterator[list[Message]]:
+def simplified_versions(messages: Sequence[Message]) -> Iterator[list[Message]]:
     """Yield progressively simpler versions of a conversation."""
     if not all(isinstance(message.get(key), str) for message in messages for key in ("role", "content")):
         return
     calls = with_plain_calls(messages)
-    turns = in_turns(calls)
+    turns = with_alternating_roles(calls)
     last = list(messages)
-    for version in (calls, turns, without_system(turns), without_system(in_turns(spelled(messages)))):
+    for version in (
+        calls,
+        turns,
+        without_system(turns),
+        without_system(with_alternating_roles(with_tools_as_text(messages))),
+    ):
         if version != last:
             last = version
             yield version
@@ -29,7 +34,7 @@ def with_plain_calls(messages: Sequence[Message]) -> list[Message]:
     return adapt.adapt(messages, [adapt.shorten_ids, adapt.arguments_as_objects])
 
 
-def in_turns(messages: Sequence[Message]) -> list[Message]:
+def with_alternating_roles(messages: Sequence[Message]) -> list[Message]:
     """Merge adjacent messages of one role, and start with a user message."""
     return adapt.adapt(messages, [adapt.start_with_user, adapt.merge_repeated_roles])
 
@@ -37,11 +42,11 @@ def in_turns(messages: Sequence[Message]) -> list[Message]:
 def without_system(messages: Sequence[Message]) -> list[Message]:
     """Move system messages into user turns."""
     moved = [{**message, "role": "user"} if message["role"] == "system" else message for message in messages]
-    return in_turns(moved) if moved != list(messages) else moved
+    return with_alternating_roles(moved) if moved != list(messages) else moved
 
 
-def spelled(messages: Sequence[Message]) -> list[Message]:
+def with_tools_as_text(messages: Sequence[Message]) -> list[Message]:
     """Write tool calls and results as text."""
     if not any(calls_of(message) or message.get("role") == "tool" for message in messages):
         return list(messages)
-    return in_turns(adapt.adapt(normalize(messages), [adapt.results_as_text, adapt.calls_as_text]))
+    return with_alternating_roles(adapt.adapt(normalize(messages), [adapt.results_as_text, adapt.calls_as_text]))

@@ -68,7 +68,7 @@ class Remote:
         """Identifies the file's content."""
         self.size: int | None = self._metadata.size if self._metadata.size is not None else size or None
 
-    def of_that_commit(self) -> Remote:
+    def require_commit(self) -> Remote:
         """Return self, or raise ModelError if the hub served a different revision than the one requested."""
         if self.commit != self._requested_commit:
             raise self._changed()
@@ -102,9 +102,9 @@ class Remote:
             out.truncate()
         if not has_digest(out, digest or self.etag):
             out.truncate(0)
-            raise self.other_bytes()
+            raise self.checksum_error()
 
-    def other_bytes(self) -> ModelError:
+    def checksum_error(self) -> ModelError:
         """Return the error for a downloaded file whose digest differs from the hub's."""
         return ModelError(f"{self._name}: {self._file} failed its checksum; pull it again")
 

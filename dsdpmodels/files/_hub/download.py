@@ -116,7 +116,7 @@ def _download(name: HubName, commit: str, sizes: Mapping[str, int], progress: Pr
     """Download files from one commit, even if newer ones are pushed meanwhile, then make that commit current."""
     blobs, folder = cache_folder(name) / "blobs", cache_folder(name) / "snapshots" / commit
     remotes = {
-        file: Remote(name, file, commit, size).of_that_commit()
+        file: Remote(name, file, commit, size).require_commit()
         for file, size in sizes.items()
         if not has_size(folder / file, size)
     }
@@ -186,7 +186,7 @@ def _fetch_huge(name: HubName, file: str, remote: Remote, bar: DownloadProgress,
     if not valid:
         link.resolve().unlink()
         link.unlink(missing_ok=True)
-        raise remote.other_bytes()
+        raise remote.checksum_error()
 
 
 def _receive(remote: Remote, part: Path, bar: DownloadProgress, digest: str = "") -> None:

@@ -77,7 +77,7 @@ def _indexed(name: HubName, listing: Listing) -> set[str]:
     cached = cache_folder(name) / "snapshots" / listing.commit / INDEX
     data = io.BytesIO(cached.read_bytes() if has_size(cached, listing.sizes[INDEX]) else b"")
     if not data.getvalue():
-        Remote(name, INDEX, listing.commit, listing.sizes[INDEX]).of_that_commit().read_all(data, lambda place: None)
+        Remote(name, INDEX, listing.commit, listing.sizes[INDEX]).require_commit().read_all(data, lambda place: None)
     try:
         return set(map(str, from_json(data.getvalue())["weight_map"].values()))
     except (ValueError, KeyError, TypeError, AttributeError):

@@ -44,13 +44,13 @@ def folder_of(name: HubName) -> Path | None:
     return find_part(str(name), PART_OF)
 
 
-def holes(folder: Path) -> int:
+def sparse_bytes(folder: Path) -> int:
     """Return the number of bytes in a folder's sparse files that were never downloaded and use no disk space."""
     downloads = read_metadata(folder).get("held", {})
     return sum((folder / file).stat().st_size - _total(entry["ranges"]) for file, entry in downloads.items())
 
 
-def begin(name: HubName, progress: Progress, look: PreDownloadCheck = accept_all) -> Path | None:
+def prepare_folder(name: HubName, progress: Progress, look: PreDownloadCheck = accept_all) -> Path | None:
     """Return a folder with the model's configuration, tokenizer and weight headers, downloading them on first use.
 
     Returns None for a GGUF model that can only be used whole. `look` runs before the download, and may refuse it.
@@ -118,7 +118,7 @@ def _needed(folder: Path, downloads: Mapping[str, Any], layers: range) -> Iterat
         yield path.relative_to(folder).as_posix(), [offsets[name] for name in needed]
 
 
-def complete(folder: Path, part: range, progress: Progress, say: Say = silent) -> None:
+def download_layers(folder: Path, part: range, progress: Progress, say: Say = silent) -> None:
     """Download the `missing` ranges. Calls `say(line)` with the size, then `progress("downloading", bytes, total)`.
 
     Raises ModelError and UnsupportedModel.
@@ -191,7 +191,7 @@ def _fetch_chunk(remote: RemoteFile, folder: Path, file: str, span: Span, bar: D
 
 
 def _remotes(name: HubName, listing: Listing, files: Sequence[str]) -> dict[str, Remote]:
-    return {file: Remote(name, file, listing.commit, listing.sizes[file]).of_that_commit() for file in files}
+    return {file: Remote(name, file, listing.commit, listing.sizes[file]).require_commit() for file in files}
 
 
 def download_headers(remotes: Mapping[str, RemoteFile], work: Path, progress: Progress) -> Mapping[str, Any]:

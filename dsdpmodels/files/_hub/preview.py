@@ -11,7 +11,8 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._embedding import EmbeddingOnly
 from dsdpmodels.files._gguf.conversion_cache import write_metadata
 from dsdpmodels.files.gguf_files import Progress, describe
-from dsdpmodels.files.models_store import ModelFiles, judged as with_engine_support, quiet
+from dsdpmodels.files.models_store import ModelFiles, quiet
+from dsdpmodels.files.models_store import judged as with_engine_support
 from dsdpmodels.files.scratch import scratch
 
 from .cache import HubName, cache_folder

@@ -101,7 +101,10 @@ def _is_valid(manifest: Manifest, name: str) -> bool:
     requested = parse_name(name)
     full = parse_name(manifest.model)
     abbreviated = (
-        requested and full and spellings(requested.repository, [full.repository]) and matching_files(requested.file, [full.file])
+        requested
+        and full
+        and spellings(requested.repository, [full.repository])
+        and matching_files(requested.file, [full.file])
     )
     same = abbreviated or spellings(name, [manifest.model])
     text = {file.name for file in manifest.files if not is_weight_file(file.name)}

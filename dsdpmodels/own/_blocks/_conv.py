@@ -14,25 +14,25 @@ from dsdpmodels.own._thread_pool import RangeEmitter
 from dsdpmodels.own.jit import LANES, f32p, i32p, i64
 from dsdpmodels.own.panels import MIN_PARALLEL_ROWS, padded
 
-from ._kind import BlockState, Kernel, Kind, Rows, Size, Words
+from ._kind import BlockEmitter, BlockKernel, BlockState, KernelArgs, Rows, StateSize
 
 
-class ConvKind(Kind[ShortConv]):
+class ConvKind(BlockKernel[ShortConv]):
     """Each token has a row [input gate | output gate | x] in the work buffer. The result overwrites its start."""
 
     @property
     def width(self) -> int:
         return padded(3 * self.block.hidden)
 
-    def memory(self, size: Size) -> BlockState:
+    def memory(self, size: StateSize) -> BlockState:
         return _Inputs(self.block, size)
 
-    def emit(self, e: Kernel) -> None:
+    def emit(self, e: BlockEmitter) -> None:
         """Emit the input projection, the gated convolution and the output projection."""
         hidden = self.block.hidden
         e.product(e.matrix("in"), (3 * hidden, hidden), e.normed, (e.wide, self.width))
         # Arguments of both phases: work buffer, each token's cache rows, input cache, filter weights.
-        args = [e.wide, e.common("window"), e.own("inputs"), e.own("taps")]
+        args = [e.wide, e.shared_arg("window"), e.block_arg("inputs"), e.block_arg("taps")]
         e.for_rows(self._store(e.module), args, MIN_PARALLEL_ROWS)
         e.for_rows(self._convolve(e.module), args, MIN_PARALLEL_ROWS)
         e.output("out", hidden, (e.wide, self.width))
@@ -71,16 +71,16 @@ class ConvKind(Kind[ShortConv]):
 class _Inputs(BlockState):
     """The cached inputs of all convolution blocks. Row 0 holds the zeros that precede a sequence."""
 
-    def __init__(self, block: ShortConv, size: Size) -> None:
+    def __init__(self, block: ShortConv, size: StateSize) -> None:
         self._window_offsets = np.arange(1 - block.taps, 1)
         self._windows = size.windows
         rows = size.slots + 1 if size.windows is None else size.windows.size
         self._inputs = [np.zeros((rows, block.hidden), np.float32) for _ in range(size.blocks)]
 
-    def of_block(self, number: int) -> Words:
+    def of_block(self, number: int) -> KernelArgs:
         return {"inputs": self._inputs[number]}
 
-    def of_forward(self, rows: Rows) -> Words:
+    def of_forward(self, rows: Rows) -> KernelArgs:
         """Return the cache rows in each token's filter window, int32 [tokens, filter length]."""
         positions = rows.positions[:, None] + self._window_offsets
         slots = np.take_along_axis(rows.paths, positions.clip(0), 1)

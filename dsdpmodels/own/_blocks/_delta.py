@@ -22,7 +22,7 @@ from dsdpmodels.own.jit import LANES, Emitter, f32, f32p, i64, i64p
 from dsdpmodels.own.norms import rmsnorm
 from dsdpmodels.own.panels import GROUP, MIN_PARALLEL_ROWS, padded
 
-from ._kind import BlockState, Kernel, Kind, Size
+from ._kind import BlockEmitter, BlockKernel, BlockState, StateSize
 from ._states import AFTER, BEFORE, ROW, WINDOW, Sizes, States
 
 STRIP_WIDTHS = (32, 24, 16, 8)
@@ -33,7 +33,7 @@ MIN_DECAY = 1e-20
 """A smaller decay is flushed to 0. It would produce denormals, which are 100 times slower on some processors."""
 
 
-class GatedDelta(Kind[DeltaNet]):
+class GatedDelta(BlockKernel[DeltaNet]):
     """The Gated DeltaNet kernel. Each token has a row [q | k | v | a | b | z] in the work buffer.
 
     `_prepare` turns it into the inputs of the recurrence, [q | k | v | decay | rate].
@@ -57,7 +57,10 @@ class GatedDelta(Kind[DeltaNet]):
         """Strips per state, floats per strip, floats per logged row, and the convolution's filter length."""
         d = self.block
         return Sizes(
-            self.block.values // self._strip_width, d.key_dim * self._strip_width, self.block.channels + 2 * self._gate_width, d.taps
+            self.block.values // self._strip_width,
+            d.key_dim * self._strip_width,
+            self.block.channels + 2 * self._gate_width,
+            d.taps,
         )
 
     @property
@@ -65,26 +68,33 @@ class GatedDelta(Kind[DeltaNet]):
         """The offset and width, in a row, of each projection's columns."""
         heads, channels = self.block.value_heads, self.block.channels
         gates = {"a": (channels, heads), "b": (channels + self._gate_width, heads)}
-        return {"qkv": (0, channels), **gates, "z": (self.sizes.taped, self.block.values)}
+        return {"qkv": (0, channels), **gates, "z": (self.sizes.log_width, self.block.values)}
 
     @property
     def width(self) -> int:
-        return padded(self.sizes.taped + self.block.values) + GROUP
+        return padded(self.sizes.log_width + self.block.values) + GROUP
 
-    def memory(self, size: Size) -> BlockState:
+    def memory(self, size: StateSize) -> BlockState:
         return States(self.sizes, size)
 
-    def emit(self, e: Kernel) -> None:
+    def emit(self, e: BlockEmitter) -> None:
         """Emit the input projections, logging, convolution, recurrence, gated norm and output projection."""
         for name, (first, count) in self._columns.items():
             e.product(e.matrix(name), (count, self.block.hidden), e.normed, (e.at(e.wide, first), self.width))
-        count, args = e.common("steps"), [e.common("table"), e.own("number", i64), e.wide, e.common("prepared")]
+        count, args = (
+            e.shared_arg("steps"),
+            [e.shared_arg("table"), e.block_arg("number", i64), e.wide, e.shared_arg("prepared")],
+        )
         parallel_for(e, e.team, self._record(e.module), args, count, MIN_PARALLEL_ROWS)
         parallel_for(
-            e, e.team, self._prepare(e.module), [*args, e.own("taps"), e.own("slopes"), e.own("biases")], count
+            e,
+            e.team,
+            self._prepare(e.module),
+            [*args, e.block_arg("taps"), e.block_arg("slopes"), e.block_arg("biases")],
+            count,
         )
         parallel_for(e, e.team, self._scan(e.module), [*args, count], i64(self.sizes.strips))
-        e.for_rows(self._finish(e.module), [e.wide, e.own("head norm")])
+        e.for_rows(self._finish(e.module), [e.wide, e.block_arg("head norm")])
         e.output("out", self.block.values, (e.wide, self.width))
 
     def _load_step_field(self, e: RangeEmitter, step: ir.Value, word: int) -> ir.Value:
@@ -93,7 +103,10 @@ class GatedDelta(Kind[DeltaNet]):
 
     def _logged_input(self, e: RangeEmitter, step: ir.Value, tap: int) -> ir.Value:
         """Return a logged row's address for the block in `e`'s second argument. The last tap is the step itself."""
-        return e.at(e.b.inttoptr(self._load_step_field(e, step, WINDOW + tap), f32p), e.b.mul(e.given[1], i64(self.sizes.taped)))
+        return e.at(
+            e.b.inttoptr(self._load_step_field(e, step, WINDOW + tap), f32p),
+            e.b.mul(e.given[1], i64(self.sizes.log_width)),
+        )
 
     def _record(self, module: ir.Module) -> ir.Function:
         """Emit a function that copies the rows of a range of steps to the input log."""
@@ -101,7 +114,7 @@ class GatedDelta(Kind[DeltaNet]):
         b = e.b
         with e.loop(e.first, e.last) as step:
             row, logged = self._load_step_field(e, step, ROW), self._logged_input(e, step, self.block.taps - 1)
-            with b.if_then(b.icmp_signed(">=", row, i64(0))), e.loop(i64(0), i64(self.sizes.taped), LANES) as i:
+            with b.if_then(b.icmp_signed(">=", row, i64(0))), e.loop(i64(0), i64(self.sizes.log_width), LANES) as i:
                 e.store8(e.load8(e.at(e.given[2], b.mul(row, i64(self.width)), i)), e.at(logged, i))
         return e.finish()
 
@@ -110,7 +123,7 @@ class GatedDelta(Kind[DeltaNet]):
         e, d = RangeEmitter(module, "prepare", [i64p, i64, f32p, f32p, f32p, f32p, f32p]), self.block
         b, (prepared, taps, slopes, biases) = e.b, e.given[3:]
         with e.loop(e.first, e.last) as step:
-            out = e.at(prepared, b.mul(step, i64(self.sizes.taped)))
+            out = e.at(prepared, b.mul(step, i64(self.sizes.log_width)))
             window = [self._logged_input(e, step, tap) for tap in range(d.taps)]
             with e.loop(i64(0), i64(self.block.channels), LANES) as i:
                 total = e.const8(0.0)
@@ -135,13 +148,18 @@ class GatedDelta(Kind[DeltaNet]):
         b, (_, number, wide, prepared, steps) = e.b, e.given
         lanes = range(0, self._strip_width, LANES)
         with e.loop(e.first, e.last) as strip, e.loop(i64(0), steps) as step:
-            column, global_strip = b.mul(strip, i64(self._strip_width)), b.add(b.mul(number, i64(self.sizes.strips)), strip)
+            column, global_strip = (
+                b.mul(strip, i64(self._strip_width)),
+                b.add(b.mul(number, i64(self.sizes.strips)), strip),
+            )
             head = b.sdiv(column, i64(d.value_dim))
             key_head = b.srem(head, i64(d.key_heads)) if d.tiled else b.sdiv(head, i64(d.value_heads // d.key_heads))
             before, after = (self._state(e, step, place, global_strip) for place in (BEFORE, AFTER))
-            inputs = e.at(prepared, b.mul(step, i64(self.sizes.taped)))
+            inputs = e.at(prepared, b.mul(step, i64(self.sizes.log_width)))
             query = e.at(inputs, b.mul(key_head, i64(d.key_dim)))
-            decay, rate = (e.splat(b.load(e.at(inputs, head, self.block.channels + at))) for at in (0, self._gate_width))
+            decay, rate = (
+                e.splat(b.load(e.at(inputs, head, self.block.channels + at))) for at in (0, self._gate_width)
+            )
             predicted, outputs = ([e.var(e.const8(0.0)) for _ in lanes] for _ in range(2))
             with e.loop(i64(0), i64(d.key_dim)) as k:
                 key, line = e.splat(b.load(e.at(query, k, self._key_width))), b.mul(k, i64(self._strip_width))
@@ -174,7 +192,7 @@ class GatedDelta(Kind[DeltaNet]):
             row = e.at(e.given[0], e.b.mul(r, i64(self.width)))
             e.b.call(norm, [row, size, i64(self.block.value_heads), e.given[1], row, size])
             with e.loop(i64(0), i64(self.block.values), LANES) as i:
-                gate = silu(e, e.load8(e.at(row, i, self.sizes.taped)))
+                gate = silu(e, e.load8(e.at(row, i, self.sizes.log_width)))
                 e.store8(e.b.fmul(e.load8(e.at(row, i)), gate), e.at(row, i))
         return e.finish()
 

@@ -19,8 +19,8 @@ from dsdpmodels.own._recurrent_cache import Route
 from dsdpmodels.own.llama import Head, Llama
 from dsdpmodels.own.packing import InMemory
 
-from ._forward import Forward, Loaded
-from ._kind import Rows, Size
+from ._forward import Forward, LoadedBlock
+from ._kind import Rows, StateSize
 from ._plan import plan_layer
 
 log = logging.getLogger("dsdp.models")
@@ -43,17 +43,22 @@ class DraftHead:
         storage = InMemory(
             sum(packing.size_of(parts) for block in blocks for packing, parts in block.matrices.values())
         )
-        self._blocks = [Loaded(block, 0, model.short, storage) for block in blocks]
+        self._blocks = [LoadedBlock(block, 0, model.short, storage) for block in blocks]
         self.make_room()
 
     def make_room(self) -> None:
         """Allocate a KV cache that matches the model's current size. Raises ModelError."""
         model = self._model
         # The extra slots hold draft tokens, for which the target has none yet.
-        self._forward = Forward(self._blocks, Size(0, model.slots + MAX_GUESSES, model.max_context, model.threads))
+        self._forward = Forward(self._blocks, StateSize(0, model.slots + MAX_GUESSES, model.max_context, model.threads))
 
     def forward(
-        self, tokens: np.ndarray, previous_hidden: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
+        self,
+        tokens: np.ndarray,
+        previous_hidden: np.ndarray,
+        positions: np.ndarray,
+        slots: np.ndarray,
+        paths: np.ndarray,
     ) -> np.ndarray:
         """Return the head's hidden state for each row. See `ComputesDrafts`.
 

@@ -19,8 +19,8 @@ from dsdpmodels.own._thread_pool import THREADS, RangeEmitter, parallel_for
 from dsdpmodels.own.jit import LANES, Emitter, f32, f32p, i32, i64, i64p
 from dsdpmodels.own.panels import GROUP, MIN_PARALLEL_ROWS, padded
 
-from ._kind import Kernel, Kind, Product
-from ._mlp import emit_hidden_layer, gated, intermediate_stride
+from ._kind import BlockEmitter, BlockKernel, Product
+from ._mlp import emit_hidden_layer, gated_activation, intermediate_stride
 
 MIN_EXPERTS_PER_THREAD = 2
 """Active experts per thread from which threads take whole experts. With fewer, they split each expert's columns."""
@@ -50,7 +50,7 @@ class _WorkArrays(NamedTuple):
     """By row: the output of the shared expert."""
 
 
-class Mixture(Kind[Experts]):
+class Mixture(BlockKernel[Experts]):
     """The mixture-of-experts kernel, which routes each token to the top `block.chosen` of `block.count` experts."""
 
     @property
@@ -59,14 +59,20 @@ class Mixture(Kind[Experts]):
         x, per_choice = self.block, padded(2 * self.block.chosen)
         routed = x.chosen * x.hidden, x.chosen * intermediate_stride(x.inner)
         return _WorkArrays(
-            padded(x.count) + GROUP, per_choice, per_choice, per_choice, *routed, intermediate_stride(x.shared), x.hidden
+            padded(x.count) + GROUP,
+            per_choice,
+            per_choice,
+            per_choice,
+            *routed,
+            intermediate_stride(x.shared),
+            x.hidden,
         )
 
     @property
     def width(self) -> int:
         return int(sum(self._widths))
 
-    def emit(self, e: Kernel) -> None:
+    def emit(self, e: BlockEmitter) -> None:
         """Emit the router, the shared expert if there is one, the selected experts and their weighted sum."""
         work = self._arrays(e)
         self._score(e, work)
@@ -78,25 +84,27 @@ class Mixture(Kind[Experts]):
         self._run_experts(e, work)
         e.for_rows(self._add_up(e.module, bool(self.block.shared)), self._summands(e.x[0], work), MIN_PARALLEL_ROWS)
 
-    def _arrays(self, e: Kernel) -> _WorkArrays:
+    def _arrays(self, e: BlockEmitter) -> _WorkArrays:
         b = e.b
         work = _WorkArrays(*(e.at(e.wide, b.mul(e.rows, i64(first))) for first in [0, *accumulate(self._widths[:-1])]))
         return work._replace(places=b.bitcast(work.places, i64p), sources=b.bitcast(work.sources, i64p))
 
-    def _score(self, e: Kernel, work: _WorkArrays) -> None:
+    def _score(self, e: BlockEmitter, work: _WorkArrays) -> None:
         e.product(
             e.matrix("router"), (self.block.count, self.block.hidden), e.normed, (work.scores, self._widths.scores)
         )
 
-    def _shared_mlp(self, e: Kernel, work: _WorkArrays) -> None:
+    def _shared_mlp(self, e: BlockEmitter, work: _WorkArrays) -> None:
         x = self.block
         matrices = e.matrix("shared gate"), e.matrix("shared up")
-        rows = emit_hidden_layer(e.product, matrices, (x.shared, x.hidden), gated(x), e.normed, work.shared_intermediate)
+        rows = emit_hidden_layer(
+            e.product, matrices, (x.shared, x.hidden), gated_activation(x), e.normed, work.shared_intermediate
+        )
         e.product(e.matrix("shared down"), (x.hidden, x.shared), rows, (work.shared, x.hidden))
 
-    def _route(self, e: Kernel, work: _WorkArrays) -> None:
+    def _route(self, e: BlockEmitter, work: _WorkArrays) -> None:
         x = self.block
-        bias = e.own("router bias") if x.biases else e.own("selection bias") if x.selection_bias else i64(0)
+        bias = e.block_arg("router bias") if x.biases else e.block_arg("selection bias") if x.selection_bias else i64(0)
         choose = self._choose_by_sigmoid if x.sigmoid else self._choose
         e.for_rows(choose(e.module), [work.scores, work.weights, work.places, bias], MIN_PARALLEL_ROWS)
 
@@ -104,7 +112,7 @@ class Mixture(Kind[Experts]):
     def _summands(out: ir.Value, work: _WorkArrays) -> list[ir.Value]:
         return [out, work.scores, work.weights, work.places, work.gathered, work.shared]
 
-    def _run_experts(self, e: Kernel, work: _WorkArrays) -> None:
+    def _run_experts(self, e: BlockEmitter, work: _WorkArrays) -> None:
         """Group the rows by expert, and run each expert on its rows of `e.normed`."""
         b = e.b
         count, groups = self._group(e, work)
@@ -114,11 +122,11 @@ class Mixture(Kind[Experts]):
         split_by_expert = b.icmp_signed(">=", count, b.mul(e.get(threads), i64(MIN_EXPERTS_PER_THREAD)))
         given = [groups, work.sources, e.normed[0], work.gathered, work.intermediate, e.product.scratch]
         given += [
-            e.common("scratch floats"),
+            e.shared_arg("scratch floats"),
             b.select(split_by_expert, no_team, e.team),
             *map(e.matrix, ("gate", "up", "down")),
         ]
-        given += [e.own(name) if self.block.biases else i64(0) for name in ("in bias", "down bias")]
+        given += [e.block_arg(name) if self.block.biases else i64(0) for name in ("in bias", "down bias")]
         parallel_for(e, b.select(split_by_expert, e.team, no_team), self._compute(e.module), given, count)
 
     def _choose(self, module: ir.Module) -> ir.Function:
@@ -179,7 +187,7 @@ class Mixture(Kind[Experts]):
                 b.store(b.fmul(weight, f32(x.scale)), e.at(weights, rank))
         return e.finish()
 
-    def _group(self, e: Kernel, work: _WorkArrays) -> tuple[ir.Value, ir.Value]:
+    def _group(self, e: BlockEmitter, work: _WorkArrays) -> tuple[ir.Value, ir.Value]:
         """Sort the choices by expert.
 
         Returns the number of active experts, and a table with three words for each: index, first place and row count.
@@ -232,7 +240,7 @@ class Mixture(Kind[Experts]):
             bias = e.at(in_biases, b.mul(expert, i64(2 * x.inner))) if x.biases else None
             which = expert, x.count
             inner = emit_hidden_layer(
-                product, (gate, up), (x.inner, x.hidden), gated(x), expert_rows, buffer, which, bias
+                product, (gate, up), (x.inner, x.hidden), gated_activation(x), expert_rows, buffer, which, bias
             )
             product(down, (x.hidden, x.inner), inner, expert_rows, expert=which)
             if x.biases:
@@ -266,7 +274,7 @@ class Mixture(Kind[Experts]):
 class MixtureBesideMlp(Mixture):
     """The kernel of `ExpertsBesideMlp`. The block's input norm belongs to the MLP."""
 
-    def emit(self, e: Kernel) -> None:
+    def emit(self, e: BlockEmitter) -> None:
         hidden = self.block.hidden
         work = self._arrays(e)
         shared = work.shared, hidden
@@ -276,7 +284,7 @@ class MixtureBesideMlp(Mixture):
         self._route(e, work)
         with e.loop(i64(0), e.b.mul(e.rows, i64(self.block.chosen))) as choice:
             weight = e.at(work.weights, choice)
-            scale = e.at(e.own("expert scales"), e.b.load(e.at(work.places, choice)))
+            scale = e.at(e.block_arg("expert scales"), e.b.load(e.at(work.places, choice)))
             e.b.store(e.b.fmul(e.b.load(weight), e.b.load(scale)), weight)
         e.norm(e.x, "experts norm", e.normed)
         self._run_experts(e, work)

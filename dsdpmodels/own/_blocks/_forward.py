@@ -28,12 +28,23 @@ from ._attention import AttentionKind, KvCache
 from ._conv import ConvKind
 from ._delta import GatedDelta
 from ._experts import Mixture, MixtureBesideMlp
-from ._kind import KERNEL, MATRIX, BlockState, Kind, Projection, Rows, Size, Words, compile_kind, record
+from ._kind import (
+    KERNEL,
+    MATRIX_FIELDS,
+    BlockKernel,
+    BlockState,
+    KernelArgs,
+    Projection,
+    Rows,
+    StateSize,
+    compile_kind,
+    record,
+)
 from ._layer_inputs import LayerInputKind
 from ._mlp import MlpKind
-from ._plan import Planned
+from ._plan import BlockPlan
 
-KINDS: Mapping[type[_families.Block], type[Kind[Any]]] = {
+KINDS: Mapping[type[_families.Block], type[BlockKernel[Any]]] = {
     _families.Attention: AttentionKind,
     _families.DeltaNet: GatedDelta,
     _families.ShortConv: ConvKind,
@@ -45,10 +56,10 @@ KINDS: Mapping[type[_families.Block], type[Kind[Any]]] = {
 """The kernel for each type of block."""
 
 
-class Loaded:
+class LoadedBlock:
     """A block of layer number `layer`, with its weights in memory."""
 
-    def __init__(self, plan: Planned, layer: int, bf16_cache: bool, place: Place) -> None:
+    def __init__(self, plan: BlockPlan, layer: int, bf16_cache: bool, place: Place) -> None:
         """`bf16_cache` means that the KV cache holds bfloat16. Raises UnsupportedModel."""
         self.block = plan.block
         self.layer = layer
@@ -57,8 +68,8 @@ class Loaded:
         words: dict[str, int | np.ndarray] = {**plan.block.vectors(plan.tensors)}
         for name, (packing, parts) in plan.matrices.items():
             found = _address(_product(packing.kernel)), place.matrix(packing, parts), packing.size_of(parts)
-            words |= zip((f"{name} {word}" for word in MATRIX), found)
-        self.words: Words = words | _fused_groups(self.kind.projections, _addresses(words))
+            words |= zip((f"{name} {word}" for word in MATRIX_FIELDS), found)
+        self.words: KernelArgs = words | _fused_groups(self.kind.projections, _addresses(words))
 
 
 def _fused_groups(projections: Sequence[Projection], words: Mapping[str, int]) -> dict[str, int]:
@@ -71,7 +82,7 @@ def _fused_groups(projections: Sequence[Projection], words: Mapping[str, int]) -
     first = ""
     end = None
     for name, offset, columns in projections:
-        product, weights, size = (words[f"{name} {word}"] for word in MATRIX)
+        product, weights, size = (words[f"{name} {word}"] for word in MATRIX_FIELDS)
         groups[f"{name} groups"] = 0
         if (product, weights, offset) != end:
             first = name
@@ -83,10 +94,10 @@ def _fused_groups(projections: Sequence[Projection], words: Mapping[str, int]) -
 class _SharedArguments:
     """The arguments that all blocks with one kernel share, and the block states that supply them."""
 
-    def __init__(self, kind: Kind[Any], states: Sequence[BlockState]) -> None:
+    def __init__(self, kind: BlockKernel[Any], states: Sequence[BlockState]) -> None:
         self.compiled = compile_kind(kind)
         self.states = states
-        names = self.compiled.common
+        names = self.compiled.shared_arg
         constants = {name: word for state in states for name, word in state.constants.items()}
         self.record = record(names, dict.fromkeys(names, 0) | constants)
         self._words = self.record.data  # A memoryview is faster to index than an array.
@@ -102,11 +113,11 @@ class _SharedArguments:
 class Forward:
     """Runs consecutive blocks and owns their state. Not safe for concurrent calls."""
 
-    def __init__(self, blocks: Sequence[Loaded], size: Size) -> None:
+    def __init__(self, blocks: Sequence[LoadedBlock], size: StateSize) -> None:
         """`size.blocks` is ignored. Raises ModelError if the cache does not fit."""
         self._blocks = blocks
         self._caches, cache_words = _kv_caches(blocks, size)
-        self._common: dict[Kind[Any], _SharedArguments] = {}
+        self._common: dict[BlockKernel[Any], _SharedArguments] = {}
         for kind, count in Counter(each.kind for each in blocks).items():
             states = [kind.memory(size._replace(blocks=count))]
             if isinstance(kind.block, _families.Attention):
@@ -118,10 +129,12 @@ class Forward:
                 self._readers.setdefault(state, []).append(common)
         self._block_records = []
         table = []
-        before = Counter[Kind[Any]]()
+        before = Counter[BlockKernel[Any]]()
         for each, cached in zip(blocks, cache_words):
             common = self._common[each.kind]
-            own = record(common.compiled.own, {**each.words, **cached, **common.states[0].of_block(before[each.kind])})
+            own = record(
+                common.compiled.block_arg, {**each.words, **cached, **common.states[0].of_block(before[each.kind])}
+            )
             self._block_records.append(own)
             kernel = _address(common.compiled.library.function("block"))
             table.append([kernel, own.ctypes.data, common.record.ctypes.data])
@@ -175,7 +188,9 @@ class Forward:
         return self._x[:count, : self._hidden].copy()
 
 
-def _kv_caches(blocks: Sequence[Loaded], size: Size) -> tuple[dict[_families.CacheShape, KvCache], list[Words]]:
+def _kv_caches(
+    blocks: Sequence[LoadedBlock], size: StateSize
+) -> tuple[dict[_families.CacheShape, KvCache], list[KernelArgs]]:
     """Allocate a KV cache for each shape. Also return each block's words for its keys and values."""
     attending = [(each, each.block) for each in blocks if isinstance(each.block, _families.Attention)]
     writers: dict[_families.CacheShape, list[int]] = {}
@@ -193,7 +208,7 @@ def _kv_caches(blocks: Sequence[Loaded], size: Size) -> tuple[dict[_families.Cac
     return caches, [words.get(each, {}) for each in blocks]
 
 
-def _addresses(words: Words) -> dict[str, int]:
+def _addresses(words: KernelArgs) -> dict[str, int]:
     return {name: word.ctypes.data if isinstance(word, np.ndarray) else word for name, word in words.items()}
 
 

@@ -28,9 +28,9 @@ from dsdpmodels.own.jit import LANES, Emitter, Library, f32p, i32p, i64, i64p
 from dsdpmodels.own.norms import rmsnorm
 from dsdpmodels.own.panels import GROUP, MIN_PARALLEL_ROWS, PRODUCT, padded
 
-Words = Mapping[str, int | np.ndarray]
+KernelArgs = Mapping[str, int | np.ndarray]
 """Kernel arguments by name. An array is stored as its address."""
-MATRIX = ("product", "weights", "bytes")
+MATRIX_FIELDS = ("product", "weights", "bytes")
 """The kernel arguments of a matrix: the matmul function for its packing, its address and its size in bytes."""
 Array = tuple[ir.Value, int]
 """Rows of floats: the address of the first, and their stride."""
@@ -61,7 +61,7 @@ class Rows(NamedTuple):
         return Rows(self.route, self.positions[selected], self.slots[selected], self.paths[selected], *optional)
 
 
-class Size(NamedTuple):
+class StateSize(NamedTuple):
     """The dimensions for which a kind's memory is allocated."""
 
     blocks: int
@@ -76,14 +76,14 @@ class Size(NamedTuple):
 class BlockState:
     """State that all blocks of one kind keep between forward passes. This base class keeps none."""
 
-    constants: Words = MappingProxyType({})
+    constants: KernelArgs = MappingProxyType({})
     """The shared kernel arguments that are the same in every forward pass."""
 
-    def of_block(self, number: int) -> Words:
+    def of_block(self, number: int) -> KernelArgs:
         """Return the per-block kernel arguments of this kind's block with index `number`."""
         return {}
 
-    def of_forward(self, rows: Rows) -> Words:
+    def of_forward(self, rows: Rows) -> KernelArgs:
         """Return the shared kernel arguments for a forward pass."""
         return {}
 
@@ -97,7 +97,7 @@ class Projection(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Kind(ABC, Generic[B]):
+class BlockKernel(ABC, Generic[B]):
     """A block's kernel, with everything that it is specialized for."""
 
     block: B
@@ -114,12 +114,12 @@ class Kind(ABC, Generic[B]):
         """The input projections, from left to right. Adjacent ones are fused into one matmul where possible."""
         return ()
 
-    def memory(self, size: Size) -> BlockState:
+    def memory(self, size: StateSize) -> BlockState:
         """Allocate this kind's state. Raises ModelError if it does not fit."""
         return BlockState()
 
     @abstractmethod
-    def emit(self, e: Kernel) -> None:
+    def emit(self, e: BlockEmitter) -> None:
         """Emit code that computes the block on `e.normed`, and ends with `e.output` or `e.add_normed`."""
 
 
@@ -147,7 +147,7 @@ class Product(NamedTuple):
         The N output columns are zero-padded to a multiple of 64, so adjacent results must be computed left to right.
         """
         e, b = self.e, self.e.b
-        gemm, weights, size = (b.load(e.at(matrix, word)) for word in range(len(MATRIX)))
+        gemm, weights, size = (b.load(e.at(matrix, word)) for word in range(len(MATRIX_FIELDS)))
         if expert is not None:
             weights = b.add(weights, b.mul(expert[0], b.sdiv(size, i64(expert[1]))))
         args = [source[0], i64(source[1]), self.rows, b.inttoptr(weights, i32p), i64(shape[1])]
@@ -156,7 +156,7 @@ class Product(NamedTuple):
         b.call(b.inttoptr(gemm, _GEMM.as_pointer()), args)
 
 
-class Kernel(Emitter):
+class BlockEmitter(Emitter):
     """Emitter for a block's kernel. The constructor emits the block's input norm."""
 
     def __init__(self, module: ir.Module, block: Block) -> None:
@@ -166,21 +166,23 @@ class Kernel(Emitter):
         self.own_names: list[str] = []
         self.common_names: list[str] = []
         # The number of tokens and the work buffer; then the residual stream and its normalized copy.
-        self.rows, self.wide = self.common("rows"), self.common("wide", f32p)
-        self.x, self.normed = ((self.common(name, f32p), padded(block.hidden)) for name in ("x", "normed"))
-        self.product = Product(self, self.rows, self.common("scratch", f32p), self.team)
+        self.rows, self.wide = self.shared_arg("rows"), self.shared_arg("wide", f32p)
+        self.x, self.normed = ((self.shared_arg(name, f32p), padded(block.hidden)) for name in ("x", "normed"))
+        self.product = Product(self, self.rows, self.shared_arg("scratch", f32p), self.team)
         self._norm = norm_rows(module, rmsnorm(module, "rmsnorm", block.hidden, block.eps))
         if block.norm:
             self.norm(self.x, "norm", self.normed)
 
     def norm(self, source: Array, weight: str, out: Array) -> None:
         """Emit an RMSNorm of rows as wide as the residual stream, with the per-block argument `weight`."""
-        self.for_rows(self._norm, [source[0], i64(source[1]), self.own(weight), out[0], i64(out[1])], MIN_PARALLEL_ROWS)
+        self.for_rows(
+            self._norm, [source[0], i64(source[1]), self.block_arg(weight), out[0], i64(out[1])], MIN_PARALLEL_ROWS
+        )
 
-    def project(self, kind: Kind[B]) -> None:
+    def project(self, kind: BlockKernel[B]) -> None:
         """Emit a kind's input projections. One that its left neighbor's product includes has 0 groups."""
         for name, offset, columns in kind.projections:
-            groups = self.own(f"{name} groups", i64)
+            groups = self.block_arg(f"{name} groups", i64)
             with self.b.if_then(self.b.icmp_signed("!=", groups, i64(0))):
                 out = self.at(self.wide, offset), kind.width
                 self.product(self.matrix(name), (columns, self._block.hidden), self.normed, out, groups=groups)
@@ -200,7 +202,7 @@ class Kernel(Emitter):
         direct = not (bias or block.post_norm) and block.residual == 1
         self.product(self.matrix(matrix), (block.hidden, depth), source, self.x if direct else self.normed, add=direct)
         if bias:
-            self.elementwise(block.hidden, lambda e, x, y: e.b.fadd(x, y), self.normed, (self.own(bias), 0))
+            self.elementwise(block.hidden, lambda e, x, y: e.b.fadd(x, y), self.normed, (self.block_arg(bias), 0))
         if not direct:
             self.add_normed()
 
@@ -211,17 +213,17 @@ class Kernel(Emitter):
             self.norm(self.normed, "post norm", self.normed)
         self.elementwise(block.hidden, lambda e, x, y: e.fma(y, e.const8(block.residual), x), self.x, self.normed)
 
-    def own(self, name: str, kind: ir.Type = f32p) -> ir.Value:
+    def block_arg(self, name: str, kind: ir.Type = f32p) -> ir.Value:
         """Load an argument from the per-block record."""
         return self._word(self._place(self._own, self.own_names, name), kind)
 
-    def common(self, name: str, kind: ir.Type = i64) -> ir.Value:
+    def shared_arg(self, name: str, kind: ir.Type = i64) -> ir.Value:
         """Load an argument from the shared record."""
         return self._word(self._place(self._common, self.common_names, name), kind)
 
     def matrix(self, name: str) -> ir.Value:
         """Return the address of a matrix's first record word."""
-        return [self._place(self._own, self.own_names, f"{name} {word}") for word in MATRIX][0]  # noqa: RUF015
+        return [self._place(self._own, self.own_names, f"{name} {word}") for word in MATRIX_FIELDS][0]  # noqa: RUF015
 
     def for_rows(self, work: ir.Function, args: Sequence[ir.Value], min_rows: int = 2) -> None:
         """Run a `RangeEmitter` over all rows, in parallel if there are at least `min_rows` rows."""
@@ -240,22 +242,22 @@ class Compiled(NamedTuple):
     """A kind's compiled kernel, named `block`, and the names of the words in its two records."""
 
     library: Library
-    own: Sequence[str]
-    common: Sequence[str]
+    block_arg: Sequence[str]
+    shared_arg: Sequence[str]
 
 
 @lru_cache(maxsize=32)
-def compile_kind(kind: Kind[Block]) -> Compiled:
+def compile_kind(kind: BlockKernel[Block]) -> Compiled:
     """Compile a kind's kernel. The code is stateless and shared between blocks."""
-    e = Kernel(ir.Module("dsdp_block"), kind.block)
+    e = BlockEmitter(ir.Module("dsdp_block"), kind.block)
     kind.emit(e)
     if kind.block.scalar:
-        e.elementwise(kind.block.hidden, lambda part, x, y: part.b.fmul(x, y), e.x, (e.own("scalar"), 0))
+        e.elementwise(kind.block.hidden, lambda part, x, y: part.b.fmul(x, y), e.x, (e.block_arg("scalar"), 0))
     e.finish()
     return Compiled(Library(e.module), e.own_names, e.common_names)
 
 
-def record(names: Sequence[str], words: Words) -> np.ndarray:
+def record(names: Sequence[str], words: KernelArgs) -> np.ndarray:
     """Build a record, int64 [len(names)]. The caller must keep the arrays in `words` alive."""
     found = (words[name] for name in names)
     return np.array([word.ctypes.data if isinstance(word, np.ndarray) else word for word in found], np.int64)

@@ -12,34 +12,38 @@ from dsdpmodels.own.llama import Head, Llama
 from dsdpmodels.own.norms import compile_norm
 from dsdpmodels.own.panels import padded
 
-from ._kind import BlockState, Kernel, Kind, Rows, Size, Words
+from ._kind import BlockEmitter, BlockKernel, BlockState, KernelArgs, Rows, StateSize
 
 
-class LayerInputKind(Kind[LayerInput]):
+class LayerInputKind(BlockKernel[LayerInput]):
     @property
     def width(self) -> int:
         return padded(self.block.inner)
 
-    def memory(self, size: Size) -> BlockState:
+    def memory(self, size: StateSize) -> BlockState:
         return _LayerInputState()
 
-    def emit(self, e: Kernel) -> None:
+    def emit(self, e: BlockEmitter) -> None:
         """Emit LLVM IR that adds out(gelu(gate(x)) * this layer's embedding) to the residual stream x."""
         inner = self.block.inner
         work = e.wide, self.width
         e.product(e.matrix("gate"), (inner, self.block.hidden), e.x, work)
-        layer_input = e.at(e.common("layer inputs", f32p), e.b.mul(e.own("number", i64), e.b.mul(e.rows, i64(inner))))
-        e.elementwise(inner, lambda emitter, gate, value: emitter.b.fmul(gelu(emitter, gate), value), work, (layer_input, inner))
+        layer_input = e.at(
+            e.shared_arg("layer inputs", f32p), e.b.mul(e.block_arg("number", i64), e.b.mul(e.rows, i64(inner)))
+        )
+        e.elementwise(
+            inner, lambda emitter, gate, value: emitter.b.fmul(gelu(emitter, gate), value), work, (layer_input, inner)
+        )
         e.output("out", inner, work)
 
 
 class _LayerInputState(BlockState):
     """Passes the kernel its block's index, and the embeddings as [layers, tokens, inner]."""
 
-    def of_block(self, number: int) -> Words:
+    def of_block(self, number: int) -> KernelArgs:
         return {"number": number}
 
-    def of_forward(self, rows: Rows) -> Words:
+    def of_forward(self, rows: Rows) -> KernelArgs:
         assert rows.layer_inputs is not None
         return {"layer inputs": np.ascontiguousarray(rows.layer_inputs.swapaxes(0, 1))}
 
@@ -58,7 +62,14 @@ class LayerInputs:
         inner = len(self._weight)
         shape = len(tokens), -1, inner
         projected = (self._projection.logits(embedded) / np.sqrt(np.float32(embedded.shape[1]))).reshape(shape)
-        self._norm(projected.ctypes.data, inner, projected.size // inner, self._weight.ctypes.data, projected.ctypes.data, inner)
+        self._norm(
+            projected.ctypes.data,
+            inner,
+            projected.size // inner,
+            self._weight.ctypes.data,
+            projected.ctypes.data,
+            inner,
+        )
         from_table = floats(self._table[tokens]).reshape(shape) * np.sqrt(np.float32(inner))
         inputs: np.ndarray = (projected + from_table) * np.sqrt(np.float32(0.5))
         return inputs

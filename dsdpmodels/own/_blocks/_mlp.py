@@ -12,7 +12,7 @@ from dsdpmodels.own._thread_pool import RangeEmitter, parallel_for
 from dsdpmodels.own.jit import LANES, Emitter, f32p, i64
 from dsdpmodels.own.panels import GROUP, padded
 
-from ._kind import Array, Kernel, Kind, Product, Projection
+from ._kind import Array, BlockEmitter, BlockKernel, Product, Projection
 
 Gated = Callable[[Emitter, ir.Value, ir.Value], ir.Value]
 """Emits the activation of a vector of gates, multiplied by the up projection."""
@@ -23,7 +23,7 @@ def intermediate_stride(inner: int) -> int:
     return padded(2 * inner) + GROUP
 
 
-def gated(block: Mlp | Experts) -> Gated:
+def gated_activation(block: Mlp | Experts) -> Gated:
     """Return a block's activation."""
     if not isinstance(block, Experts) or block.clamp is None:
         function = silu if block.activation == "silu" else gelu
@@ -77,7 +77,7 @@ def _emit_activation(
     return intermediate, stride
 
 
-class MlpKind(Kind[Mlp]):
+class MlpKind(BlockKernel[Mlp]):
     @property
     def width(self) -> int:
         return intermediate_stride(self.block.inner)
@@ -87,8 +87,8 @@ class MlpKind(Kind[Mlp]):
         inner = self.block.inner
         return Projection("gate", 0, inner), Projection("up", inner, inner)
 
-    def emit(self, e: Kernel) -> None:
+    def emit(self, e: BlockEmitter) -> None:
         """Emit the gate and up projections into the work buffer, then the activation and the down projection."""
         m = self.block
         e.project(self)
-        e.output("down", m.inner, _emit_activation(e.product, m.inner, gated(m), e.wide))
+        e.output("down", m.inner, _emit_activation(e.product, m.inner, gated_activation(m), e.wide))

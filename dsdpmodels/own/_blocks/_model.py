@@ -24,10 +24,10 @@ from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.llama import Llama
 from dsdpmodels.own.matrix16 import scratch_bytes
 from dsdpmodels.own.packing import InMemory, Packing, Place
-from dsdpmodels.parts._coordinates import AHEAD, Coordinates
+from dsdpmodels.parts._coordinates import LOOKAHEAD, Coordinates
 
-from ._forward import Forward, Loaded
-from ._kind import Rows, Size
+from ._forward import Forward, LoadedBlock
+from ._kind import Rows, StateSize
 from ._layer_inputs import LayerInputs
 from ._plan import packing_for, planned
 
@@ -76,7 +76,7 @@ class StackModel(Llama):
         local_blocks = [(plan, layer) for layer in self._held for plan in layers[layer]]
         matrices = [matrix for plan, _ in local_blocks for matrix in plan.matrices.values()]
         place = place or InMemory(sum(packing.size_of(parts) for packing, parts in matrices))
-        self._blocks = [Loaded(plan, layer, self.short, place) for plan, layer in local_blocks]
+        self._blocks = [LoadedBlock(plan, layer, self.short, place) for plan, layer in local_blocks]
         self.scratch = aligned((scratch_bytes(2 * self.config.hidden),), np.uint8)  # A draft head takes two rows.
         self._products = {}
         tensors = stack.layer_inputs(Tensors(weights, "", stack.centred), self.config.vocab_rows)
@@ -98,7 +98,7 @@ class StackModel(Llama):
         """The index of each layer's first block, and the number of blocks."""
         # The blocks from this index on write to no cache.
         self._writers_end = max((n + 1 for n, each in enumerate(blocks) if each.block.cache_bytes(1)), default=0)
-        self._blocks_forward = Forward(blocks, Size(0, slots, self.max_context, self.threads, self.windows))
+        self._blocks_forward = Forward(blocks, StateSize(0, slots, self.max_context, self.threads, self.windows))
         if (pool := self._blocks_forward.pool) is not None:
             self.pool = pool
 
@@ -179,5 +179,5 @@ class StackModel(Llama):
             inputs = self._layer_inputs(text_ids(given, self._stack.padding_token), stream)
         coordinates = None if self.coordinates is None else self.coordinates.get(slots, positions)
         if coordinates is not None:  # The last row of a span has the path that all its rows need.
-            paths = paths[np.arange(len(paths)) + coordinates[:, AHEAD]]
+            paths = paths[np.arange(len(paths)) + coordinates[:, LOOKAHEAD]]
         return stream, Rows(route, positions, slots, paths, inputs, coordinates)

@@ -27,7 +27,7 @@ Gains = Callable[[], np.ndarray]
 
 
 @dataclass(frozen=True)
-class Planned:
+class BlockPlan:
     """The loading plan for a block whose weights have not been read yet."""
 
     block: Block
@@ -64,7 +64,9 @@ def _gains(blocks: Sequence[Block], tensors: Tensors) -> dict[str, Gains]:
     return dict.fromkeys("qkv", lambda: np.divide(norm(0), norm(1))) | {"down": neurons}
 
 
-def plan_layer(stack: Architecture, blocks: Sequence[Block], tensors: Tensors, q4: bool, version: int = 1) -> list[Planned]:
+def plan_layer(
+    stack: Architecture, blocks: Sequence[Block], tensors: Tensors, q4: bool, version: int = 1
+) -> list[BlockPlan]:
     """Plan a layer's blocks. Raises UnsupportedModel."""
     gains = _gains(blocks, tensors)
     plans = []
@@ -74,11 +76,11 @@ def plan_layer(stack: Architecture, blocks: Sequence[Block], tensors: Tensors, q
             packing = packing_for(stack, parts, q4 and name not in block.exact, version, gains.get(name))
             check_widths(packing, {f"the width of {name} in {type(block).__name__}": parts[0].shape[1]})
             matrices[name] = packing, parts
-        plans.append(Planned(block, tensors, matrices))
+        plans.append(BlockPlan(block, tensors, matrices))
     return plans
 
 
-def planned(stack: Architecture, weights: Mapping[str, Matrix], q4: bool, version: int = 1) -> list[list[Planned]]:
+def planned(stack: Architecture, weights: Mapping[str, Matrix], q4: bool, version: int = 1) -> list[list[BlockPlan]]:
     """Return `plan_layer` for each of a model's layers."""
     return [
         plan_layer(stack, blocks, Tensors(weights, f"{LAYER}{number}.", stack.centred), q4, version)
@@ -92,7 +94,11 @@ def position_bytes(stack: Architecture, layer_range: range, element_bytes: int) 
     A whole model's windows count per session instead. A pipeline stage keeps them for every position.
     """
     has_all_layers = len(layer_range) == len(stack.layers)
-    return sum(block.cache_bytes(element_bytes) for block in stack.all_blocks(layer_range) if not (has_all_layers and block.span))
+    return sum(
+        block.cache_bytes(element_bytes)
+        for block in stack.all_blocks(layer_range)
+        if not (has_all_layers and block.span)
+    )
 
 
 def state_bytes(stack: Architecture, layer_range: range, element_bytes: int) -> int:
@@ -101,7 +107,7 @@ def state_bytes(stack: Architecture, layer_range: range, element_bytes: int) -> 
     for block in stack.blocks(DeltaNet, layer_range):
         sizes = GatedDelta(block, False).sizes
         # A checkpoint holds the state matrix and the convolution's earlier inputs, as float32.
-        total += 4 * session_bytes(sizes.strips * sizes.strip + (sizes.taps - 1) * sizes.taped, sizes.taped)
+        total += 4 * session_bytes(sizes.strips * sizes.strip + (sizes.taps - 1) * sizes.log_width, sizes.log_width)
     if len(layer_range) == len(stack.layers):
         windowed = sum(block.cache_bytes(element_bytes) for block in stack.all_blocks() if block.span)
         total += windowed * rows_per_session(stack.window)

@@ -16,7 +16,7 @@ import numpy as np
 
 from dsdpmodels.own.jit import aligned
 
-from ._kind import BlockState, Rows, Size, Words
+from ._kind import BlockState, KernelArgs, Rows, StateSize
 
 BEFORE, AFTER, ROW, WINDOW = 0, 3, 6, 7
 """Columns of the step table: input state, output state, batch row or -1, and the convolution inputs' addresses."""
@@ -30,7 +30,7 @@ class Sizes(NamedTuple):
     strips: int
     """Column strips per state. Each runs through the steps independently, and has `strip` floats."""
     strip: int
-    taped: int
+    log_width: int
     """Floats in a row of the input log."""
     taps: int
     """Rows in a step's convolution window, which ends with the step's own row."""
@@ -52,22 +52,25 @@ class States(BlockState):
     input log.
     """
 
-    def __init__(self, sizes: Sizes, size: Size) -> None:
+    def __init__(self, sizes: Sizes, size: StateSize) -> None:
         self._sizes, self._blocks, self._threads = sizes, size.blocks, size.threads
-        self._zeros = np.zeros(max(sizes.strip, size.blocks * sizes.taped), np.float32)
-        self._empty: tuple[StateAddress, Window] = StateAddress(self._zeros.ctypes.data, 0, 0), (self._zeros,) * (sizes.taps - 1)
+        self._zeros = np.zeros(max(sizes.strip, size.blocks * sizes.log_width), np.float32)
+        self._empty: tuple[StateAddress, Window] = (
+            StateAddress(self._zeros.ctypes.data, 0, 0),
+            (self._zeros,) * (sizes.taps - 1),
+        )
         # Each round drops one checkpoint and creates one. Reusing it saves the OS from zeroing new memory.
         self._spare: deque[np.ndarray] = deque(maxlen=1)
         self._temporary = self._prepared = np.empty(0, np.float32)
 
-    def of_block(self, number: int) -> Words:
+    def of_block(self, number: int) -> KernelArgs:
         return {"number": number}
 
-    def of_forward(self, rows: Rows) -> Words:
+    def of_forward(self, rows: Rows) -> KernelArgs:
         """Return the kernel's arguments for one pass: the step table, its length, and a buffer for prepared steps."""
         route, sizes = rows.route, self._sizes
         if len(self._prepared) < len(route.steps):
-            self._prepared = aligned((len(route.steps), sizes.taped), np.float32)
+            self._prepared = aligned((len(route.steps), sizes.log_width), np.float32)
             self._temporary = aligned((len(route.steps), self._threads, sizes.strip), np.float32)
         first, each = self._temporary.ctypes.data, self._temporary.strides[0]
         free = [StateAddress(first + number * each, 0, sizes.strip) for number in reversed(range(len(route.steps)))]
@@ -79,15 +82,17 @@ class States(BlockState):
         # A step without a row is replayed, so its log entry is already filled.
         for slot, parent, row, log_entry in route.steps:
             if row is not None:
-                log_entry[ALL_BLOCKS] = np.empty((self._blocks, sizes.taped), np.float32)
+                log_entry[ALL_BLOCKS] = np.empty((self._blocks, sizes.log_width), np.float32)
             # A state is missing only if the first stage builds on slots that it overwrote. No row is valid then.
             before, window = known.get(parent, self._empty)
             window = (*window, log_entry[ALL_BLOCKS])
             if last_child[parent] == slot and before.thread_stride:
                 free.append(before)  # so that a chain reuses one buffer
-            if slot in route.marks:
-                route.marks[slot].states[ALL_BLOCKS] = (state := self._new_checkpoint()), window[1:]
-            after = self._address_of(state) if slot in route.marks else free.pop() if slot in last_child else free[-1]
+            if slot in route.checkpoints:
+                route.checkpoints[slot].states[ALL_BLOCKS] = (state := self._new_checkpoint()), window[1:]
+            after = (
+                self._address_of(state) if slot in route.checkpoints else free.pop() if slot in last_child else free[-1]
+            )
             known[slot] = after, window[1:]
             table.append([*before, *after, -1 if row is None else row, *(each.ctypes.data for each in window)])
         return {"table": np.array(table, np.int64), "steps": len(table), "prepared": self._prepared}

@@ -16,7 +16,7 @@ from llvmlite import ir
 from dsdpmodels.own.jit import LANES, Emitter, i16x8, i32
 from dsdpmodels.own.products import Products, i8, i16x16
 
-from ._portable import LINES, VECTORS, Accumulator, InstructionSet, Places, Sums, i8x16
+from ._portable import LINES, VECTORS, Accumulator, BlockPointers, InstructionSet, Sums, i8x16
 
 i32x4, i8x8 = ir.VectorType(i32, 4), ir.VectorType(i8, 8)
 ZERO = ir.Constant(i32x4, None)
@@ -76,7 +76,7 @@ class DotProduct(Neon):
         e.store8(b.trunc(b.ashr(values, i16x8([8] * LANES)), i8x8), e.at(row, 2 * number))
         e.store8(b.xor(b.trunc(values, i8x8), i8x8([0 if self.unsigned else -128] * LANES)), e.at(row, 2 * number + 8))
 
-    def byte_sums(self, e: Emitter, panels: Places, rows: Places, fetch: Callable[[], None]) -> Sums:
+    def byte_sums(self, e: Emitter, panels: BlockPointers, rows: BlockPointers, fetch: Callable[[], None]) -> Sums:
         """Emit dot products of 8-bit weights with the high bytes, then the low bytes, of 16-bit activations."""
         b = e.b
         for _ in range(LINES):
@@ -102,7 +102,7 @@ class DotProduct(Neon):
         """Add the products with the activations' low bytes to `sums`."""
         return _dot(e, "usdot", sums, values, weights) if self.unsigned else _dot(e, "sdot", sums, weights, values)
 
-    def nibble_sums(self, e: Emitter, panels: Places, rows: Places) -> Sums:
+    def nibble_sums(self, e: Emitter, panels: BlockPointers, rows: BlockPointers) -> Sums:
         @cache
         def weights(panel: int, side: int) -> list[ir.Value]:
             return [half for word in _vectors(e, panels[panel], side) for half in _unpacked(e, word)]
@@ -130,7 +130,7 @@ class MatrixMultiply(DotProduct):
 
     unsigned = True
 
-    def nibble_sums(self, e: Emitter, panels: Places, rows: Places) -> Sums:
+    def nibble_sums(self, e: Emitter, panels: BlockPointers, rows: BlockPointers) -> Sums:
         single = super().nibble_sums(e, panels, rows)
 
         @cache

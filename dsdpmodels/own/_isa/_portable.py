@@ -18,13 +18,13 @@ from dsdpmodels.own.panels import TILE_ROWS
 from dsdpmodels.own.products import Products, WordSums, i8, i16x16
 
 i8x16 = ir.VectorType(i8, 16)
-LOW_HALVES = 0x0F0F0F0F
+LOW_NIBBLE_MASK = 0x0F0F0F0F
 VECTORS = 4
 """Vectors in a panel's block of 32 k, with four-bit weights."""
 LINES = 4
 """Cache lines in a panel's block of 32 k, with eight-bit weights."""
 
-Places = Sequence[ir.Value]
+BlockPointers = Sequence[ir.Value]
 """Word pointers to the start of a block in each panel, or in each quantized row."""
 Sums = Callable[[int, int], ir.Value]
 """Maps (row, panel) to the block's dot product for each column, as float32."""
@@ -71,7 +71,7 @@ class InstructionSet:
         """Store i16x8, the `number`-th eight activations of a row's block, in the layout that `byte_sums` reads."""
         e.store8(values, e.at(row, number * LANES // 2))
 
-    def byte_sums(self, e: Emitter, panels: Places, rows: Places, fetch: Callable[[], None]) -> Sums:
+    def byte_sums(self, e: Emitter, panels: BlockPointers, rows: BlockPointers, fetch: Callable[[], None]) -> Sums:
         """Emit a block's sums for 8-bit weights and 16-bit activations. `fetch` must run once for each of `LINES`."""
         b, accumulator = e.b, self.word_sums(e, len(rows), len(panels))
         with e.loop(i64(0), i64(4 * LINES), 4) as j:
@@ -89,7 +89,7 @@ class InstructionSet:
     def arrange(self, e: Emitter, record: ir.Value) -> None:
         """Rewrite a block of a row that was quantized for four-bit weights into the layout that `assembled` reads."""
 
-    def nibble_sums(self, e: Emitter, panels: Places, rows: Places) -> Sums:
+    def nibble_sums(self, e: Emitter, panels: BlockPointers, rows: BlockPointers) -> Sums:
         """Emit a block's sums for 4-bit weights and 8-bit activations."""
         b, products = e.b, self._products(e)
         sums = [[e.var(ir.Constant(i16x16, None)) for _ in panels] for _ in rows]
@@ -117,7 +117,9 @@ class InstructionSet:
             found = b.select(b.icmp_unsigned("==", b.bitcast(codes, kind), kind(code)), kind(value), found)
         return b.bitcast(found, codes.type)
 
-    def assembled(self, rows: int, panels: int) -> Callable[[Emitter, Places, Places, ir.Value], None] | None:
+    def assembled(
+        self, rows: int, panels: int
+    ) -> Callable[[Emitter, BlockPointers, BlockPointers, ir.Value], None] | None:
         """Return a hand-scheduled emitter (e, panels, rows, totals) for a whole 4-bit block with scaling, or None."""
         return None
 
@@ -125,7 +127,9 @@ class InstructionSet:
         return Products(e, avx2=False)
 
 
-def nibbles(e: Emitter, panels: Places, unrolled: bool, joined: int = 1) -> Iterator[tuple[list[ir.Value], ir.Value]]:
+def nibbles(
+    e: Emitter, panels: BlockPointers, unrolled: bool, joined: int = 1
+) -> Iterator[tuple[list[ir.Value], ir.Value]]:
     """Yield, four k at a time, the unpacked byte weights of every `joined` panels and the row's word index for those k.
 
     Unrolling is faster, but where LLVM may reorder sums it interleaves many rows' steps and runs out of registers.
@@ -135,7 +139,7 @@ def nibbles(e: Emitter, panels: Places, unrolled: bool, joined: int = 1) -> Iter
     def both(j: ir.Value) -> Iterator[tuple[list[ir.Value], ir.Value]]:
         words = [e.load8(e.at(panel, b.mul(j, i64(LANES))), i32x8) for panel in panels]
         words = [e.join(words[first : first + joined]) for first in range(0, len(words), joined)]
-        mask, four = (ir.Constant(words[0].type, [i32(each)] * LANES * joined) for each in (LOW_HALVES, 4))
+        mask, four = (ir.Constant(words[0].type, [i32(each)] * LANES * joined) for each in (LOW_NIBBLE_MASK, 4))
         yield [b.and_(word, mask) for word in words], b.mul(j, i64(2))
         yield [b.and_(b.lshr(word, four), mask) for word in words], b.add(b.mul(j, i64(2)), i64(1))
 

@@ -18,7 +18,7 @@ from llvmlite import ir
 from dsdpmodels.files.safetensors_files import bf16_bits
 from dsdpmodels.own.jit import LANES, Emitter, f32, i16x8, i32, opaque
 
-from ._portable import LOW_HALVES, VECTORS, InstructionSet, Places, i8x16
+from ._portable import LOW_NIBBLE_MASK, VECTORS, BlockPointers, InstructionSet, i8x16
 
 REGISTER_WORDS, SIDES = 4, (0, 1)
 i32x4, f32x4 = ir.VectorType(i32, REGISTER_WORDS), ir.VectorType(f32, REGISTER_WORDS)
@@ -42,18 +42,20 @@ class WebAssembly(InstructionSet):
         When widened, a word of activations becomes two vectors: its even k, then its odd k.
         """
         b = e.b
-        *values, scale, total = (e.splat(b.load(e.at(record, word)), REGISTER_WORDS) for word in range(VALUE_WORDS + FLOAT_WORDS))
+        *values, scale, total = (
+            e.splat(b.load(e.at(record, word)), REGISTER_WORDS) for word in range(VALUE_WORDS + FLOAT_WORDS)
+        )
         if not self.relaxed:
             pairs, eight = [b.bitcast(value, i16x8) for value in values], i16x8([8] * 8)
             values = [b.ashr(high, eight) for pair in pairs for high in (b.shl(pair, eight), pair)]
         for number, vector in enumerate([scale, total, *values]):
             e.store8(vector, e.at(record, number * REGISTER_WORDS))
 
-    def assembled(self, rows: int, panels: int) -> Callable[[Emitter, Places, Places, ir.Value], None]:
+    def assembled(self, rows: int, panels: int) -> Callable[[Emitter, BlockPointers, BlockPointers, ir.Value], None]:
         """Return the hand-scheduled emitter for a block of 4-bit weights, which suits every tile size."""
         return self._block
 
-    def _block(self, e: Emitter, panels: Places, rows: Places, totals: ir.Value) -> None:
+    def _block(self, e: Emitter, panels: BlockPointers, rows: BlockPointers, totals: ir.Value) -> None:
         """Emit code that adds one block's scaled dot products to `totals`."""
         b = e.b
         # A browser optimizes a function once it is hot, and allocates registers best in a small one.
@@ -73,7 +75,7 @@ class WebAssembly(InstructionSet):
                     total = e.fma(lows[side], sum_of_row, e.load8(cell, f32x4))
                     e.store8(e.fma(sums[r, side], b.fmul(steps[side], scale), total), cell)
 
-    def _sums(self, e: Emitter, panel: ir.Value, rows: Places) -> dict[tuple[int, int], ir.Value]:
+    def _sums(self, e: Emitter, panel: ir.Value, rows: BlockPointers) -> dict[tuple[int, int], ir.Value]:
         """Return a block's dot products by (row, side), as float32."""
         b, vector = e.b, FLOAT_WORDS
         sums: dict[tuple[int, int], ir.Value] = {}
@@ -95,7 +97,7 @@ class WebAssembly(InstructionSet):
         """Unpack a side's weights for eight k, in the order of the vectors that `arrange` produces."""
         b = e.b
         if self.relaxed:
-            mask = opaque(e.entry, i32x4([LOW_HALVES] * REGISTER_WORDS))
+            mask = opaque(e.entry, i32x4([LOW_NIBBLE_MASK] * REGISTER_WORDS))
             return [b.and_(word, mask), b.and_(b.lshr(word, i32x4([4] * REGISTER_WORDS)), mask)]
         mask, word = opaque(e.entry, i16x8([15] * 8)), b.bitcast(word, i16x8)
         *lower, highest = (b.lshr(word, i16x8([shift] * 8)) for shift in (0, 8, 4, 12))

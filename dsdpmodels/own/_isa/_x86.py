@@ -18,7 +18,7 @@ from dsdpmodels.own.jit import LANES, Emitter, i32, i32p, i32x8
 from dsdpmodels.own.panels import AVX512_TILE_ROWS, SMALL_BATCH, TILE_ROWS, TOGETHER
 from dsdpmodels.own.products import Products, WordSums, has, i8
 
-from ._portable import LOW_HALVES, VECTORS, Accumulator, InstructionSet, Places, Sums, nibbles
+from ._portable import LOW_NIBBLE_MASK, VECTORS, Accumulator, BlockPointers, InstructionSet, Sums, nibbles
 
 AVX2_TILE_ROWS = 6
 """Rows of a four-bit tile that fit 16 registers: 12 sums, two panels' weights, a row's activations, one temporary."""
@@ -59,7 +59,7 @@ class X86(InstructionSet):
         """Return an accumulator for 16-bit weights and activations."""
         return WordSums(e, self._products(e), rows, panels, self.avx512)
 
-    def nibble_sums(self, e: Emitter, panels: Places, rows: Places) -> Sums:
+    def nibble_sums(self, e: Emitter, panels: BlockPointers, rows: BlockPointers) -> Sums:
         """Emit a block's dot products for 4-bit weights and 8-bit activations."""
         if not self.vnni:
             return InstructionSet.nibble_sums(self, e, panels, rows)
@@ -88,7 +88,9 @@ class X86(InstructionSet):
             e.call(name, kind, kind([*table] * (kind.count // 16)), e.b.bitcast(codes, kind)), codes.type
         )
 
-    def assembled(self, rows: int, panels: int) -> Callable[[Emitter, Places, Places, ir.Value], None] | None:
+    def assembled(
+        self, rows: int, panels: int
+    ) -> Callable[[Emitter, BlockPointers, BlockPointers, ir.Value], None] | None:
         """Return an inline assembly emitter for a 4-bit block, or None if there is none for this CPU and tile."""
         avx2_only = self.avx2 and self.f16c and self.fma and not (self.avx512 or self.vnni)
         return _emit_assembly_block if avx2_only and rows > SMALL_BATCH and panels == TOGETHER else None
@@ -109,14 +111,14 @@ def _dot(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value) -> ir.
     return e.call(f"llvm.x86.avx512.vpdpbusd.{32 * sums.type.count}", sums.type, sums, weights, values)
 
 
-def _emit_assembly_block(e: Emitter, panels: Places, rows: Places, total: ir.Value) -> None:
+def _emit_assembly_block(e: Emitter, panels: BlockPointers, rows: BlockPointers, total: ir.Value) -> None:
     """Emit a block of `quantised.Nibbles` as inline assembly with AVX2, F16C and FMA. The result is bit-identical.
 
     With more than a few rows, LLVM's own code spills registers to the stack. Here only `total` is kept in memory.
     """
     constants = e.module.globals.get("nibbles")
     if constants is None:
-        words = [LOW_HALVES] * LANES + [INT16_ONES] * LANES
+        words = [LOW_NIBBLE_MASK] * LANES + [INT16_ONES] * LANES
         constants = ir.GlobalVariable(e.module, ir.ArrayType(i32, len(words)), "nibbles")
         constants.initializer = ir.Constant(constants.value_type, words)
         constants.global_constant, constants.linkage, constants.align = True, "internal", 32

@@ -42,7 +42,7 @@ def record_verdict(
     if report is not None and report.room:
         capacity.max_sessions = report.sessions + report.room  # Current sessions plus free capacity.
     if session.rounds == 1 and not session.view:  # After a takeover, the prompt is not new load.
-        capacity.read(len(session.contract.prompt) - session.cached, now)
+        capacity.record_prefill(len(session.contract.prompt) - session.cached, now)
     capacity.max_rows = max(verifier.max_nodes + 1, verdict.rows or 0, capacity.max_rows)
 
 

@@ -26,7 +26,7 @@ def offered(verifier: Peer, session: Session) -> int:
     return next((offer.guesses or 0 for offer in verifier.offers(Role.VERIFIER) if offer.name == session.model), 0)
 
 
-def wanted(verifier: Peer, session: Session, seat: VerifierHandle, planner: DraftPlanner) -> int:
+def drafts_to_request(verifier: Peer, session: Session, seat: VerifierHandle, planner: DraftPlanner) -> int:
     """Return the number of draft tokens to request in the next VERIFY."""
     limit = min(offered(verifier, session), seat.max_nodes)
     if not limit or not session.max_drafters or not _drafter_number(verifier, session):
@@ -64,7 +64,7 @@ def check(session: Session, asked: int, verdict: Verdict) -> None:
     check_token_ids(guesses, session.contract, "VERDICT.guesses", "GS-2", ErrorCode.VERDICT_INVALID)
 
 
-def take(
+def add_drafts(
     verifier: Peer, session: Session, handle: VerifierHandle, tokens: tuple[int, ...], verdict: Verdict, requested: int
 ) -> None:
     """Score the previous drafts against a verdict's ``tokens``, and add its new drafts to the re-rooted trie."""
@@ -79,7 +79,7 @@ def take(
             break
     if not verdict.guesses:
         if requested and verdict.finish is None and not verdict.forced:
-            stats.declined()
+            stats.record_empty()
         return
     # Skip the first round's time, which includes the draft head's prefill.
     if handle.round > 1 or verdict.guess_us is None:

@@ -14,7 +14,8 @@ from dsdproto._scheduler import tuning
 from dsdproto._scheduler.drafter import by_model, update_redundancy
 from dsdproto._scheduler.forward_time import Contender
 from dsdproto._scheduler.planner import BASELINE, DraftPlanner, Mode, Option
-from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, Key
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
+from dsdproto.effects import Key
 from dsdproto.policy._draft_context import tokens_to_prefill
 from dsdproto.policy._drafter_backoff import MarginalGain
 from dsdproto.policy.lag import GIVE_UP as MAX_MISSED_ROUNDS
@@ -209,7 +210,7 @@ def _useful_remote(session: Session) -> list[DrafterHandle]:
     return [each for each in _remote(session) if not each.pairing.redundant] or _remote(session)
 
 
-def resting(leader: LeaderState, session: Session) -> bool:
+def all_paused(leader: LeaderState, session: Session) -> bool:
     """Return whether all draft models of the session are paused."""
     return session.drafting.mode is Mode.NONE
 

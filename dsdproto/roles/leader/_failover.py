@@ -5,10 +5,11 @@ A follower that has nearly caught up with the verified prefix can take over with
 
 from __future__ import annotations
 
-from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
+from dsdproto.effects import Send, SetTimer
 from dsdproto.prefix import short_digest
 from dsdproto.registry import Role
-from dsdproto.roles.leader.session import EVERYTHING, Session, VerifierHandle
+from dsdproto.roles.leader.session import ALL_TOKENS_SENT, Session, VerifierHandle
 from dsdproto.roles.leader.state import ChannelOwner, LeaderState
 from dsdproto.wire.messages import Follow, Release
 
@@ -93,14 +94,14 @@ def promote_follower(leader: LeaderState, session: Session, now: float, seat: Ve
     return True
 
 
-def move(leader: LeaderState, session: Session, now: float) -> None:
+def switch_if_draining(leader: LeaderState, session: Session, now: float) -> None:
     """Switch to a follower between two rounds, if the verifier is draining and a follower is ready (L-17)."""
     handle, best = session.verifier, abreast(session)
     if handle is not None and is_draining(leader, handle.key[0]) and best is not None and is_close(session, best):
-        leave(leader, session, handle, now)
+        switch_to_follower(leader, session, handle, now)
 
 
-def leave(
+def switch_to_follower(
     leader: LeaderState,
     session: Session,
     seat: VerifierHandle,
@@ -126,7 +127,7 @@ def catch_up(leader: LeaderState, session: Session, seat: VerifierHandle) -> Non
     """Send a promoted follower the tokens that it lacks. Call it before each VERIFY (clause L-16)."""
     if seat.told < session.chain.position:
         leader.out.append(follow_up(session, seat))
-    seat.told = EVERYTHING
+    seat.told = ALL_TOKENS_SENT
 
 
 # ---------------------------------------------------------------- releasing followers

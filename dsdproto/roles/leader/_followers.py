@@ -10,7 +10,8 @@ This module selects followers, sends them verified tokens and handles their repl
 
 from __future__ import annotations
 
-from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
+from dsdproto.effects import Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.policy._followers import FollowerCandidate
 from dsdproto.registry import ErrorCode, Feature, Role
@@ -36,7 +37,7 @@ from dsdproto.roles.leader._worker_selection import (
     target_info_of,
 )
 from dsdproto.roles.leader.links import Peer
-from dsdproto.roles.leader.session import EVERYTHING, Session, VerifierHandle
+from dsdproto.roles.leader.session import ALL_TOKENS_SENT, Session, VerifierHandle
 from dsdproto.roles.leader.state import ChannelOwner, LeaderState, unexpected
 from dsdproto.wire.messages import Assigned, Capacity, Error, Followed, ModelOffer, Progress
 
@@ -59,7 +60,7 @@ def update_followers(leader: LeaderState, session: Session, now: float) -> None:
     if len(session.followers) < wanted:
         link = find(leader, session, now)
         if link is not None:
-            begin(leader, session, link, now)
+            add_follower(leader, session, link, now)
     if wanted and session.verifier is not None and is_draining(leader, session.verifier.key[0]):
         _hand_over(leader, session, now)
 
@@ -76,10 +77,10 @@ def _hand_over(leader: LeaderState, session: Session, now: float) -> None:
     if to is not None and leader.links[to].has(Feature.PROGRESS):
         release_all(leader, session)
         session.moves_to = to
-        begin(leader, session, to, now, moving=True)
+        add_follower(leader, session, to, now, moving=True)
 
 
-def begin(leader: LeaderState, session: Session, link: int, now: float, moving: bool = False) -> None:
+def add_follower(leader: LeaderState, session: Session, link: int, now: float, moving: bool = False) -> None:
     """Make the verifier on ``link`` a follower of the session.
 
     :param moving: the session is migrating there. On a busy verifier a follower gets too little time to catch up
@@ -266,7 +267,7 @@ def gone(leader: LeaderState, session: Session, seat: VerifierHandle, code: int 
 
 def failed(session: Session, seat: VerifierHandle, code: int, now: float) -> None:
     """Record a verifier's error, and whether the session may retry that verifier later (clause L-9)."""
-    link, follows = seat.key[0], seat.followed or seat.told != EVERYTHING
+    link, follows = seat.key[0], seat.followed or seat.told != ALL_TOKENS_SENT
     if code == ErrorCode.OVERLOADED and follows:
         session.full_verifiers[link] = now
     elif code == ErrorCode.PREFIX_UNKNOWN and link not in session.astray_verifiers:

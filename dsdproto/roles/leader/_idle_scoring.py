@@ -7,7 +7,8 @@ the target, and a new session cancels it. Each proposed token is one sample of t
 from __future__ import annotations
 
 from dsdproto._scheduler import tuning
-from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, CancelTimer, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
+from dsdproto.effects import CancelTimer, Send, SetTimer
 from dsdproto.registry import DetachReason, Role
 from dsdproto.roles.leader.session import Session
 from dsdproto.roles.leader.state import LeaderState, Replay

@@ -12,7 +12,8 @@ from dsdproto._scheduler import tuning
 from dsdproto._scheduler.lookup import Lookup
 from dsdproto._scheduler.planner import BASELINE, Mode
 from dsdproto._scheduler.speedup import round_value, value_after_drafting
-from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, Tell
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
+from dsdproto.effects import Tell
 from dsdproto.policy._draft_context import tokens_to_prefill
 from dsdproto.registry import Role
 from dsdproto.roles._turns import Turn

@@ -15,7 +15,8 @@ from dsdproto._scheduler import tuning
 from dsdproto._scheduler.estimates import Duration
 from dsdproto._scheduler.planner import DraftPlanner
 from dsdproto._scheduler.verifier import probe_interval
-from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, Key, Send
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
+from dsdproto.effects import Key, Send
 from dsdproto.prefix import short_digest
 from dsdproto.registry import SESSION_ID_BYTES, Feature, Role
 from dsdproto.roles.leader.session import Session

@@ -83,7 +83,7 @@ def schedule_audits(leader: LeaderState, now: float) -> None:
     for key, running in list(queue.running.items()):
         if now >= running.since + AUDIT_TIMEOUT_S:
             leader.out.append(Send(*key, Release()))
-            gone(leader, key, failed=True)
+            requeue(leader, key, failed=True)
     auditors = [link for link, each in leader.links.items() if is_auditor(each) and each.node_id not in queue.unable]
     idle = _idle(leader, auditors, now)
     # One audit per session at a time, to stay within the followers that its client allowed (clause ROLE-1).
@@ -179,7 +179,7 @@ def from_auditor(leader: LeaderState, key: Key, message: object, now: float) -> 
                 queue.full[running.judge] = now + RETRY_AFTER_S
             elif message.code == ErrorCode.PARAMETERS_UNSUPPORTED and message.clause == "V-25":
                 _exclude_auditor(leader, running.judge, span.answers)
-            gone(leader, key, failed=message.code != ErrorCode.OVERLOADED)
+            requeue(leader, key, failed=message.code != ErrorCode.OVERLOADED)
         case _:
             raise unexpected(message, "V-25", "an auditing verifier")
 
@@ -198,7 +198,7 @@ def _check(message: Followed, span: AuditSpan) -> None:
         raise PeerError(ErrorCode.VERDICT_INVALID, "V-25", text[:200], scope=Scope.SESSION)
 
 
-def gone(leader: LeaderState, key: Key, failed: bool = False) -> None:
+def requeue(leader: LeaderState, key: Key, failed: bool = False) -> None:
     """Requeue the span of an aborted audit. If the verifier ``failed``, exclude it from auditing that span."""
     queue = leader.audits
     running = queue.running.pop(key)

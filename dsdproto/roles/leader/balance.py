@@ -59,7 +59,7 @@ def rebalance(leader: LeaderState, now: float, *, if_overdue: bool = False) -> N
         if not (found := (balance.propose or _propose)(leader, movable)):
             continue
         # Choose the move that saves the most time per second of prefill.
-        session, move = max(found, key=lambda each: each[1].stay.saves / max(each[1].stay.reading, 1e-9))
+        session, move = max(found, key=lambda each: each[1].costs.saves / max(each[1].costs.reading, 1e-9))
         since, _ = balance.uneven.get(link, (now, now))
         balance.uneven[link] = since, now
         # For an overdue prefill, the estimate is only a lower bound.
@@ -71,7 +71,9 @@ def rebalance(leader: LeaderState, now: float, *, if_overdue: bool = False) -> N
         balance.prefill_s = move.prefill_s
         if not any(key[0] == move.link for key in session.followers):
             # Without PROGRESS, a verifier cannot report the end of its prefill. It follows, which is slower (V-16).
-            _followers.begin(leader, session, move.link, now, moving=leader.links[move.link].has(Feature.PROGRESS))
+            _followers.add_follower(
+                leader, session, move.link, now, moving=leader.links[move.link].has(Feature.PROGRESS)
+            )
         return
 
 
@@ -94,7 +96,7 @@ def complete_migration(leader: LeaderState, session: Session, now: float) -> Non
     _time_migration(leader, to, now)
     session.moves_to = None
     session.moved_at = leader.balance.looked = now  # Let the measurements reflect this migration before the next.
-    _failover.leave(leader, session, handle, now, follower)
+    _failover.switch_to_follower(leader, session, handle, now, follower)
 
 
 def _is_overdue(session: Session) -> bool:
@@ -147,7 +149,7 @@ def _propose(leader: LeaderState, sessions: list[Session]) -> list[tuple[Session
     for session in nsmallest(tuning.MAX_COMPARED, movable, key=lambda each: each.chain.position):
         links = _followers.destinations(leader, session, leader.now)
         if moves := [move for link in links if (move := _move(leader, session, link))]:
-            found.append((session, max(moves, key=lambda move: move.stay.saves - move.stay.reading)))
+            found.append((session, max(moves, key=lambda move: move.costs.saves - move.costs.reading)))
     return found
 
 
@@ -158,14 +160,20 @@ def _move(leader: LeaderState, session: Session, to: int) -> Move | None:
     transfers = destination.has(Feature.STATE) and TransferPolicy().pays(_scheduling.uncached(leader, session, to))
     transfer = destination.migration.estimate(tuning.PRIOR_TRANSFER) if transfers and session.rounds else 1.0
     return plan_move(
-        leader.config.placement, to, estimate, transfer, idle=not destination.served and not destination.foreign_sessions
+        leader.config.placement,
+        to,
+        estimate,
+        transfer,
+        idle=not destination.served and not destination.foreign_sessions,
     )
 
 
 def _estimate(leader: LeaderState, session: Session, to: int) -> MigrationCosts | None:
     """Compare the session's verifier with the one on link ``to``. Return None if that one is not eligible."""
     assert session.verifier is not None
-    source, destination = [_scheduling.route_of(leader, session, link, session.model) for link in (session.verifier.key[0], to)]
+    source, destination = [
+        _scheduling.route_of(leader, session, link, session.model) for link in (session.verifier.key[0], to)
+    ]
     if leader.preferred and not (destination.measured and leader.links[to].node_id in leader.preferred):
         return None
     if not source.measured:  # Only a custom placement moves a session without a known gain.

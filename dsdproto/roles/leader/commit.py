@@ -12,7 +12,8 @@ from collections.abc import Iterable, Mapping
 from dsdproto._images import transfer_timeout_s
 from dsdproto.commit.ballot import Ballot, Member, Proposal
 from dsdproto.commit.quorum import majority
-from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, CancelTimer, Refuse, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
+from dsdproto.effects import CancelTimer, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role, Scope
 from dsdproto.roles.leader import ending, workers
@@ -84,10 +85,10 @@ def begin(leader: LeaderState, session: Session, view: int, group: tuple[bytes, 
     disconnected = [node_id.hex()[:8] for node_id in group if _link_to(leader, node_id, own) is None]
     if disconnected and view == 0:
         leader.note(f"session started with disconnected voters: {', '.join(disconnected)}", session.id)
-    ask_members(leader, session, session.ballot, now)
+    enlist_members(leader, session, session.ballot, now)
 
 
-def ask_members(leader: LeaderState, session: Session, ballot: Ballot, now: float) -> None:
+def enlist_members(leader: LeaderState, session: Session, ballot: Ballot, now: float) -> None:
     """Send ENLIST to the connected members that have no channel yet."""
     assert session.answers is not None
     for member in ballot.to_ask():
@@ -136,7 +137,7 @@ def from_voter(leader: LeaderState, session: Session, key: Key, message: object,
             if ballot.adopted:
                 _catch_up_member(leader, session, ballot, member, now)
                 return
-            ask_members(leader, session, ballot, now)
+            enlist_members(leader, session, ballot, now)
             if ballot.ready_to_adopt:
                 _adopt(leader, session, ballot, now)
         case Vote() if member.report is not None:
@@ -331,7 +332,7 @@ def tick(leader: LeaderState, session: Session, now: float) -> None:
         )
         resign(leader, session, _no_quorum(session, text), now)
         return
-    ask_members(leader, session, ballot, now)
+    enlist_members(leader, session, ballot, now)
     leader.out.append(SetTimer(("commit", session.id), now + min(timeout_s, leader.config.resign_after)))
 
 

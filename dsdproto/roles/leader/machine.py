@@ -27,7 +27,6 @@ from dataclasses import dataclass
 from dsdproto._scheduler import tuning
 from dsdproto.effects import (
     LOCAL_FAR,
-    LOCAL_NEAR as LOCAL_LINK,
     CancelTimer,
     Effect,
     Event,
@@ -41,6 +40,7 @@ from dsdproto.effects import (
     SetTimer,
     TimerFired,
 )
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Feature, Finish, Role
 from dsdproto.roles._turns import TurnDone
@@ -167,12 +167,12 @@ class Leader(OldNames):
             commit.track_voter(self.met, event.peer)
         for session in list(self.sessions.values()):
             if session.ballot is not None:
-                commit.ask_members(self, session, session.ballot, now)
+                commit.enlist_members(self, session, session.ballot, now)
             if session.wants_workers:
                 if session.verifier is None:
                     workers.assign(self, session, now)
                 workers.attach_drafters(self, session)
-        waiting.spread(self, now)
+        waiting.move_oldest_queued(self, now)
         self.audits.looks = now
         self._wake_scheduler(now)
 
@@ -183,7 +183,7 @@ class Leader(OldNames):
         if lost is not None and lost.node_id in self.met:
             commit.track_voter(self.met, self.met[lost.node_id])
         for key in [key for key in self.audits.running if key[0] == event.link]:
-            audits.gone(self, key)
+            audits.requeue(self, key)
         text = f"the link to the verifier was lost: {event.reason}"
         channels = sorted(self.seats_at(event.link), key=lambda each: LAST.index(each[1].role))
         for session in list(self.sessions.values()):
@@ -282,7 +282,7 @@ class Leader(OldNames):
             case Assigned() if not seat.ready:
                 workers.assigned(self, session, seat, message, now)
                 self._next_rounds(now)
-                waiting.spread(self, now)
+                waiting.move_oldest_queued(self, now)
             case Progress():
                 waiting.progress(self, session, seat, message, now)
             case Verdict() if session.in_flight is not None:
@@ -325,7 +325,7 @@ class Leader(OldNames):
         if seat is not None:
             self._gone(key, seat, error.text, now, error)
         elif key in self.audits.running:
-            audits.gone(self, key, failed=True)
+            audits.requeue(self, key, failed=True)
         elif key[0] in self.probes and key == self.probes[key[0]].key:
             _probing.failed(self, key[0], now)
 
@@ -374,7 +374,7 @@ class Leader(OldNames):
         if session.ballot is not None and len(session.ballot.pending) >= self.config.pipeline:
             return
         if session.followers:
-            _failover.move(self, session, now)
+            _failover.switch_if_draining(self, session, now)
             balance.complete_migration(self, session, now)
             seat = session.verifier
             assert seat is not None
@@ -387,21 +387,21 @@ class Leader(OldNames):
         if (deadline := _local_drafts.take_turn(self, session, seat, now)) is not None:
             self.out.append(SetTimer(("drafts", session.id), deadline))
             return
-        paused = _drafting.resting(self, session)
+        paused = _drafting.all_paused(self, session)
         plan = plan_round(session, seat, cost, verifier.has(Feature.TREES), now, paused, shared)
         if plan.wait_until is not None:
             self.out.append(SetTimer(("drafts", session.id), plan.wait_until))
             return
         self.out.append(CancelTimer(("drafts", session.id)))
         _failover.catch_up(self, session, seat)
-        guesses = _draft_head.wanted(verifier, session, seat, planner)
+        guesses = _draft_head.drafts_to_request(verifier, session, seat, planner)
         self.out.append(Send(*seat.key, ask(session, seat, plan.subtree, now, guesses)))
 
     def _verdict(self, session: Session, seat: VerifierHandle, flight: InFlight, verdict: Verdict, now: float) -> None:
         sender = self.links[seat.key[0]]
         cost = sender.cost_of(session.model)
         outcome = take_verdict(session, seat, flight, verdict, cost, now)
-        _draft_head.take(sender, session, seat, outcome.block.tokens, verdict, flight.guesses)
+        _draft_head.add_drafts(sender, session, seat, outcome.block.tokens, verdict, flight.guesses)
         audits.record_span(self, session, seat, len(outcome.block.tokens))
         if outcome.computed:
             _autoscaling.record_verdict(self, session, seat, verdict, now)

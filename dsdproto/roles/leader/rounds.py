@@ -31,11 +31,11 @@ from dsdproto.trie import DraftTrie, Subtree
 from dsdproto.wire.logprobs import unpack_logprobs
 from dsdproto.wire.messages import Advance, Block, Propose, Verdict, Verify
 
-OVERHEAD_GAIN = 0.2
+OVERHEAD_SMOOTHING = 0.2
 """Weight of the latest round in the moving average of the time spent outside the forward pass."""
 HELP_GAIN = 0.1
 """Weight of the latest round in the moving average of a drafter's accepted tokens."""
-AS_GOOD = 0.8
+COMPARISON_RATIO = 0.8
 """Ratio for comparing drafters: this share of another's accepted tokens is as good, less of its lag is faster."""
 MAX_ADVANCE = MAX_NODES + 1
 """Maximum tokens in one ADVANCE."""
@@ -126,7 +126,9 @@ def plan_round(
         price=cost.price,
         crowd=cost.crowd,
         arrivals=[] if resting else _arrivals(session, now, shared),
-        drafters=sum([drafter.lag.missed < MAX_MISSED_ROUNDS and not drafter.rests for drafter in session.drafters.values()]),
+        drafters=sum(
+            [drafter.lag.missed < MAX_MISSED_ROUNDS and not drafter.rests for drafter in session.drafters.values()]
+        ),
         room=room,
         elapsed=now - session.verified_at,
         rounds=session.rounds,
@@ -158,7 +160,9 @@ def _net_tokens(session: Session, drafter: DrafterHandle) -> float:
 def _is_outpaced(session: Session, drafter: DrafterHandle) -> bool:
     """Return whether a faster, equally good drafter already has drafts. If it has few, the text is hard to predict."""
     return any(
-        other.known and other.lag.lag < AS_GOOD * drafter.lag.lag and other.lag.tokens >= AS_GOOD * drafter.lag.tokens
+        other.known
+        and other.lag.lag < COMPARISON_RATIO * drafter.lag.lag
+        and other.lag.tokens >= COMPARISON_RATIO * drafter.lag.tokens
         for other in session.drafters.values()
     )
 
@@ -264,7 +268,7 @@ def take_verdict(
         # for dozens of rounds.
         if seat.round > 1:
             extra = max(0.0, now - flight.since - compute - (verdict.guess_us or 0) / 1e6)
-            session.overhead += OVERHEAD_GAIN * (extra - session.overhead)
+            session.overhead += OVERHEAD_SMOOTHING * (extra - session.overhead)
     _observe_round(session, subtree, path, verdict, now)
     observe_trials(session, subtree, path)
     _measuring.score_drafts(session, tokens)

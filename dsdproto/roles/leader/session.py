@@ -23,7 +23,7 @@ from dsdproto.wire.messages import Assigned, Block, Contract, DrafterEntry, Stat
 
 MAX_DRAFTER_NUMBER = 255
 """Highest drafter number, because ``origins`` has one byte per token."""
-EVERYTHING = 1 << 62
+ALL_TOKENS_SENT = 1 << 62
 """Value of :attr:`VerifierHandle.told` for a verifier that knows every token of the session."""
 
 
@@ -227,7 +227,7 @@ class VerifierHandle:
     place: int = 0
     """the session's position in the verifier's queue; 0 if it is not queued"""
     round: int = 0
-    told: int = EVERYTHING
+    told: int = ALL_TOKENS_SENT
     """for a follower, the length of the verified prefix that it has been sent"""
     told_at: float = -inf
     """time at which it was last sent tokens"""
@@ -388,7 +388,9 @@ class Session:
     @property
     def guest_seat(self) -> DrafterHandle | None:
         """The session's guest drafter, while it is attached."""
-        return None if self.guest is None else next((drafter for drafter in self.drafters.values() if drafter.guest), None)
+        return (
+            None if self.guest is None else next((drafter for drafter in self.drafters.values() if drafter.guest), None)
+        )
 
     @property
     def may_commit(self) -> bool:

@@ -28,7 +28,7 @@ def progress(leader: LeaderState, session: Session, seat: VerifierHandle, messag
         session.full_verifiers[seat.key[0]] = now
         # A follower (hot standby) that has caught up can take over at once, so switch to it instead of waiting.
         if _failover.abreast(session) is not None:
-            _failover.leave(leader, session, seat, now)
+            _failover.switch_to_follower(leader, session, seat, now)
             leader.mark_due(session)
             return
         link = _free_verifier(leader, session, now)
@@ -40,7 +40,7 @@ def progress(leader: LeaderState, session: Session, seat: VerifierHandle, messag
         leader.out.append(Send(*client, Wait(place=message.place, computed=message.computed)))
 
 
-def spread(leader: LeaderState, now: float) -> None:
+def move_oldest_queued(leader: LeaderState, now: float) -> None:
     """Move the oldest queued session, if possible. Call it when a verifier connects or accepts a session."""
     waiting = [each for each in leader.sessions.values() if each.verifier is not None and each.verifier.place]
     if not waiting:

@@ -9,14 +9,15 @@ from dataclasses import replace
 
 from dsdproto._images import transfer_timeout_s
 from dsdproto._scheduler.tuning import SESSIONS_PER_DRAFTER
-from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK, CancelTimer, Key, Refuse, Send, SetTimer
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
+from dsdproto.effects import CancelTimer, Key, Refuse, Send, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Feature, Role, Scope
 from dsdproto.roles.leader import _failover, _local_drafts, ending, shared_prefixes
 from dsdproto.roles.leader._context_limits import is_outgrowing
+from dsdproto.roles.leader._drafting import all_paused as all_paused
 from dsdproto.roles.leader._drafting import limits, pause_contending, plan, restore_lag
 from dsdproto.roles.leader._drafting import record_contributions as record_contributions
-from dsdproto.roles.leader._drafting import resting as resting
 from dsdproto.roles.leader._gains import compare as compare  # Version 0.3.0 had all "as" names here.
 from dsdproto.roles.leader._gains import planner_for
 from dsdproto.roles.leader._worker_selection import (
@@ -28,7 +29,7 @@ from dsdproto.roles.leader._worker_selection import (
     sources_of,
     supports_contract,
 )
-from dsdproto.roles.leader.rounds import AS_GOOD as AS_GOOD
+from dsdproto.roles.leader.rounds import COMPARISON_RATIO as COMPARISON_RATIO
 from dsdproto.roles.leader.rounds import Outcome, advance_for
 from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER as MAX_DRAFTER_NUMBER
 from dsdproto.roles.leader.session import DrafterHandle, Session, TargetInfo, VerifierHandle

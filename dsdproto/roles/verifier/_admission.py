@@ -16,7 +16,7 @@ from dsdproto.policy.admission import Admission, Tenant, Turnover
 from dsdproto.registry import ErrorCode, Feature
 from dsdproto.wire.messages import Progress, Verify
 
-MAKE_ROOM = "make room"
+EVICTION_TIMER = "make room"
 """Timer: an admitted session may have been idle long enough to be evicted for a queued one."""
 PREFILL_DONE = "read"
 """Timer, with the session's key: its prefill is complete, and a VERIFY should have arrived by now."""
@@ -67,7 +67,7 @@ class AdmissionQueue(Generic[S]):
     displaced: int = 0
     """number of evictions so far"""
     _evict_at: float = 0.0
-    """deadline of the MAKE_ROOM timer"""
+    """deadline of the eviction timer"""
     _reported_at: float = 0.0
     """time of the last round of PROGRESS reports"""
 
@@ -131,7 +131,7 @@ class AdmissionQueue(Generic[S]):
                 session.entered = now
         if self.admission.waiting and self.admission.look_again != self._evict_at:
             self._evict_at = self.admission.look_again
-            effects.append(SetTimer(MAKE_ROOM, self._evict_at))
+            effects.append(SetTimer(EVICTION_TIMER, self._evict_at))
         return entered, evicted
 
     def tell(self, guests: Iterable[S], now: float, effects: list[Effect]) -> None:

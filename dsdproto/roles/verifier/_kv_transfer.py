@@ -25,21 +25,21 @@ from dsdproto.prefix import PrefixChain
 from dsdproto.registry import DIGEST_BYTES, NODE_ID_BYTES, STATE_BLOCK, ErrorCode
 from dsdproto.roles.work import ExportItem
 from dsdproto.state._receiver import FetchState, KvReceiver
-from dsdproto.state._sender import IDLE, MAX_TRANSFERS, KvSender
-from dsdproto.state.names import Form, block_names
+from dsdproto.state._sender import IDLE_TIMEOUT_S, MAX_TRANSFERS, KvSender
+from dsdproto.state.names import KvFormat, block_names
 from dsdproto.wire.messages import Done, Error, Fetch, Grant, Held, Part
 
-SENT = "state sent"
+SENT_TIMER = "state sent"
 """Timer: the data queued for a transfer has been sent."""
-LATE = "state late"
+TIMEOUT_TIMER = "state late"
 """Timer: check for uploads whose receiver has timed out."""
 COOLDOWN_S = 600.0
 """Cooldown in seconds for a holder that sent invalid state (clauses ST-7 and ST-10)."""
-SHARE = 4
+TIME_DIVISOR = 4
 """While sessions are active, uploads get the verifier's time divided by this (clause ST-5)."""
 MAX_BUDGET_S, MIN_BUDGET_S = 0.05, 0.001
 """Maximum time budget that uploads can accumulate, and the minimum worth waking up for, in seconds."""
-TURN = "state turn"
+BUDGET_TIMER = "state turn"
 """Timer: uploads have time budget again."""
 
 
@@ -103,7 +103,7 @@ class StateCounters:
 class Exchange(Speaker):
     """One verifier's uploads and downloads of KV state. The verifier collects the effects from ``out``."""
 
-    form: Form | None
+    form: KvFormat | None
     """format of the target's KV state; None disables transfers"""
     policy: TransferPolicy = field(default_factory=TransferPolicy)
     counters: StateCounters = field(default_factory=StateCounters)
@@ -174,7 +174,7 @@ class Exchange(Speaker):
                     self._check_share(event.link)
                     self.holder.fetch(key, message, now)
                     self._items[key] = self._find(message, prefixes)
-                    self.out.append(SetTimer(LATE, now + IDLE))
+                    self.out.append(SetTimer(TIMEOUT_TIMER, now + IDLE_TIMEOUT_S))
                 case Grant() if key in self.holder.transfers:
                     self.holder.grant(key, message, now)
                     self._send(key)
@@ -192,12 +192,12 @@ class Exchange(Speaker):
 
     def fired(self, key: object, now: float) -> None:
         """Handle a state plane timer."""
-        if key == LATE:
+        if key == TIMEOUT_TIMER:
             for late in self.holder.late(now):
                 self._end(late)
             if self.holder.transfers:
-                self.out.append(SetTimer(LATE, now + IDLE))
-        elif isinstance(key, tuple) and key[0] == SENT:
+                self.out.append(SetTimer(TIMEOUT_TIMER, now + IDLE_TIMEOUT_S))
+        elif isinstance(key, tuple) and key[0] == SENT_TIMER:
             self._sending.discard(key[1])
             self._send(key[1])
 
@@ -219,13 +219,13 @@ class Exchange(Speaker):
     def next_export(self, now: float, busy: bool) -> ExportItem | None:
         """Return the next block for the model to export, if the budget allows. ``busy``: sessions are active."""
         self._budget_s, self._budget_updated_at = (
-            min(MAX_BUDGET_S, self._budget_s + (now - self._budget_updated_at) / SHARE),
+            min(MAX_BUDGET_S, self._budget_s + (now - self._budget_updated_at) / TIME_DIVISOR),
             now,
         )
         if self._exporting is not None:
             return None
         if busy and self._budget_s <= 0:
-            self.out.append(SetTimer(TURN, now + SHARE * (MIN_BUDGET_S - self._budget_s)))
+            self.out.append(SetTimer(BUDGET_TIMER, now + TIME_DIVISOR * (MIN_BUDGET_S - self._budget_s)))
             return None
         while (wanted := self.holder.next()) is not None:
             key, name = wanted
@@ -269,7 +269,7 @@ class Exchange(Speaker):
         self.counters.given += transfer.sent - before
         if parts:
             self._sending.add(key)
-            self.out += [*parts, AfterSent(key[0], (SENT, key))]
+            self.out += [*parts, AfterSent(key[0], (SENT_TIMER, key))]
 
     def _end(self, key: Key) -> None:
         self._forget(key)
@@ -378,7 +378,10 @@ class Exchange(Speaker):
             return 0, ()
         number = session.cached // STATE_BLOCK
         blocks = download.receiver.meet(number)
-        computed, fetched = session.cached - download.prefilled, STATE_BLOCK * download.received // download.receiver.size
+        computed, fetched = (
+            session.cached - download.prefilled,
+            STATE_BLOCK * download.received // download.receiver.size,
+        )
         if download.since is None:
             download.prefilled = session.cached
         elif self.policy.too_slow(fetched, computed, now - download.since):

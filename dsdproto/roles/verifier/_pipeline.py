@@ -106,7 +106,7 @@ class Pipeline(Speaker):
         return {self._links[link].peer.node_id: 8 / each.transfer_seconds(1) for link, each in slow.items()}
 
     def _is_congested(self, helper: HelperCosts) -> bool:
-        return bool(helper.transfer.denominator) and self._costs.link_pace(helper) > MAX_TRANSFER_RATIO
+        return bool(helper.transfer.denominator) and self._costs.transfer_ratio(helper) > MAX_TRANSFER_RATIO
 
     @property
     def _costs(self) -> PrefillCosts:
@@ -175,7 +175,7 @@ class Pipeline(Speaker):
         if plan is None:
             return False
         stages = []
-        for each in plan.holdings:
+        for each in plan.assignments:
             key = each.machine, self.config.open_channel(each.machine)
             stages.append(StageClient(key, "", each.first, each.last, self._max_bytes(each.machine), now))
             name = offers[each.machine].name
@@ -211,12 +211,12 @@ class Pipeline(Speaker):
             assert offer.layers is not None
             helpers[link] = Helper(link, offer.layers[0], offer.layers[1], self._helpers.get(link) or HelperCosts())
         plan = self._costs.plan([*helpers.values()], positions, cached)
-        used = {each.machine for each in plan.holdings} if plan else set()
+        used = {each.machine for each in plan.assignments} if plan else set()
         expired = [link for link in helpers if -inf < helpers[link].costs.measured_at < now - MEASUREMENT_TTL_S]
         if retried := [link for link in expired if link not in used]:
             helpers |= {link: replace(helpers[link], costs=HelperCosts()) for link in retried}
             plan = self._costs.plan([*helpers.values()], positions, cached)
-        for each in plan.holdings if plan else ():
+        for each in plan.assignments if plan else ():
             self._helpers[each.machine] = helpers[each.machine].costs
         return plan
 
@@ -240,7 +240,9 @@ class Pipeline(Speaker):
             run.computed(item, done.begun)
             if item.count and not item.rows and not item.export:
                 self.observe(item.count, seconds * self._costs.layers / item.layers)
-                self._unassisted_s += item.count * self._costs.alone(run.end - run.start) / (run.end - run.start)
+                self._unassisted_s += (
+                    item.count * self._costs.unassisted_seconds(run.end - run.start) / (run.end - run.start)
+                )
             self._advance(run, now)
 
     def _end(self, run: Run, done: VerifyDone | None, now: float) -> None:
@@ -344,7 +346,7 @@ class Pipeline(Speaker):
         costs = self._costs
         left = run.end - run.complete
         stages = [(self._helpers[client.key[0]], run.chunk, client.last - client.first) for client in run.seats]
-        own_s = costs.alone(left) * (1.0 - run.seats[0].first / costs.layers)
+        own_s = costs.unassisted_seconds(left) * (1.0 - run.seats[0].first / costs.layers)
         # The oldest of several chunks is nearly done, but the last one has only just begun.
         chunks = left / run.chunk
         chunks = LAST_CHUNK_MARGIN * chunks if run.on_last_chunk else chunks - 1.0

@@ -18,7 +18,7 @@ GRAMMAR_WAIT_S = 0.01
 """Seconds to wait for a grammar. Most compile in 1 or 2 ms, while a forward pass takes 10 ms or more."""
 
 
-def next_piece(session: Session, piece: int, config: VerifierConfig) -> tuple[tuple[int, ...], int]:
+def next_chunk(session: Session, piece: int, config: VerifierConfig) -> tuple[tuple[int, ...], int]:
     """Return the tokens to prefill for a session, and how many positions to compute in this job.
 
     :param piece: the chunk size in positions. The last chunk may exceed it by the added tokens.

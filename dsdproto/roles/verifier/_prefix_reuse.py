@@ -18,7 +18,7 @@ from dsdproto.roles.verifier.cache import MIN_FORK, MIN_PREFIX, PrefixCache, com
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.work import CacheLayout
 
-Errands = tuple[tuple[Key, ...], tuple[tuple[Key, Key], ...], tuple[tuple[Key, Key, int], ...]]
+CacheOperations = tuple[tuple[Key, ...], tuple[tuple[Key, Key], ...], tuple[tuple[Key, Key, int], ...]]
 """``release``, ``adopt`` and ``share`` of :class:`~dsdproto.roles.work.VerifyWork`."""
 
 
@@ -131,7 +131,9 @@ class PrefixReuse:
         while self.cache.kept:
             too_many = layout.max_sequences is not None and running + len(self.cache.kept) > layout.max_sequences
             available = None if free is None else free - self._surplus
-            if not too_many and (available is None or self.cache.positions <= available or self.used(layout) <= available):
+            if not too_many and (
+                available is None or self.cache.positions <= available or self.used(layout) <= available
+            ):
                 break
             self._evict(self.cache.evict(too_many))
 
@@ -215,7 +217,7 @@ class PrefixReuse:
         changed = {*self.release, *[key for pair in self.adopt for key in pair], *[new for _, new, _ in self.share]}
         return not changed.isdisjoint(sessions)
 
-    def errands(self) -> Errands:
+    def errands(self) -> CacheOperations:
         """Return and clear the pending cache operations, which the model must apply before any other work."""
         found = tuple(self.release), tuple(self.adopt), tuple(self.share)
         self.release, self.adopt, self.share = [], [], []

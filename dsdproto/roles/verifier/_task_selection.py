@@ -11,7 +11,7 @@ from typing import cast
 
 from dsdproto.effects import Key
 from dsdproto.policy.batching import Batching, next_prefill
-from dsdproto.roles.verifier.followers import PIECE, Follower, Followers
+from dsdproto.roles.verifier.followers import FOLLOWER_CHUNK_SIZE, Follower, Followers
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.work import ExportItem
 from dsdproto.wire.messages import Verify
@@ -59,7 +59,9 @@ def next_task(
         return task
     # Batch the admitted sessions that have less than one chunk left to prefill, then pick one session to prefill.
     runnable = {key: session for key, session in inside.items() if key not in waiting}
-    ready = [session for session in queue if session.missing < piece and session.key in runnable and session is not piped]
+    ready = [
+        session for session in queue if session.missing < piece and session.key in runnable and session is not piped
+    ]
     batch = cast(list[Session], batching.form(ready[:most]))
     scored = batch if most is None else [*batch, *ready[most:]]
     needs_prefill = {
@@ -82,6 +84,10 @@ def _follower_task(followers: Followers[Session], waiting: Collection[Key], now:
     if check is None or session.cached < check - 1:
         return Task(prefill=session, follower=follower)
     # After a mismatch, an audit requests this target's own token at that position, and its margin.
-    tokens = () if follower.audit and follower.differs is not None else session.chain.tokens[check : check + PIECE]
+    tokens = (
+        ()
+        if follower.audit and follower.differs is not None
+        else session.chain.tokens[check : check + FOLLOWER_CHUNK_SIZE]
+    )
     request = Verify(round=0, position=check, base=session.chain.digest_at(check)[:16], tokens=tokens)
     return Task(follower=follower, check=request)

@@ -12,9 +12,9 @@ CAPACITY = "capacity"
 """Timer: check whether the load has changed enough to report."""
 REPORT_INTERVAL_S = 1.0
 """Minimum seconds between two CAPACITY messages."""
-SPAN = 4.0
+UTILIZATION_WINDOW_S = 4.0
 """Approximate window, in seconds, over which ``busy`` is averaged."""
-STEP = 1 / 8
+MIN_UTILIZATION_CHANGE = 1 / 8
 """Minimum change in utilization that is reported."""
 FULL_UTILIZATION = 1 << 16
 """Fixed-point value of ``busy`` in CAPACITY for a fully utilized verifier."""
@@ -60,7 +60,7 @@ class CapacityAnnouncer:
         if at_once or self._last_report is None or _differ(report, self._last_report):
             self._last_report = report
             effects += [Send(link, 0, report) for link in sorted(self.leaders)]
-        if load[0] or self.busy >= STEP:  # The load may drop without any further event, so poll.
+        if load[0] or self.busy >= MIN_UTILIZATION_CHANGE:  # The load may drop without any further event, so poll.
             effects.append(SetTimer(CAPACITY, self.looks))
 
     def _update_busy(self, now: float) -> None:
@@ -68,7 +68,7 @@ class CapacityAnnouncer:
         elapsed = now - (now - REPORT_INTERVAL_S if self._since is None else self._since)
         if elapsed > 0:
             utilization = min(1.0, self._compute_s / elapsed)
-            self.busy += min(1.0, elapsed / SPAN) * (utilization - self.busy)
+            self.busy += min(1.0, elapsed / UTILIZATION_WINDOW_S) * (utilization - self.busy)
             self._since, self._compute_s = now, 0.0
 
     def _capacity(self, load: tuple[int, int], now: float) -> Capacity:
@@ -85,7 +85,7 @@ class CapacityAnnouncer:
 
 def _differ(one: Capacity, other: Capacity) -> bool:
     """Return whether the difference between two reports is worth sending."""
-    busy = abs((one.busy or 0) - (other.busy or 0)) >= STEP * FULL_UTILIZATION
+    busy = abs((one.busy or 0) - (other.busy or 0)) >= MIN_UTILIZATION_CHANGE * FULL_UTILIZATION
     return busy or (one.sessions, one.room) != (other.sessions, other.room)
 
 

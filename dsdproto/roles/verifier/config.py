@@ -10,7 +10,7 @@ from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import MAX_RETENTION_S
 from dsdproto.roles.signing import Notary
 from dsdproto.roles.work import CacheLayout
-from dsdproto.state.names import Form
+from dsdproto.state.names import KvFormat
 from dsdproto.wire.messages import ModelOffer
 
 
@@ -43,7 +43,7 @@ class VerifierConfig:
     """whether the model can score prefilled positions without another forward pass"""
     checks: bool = False
     """whether the target guarantees bit-identical logits, so that it can check other verifiers (clause V-21)"""
-    state: Form | None = None
+    state: KvFormat | None = None
     """format for exporting and importing KV state; None disables transfers (clause ST-1)"""
     transferring: TransferPolicy = field(default_factory=TransferPolicy)
     """policy for downloading KV state from other verifiers"""

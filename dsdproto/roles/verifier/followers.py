@@ -23,11 +23,11 @@ from dsdproto.roles.work import Walked
 
 FOLLOW = "follow"
 """Timer: followers may run again."""
-PIECE = 16
+FOLLOWER_CHUNK_SIZE = 16
 """Maximum positions per follower job, which bounds the delay for a VERIFY that arrives meanwhile."""
-SHARE = 16
+TIME_SHARE_DIVISOR = 16
 """While other sessions are active, followers get one in this many seconds of the verifier's time."""
-QUIET = 0.25
+IDLE_AFTER_S = 0.25
 """Seconds without a VERIFY after which the verifier counts as idle."""
 MAX_OWED = 2
 """Maximum FOLLOWED responses that may be outstanding for one session."""
@@ -35,7 +35,7 @@ CHECK_EVERY = 4
 """One in this many FOLLOW messages is verified like a draft instead of only prefilled (clause V-21)."""
 
 
-class Reader(Tenant, Protocol):
+class FollowedSession(Tenant, Protocol):
     """The view of a verifier's session that following needs."""
 
     key: Key
@@ -50,7 +50,7 @@ class Reader(Tenant, Protocol):
         ...
 
 
-S = TypeVar("S", bound=Reader)
+S = TypeVar("S", bound=FollowedSession)
 
 
 @dataclass(slots=True)
@@ -145,11 +145,11 @@ class Followers(Generic[S]):
     def next(self, now: float, without: Collection[Key]) -> tuple[Follower[S] | None, float | None]:
         """Return (the follower to run next, None), or else (None, the time to check again if there is one)."""
         pending = {key: each for key, each in self.all.items() if self._has_work(each) and key not in without}
-        idle_at = max(self.asked, self.served) + QUIET
+        idle_at = max(self.asked, self.served) + IDLE_AFTER_S
         runnable = {key: each for key, each in pending.items() if now >= idle_at or not each.audit}
         if not runnable:
             return None, idle_at if pending else None
-        resume_at = min(self._paused_until, self.asked + QUIET)
+        resume_at = min(self._paused_until, self.asked + IDLE_AFTER_S)
         if now < resume_at:
             return None, resume_at
         key = next_prefill(runnable, self._last)
@@ -164,7 +164,7 @@ class Followers(Generic[S]):
 
     def overdue(self, now: float) -> bool:
         """Return whether followers have waited so long for an idle gap that they must preempt other sessions."""
-        return now >= self._paused_until + QUIET and any(
+        return now >= self._paused_until + IDLE_AFTER_S and any(
             self._has_work(each) and not each.audit for each in self.all.values()
         )
 
@@ -186,7 +186,7 @@ class Followers(Generic[S]):
             follower.own, follower.check = (walk.tokens[0], walk.margin), None
             return
         at = session.cached = check + walk.accepted
-        if walk.accepted < min(PIECE, position - check):
+        if walk.accepted < min(FOLLOWER_CHUNK_SIZE, position - check):
             follower.differs = at
         if not follower.audit:
             follower.check = None
@@ -197,7 +197,7 @@ class Followers(Generic[S]):
 
     def worked(self, seconds: float, now: float) -> None:
         """Record that a follower's job took ``seconds``, and pause followers to keep them within their share."""
-        self._paused_until = now + (SHARE - 1) * seconds
+        self._paused_until = now + (TIME_SHARE_DIVISOR - 1) * seconds
 
     def answers(self) -> Iterable[tuple[Key, int, int | None]]:
         """Yield (key, position, first mismatch or None) once for each FOLLOWED that is due."""

@@ -14,9 +14,9 @@ from dsdproto.effects import Compute, Key, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode
 from dsdproto.roles.verifier._pipeline_run import PIPELINE
-from dsdproto.roles.verifier._prefill_tail import GRAMMAR_TIMER, next_piece, wait_for_grammars
+from dsdproto.roles.verifier._prefill_tail import GRAMMAR_TIMER, next_chunk, wait_for_grammars
 from dsdproto.roles.verifier._task_selection import Task, next_task
-from dsdproto.roles.verifier.followers import FOLLOW, PIECE, QUIET
+from dsdproto.roles.verifier.followers import FOLLOW, FOLLOWER_CHUNK_SIZE, IDLE_AFTER_S
 from dsdproto.roles.verifier.leaving import refuse, release_kv_state
 from dsdproto.roles.verifier.requests import on_admitted
 from dsdproto.roles.verifier.session import Job, score_item
@@ -24,7 +24,7 @@ from dsdproto.roles.verifier.state import BEGIN, FORGET, VerifierState
 from dsdproto.roles.work import PrefillItem, VerifyWork
 
 
-def gather(verifier: VerifierState, now: float) -> None:
+def delay_next_batch(verifier: VerifierState, now: float) -> None:
     """Delay the next batch for the sessions that just got a verdict, if waiting for them is worthwhile."""
     if len(verifier.sessions) < 2:
         return
@@ -41,7 +41,7 @@ def gather(verifier: VerifierState, now: float) -> None:
     verifier.out.append(SetTimer(BEGIN, now + wait))
 
 
-def begin(verifier: VerifierState, now: float) -> None:
+def start_next_job(verifier: VerifierState, now: float) -> None:
     """Submit the next job, unless the model is busy, the batch is still being gathered, or there is no work."""
     running = verifier.running
     # A job can overlap others only while all of those are waiting for remote stages.
@@ -93,7 +93,7 @@ def _export_task(verifier: VerifierState, now: float) -> Task | None:
     """Return a task that exports a KV block for an upload, if one is needed and its time budget allows."""
     if not verifier.exchange.holder.transfers:
         return None
-    is_busy = bool(verifier.requests) or now < verifier.followers.asked + QUIET
+    is_busy = bool(verifier.requests) or now < verifier.followers.asked + IDLE_AFTER_S
     wanted = verifier.exchange.next_export(now, is_busy)
     return None if wanted is None else Task(export=wanted)
 
@@ -176,10 +176,10 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
     prefill_item = None
     if prefill is not None:
         if follower is None:
-            tokens, budget = next_piece(prefill, verifier.piece, verifier.config)
+            tokens, budget = next_chunk(prefill, verifier.piece, verifier.config)
         else:
             end = -1 if follower.check is None else follower.check - 1
-            tokens, budget = prefill.inputs[:end], min(verifier.piece, PIECE)
+            tokens, budget = prefill.inputs[:end], min(verifier.piece, FOLLOWER_CHUNK_SIZE)
         job.pipeline = verifier.pipeline.item(prefill, verifier.piece)
         if job.pipeline is not None:
             tokens = job.pipeline.tokens

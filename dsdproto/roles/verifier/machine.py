@@ -53,7 +53,7 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import STATE_BLOCK, ErrorCode, Scope
 from dsdproto.roles.verifier import jobs, leaving, requests, results
 from dsdproto.roles.verifier._admission import PREFILL_DONE, AdmissionQueue
-from dsdproto.roles.verifier._kv_transfer import LATE, SENT, Prefix
+from dsdproto.roles.verifier._kv_transfer import SENT_TIMER, TIMEOUT_TIMER, Prefix
 from dsdproto.roles.verifier._pipeline_run import PIPELINE
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.grammars import GRAMMAR
@@ -102,11 +102,11 @@ class Verifier(VerifierState):
                 self.pipeline.down(event.link)
                 self.assistant.handle(event, self.busy, now)
             case Computed(job=(kind, key)) if kind == GRAMMAR:
-                requests.grammar_opened(self, key, event, now)
+                requests.on_grammar_compiled(self, key, event, now)
             case Computed():
-                results.take_result(self, event, now)
+                results.handle_result(self, event, now)
                 self.queue.tell(self.sessions.values(), now, self.out)  # Send PROGRESS for waiting sessions.
-                jobs.gather(self, now)
+                jobs.delay_next_batch(self, now)
             case TimerFired(key=timer) if timer == BEGIN:
                 self.gathering.end()  # The batching delay is over.
             case TimerFired(key=timer) if timer == PIPELINE:
@@ -114,7 +114,9 @@ class Verifier(VerifierState):
             case TimerFired(key=(kind, key)) if kind == PREFILL_DONE:
                 if key in self.sessions:
                     self.queue.has_read(self.sessions[key], now, self.out)  # Report a complete prefill.
-            case TimerFired(key=timer) if timer == LATE or (isinstance(timer, tuple) and timer[0] == SENT):
+            case TimerFired(key=timer) if timer == TIMEOUT_TIMER or (
+                isinstance(timer, tuple) and timer[0] == SENT_TIMER
+            ):
                 self.exchange.fired(timer, now)
             case Unreached():
                 self.exchange.unreached(event.node_id, now)
@@ -135,7 +137,7 @@ class Verifier(VerifierState):
             self.assistant.vacate(now)  # Stop assisting another verifier's prefill.
         if self.assistant.out:
             self.out += self.assistant.taken()
-        jobs.begin(self, now)
+        jobs.start_next_job(self, now)
         for key, position, differs in self.followers.answers():
             token, margin = self.followers.all[key].own or (None, None)
             self.out.append(Send(*key, Followed(position=position, differs=differs, token=token, margin=margin)))
@@ -176,9 +178,9 @@ class Verifier(VerifierState):
             case Assign() as assign:
                 self._assign(key, assign, now)
             case Verify() as verify:
-                requests.take_verify(self, key, verify, now)
+                requests.handle_verify(self, key, verify, now)
             case Follow() as follow:
-                requests.take_follow(self, key, follow, now)
+                requests.handle_follow(self, key, follow, now)
                 # Wait briefly, so that a VERIFY right after it (clause L-16) shares a forward pass with these tokens.
                 if not self.gathering.open:
                     self.out.append(SetTimer(BEGIN, now + self.gathering.begin()))

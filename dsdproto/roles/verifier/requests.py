@@ -102,7 +102,7 @@ def _check_share(verifier: VerifierState, leader: bytes, follow: bool, now: floa
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=retry)
 
 
-def grammar_opened(verifier: VerifierState, key: Key, event: Computed, now: float) -> None:
+def on_grammar_compiled(verifier: VerifierState, key: Key, event: Computed, now: float) -> None:
     """Handle the result of compiling a grammar: accept the session, or refuse it if compilation failed."""
     session = verifier.sessions.get(key)
     if session is None:
@@ -147,7 +147,7 @@ def _assigned(verifier: VerifierState) -> Assigned:
     )
 
 
-def take_verify(verifier: VerifierState, key: Key, verify: Verify, now: float) -> None:
+def handle_verify(verifier: VerifierState, key: Key, verify: Verify, now: float) -> None:
     """Handle VERIFY: validate it and queue it for the next batch. Raises PeerError."""
     session = verifier.sessions.get(key)
     if session is None:
@@ -186,7 +186,7 @@ def take_verify(verifier: VerifierState, key: Key, verify: Verify, now: float) -
     verifier.requests.append(session)
 
 
-def take_follow(verifier: VerifierState, key: Key, follow: Follow, now: float) -> None:
+def handle_follow(verifier: VerifierState, key: Key, follow: Follow, now: float) -> None:
     """Handle FOLLOW, which carries tokens that another verifier has verified (clause V-14)."""
     session = verifier.sessions.get(key)
     if session is None:

@@ -15,7 +15,7 @@ from dsdproto.wire.logprobs import pack_logprobs
 from dsdproto.wire.messages import Verdict
 
 
-def take_result(verifier: VerifierState, event: Computed, now: float) -> None:
+def handle_result(verifier: VerifierState, event: Computed, now: float) -> None:
     """Apply the result of a model job, and queue the messages that follow from it in ``verifier.out``.
 
     A job either exports a KV block to another verifier, works on a followed session (a standby copy or an audit), or

@@ -6,8 +6,8 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from reference_nodes.text._prompt import TOO_LONG, Fitted, build_prompt
-from reference_nodes.text._thread_pools import in_lane, lane_for, size_of_request
+from reference_nodes.text._prompt import TOO_LONG, FittedPrompt, build_prompt
+from reference_nodes.text._thread_pools import pool_for, run_in_pool, size_of_request
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Request, ResponsePrefix
@@ -20,11 +20,11 @@ async def fit(target: Target, request: Request, begun: str, thought: str = "") -
     """
     if begun or thought:
         request = replace(request, prefix=ResponsePrefix(begun, thought))
-    prompt = await in_lane(lane_for(size_of_request(request)), partial(_fit_or_advise, target, request))
+    prompt = await run_in_pool(pool_for(size_of_request(request)), partial(_fit_or_advise, target, request))
     return request, {"size": target.max_context, "used": len(prompt.tokens), "left_out": prompt.left_out}
 
 
-def _fit_or_advise(target: Target, request: Request) -> Fitted:
+def _fit_or_advise(target: Target, request: Request) -> FittedPrompt:
     try:
         return build_prompt(target, request)
     except RequestError as error:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from markdown_it.token import Token
 
-from reference_nodes.http.chat._measure import loses_text, text_fragments, weight
+from reference_nodes.http.chat._measure import estimate_json_bytes, loses_text, text_fragments
 from reference_nodes.http.chat.formulas import UNFINISHED
 from reference_nodes.http.chat.trees import Source, Tree, reader, trees
 
@@ -30,7 +30,7 @@ Unit = tuple[int, Tree | None, Tree]
 """A rendered fragment: the index of the first unit in its parent element, that element without children (None if the
 unit has no parent), and the unit's own tree."""
 
-Holder = tuple[int, Tree, str]
+ParentElement = tuple[int, Tree, str]
 """A parent element: the first two fields of a unit, and the bullet or delimiter if it is a list."""
 
 LISTS = ("ul", "ol")
@@ -39,7 +39,7 @@ SPLIT_LENGTH = 600
 """Characters after which a paragraph or code block is split."""
 THROTTLE_LENGTH = 4000
 """Characters after which a block that cannot be split is no longer reparsed for every word."""
-SHARE = 16
+REPARSE_GROWTH_DIVISOR = 16
 """Such a block is reparsed once it has grown by its length divided by this."""
 SLOW_LENGTH = 3000
 """Characters beyond which parsing is too slow to run on the event loop."""
@@ -56,8 +56,8 @@ LOOKAHEAD = 12
 SENTENCE = re.compile(r"(?<=[.!?]) (?=[^\W\d])")
 WORD = re.compile(r" (?![-+*#>|=~`:<\s]|\d+[.)])")
 """A space in a paragraph where the following text cannot be mistaken for the start of a new block."""
-MARGIN, LINE_END = re.compile(r"\n(?=[^\s`~])"), re.compile(r"\n")
-CUTS = {"p": (SENTENCE, WORD), "pre": (MARGIN, LINE_END)}
+UNINDENTED_LINE, LINE_END = re.compile(r"\n(?=[^\s`~])"), re.compile(r"\n")
+SPLIT_POINTS = {"p": (SENTENCE, WORD), "pre": (UNINDENTED_LINE, LINE_END)}
 """Split points of long elements by tag, in order of preference."""
 
 
@@ -85,10 +85,10 @@ class _Tail:
     """Offset in the whole text, in UTF-16 code units."""
     first: int = 0
     """Index of the first unit."""
-    holder: Holder | None = None
+    holder: ParentElement | None = None
     """The open parent element that the first unit may continue."""
 
-    def advance(self, passed: int, first: int, lead: str, holder: Holder | None) -> _Tail:
+    def advance(self, passed: int, first: int, lead: str, holder: ParentElement | None) -> _Tail:
         """Return the tail that begins ``passed`` characters later."""
         return _Tail(self.text[passed:], lead, self.at + _length(self.text[:passed]), first, holder)
 
@@ -162,7 +162,7 @@ class IncrementalMarkdown:
         self.units[tail.first :], self._tail = found
         size = len(self._tail.lead) + len(self._tail.text)
         slow = self._worker is not None and time.monotonic() - begin > SLOW_SECONDS
-        self._unread, self._due = [], size / SHARE if size > THROTTLE_LENGTH or slow else 0
+        self._unread, self._due = [], size / REPARSE_GROWTH_DIVISOR if size > THROTTLE_LENGTH or slow else 0
         return True
 
 
@@ -189,7 +189,7 @@ def _split_point(text: str, kind: str) -> int | None:
     """Return where to split a long unit, or None. A split near the end suffices however much text arrived at once."""
     if not SPLIT_LENGTH < len(text) <= MAX_CHARACTERS:
         return None
-    for pattern in CUTS.get(kind, ()):
+    for pattern in SPLIT_POINTS.get(kind, ()):
         ends = (match.end() for match in pattern.finditer(text, len(text) - SPLIT_LENGTH // 2))
         if split := max((end for end in ends if end <= len(text) - LOOKAHEAD), default=None):
             return split
@@ -212,7 +212,7 @@ def _checked_units(tail: _Tail, whole: bool) -> list[_ParsedUnit]:
     edges = [lead, *(max(each.begin, lead) for each in found[1:]), len(text)]
     for number, (each, begin, end) in enumerate(zip(found, edges, edges[1:])):
         parent_index, holder, node = each.unit
-        size = weight(node)
+        size = estimate_json_bytes(node)
         if budget < size < float("inf"):
             rest = tail.first + number, None, _plain("", source.units(begin), text[begin:])
             return [*found[:number], replace(each, unit=rest)]
@@ -220,7 +220,7 @@ def _checked_units(tail: _Tail, whole: bool) -> list[_ParsedUnit]:
         attributes = holder[1:] if holder else ()
         if size > budget or loses_text("".join(text_fragments(["", *attributes, node])), text[begin:end]):
             node = _plain(holder[0] if holder else "", source.units(begin), text[begin:end])
-            found[number], size = replace(each, unit=(parent_index, holder, node)), weight(node)
+            found[number], size = replace(each, unit=(parent_index, holder, node)), estimate_json_bytes(node)
         budget -= size
     return found
 
@@ -259,7 +259,7 @@ def _length(text: str) -> int:
     return len(text.encode("utf-16-le", "surrogatepass")) // 2
 
 
-def _parent(found: Sequence[_ParsedUnit], number: int) -> Holder | None:
+def _parent(found: Sequence[_ParsedUnit], number: int) -> ParentElement | None:
     """Return the actual or possible parent of the last unit: a lone 3 after a list may become its next item."""
     parent_index, holder, _ = found[-1].unit
     if holder is not None and parent_index < number:

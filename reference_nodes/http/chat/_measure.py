@@ -20,7 +20,7 @@ ENTITY = re.compile(r"&#?\w{1,32};")
 """An HTML entity. Its letters name a character and are not displayed themselves."""
 
 
-def weight(tree: Any) -> float:
+def estimate_json_bytes(tree: Any) -> float:
     """Return the approximate size of a tree's JSON in bytes, or infinity if it is nested too deeply."""
     total, level = 0, [tree]
     for _ in range(MAX_DEPTH):

@@ -72,7 +72,7 @@ class ParserProcess:
                 process.kill()
 
 
-RUNNING, STORED = ParserProcess(), ParserProcess()
+STREAM_PARSER, HISTORY_PARSER = ParserProcess(), ParserProcess()
 """Workers for streaming responses and for stored chats. They are separate so that stored chats never delay a stream."""
-STORED_BY_GUESTS = ParserProcess()
+GUEST_HISTORY_PARSER = ParserProcess()
 """One text can take seconds, so the stored chats of guests do not share a process with the owner's."""

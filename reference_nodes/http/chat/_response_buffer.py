@@ -20,7 +20,7 @@ from dsdproto.roles.client import Interrupted, Resumed
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._generation import with_keepalive
 from reference_nodes.http.chat._incremental_markdown import IncrementalMarkdown, Unit, units_of
-from reference_nodes.http.chat._parser_process import RUNNING
+from reference_nodes.http.chat._parser_process import STREAM_PARSER
 from reference_nodes.text._output_decoder import pieces_of
 from reference_nodes.text._response import ResponseStream, TextDelta
 from reference_nodes.text._wait_status import waiting_text
@@ -54,7 +54,7 @@ class ResponseBuffer:
         """When the response was last read, on Trio's clock."""
         self._reasoning: list[str] = []
         self._pieces: list[Piece] = []
-        self._markdown, self._units = IncrementalMarkdown(RUNNING), list[Unit]()
+        self._markdown, self._units = IncrementalMarkdown(STREAM_PARSER), list[Unit]()
         self._prefix = ""
         """The partial response being continued, until it has been parsed."""
         self._tokens = self._accepted = 0
@@ -82,7 +82,7 @@ class ResponseBuffer:
 
     async def follow(self, answer: ResponseStream) -> None:
         """Consume the whole response into the buffer. Raises SessionFailed."""
-        await RUNNING.in_turn(RUNNING.call, 0, units_of, "")  # start the worker process during prefill
+        await STREAM_PARSER.in_turn(STREAM_PARSER.call, 0, units_of, "")  # start the worker process during prefill
         async for item in with_keepalive(answer, STATUS_INTERVAL_S):
             match item:
                 case None:
@@ -100,7 +100,7 @@ class ResponseBuffer:
             self._notify()
         if self._prefix:
             await self._write("")
-        self._changed(await RUNNING.in_turn(self._markdown.finish))
+        self._changed(await STREAM_PARSER.in_turn(self._markdown.finish))
         self._events.append({"done": figures(answer)})
 
     def end(self, fault: ApiError | None = None) -> None:
@@ -118,7 +118,7 @@ class ResponseBuffer:
 
     async def _write(self, text: str) -> None:
         text, self._prefix = self._prefix + text, ""
-        self._changed(await RUNNING.in_turn(self._markdown.push, text))
+        self._changed(await STREAM_PARSER.in_turn(self._markdown.push, text))
 
     def _changed(self, unit: int | None) -> None:
         """Copy the parser's units from index ``unit`` on, and rewind the readers that are past it."""

@@ -32,7 +32,7 @@ from reference_nodes.http.api import Api
 from reference_nodes.http.chat._attachments import read_file
 from reference_nodes.http.chat._context_usage import fit
 from reference_nodes.http.chat._incremental_markdown import as_json
-from reference_nodes.http.chat._parser_process import STORED, STORED_BY_GUESTS
+from reference_nodes.http.chat._parser_process import GUEST_HISTORY_PARSER, HISTORY_PARSER
 from reference_nodes.http.chat._response_buffer import ResponseBuffer
 from reference_nodes.http.chat._response_store import ResponseStore
 from reference_nodes.http.fields import Fields, checked, read_json
@@ -54,7 +54,7 @@ MAX_CONCURRENT = 12
 """Maximum concurrent Markdown requests."""
 
 
-class PageApi(Api):
+class WebUiApi(Api):
     """Adapter for one chat request from the web UI."""
 
     takes_images = True
@@ -82,11 +82,11 @@ class ChatEndpoint(GenerationEndpoint):
     """Endpoint that starts a response and streams it. Generation continues if the client disconnects."""
 
     def __init__(self, service: Service, answers: ResponseStore) -> None:
-        super().__init__(service, PageApi)
+        super().__init__(service, WebUiApi)
         self._answers = answers
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
-        assert isinstance(api, PageApi)
+        assert isinstance(api, WebUiApi)
         request = await encode_images(self._service.node, target, request)
         # Attach any partial response to continue from, and measure how much of the context the prompt uses.
         request, context = await fit(target, request, api.begun, api.thought)
@@ -136,7 +136,7 @@ async def markdown(http: Http) -> Response:
     except ClientGone:
         return Response()
     found: list[bytes] = []
-    worker = STORED_BY_GUESTS if current_caller.get().kind == "guest" else STORED
+    worker = GUEST_HISTORY_PARSER if current_caller.get().kind == "guest" else HISTORY_PARSER
 
     async def read() -> None:
         characters, size, given_up = 0, 0, False

@@ -14,12 +14,12 @@ from reference_nodes.http.translation import Translation
 from reference_nodes.text._image_encoding import encode_images
 from reference_nodes.text._images import files_in
 from reference_nodes.text._prompt import length_of
-from reference_nodes.text._thread_pools import in_lane, lane_for, size_of_request
+from reference_nodes.text._thread_pools import pool_for, run_in_pool, size_of_request
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.request import Request
 
 
-class Counted(Messages):
+class CountTokensApi(Messages):
     """Adapter for a conversation that is only counted, so it may end with any role."""
 
     def translate(self, body: Translation) -> None:
@@ -41,5 +41,5 @@ class CountTokensEndpoint(GenerationEndpoint):
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         request = await encode_images(self._service.node, target, request)
-        pool = lane_for(size_of_request(request))  # Choose the worker threads by the size of the request.
-        await sender.whole({"input_tokens": await in_lane(pool, partial(length_of, target, request))})
+        pool = pool_for(size_of_request(request))  # Choose the worker threads by the size of the request.
+        await sender.whole({"input_tokens": await run_in_pool(pool, partial(length_of, target, request))})

@@ -7,12 +7,12 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from reference_nodes.http._openai_responses import event
-from reference_nodes.http.api import Writer
+from reference_nodes.http.api import ResponseEncoder
 from reference_nodes.http.tools import Call, verbatim
 from reference_nodes.text._response import ResponseStream
 
 
-class MessageWriter(Writer):
+class MessageWriter(ResponseEncoder):
     """Writes one response.
 
     :param caches: the client requested prompt caching, so it adds cached tokens to ``input_tokens`` itself.

@@ -11,7 +11,7 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.http._generation import send_response
 from reference_nodes.http._openai_responses import event
 from reference_nodes.http._retention import with_retention
-from reference_nodes.http.api import Translated
+from reference_nodes.http.api import TranslatingApi
 from reference_nodes.http.messages._request import NO_THREADS, translate
 from reference_nodes.http.messages._response import MessageWriter, SilentWriter
 from reference_nodes.http.translation import Translation
@@ -27,7 +27,7 @@ MAX_CACHE_CONTROLS = 64
 """Bounds the work on the event loop. Anthropic allows four, with the longest ``ttl`` first."""
 
 
-class Messages(Translated):
+class Messages(TranslatingApi):
     """Adapter for one ``/v1/messages`` request."""
 
     takes_images = True

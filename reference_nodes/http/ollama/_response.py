@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from reference_nodes.http._asgi import compact
-from reference_nodes.http.api import Writer
+from reference_nodes.http.api import ResponseEncoder
 from reference_nodes.http.logprobs import chat_logprobs
 from reference_nodes.http.tools import Call, verbatim
 from reference_nodes.text._response import ResponseStream
@@ -19,7 +19,7 @@ def line(document: dict[str, Any]) -> bytes:
     return compact(document) + b"\n"
 
 
-def piece(model: str, text: str, chat: bool) -> dict[str, Any]:
+def make_chunk(model: str, text: str, chat: bool) -> dict[str, Any]:
     """Return a response chunk for ``/api/chat`` if ``chat`` is true, otherwise for ``/api/generate``."""
     content: dict[str, Any] = {"message": {"role": "assistant", "content": text}} if chat else {"response": text}
     return {"model": model, "created_at": datetime.now(UTC).isoformat(), **content}
@@ -30,7 +30,7 @@ def _tool_call(index: int, call: Call) -> dict[str, Any]:
     return {"id": f"call_{secrets.token_hex(12)}", "function": function}
 
 
-class LineWriter(Writer):
+class LineWriter(ResponseEncoder):
     """Writes one response.
 
     :param chat: true for ``/api/chat``, false for ``/api/generate``.
@@ -65,7 +65,7 @@ class LineWriter(Writer):
         yield line(self._last("", ()))
 
     def _chunk(self, text: str, calls: Sequence[Call], done: bool) -> dict[str, Any]:
-        found = piece(self._answer.target.name, text, self._chat)
+        found = make_chunk(self._answer.target.name, text, self._chat)
         # Ollama's arguments are a JSON object, so a truncated call cannot be sent.
         if listed := [_tool_call(index, call) for index, call in enumerate(calls) if not call.cut]:
             found["message"]["tool_calls"] = listed

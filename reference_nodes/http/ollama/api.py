@@ -10,9 +10,9 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.http._generation import GenerationEndpoint, send_response
 from reference_nodes.http._listing import describe_model
 from reference_nodes.http._retention import parse_duration
-from reference_nodes.http.api import Api, Translated
+from reference_nodes.http.api import Api, TranslatingApi
 from reference_nodes.http.ollama._request import translate_chat, translate_prompt
-from reference_nodes.http.ollama._response import LineWriter, line, piece
+from reference_nodes.http.ollama._response import LineWriter, line, make_chunk
 from reference_nodes.http.ollama.models import listed_name
 from reference_nodes.http.translation import Translation
 from reference_nodes.text._on_demand import cluster_model, expiries, unload
@@ -21,7 +21,7 @@ from reference_nodes.text.catalogue import Target
 from reference_nodes.text.request import Request
 
 
-class Ollama(Translated):
+class Ollama(TranslatingApi):
     """Adapter for one ``/api/chat`` request."""
 
     takes_images = True
@@ -79,7 +79,7 @@ class OllamaEndpoint(GenerationEndpoint):
                 raise ApiError(409, text, param="model", code="model_fixed")
             request = replace(request, ignored=(*request.ignored, "keep_alive"))
         self._report_ignored(request, sender)
-        await sender.whole({**piece(model.name, "", api.chat), "done": True, "done_reason": "unload"})
+        await sender.whole({**make_chunk(model.name, "", api.chat), "done": True, "done_reason": "unload"})
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         assert isinstance(api, Ollama)
@@ -92,7 +92,7 @@ class OllamaEndpoint(GenerationEndpoint):
             if api.asks:
                 await super().answer(api, request, target, sender)
             else:
-                await sender.whole({**piece(target.name, "", api.chat), "done": True, "done_reason": "load"})
+                await sender.whole({**make_chunk(target.name, "", api.chat), "done": True, "done_reason": "load"})
         finally:  # Sent earlier, a keep-alive of 0 could unload the model before the session opens.
             if not fixed and api.keep_alive_s is not None:
                 node.reports.request_keep_alive(target.name, api.keep_alive_s)

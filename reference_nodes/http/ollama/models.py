@@ -26,7 +26,7 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 VERSION = "0.12.6"
 """The Ollama version to report. Clients omit features that they believe an older version lacks."""
-LOADED = timedelta(days=36500)
+PERMANENT_TTL = timedelta(days=36500)
 """The expiry reported for a model that stays loaded."""
 
 
@@ -45,7 +45,7 @@ def model_routes(service: Service) -> list[Route]:
         loaded = [model for model in await all_models(service) if model.loaded]
         found = await _entries(service, loaded)
         for model, entry in zip(loaded, found):
-            seconds = min(remaining_s.get(model.name, inf), LOADED.total_seconds())
+            seconds = min(remaining_s.get(model.name, inf), PERMANENT_TTL.total_seconds())
             entry["expires_at"] = (now + timedelta(seconds=max(seconds, 0))).isoformat()
             entry["size_vram"] = 0
             entry["context_length"] = model.max_context

@@ -9,7 +9,7 @@ from typing import Any
 
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._openai_responses import event
-from reference_nodes.http.api import Writer
+from reference_nodes.http.api import ResponseEncoder
 from reference_nodes.http.tools import Call, arguments_of, verbatim
 from reference_nodes.text._response import ResponseStream
 
@@ -28,7 +28,7 @@ CALL_TYPES = {"function": "function_call", "custom": "custom_tool_call", "tool_s
 """Output item type by tool type."""
 
 
-class ResponseWriter(Writer):
+class ResponseWriter(ResponseEncoder):
     """Writes one response.
 
     :param answer: None if there is only an error to report.

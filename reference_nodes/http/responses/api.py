@@ -8,7 +8,7 @@ from typing import Any
 from reference_nodes.http._asgi import Sender
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._generation import send_response
-from reference_nodes.http.api import Translated
+from reference_nodes.http.api import TranslatingApi
 from reference_nodes.http.responses._request import translate
 from reference_nodes.http.responses._response import ResponseWriter
 from reference_nodes.http.translation import Translation
@@ -16,7 +16,7 @@ from reference_nodes.text._response import ResponseStream
 from reference_nodes.text.request import Request
 
 
-class Responses(Translated):
+class Responses(TranslatingApi):
     """Adapter for one ``/v1/responses`` request."""
 
     takes_images = True

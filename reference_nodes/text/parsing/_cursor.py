@@ -12,7 +12,7 @@ from functools import cache, partial
 from typing import TypeVar
 
 Result = TypeVar("Result")
-Waits = Generator[None, None, Result]
+ParseStep = Generator[None, None, Result]
 """A parsing step: a generator that yields whenever it needs more text, and then returns its result."""
 Sink = Callable[[str], object]
 """Callback that receives text as soon as the cursor has consumed it."""
@@ -24,7 +24,7 @@ MAX_REPEATS = 4
 
 
 @cache
-def words_of(delimiter: str) -> tuple[str, ...]:
+def split_delimiter(delimiter: str) -> tuple[str, ...]:
     """Split a delimiter at the places where models may add or omit whitespace."""
     return tuple(filter(None, re.split(r"\s+|(?<=[>\]])(?=[<\[])", delimiter)))
 
@@ -46,33 +46,33 @@ class Cursor:
         self.text, self.at = text, 0
         self.over = over
         """Whether the input has ended."""
-        self.cut = False
+        self.hit_token_limit = False
         """Whether the input ended because of the token limit."""
         self.lenient = lenient
         """Whether to tolerate missing, repeated and truncated tags."""
-        self.starved = False
+        self.hit_eof = False
         """Whether a match failed because the input ended."""
 
-    def peek(self, count: int = 1) -> Waits[str]:
+    def peek(self, count: int = 1) -> ParseStep[str]:
         """Return the next ``count`` characters without consuming them; fewer at the end of the input."""
         while len(self.text) < self.at + count and not self.over:
             yield
-        self.starved |= self.at == len(self.text)
+        self.hit_eof |= self.at == len(self.text)
         return self.text[self.at : self.at + count]
 
-    def take(self, word: str) -> Waits[bool]:
+    def take(self, word: str) -> ParseStep[bool]:
         """Consume ``word`` if it is next, and return whether it was."""
         while not self.text.startswith(word, self.at):
             if not word.startswith(self.text[self.at : self.at + len(word)]):
                 return False
             if self.over:
-                self.starved = True
+                self.hit_eof = True
                 return False
             yield
         self.at += len(word)
         return True
 
-    def run(self, letters: re.Pattern[str], sink: Sink | None = None) -> Waits[str]:
+    def run(self, letters: re.Pattern[str], sink: Sink | None = None) -> ParseStep[str]:
         """Consume and return a run of characters. ``letters`` is a pattern of the form ``[...]*``."""
         begin = self.at
         while True:
@@ -80,15 +80,15 @@ class Cursor:
             assert found is not None
             self._pass(found.end(), sink)
             if self.at < len(self.text) or self.over:
-                self.starved |= self.at == len(self.text)
+                self.hit_eof |= self.at == len(self.text)
                 return self.text[begin : self.at]
             yield
 
-    def mark(self, *choices: str, repeats: bool = True) -> Waits[bool]:
+    def take_delimiter(self, *choices: str, repeats: bool = True) -> ParseStep[bool]:
         """Consume the first delimiter that is next. Trailing whitespace is consumed only if the delimiter has it."""
         begin = self.at
         for delimiter in choices:
-            for word in words_of(delimiter):
+            for word in split_delimiter(delimiter):
                 yield from self.run(SPACE)
                 if not (yield from self.take(word)):
                     self.at = begin
@@ -100,24 +100,24 @@ class Cursor:
                 return True
         return False
 
-    def skip_repeats(self, tag: str) -> Waits[None]:
+    def skip_repeats(self, tag: str) -> ParseStep[None]:
         """Consume further copies of a tag that has just been consumed."""
-        end, starved = self.at, self.starved
+        end, starved = self.at, self.hit_eof
         for _ in range(MAX_REPEATS):
             yield from self.run(SPACE)
             if not (yield from self.take(tag)):
                 break
             end = self.at
-        self.at, self.starved = end, starved
+        self.at, self.hit_eof = end, starved
 
-    def ahead(self, step: Waits[Result]) -> Waits[Result]:
+    def ahead(self, step: ParseStep[Result]) -> ParseStep[Result]:
         """Return the result of a step without moving."""
         start = self.at
         result = yield from step
         self.at = start
         return result
 
-    def truncated(self, word: str, follows: Callable[[], Waits[bool]], minimum: int = 0) -> Waits[bool]:
+    def truncated(self, word: str, follows: Callable[[], ParseStep[bool]], minimum: int = 0) -> ParseStep[bool]:
         """Consume the longest proper prefix of a word, at least ``minimum`` long, after which ``follows`` is true."""
         start = self.at
         for letter in word[:-1]:
@@ -130,14 +130,14 @@ class Cursor:
         self.at = start
         return False
 
-    def damaged(self, delimiter: str) -> Waits[bool]:
+    def damaged(self, delimiter: str) -> ParseStep[bool]:
         """Consume a delimiter whose tags may be missing, repeated or truncated. Its other words must all be present.
 
         Less than half of its last tag is not consumed, since ordinary text may begin that way.
         """
         start, words = self.at, TAG.sub(r" \1 ", delimiter).split()
         for number, word in enumerate(words, 1):
-            if (yield from self.mark(word)):
+            if (yield from self.take_delimiter(word)):
                 continue
             if not TAG.fullmatch(word):
                 self.at = start
@@ -145,7 +145,7 @@ class Cursor:
             minimum = len(word) // 2 if number == len(words) else 0
             at, following = self.at, "".join(words[number : number + 1])
             yield from self.run(SPACE)
-            if not (yield from self.truncated(word, partial(self.mark, following), minimum)):
+            if not (yield from self.truncated(word, partial(self.take_delimiter, following), minimum)):
                 self.at = at
         return self.at > start
 
@@ -153,7 +153,7 @@ class Cursor:
         """Consume ``count`` characters that have already arrived."""
         self._pass(self.at + count, sink)
 
-    def until(self, words: tuple[str, ...], sink: Sink) -> Waits[bool]:
+    def until(self, words: tuple[str, ...], sink: Sink) -> ParseStep[bool]:
         """Consume everything before the first of ``words``. Return False if the input ends first."""
         while True:
             found = _any_of(words).search(self.text, self.at)
@@ -165,16 +165,16 @@ class Cursor:
                 return True
             self._pass(end, sink)
             if self.over:
-                self.starved = True
+                self.hit_eof = True
                 return False
             yield
 
-    def through(self, delimiter: str, sink: Sink, ends: Callable[[], Waits[bool]] | None = None) -> Waits[bool]:
+    def through(self, delimiter: str, sink: Sink, ends: Callable[[], ParseStep[bool]] | None = None) -> ParseStep[bool]:
         """Consume up to and including a delimiter. ``ends`` looks ahead to tell a real one from literal text."""
-        word = words_of(delimiter)[0]
+        word = split_delimiter(delimiter)[0]
         while (yield from self.until((delimiter[: delimiter.index(word)] + word, word), sink)):
             at = self.at
-            if (yield from self.mark(delimiter)) and (ends is None or (yield from ends())):
+            if (yield from self.take_delimiter(delimiter)) and (ends is None or (yield from ends())):
                 return True
             self.at = at
             self._pass(at + 1, sink)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from ._cursor import words_of
+from ._cursor import split_delimiter
 from ._formats import BARE, CALLS, HERMES, THOUGHTS, CallFormat, ReasoningFormat
 from ._reader import Calls, Reader
 
@@ -83,9 +83,13 @@ def _parses_sample(fmt: CallFormat, reasoning: ReasoningFormat | None, text: str
 
 def _similarity(fmt: CallFormat, text: str) -> int:
     """Score a variant of a format by how many of its delimiters appear verbatim in the text."""
-    return sum(len(delimiter) if delimiter in text else -len(delimiter) for delimiter in fmt.marks() if delimiter != fmt.between)
+    return sum(
+        len(delimiter) if delimiter in text else -len(delimiter)
+        for delimiter in fmt.delimiters()
+        if delimiter != fmt.between
+    )
 
 
 def _is_named(fmt: CallFormat, literals: str, tokens: Mapping[str, int]) -> bool:
-    first = words_of(fmt.lead)[0]
+    first = split_delimiter(fmt.lead)[0]
     return first in literals or first in tokens

@@ -133,7 +133,7 @@ class CallFormat:
         for element in self.call:
             yield from element.usual if isinstance(element, Envelope) else (element,)
 
-    def marks(self) -> Iterator[str]:
+    def delimiters(self) -> Iterator[str]:
         """Yield every delimiter of the format."""
         for element in (self.opening, *self.elements(), self.between, self.closing, self.pair):
             yield from choices_of(element) if isinstance(element, str | tuple) else ()

@@ -31,8 +31,12 @@ def thought_grammar(dialect: Dialect, in_reasoning: bool, answer: str, prefix: s
     reasoning += "" if fmt.opener else f" {OPTIONAL_NEWLINES}"
     if not in_reasoning:
         # Some templates leave it to the model to open its first message.
-        reasoning = f"{f'({rules.mark(fmt.opener)})?' if fmt.opener else ''} ({rules.mark(fmt.begin)} {reasoning})?"
-    return f"start: {reasoning} {rules.mark(fmt.words[0]) if is_text and fmt.words else ''} {answer}\n{rules.text()}"
+        reasoning = (
+            f"{f'({rules.delimiter(fmt.opener)})?' if fmt.opener else ''} ({rules.delimiter(fmt.begin)} {reasoning})?"
+        )
+    return (
+        f"start: {reasoning} {rules.delimiter(fmt.words[0]) if is_text and fmt.words else ''} {answer}\n{rules.text()}"
+    )
 
 
 def calls_grammar(
@@ -61,10 +65,13 @@ def calls_grammar(
     more = []
     if several and fmt.between is not None:
         loose = fmt.between == "\n"  # Templates of one format differ in the newlines between and after calls.
-        more = [f"({OPTIONAL_NEWLINES if loose else rules.mark(fmt.between)} {' '.join(one)})*", *([OPTIONAL_NEWLINES] if loose else [])]
+        more = [
+            f"({OPTIONAL_NEWLINES if loose else rules.delimiter(fmt.between)} {' '.join(one)})*",
+            *([OPTIONAL_NEWLINES] if loose else []),
+        ]
     atoms = [*rules.atoms(fmt.opening), *one, *more, *rules.atoms(fmt.closing)]
     calls = " ".join([OPTIONAL_NEWLINES, *atoms] if reasoning and not reasoning.opener and not fmt.anchored else atoms)
-    preface = rules.mark(reasoning.words[0]) if reasoning and reasoning.words else ""
+    preface = rules.delimiter(reasoning.words[0]) if reasoning and reasoning.words else ""
     if demanded:
         start = calls
     elif answer is not None:
@@ -98,7 +105,7 @@ def _call(rules: Rules, fmt: CallFormat, tools: Sequence[tuple[str, str, str]]) 
             elif isinstance(element, str):
                 found += rules.atoms(element)
             else:
-                found.append(rules.rule(either(map(rules.mark, filter(None, element))) + "?" * ("" in element)))
+                found.append(rules.rule(either(map(rules.delimiter, filter(None, element))) + "?" * ("" in element)))
         return found
 
     options = (

@@ -4,7 +4,7 @@ Unquoted strings have no escapes, so one missing tag could merge two values, or 
 from that where the schema and the following text leave no doubt. Otherwise the object stays unclosed, so that no client
 mistakes it for valid.
 
-Methods that return `Waits` are generators, which yield until enough streamed text has arrived.
+Methods that return `ParseStep` are generators, which yield until enough streamed text has arrived.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from ._cursor import SPACE, Cursor, Sink, Waits, words_of
+from ._cursor import SPACE, Cursor, ParseStep, Sink, split_delimiter
 from ._formats import NAME, CallFormat
 from ._values import copy_unquoted, copy_value, property_names, quoted, types_of
 
@@ -28,7 +28,7 @@ class PairReader:
         self._cursor, self._format, self._schemas, self._schema = cursor, form, schemas, schemas[name]
         self._open, self._separator, self._close = form.pair
         """The format's delimiters before a key, between key and value, and after a value."""
-        self._tail = words_of(form.tail)
+        self._tail = split_delimiter(form.tail)
         """The delimiter that ends the call, split into its tags."""
         self._declared, self._required = property_names(self._schema)
         self._values: dict[str, list[str]] = {}
@@ -40,12 +40,14 @@ class PairReader:
         self._literal_until = 0
         """Position before which the call's end tags are known to be part of a value."""
 
-    def begins(self) -> Waits[bool]:
+    def begins(self) -> ParseStep[bool]:
         """Return whether arguments, or their end, follow. Does not move the cursor."""
         cursor = self._cursor
-        return (yield from cursor.ahead(cursor.mark(self._tail[0]))) or bool((yield from cursor.ahead(self._key())))
+        return (yield from cursor.ahead(cursor.take_delimiter(self._tail[0]))) or bool(
+            (yield from cursor.ahead(self._key()))
+        )
 
-    def copy(self, out: Sink) -> Waits[bool]:
+    def copy(self, out: Sink) -> ParseStep[bool]:
         """Consume all arguments and write them to ``out``. Return whether the object is complete."""
         out("{")
         while key := (yield from self._key()):
@@ -58,7 +60,7 @@ class PairReader:
         out("}")
         return True
 
-    def _copy_argument(self, key: str, out: Sink) -> Waits[bool]:
+    def _copy_argument(self, key: str, out: Sink) -> ParseStep[bool]:
         earlier, pieces = self._values.get(key), list[str]()
         # Clients keep the last of two equal keys, which may belong to another call.
         duplicate = earlier is not None and self._cursor.lenient
@@ -77,52 +79,60 @@ class PairReader:
             complete = yield from copy_unquoted(self._cursor, write, types_of(self._schema, key), self._raw_value)
         return complete and (not duplicate or "".join(pieces) == "".join(earlier or ()))
 
-    def _key(self) -> Waits[str]:
+    def _key(self) -> ParseStep[str]:
         """Consume up to an argument's value and return its key. If there is none, return "" without moving."""
         cursor, start = self._cursor, self._cursor.at
-        if (yield from cursor.mark(self._open or (self._format.notation.comma if self._values else ""))):
+        if (yield from cursor.take_delimiter(self._open or (self._format.notation.comma if self._values else ""))):
             yield from cursor.run(SPACE)
             key = yield from cursor.run(KEY_LETTERS if self._open else IDENTIFIER)
-            if key and (yield from cursor.mark(self._separator)):
+            if key and (yield from cursor.take_delimiter(self._separator)):
                 if cursor.lenient and self._open:
                     yield from cursor.skip_repeats(self._open + key + self._separator)
                 return key
             # GLM has two tags between key and value, and either is enough.
-            if cursor.lenient and key in self._declared and (yield from cursor.mark(*words_of(self._separator))):
+            if (
+                cursor.lenient
+                and key in self._declared
+                and (yield from cursor.take_delimiter(*split_delimiter(self._separator)))
+            ):
                 yield from cursor.run(SPACE)
                 if (yield from cursor.peek()) not in ("<", ""):
                     return key
         cursor.at = start
         return ""
 
-    def _end_of_call(self) -> Waits[bool]:
+    def _end_of_call(self) -> ParseStep[bool]:
         """Return whether the arguments end here. Consumes only the remains of a truncated end tag."""
         cursor, call_format = self._cursor, self._format
-        start, starved, cursor.starved = cursor.at, cursor.starved, False
-        found = yield from cursor.mark(self._tail[0])
+        start, starved, cursor.hit_eof = cursor.at, cursor.hit_eof, False
+        found = yield from cursor.take_delimiter(self._tail[0])
         if found and call_format.between and call_format.closing:
-            found = yield from cursor.mark(call_format.between, call_format.closing)
-        found = found or (cursor.starved and not cursor.cut and self._required <= self._values.keys())
-        cursor.at, cursor.starved = start, cursor.starved or starved
+            found = yield from cursor.take_delimiter(call_format.between, call_format.closing)
+        found = found or (cursor.hit_eof and not cursor.hit_token_limit and self._required <= self._values.keys())
+        cursor.at, cursor.hit_eof = start, cursor.hit_eof or starved
         if found or not cursor.lenient or call_format.notation.quote:
             return found
-        successors = [mark for mark in (*self._tail[1:], call_format.closing, call_format.call[0]) if mark and isinstance(mark, str)]
+        successors = [
+            mark
+            for mark in (*self._tail[1:], call_format.closing, call_format.call[0])
+            if mark and isinstance(mark, str)
+        ]
         yield from cursor.run(SPACE)
-        if (yield from cursor.truncated(self._tail[0], lambda: cursor.mark(*successors))):
+        if (yield from cursor.truncated(self._tail[0], lambda: cursor.take_delimiter(*successors))):
             return True
         cursor.at = start
         return False
 
-    def _value_ends(self) -> Waits[bool]:
+    def _value_ends(self) -> ParseStep[bool]:
         """Return whether the next text can follow a value. Does not move the cursor."""
         cursor = self._cursor
         if (yield from cursor.ahead(self._key())):
             return True
-        return (yield from cursor.ahead(self._end_of_call())) or cursor.starved
+        return (yield from cursor.ahead(self._end_of_call())) or cursor.hit_eof
 
     # ---------------------------------------------------------------- the end of an unquoted value
 
-    def _raw_value(self, sink: Sink) -> Waits[bool]:
+    def _raw_value(self, sink: Sink) -> ParseStep[bool]:
         """Consume an unquoted value and its end tag. Return False if the response ends first."""
         cursor, start = self._cursor, self._cursor.at
         if not cursor.lenient:
@@ -133,7 +143,7 @@ class PairReader:
         while (yield from cursor.until(("\n<", "<"), sink)):
             at = cursor.at
             if cursor.text[at] == "<" or self._close.startswith("\n"):
-                if (yield from cursor.mark(self._close)) and (yield from self._value_ends()):
+                if (yield from cursor.take_delimiter(self._close)) and (yield from self._value_ends()):
                     # This tag may close an undeclared argument, after a value that lacks its own end tag.
                     self._ambiguous |= inner_key and nested > 0
                     return True
@@ -161,21 +171,21 @@ class PairReader:
             cursor.skip(1, sink)
         return False
 
-    def _next_part(self, value_start: int) -> Waits[bool]:
+    def _next_part(self, value_start: int) -> ParseStep[bool]:
         """Return whether a new argument or the end of the call follows, although no end tag closed the value."""
         cursor = self._cursor
         own_line = cursor.at == value_start or "\n" not in self._close or (yield from cursor.peek()) == "\n"
         if key := (yield from self._key()):
             return own_line and key not in self._values and (key in self._declared or not self._declared)
-        if cursor.at < self._literal_until or not (yield from cursor.mark(*self._tail)):
+        if cursor.at < self._literal_until or not (yield from cursor.take_delimiter(*self._tail)):
             return False
         # The tag is text if the value is closed later, before another call begins.
         head = [mark for mark, slot in zip(self._format.call, self._format.call[1:]) if slot is NAME][-1]
         calls = (str(head).rpartition("\n")[2] + name for name in self._schemas)
-        starved, tag = cursor.starved, self._close.strip()
+        starved, tag = cursor.hit_eof, self._close.strip()
         found = yield from cursor.until((tag, *calls), lambda text: None)
-        cursor.starved = starved
-        if cursor.text.startswith(tag, cursor.at) or (cursor.cut and not found):
+        cursor.hit_eof = starved
+        if cursor.text.startswith(tag, cursor.at) or (cursor.hit_token_limit and not found):
             self._literal_until = cursor.at
             return False
         return True

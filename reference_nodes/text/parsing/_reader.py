@@ -14,7 +14,7 @@ from enum import StrEnum
 from functools import partial
 from typing import Any, NamedTuple
 
-from ._cursor import SPACE, TAG, Cursor, Sink, Waits, words_of
+from ._cursor import SPACE, TAG, Cursor, ParseStep, Sink, split_delimiter
 from ._formats import ARGUMENTS, ID, NAME, CallFormat, Envelope, ReasoningFormat, choices_of
 from ._pairs import PairReader
 from ._values import copy_value
@@ -126,16 +126,27 @@ class Reader:
         """For formats that split a response into messages: the delimiters that end one message and open the next."""
         self._text_headers = tuple(delimiter for fmt in thoughts for delimiter in fmt.words)
         """Headers that introduce text for the user."""
-        self._leads = tuple(dict.fromkeys(words_of(fmt.lead)[0] for fmt in self._call_formats if not fmt.anchored))
+        self._leads = tuple(
+            dict.fromkeys(split_delimiter(fmt.lead)[0] for fmt in self._call_formats if not fmt.anchored)
+        )
         """The first tag of each call format that may follow text."""
         headers = (*(fmt.begin for fmt in thoughts), *self._text_headers)
         self._header_tokens = [tag[0] for header in headers if (tag := TAG.match(header)) and tag[0] in specials]
         self._header_offsets: set[int] = set()
         """Where the input has one of those tokens. The same characters in ordinary tokens only mention it."""
-        self._triggers = (*(words_of(delimiter)[0] for delimiter in self._boundaries), *self._leads, *self._header_tokens)
+        self._triggers = (
+            *(split_delimiter(delimiter)[0] for delimiter in self._boundaries),
+            *self._leads,
+            *self._header_tokens,
+        )
         """Tags at which plain text may end."""
-        delimiters = [*(delimiter for fmt in self._call_formats for delimiter in fmt.marks()), *(f.notation.quote for f in self._call_formats)]
-        self._delimiters = "\0".join([*delimiters, *(f.begin + f.end for f in thoughts), *self._boundaries, *self._text_headers])
+        delimiters = [
+            *(delimiter for fmt in self._call_formats for delimiter in fmt.delimiters()),
+            *(f.notation.quote for f in self._call_formats),
+        ]
+        self._delimiters = "\0".join(
+            [*delimiters, *(f.begin + f.end for f in thoughts), *self._boundaries, *self._text_headers]
+        )
         self._cursor, self._out = Cursor(lenient=lenient), list[Span]()
         self._calling = False
         """Whether text that may belong to a call is being read, so that every special token is needed."""
@@ -165,12 +176,12 @@ class Reader:
 
     def finish(self, cut: bool = False) -> list[Span]:
         """End the input, and return the spans that were held back. ``cut``: the token limit was reached."""
-        self._cursor.over, self._cursor.cut = True, cut
+        self._cursor.over, self._cursor.hit_token_limit = True, cut
         return self.push("")
 
     # ---------------------------------------------------------------- reasoning and text
 
-    def _parse_response(self, begun: bool, fresh: bool) -> Waits[None]:
+    def _parse_response(self, begun: bool, fresh: bool) -> ParseStep[None]:
         """Parse the whole response. ``fresh`` is true at the start of a message, and after reasoning or a call."""
         cursor = self._cursor
         if begun:
@@ -180,7 +191,7 @@ class Reader:
             if fresh and cursor.lenient:
                 yield from self._stray_headers()
             self._read = start = cursor.at
-            if not (fresh and (yield from cursor.mark(*self._text_headers))):
+            if not (fresh and (yield from cursor.take_delimiter(*self._text_headers))):
                 if (yield from self._parse_markup(fresh)):
                     fresh = True
                     continue
@@ -207,26 +218,26 @@ class Reader:
                 at, text = last.at, self._out.pop().text + text
             self._out.append(Span(kind, text, at))
 
-    def _parse_markup(self, fresh: bool) -> Waits[bool]:
+    def _parse_markup(self, fresh: bool) -> ParseStep[bool]:
         """Consume reasoning, a message boundary or calls. On False, the cursor is at the end of the failed attempt."""
         cursor = self._cursor
         for reasoning in self._reasoning_formats if fresh else ():
             # Looking for repeats of the tag takes the first token of the reasoning, which a budget must count.
-            self.in_reasoning = yield from cursor.ahead(cursor.mark(reasoning.begin, repeats=False))
-            if (yield from cursor.mark(reasoning.begin)):
+            self.in_reasoning = yield from cursor.ahead(cursor.take_delimiter(reasoning.begin, repeats=False))
+            if (yield from cursor.take_delimiter(reasoning.begin)):
                 yield from cursor.run(NEWLINES)
                 yield from self._parse_reasoning(reasoning)
                 return True
-        if (yield from cursor.mark(*self._boundaries)):
+        if (yield from cursor.take_delimiter(*self._boundaries)):
             yield from self._opener()
             return True
         begin = reached = cursor.at
         self._rejected = False
         for fmt in self._call_formats:
             if (fresh or not fmt.anchored) and not self._rejected:
-                cursor.at, cursor.starved, self._named = begin, False, False
+                cursor.at, cursor.hit_eof, self._named = begin, False, False
                 found = yield from self._calls(fmt)
-                if cursor.starved and (found or (cursor.cut and self._is_call_start(fmt, begin))):
+                if cursor.hit_eof and (found or (cursor.hit_token_limit and self._is_call_start(fmt, begin))):
                     cursor.at, found = len(cursor.text), True
                 if found:
                     yield from cursor.run(SPACE)
@@ -240,9 +251,9 @@ class Reader:
         """Return whether truncated text is certainly the start of a call."""
         if fmt.anchored:  # In a response made of messages, text would have its own header.
             return self._named or bool(self._boundaries)
-        return self._cursor.text[begin:].lstrip().startswith(words_of(fmt.lead)[0])
+        return self._cursor.text[begin:].lstrip().startswith(split_delimiter(fmt.lead)[0])
 
-    def _parse_reasoning(self, fmt: ReasoningFormat) -> Waits[None]:
+    def _parse_reasoning(self, fmt: ReasoningFormat) -> ParseStep[None]:
         cursor, think = self._cursor, partial(self._emit_text, Kind.THOUGHT)
         self.in_reasoning = True
         ends: tuple[str, ...] = (fmt.end, fmt.end.strip())
@@ -255,11 +266,11 @@ class Reader:
         closed = yield from cursor.until(ends, held.append)
         self._calling = False
         self.in_reasoning = False
-        if closed or cursor.cut or not held:
+        if closed or cursor.hit_token_limit or not held:
             think("".join(held))
         else:
             self._trailing_calls("".join(held))
-        yield from cursor.mark(fmt.end)
+        yield from cursor.take_delimiter(fmt.end)
         yield from cursor.run(NEWLINES)
         if fmt.opener:
             yield from self._opener()
@@ -277,7 +288,7 @@ class Reader:
         for span in spans[count:]:
             self._emit_call(span.kind, span.text)
 
-    def _is_unopened_reasoning(self) -> Waits[bool]:
+    def _is_unopened_reasoning(self) -> ParseStep[bool]:
         """Return whether an end tag shows that the response began with reasoning. The cursor stays at the start."""
         cursor, fmt, held = self._cursor, self._reasoning_formats[0], list[str]()
         end = fmt.end.strip()
@@ -285,7 +296,7 @@ class Reader:
         self._calling = True
         closed = yield from cursor.until((end,), held.append)
         self._calling = False
-        closed = closed and (yield from cursor.mark(f"{end} {fmt.opener}"))
+        closed = closed and (yield from cursor.take_delimiter(f"{end} {fmt.opener}"))
         cursor.at, text = 0, "".join(held)
         # The tag is only mentioned if it has its opening tag, or stands in Markdown code or in a call's arguments.
         if not closed or fmt.begin.strip() in text or text.count("`") % 2:
@@ -293,22 +304,22 @@ class Reader:
         reader = Reader((), False, self._call_formats, self._tools)
         return all(span.kind is not Kind.CUT for span in (*reader.push(text), *reader.finish(cut=True)))
 
-    def _opener(self) -> Waits[None]:
+    def _opener(self) -> ParseStep[None]:
         """Consume the opener of the next message, even a damaged one."""
         for fmt in self._reasoning_formats if self._cursor.lenient else ():
             yield from self._cursor.damaged(fmt.opener)
 
-    def _stray_headers(self) -> Waits[None]:
+    def _stray_headers(self) -> ParseStep[None]:
         cursor = self._cursor
         for fmt in self._reasoning_formats:
             end = cursor.at
-            while (yield from cursor.mark(*fmt.strays)):
-                if not (yield from cursor.ahead(cursor.mark(TAG.findall(fmt.begin)[0]))):
+            while (yield from cursor.take_delimiter(*fmt.strays)):
+                if not (yield from cursor.ahead(cursor.take_delimiter(TAG.findall(fmt.begin)[0]))):
                     break
                 end = cursor.at
             cursor.at = end
 
-    def _damaged_header(self) -> Waits[ReasoningFormat | None]:
+    def _damaged_header(self) -> ParseStep[ReasoningFormat | None]:
         """Consume a damaged header of reasoning or text, if one is next. Return the format if it opens reasoning."""
         cursor, start, matches = self._cursor, self._cursor.at, []
         for fmt in self._reasoning_formats:
@@ -329,28 +340,28 @@ class Reader:
 
     # ---------------------------------------------------------------- calls
 
-    def _calls(self, fmt: CallFormat) -> Waits[bool]:
+    def _calls(self, fmt: CallFormat) -> ParseStep[bool]:
         """Parse calls in one format. On False, the text between :attr:`_read` and the cursor is not a call."""
         cursor = self._cursor
-        if not (yield from cursor.mark(fmt.opening)):
+        if not (yield from cursor.take_delimiter(fmt.opening)):
             return False
         if not (yield from self._call(fmt)):
             return False
-        while fmt.closing and not ((yield from cursor.mark(fmt.closing)) or cursor.starved):
-            if not (yield from cursor.mark(fmt.between or "")) or not (yield from self._call(fmt)):
+        while fmt.closing and not ((yield from cursor.take_delimiter(fmt.closing)) or cursor.hit_eof):
+            if not (yield from cursor.take_delimiter(fmt.between or "")) or not (yield from self._call(fmt)):
                 return False
         return True
 
-    def _call(self, fmt: CallFormat) -> Waits[bool]:
+    def _call(self, fmt: CallFormat) -> ParseStep[bool]:
         cursor, name = self._cursor, ""
         for element in fmt.call:
             if isinstance(element, Envelope) or element is ARGUMENTS:
                 reading = self._arguments(fmt, name) if element is ARGUMENTS else self._envelopes()
                 if not (yield from reading):
                     return False
-                cursor.starved = False
-                for word in words_of(fmt.tail):  # Some models leave out the end of their last call.
-                    yield from cursor.mark(word)
+                cursor.hit_eof = False
+                for word in split_delimiter(fmt.tail):  # Some models leave out the end of their last call.
+                    yield from cursor.take_delimiter(word)
                 self._read = cursor.at
                 return True
             if element is NAME:
@@ -358,11 +369,11 @@ class Reader:
                     return False
             elif element is ID:
                 yield from cursor.run(NAME_CHARS)
-            elif isinstance(element, str | tuple) and not (yield from cursor.mark(*choices_of(element))):
+            elif isinstance(element, str | tuple) and not (yield from cursor.take_delimiter(*choices_of(element))):
                 return False
         raise AssertionError(f"bug: the definition of the tool call format {fmt.name} has no place for arguments")
 
-    def _name(self) -> Waits[str]:
+    def _name(self) -> ParseStep[str]:
         """Consume and return the name of a declared tool, or return an empty string."""
         yield from self._cursor.run(SPACE)
         letters = yield from self._cursor.run(NAME_CHARS)
@@ -371,7 +382,7 @@ class Reader:
         self._cursor.at -= len(letters) - len(name) if name else 0
         return name
 
-    def _deliver(self, name: str, copy: Callable[[Sink], Waits[bool]]) -> Waits[bool]:
+    def _deliver(self, name: str, copy: Callable[[Sink], ParseStep[bool]]) -> ParseStep[bool]:
         """Emit a call whose arguments ``copy`` parses. Return False if it is malformed and remains text."""
         cursor, held, atomic = self._cursor, list[str](), name not in self._streamed
         if not atomic:
@@ -379,9 +390,9 @@ class Reader:
         self._calling = True
         complete = yield from copy(held.append if atomic else partial(self._emit_call, Kind.ARGUMENTS))
         self._calling = False
-        if unfinished := not complete and cursor.starved:
+        if unfinished := not complete and cursor.hit_eof:
             cursor.at = len(cursor.text)
-        cut = unfinished and cursor.cut
+        cut = unfinished and cursor.hit_token_limit
         if atomic and not self._deliver_whole(name, "".join(held), cut):
             return False
         if cut:
@@ -403,7 +414,7 @@ class Reader:
                 text = self._out.pop().text + text
             self._out.append(Span(kind, text))
 
-    def _arguments(self, fmt: CallFormat, name: str) -> Waits[bool]:
+    def _arguments(self, fmt: CallFormat, name: str) -> ParseStep[bool]:
         cursor = self._cursor
         if fmt.pair is not None:
             pairs = PairReader(cursor, fmt, name, self._schemas)
@@ -415,26 +426,26 @@ class Reader:
 
     # ---------------------------------------------------------------- calls that are JSON
 
-    def _envelopes(self) -> Waits[bool]:
+    def _envelopes(self) -> ParseStep[bool]:
         """Parse one or more JSON calls: as a list, or separated as Llama writes them."""
         cursor = self._cursor
-        listed = yield from cursor.mark("[")
+        listed = yield from cursor.take_delimiter("[")
         while (yield from self._envelope()):
             self._read = cursor.at
-            if not (yield from cursor.mark(", {", "; {")):
+            if not (yield from cursor.take_delimiter(", {", "; {")):
                 if listed:
-                    yield from cursor.mark("]")
+                    yield from cursor.take_delimiter("]")
                 return True
             cursor.at -= 1
         return False
 
-    def _envelope(self) -> Waits[bool]:
+    def _envelope(self) -> ParseStep[bool]:
         cursor, name, early, called = self._cursor, "", None, False
-        more = yield from cursor.mark("{")
-        while more and (yield from cursor.mark('"')):
+        more = yield from cursor.take_delimiter("{")
+        while more and (yield from cursor.take_delimiter('"')):
             key, value = (yield from cursor.run(NAME_CHARS)), list[str]()
             if not (called or key in (*NAME_KEYS, *ARGUMENT_KEYS, *IGNORED_KEYS)) or not (
-                yield from cursor.mark('" :')
+                yield from cursor.take_delimiter('" :')
             ):
                 return called
             yield from cursor.run(SPACE)
@@ -450,8 +461,8 @@ class Reader:
                 return called
             elif key in ARGUMENT_KEYS:
                 early = "".join(value)
-            more = yield from cursor.mark(",")
-        if (yield from cursor.mark("}")) and name and not called:
+            more = yield from cursor.take_delimiter(",")
+        if (yield from cursor.take_delimiter("}")) and name and not called:
             return self._deliver_whole(name, _unwrapped(early or "{}"))
         return called
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 
-from ._cursor import words_of
+from ._cursor import split_delimiter
 from ._values import quoted
 
 ANY = r"/[\s\S]*/"
@@ -65,12 +65,12 @@ class Rules:
             found += [f"<[{self._tokens[part]}]>" if part in special else quoted(part) for part in parts if part]
         return found
 
-    def mark(self, delimiter: str) -> str:
+    def delimiter(self, delimiter: str) -> str:
         return " ".join(self.atoms(delimiter))
 
     def without(self, text: str, delimiter: str) -> str:
         """Restrict the terminal ``text`` to strings that do not contain the delimiter's first word."""
-        return f"({text} & ~({ANY} {quoted(words_of(delimiter)[0])} {ANY}))"
+        return f"({text} & ~({ANY} {quoted(split_delimiter(delimiter)[0])} {ANY}))"
 
     def closed(self, text: str, atoms: list[str]) -> str:
         """Append a delimiter's atoms to a terminal. Its start joins the lexeme, or the text would swallow it."""

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from reference_nodes.text._formats import NON_JSON_FORMATS
-from reference_nodes.text._patterns import Unenforceable, whole_text
+from reference_nodes.text._patterns import Unenforceable, to_full_match
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.keywords import resolve, schemas_in
 
@@ -163,7 +163,7 @@ class Arguments:
         if other is not False:
             free = f"{KEY} & ~{either(map(quoted, named))}" if named else KEY
             members.append((self._member(None, other, pair, rules.lexeme(free)), "*"))
-        comma = "" if pair and pair[0] else rules.mark(self._notation.comma)
+        comma = "" if pair and pair[0] else rules.delimiter(self._notation.comma)
         # Any member up to the first required one may come first. Every later member follows a comma.
         options, rest = list[str](), ""
         for member, count in reversed(members):
@@ -178,18 +178,18 @@ class Arguments:
         if pair is not None:
             key = free if name is None else quoted(name)
             value = self._value(schema) if self._notation.quote else self._unquoted(schema, pair[2])
-            return rules.rule(f"{rules.mark(pair[0])} {key} {rules.mark(pair[1])} {value}")
+            return rules.rule(f"{rules.delimiter(pair[0])} {key} {rules.delimiter(pair[1])} {value}")
         key = free if name is None else quoted(name)
         if self._notation == PYTHON:
             key = either([f'"\\"" {free} "\\""', f'"\'" {free} "\'"']) if name is None else self._literal(name)
-        return rules.rule(f"{key} {rules.mark(self._notation.colon)} {self._value(schema)}")
+        return rules.rule(f"{key} {rules.delimiter(self._notation.colon)} {self._value(schema)}")
 
     def _array(self, schema: Schema) -> str:
         self._check(schema)
         items, min_items, max_items = schema.get("items", True), schema.get("minItems", 0), schema.get("maxItems")
         heads = schema.get("prefixItems", items if isinstance(items, list) else [])[:max_items]
         items = False if isinstance(items, list) else items
-        comma, fixed = self._rules.mark(self._notation.comma), [self._value(head) for head in heads]
+        comma, fixed = self._rules.delimiter(self._notation.comma), [self._value(head) for head in heads]
         if items is False or max_items == len(fixed):
             return f'"[" {f" {comma} ".join(fixed)} "]"'
         item, count = self._value(items), len(fixed) or 1
@@ -231,7 +231,7 @@ class Arguments:
         return either([self._rules.lexeme(f'"\'" {letters} "\'"'), self._json(schema)])
 
     def _literal(self, value: Any) -> str:
-        mark, notation = self._rules.mark, self._notation
+        mark, notation = self._rules.delimiter, self._notation
         if isinstance(value, list):
             return f'"[" {f" {mark(notation.comma)} ".join(map(self._literal, value))} "]"'
         if isinstance(value, dict):
@@ -256,7 +256,7 @@ class Arguments:
         parts = [regex(NON_JSON_FORMATS[schema["format"]])] if schema.get("format") in NON_JSON_FORMATS else []
         for pattern in patterns:
             try:
-                parts.append(regex(whole_text(pattern)))
+                parts.append(regex(to_full_match(pattern)))
             except Unenforceable as error:
                 self._unenforceable(f"a `pattern` with {error}", "pattern")
         if schema.keys() & {"minLength", "maxLength"}:

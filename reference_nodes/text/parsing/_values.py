@@ -3,7 +3,7 @@
 Valid JSON is copied unchanged, so a number keeps its digits. Unambiguous mistakes are repaired: a newline in a string,
 Python's literals and quotes, and a trailing comma.
 
-The input is still streaming in, so functions that return `Waits` are generators that yield until the `Cursor` has
+The input is still streaming in, so functions that return `ParseStep` are generators that yield until the `Cursor` has
 enough text. They pass their output to a `Sink` callback as soon as it is known.
 """
 
@@ -17,12 +17,12 @@ from typing import Any
 
 from reference_nodes.text.keywords import resolve
 
-from ._cursor import SPACE, Cursor, Sink, Waits
+from ._cursor import SPACE, Cursor, ParseStep, Sink
 from ._formats import GEMMA, JSON, PYTHON, Notation
 
-Ends = Callable[[], Waits[bool]]
+Ends = Callable[[], ParseStep[bool]]
 """Returns whether the text after the cursor can follow an argument, without moving the cursor."""
-RawValue = Callable[[Sink], Waits[bool]]
+RawValue = Callable[[Sink], ParseStep[bool]]
 """Consumes text without escapes, and its closing delimiter. Returns False if the delimiter never arrives."""
 
 TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "integer", float: "number"}
@@ -84,7 +84,7 @@ def _options(schema: Any, whole: Any) -> list[Mapping[str, Any]]:
     return list(found.values())
 
 
-def copy_value(cursor: Cursor, out: Sink, notation: Notation = JSON, ends: Ends | None = None) -> Waits[bool]:
+def copy_value(cursor: Cursor, out: Sink, notation: Notation = JSON, ends: Ends | None = None) -> ParseStep[bool]:
     """Consume one value and write it to ``out`` as JSON. Return False if it is incomplete.
 
     :param ends: detects the end of a string in Python notation, where templates do not escape inner quotes.
@@ -92,7 +92,7 @@ def copy_value(cursor: Cursor, out: Sink, notation: Notation = JSON, ends: Ends 
     quotes = ('"', "'", GEMMA.quote) if notation == GEMMA else ('"', "'")
     depth, held = 0, ""
 
-    def closes() -> Waits[bool]:
+    def closes() -> ParseStep[bool]:
         if ends is not None and not depth:
             return (yield from ends())
         at = cursor.at
@@ -129,7 +129,7 @@ def copy_value(cursor: Cursor, out: Sink, notation: Notation = JSON, ends: Ends 
     return False
 
 
-def _first(cursor: Cursor, words: tuple[str, ...]) -> Waits[str]:
+def _first(cursor: Cursor, words: tuple[str, ...]) -> ParseStep[str]:
     for word in words:
         if (yield from cursor.take(word)):
             return word
@@ -145,7 +145,7 @@ def _escaping(out: Sink) -> Sink:
     return lambda text: out(quoted(text)[1:-1])
 
 
-def _string(cursor: Cursor, out: Sink, quote: str, closes: Ends | None) -> Waits[bool]:
+def _string(cursor: Cursor, out: Sink, quote: str, closes: Ends | None) -> ParseStep[bool]:
     """Copy the rest of a string whose opening quote has been consumed."""
     letters = _escaping(out)
     if quote not in PLAIN:
@@ -167,14 +167,14 @@ def _string(cursor: Cursor, out: Sink, quote: str, closes: Ends | None) -> Waits
             return False
 
 
-def _raw_string(out: Sink, raw: RawValue) -> Waits[bool]:
+def _raw_string(out: Sink, raw: RawValue) -> ParseStep[bool]:
     """Copy the rest of a string that has no escapes."""
     if closed := (yield from raw(_escaping(out))):
         out('"')
     return closed
 
 
-def copy_unquoted(cursor: Cursor, out: Sink, types: frozenset[str], raw: RawValue) -> Waits[bool]:
+def copy_unquoted(cursor: Cursor, out: Sink, types: frozenset[str], raw: RawValue) -> ParseStep[bool]:
     """Consume a value and its end tag; return False if incomplete. Only ``types`` tells ``2`` from ``"2"``."""
     begin = cursor.at
     yield from cursor.run(SPACE)

@@ -51,7 +51,7 @@ class Tab:
         self._events: list[dict[str, Any]] = []
         self._messages: list[Any] = []
         self.link: Connection | None = None
-        self.ended: str | None = None
+        self.close_reason: str | None = None
         """why the link ended, as the leader saw it"""
         self.now = 0.0
         self.do("make", DRAFT.name, ID.hex(), positions, step)
@@ -70,15 +70,15 @@ class Tab:
             if isinstance(event, Received):
                 self._messages.append((event.channel, event.message))
             elif isinstance(event, LinkDown):
-                self.ended = event.reason
+                self.close_reason = event.reason
         self._write()
 
     def accept(self) -> None:
         """Accept the tab's connection."""
         hello = _testing.hello("leader", [Role.LEADER], features=FEATURES, cluster=b"c" * 16)
-        self.link, self.ended = Connection(Side.ACCEPTOR, hello, ID, bytes(16), self.now / 1000), None
+        self.link, self.close_reason = Connection(Side.ACCEPTOR, hello, ID, bytes(16), self.now / 1000), None
         self._write()
-        assert self.link.open, self.ended
+        assert self.link.open, self.close_reason
 
     def send(self, channel: int, message: Any) -> None:
         assert self.link is not None

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from conformance.case import Case
-from conformance.door.exec import ExecDoor as SubprocessAdapter
+from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.reach.process import Answer, read_answer
 from conformance.runner import Options, Runner
 from conformance.static import vectors
@@ -99,7 +99,7 @@ def test_the_vectors_that_concern_a_drafter(max_length: int, min_count: int) -> 
 @pytest.mark.parametrize("names", [QUICK_CASE_IDS, pytest.param((), marks=pytest.mark.slow)], ids=["some", "all"])
 def test_the_live_cases_of_a_drafter(names: tuple[str, ...]) -> None:
     cases = [case for case in cases_of(Role.DRAFTER, *names) if applies(case)]
-    with SubprocessAdapter(command("door.mjs")) as adapter:
+    with ExecAdapter(command("door.mjs")) as adapter:
         results = Runner(adapter, Options(seed=1, jobs=8, patience=3.0)).run(cases)
     assert len(results) == len(cases) >= max(len(names), 1)
     assert {result.case.id: result.outcome for result in results if result.outcome.verdict is not Verdict.PASS} == {}

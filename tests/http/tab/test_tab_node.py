@@ -94,7 +94,7 @@ def test_stop_sends_goodbye_and_restart_keeps_the_cache(process: Process) -> Non
     tab.do("wait", 30)
     tab.do("stop")
     tab.do("wait", 60_000)
-    assert (tab.ended, len(tab.take_events("dial")), tab.take_events("forward")) == (
+    assert (tab.close_reason, len(tab.take_events("dial")), tab.take_events("forward")) == (
         "the peer left (reason 0)",
         1,
         [16, 16],
@@ -132,9 +132,9 @@ def test_resumed_tab_pings_before_timing_out(process: Process) -> None:
     tab = connected_tab(process)
     tab.do("freeze", 60_000)
     tab.do("wait", 999)
-    assert (tab.ended, tab.take_events("close")) == (None, [])
+    assert (tab.close_reason, tab.take_events("close")) == (None, [])
     tab.do("wait", 4001)  # the reply to its PING arrives after the timeout
-    assert tab.ended is not None and "HEARTBEAT_TIMEOUT" in tab.ended
+    assert tab.close_reason is not None and "HEARTBEAT_TIMEOUT" in tab.close_reason
 
 
 # ---------------------------------------------------------------- the KV cache
@@ -243,9 +243,15 @@ def reference_stream(session_contract: Contract, parameters: Parameters, count: 
     ids=["bias", "repetition", "min-p"],
 )
 def test_drafts_follow_contract_parameters(process: Process, parameters: Parameters) -> None:
-    session_contract = contract(tuple(range(0, 3600, 2)), temperature=2.0, seed=5, parameters=encode_parameters(parameters))
+    session_contract = contract(
+        tuple(range(0, 3600, 2)), temperature=2.0, seed=5, parameters=encode_parameters(parameters)
+    )
     expected = reference_stream(session_contract, parameters, 12)
-    assert drafted_stream(process, session_contract, 12) == expected != reference_stream(session_contract, Parameters(), 12)
+    assert (
+        drafted_stream(process, session_contract, 12)
+        == expected
+        != reference_stream(session_contract, Parameters(), 12)
+    )
 
 
 class ReferenceDrafter:
@@ -289,7 +295,9 @@ def test_drafts_match_the_reference_each_round(process: Process, seed: int, monk
     rng = random.Random(seed)
     step, usual = rng.uniform(5, 40), rng.uniform(30, 300)
     tab, reference = connected_tab(process, step=step), ReferenceDrafter(step)
-    session_contract = contract(token_range(5), 200, temperature=rng.choice((0, 0.7, 1.5)), top_p=rng.choice((1, 0.9)), seed=seed)
+    session_contract = contract(
+        token_range(5), 200, temperature=rng.choice((0, 0.7, 1.5)), top_p=rng.choice((1, 0.9)), seed=seed
+    )
     sampler, text, trees = models.sampler(session_contract.sampling), session_contract.prompt, 0
     message: Any = attach(session_contract, rng.choice((6, 24, 64)), rng.choice((2, 4, 12)), 1 if seed % 4 == 3 else 4)
     for _ in range(60):

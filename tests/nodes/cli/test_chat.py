@@ -23,7 +23,7 @@ from tests.support.live_nodes import TARGET, target_only
 
 DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
 TIMEOUT_S = 120.0
-LENGTH = 12
+MAX_TOKENS = 12
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +54,7 @@ def dsdp(*argv: str, text: str = "") -> subprocess.CompletedProcess[str]:
     return subprocess.CompletedProcess(argv, code, out.getvalue(), err.getvalue())
 
 
-def expected_text(*messages: str, tokens: int = LENGTH) -> str:
+def expected_text(*messages: str, tokens: int = MAX_TOKENS) -> str:
     """Return the output without speculation. The test model renders tokens as their ids."""
     vocabulary = Vocabulary(TARGET)
     prompt = vocabulary.encode_chat([{"role": "user", "content": text} for text in messages])
@@ -65,12 +65,12 @@ def expected_text(*messages: str, tokens: int = LENGTH) -> str:
 
 def test_system_prompt_stop_string_and_quiet(address: str) -> None:
     stop = expected_text("Be short.", "Hi").split()[4]
-    argv = ["run", "Hi", "-n", str(LENGTH), "--peer", address, "--system", "Be short.", "--stop", stop]
+    argv = ["run", "Hi", "-n", str(MAX_TOKENS), "--peer", address, "--system", "Be short.", "--stop", stop]
     result = dsdp(*argv, "--quiet")
     assert (result.stdout, result.stderr) == (expected_text("Be short.", "Hi").partition(stop)[0] + "\n", "")
     report = json.loads(dsdp(*argv, "--json").stdout)
     assert report["finish"] == "stop_string" and report["text"] + "\n" == result.stdout
-    assert len(report["token_ids"]) == len(report["origins"]) == report["tokens"] <= LENGTH
+    assert len(report["token_ids"]) == len(report["origins"]) == report["tokens"] <= MAX_TOKENS
 
 
 def test_second_request_reports_cached_system_prompt(address: str) -> None:
@@ -84,7 +84,7 @@ def test_second_request_reports_cached_system_prompt(address: str) -> None:
 def test_many_prompts_and_one_from_a_pipe(address: str, tmp_path: Path) -> None:
     file = tmp_path / "questions.csv"
     file.write_text("id;question\r\n1;Hi\r\n2;Naïve?\r\n", "utf-16", newline="")
-    argv = ["run", "-n", str(LENGTH), "--peer", address]
+    argv = ["run", "-n", str(MAX_TOKENS), "--peer", address]
     rows = [json.loads(line) for line in dsdp(*argv, "--prompts", str(file), "--json").stdout.splitlines()]
     assert [(row["prompt"], row["text"]) for row in rows] == [
         ("Hi", expected_text("Hi")),
@@ -99,7 +99,7 @@ def test_many_prompts_and_one_from_a_pipe(address: str, tmp_path: Path) -> None:
 
 def test_a_conversation_is_remembered(address: str) -> None:
     lines = ["Hi", "/again", "And?", "/clear", "/system Be short.", "And?", "/dance", "/etc/fstab?", "/quit", "never"]
-    result = dsdp("chat", "-n", str(LENGTH), "--peer", address, text="\n".join(lines) + "\n")
+    result = dsdp("chat", "-n", str(MAX_TOKENS), "--peer", address, text="\n".join(lines) + "\n")
     first = expected_text("Hi")
     second = expected_text("Be short.", "And?")
     assert result.stdout.splitlines() == [
@@ -113,7 +113,7 @@ def test_a_conversation_is_remembered(address: str) -> None:
 
 
 def test_first_question_may_be_an_argument(address: str) -> None:
-    result = dsdp("chat", "Hi", "-n", str(LENGTH), "--peer", address, text="And?\n")
+    result = dsdp("chat", "Hi", "-n", str(MAX_TOKENS), "--peer", address, text="And?\n")
     assert result.stdout.splitlines() == [expected_text("Hi"), expected_text("Hi", expected_text("Hi"), "And?")], (
         result.stderr
     )
@@ -127,7 +127,7 @@ def test_missing_response_is_a_failure(address: str) -> None:
 @pytest.mark.slow
 def test_run_without_a_prompt_is_a_chat_on_a_terminal(address: str) -> None:
     keyboard, terminal = pty.openpty()
-    command = [*DSDP, "run", "-t", "0", "-n", str(LENGTH), "--peer", address]
+    command = [*DSDP, "run", "-t", "0", "-n", str(MAX_TOKENS), "--peer", address]
     with subprocess.Popen(command, stdin=terminal, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as chat:
         os.close(terminal)
         os.write(keyboard, b"Hi\n/quit\n")

@@ -25,7 +25,7 @@ from reference_nodes.cli._loaded import names_of
 from reference_nodes.cli.leader import _served_name
 from reference_nodes.cli.main import main
 from reference_nodes.control._local_models import on_disk
-from reference_nodes.draft_models._local_files import relatives
+from reference_nodes.draft_models._local_files import models_sharing_vocabulary
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
 from reference_nodes.text._on_demand import full_name, loadable
@@ -70,7 +70,9 @@ def typed(request, tmp_path):
     kind, cache = request.param.removesuffix(Q4), tmp_path / "cache"
     if kind in ("hub", "short"):
         name = "acme/tiny" if kind == "hub" else "smollm2-360m"
-        shutil.copytree(write_folder(tmp_path / "source"), make_hub_snapshot(cache, ALIASES.get(name, name)), dirs_exist_ok=True)
+        shutil.copytree(
+            write_folder(tmp_path / "source"), make_hub_snapshot(cache, ALIASES.get(name, name)), dirs_exist_ok=True
+        )
     elif kind == "hub-gguf":
         write_gguf(make_hub_snapshot(cache, "acme/tiny-GGUF") / "tiny-F32.gguf")
         name = "acme/tiny-GGUF:f32"
@@ -206,7 +208,7 @@ def test_ollama_model_keeps_its_name_and_its_file(tmp_path, monkeypatch):
 def test_registered_folder_is_not_chosen_as_a_draft_model(tmp_path):
     write_folder(make_hub_snapshot(tmp_path / "cache", "acme/tiny"))
     assert main(["pull", str(write_folder(tmp_path / "private"))]) == 0
-    assert list(relatives(locate("acme/tiny"))) == ["acme/tiny"]
+    assert list(models_sharing_vocabulary(locate("acme/tiny"))) == ["acme/tiny"]
 
 
 @pytest.mark.parametrize("typed", KINDS, indirect=True)

@@ -184,7 +184,15 @@ async def test_unavailable_option_is_rejected_by_name(open_cluster: Serve, capsy
 def test_network_options_are_applied(invocation: str, tmp_path: Path, monkeypatch: Any, capsys: Any) -> None:
     testbed = LiveCluster.create(tmp_path)
     monkeypatch.setattr(sys, "stdin", TtyInput("Hi\n"))
-    argv = [*INVOCATIONS[invocation], "--home", str(tmp_path), "--name", testbed.identity().name, "--interface", "nowhere0"]
+    argv = [
+        *INVOCATIONS[invocation],
+        "--home",
+        str(tmp_path),
+        "--name",
+        testbed.identity().name,
+        "--interface",
+        "nowhere0",
+    ]
     assert main(argv) == 1 and "nowhere0" in capsys.readouterr().err
     assert main([*argv, "--no-mdns", "--wait", "0"]) == 1 and "within 0 s" in capsys.readouterr().err
 

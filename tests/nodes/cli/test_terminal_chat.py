@@ -15,7 +15,7 @@ from dsdpsystem._stdin import has_unread_input
 from reference_nodes.cli._word_wrap import WordWrapper
 from reference_nodes.cli.main import main
 from reference_nodes.network._known_addresses import KnownAddresses, save_known
-from tests.nodes.cli.test_chat import DSDP, LENGTH, dsdp, expected_text
+from tests.nodes.cli.test_chat import DSDP, MAX_TOKENS, dsdp, expected_text
 from tests.nodes.cli.test_chat import address as address
 from tests.nodes.cli.test_screen import open_terminal
 from tests.support.live_nodes import LiveCluster
@@ -57,7 +57,7 @@ def response_in(output):
 
 @pytest.mark.slow
 def test_paste_history_wrapping_and_help(address):
-    options = ["--peer", address, "-n", str(LENGTH), "-t", "0"]
+    options = ["--peer", address, "-n", str(MAX_TOKENS), "-t", "0"]
     with terminal_chat(*options) as type_keys:
         assert "/clear" in type_keys("/?\r")
         type_keys("discarded\x03")
@@ -73,7 +73,7 @@ def test_pasted_text_is_never_a_command_or_a_delimiter(address):
     def pasted(text):
         return f"\x1b[200~{text}\x1b[201~"
 
-    with terminal_chat("--peer", address, "-n", str(LENGTH), "-t", "0") as type_keys:
+    with terminal_chat("--peer", address, "-n", str(MAX_TOKENS), "-t", "0") as type_keys:
         for text in ("/usr is full.\nWhat now?", '"""Add."""\ndef add(a, b): ...', "/quit"):
             assert response_in(type_keys(pasted(text) + "\r")) == expected_text(text)
             type_keys("/clear\r")
@@ -94,9 +94,9 @@ def test_overlong_chat_drops_old_turns(address):
 
 
 def test_dash_appends_stdin(address):
-    result = dsdp("run", "Why?", "--peer", address, "-n", str(LENGTH), "-", text="Because.")
+    result = dsdp("run", "Why?", "--peer", address, "-n", str(MAX_TOKENS), "-", text="Because.")
     assert result.stdout == expected_text("Why?\n\nBecause.") + "\n"
-    assert f"cut off after {LENGTH} tokens; raise --max-tokens" in result.stderr
+    assert f"cut off after {MAX_TOKENS} tokens; raise --max-tokens" in result.stderr
     assert dsdp("run", "smollm2", "Why?", "--peer", address).returncode == 2
 
 
@@ -108,7 +108,7 @@ def test_stdin_without_dash_is_reported_but_not_consumed(address, kind, tmp_path
         writer.write("next line\n")
     with open(source) as stdin:
         monkeypatch.setattr(sys, "stdin", stdin)
-        assert main(["run", "Hi", "--peer", address, "-n", str(LENGTH), "--quiet"]) == 0
+        assert main(["run", "Hi", "--peer", address, "-n", str(MAX_TOKENS), "--quiet"]) == 0
         out, err = capsys.readouterr()
         assert out == expected_text("Hi") + "\n"
         assert "standard input was ignored" in err
@@ -122,7 +122,7 @@ def pretend_terminal(monkeypatch):
 
 
 def test_model_name_is_a_prompt_only_in_scripts(address, monkeypatch, capsys):
-    options = ["--peer", address, "-n", str(LENGTH), "--quiet"]
+    options = ["--peer", address, "-n", str(MAX_TOKENS), "--quiet"]
     assert dsdp("run", "smollm2", *options).stdout == expected_text("smollm2") + "\n"
     pretend_terminal(monkeypatch)
     for command in ("run", "chat"):

@@ -24,7 +24,7 @@ from reference_nodes.control._membership import enter
 from reference_nodes.control._options import FILE, change_options
 from reference_nodes.errors import UsageError
 from reference_nodes.paths import cluster_dir, node_dir
-from tests.nodes.trust.test_join import offering
+from tests.nodes.trust.test_join import open_join_offer
 from tests.support.live_nodes import in_trio
 
 SAMPLE_OPTIONS = {
@@ -220,7 +220,7 @@ def test_a_start_that_fails_keeps_nothing(machine: Machine) -> None:
 async def test_join_saves_network_options_and_drops_the_old_model(machine: Machine, tmp_path: Path) -> None:
     await trio.to_thread.run_sync(machine.up, "--model", "tm-1", "--threads", "2")
     machine.on_start = raise_listen_error
-    async with offering(trust.init_cluster(cluster_dir(tmp_path / "other"), "other")) as (token, _):
+    async with open_join_offer(trust.init_cluster(cluster_dir(tmp_path / "other"), "other")) as (token, _):
         await trio.to_thread.run_sync(lambda: machine.up(token.encode(), "--interface", "typo0", code=1))
         argv = token.encode(), "--peer", "a:1", "--interface", "127.0.0.1", "--port", "7300"
         args = await trio.to_thread.run_sync(lambda: machine.up(*argv, code=1))

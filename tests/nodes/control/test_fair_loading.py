@@ -30,7 +30,7 @@ async def test_busy_models_take_turns_in_one_slot(swarm, monkeypatch: pytest.Mon
     async def poll(name):
         while True:
             await catalogue.find(name)  # Waits until the model is loaded.
-            await swarm.ask(one, name)
+            await swarm.check_generation(one, name)
             if turns[-1:] != [name]:
                 turns.append(name)
             await trio.sleep(2)
@@ -50,7 +50,7 @@ async def test_abandoned_request_evicts_nothing(swarm, monkeypatch: pytest.Monke
     one = await swarm.up(sources=SOURCES)
     verifier = one.models.verifiers[TARGET]
     await trio.sleep(1)
-    await swarm.ask(one)
+    await swarm.check_generation(one)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(Catalogue(one.node).find, SECOND_MODEL)
         await swarm.until(lambda: one.state.loading, 2)

@@ -56,26 +56,50 @@ HEAD, STAGE = machine("a", (0, 6), FITS_HALF, keeps=True), machine("b", (6, 12),
 CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
     "no machines": ([], {}),
     "the first machine takes the model": ([machine("a", keeps=True)], {"a": (ALL_LAYERS, PERMANENT)}),
-    "a second machine that drafts is also a standby": ([FIRST, machine("b")], {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, STANDBY)}),
+    "a second machine that drafts is also a standby": (
+        [FIRST, machine("b")],
+        {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, STANDBY)},
+    ),
     "all equally fast machines load the model": (
         [FIRST, machine("b", ALL_LAYERS), machine("c")],
         {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, STANDBY), "c": (ALL_LAYERS, STANDBY)},
     ),
-    "small model": ([FAST_FIRST, machine("b", seconds=0.01)], {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, STANDBY)}),
-    "a 3x slower machine is a standby": ([FIRST, machine("b", seconds=3.0)], {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, STANDBY)}),
-    "an 8x slower machine gets no layers": ([FIRST, machine("b", stored=True, seconds=8.0)], {"a": (ALL_LAYERS, PERMANENT)}),
+    "small model": (
+        [FAST_FIRST, machine("b", seconds=0.01)],
+        {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, STANDBY)},
+    ),
+    "a 3x slower machine is a standby": (
+        [FIRST, machine("b", seconds=3.0)],
+        {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, STANDBY)},
+    ),
+    "an 8x slower machine gets no layers": (
+        [FIRST, machine("b", stored=True, seconds=8.0)],
+        {"a": (ALL_LAYERS, PERMANENT)},
+    ),
     "a busy standby keeps the model": (
         [FIRST, machine("b", ALL_LAYERS, seconds=50.0)],
         {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, STANDBY)},
     ),
-    "a faster machine loads the model": ([FIRST, machine("b", seconds=0.7)], {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, FASTER)}),
+    "a faster machine loads the model": (
+        [FIRST, machine("b", seconds=0.7)],
+        {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, FASTER)},
+    ),
     "an unmeasured machine is a standby": (
         [FIRST, machine("b", seconds=None)],
         {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, STANDBY)},
     ),
-    "no standby while the first of two machines is unmeasured": ([UNMEASURED, machine("b")], {"a": (ALL_LAYERS, PERMANENT)}),
-    "a non-drafter shares the load": ([FIRST, machine("b", drafts=False)], {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, IDLE)}),
-    "an 8x slower non-drafter gets no layers": ([FIRST, machine("b", drafts=False, seconds=8.0)], {"a": (ALL_LAYERS, PERMANENT)}),
+    "no standby while the first of two machines is unmeasured": (
+        [UNMEASURED, machine("b")],
+        {"a": (ALL_LAYERS, PERMANENT)},
+    ),
+    "a non-drafter shares the load": (
+        [FIRST, machine("b", drafts=False)],
+        {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, IDLE)},
+    ),
+    "an 8x slower non-drafter gets no layers": (
+        [FIRST, machine("b", drafts=False, seconds=8.0)],
+        {"a": (ALL_LAYERS, PERMANENT)},
+    ),
     "a machine with the model on disk is preferred as standby": (
         [UNMEASURED, machine("b"), machine("c", stored=True)],
         {"a": (ALL_LAYERS, PERMANENT), "c": (ALL_LAYERS, STANDBY)},
@@ -199,7 +223,11 @@ def test_any_machines(seeds: int) -> None:
 
 
 def test_preferred() -> None:
-    others = [machine("b", ALL_LAYERS, seconds=0.95), machine("c", ALL_LAYERS, seconds=0.5), machine("d", ALL_LAYERS, seconds=2.5)]
+    others = [
+        machine("b", ALL_LAYERS, seconds=0.95),
+        machine("c", ALL_LAYERS, seconds=0.5),
+        machine("d", ALL_LAYERS, seconds=2.5),
+    ]
     assert preferred([*others, FIRST, machine("e", seconds=0.1), replace(STAGE, id="f")]) == ["c", "a", "b", "d"]
     assert preferred([machine("b", ALL_LAYERS, seconds=None), replace(FIRST, seconds=None)]) == ["a", "b"]
 
@@ -225,7 +253,10 @@ def first_change(
 def test_lost_layers_are_taken_after_the_grace_period() -> None:
     controller, me = PlacementController("c"), machine("c", capacity=FITS_HALF)
     assert controller.look([HEAD, STAGE, me], LAYERS, True, -1.0) is None and controller.due == inf
-    assert first_change(controller, [HEAD, me], quiet=False) == (GRACE, Change(Share((6, 12), REPLACEMENT), urgent=True))
+    assert first_change(controller, [HEAD, me], quiet=False) == (
+        GRACE,
+        Change(Share((6, 12), REPLACEMENT), urgent=True),
+    )
 
 
 def test_a_machine_that_takes_other_layers_is_not_lost() -> None:

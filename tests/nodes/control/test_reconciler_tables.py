@@ -10,7 +10,7 @@ from dsdproto.registry import Role
 from dsdproto.wire import messages as m
 from reference_nodes.control import _events as e
 from reference_nodes.control import _status
-from reference_nodes.control._assignment import FOUNDER, RoleAssignment
+from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, RoleAssignment
 from reference_nodes.control._cluster_view import id_text, to_wire
 from reference_nodes.control._model_register import DesiredModel, ModelRegister
 from reference_nodes.control._reconciler import Reconciler
@@ -25,7 +25,9 @@ NOW = 1000
 MODEL_A, MODEL_B, MODEL_C = DesiredModel(10, "a"), DesiredModel(20, "b"), DesiredModel(30, "c")
 VERIFIER_ROLES = (Role.LEADER, Role.VERIFIER, Role.VOTER)
 # The machine that created the cluster with `--model b`, which it holds permanently.
-CREATOR_STATE = SavedState(RoleAssignment(VERIFIER_ROLES, "b", None, ""), wish=MODEL_B, keeps=True, asked={"model": "b"})
+CREATOR_STATE = SavedState(
+    RoleAssignment(VERIFIER_ROLES, "b", None, ""), wish=MODEL_B, keeps=True, asked={"model": "b"}
+)
 VOTER_STATE = SavedState(RoleAssignment((Role.VOTER,), None, None, ""), asked={})
 HANGS = object()  # Marks a request that never completes.
 
@@ -65,7 +67,7 @@ class Driver:
         self.log = []
         self.now = 0.0
         self.send(e.Start(NOW))
-        self.roles = {Role.CLIENT, *self.state.opening.roles}  # The roles at startup.
+        self.roles = {Role.CLIENT, *self.state.initial_assignment.roles}  # The roles at startup.
 
     def send(self, event):
         for action in self.reconciler.handle(event, self.now):
@@ -78,7 +80,7 @@ class Driver:
     def run(self, seconds, *peers):
         """Advance the clock by ``seconds``, and report these peers to the Reconciler each second."""
         starts = self.reconciler.observed is None and Role.VERIFIER in self.roles
-        initial = (model(self.state.opening.model),) if starts else ()
+        initial = (model(self.state.initial_assignment.model),) if starts else ()
         for _ in range(seconds):
             self.now += 1
             offers = tuple(_offer(each.role, each.source.name, 0) for each in self.state.models or initial)
@@ -126,7 +128,11 @@ def table(names, rows):
         "same model typed": (CREATOR_STATE, cli_settings("b"), MODEL_B),
         "other model typed": (CREATOR_STATE, cli_settings("a"), DesiredModel(NOW, "a")),
         "repeated command": (replace(CREATOR_STATE, typed_model="a"), cli_settings("a"), MODEL_B),
-        "repeated model, new roles": (replace(CREATOR_STATE, typed_model="a"), cli_settings("a", roles=VERIFIER_ROLES), MODEL_B),
+        "repeated model, new roles": (
+            replace(CREATOR_STATE, typed_model="a"),
+            cli_settings("a", roles=VERIFIER_ROLES),
+            MODEL_B,
+        ),
         "edited file": (CREATOR_STATE, {"model": "a"}, DesiredModel(NOW, "a")),
         "stale file": (replace(CREATOR_STATE, stale_option=True), {"model": "a"}, MODEL_B),
     },
@@ -134,7 +140,7 @@ def table(names, rows):
 def test_only_a_users_change_creates_a_version(saved, settings, desired):
     state = Driver(saved, first=True, **settings).state
     assert state.saved.wish == desired
-    assert state.opening.model == desired.model
+    assert state.initial_assignment.model == desired.model
 
 
 @table("had, stamp", {"replaced here": ("aa", NOW), "replaced on another machine": ("bb", MODEL_B.stamp)})
@@ -159,7 +165,11 @@ def test_different_files_are_a_change_only_if_replaced_here(had, stamp):
         "0.5.0 changes the model": ((MODEL_A,), make_peer(MODEL_B, None, None, serves=True), (MODEL_B,)),
         "0.5.0 is stuck": ((MODEL_A, None, 20), make_peer(MODEL_B, None, None), (DesiredModel(21, "a"), None, 20)),
         "0.5.0 is loading": ((MODEL_A, None, 20), make_peer(MODEL_B, None, None, loads=True), (MODEL_A, None, 20)),
-        "0.5.0 served an earlier change": ((MODEL_A, None, 30), make_peer(MODEL_B, None, None, serves=True), (MODEL_B, None, 30)),
+        "0.5.0 served an earlier change": (
+            (MODEL_A, None, 30),
+            make_peer(MODEL_B, None, None, serves=True),
+            (MODEL_B, None, 30),
+        ),
     },
 )
 def test_replication(own, peer, expected):
@@ -204,7 +214,7 @@ NO_LEADER = NoLeader("no leader was found.")
     "saved, settings, failure, roles",
     {
         "model missing": (CREATOR_STATE, {"first": True}, {e.Identify: OFFLINE}, VERIFIER_ROLES),
-        "restored while offline": (SavedState(), {"first": True}, {e.ChooseRoles: OFFLINE}, FOUNDER),
+        "restored while offline": (SavedState(), {"first": True}, {e.ChooseRoles: OFFLINE}, FIRST_MACHINE_ROLES),
         "pinned verifier": (replace(CREATOR_STATE, pinned=True), {}, {e.Restore: OFFLINE}, VERIFIER_ROLES),
         "pinned stage": (replace(CREATOR_STATE, pinned=True, part=STAGE), {}, {e.Restore: OFFLINE}, STAGE.roles),
         "state lost, cluster off": (SavedState(), {"recovering": True}, {e.ChooseRoles: NO_LEADER}, DRAFTER_ROLES),
@@ -213,7 +223,7 @@ NO_LEADER = NoLeader("no leader was found.")
 )
 def test_start_without_models_and_recover(saved, settings, failure, roles):
     driver = Driver(saved, failure, **settings)
-    assert set(driver.state.opening.roles) <= {Role.LEADER, Role.VOTER}
+    assert set(driver.state.initial_assignment.roles) <= {Role.LEADER, Role.VOTER}
     assert driver.problems() == ["started-without-models"]
     driver.run(30, make_peer(MODEL_B, serves=True))
     assert driver.roles == {Role.CLIENT, *roles}
@@ -241,13 +251,13 @@ def test_repeated_options_need_no_cluster():
     driver = Driver(
         saved, {e.ChooseRoles: NO_LEADER}, model="b", roles=DRAFTER_ROLES, typed=frozenset({"model", "roles"})
     )
-    assert driver.state.opening == saved.part
+    assert driver.state.initial_assignment == saved.part
 
 
 def test_download_is_retried_with_backoff():
     driver = Driver(CREATOR_STATE, {e.Fetch: OFFLINE}, first=True)
     driver.send(e.OpenFailed(OFFLINE))
-    driver.roles = {Role.CLIENT, *driver.state.opening.roles}
+    driver.roles = {Role.CLIENT, *driver.state.initial_assignment.roles}
     driver.run(1100)
     assert driver.times(e.Fetch) == [1, 31, 91, 211, 451, 751, 1051]
     assert "model-not-loaded" in driver.problems()

@@ -17,7 +17,7 @@ from dsdproto.wire import messages
 from reference_nodes import assembly
 from reference_nodes.client import open_session
 from reference_nodes.control import _controller, _runner, _targets
-from reference_nodes.control._assignment import AS_ASKED, FOUNDER
+from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, USER_CHOICE_REASON
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._local_models import identify
 from reference_nodes.control._model_request import write_request
@@ -32,7 +32,7 @@ from reference_nodes.text.errors import RequestError
 from reference_nodes.trust import renew_identity
 from reference_nodes.trust.authority import issue
 from reference_nodes.trust.certificates import spki_of
-from tests.nodes.control.up_cluster import DRAFTER, Swarm, in_swarm
+from tests.nodes.control.up_cluster import DRAFTER_ROLES, Swarm, in_swarm
 from tests.support.live_nodes import TARGET, contract, target_only
 from tests.support.scripted_model import write_scripted_model
 
@@ -51,8 +51,11 @@ async def test_three_machine_cluster_survives_loss_of_the_first(swarm: Swarm) ->
     assert not two.assignments and "requires three machines" in one.controller.document()["survival"]["text"]
     three = await swarm.up(seconds=0.9)  # Time per forward pass.
     await swarm.until(lambda: one.safe and two.safe, RECOVERY_S + AGREE)
-    assert three.roles == set(FOUNDER) and "if the other machine with the model fails" in three.assignments[0].why
-    await swarm.ask(three, quorum=True)
+    assert (
+        three.roles == set(FIRST_MACHINE_ROLES)
+        and "if the other machine with the model fails" in three.assignments[0].why
+    )
+    await swarm.check_generation(three, quorum=True)
     # Only its reported speed is low. tests/lab/test_home_network.py routes between machines that really differ.
     assert three.node.host.machine.roles[Role.LEADER].preferred[0] == one.node.node_id
     request = replace(contract(200), commit_profile=CommitProfile.QUORUM)
@@ -61,7 +64,8 @@ async def test_three_machine_cluster_survives_loss_of_the_first(swarm: Swarm) ->
             if session.tokens and one in swarm.running:
                 await swarm.kill(one)
     assert (
-        tuple(session.tokens) == target_only(request) and three.node.host.machine.roles[Role.LEADER].totals.takeovers == 1
+        tuple(session.tokens) == target_only(request)
+        and three.node.host.machine.roles[Role.LEADER].totals.takeovers == 1
     )
     await swarm.restart(one)
     await trio.sleep(SETTLE + AGREE)  # Long enough for unneeded layers to be unloaded.
@@ -74,7 +78,7 @@ async def test_equal_machine_loads_the_target_and_keeps_it_while_busy(swarm: Swa
     await swarm.until(lambda: two.assignments, 60)
     two.seconds = 2.0
     await trio.sleep(SETTLE + AGREE)
-    assert two.roles == set(FOUNDER) and two.serves == {TARGET} and len(two.assignments) == 1
+    assert two.roles == set(FIRST_MACHINE_ROLES) and two.serves == {TARGET} and len(two.assignments) == 1
     assert one.node.host.machine.roles[Role.LEADER].preferred == (one.node.node_id, two.node.node_id)
 
 
@@ -83,19 +87,19 @@ async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swar
     capacity = ModelCapacity(False, 8, 8)
     one, two = await swarm.up(room=capacity, layers="0:8"), await swarm.up(STAGE_ROLES, room=capacity, layers="8:16")
     three = await swarm.up(room=capacity)
-    await swarm.until(lambda: one.serves and one.state.room, 5)
-    await swarm.ask(three)
+    await swarm.until(lambda: one.serves and one.state.capacity, 5)
+    await swarm.check_generation(three)
     assert "no other machine can run the model" in one.controller.document()["survival"]["text"]
     await swarm.kill(two)
     await swarm.until(lambda: three.assignments, RECOVERY_S)
     assert (three.assignments[0].roles, three.assignments[0].layers) == (STAGE_ROLES, "8:16")
     assert load_state(three.identity.directory).part == three.assignments[0]
     await trio.sleep(GRACE)
-    await swarm.ask(three)
+    await swarm.check_generation(three)
     await swarm.restart(two)
     await swarm.until(lambda: len(three.assignments) == 2, SETTLE + 10)
-    assert three.roles == set(DRAFTER) and three.assignments[1].draft_model == "ngram"
-    await swarm.ask(three)
+    assert three.roles == set(DRAFTER_ROLES) and three.assignments[1].draft_model == "ngram"
+    await swarm.check_generation(three)
     assert not one.assignments and not two.assignments
 
 
@@ -104,11 +108,11 @@ async def test_model_is_split_again_after_head_failure(swarm: Swarm) -> None:
     one = await swarm.up(room=ModelCapacity(False, 10, 10), layers="0:10")
     two = await swarm.up(STAGE_ROLES, room=ModelCapacity(False, 10, 12), layers="10:16")
     three = await swarm.up(room=ModelCapacity(False, 5, 6))
-    await swarm.until(lambda: one.serves and three.state.room, 5)
+    await swarm.until(lambda: one.serves and three.state.capacity, 5)
     await swarm.kill(one)
     await swarm.until(lambda: two.serves or three.serves, RECOVERY_S + AGREE)
     await trio.sleep(AGREE)
-    await swarm.ask(two)
+    await swarm.check_generation(two)
     assert len(two.assignments) == len(three.assignments) == 1
 
 
@@ -123,7 +127,7 @@ async def test_head_restarts_for_a_stage_with_less_context(swarm: Swarm) -> None
     await swarm.until(
         lambda: any(0 < offer.max_context < 1024 for offer in one.node.hello.models), RECOVERY_S + GRACE + 5
     )
-    await swarm.ask(three)
+    await swarm.check_generation(three)
 
 
 @in_swarm
@@ -134,7 +138,7 @@ async def test_slow_machine_is_benchmarked_only_before_it_opens(swarm: Swarm) ->
     one.seconds = 1.0
     await trio.sleep(GRACE)
     assert two.state.speed.seconds == pytest.approx(20.0)
-    assert two.roles == set(DRAFTER) and swarm.forecasts == 1
+    assert two.roles == set(DRAFTER_ROLES) and swarm.num_benchmarks == 1
     await swarm.kill(two)
     two.seconds = 1.0
     await swarm.restart(two)
@@ -148,7 +152,7 @@ async def test_overrated_third_machine_becomes_a_drafting_standby(swarm: Swarm) 
     three = await swarm.up(VERIFIER_ROLES, seconds=0.1, found=DraftResults.of(TARGET, [("ngram", 1.5)], tried=True))
     await trio.sleep(60)
     assert [(assignment.roles, assignment.why[:16]) for assignment in three.assignments] == [
-        (FOUNDER, "it takes over if")
+        (FIRST_MACHINE_ROLES, "it takes over if")
     ]
 
 
@@ -158,31 +162,31 @@ async def test_faster_machine_takes_over_between_responses(swarm: Swarm) -> None
     await swarm.until(lambda: two.state.speed.seconds and one.state.speed.seconds, 30)
     async with open_session(one.node, contract()):
         await trio.sleep(SETTLE)
-        assert not two.assignments and two.state.holds is None
+        assert not two.assignments and two.state.assigned_span is None
     await swarm.until(lambda: two.assignments, AGREE)
     await trio.sleep(AGREE)
-    await swarm.ask(one)
+    await swarm.check_generation(one)
     assert two.models.verifiers[TARGET].counters.forwards, "the first machine's leader asks the faster one"
 
 
 @in_swarm
 async def test_pinned_roles_do_not_change(swarm: Swarm) -> None:
-    one, two = await swarm.up(), await swarm.up(why=AS_ASKED)
-    other = await swarm.up(VERIFIER_ROLES, why=AS_ASKED)
+    one, two = await swarm.up(), await swarm.up(why=USER_CHOICE_REASON)
+    other = await swarm.up(VERIFIER_ROLES, why=USER_CHOICE_REASON)
     await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
     await swarm.kill(one)
     await swarm.kill(other)
     await trio.sleep(RECOVERY_S)
-    assert two.roles == set(DRAFTER) and "lack the memory" in two.controller.document()["trouble"]
+    assert two.roles == set(DRAFTER_ROLES) and "lack the memory" in two.controller.document()["trouble"]
 
 
 @in_swarm
 async def test_pinned_verifier_follows_the_clusters_model(swarm: Swarm) -> None:
-    one = await swarm.up(why=AS_ASKED)
+    one = await swarm.up(why=USER_CHOICE_REASON)
     await one.controller.wish(SECOND_MODEL)
     await swarm.until(lambda: one.serves == {SECOND_MODEL}, 2 * SETTLE)
     assert [(assignment.roles, assignment.model, assignment.why) for assignment in one.assignments] == [
-        (FOUNDER, SECOND_MODEL, AS_ASKED)
+        (FIRST_MACHINE_ROLES, SECOND_MODEL, USER_CHOICE_REASON)
     ]
 
 
@@ -193,7 +197,7 @@ async def test_another_model_takes_the_place_of_the_first_on_all_machines(swarm:
     old = weakref.ref(one.models.get(Role.VERIFIER, TARGET).backend)
     write_request(two.identity.directory, SECOND_MODEL)
     await swarm.until(lambda: SECOND_MODEL in one.serves, 10)
-    await swarm.ask(two, SECOND_MODEL)
+    await swarm.check_generation(two, SECOND_MODEL)
     await swarm.until(lambda: one.serves == three.serves == {SECOND_MODEL}, 2 * SETTLE)
     drafts = {offer.vocabulary_size for each in swarm.running for offer in each.node.hello.models}
     assert drafts == {256} and (await Catalogue(two.node).find(None)).name == SECOND_MODEL
@@ -261,9 +265,9 @@ async def test_request_loads_a_local_model_temporarily(swarm: Swarm, monkeypatch
         assert (await catalogue.find(None)).name == TARGET
     await trio.sleep(1)
     for member in (one, two):
-        await swarm.ask(member, SECOND_MODEL)
+        await swarm.check_generation(member, SECOND_MODEL)
     await swarm.until(lambda: one.node.loaded[Role.DRAFTER].offer.vocabulary_size == 256, 20)
-    await swarm.until(lambda: two.roles == set(DRAFTER), 40)
+    await swarm.until(lambda: two.roles == set(DRAFTER_ROLES), 40)
     await swarm.until(lambda: one.node.loaded[Role.DRAFTER].offer.vocabulary_size == 512, 5)
     assert not one.assignments and not two.assignments, "no role change is saved for the next start"
 
@@ -288,14 +292,18 @@ async def test_idle_model_is_evicted(swarm: Swarm, monkeypatch: pytest.MonkeyPat
     one = await swarm.up(sources={name: name for name in (TARGET, SECOND_MODEL, THIRD_MODEL, large)})
     catalogue = Catalogue(one.node)
     await trio.sleep(1)
-    for name, loaded in ((SECOND_MODEL, {TARGET, SECOND_MODEL}), (THIRD_MODEL, {SECOND_MODEL, THIRD_MODEL}), (None, {THIRD_MODEL, TARGET})):
+    for name, loaded in (
+        (SECOND_MODEL, {TARGET, SECOND_MODEL}),
+        (THIRD_MODEL, {SECOND_MODEL, THIRD_MODEL}),
+        (None, {THIRD_MODEL, TARGET}),
+    ):
         target = await catalogue.find(name)
         assert one.serves == loaded
         async with trio.open_nursery() as nursery:
             for each in loaded:
-                nursery.start_soon(swarm.ask, one, each)
+                nursery.start_soon(swarm.check_generation, one, each)
         await trio.sleep(1)
-        await swarm.ask(one, target.name)
+        await swarm.check_generation(one, target.name)
     with pytest.raises(RequestError, match=r"cannot be loaded: .* needs .* of memory"):
         await catalogue.find(large)
     assert one.serves == {THIRD_MODEL, TARGET}, "no model was evicted needlessly"
@@ -312,7 +320,7 @@ async def test_unavailable_model_changes_nothing(swarm: Swarm, monkeypatch: pyte
     await trio.sleep(1)
     with pytest.raises(RequestError, match="cannot be loaded: ZeroDivisionError"):
         await Catalogue(one.node).find(SECOND_MODEL)
-    await swarm.ask(one)
+    await swarm.check_generation(one)
 
 
 @in_swarm
@@ -329,7 +337,7 @@ async def test_a_change_that_fails_to_load_is_undone_on_all_machines(
     await swarm.until(lambda: one.state.model == two.state.model == TARGET, 3 * AGREE)
     assert "ZeroDivisionError" in two.controller.document()["refused"][SECOND_MODEL]
     await trio.sleep(2 * SETTLE)
-    await swarm.ask(two)
+    await swarm.check_generation(two)
     assert not one.assignments and not two.assignments and load_state(two.identity.directory).rollback is None
 
 
@@ -391,7 +399,7 @@ def test_only_a_member_with_all_roles_changes_the_model(tmp_path, monkeypatch, l
         async with open_node(config) as other:
             other.placement, other.upkeep = claim, Mock(document=lambda: {"facts": to_facts(claim)})
             await trio.sleep(AGREE)
-            assert [bool(peer.report) for peer in one.state.seen.peers] == [True]
+            assert [bool(peer.report) for peer in one.state.snapshot.peers] == [True]
             assert one.state.model == (TARGET if limited else SECOND_MODEL)
 
     run(tmp_path, monkeypatch)
@@ -405,13 +413,13 @@ async def test_a_better_draft_model_takes_over_and_is_saved(swarm: Swarm, monkey
     monkeypatch.setattr(_runner, "_better_drafter", compare)
     one = await swarm.up(found=DraftResults.of(TARGET, [("ngram", 1.1), (DRAFT, 1.5)], tried=True))
     await swarm.until(lambda: "swapped" in one.messages, 40)
-    await swarm.ask(one)
+    await swarm.check_generation(one)
     assert one.node.loaded[Role.DRAFTER].offer.name == load_state(one.identity.directory).part.draft_model == DRAFT
 
 
 @in_swarm
 async def test_idle_machines_send_no_reports_and_ask_for_no_status(swarm: Swarm) -> None:
-    members = [await swarm.up(why=AS_ASKED) for _ in range(3)]
+    members = [await swarm.up(why=USER_CHOICE_REASON) for _ in range(3)]
     await trio.sleep(SETTLE)
     links = [link for member in members for link in member.node.links_to()]
     before = [member.node.peers.wire_bytes()[1] for member in members]
@@ -427,7 +435,7 @@ async def test_a_folder_of_the_same_name_replaces_the_model_everywhere(swarm: Sw
     for folder in (old, new):
         folder.mkdir(parents=True)
         write_scripted_model(folder, [f"I am {folder.parent.name}."])
-    one, two = await swarm.up(), await swarm.up(VERIFIER_ROLES, why=AS_ASKED, sources={"parrot": str(old)})
+    one, two = await swarm.up(), await swarm.up(VERIFIER_ROLES, why=USER_CHOICE_REASON, sources={"parrot": str(old)})
     catalogue = Catalogue(one.node)
     await one.controller.wish(str(old))
     await swarm.until(lambda: "parrot" in one.serves & two.serves, 5)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dsdpmodels._memory_check import NoRoom
+from dsdpmodels._memory_check import InsufficientMemory
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
@@ -18,15 +18,15 @@ from dsdproto.wire.messages import HeadReport, PeerReport
 from reference_nodes.cli.main import make_parser
 from reference_nodes.cli.options import home_of
 from reference_nodes.control import _initial_roles
-from reference_nodes.control._assignment import FOUNDER, RoleAssignment
+from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, RoleAssignment
 from reference_nodes.control._events import ChooseRoles
 from reference_nodes.control._initial_roles import Preparation
 from reference_nodes.control._layer_assignment import (
     add_standby_layers,
     assign_missing_layers,
     choose,
+    fetch_model_or_first_layers,
     layers_here,
-    whole_or_first,
 )
 from reference_nodes.control._membership import enter
 from reference_nodes.control._saved_state import SavedState, load_state, save_state
@@ -98,7 +98,7 @@ async def test_the_first_machine_takes_what_fits(small_memory: str) -> None:
     membership = await enter(home_of(args), args.name, None)
     settings = UpSettings(small_memory, "ngram", first=True)
     assignment, _ = await Preparation(settings, membership.identity, (), None).run(ChooseRoles(""))
-    assert (assignment.roles, assignment.layers) == (FOUNDER, "0:1")
+    assert (assignment.roles, assignment.layers) == (FIRST_MACHINE_ROLES, "0:1")
     assert (
         assignment.why.startswith("it can hold only layer 0 of the 4 of ")
         and "other machines load the rest" in assignment.why
@@ -164,6 +164,7 @@ def test_a_model_that_fits_nowhere_is_refused_with_the_reason(
 ) -> None:
     free_memory(monkeypatch, 1000)
     with pytest.raises(
-        NoRoom, match="cannot be split across machines either: this machine has too little memory for any layer"
+        InsufficientMemory,
+        match="cannot be split across machines either: this machine has too little memory for any layer",
     ):
-        whole_or_first(small_memory, Compute())
+        fetch_model_or_first_layers(small_memory, Compute())

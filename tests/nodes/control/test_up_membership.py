@@ -18,7 +18,7 @@ from reference_nodes.joining.join import JoinError
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, AlreadyThere, cluster_dir
 from reference_nodes.runtime._progress import still
 from reference_nodes.trust.members import FILE, Member, members, remember
-from tests.nodes.trust.test_join import offering
+from tests.nodes.trust.test_join import open_join_offer
 from tests.support.live_nodes import TARGET, in_trio
 
 
@@ -49,7 +49,7 @@ async def assert_join_refused(home: Path, token: JoinToken, text: str) -> None:
 async def test_empty_cluster_is_left_for_another(home: Path, other: trust.Cluster) -> None:
     created = await enter(home, DEFAULT_NAME, None)  # Without a token, this creates a cluster.
     own = created.identity
-    async with offering(other) as (token, _):
+    async with open_join_offer(other) as (token, _):
         membership = await enter(home, DEFAULT_NAME, token.encode())
     assert (membership.how, membership.cluster, cluster_ids(home)) == ("joined", None, [other.cluster_id] * 2)
     archive = home / KEPT / own.cluster_id.hex()[:8]
@@ -67,7 +67,7 @@ async def test_empty_cluster_is_left_for_another(home: Path, other: trust.Cluste
 async def test_a_cluster_that_may_have_members_is_not_left(home: Path, other: trust.Cluster) -> None:
     membership = await enter(home, DEFAULT_NAME, None)
     assert membership.cluster is not None and members(membership.cluster.directory) == []
-    async with offering(other, used=False) as (token, _):
+    async with open_join_offer(other, used=False) as (token, _):
         with hold_pid_file(membership.identity.directory):
             await assert_join_refused(home, token, "a node of this machine's own cluster is running")
         remember(membership.cluster, Member(bytes(32), None, "laptop", "10.0.0.2:5", "2026-12-24"))
@@ -79,9 +79,9 @@ async def test_a_cluster_that_may_have_members_is_not_left(home: Path, other: tr
 @in_trio
 async def test_failed_join_changes_nothing(home: Path, other: trust.Cluster) -> None:
     own = (await enter(home, DEFAULT_NAME, None)).identity.cluster_id
-    async with offering(other) as (token, _):
+    async with open_join_offer(other) as (token, _):
         await enter(home.parent / "third", DEFAULT_NAME, token.encode())
-    async with offering(other, used=False) as (_, _):
+    async with open_join_offer(other, used=False) as (_, _):
         with pytest.raises(JoinError):
             await enter(home, DEFAULT_NAME, token.encode())
     assert cluster_ids(home) == [own, own] and sorted(path.name for path in home.iterdir()) == ["cluster", "nodes"]
@@ -89,7 +89,7 @@ async def test_failed_join_changes_nothing(home: Path, other: trust.Cluster) -> 
 
 @in_trio
 async def test_repeated_join_command(home: Path, other: trust.Cluster) -> None:
-    async with offering(other) as (token, _):
+    async with open_join_offer(other) as (token, _):
         membership = await enter(home, DEFAULT_NAME, token.encode())
     again = await enter(home, DEFAULT_NAME, token.encode())
     assert (again.how, again.identity.node_id) == ("known", membership.identity.node_id)
@@ -123,7 +123,7 @@ def test_a_drafter_does_not_begin_a_cluster_without_a_target(home: Path, capsys:
 async def test_unavailable_model_does_not_spend_the_token(
     home: Path, other: trust.Cluster, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async with offering(other) as (token, outcome):
+    async with open_join_offer(other) as (token, outcome):
         argv = ["up", "--no-http", "--roles", "drafter", "--draft-model", "acme/none", token.encode()]
         assert await trio.to_thread.run_sync(main, argv) == 1
         assert "acme/none is not downloaded" in capsys.readouterr().err and not outcome

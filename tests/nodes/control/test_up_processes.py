@@ -27,7 +27,13 @@ from tests.support.releases import RELEASES, ROOT, unpack
 from tests.support.scripted_model import write_scripted_model
 
 pytestmark = pytest.mark.slow
-DRAFTER_ASSIGNMENT = {"roles": ["drafter", "voter"], "model": TARGET, "draft_model": "ngram", "why": "a trial", "layers": None}
+DRAFTER_ASSIGNMENT = {
+    "roles": ["drafter", "voter"],
+    "model": TARGET,
+    "draft_model": "ngram",
+    "why": "a trial",
+    "layers": None,
+}
 
 
 def until(check, seconds=90):

@@ -17,7 +17,7 @@ from reference_nodes.cli._up_options import Options
 from reference_nodes.cli._up_start import settings_of
 from reference_nodes.cli.main import make_parser
 from reference_nodes.control import _initial_roles
-from reference_nodes.control._assignment import FOUNDER, RoleAssignment
+from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, RoleAssignment
 from reference_nodes.control._controller import Controller
 from reference_nodes.control._initial_roles import Preparation
 from reference_nodes.control._membership import enter
@@ -54,7 +54,12 @@ async def test_the_first_machine_keeps_its_model_until_another_is_named(tmp_path
         assert again.part and (again.part.model, again.wish, again.keeps) == (TARGET, first.wish, True), argv
     change_options(node_dir(tmp_path, "default"), {"model": OTHER_MODEL})  # as a person edits the file
     edited, _ = await start(tmp_path)
-    assert edited.part and edited.wish and edited.wish > first.wish and edited.part.model == edited.wish.model == OTHER_MODEL
+    assert (
+        edited.part
+        and edited.wish
+        and edited.wish > first.wish
+        and edited.part.model == edited.wish.model == OTHER_MODEL
+    )
 
 
 @in_trio
@@ -82,7 +87,7 @@ async def test_joining_machine_that_cannot_download_only_votes(tmp_path, monkeyp
 @in_trio
 async def test_roles_are_fixed_until_they_are_forgotten(tmp_path: Path) -> None:
     await start(tmp_path, "--model", TARGET, "--roles", "leader,verifier")
-    for argv, roles in (((), (Role.LEADER, Role.VERIFIER)), (("--forget", "roles"), FOUNDER)):
+    for argv, roles in (((), (Role.LEADER, Role.VERIFIER)), (("--forget", "roles"), FIRST_MACHINE_ROLES)):
         state, _ = await start(tmp_path, *argv)
         assert state.part and (state.part.roles, state.part.model) == (roles, TARGET)
 

@@ -19,7 +19,7 @@ from dsdpmodels.compute import Compute
 from dsdproto.registry import CommitProfile, Role
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.control import _initial_roles, _runner
-from reference_nodes.control._assignment import AS_ASKED, FOUNDER, RoleAssignment
+from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, USER_CHOICE_REASON, RoleAssignment
 from reference_nodes.control._controller import Controller, with_assignment
 from reference_nodes.control._initial_roles import Preparation
 from reference_nodes.control._model_register import DesiredModel
@@ -33,7 +33,7 @@ from tests.support.live_nodes import PROMPT, TARGET, LiveCluster, target_only, v
 
 LAYERS = 16
 FITS_WHOLE_MODEL = ModelCapacity(whole=True)
-DRAFTER = (Role.DRAFTER, Role.VOTER)
+DRAFTER_ROLES = (Role.DRAFTER, Role.VOTER)
 CLOCK_STEP_S = 0.25
 """Seconds by which the clock advances when all tasks are idle. Heartbeats time out after four seconds."""
 
@@ -89,7 +89,7 @@ class Swarm:
         self.testbed, self.nursery = LiveCluster.create(home), nursery
         self.running: list[Member] = []
         monkeypatch.setattr(_runner, "room_for", self._capacity)
-        self.forecasts = 0
+        self.num_benchmarks = 0
         monkeypatch.setattr(_initial_roles, "forward_here", self._benchmark)
         monkeypatch.setattr(_runner.Runner, "forward_times", lambda runner: self._forward_times(runner))
 
@@ -101,7 +101,7 @@ class Swarm:
         return capacity, 1 if capacity.whole else LAYERS
 
     def _benchmark(self, model, compute, log) -> Forward:
-        self.forecasts += 1
+        self.num_benchmarks += 1
         return Forward(self._starting.seconds or inf, ())
 
     def _forward_times(self, runner) -> dict[str, float]:
@@ -110,7 +110,7 @@ class Swarm:
 
     async def up(
         self,
-        roles: tuple[Role, ...] = DRAFTER,
+        roles: tuple[Role, ...] = DRAFTER_ROLES,
         *,
         room: ModelCapacity = FITS_WHOLE_MODEL,
         layers: str | None = None,
@@ -122,18 +122,18 @@ class Swarm:
 
         :param room: how much of the model fits in its memory.
         :param seconds: its forward pass time, or None if unmeasured.
-        :param why: the reason for the assignment. ``AS_ASKED`` pins the roles.
+        :param why: the reason for the assignment. ``USER_CHOICE_REASON`` pins the roles.
         :param more: other fields of its saved state.
         """
         first = not self.testbed.num_identities
         member = Member(self.testbed.identity(), first, room, seconds)
-        assignment = RoleAssignment(FOUNDER if first else roles, TARGET, None, why, layers)
+        assignment = RoleAssignment(FIRST_MACHINE_ROLES if first else roles, TARGET, None, why, layers)
         assignment = replace(assignment, draft_model="ngram" if Role.DRAFTER in assignment.roles else None)
-        permanent = first or layers is not None or (why == AS_ASKED and Role.VERIFIER in roles)
+        permanent = first or layers is not None or (why == USER_CHOICE_REASON and Role.VERIFIER in roles)
         state = SavedState(
             assignment, wish=DesiredModel(int(first), TARGET), sources={TARGET: TARGET}, keeps=permanent, asked={}
         )
-        save_state(member.identity.directory, replace(state, pinned=why == AS_ASKED, **more))
+        save_state(member.identity.directory, replace(state, pinned=why == USER_CHOICE_REASON, **more))
         await self.restart(member)
         return member
 
@@ -171,7 +171,7 @@ class Swarm:
             assert trio.current_time() < end, [(each.roles, each.messages) for each in self.running]
             await trio.sleep(CLOCK_STEP_S)
 
-    async def ask(self, member: Member, model: str = TARGET, *, quorum: bool = False) -> None:
+    async def check_generation(self, member: Member, model: str = TARGET, *, quorum: bool = False) -> None:
         """Generate a response, and assert that it equals the target-only output."""
         profile = CommitProfile.QUORUM if quorum else CommitProfile.SOLO
         contract = make_contract(vocabulary(model), PROMPT, max_tokens=12, model=model, commit_profile=profile)

@@ -36,7 +36,12 @@ from reference_nodes.control._membership import Membership
 from reference_nodes.control._saved_state import load_state, save_state
 from reference_nodes.http._join_tokens import reachable
 from reference_nodes.joining.join import join
-from reference_nodes.network._known_addresses import KnownAddresses, known_here, load_known, save_known
+from reference_nodes.network._known_addresses import (
+    KnownAddresses,
+    load_known,
+    local_addresses_and_interfaces,
+    save_known,
+)
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import create_identity, init_cluster
 from tests.support.live_nodes import LiveCluster, in_trio
@@ -81,10 +86,16 @@ def saved_addresses(node: Node) -> KnownAddresses:
 async def test_three_nodes_meet_and_two_of_them_meet_again_without_the_first(tmp_path: Path) -> None:
     testbed = LiveCluster.create(tmp_path)
     async with AsyncExitStack() as stack:
-        first = await stack.enter_async_context(open_node_with_address_exchange(testbed.config(Role.LEADER, Role.VOTER)))
-        second = await stack.enter_async_context(open_node_with_address_exchange(testbed.config(Role.VOTER, peers=(first.address,))))
+        first = await stack.enter_async_context(
+            open_node_with_address_exchange(testbed.config(Role.LEADER, Role.VOTER))
+        )
+        second = await stack.enter_async_context(
+            open_node_with_address_exchange(testbed.config(Role.VOTER, peers=(first.address,)))
+        )
         await until(lambda: saved_addresses(first).nodes)
-        third = await stack.enter_async_context(open_node_with_address_exchange(testbed.config(Role.VOTER, peers=(first.address,))))
+        third = await stack.enter_async_context(
+            open_node_with_address_exchange(testbed.config(Role.VOTER, peers=(first.address,)))
+        )
         await until(lambda: all(len(saved_addresses(node).nodes) == 2 for node in (first, second, third)))
         assert saved_addresses(third).nodes == {node_id_text(node.node_id): (node.address,) for node in (first, second)}
         # It also saves its listen address and its --peer values.
@@ -94,7 +105,10 @@ async def test_three_nodes_meet_and_two_of_them_meet_again_without_the_first(tmp
         save_known(third.identity.directory, replace(saved_addresses(third), reached=(str(second.address),)))
         before = replace(third.config, port=third.port or 0, peers=())
     # The second one comes back at another address.
-    async with open_node_with_address_exchange(before) as third, open_node_with_address_exchange(replace(second.config, peers=())) as second:
+    async with (
+        open_node_with_address_exchange(before) as third,
+        open_node_with_address_exchange(replace(second.config, peers=())) as second,
+    ):
         await until(lambda: saved_addresses(third).reached == (second.address,))
         assert saved_addresses(third).nodes[node_id_text(second.node_id)] == (second.address,)
         assert saved_addresses(third).named == () and third.peers.dialing() == [], "the address is already known"
@@ -137,11 +151,11 @@ def test_released_address_file_loads_and_is_kept(tmp_path: Path) -> None:
     save_known(stranger.directory, KnownAddresses(named=("192.0.2.9:1",)))
     shutil.copy(RELEASED / "up-0.3.0.json", own.directory / "up.json")
     state = load_state(own.directory)
-    assert known_here(own) == (state.peers, ())
+    assert local_addresses_and_interfaces(own) == (state.peers, ())
     save_known(own.directory, replace(load_known(own.directory), own=("192.0.2.2:7171",), interfaces=("wg0",)))
     assert load_state(own.directory) == state
     save_state(own.directory, state)
-    assert known_here(own) == (("192.0.2.2:7171", *state.peers), ("wg0",))
+    assert local_addresses_and_interfaces(own) == (("192.0.2.2:7171", *state.peers), ("wg0",))
 
 
 def test_peer_listen_addresses() -> None:

@@ -27,7 +27,7 @@ from reference_nodes.client import (
 )
 from reference_nodes.node import Node, open_node
 from reference_nodes.receipts import check_signatures, receipt_of
-from reference_nodes.sessions import rest_of
+from reference_nodes.sessions import continuation_contract
 from tests.support.live_nodes import (
     PROMPT,
     BackgroundNode,
@@ -60,7 +60,9 @@ def reset(node: Node) -> None:
 @pytest.mark.parametrize("disconnect", [fall_silent, reset])
 @pytest.mark.parametrize(("asked", "receipt"), [(SAMPLED, False), (PENALISED, False), (SAMPLED, True)])
 @in_trio
-async def test_output_is_unchanged_after_two_disconnects(tmp_path: Path, asked: Contract, receipt: bool, disconnect) -> None:
+async def test_output_is_unchanged_after_two_disconnects(
+    tmp_path: Path, asked: Contract, receipt: bool, disconnect
+) -> None:
     """Run the contract ``asked`` undisturbed, then with two disconnects and a 30 s reconnect timeout."""
     testbed = LiveCluster.create(tmp_path)
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as cloud:
@@ -77,7 +79,7 @@ async def test_output_is_unchanged_after_two_disconnects(tmp_path: Path, asked: 
                     await gate.stopped()
                     disconnect(laptop)
                     await gate.until(lambda: not gate.leader.sessions)
-                    gate.go(next_stop)
+                    gate.resume(next_stop)
 
             async with (
                 trio.open_nursery() as nursery,
@@ -115,7 +117,7 @@ async def test_a_leader_that_does_not_come_back(tmp_path: Path, ending: str) -> 
                     while session.cut is None and not session.over:
                         await session.change()
                 first.node.peers.drop_all("the test")
-                gate.go()
+                gate.resume()
                 await first.leave()
                 if ending == "another leader":
                     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER, peers=(str(laptop.address),))):
@@ -141,7 +143,7 @@ async def test_wait_for_a_dead_leader_is_bounded(tmp_path: Path) -> None:
             await gate.stopped()
             leader.peers._closing = True
             reset(leader)
-            gate.go()
+            gate.resume()
             with pytest.raises(SessionFailed, match=r"connection lost; it did not come back in 0\.05 s"):
                 await session.finish()
 
@@ -183,7 +185,7 @@ async def test_a_leader_that_is_back_with_other_weights_does_not_continue(tmp_pa
             verifier.config = replace(verifier.config, offer=replace(verifier.config.offer, profile=b"o" * 32))
             reset(laptop)
             await gate.until(lambda: not gate.leader.sessions)
-            gate.go()
+            gate.resume()
             with pytest.raises(SessionFailed) as caught:
                 await session.finish()
     assert caught.value.failure.code == ErrorCode.PROFILE_MISMATCH
@@ -193,7 +195,7 @@ async def test_a_leader_that_is_back_with_other_weights_does_not_continue(tmp_pa
 def test_stream_resumes_at_any_position(whole: Contract) -> None:
     text = target_only(whole)
     for count in range(len(text) + 1):
-        rest = rest_of(whole, Started("tm-1", bytes(32), ""), text[:count], False)
+        rest = continuation_contract(whole, Started("tm-1", bytes(32), ""), text[:count], False)
         assert rest.max_tokens > 0 and rest.prompt + target_only(rest) == whole.prompt + text
 
 
@@ -243,7 +245,7 @@ async def paused_stream(home):
             await gate.stopped()
             await anext(session)
             yield leader, client, session
-            gate.go()
+            gate.resume()
             if not session.over:
                 await session.finish()
                 assert session.tokens == target_only(SAMPLED)

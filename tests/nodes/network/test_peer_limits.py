@@ -75,7 +75,8 @@ async def open_links_until_refused(stack, node, identity):
 async def test_a_drafter_gets_few_links(testbed):
     async with open_node(testbed.config(*ROLES)) as node, AsyncExitStack() as stack:
         assert (
-            await open_links_until_refused(stack, node, restricted_identity(testbed, Role.DRAFTER)) == _link_limits.MAX_WORKER_LINKS
+            await open_links_until_refused(stack, node, restricted_identity(testbed, Role.DRAFTER))
+            == _link_limits.MAX_WORKER_LINKS
         )
         for link in node.links_to():
             link._connection.rtt = 0.001
@@ -116,7 +117,7 @@ async def test_a_client_leaves_sessions_for_others_however_many_links_it_has(tes
             await stack.enter_async_context(open_session(other, contract(2)))
             await gate.until(lambda: len(gate.leader.sessions) == 17)
         finally:
-            gate.go()
+            gate.resume()
 
 
 @in_trio
@@ -129,7 +130,7 @@ async def test_drafter_attaches_once_across_links(testbed):
         gate.stop(0)
         async with open_session(node, contract(2)) as session:
             await gate.stopped()
-            gate.go()
+            gate.resume()
             assert len(gate.leader.sessions[session.id].entries) == 1
 
 

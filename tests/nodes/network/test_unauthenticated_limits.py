@@ -33,7 +33,9 @@ class MockListener:
     def __init__(self, max_pending: int = 64) -> None:
         self.gate, self.handshakes = Gate(max_pending, logging.getLogger("dsdp.peers")), 0
 
-    async def connect(self, host: str, data: bytes = TLS_CLIENT_HELLO, *, member: bool = False, stays: bool = False) -> Any:
+    async def connect(
+        self, host: str, data: bytes = TLS_CLIENT_HELLO, *, member: bool = False, stays: bool = False
+    ) -> Any:
         """Connect from ``host`` and send ``data``. With ``stays``, the peer then idles instead of closing."""
         chunks = [chunk for chunk in re.split(rb"(?<=\r\n\r\n)", data) if chunk]  # A frame waits for the upgrade.
 
@@ -64,7 +66,9 @@ def test_unauthenticated_handshakes_and_logs_are_rate_limited(caplog: pytest.Log
     async def main() -> None:
         listener = MockListener()
         for number in range(600):  # four a second
-            await listener.connect(f"2001:db8::{number:x}", TLS_CLIENT_HELLO if number % 2 else TLS_CLIENT_HELLO + b"more")
+            await listener.connect(
+                f"2001:db8::{number:x}", TLS_CLIENT_HELLO if number % 2 else TLS_CLIENT_HELLO + b"more"
+            )
             await trio.sleep(0.25)
         assert listener.handshakes == pytest.approx(FAILURE_LIMIT[0] + 150, abs=1)
         assert await listener.connect("2001:db8:1::1", member=True)
@@ -104,9 +108,13 @@ def test_silent_peer_holding_all_slots_loses_one() -> None:
 def test_probes_are_not_logged_and_only_a_local_proxy_is_trusted(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         listener = MockListener()
-        assert [await listener.connect("10.0.0.1", data) for data in (b"", b"GET /dsdp/alive HTTP/1.1\r\n\r\n")] == [None] * 2
+        assert [await listener.connect("10.0.0.1", data) for data in (b"", b"GET /dsdp/alive HTTP/1.1\r\n\r\n")] == [
+            None
+        ] * 2
         for proxy, seen in (("10.0.0.1", "9.9.9.9"), ("8.8.8.8", "8.8.8.8")):
-            assert (await listener.connect(proxy, WEBSOCKET_UPGRADE + WEBSOCKET_HELLO_FRAME, member=True)).address == f"ws://{seen}:4000"
+            assert (
+                await listener.connect(proxy, WEBSOCKET_UPGRADE + WEBSOCKET_HELLO_FRAME, member=True)
+            ).address == f"ws://{seen}:4000"
 
     caplog.set_level(logging.INFO)
     run(main)
@@ -126,7 +134,12 @@ def test_a_forwarded_address_may_have_a_port(entry: str, host: str) -> None:
 
 
 @settings(max_examples=60, deadline=None)
-@given(st.sampled_from([TLS_CLIENT_HELLO, WEBSOCKET_UPGRADE + WEBSOCKET_HELLO_FRAME]), st.integers(0, 260), st.binary(max_size=6), st.integers(0, 4))
+@given(
+    st.sampled_from([TLS_CLIENT_HELLO, WEBSOCKET_UPGRADE + WEBSOCKET_HELLO_FRAME]),
+    st.integers(0, 260),
+    st.binary(max_size=6),
+    st.integers(0, 4),
+)
 @example(WEBSOCKET_UPGRADE, WEBSOCKET_UPGRADE.index(b"dsdp.tls"), b"\xff", 0)
 def test_listener_survives_any_first_bytes(good: bytes, at: int, noise: bytes, num_deleted: int) -> None:
     async def main() -> None:

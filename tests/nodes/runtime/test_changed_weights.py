@@ -11,7 +11,7 @@ from dsdpmodels.files._weights_guard import WeightsChanged, WeightsGuard
 from dsdpmodels.files.models_store import locate
 from dsdproto.roles.work import DraftWork, PrefillItem, VacateWork, VerifyWork
 from reference_nodes.control._model_request import REQUEST_FILE, take_refusal, write_request
-from reference_nodes.runtime._stage_loading import load_some
+from reference_nodes.runtime._stage_loading import load_layer_range
 from reference_nodes.runtime.offers import load_drafter, load_verifier
 from tests.nodes.control.up_cluster import in_swarm
 from tests.support.tiny_gguf import write_gguf
@@ -32,8 +32,8 @@ def test_truncated_weights_fail_the_jobs_of_every_role(tmp_path):
     jobs = [
         (load_verifier(name, compute=SMALL_COMPUTE), PREFILL),
         (load_drafter(name, compute=SMALL_COMPUTE), DraftWork((), ())),
-        (load_some(name, ":1", print, SMALL_COMPUTE), PREFILL),  # A pipeline head.
-        (load_some(name, "1:", print, SMALL_COMPUTE), VacateWork()),  # A pipeline stage.
+        (load_layer_range(name, ":1", print, SMALL_COMPUTE), PREFILL),  # A pipeline head.
+        (load_layer_range(name, "1:", print, SMALL_COMPUTE), VacateWork()),  # A pipeline stage.
     ]
     os.truncate(tmp_path / "tiny" / "model.safetensors", 0)
     for loaded, work in jobs:

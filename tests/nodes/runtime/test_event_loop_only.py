@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dsdproto.effects import Compute, Computed, Deliver, Received
-from tests.nodes.runtime.test_host import PROPOSAL, ROLE, Rig, Work, run_until_failure, run_with_host
+from tests.nodes.runtime.test_host import PROPOSAL, ROLE, HostHarness, Work, run_until_failure, run_with_host
 
 JOBS = 50
 
@@ -45,7 +45,7 @@ def test_guest_mode_stays_on_the_host_loops_thread():
     threads = []
 
     async def guest():
-        harness = Rig()
+        harness = HostHarness()
         async with trio.open_nursery() as nursery:
             await nursery.start(harness.host.run)
             await harness.up()

@@ -73,7 +73,7 @@ class RecordingLink:
         self.done.append(("close", reason))
 
 
-class Rig:
+class HostHarness:
     """A host with one scripted role on one link."""
 
     def __init__(self, **options: Any) -> None:
@@ -100,9 +100,9 @@ class Rig:
         return self.items
 
 
-def run_with_host(test: Callable[[Rig], Any], **options: Any) -> None:
+def run_with_host(test: Callable[[HostHarness], Any], **options: Any) -> None:
     async def main() -> None:
-        harness = Rig(**options)
+        harness = HostHarness(**options)
         with trio.fail_after(1000):
             async with trio.open_nursery() as nursery:
                 await nursery.start(harness.host.run)
@@ -113,12 +113,12 @@ def run_with_host(test: Callable[[Rig], Any], **options: Any) -> None:
     trio.run(main)
 
 
-def run_until_failure(test: Callable[[Rig], Any], **options: Any) -> HostFailed:
+def run_until_failure(test: Callable[[HostHarness], Any], **options: Any) -> HostFailed:
     """Run a test that makes the host fail, and return the single exception that its caller sees."""
     caught: list[HostFailed] = []
 
     async def main() -> None:
-        harness = Rig(**options)
+        harness = HostHarness(**options)
 
         async def host() -> None:
             try:
@@ -138,7 +138,7 @@ def run_until_failure(test: Callable[[Rig], Any], **options: Any) -> HostFailed:
 
 
 def test_effects_are_performed_in_order_and_for_live_links_alone() -> None:
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         error = PeerError(ErrorCode.PROPOSAL_INVALID, "D-4", "no")
         message = PROPOSAL.message
         harness.script.answers[Received] = lambda event: [
@@ -162,7 +162,7 @@ def test_effects_are_performed_in_order_and_for_live_links_alone() -> None:
 
 
 def test_waiter_resumes_after_its_message_is_handled() -> None:
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         handled: list[int] = []
 
         async def listen(seen: int) -> None:
@@ -193,7 +193,7 @@ def test_the_node_of_an_engine_sleeps_until_drafts_come() -> None:
             self.count += 1
 
     async def test() -> None:
-        harness, steps = Rig(), Steps()
+        harness, steps = HostHarness(), Steps()
         service = SimpleNamespace(sessions={0: b""}, publish=lambda machine: published.append(harness.host.messages))
         async with trio.open_nursery() as nursery:
             await nursery.start(harness.host.run)
@@ -215,7 +215,7 @@ def test_the_node_of_an_engine_sleeps_until_drafts_come() -> None:
 
 def test_timers_replace_cancel_and_fire_in_order() -> None:
     async def test() -> None:
-        harness = Rig()
+        harness = HostHarness()
         start = trio.current_time()
 
         def set_timers(event: Any) -> list[Effect]:
@@ -243,7 +243,7 @@ def test_timers_replace_cancel_and_fire_in_order() -> None:
 def test_messages_that_come_together_are_taken_before_a_timer_that_the_first_sets() -> None:
     """This lets a verifier batch a VERIFY with the preceding FOLLOW."""
 
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         harness.script.answers[Received] = lambda event: [SetTimer("now", trio.current_time()), Deliver("message")]
         harness.script.answers[TimerFired] = lambda event: [Deliver("timer")]
         await wait_all_tasks_blocked()
@@ -280,7 +280,7 @@ class Work:
 def test_compute_comes_back_as_computed(inline: bool) -> None:
     work = Work(lambda number: 100 // number, inline)
 
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         harness.script.answers[Received] = lambda event: [Compute(7, 5), Deliver("after")]
         harness.script.answers[Computed] = lambda event: [Deliver((event.job, event.result, event.error))]
         await harness.host.post(PROPOSAL)
@@ -297,7 +297,7 @@ def test_compute_comes_back_as_computed(inline: bool) -> None:
 def test_the_core_task_runs_on_while_a_job_computes() -> None:
     release = threading.Event()
 
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         harness.script.answers[Received] = lambda event: [Compute(1, None)]
         harness.script.answers[Computed] = lambda event: [Deliver("computed")]
         harness.script.answers[LinkDown] = lambda event: [Deliver("meanwhile")]
@@ -313,7 +313,7 @@ def test_the_core_task_runs_on_while_a_job_computes() -> None:
 def test_side_job_runs_concurrently() -> None:
     release = threading.Event()
 
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         harness.script.answers[Received] = lambda event: [Compute(1, "long"), Compute(2, "next"), Compute(3, "", True)]
         harness.script.answers[Computed] = lambda event: [Deliver(event.job)]
         await harness.host.post(PROPOSAL)
@@ -325,7 +325,7 @@ def test_side_job_runs_concurrently() -> None:
 
 
 def test_job_without_an_executor_fails() -> None:
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         harness.script.answers[Received] = lambda event: [Compute(1, None)]
         harness.script.answers[Computed] = lambda event: [Deliver(event.error)]
         await harness.host.post(PROPOSAL)
@@ -353,7 +353,7 @@ class Disk:
 def test_nothing_that_waits_for_a_record_happens_before_it_is_stored() -> None:
     disk = Disk()
 
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         count = iter(range(100))
         harness.script.answers[Received] = lambda event: [
             Persist(number := next(count), (Deliver(f"stored {number}"),)),
@@ -376,7 +376,7 @@ def test_nothing_that_waits_for_a_record_happens_before_it_is_stored() -> None:
 def test_a_memory_journal_stores_at_once() -> None:
     journal = MemoryJournal(keep=2)
 
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         harness.script.answers[Received] = lambda event: [Persist("x", (Deliver("stored"),)), Deliver("next")]
         await harness.host.post(PROPOSAL)
         assert await harness.until(2) == ["stored", "next"]
@@ -389,7 +389,7 @@ def test_a_journal_that_cannot_store_ends_the_node() -> None:
     disk = Disk(fault=OSError(28, "No space left on device"))
     disk.gate.set()
 
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         harness.script.answers[Received] = lambda event: [Persist("x", (Deliver("never"),))]
         await harness.host.post(PROPOSAL)
 
@@ -401,7 +401,7 @@ def test_a_bug_in_a_machine_ends_the_node_loudly(caplog: pytest.LogCaptureFixtur
     def bug(event: Any) -> list[Effect]:
         raise KeyError("oops")
 
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         harness.script.answers[Received] = bug
         await harness.host.post(PROPOSAL)
 
@@ -414,7 +414,7 @@ def test_shutdown_releases_all_waiters() -> None:
     def bug(event: Any) -> list[Effect]:
         raise KeyError("oops")
 
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         harness.script.answers[Received] = bug
         await harness.host.post(PROPOSAL)
         with pytest.raises(trio.BrokenResourceError):
@@ -428,7 +428,7 @@ def test_uncaught_peer_error_affects_only_that_peer() -> None:
     def fault(event: Any) -> list[Effect]:
         raise PeerError(ErrorCode.PROPOSAL_INVALID, "D-4", "nonsense")
 
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         harness.script.answers[Received] = fault
         await harness.host.post(PROPOSAL)
         await harness.host.call(lambda machine, now: [])
@@ -441,7 +441,7 @@ def test_a_callers_mistake_comes_back_to_the_caller() -> None:
     def mistake(machine: NodeMachine, now: float) -> list[Effect]:
         raise LocalError("not like that")
 
-    async def test(harness: Rig) -> None:
+    async def test(harness: HostHarness) -> None:
         with pytest.raises(LocalError, match="not like that"):
             await harness.host.call(mistake)
         await harness.host.call(lambda machine, now: [Deliver("still here")])
@@ -454,7 +454,7 @@ def test_the_mailbox_is_bounded() -> None:
     """While the host is blocked, senders wait at the limit and nothing is lost."""
 
     async def test() -> None:
-        harness = Rig(mailbox=3)
+        harness = HostHarness(mailbox=3)
         put = 0
 
         async def putter() -> None:

@@ -10,7 +10,8 @@ from dsdplab.profile.document import ProfileError
 from dsdplab.profile.overhead import LEAST, SESSIONS, Served, Span, drafter_costs, verifier_costs
 from dsdproto.registry import Role
 from dsdproto.roles.work import DraftDone, DraftWork, ExpandItem, VerifyDone, VerifyWork
-from reference_nodes.runtime.job_trace import AT_ONCE as LINES_PER_WRITE, Job, JobTrace, TraceError, read_jobs
+from reference_nodes.runtime.job_trace import AT_ONCE as LINES_PER_WRITE
+from reference_nodes.runtime.job_trace import Job, JobTrace, TraceError, read_jobs
 
 EXPAND = ExpandItem("s", (1, 2, 3), (7,), (0,), (0, 1), None, 2)
 

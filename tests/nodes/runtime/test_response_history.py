@@ -116,7 +116,11 @@ def test_domains_are_isolated() -> None:
             harness.session(OUR_DOMAIN, answer, OTHER_LEADER_LINK)
         return harness.session(OUR_DOMAIN, random_response(0))
 
-    assert ours() == ours(random_response(0), random_response(0), random_response(0)) == ours(random_response(1), random_response(2) * 4)
+    assert (
+        ours()
+        == ours(random_response(0), random_response(0), random_response(0))
+        == ours(random_response(1), random_response(2) * 4)
+    )
 
 
 def test_responses_expire_while_idle() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from reference_nodes.text._structured_output import json_shape
+from reference_nodes.text._structured_output import json_grammar
 from reference_nodes.text.constraint import _compiles_if_lenient
 
 
@@ -15,4 +15,4 @@ from reference_nodes.text.constraint import _compiles_if_lenient
     ],
 )
 def test_lenient_mode_is_suggested_only_for_unsupported_keywords(schema, compiles):
-    assert _compiles_if_lenient(json_shape(schema, "format")) == compiles
+    assert _compiles_if_lenient(json_grammar(schema, "format")) == compiles

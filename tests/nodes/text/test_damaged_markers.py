@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from dsdpmodels.files.chat import ChatTemplate
-from reference_nodes.text._reasoning import thought_and_text
+from reference_nodes.text._reasoning import split_reasoning
 from reference_nodes.text.parsing import Calls, Reader, dialect_of
 from tests.support.families import DONE, FAMILIES
 from tests.support.random_responses import QUESTION
@@ -53,7 +53,7 @@ def parse_output(dialect, in_reasoning, chunks, streamed=()):
     spans = [*(span for chunk in chunks for span in reader.push(chunk)), *reader.finish()]
     for span in spans:
         calls.add(span.kind, span.text)
-    return *thought_and_text(spans), calls.all()
+    return *split_reasoning(spans), calls.all()
 
 
 def calls_with_valid_json(calls):

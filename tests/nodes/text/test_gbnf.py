@@ -98,7 +98,9 @@ def compare_random_grammars(llama: LlamaTokens, seeds: range) -> None:
             for _ in range(6):
                 results = {letter: match_with_llama_cpp(llama, grammar, text + letter) for letter in ("", *LETTERS)}
                 for letter, expected in results.items():
-                    assert match_with_llguidance(matcher, text + letter) == expected, f"seed {seed}: {text + letter!r} in\n{grammar}"
+                    assert match_with_llguidance(matcher, text + letter) == expected, (
+                        f"seed {seed}: {text + letter!r} in\n{grammar}"
+                    )
                 if not (onward := [letter for letter, (is_prefix, _) in results.items() if letter and is_prefix]):
                     break
                 text += rng.choice(onward[: rng.choice((3, len(onward)))])
@@ -129,12 +131,18 @@ def test_many_random_grammars_match_llama_cpp(llama: LlamaTokens) -> None:
     ],
 )
 def test_texts_that_a_greedy_lexer_would_miss(llama: LlamaTokens, grammar: str, text: str) -> None:
-    assert match_with_llguidance(compile_gbnf(grammar), text) == match_with_llama_cpp(llama, grammar, text) == (True, True)
+    assert (
+        match_with_llguidance(compile_gbnf(grammar), text) == match_with_llama_cpp(llama, grammar, text) == (True, True)
+    )
 
 
 def test_extensions_of_0_3_0_are_accepted() -> None:
     grammar = 'root ::= sum_of\n  | "\\."\nsum_of ::= sum_of "+" [0-9] | [0-9]'
-    assert [match_with_llguidance(compile_gbnf(grammar), text)[1] for text in ("1+2+3", ".", "+")] == [True, True, False]
+    assert [match_with_llguidance(compile_gbnf(grammar), text)[1] for text in ("1+2+3", ".", "+")] == [
+        True,
+        True,
+        False,
+    ]
     assert as_lark('  start: "a"') == '  start: "a"'
 
 

@@ -88,4 +88,10 @@ def test_stall_lasts_until_the_next_token() -> None:
     assert stall.document() == {
         "at_token": 2, "reason": "lost", "view": 2, "resumed_after_s": 1.0, "stall_s": 2.0
     }  # fmt: skip
-    assert (result.tokens, result.origins, result.first, result.last, result.seconds) == ([7, 8, 9], b"\0\0\1", 0.5, 2.5, 2.6)
+    assert (result.tokens, result.origins, result.first, result.last, result.seconds) == (
+        [7, 8, 9],
+        b"\0\0\1",
+        0.5,
+        2.5,
+        2.6,
+    )

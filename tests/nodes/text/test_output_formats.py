@@ -112,7 +112,9 @@ def test_every_format_is_detected_from_its_template(model: Callable[[str], Model
     dialects = {name: model(name).vocabulary.dialect for name in FAMILIES}
     found = {name: (each.calls.name, each.known, each.thought is not None) for name, each in dialects.items()}
     assert found == {name: (family.form, True, bool(family.thought)) for name, family in FAMILIES.items()}
-    assert [call_format.name for call_format in CALLS if call_format not in [each.calls for each in dialects.values()]] == ["JSON"]
+    assert [
+        call_format.name for call_format in CALLS if call_format not in [each.calls for each in dialects.values()]
+    ] == ["JSON"]
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reference_nodes.text._reasoning import thought_and_text
+from reference_nodes.text._reasoning import split_reasoning
 from reference_nodes.text.parsing import CALLS, THOUGHTS, Call, Calls, Kind, Reader, _cursor
 
 PROPERTIES = {
@@ -27,7 +27,7 @@ def parse(*chunks: str, cut: bool = False, **options: Any) -> tuple[str, str, li
     for kind, text, at in spans:
         calls.add(kind, text)
         assert kind not in (Kind.TEXT, Kind.THOUGHT) or "".join(chunks).startswith(text, at)
-    return *thought_and_text(spans), calls.all()
+    return *split_reasoning(spans), calls.all()
 
 
 def xml(**values: str) -> str:
@@ -96,7 +96,7 @@ def test_call_lookalikes_stay_text(output: str) -> None:
 
 def test_non_call_json_is_not_buffered() -> None:
     for begun in ('{"title": "A long', '{"name": "Ann", "sto', "[1, 2"):
-        assert thought_and_text(Reader((), False, CALLS, TOOLS).push(begun)) == ("", begun)
+        assert split_reasoning(Reader((), False, CALLS, TOOLS).push(begun)) == ("", begun)
 
 
 @pytest.mark.parametrize("call", [xml(s="ab", n="12"), hermes('{"n": 12}'), "<|tool_call_start|>[f(n=12, s='a')]"])
@@ -173,7 +173,7 @@ def test_lone_end_tag_closes_reasoning_unless_quoted() -> None:
     def unopened(text: str) -> tuple[str, str, int]:
         reader = Reader(THOUGHTS[-1:], False, CALLS, TOOLS, streamed=(), expect_thought=True)
         spans = [*(span for letter in text for span in reader.push(letter)), *reader.finish()]
-        return *thought_and_text(spans), sum(span.kind is Kind.CALL for span in spans)
+        return *split_reasoning(spans), sum(span.kind is Kind.CALL for span in spans)
 
     assert unopened("Hm.</think>\n\nYes.") == ("Hm.", "Yes.", 0)
     assert unopened(f"Hm.{xml(n='1')}</think>No.") == (f"Hm.{xml(n='1')}", "No.", 0)
@@ -192,7 +192,9 @@ def test_harmony_headers_do_not_leak() -> None:
     assert parse(*reasoning + call) == ("Hm.", "", [Call("f", "{}")])
 
 
-MARKS = sorted({*(mark for form in CALLS for mark in form.marks()), *(each.begin for each in THOUGHTS), "</think>"})
+MARKS = sorted(
+    {*(mark for form in CALLS for mark in form.delimiters()), *(each.begin for each in THOUGHTS), "</think>"}
+)
 PARTS = st.sampled_from([*MARKS, *"f{}[](),:=\"'\\\n 1s", '<|"|>', '{"name": "f", "arguments": {', xml(s="a")[:-30]])
 
 

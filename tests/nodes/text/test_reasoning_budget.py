@@ -68,7 +68,9 @@ def test_truncation_is_independent_of_token_chunking(tmp_path, family):
     for limit in range(32):
         tokens = model.set_response(written, random.Random(limit))
         request = request_with(limit)
-        batched, per_token = (ReasoningBudget(request, vocabulary, reader_for(request, vocabulary, prompt)) for _ in "ab")
+        batched, per_token = (
+            ReasoningBudget(request, vocabulary, reader_for(request, vocabulary, prompt)) for _ in "ab"
+        )
         assert batched.take(tokens) == sum(per_token.take([token]) for token in tokens), f"seed {limit}"
         assert batched.exhausted or limit > 5
         if batched.exhausted:

@@ -9,7 +9,7 @@ import pytest
 from jsonschema import Draft202012Validator
 from pydantic import BaseModel, Field, TypeAdapter
 
-from reference_nodes.text._structured_output import json_shape
+from reference_nodes.text._structured_output import json_grammar
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.exclusive import Exclusion
 from reference_nodes.text.keywords import schemas_in
@@ -58,7 +58,7 @@ TEXTS = ("1", "5", "6", "2.5", "null", '"a"', '"aa"', "[1]", "[]", "{}", '{"a": 
     ids=lambda schema: json.dumps(schema)[11:60],
 )
 def test_oneof_with_exclusive_branches(tongue: GrammarFixture, schema: dict[str, Any]) -> None:
-    allowed = accepted_texts(tongue, json_shape(schema, ""), TEXTS)
+    allowed = accepted_texts(tongue, json_grammar(schema, ""), TEXTS)
     assert allowed and allowed == valid_texts(schema, *allowed)
 
 
@@ -77,9 +77,9 @@ def test_oneof_with_exclusive_branches(tongue: GrammarFixture, schema: dict[str,
 )
 def test_oneof_with_overlapping_branches_is_rejected(schema: dict[str, Any], pointer: str) -> None:
     with pytest.raises(RequestError, match=r"schemas \d and \d of `oneOf`") as fault:
-        json_shape(schema, "format")
+        json_grammar(schema, "format")
     assert fault.value.param == "format" and f"(at {pointer})" in str(fault.value) and "`anyOf`" in str(fault.value)
-    assert json_shape(schema, "format", lenient=True).text
+    assert json_grammar(schema, "format", lenient=True).text
 
 
 class Cat(BaseModel):
@@ -96,7 +96,7 @@ def test_discriminated_unions(tongue: GrammarFixture) -> None:
     """pydantic does not require fields with defaults, so the schema alone does not distinguish the classes."""
     pets: Any = TypeAdapter(Annotated[Cat | Dog, Field(discriminator="kind")])
     texts = ('{"kind": "cat", "name": "Tom"}', '{"kind": "wolf", "name": "Tom"}', '{"name": "Tom"}', '{"name": "Rex"}')
-    assert accepted_texts(tongue, json_shape(pets.json_schema(), ""), texts) == list(texts[:2])
+    assert accepted_texts(tongue, json_grammar(pets.json_schema(), ""), texts) == list(texts[:2])
     assert [type(pets.validate_json(text)) for text in texts[:2]] == [Cat, Dog]
 
 
@@ -107,7 +107,7 @@ def test_proof_steps_are_bounded() -> None:
     many = one_of(*(object_schema(f"k{number}", **{f"k{number}": {}}) for number in range(300)))
     for schema in (ring, many):
         with pytest.raises(RequestError, match="might match schemas"):
-            json_shape(schema, "")
+            json_grammar(schema, "")
     options = [({"const": number}, None) for number in range(9)]
     assert Exclusion().overlap(options, options) is None
     assert Exclusion(steps=9).overlap(options, options) is not None
@@ -116,28 +116,28 @@ def test_proof_steps_are_bounded() -> None:
 def test_escapes_cannot_disguise_property_names(tongue: GrammarFixture) -> None:
     schema = {"type": "object", "properties": {"a": {"type": "integer"}}, "additionalProperties": {"type": "string"}}
     texts = ('{"a": 1}', '{"a": "x"}', r'{"\u0061": "x"}', '{"b": "x"}', r'{"\u0062": "x"}', r'{"b": "\n"}')
-    assert accepted_texts(tongue, json_shape(schema, ""), texts) == ['{"a": 1}', '{"b": "x"}', r'{"b": "\n"}']
-    assert accepted_texts(tongue, json_shape({"const": "a\0"}, ""), [r'"a\u0000"']), "required escapes are allowed"
+    assert accepted_texts(tongue, json_grammar(schema, ""), texts) == ['{"a": 1}', '{"b": "x"}', r'{"b": "\n"}']
+    assert accepted_texts(tongue, json_grammar({"const": "a\0"}, ""), [r'"a\u0000"']), "required escapes are allowed"
 
 
 def test_large_numbers_come_out_right_or_not_at_all(tongue: GrammarFixture) -> None:
     large = 2**63 - 1
     schema = {"type": "integer", "maximum": large, "minimum": -large}
     texts = [str(number) for number in (large - 1023, large, large + 1, -large + 1023, -large - 1, 7)]
-    assert accepted_texts(tongue, json_shape(schema, ""), texts) == [texts[0], texts[3], "7"]
-    assert accepted_texts(tongue, json_shape({"enum": [2**53, 1.5]}, ""), ["9007199254740992", "1.5"])
+    assert accepted_texts(tongue, json_grammar(schema, ""), texts) == [texts[0], texts[3], "7"]
+    assert accepted_texts(tongue, json_grammar({"enum": [2**53, 1.5]}, ""), ["9007199254740992", "1.5"])
     for strange in ({"const": 2**53 + 1}, {"items": {"enum": ["a", [{"b": large}]]}}):
         for lenient in (False, True):
             with pytest.raises(RequestError, match=r"`(const|enum)` has \d{16,}, .* write it as a string"):
-                json_shape(strange, "", lenient)
+                json_grammar(strange, "", lenient)
 
 
 def test_a_name_that_comes_twice_counts_once(tongue: GrammarFixture) -> None:
     texts = ("{}", '{"a": 1}', '{"a": 1, "b": 1}', '{"a": 1, "a": 1}')
     schema = {"type": "object", "required": ["a"], "minProperties": 2}
-    assert accepted_texts(tongue, json_shape(schema, ""), texts) == [texts[2]]
+    assert accepted_texts(tongue, json_grammar(schema, ""), texts) == [texts[2]]
     with pytest.raises(RequestError, match="`minProperties` can be at most 2 here"):
-        json_shape(schema | {"minProperties": 3}, "")
+        json_grammar(schema | {"minProperties": 3}, "")
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,7 @@ def test_a_name_that_comes_twice_counts_once(tongue: GrammarFixture) -> None:
 def test_formats(tongue: GrammarFixture, name: str, good: str, bad: str) -> None:
     for schema in ({"type": "string", "format": name}, {"type": "string", "format": name, "pattern": "..*"}):
         given = [json.dumps(text) for text in (*good.split(), *bad.split())]
-        assert accepted_texts(tongue, json_shape(schema, ""), given) == [json.dumps(text) for text in good.split()]
+        assert accepted_texts(tongue, json_grammar(schema, ""), given) == [json.dumps(text) for text in good.split()]
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ def test_formats(tongue: GrammarFixture, name: str, good: str, bad: str) -> None
     [(r"^\S$", "a]"), (r"^[^\s\]]$", "a"), (r"^[\S ]$|^\\S$", "a ]"), (r"^[\s\S]$", "a \ufeff]")],
 )
 def test_whitespace_class_follows_json_schema(tongue: GrammarFixture, pattern: str, allowed: str) -> None:
-    shape = json_shape({"type": "string", "pattern": pattern}, "")
+    shape = json_grammar({"type": "string", "pattern": pattern}, "")
     assert accepted_texts(tongue, shape, [f'"{letter}"' for letter in "a \ufeff]"]) == [
         f'"{letter}"' for letter in allowed
     ]

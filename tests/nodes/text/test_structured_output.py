@@ -15,9 +15,9 @@ from reference_nodes.errors import UsageError
 from reference_nodes.text._reasoning import ReasoningParser, SkipReasoningStream
 from reference_nodes.text._structured_output import (
     OutputGrammar,
-    choice_shape,
-    json_shape,
-    regex_shape,
+    choice_grammar,
+    json_grammar,
+    regex_grammar,
     schema_of,
     schema_text,
     with_reasoning_prefix,
@@ -29,7 +29,7 @@ from reference_nodes.text._tool_grammars import (
     tool_call_grammar,
     with_tools_in_prompt,
 )
-from tests.models.test_grammars import STOP, GrammarFixture, tongue
+from tests.models.test_grammars import STOP_TOKEN, GrammarFixture, tongue
 
 __all__ = ["tongue"]  # The fixture for a grammar engine with a tiny vocabulary.
 
@@ -56,10 +56,10 @@ def in_call_tags(call: str) -> str:
 
 def accepted_texts(engine: GrammarFixture, grammar: OutputGrammar, texts: Iterable[str]) -> list[str]:
     """Return the texts that the grammar accepts as complete responses."""
-    matcher, found = engine.engine.open(grammar.kind, grammar.text.encode(), (STOP,)), []
+    matcher, found = engine.engine.open(grammar.kind, grammar.text.encode(), (STOP_TOKEN,)), []
     for text in texts:
         try:
-            if matcher.allowed(engine.words(text))[STOP]:
+            if matcher.allowed(engine.tokenizer(text))[STOP_TOKEN]:
                 found.append(text)
         except GrammarError:
             continue
@@ -69,31 +69,40 @@ def accepted_texts(engine: GrammarFixture, grammar: OutputGrammar, texts: Iterab
 def test_vacuous_keywords_are_accepted(tongue: GrammarFixture) -> None:
     """The engine takes neither the keyword nor a count that is written as 2.0."""
     schema = {"type": "array", "items": {"enum": [7]}, "uniqueItems": False, "minItems": 1.0, "maxItems": 2.0}
-    assert accepted_texts(tongue, json_shape(schema, ""), ("[]", "[7]", "[7, 7]", "[7, 7, 7]")) == ["[7]", "[7, 7]"]
+    assert accepted_texts(tongue, json_grammar(schema, ""), ("[]", "[7]", "[7, 7]", "[7, 7, 7]")) == ["[7]", "[7, 7]"]
     with pytest.raises(GrammarError, match="uniqueItems"):
-        accepted_texts(tongue, json_shape({**schema, "uniqueItems": True}, ""), ())
+        accepted_texts(tongue, json_grammar({**schema, "uniqueItems": True}, ""), ())
 
 
 def test_calls_in_tags(tongue: GrammarFixture) -> None:
     call_format = JsonCallStyle(marked=True, lines=True)
-    one, two, wrong = in_call_tags(VALID_CALL), f"{in_call_tags(VALID_CALL)}\n{in_call_tags(TIME_CALL)}", in_call_tags(INVALID_CALL)
+    one, two, wrong = (
+        in_call_tags(VALID_CALL),
+        f"{in_call_tags(VALID_CALL)}\n{in_call_tags(TIME_CALL)}",
+        in_call_tags(INVALID_CALL),
+    )
     texts = (one, two, wrong, "Hi", f"Hi {one}", f"Hi {wrong}", "a < b", f"{one} and so")
     required, strict = ToolSettings(demanded=True), ToolSettings(strict=frozenset({"weather"}))
     assert accepted_texts(tongue, tool_call_grammar(TOOLS, required, call_format, True, None), texts) == [one, two]
     assert accepted_texts(tongue, tool_call_grammar(TOOLS, required, call_format, False, None), texts) == [one]
     assert accepted_texts(
-        tongue, tool_call_grammar(TOOLS, ToolSettings(True, "time"), call_format, True, None), [one, in_call_tags(TIME_CALL)]
+        tongue,
+        tool_call_grammar(TOOLS, ToolSettings(True, "time"), call_format, True, None),
+        [one, in_call_tags(TIME_CALL)],
     ) == [in_call_tags(TIME_CALL)]
     free = accepted_texts(tongue, tool_call_grammar(TOOLS, strict, call_format, True, None), texts)
     assert free == [one, two, "Hi", f"Hi {one}", "a < b", f"{one} and so"]
-    answer = json_shape({"enum": ["yes"]}, "")
+    answer = json_grammar({"enum": ["yes"]}, "")
     assert accepted_texts(
         tongue, tool_call_grammar(TOOLS, ToolSettings(), call_format, True, answer), (*texts, '"yes"')
     ) == [one, two, wrong, '"yes"']
 
 
 def test_bare_calls(tongue: GrammarFixture) -> None:
-    texts, strict = (VALID_CALL, INVALID_CALL, TIME_CALL, "Hi {", '{"name": "yes"}'), ToolSettings(strict=frozenset({"weather"}))
+    texts, strict = (
+        (VALID_CALL, INVALID_CALL, TIME_CALL, "Hi {", '{"name": "yes"}'),
+        ToolSettings(strict=frozenset({"weather"})),
+    )
     assert accepted_texts(
         tongue, tool_call_grammar(TOOLS, ToolSettings(True), JsonCallStyle(False), True, None), texts
     ) == [VALID_CALL, TIME_CALL]
@@ -102,7 +111,7 @@ def test_bare_calls(tongue: GrammarFixture) -> None:
         TIME_CALL,
         "Hi {",
     ]
-    answer = json_shape({"type": "object", "properties": {"name": {"const": "yes"}}, "required": ["name"]}, "")
+    answer = json_grammar({"type": "object", "properties": {"name": {"const": "yes"}}, "required": ["name"]}, "")
     assert accepted_texts(tongue, tool_call_grammar(TOOLS, strict, JsonCallStyle(False), True, answer), texts) == [
         VALID_CALL, TIME_CALL, '{"name": "yes"}'
     ]  # fmt: skip
@@ -127,9 +136,9 @@ def test_tools_fall_back_to_prompt_text() -> None:
 @pytest.mark.parametrize(
     ("grammar", "text"),
     [
-        (json_shape(WEATHER, ""), '{"city": "Oslo"}'),
-        (regex_shape(r"a/b+\/", ""), "a/bb/"),
-        (choice_shape(["yes", 'the "start"'], ""), 'the "start"'),
+        (json_grammar(WEATHER, ""), '{"city": "Oslo"}'),
+        (regex_grammar(r"a/b+\/", ""), "a/bb/"),
+        (choice_grammar(["yes", 'the "start"'], ""), 'the "start"'),
         (OutputGrammar(GrammarKind.LARK, 'start: "a" start? "start"', ""), "aastartstart"),
     ],
 )

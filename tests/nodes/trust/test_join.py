@@ -83,7 +83,7 @@ def request(token: JoinToken, key=None, **changes) -> Join:
 
 
 @asynccontextmanager
-async def offering(cluster, *, used=True, **options):
+async def open_join_offer(cluster, *, used=True, **options):
     """Run :func:`offer`, and yield its token and a container for the outcome. `used` means that one is expected."""
     outcome: list = []
     send, receive = trio.open_memory_channel(1)
@@ -199,7 +199,7 @@ def test_proof_for_another_token_is_rejected(cluster):
 @pytest.mark.trio
 async def test_a_newcomer_becomes_a_node_that_others_accept(cluster, home):
     resident = trust.create_identity(cluster, home.parent, "resident")
-    async with offering(cluster) as (token, outcome):
+    async with open_join_offer(cluster) as (token, outcome):
         identity = await join(token.encode(), home, "gpu-box")
     admitted = outcome[0]
     assert isinstance(admitted, Admitted)
@@ -233,7 +233,7 @@ async def test_a_newcomer_becomes_a_node_that_others_accept(cluster, home):
 async def test_members_are_named_after_their_hostnames(cluster, home, monkeypatch):
     for hostname in ("kitchen.local", "Ann's laptop"):
         monkeypatch.setattr(socket, "gethostname", lambda hostname=hostname: hostname)
-        async with offering(cluster) as (token, _):
+        async with open_join_offer(cluster) as (token, _):
             await join(token.encode(), home / hostname)
     assert [member.name for member in members(cluster.directory)] == ["kitchen", "Ann-s-laptop"]
     monkeypatch.setattr(socket, "gethostname", lambda: "\u673a")
@@ -242,9 +242,9 @@ async def test_members_are_named_after_their_hostnames(cluster, home, monkeypatc
 
 @pytest.mark.trio
 async def test_joining_again_renews_and_keeps_the_node_id(cluster, home):
-    async with offering(cluster) as (token, _):
+    async with open_join_offer(cluster) as (token, _):
         first = await join(token, home)
-    async with offering(cluster) as (token, _):
+    async with open_join_offer(cluster) as (token, _):
         second = await join(token, home)
     assert second.node_id == first.node_id
     assert second.certificate.serial_number != first.certificate.serial_number
@@ -254,7 +254,7 @@ async def test_joining_again_renews_and_keeps_the_node_id(cluster, home):
 @pytest.mark.trio
 async def test_a_token_works_once(cluster, home):
     """The service closes after the first join, so the second cannot connect."""
-    async with offering(cluster) as (token, _):
+    async with open_join_offer(cluster) as (token, _):
         await join(token, home, "one")
     with pytest.raises(JoinUnreachable, match="dsdp token"):
         await join(token, home, "two")
@@ -271,7 +271,7 @@ async def test_only_one_of_two_concurrent_joins_succeeds(cluster, home):
         except JoinError as fault:
             results.append(fault)
 
-    async with offering(cluster) as (token, outcome), trio.open_nursery() as nursery:
+    async with open_join_offer(cluster) as (token, outcome), trio.open_nursery() as nursery:
         for name in ("one", "two"):
             nursery.start_soon(attempt, name)
     winners = [result for result in results if isinstance(result, trust.NodeIdentity)]
@@ -282,7 +282,7 @@ async def test_only_one_of_two_concurrent_joins_succeeds(cluster, home):
 @pytest.mark.trio
 async def test_a_token_that_expired_is_refused_on_both_sides(cluster, home):
     server, client = Clock(), Clock()
-    async with offering(cluster, valid_for=60, clock=server) as (token, outcome):
+    async with open_join_offer(cluster, valid_for=60, clock=server) as (token, outcome):
         client.now += 61
         with pytest.raises(TokenExpired, match=r"expired 1 s ago.*clocks"):
             await join(token, home, clock=client)
@@ -309,7 +309,7 @@ async def test_an_offer_ends_by_itself(cluster):
 
 @pytest.mark.trio
 async def test_another_authority_at_the_address_learns_nothing(cluster, foreign, home):
-    async with offering(foreign) as (theirs, outcome):
+    async with open_join_offer(foreign) as (theirs, outcome):
         token = dataclasses.replace(theirs, authority=cluster.pin, cluster=cluster.cluster_id)
         with pytest.raises(JoinUnreachable, match="the token pins"):
             await join(token, home)
@@ -323,7 +323,7 @@ async def test_addresses_are_tried_in_turn(cluster, home):
     with socket.socket() as dead:
         dead.bind((HOST, 0))
         nobody = f"{HOST}:{dead.getsockname()[1]}"
-        async with offering(cluster) as (token, _):
+        async with open_join_offer(cluster) as (token, _):
             token = dataclasses.replace(token, addresses=(nobody, *token.addresses))
             await join(token, home)
         with pytest.raises(JoinUnreachable) as caught:
@@ -336,7 +336,7 @@ async def test_local_errors_do_not_spend_the_token(cluster, foreign, home):
     trust.create_identity(foreign, home, "taken")
     node_dir(home, "debris").mkdir(parents=True)
     (node_dir(home, "debris") / "note").write_text("mine")
-    async with offering(cluster) as (token, outcome):
+    async with open_join_offer(cluster) as (token, outcome):
         with pytest.raises(AlreadyThere, match=foreign.cluster_id.hex()):
             await join(token, home, "taken")
         with pytest.raises(AlreadyThere, match="already exists"):
@@ -363,7 +363,7 @@ async def test_local_errors_do_not_spend_the_token(cluster, foreign, home):
 )
 @pytest.mark.trio
 async def test_garbage_is_rejected_without_side_effects(cluster, home, garbage, code):
-    async with offering(cluster) as (token, _):
+    async with open_join_offer(cluster) as (token, _):
         host, port = token.addresses[0].split(":")
         stream = await tls.connect_join(host, int(port), token.authority)
         if garbage:
@@ -377,7 +377,7 @@ async def test_garbage_is_rejected_without_side_effects(cluster, home, garbage, 
 @pytest.mark.trio
 async def test_concurrent_joins_are_limited(cluster, home, monkeypatch):
     monkeypatch.setattr(join_service, "MAX_CONVERSATIONS", 1)
-    async with offering(cluster) as (token, _):
+    async with open_join_offer(cluster) as (token, _):
         host, port = token.addresses[0].split(":")
         idle = await tls.connect_join(host, int(port), token.authority)
         with pytest.raises(JoinUnreachable, match="closed the connection"):
@@ -405,7 +405,7 @@ async def test_malformed_authority_response(cluster, foreign, home, lie, monkeyp
 
     original = JoinDesk.decide
     monkeypatch.setattr(JoinDesk, "decide", decide)
-    async with offering(cluster) as (token, _):
+    async with open_join_offer(cluster) as (token, _):
         with pytest.raises(JoinBroken):
             await join(token, home)
     assert not node_dir(home).exists()

@@ -63,7 +63,9 @@ def create_released_homes(version, root):
 @pytest.mark.parametrize("version", SAMPLES)
 def test_the_list_of_one_old_identity_binds_the_whole_machine(version, tmp_path):
     sample, old = SAMPLES[version], tmp_path / "nodes/default"
-    authority, revoked = (x509.load_pem_x509_certificate(sample[name].encode()) for name in ("authority.pem", "node.pem"))
+    authority, revoked = (
+        x509.load_pem_x509_certificate(sample[name].encode()) for name in ("authority.pem", "node.pem")
+    )
     assert JoinToken.parse(sample["token"]).cluster == cluster_id_of(authority)
     old.mkdir(parents=True)
     for name in sample.keys() & {"revoked.json", "members.jsonl"}:
@@ -104,7 +106,7 @@ async def test_fleet_revocation_on_an_old_node(version, tmp_path, capsys):
     )  # Its lists have epoch entries.
     fleet = new_fleet(testbed.cluster)[1]
     unlisted = fleet_machine(fleet, tmp_path / "unlisted")
-    fleet.seats(time.time() + 1000)  # Listing the machines after their expiry deletes their records.
+    fleet.enrollments(time.time() + 1000)  # Listing the machines after their expiry deletes their records.
     listed = fleet_machine(fleet, tmp_path / "listed")
     new = join_machine(testbed.cluster, tmp_path / "new")[1]
     join_machine(testbed.cluster, tmp_path / "old")
@@ -154,4 +156,4 @@ def test_a_backup_of_0_5_0_is_restored_whole(tmp_path, monkeypatch):
     assert revoked_names(cluster.trust_store) == {"lost"}
     assert denied(cluster) == {certificate_node_id(CERTIFICATES["denied"])}
     (fleet,) = fleet_tokens(cluster)
-    assert [seat.certificate for seat in fleet.seats(then.timestamp())] == [CERTIFICATES["pod"]]
+    assert [seat.certificate for seat in fleet.enrollments(then.timestamp())] == [CERTIFICATES["pod"]]

@@ -180,5 +180,7 @@ async def test_expiry_error_reports_clock_skew(tmp_path: Path) -> None:
     async with open_node(testbed.config(Role.LEADER)) as first:
         with pytest.raises(Expired, match=r"clock is 1\d{3} s ahead"):
             await join(
-                create_token(testbed, FLEET_POLICY, str(first.address)), tmp_path / "pod", clock=lambda: time.time() + 17 * 60
+                create_token(testbed, FLEET_POLICY, str(first.address)),
+                tmp_path / "pod",
+                clock=lambda: time.time() + 17 * 60,
             )

@@ -104,8 +104,12 @@ async def test_revocation_applies_to_all_local_identities(testbed, command, capl
     stolen, (node, client) = remote_identity(testbed, "lost"), join_machine(testbed.cluster, testbed.home / "two")
     node.trust_store.add(revoke(testbed.cluster, stolen.node_id))
     async with trio.open_nursery() as nursery:
-        thief = await nursery.start(run_ignoring_revocation, testbed.config(Role.LEADER, Role.VERIFIER, identity=stolen))
-        async with open_node(testbed.config(Role.CLIENT, identity=client, host=None, peers=(thief.address,))) as client_node:
+        thief = await nursery.start(
+            run_ignoring_revocation, testbed.config(Role.LEADER, Role.VERIFIER, identity=stolen)
+        )
+        async with open_node(
+            testbed.config(Role.CLIENT, identity=client, host=None, peers=(thief.address,))
+        ) as client_node:
             await until(lambda: "revoked" in str(client_node.peers.dialing()))
             assert not client_node.links_to()
         with pytest.raises(NodeRevoked, match="the node at"):
@@ -137,7 +141,7 @@ async def test_fleet_revocation_closes_links_after_slots_expire(testbed, command
         await Asker(stream, state, "two")._up()
         await until(lambda: {link.alpn for link in two.peers.open_links() if link.up} == {ALPN, ALPN_STATE})
         links = two.peers.open_links()
-        assert not fleet.seats(time.time() + 1000)
+        assert not fleet.enrollments(time.time() + 1000)
         code, report = await command(testbed.home, "revoke", "--fleet", fleet.id, "--peer", two.address)
         assert code == 0 and [each["name"] for each in report["confirmed"]] == ["two"]
         await until(lambda: not any(link.up for link in links))

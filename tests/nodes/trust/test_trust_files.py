@@ -65,7 +65,7 @@ def test_a_fleet_needs_one_entry_and_a_full_list_changes_nothing(cluster, tmp_pa
     store = cluster.trust_store
     assert [store.is_revoked(pod.certificate) for pod in pods] == [True, True, False]
     # The third fleet token remains, with its one enrolled machine.
-    assert [len(fleet.seats(time.time())) for fleet in fleet_tokens(cluster)] == [1]
+    assert [len(fleet.enrollments(time.time())) for fleet in fleet_tokens(cluster)] == [1]
 
 
 def test_entries_leave_a_month_after_their_last_renewable_certificate(cluster, tmp_path):

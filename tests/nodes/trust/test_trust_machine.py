@@ -183,7 +183,7 @@ class Cluster(RuleBasedStateMachine):
             if der is not None:
                 certificate = x509.load_der_x509_certificate(der)
                 machine.identities.append(save_identity(machine.home, name, key, certificate, self.cluster.certificate))
-        enrollments = load_token(self.cluster, self.fleet).seats(self.now) if in_fleet else ()
+        enrollments = load_token(self.cluster, self.fleet).enrollments(self.now) if in_fleet else ()
         recorded = [enrollment.node_id for enrollment in enrollments] + [
             member.node for member in members(self.cluster.directory)
         ]

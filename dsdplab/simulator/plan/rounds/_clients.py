@@ -8,16 +8,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from dsdplab.simulator.plan.contracts import Planned
-from dsdplab.simulator.plan.driver import Desk as ClientRouting, row_of
+from dsdplab.simulator.plan.contracts import SyntheticContracts
+from dsdplab.simulator.plan.driver import Desk as ClientRouting
+from dsdplab.simulator.plan.driver import row_of
 from dsdplab.simulator.plan.measure import Meter
 from dsdplab.simulator.plan.oracle import seed_of
 from dsdplab.simulator.plan.rounds._drafters import Drafter
 from dsdplab.simulator.plan.rounds._leaders import Leader
-from dsdplab.simulator.plan.rounds.sessions import Question, Session
+from dsdplab.simulator.plan.rounds.sessions import PendingRequest, Session
 from dsdplab.simulator.plan.rounds.traffic import Links, send
 from dsdplab.simulator.plan.scenario import Scenario
-from dsdplab.simulator.plan.sizes import head_bytes as cbor_head_bytes, size_of, string_bytes
+from dsdplab.simulator.plan.sizes import head_bytes as cbor_head_bytes
+from dsdplab.simulator.plan.sizes import size_of, string_bytes
 from dsdplab.simulator.plan.workload import Request, Workload
 from dsdplab.simulator.plan.world import PlanWorld
 from dsdproto.policy.routing import Candidate
@@ -26,17 +28,17 @@ from dsdproto.wire.messages import Attach, End, Open, Stats
 from dsdproto.wire.tokens import TOKEN_BYTES
 
 SESSION, DIGEST = bytes(16), bytes(32)
-SHORTEST = Planned().of(Request(0, 0.0, 0, 1, 1), False)
+MINIMAL_CONTRACT = SyntheticContracts().of(Request(0, 0.0, 0, 1, 1), False)
 """A contract with a one-token prompt and a one-token response."""
-OPEN_BYTES = size_of(Open(session=SESSION, contract=SHORTEST, max_drafters=1, origins=0))
+OPEN_BYTES = size_of(Open(session=SESSION, contract=MINIMAL_CONTRACT, max_drafters=1, origins=0))
 ATTACH_BYTES = size_of(
-    Attach(session=SESSION, contract=SHORTEST, committed=(), credit=0, window=1, width=1, cache_domain=DIGEST)
+    Attach(session=SESSION, contract=MINIMAL_CONTRACT, committed=(), credit=0, window=1, width=1, cache_domain=DIGEST)
 )
 """Size of an ATTACH message with that contract. ``OPEN_BYTES`` is the same for OPEN."""
 
 
 def extra_bytes(request: Request) -> int:
-    """Return how many more bytes a request's contract takes than :data:`SHORTEST`."""
+    """Return how many more bytes a request's contract takes than :data:`MINIMAL_CONTRACT`."""
     prompt = string_bytes(TOKEN_BYTES * request.prompt) - string_bytes(TOKEN_BYTES)
     return prompt + cbor_head_bytes(request.output) + cbor_head_bytes(seed_of(request.number, request.prompt)) - 2
 
@@ -54,7 +56,7 @@ class Clients:
     """Each client node's routing state, with the leaders that it is linked to."""
     drafters: dict[str, Drafter]
     """Drafters by node name."""
-    live: dict[int, Question] = field(default_factory=dict)
+    live: dict[int, PendingRequest] = field(default_factory=dict)
     """Open requests by number."""
     coming: int = 0
     """Number of scheduled requests: the next arrival, plus users in their think time."""
@@ -89,7 +91,7 @@ class Clients:
     def _submit(self, request: Request) -> None:
         self.coming -= 1
         client, leaders = self.desks[request.client % len(self.desks)]
-        pending = Question(request, client, gaps=[] if self.meter.has_rows else None, attempts=1)
+        pending = PendingRequest(request, client, gaps=[] if self.meter.has_rows else None, attempts=1)
         self.live[request.number] = pending
         self.meter.arrived(self.world.now, request.output)
         candidates = [self._candidate(client, leader) for leader in leaders]
@@ -111,7 +113,7 @@ class Clients:
 
     # ------------------------------------------------------------ responses
 
-    def block(self, question: Question, tokens: int, at: float) -> None:
+    def block(self, question: PendingRequest, tokens: int, at: float) -> None:
         """Record tokens that arrive at time `at`: immediately, unless measurement starts or ends before then."""
         if question.late or self.world.now < self.scenario.warmup <= at or at > self._horizon:
             question.late += 1
@@ -119,7 +121,7 @@ class Clients:
         else:
             self.meter.block(tokens, question.take(tokens, at), at)
 
-    def _deliver_block(self, pending: Question, tokens: int) -> None:
+    def _deliver_block(self, pending: PendingRequest, tokens: int) -> None:
         now = self.world.now
         pending.late -= 1
         self.meter.block(tokens, pending.take(tokens, now), now)
@@ -137,7 +139,7 @@ class Clients:
         at = send(self.world, session.question.back, size, self.world.now)
         self.world.at(at, self._ended, session.question, stats)
 
-    def _ended(self, pending: Question, stats: Stats) -> None:
+    def _ended(self, pending: PendingRequest, stats: Stats) -> None:
         now, client = self.world.now, pending.desk
         del self.live[pending.request.number]
         client.open[pending.leader] -= 1

@@ -16,7 +16,7 @@ from itertools import accumulate
 from math import inf
 from typing import Any, Protocol
 
-from dsdplab.simulator.plan._transit import Lane
+from dsdplab.simulator.plan._transit import OneWayLink
 from dsdplab.simulator.plan.acceptance import Process
 from dsdplab.simulator.plan.forwards import DraftTimer
 from dsdplab.simulator.plan.rounds.traffic import Interferes, send
@@ -26,14 +26,14 @@ from dsdproto.policy.acceptance import AcceptanceEstimator, probability_of
 from dsdproto.policy.flush import FlushPolicy
 
 
-class Chances(dict[int, float]):
+class ProbabilityTable(dict[int, float]):
     """Probability that a whole path is accepted, by the path's cost (its quantized negative log probability)."""
 
     def __missing__(self, cost: int) -> float:
         return 0.0
 
 
-CHANCES = Chances(enumerate(map(probability_of, range(1 << 10))))
+PROBABILITY_BY_COST = ProbabilityTable(enumerate(map(probability_of, range(1 << 10))))
 ATTACHED_BYTES = 18  # size of an ATTACHED message
 NEVER = 1 << 60
 """A position that no stream reaches."""
@@ -46,9 +46,9 @@ class _DrafterHandle(Protocol):
     def hears(self, at: float, position: int, scores: list[int], wrong: int) -> None: ...
 
 
-def reach_of(costs: Iterable[int]) -> Iterable[float]:
+def acceptance_probabilities(costs: Iterable[int]) -> Iterable[float]:
     """Return the acceptance probability of each node of a chain."""
-    return map(CHANCES.__getitem__, accumulate(costs))
+    return map(PROBABILITY_BY_COST.__getitem__, accumulate(costs))
 
 
 @dataclass(slots=True, eq=False)
@@ -69,7 +69,7 @@ class Draft:
     window: int
     """Number of drafts that the leader asks to be sent at once."""
     seat: _DrafterHandle
-    back: Lane | None
+    back: OneWayLink | None
     """The lane to the leader."""
     flush: FlushPolicy = field(default_factory=lambda: FlushPolicy(0.0))
     scores: list[int] = field(default_factory=list)
@@ -301,8 +301,8 @@ class Drafter:
         waiting = nodes - sent
         if waiting < draft.window:
             flush = draft.flush
-            prospect = CHANCES[draft.cost] if draft.busy or self._should_extend(draft) else 0.0
-            gain = 0.0 if sent else sum(reach_of(draft.scores))
+            prospect = PROBABILITY_BY_COST[draft.cost] if draft.busy or self._should_extend(draft) else 0.0
+            gain = 0.0 if sent else sum(acceptance_probabilities(draft.scores))
             next_draft_at = (now if self._ends == inf else self._began) + flush.step if prospect else inf
             due = flush.due(waiting, sent, draft.window, gain, prospect, now, next_draft_at)
             if due > now:

@@ -12,8 +12,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from dsdplab.simulator.plan.rounds._drafters import NEVER, Draft, Drafter, reach_of
-from dsdplab.simulator.plan.rounds.sessions import DrafterHandle, Question, Session
+from dsdplab.simulator.plan.rounds._drafters import NEVER, Draft, Drafter, acceptance_probabilities
+from dsdplab.simulator.plan.rounds.sessions import DrafterHandle, PendingRequest, Session
 from dsdplab.simulator.plan.rounds.traffic import Interferes, Links, send
 from dsdplab.simulator.plan.sizes import advance_bytes, block_bytes, head_bytes, opened_bytes, size_of
 from dsdplab.simulator.plan.world import PlanWorld
@@ -22,12 +22,12 @@ from dsdproto.policy.lag import GIVE_UP, LagEstimator
 from dsdproto.policy.windows import CROWDED, Adaptive, Arrival, Choice, Outlook, Round
 from dsdproto.registry import DetachReason
 from dsdproto.roles.leader.config import LeaderConfig
-from dsdproto.roles.leader.rounds import HELP_GAIN, OVERHEAD_GAIN
+from dsdproto.roles.leader.rounds import HELP_GAIN, OVERHEAD_SMOOTHING
 from dsdproto.roles.leader.session import WASTE_CAUSES
 from dsdproto.trie_types import Waste
 from dsdproto.wire.messages import Detach
 
-NOTHING = Choice(0)
+NO_DRAFTS = Choice(0)
 DETACH_BYTES = size_of(Detach(reason=int(DetachReason.SESSION_ENDED)))
 # Indexes into a session's counters of wasted drafts, by cause.
 STALE, WRONG, LATE, ORPHAN, UNVERIFIED = map(
@@ -41,7 +41,7 @@ class _Verifier(Protocol):
 
 
 class _Clients(Protocol):
-    def block(self, question: Question, tokens: int, at: float) -> None: ...
+    def block(self, question: PendingRequest, tokens: int, at: float) -> None: ...
     def end(self, session: Session) -> None: ...
 
 
@@ -72,7 +72,7 @@ class Leader:
 
     # ------------------------------------------------------------ opening
 
-    def open(self, question: Question, attach_bytes: int) -> None:
+    def open(self, question: PendingRequest, attach_bytes: int) -> None:
         """Open a session for a client's request."""
         request, now, config = question.request, self.world.now, self.config
         if self.sessions >= config.max_sessions:
@@ -168,14 +168,14 @@ class Leader:
             if remaining is not None:
                 arrivals.append(Arrival(remaining, handle.lag.patience(now), handle.lag.tokens))
         if adaptive and not session.scores and not arrivals:
-            choice = NOTHING  # there is nothing to choose from, and nothing to wait for
+            choice = NO_DRAFTS  # there is nothing to choose from, and nothing to wait for
         else:
             if handle is not None:
                 _calibrate(handle, session)
             tokens_left = session.end - session.position
             is_drafting = handle is not None and handle.lag.missed < GIVE_UP and handle.last_sent[0] > 0
             costs = session.costs[: min(self.most_nodes, tokens_left)]
-            reach = costs if session.counts else list(reach_of(costs))
+            reach = costs if session.counts else list(acceptance_probabilities(costs))
             # The window policy chooses how many drafts to verify, or how long to wait for more.
             choice = window.choose(
                 Outlook(
@@ -263,7 +263,7 @@ class Leader:
         self.cost.shared(1 + nodes, rows, queue, seconds)
         if session.rounds > 1:
             extra = now - session.asked_at - seconds
-            session.overhead += OVERHEAD_GAIN * ((extra if extra > 0.0 else 0.0) - session.overhead)
+            session.overhead += OVERHEAD_SMOOTHING * ((extra if extra > 0.0 else 0.0) - session.overhead)
         handle = session.seat
         if type(session.window) is not Adaptive:  # Adaptive does not learn from rounds
             pace, lag = now - session.verified_at, None if handle is None else handle.lag.last
@@ -352,7 +352,9 @@ def _calibrate(handle: DrafterHandle, session: Session) -> None:
         session.costs += fresh if session.counts else [cost(score) for score in fresh]
 
 
-def _update_drafter_stats(handle: DrafterHandle, scores: list[int], num_correct: int, nodes: int, accepted: int) -> None:
+def _update_drafter_stats(
+    handle: DrafterHandle, scores: list[int], num_correct: int, nodes: int, accepted: int
+) -> None:
     """Record a verdict on a drafter's first ``nodes`` drafts, of which ``accepted`` were correct.
 
     :param scores: scores of the drafts that the new tokens decide, verified or not.

@@ -71,7 +71,7 @@ def _second_choices(scenario: Scenario) -> bool:
 
 
 @dataclass(slots=True, eq=False)
-class Named:
+class NodeStub:
     """A stub for a client's node. Only its name is used here."""
 
     name: str
@@ -178,7 +178,7 @@ class Cluster:
                 continue
             linked = [leader for other in self._neighbours(group.name) for leader in self._leaders.get(other, [])]
             for index, name in enumerate(names_of(group)):
-                node = cast(PlanNode, Named(name))
+                node = cast(PlanNode, NodeStub(name))
                 if scenario.routing.view == "fleet":
                     desk = Desk(node, common, draw, together)
                 else:

@@ -11,7 +11,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from dsdplab.simulator.plan._transit import Lane
+from dsdplab.simulator.plan._transit import OneWayLink
 from dsdplab.simulator.plan.driver import Ask
 from dsdplab.simulator.plan.rounds._drafters import NEVER, Draft, Drafter
 from dsdplab.simulator.plan.world import PlanWorld
@@ -22,10 +22,10 @@ from dsdproto.roles.leader.session import WASTE_CAUSES
 
 
 @dataclass(slots=True, eq=False)
-class Question(Ask):
+class PendingRequest(Ask):
     """An open request, and the link on which its tokens return."""
 
-    back: Lane | None = None
+    back: OneWayLink | None = None
     late: int = 0
     """Number of blocks scheduled for delivery. Later blocks must queue after them."""
 
@@ -45,7 +45,7 @@ class DrafterHandle:
     drafter: Drafter
     name: str
     """Name of the drafter's node."""
-    to: Lane | None
+    to: OneWayLink | None
     last_sent: tuple[int, int]
     """The credit and window last sent to the drafter."""
     draft: Draft = field(init=False)
@@ -74,7 +74,7 @@ class DrafterHandle:
 class Session:
     """One stream's state at its leader and verifier. The batching and admission policies read it too."""
 
-    question: Question
+    question: PendingRequest
     key: Hashable
     """The request's number."""
     prompt: int

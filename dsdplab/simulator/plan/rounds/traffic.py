@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from dsdplab.simulator.plan._transit import Lane, transit
+from dsdplab.simulator.plan._transit import OneWayLink, transit
 from dsdplab.simulator.plan.luck import stream
 from dsdplab.simulator.plan.scenario import Link
 from dsdplab.simulator.plan.world import PlanWorld
@@ -22,11 +22,11 @@ class Links:
     seed: int
     between: dict[frozenset[str], Link]
     """Link settings by pair of group names."""
-    _lanes: dict[tuple[str, str], tuple[Lane | None, Lane | None]] = field(default_factory=dict)
+    _lanes: dict[tuple[str, str], tuple[OneWayLink | None, OneWayLink | None]] = field(default_factory=dict)
     _rngs: dict[str, Callable[[], float]] = field(default_factory=dict)
     """Random number generators by sender."""
 
-    def of(self, near: str, far: str) -> tuple[Lane | None, Lane | None]:
+    def of(self, near: str, far: str) -> tuple[OneWayLink | None, OneWayLink | None]:
         """Return the outbound and return links, which are None within a node."""
         lanes = self._lanes.get((near, far))
         if lanes is None:
@@ -35,10 +35,10 @@ class Links:
             )
         return lanes
 
-    def _lane(self, sender: str, receiver: str) -> Lane:
+    def _lane(self, sender: str, receiver: str) -> OneWayLink:
         if sender not in self._rngs:
             self._rngs[sender] = stream("parcels", self.seed, sender)
-        return Lane(self.between[frozenset(group_of(name) for name in (sender, receiver))], self._rngs[sender])
+        return OneWayLink(self.between[frozenset(group_of(name) for name in (sender, receiver))], self._rngs[sender])
 
 
 def group_of(name: str) -> str:
@@ -46,7 +46,7 @@ def group_of(name: str) -> str:
     return name.rpartition("-")[0]
 
 
-def send(world: PlanWorld, lane: Lane | None, size: int, now: float) -> float:
+def send(world: PlanWorld, lane: OneWayLink | None, size: int, now: float) -> float:
     """Send ``size`` bytes at time ``now``, and return the arrival time. ``lane`` is None within a node."""
     if lane is None:
         return now
