@@ -101,14 +101,14 @@ def test_idle_connection_is_closed(sent: bytes) -> None:
     run_client(watched, client)
 
 
-@pytest.mark.parametrize("request", [b"", GET])
-def test_disconnect_is_detected_immediately(request: bytes) -> None:
+@pytest.mark.parametrize("sent", [b"", GET])
+def test_disconnect_is_detected_immediately(sent: bytes) -> None:
     async def main() -> None:
         client_end, server_end = trio.testing.memory_stream_pair()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(Connection(echo, SendTimeoutStream(server_end), 75).run)
-            if request:
-                await client_end.send_all(request)
+            if sent:
+                await client_end.send_all(sent)
                 await read_response(client_end)
             await client_end.aclose()
         assert trio.current_time() == begin

@@ -71,7 +71,7 @@ SPECIAL = {
     "--identity DIR": "tests/suite/test_suite_cli.py::test_issue_creates_credentials_for_both_sides",
     "--prompts": "tests/nodes/cli/test_chat.py::test_many_prompts_and_one_from_a_pipe",
     "--assist-prefill": (
-        "tests/lan/test_placement_recovery.py::test_a_machine_helps_with_long_prompts_and_the_text_is_that_of_one"
+        "tests/lan/test_placement_recovery.py::test_assisted_prefill_does_not_change_output"
     ),
     "--receipt": "tests/nodes/test_receipts.py::test_command_verifies_a_session_receipt",
     "--schema": "tests/http/test_http_structured.py::test_responses_match_their_constraints",

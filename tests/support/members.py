@@ -7,8 +7,8 @@ from reference_nodes.trust import issue, new_key, save_identity
 
 def restricted_identity(testbed, *roles):
     """Return an identity as `dsdp token --roles` and `dsdp join` leave it."""
-    testbed.made += 1
-    key, name = new_key(), f"member-{testbed.made:05}"
+    testbed.num_identities += 1
+    key, name = new_key(), f"member-{testbed.num_identities:05}"
     certificate = issue(testbed.cluster, spki_of(key.public_key()), name, roles=frozenset(roles))
     return save_identity(testbed.home / name, "default", key, certificate, testbed.cluster.certificate)
 
