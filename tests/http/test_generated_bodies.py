@@ -96,10 +96,11 @@ def test_sample_bodies_are_valid_and_cover_every_endpoint(server: HttpSide) -> N
     assert posted - {path for path, _ in BODIES.values()} == for_the_owner | no_json | embeddings
 
 
-def test_some_changed_bodies_are_answered_or_refused(server: HttpSide) -> None:
+@pytest.mark.parametrize("count", [80, pytest.param(200, marks=pytest.mark.slow)])
+def test_some_changed_bodies_are_answered_or_refused(server: HttpSide, count: int) -> None:
     seed = 1
     print("seed", seed)
-    check_no_server_errors(server, random.Random(seed).sample(all_changes(), 200))
+    check_no_server_errors(server, random.Random(seed).sample(all_changes(), count))
 
 
 @pytest.mark.campaign

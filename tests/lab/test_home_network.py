@@ -36,6 +36,12 @@ def times(machines, requests=REQUESTS, seed=0, verifier=None):
     return seconds
 
 
+@pytest.fixture(scope="module")
+def baseline_s():
+    """The time that the first machine alone takes for REQUESTS."""
+    return sum(times([FIRST]))
+
+
 def verifier_of(network, request):
     """Return the index of the machine that computes most rounds of a response."""
     before = [each.counters.verdicts for each in network.verifiers]
@@ -57,9 +63,9 @@ SECOND_MACHINE_CASES = {
 
 
 @pytest.mark.parametrize("name", SECOND_MACHINE_CASES)
-def test_a_second_machine(name):
+def test_a_second_machine(name, baseline_s):
     second, min_speedup = SECOND_MACHINE_CASES[name]
-    assert sum(times([FIRST])) / sum(times([FIRST, second])) >= min_speedup
+    assert baseline_s / sum(times([FIRST, second])) >= min_speedup
 
 
 @pytest.mark.parametrize(("prompt", "after"), [(40, 2.0), (1000, 1.0)], ids=["decoding", "prefilling"])
@@ -155,10 +161,10 @@ def test_an_idle_cluster_is_probed_only_once():
     assert all(verdicts) and [each.counters.verdicts for each in network.verifiers] == verdicts
 
 
-def test_unresponsive_machine_gets_no_session():
+def test_unresponsive_machine_gets_no_session(baseline_s):
     network = HomeNetwork([FIRST, Machine(3.0)])
     network.nodes["1"].alive = False
-    assert sum(map(network.ask, REQUESTS)) < 1.03 * sum(times([FIRST]))
+    assert sum(map(network.ask, REQUESTS)) < 1.03 * baseline_s
     network.wait(200.0)
     assert not network.leader.probes
 
@@ -193,7 +199,7 @@ def test_the_scheduler_is_close_to_the_best_fixed_assignment():
     assert statistics.median(ratios) >= 0.9
 
 
-@pytest.mark.usual("0", "1", "2")
+@pytest.mark.usual("0")
 @pytest.mark.parametrize("seed", range(12))
 def test_machines_with_shorter_contexts_shorten_no_response(seed):
     rng = random.Random(seed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import re
 import runpy
@@ -34,12 +35,17 @@ def blocks(kind: str) -> list[str]:
 COMMANDS = [line for block in blocks("") for line in block.splitlines() if line.startswith("dsdp ")]
 
 
+@pytest.fixture(scope="module")
+def parser() -> argparse.ArgumentParser:
+    return make_parser()
+
+
 @pytest.mark.parametrize("line", COMMANDS)
-def test_commands_are_as_the_program_takes_them(line: str) -> None:
+def test_commands_are_as_the_program_takes_them(parser: argparse.ArgumentParser, line: str) -> None:
     words = shlex.split(line, comments=True)
     if ">" in words:
         words = words[: words.index(">")]
-    make_parser().parse_args(words[1:])
+    parser.parse_args(words[1:])
 
 
 def test_guide_names_every_command_of_the_planning_simulator() -> None:

@@ -119,15 +119,16 @@ def test_a_window_is_full_however_unlikely_its_drafts() -> None:
     assert report["latency.itl.max"] < 2 * (RTT_S + 4 * DRAFT_S + VERIFY_S)
 
 
-def test_time_per_token_is_a_round_over_its_tokens() -> None:
-    for acceptance, size in ((0.6, 2), (0.8, 4), (0.95, 8)):
-        report = simulate(acceptance, size, 600, per_row=0.001)
-        verify = VERIFY_S + (1 + size) * 0.001
-        closed = synchronous_time_per_token(acceptance, size, RTT_S, DRAFT_S, verify)
-        # The first round's time is that to the first token.
-        rounds = rounds_needed(acceptance_sequence(acceptance), 600, size) - 1
-        expected = closed * tokens_per_round(acceptance, size) * rounds / 599
-        assert report["latency.tpot.mean"] == pytest.approx(expected, rel=TOLERANCE / 2), (acceptance, size)
+@pytest.mark.usual("0.8-4")
+@pytest.mark.parametrize(("acceptance", "size"), [(0.6, 2), (0.8, 4), (0.95, 8)])
+def test_time_per_token_is_a_round_over_its_tokens(acceptance: float, size: int) -> None:
+    report = simulate(acceptance, size, 600, per_row=0.001)
+    verify = VERIFY_S + (1 + size) * 0.001
+    closed = synchronous_time_per_token(acceptance, size, RTT_S, DRAFT_S, verify)
+    # The first round's time is that to the first token.
+    rounds = rounds_needed(acceptance_sequence(acceptance), 600, size) - 1
+    expected = closed * tokens_per_round(acceptance, size) * rounds / 599
+    assert report["latency.tpot.mean"] == pytest.approx(expected, rel=TOLERANCE / 2)
 
 
 # ---------------------------------------------------------------- the best window
@@ -202,10 +203,11 @@ def test_break_even_round_trip_matches_the_acceptance_sequence(acceptance: float
     assert break_even_rtt(acceptance, size, 600) == pytest.approx(expected, rel=TOLERANCE)
 
 
-def test_mean_break_even_matches_the_closed_form() -> None:
-    for acceptance, size in BREAK_EVEN:
-        expected = VERIFY_S * expected_tokens_per_round(acceptance, size, SEQUENCE_LENGTH) - VERIFY_S - size * DRAFT_S
-        assert expected == pytest.approx(break_even(acceptance, size, VERIFY_S, DRAFT_S, VERIFY_S), rel=TOLERANCE), size
+@pytest.mark.usual("0.9-4")
+@pytest.mark.parametrize(("acceptance", "size"), BREAK_EVEN)
+def test_mean_break_even_matches_the_closed_form(acceptance: float, size: int) -> None:
+    expected = VERIFY_S * expected_tokens_per_round(acceptance, size, SEQUENCE_LENGTH) - VERIFY_S - size * DRAFT_S
+    assert expected == pytest.approx(break_even(acceptance, size, VERIFY_S, DRAFT_S, VERIFY_S), rel=TOLERANCE)
 
 
 # ---------------------------------------------------------------- draft-ahead

@@ -78,8 +78,11 @@ def test_a_swarm_of_quorum_sessions() -> None:
     assert swarm.runs_with["foundings without all"] > 5
 
 
-def test_a_swarm_of_solo_sessions() -> None:
-    for seed in range(1, 61):
+@pytest.mark.parametrize(
+    "seeds", [range(1, 21), pytest.param(range(1, 61), marks=pytest.mark.slow)], ids=["some", "all"]
+)
+def test_a_swarm_of_solo_sessions(seeds: range) -> None:
+    for seed in seeds:
         outcome = run(random_scenario(seed, CommitProfile.SOLO))
         assert outcome.violation is None, diagnostics(outcome)
 
@@ -135,8 +138,11 @@ def test_timer_below_clock_precision_does_not_livelock() -> None:
     assert not sweep([1238], parts=True).found
 
 
-def test_every_message_survives_the_codec() -> None:
-    for seed in range(1, 21):
+@pytest.mark.parametrize(
+    "seeds", [range(1, 7), pytest.param(range(1, 21), marks=pytest.mark.slow)], ids=["some", "all"]
+)
+def test_every_message_survives_the_codec(seeds: range) -> None:
+    for seed in seeds:
         scenario = random_scenario(seed)
         coded = run(replace(scenario, conditions=replace(scenario.conditions, codec=True)))
         assert coded.trace == run(scenario).trace, f"seed {seed}"
@@ -145,13 +151,16 @@ def test_every_message_survives_the_codec() -> None:
 # ---------------------------------------------------------------- determinism
 
 
-def test_same_seed_gives_the_same_run() -> None:
+@pytest.mark.parametrize(
+    "seeds", [range(400, 404), pytest.param(range(400, 420), marks=pytest.mark.slow)], ids=["some", "all"]
+)
+def test_same_seed_gives_the_same_run(seeds: range) -> None:
     digests = set()
-    for seed in range(400, 420):
+    for seed in seeds:
         digest = run(random_scenario(seed)).digest()
         assert digest == run(random_scenario(seed)).digest(), f"seed {seed}"
         digests.add(digest)
-    assert len(digests) == 20
+    assert len(digests) == len(seeds)
 
 
 @pytest.mark.slow

@@ -30,6 +30,11 @@ INJECTED_BUGS = {
 
 
 def test_sample_of_seeds_passes() -> None:
+    assert not sweep(range(1, 16), machines=True).found
+
+
+@pytest.mark.slow
+def test_larger_sample_passes_and_covers_every_event() -> None:
     swarm = sweep(range(1, 41), machines=True)
     assert not swarm.found
     # Otherwise the test is vacuous.
