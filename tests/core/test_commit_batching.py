@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
+from functools import cache
 
 import pytest
 
@@ -16,10 +17,11 @@ FORWARD_S = 0.01
 TOKENS = 30
 
 
+@cache
 def simulate(**changed: object) -> Outcome:
     """Run three members without drafters, so that each round yields one token.
 
-    Pass ``gather`` to set the maximum batching delay in seconds.
+    Pass ``gather`` to set the maximum batching delay in seconds. Tests share the result and must not modify it.
     """
     conditions = Conditions(heartbeat=4.0)
     result = run(Scenario(**{"seed": 1, "tokens": TOKENS, "forward": FORWARD_S, "conditions": conditions} | changed))

@@ -6,8 +6,9 @@ and a client that resumes.
 
 from __future__ import annotations
 
-import copy
+import pickle
 from collections import Counter
+from functools import cache
 from typing import Any
 
 import pytest
@@ -42,7 +43,7 @@ from dsdproto.wire.messages import (
     Verify,
     Vote,
 )
-from tests.support.exhaustive import channels_to_try, deliver_all
+from tests.support.exhaustive import channels_to_try, clone, deliver_all
 from tests.support.simulated_cluster import Cluster, contract
 
 CONTRACT = contract(max_tokens=12, commit=CommitProfile.QUORUM)
@@ -143,6 +144,7 @@ def shape(machine: NodeMachine) -> tuple[Any, ...]:
     return tuple(map(str, parts))
 
 
+@cache
 def collect_states() -> list[tuple[str, NodeMachine, float]]:
     """Return one member snapshot per state shape, from a run in which the first leader crashes."""
     states: list[tuple[str, NodeMachine, float]] = []
@@ -158,7 +160,7 @@ def collect_states() -> list[tuple[str, NodeMachine, float]]:
             key = (node.name, *shape(node.machine))
             seen[key] += 1
             if seen[key] == 1:
-                states.append((node.name, copy.deepcopy(node.machine), cluster.world.now))
+                states.append((node.name, clone(node.machine), cluster.world.now))
 
     cluster.world.observe = keep
     session = cluster.open(CONTRACT, leader="ada")
@@ -170,9 +172,6 @@ def collect_states() -> list[tuple[str, NodeMachine, float]]:
     return states
 
 
-STATES = collect_states()
-
-
 def places_and_local(machine: NodeMachine) -> list[tuple[int, int]]:
     """Return the channels to test, including both ends of the local link."""
     return [*channels_to_try(machine), (LOCAL_NEAR, 2002), (LOCAL_FAR, 2001)]
@@ -181,7 +180,7 @@ def places_and_local(machine: NodeMachine) -> list[tuple[int, int]]:
 @pytest.mark.usual("bob")
 @pytest.mark.parametrize("name", NODES)
 def test_every_state_handles_every_message(name):
-    handled, refused = deliver_all(STATES, name, SAMPLES, places_and_local)
+    handled, refused = deliver_all(collect_states(), name, SAMPLES, places_and_local)
     assert handled > 1000
     assert refused > handled / 20, "invalid messages must get an error"
 
@@ -192,14 +191,15 @@ def test_every_state_survives_every_other_event(name):
     session = bytes(16)
     timers = [(Role.VOTER, (kind, of)) for kind in ("suspect", "forget") for of in (session, b"\x09" * 16)]
     timers += [(Role.LEADER, (kind, session)) for kind in ("commit", "verifier", "answer", "drafts")]
-    for owner, state, now in STATES:
+    for owner, state, now in collect_states():
         if owner != name:
             continue
         events: list[Any] = [LinkUp(77, state.hello, frozenset(), True), LinkDown(12345, "never was")]
         events += [LinkDown(link, "gone") for link in state.links if link > 0]
         events += [TimerFired(key) for key in timers]
+        snapshot = pickle.dumps(state)
         for event in events:
             for late in (0.001, 1000.0):
-                node = copy.deepcopy(state)
+                node = pickle.loads(snapshot)
                 node.handle(event, now + late)
                 check_node(node)

@@ -185,7 +185,7 @@ def softmax(row: np.ndarray, parameters: SamplingParameters) -> np.ndarray:
     return p / p.sum()
 
 
-@pytest.mark.usual("parameters0", "parameters4")
+@pytest.mark.usual("parameters4")
 @pytest.mark.parametrize(
     "parameters",
     [
@@ -207,6 +207,7 @@ def test_frequencies_follow_the_softmax(parameters):
     assert chi2 < freedom + 4 * (2 * freedom) ** 0.5
 
 
+@pytest.mark.usual("p1-q1")
 @pytest.mark.parametrize(
     ("p", "q"),
     [

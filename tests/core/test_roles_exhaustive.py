@@ -6,8 +6,9 @@ one that is not open. Then the node's invariants are checked.
 
 from __future__ import annotations
 
-import copy
 import dataclasses
+import pickle
+from functools import cache
 from typing import Any
 
 import pytest
@@ -42,7 +43,7 @@ from dsdproto.wire.messages import (
     Verdict,
     Verify,
 )
-from tests.support.exhaustive import deliver_all
+from tests.support.exhaustive import clone, deliver_all
 from tests.support.simulated_cluster import Cluster, contract, offer
 
 CONTRACT = contract(max_tokens=12)
@@ -112,6 +113,7 @@ def shape(machine: NodeMachine) -> tuple[Any, ...]:
     return tuple(map(str, parts))
 
 
+@cache
 def collect_states() -> list[tuple[str, NodeMachine, float]]:
     """Return one node snapshot per state shape, from a run with two drafters and two remote verifiers."""
     states: list[tuple[str, NodeMachine, float]] = []
@@ -128,16 +130,13 @@ def collect_states() -> list[tuple[str, NodeMachine, float]]:
         key = (node.name, *shape(node.machine))
         if key not in seen:
             seen.add(key)
-            states.append((node.name, copy.deepcopy(node.machine), cluster.world.now))
+            states.append((node.name, clone(node.machine), cluster.world.now))
 
     cluster.world.observe = keep
     session = cluster.open(CONTRACT, leader="leader", followers=1)
     cluster.finish(session)
     cluster.check(session, CONTRACT)
     return states
-
-
-STATES = collect_states()
 
 
 @pytest.mark.parametrize(
@@ -149,7 +148,7 @@ STATES = collect_states()
     ],
 )
 def test_every_state_handles_every_message(name, stride):
-    states = [state for state in STATES if state[0] == name]
+    states = [state for state in collect_states() if state[0] == name]
     handled, refused = deliver_all(states[::stride], name, SAMPLES)
     assert handled > 200
     assert refused > handled / 20  # invalid messages get explicit errors
@@ -158,7 +157,7 @@ def test_every_state_handles_every_message(name, stride):
 @pytest.mark.parametrize("name", ["client", "leader", "target", "drafter1"])
 def test_every_state_survives_every_other_event(name):
     role = {"client": Role.CLIENT, "leader": Role.LEADER, "target": Role.VERIFIER, "drafter1": Role.DRAFTER}[name]
-    for owner, state, now in STATES:
+    for owner, state, now in collect_states():
         if owner != name:
             continue
         hello = dataclasses.replace(state.hello, models=(offer(Role.DRAFTER, "x"), offer(Role.VERIFIER, "y")))
@@ -166,10 +165,11 @@ def test_every_state_survives_every_other_event(name):
         events += [LinkDown(link, "gone") for link in state.links]
         events += [LinkDown(12345, "never was")]
         events += [TimerFired((role, key)) for key in [(2, 1), ("drafts", (2, 1)), ("verifier", (2, 1)), "odd"]]
+        snapshot = pickle.dumps(state)
         for event in events:
             if isinstance(event, TimerFired) and not isinstance(event.key[1], tuple) and role is Role.LEADER:
                 continue  # only the leader sets its timers, and their keys are pairs
-            node = copy.deepcopy(state)
+            node = pickle.loads(snapshot)
             node.handle(event, now + 0.001)
             check_node(node)
 
@@ -177,21 +177,21 @@ def test_every_state_survives_every_other_event(name):
 @pytest.mark.parametrize("name", ["target", "drafter1"])
 def test_result_without_a_job_is_a_local_error(name):
     role = Role.VERIFIER if name == "target" else Role.DRAFTER
-    state = next(machine for owner, machine, _ in STATES if owner == name)
+    state = next(machine for owner, machine, _ in collect_states() if owner == name)
     with pytest.raises(LocalError, match="in flight"):
-        copy.deepcopy(state).handle(Computed((role, 10_000), None, "late"), 1.0)
+        clone(state).handle(Computed((role, 10_000), None, "late"), 1.0)
 
 
 @pytest.mark.parametrize("name", ["target", "drafter1"])
 def test_a_failed_job_ends_only_the_sessions_in_it(name):
     role, attribute = (Role.VERIFIER, "job") if name == "target" else (Role.DRAFTER, "job")
     tried = 0
-    for owner, state, now in STATES:
+    for owner, state, now in collect_states():
         job = getattr(state.roles.get(role), attribute, None) if owner == name else None
         if job is None:
             continue
         number = job[0] if isinstance(job, tuple) else job.number
-        node = copy.deepcopy(state)
+        node = clone(state)
         effects = node.handle(Computed((role, number), None, "out of memory"), now)
         refused = [effect.error for effect in effects if isinstance(effect, Refuse)]
         assert all(error.code is ErrorCode.COMPUTE_FAILED and "out of memory" in error.text for error in refused)

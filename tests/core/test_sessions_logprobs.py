@@ -59,6 +59,7 @@ def test_masked_tokens_rank_last() -> None:
     assert logprob_of(row, 1, 0) == (4096, ())
 
 
+@pytest.mark.usual("0-agreements0", "3-agreements0", "20-agreements1")
 @pytest.mark.parametrize("agreements", [(), (0.9, 0.5)])
 @pytest.mark.parametrize("count", [0, 3, 20])
 def test_every_token_has_logprobs_with_any_drafter(agreements: tuple[float, ...], count: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import cache
 from statistics import geometric_mean
 from typing import Any
 
@@ -67,17 +68,16 @@ def test_first_response_with_a_phone(target: Device, phone: Device, rtt: float, 
     assert first_response_speedup(target, phone, rtt, homes=3) > min_speedup
 
 
+@cache
+def local_seconds_per_token(one_core: bool) -> float:
+    return HomeCluster(LARGE_TARGET, NATIVE, one_core=one_core).seconds_per_token(200)
+
+
 @pytest.mark.parametrize("guest", [True, False])
 @pytest.mark.parametrize("one_core", [True, False])
 def test_distant_drafter_does_not_pause_the_local_one(one_core: bool, guest: bool) -> None:
-    without = HomeCluster(LARGE_TARGET, NATIVE, one_core=one_core).seconds_per_token(200)
-    assert (
-        without
-        / HomeCluster(LARGE_TARGET, NATIVE, one_core=one_core)
-        .join("far", BROWSER, 0.1, guest)
-        .seconds_per_token(200, "far")
-        > 0.98
-    )
+    home = HomeCluster(LARGE_TARGET, NATIVE, one_core=one_core).join("far", BROWSER, 0.1, guest)
+    assert local_seconds_per_token(one_core) / home.seconds_per_token(200, "far") > 0.98
 
 
 @pytest.mark.parametrize("remote", [NATIVE, SLOW_BROWSER])

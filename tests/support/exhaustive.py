@@ -14,6 +14,11 @@ States = Sequence[tuple[str, NodeMachine, float]]
 """(node name, snapshot of its state machine, time of the snapshot)."""
 
 
+def clone(machine: NodeMachine) -> NodeMachine:
+    """Return an independent copy. Pickling is faster than ``copy.deepcopy``."""
+    return pickle.loads(pickle.dumps(machine))
+
+
 def channels_to_try(machine: NodeMachine) -> list[tuple[int, int]]:
     """Channels that are open, and one on each link that is not."""
     fresh = [(link, 1001 + (up.dialer is True)) for link, up in machine.links.items()]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any
 
 from dsdplab.simulator._split_model import SimulatedHead, SimulatedStage, with_queueing
@@ -99,7 +100,7 @@ def contract(
     **more: Any,
 ) -> Contract:
     return _testing.contract(
-        prompt,
+        tuple(prompt),
         max_tokens,
         (VOCABULARY, digest),
         temperature=temperature,
@@ -112,6 +113,7 @@ def contract(
     )
 
 
+@lru_cache(maxsize=256)  # Images compare by the digest of their data.
 def target_only(contract: Contract, options: str = TARGET) -> tuple[int, ...]:
     """Decode with the target only, one token at a time. Every stream must equal this output."""
     sampling, parameters = contract.sampling, parameters_of(contract) or Parameters()
