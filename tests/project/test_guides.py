@@ -9,6 +9,8 @@ import shlex
 import shutil
 import subprocess
 import sys
+from argparse import ArgumentParser
+from functools import cache
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -26,6 +28,11 @@ LINE = re.compile(r"^(?:\S+\$)?\s*((?:[A-Z_]+=\S+ )*dsdp .*)$")
 BUILDER = next((name for name in ("docker", "podman") if shutil.which(name)), None)
 
 
+@pytest.fixture(scope="module")
+def parser() -> ArgumentParser:
+    return make_parser()
+
+
 def commands(text: str) -> list[str]:
     """Return the `dsdp` command lines, with or without a shell prompt. Lines with an ellipsis are skipped."""
     lines = re.sub(r"\\\n\s*", "", text).splitlines()
@@ -34,8 +41,7 @@ def commands(text: str) -> list[str]:
 
 
 @pytest.mark.parametrize("guide", GUIDES, ids=lambda path: path.stem)
-def test_commands_of_the_guides_parse(guide: Path) -> None:
-    parser = make_parser()
+def test_commands_of_the_guides_parse(guide: Path, parser: ArgumentParser) -> None:
     for _, block in BLOCK.findall(guide.read_text("utf-8")):
         for line in commands(block):
             for command in re.sub(r"\s--+ prints .*| > \S+$", "", line).split(" && "):
@@ -52,11 +58,11 @@ def test_no_page_installs_an_unrelated_package() -> None:
         assert not re.search(r"pip install[^`\n]*\bdsdp\b(?!/)(\[|'|`|$)", page.read_text("utf-8"), re.M), page.name
 
 
-def test_commands_of_the_help_parse() -> None:
+def test_commands_of_the_help_parse(parser: ArgumentParser) -> None:
     lines = commands("\n".join(re.sub(r"  +.*", "", line.strip()) for line in EXAMPLES.splitlines()))
     assert len(lines) == EXAMPLES.count("$ dsdp") > 0
     for command in (part for line in lines for part in line.split(" && ")):
-        make_parser().parse_args(shlex.split(command)[1:])
+        parser.parse_args(shlex.split(command)[1:])
 
 
 @pytest.mark.parametrize("guide", GUIDES, ids=lambda path: path.stem)
@@ -76,6 +82,7 @@ def test_example_node_matches_the_target_alone() -> None:
     assert done.stdout == f"{text[3:]}\n"
 
 
+@cache
 def anchors(page: Path) -> set[str]:
     """Return GitHub's anchors for the page's headings."""
     heads = re.findall(r"^#+ (.*)$", BLOCK.sub("", page.read_text("utf-8")), re.M)
@@ -108,14 +115,15 @@ def test_documents_cited_in_sources_exist() -> None:
     known |= {f"docs/{path.name}" for path in ROOT.glob("docs/*.md")}
     for package in ("conformance", "dsdp", "dsdplab", "dsdpmodels", "dsdproto", "dsdpsystem", "reference_nodes"):
         for path in (ROOT / package).rglob("*.py"):
-            named = set(re.findall(r"\b(?:[A-Z]{3,}|docs/[\w/-]+)\.md\b", path.read_text("utf-8")))
+            lines = [line for line in path.read_text("utf-8").splitlines() if ".md" in line]
+            named = set(re.findall(r"\b(?:[A-Z]{3,}|docs/[\w/-]+)\.md\b", "\n".join(lines)))
             assert named <= known, f"{path.relative_to(ROOT)} names {named - known}"
 
 
-def test_the_service_file_is_well_formed(tmp_path: Path) -> None:
+def test_the_service_file_is_well_formed(tmp_path: Path, parser: ArgumentParser) -> None:
     unit = (ROOT / "deploy" / "dsdp.service").read_text()
     (command,) = re.findall(r"^ExecStart=\S+/(dsdp .*)$", unit, re.M)
-    make_parser().parse_args(shlex.split(command)[1:])
+    parser.parse_args(shlex.split(command)[1:])
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not here: only the command was checked")
     program = tmp_path / "dsdp"
@@ -139,13 +147,13 @@ def test_launchd_and_windows_files_match_the_systemd_unit() -> None:
     assert script.count(b"\n") == script.count(b"\r\n"), "cmd.exe misses labels in a file with other line ends"
 
 
-def test_container_file_references_exist() -> None:
+def test_container_file_references_exist(parser: ArgumentParser) -> None:
     text = re.sub(r"\\\n", " ", (ROOT / "deploy" / "Containerfile").read_text())
     steps = [line.split(" ", 1) for line in text.splitlines() if line and not line.startswith("#")]
     known = {"FROM", "COPY", "RUN", "USER", "ENV", "VOLUME", "EXPOSE", "STOPSIGNAL", "ENTRYPOINT", "CMD"}
     assert {step for step, _ in steps} == known and steps[0][0] == "FROM"
     values = dict(steps)
-    make_parser().parse_args(ast.literal_eval(values["CMD"]))
+    parser.parse_args(ast.literal_eval(values["CMD"]))
     assert ast.literal_eval(values["ENTRYPOINT"]) == ["dsdp"]
     assert values["COPY"].split()[1] in values["RUN"].partition(" && ")[0].split(), "what is copied is installed"
 

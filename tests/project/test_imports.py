@@ -161,6 +161,7 @@ that is listed separately from its package is its own layer.
 LAYER = {entry: layer for layer, line in enumerate(ORDER.replace("\n    ", " ").splitlines()) for entry in line.split()}
 
 
+@cache
 def module_of(path: Path) -> str:
     parts = path.relative_to(ROOT).with_suffix("").parts
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
@@ -179,8 +180,8 @@ def imports(tree: ast.AST) -> Iterator[tuple[int, str]]:
 
 def _blocks(node: ast.AST) -> list[ast.AST]:
     """Return the children that are or contain statements. Expressions are most nodes, and contain no imports."""
-    kinds = ast.stmt, ast.excepthandler, ast.match_case
-    return [child for child in ast.iter_child_nodes(node) if isinstance(child, kinds)]
+    fields = "body", "handlers", "cases", "orelse", "finalbody"
+    return [child for field in fields for child in getattr(node, field, ())]
 
 
 def _statements(node: ast.AST) -> Iterator[ast.AST]:
@@ -202,10 +203,19 @@ def parse(path: Path) -> ast.AST:
     return ast.parse(path.read_text(), filename=str(path))
 
 
+def _parse_through_imports(path: Path) -> ast.AST:
+    """Parse only as far as the last import, which is usually near the top."""
+    head, keyword, tail = path.read_text("utf-8").rpartition("import")
+    try:
+        return ast.parse(head + keyword + tail.partition("\n\n\n")[0])
+    except SyntaxError:  # The cut is inside a string or a statement.
+        return parse(path)
+
+
 @cache
 def _scan(path: Path) -> tuple[list[tuple[int, str]], list[tuple[int, str]]]:
     """Parse a file once for both :func:`imports_of` and :func:`known_to`; parsing takes most of these tests' time."""
-    tree = parse(path)
+    tree = _parse_through_imports(path)
     return list(imports(tree)), list(known_modules(tree, package_of(path)))
 
 
@@ -233,30 +243,31 @@ def core_faults(tree: ast.AST) -> list[str]:
             faults.append(f"line {line}: imports {name}")
         if name.startswith("numpy.random"):
             faults.append(f"line {line}: imports {name}")
-    for node in ast.walk(tree):
+    nodes = list(ast.walk(tree))
+    for node in nodes:
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in IMPURE_CALLS:
             faults.append(f"line {node.lineno}: calls {node.func.id}()")
         if isinstance(node, ast.Attribute) and node.attr == "random" and isinstance(node.value, ast.Name):
             faults.append(f"line {node.lineno}: uses {node.value.id}.random")
         if isinstance(node, ast.AsyncFunctionDef):
             faults.append(f"line {node.lineno}: async def {node.name}")
-    return faults + set_order_faults(tree)
+    return faults + set_order_faults(nodes)
 
 
 ORDERED = frozenset({"list", "tuple", "iter", "enumerate", "zip", "map", "next", "dict"})
 
 
-def set_order_faults(tree: ast.AST) -> list[str]:
+def set_order_faults(nodes: list[ast.AST]) -> list[str]:
     """Return the places that depend on the iteration order of an expression that is visibly a set."""
     # {*a_set, x} and {f(x) for x in a_set} produce sets, so order does not leak.
     harmless = set()
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Set):
             harmless |= {element for element in node.elts if isinstance(element, ast.Starred)}
         elif isinstance(node, ast.SetComp):
             harmless |= set(node.generators)
     sources: list[ast.expr] = []
-    for node in ast.walk(tree):
+    for node in nodes:
         if node in harmless:
             continue
         if isinstance(node, (ast.For, ast.comprehension)):
@@ -330,7 +341,7 @@ def wire_layer_of(module: str) -> int | None:
 @pytest.mark.parametrize("path", [path for path in CORE if wire_layer_of(module_of(path)) is not None], ids=module_of)
 def test_core_layers_import_only_downwards(path: Path) -> None:
     mine = wire_layer_of(module_of(path))
-    for line, name in imports(_module_level(parse(path))):
+    for line, name in imports(_module_level(_parse_through_imports(path))):
         if name.startswith("dsdproto."):
             theirs = wire_layer_of(name)
             assert theirs is not None, f"line {line}: {name} is above the wire layer"
@@ -348,6 +359,7 @@ def _module_level(tree: ast.AST) -> ast.AST:
     return Strip().visit(tree)
 
 
+@cache
 def order_entry_of(module: str) -> str | None:
     """Return the longest entry of :data:`ORDER` that is a prefix of the module's name."""
     parts = module.split(".")
@@ -512,7 +524,8 @@ def test_no_import_cycles_in_the_core() -> None:
     # Ignore __init__.py files, which are loaded with every module of their package.
     known = {module_of(path) for path in CORE if path.name != "__init__.py"}
     graph = {
-        module_of(path): {name for _, name in imports(_module_level(parse(path))) if name in known} - {module_of(path)}
+        module_of(path): {name for _, name in imports(_module_level(_parse_through_imports(path))) if name in known}
+        - {module_of(path)}
         for path in CORE
     }
     assert find_cycle(graph) == []
@@ -536,7 +549,9 @@ def seen_by_type_checkers(trees: dict[str, ast.AST]) -> dict[str, set[str]]:
 
 
 def test_roles_have_no_import_cycles_even_for_types() -> None:
-    roles = {module_of(path): parse(path) for path in CORE if module_of(path).startswith("dsdproto.roles")}
+    roles = {
+        module_of(path): _parse_through_imports(path) for path in CORE if module_of(path).startswith("dsdproto.roles")
+    }
     assert find_cycle(seen_by_type_checkers(roles)) == []
 
 
@@ -557,7 +572,7 @@ decorators do not. What is defined in a function is a part of it."""
 
 
 def long_functions(tree: ast.AST) -> list[str]:
-    functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    functions = [node for node in _statements(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
     lengths = [(node.name, (node.end_lineno or node.lineno) - node.lineno + 1) for node in functions]
     return [f"{name}: {lines} lines" for name, lines in lengths if lines > MAX_FUNCTION_LINES]
 

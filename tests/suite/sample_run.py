@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any
 
 from conformance.case import Case, Registry, case
@@ -205,8 +206,9 @@ async def chaos(t: Any) -> None:
     raise Skipped("needs three foreign nodes")
 
 
+@cache
 def sample(keep: Keep = Keep.TROUBLE, name: str = "rusty-dsdp") -> Report:
-    """Return the deterministic report of a run over all sample cases."""
+    """Return the deterministic report of a run over all sample cases. It is shared, so do not modify it."""
     adapter = FakeAdapter(name=name)
     options = Options(seed=4711, expectations=EXPECTED)
     clock = Clock()

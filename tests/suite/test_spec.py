@@ -40,6 +40,7 @@ from tests.support.spec_text import CLAUSE, ROOT, between, clauses, prose, rows,
 CODE = ("dsdproto", "reference_nodes", "conformance")
 LEVELS = ("MAY", "SHOULD", "MUST")
 CLAUSE_ID_LOOKALIKES = {"UTF-8", "SHA-256", "P-256", "P-384", "TM-1", "X-509"}
+ANY_ID = r"[A-Z][A-Z0-9]*(?:-[A-Z][A-Z0-9]*)?-\d+"
 CLAUSE_ID = re.compile(r"\b((?:S-(?:PFX|RNG|SAMP|TM1|PAR)|TRIE|ROLE|REJ|SEC|DI|CH|ST|LY|RC|FL|[A-Z])-\d+)\b")
 """What looks like a clause id of this document, in running text."""
 
@@ -95,17 +96,16 @@ def cited_in_code() -> dict[str, str]:
         for path in sorted((ROOT / package).rglob("*.py")):
             source = path.read_text("utf-8")
             where = path.relative_to(ROOT).as_posix()
-            if not re.search(r"[A-Z][0-9]*-\d", source):
-                continue  # Parsing is slow, and many files cite nothing.
-            for node in ast.walk(ast.parse(source)):
-                if isinstance(node, ast.Constant) and isinstance(node.value, str):
-                    whole = re.fullmatch(r"[A-Z][A-Z0-9]*(?:-[A-Z][A-Z0-9]*)?-\d+", node.value)
-                    if whole and node.value not in CLAUSE_ID_LOOKALIKES:
-                        found[node.value] = f"{where}:{node.lineno}"
             for number, line in enumerate(source.splitlines(), 1):
-                for match in CLAUSE_ID.finditer(line):
-                    if match[1] not in CLAUSE_ID_LOOKALIKES:
-                        found.setdefault(match[1], f"{where}:{number}")
+                for name in CLAUSE_ID.findall(line) if "-" in line else ():
+                    if name not in CLAUSE_ID_LOOKALIKES:
+                        found.setdefault(name, f"{where}:{number}")
+            quoted = set(re.findall(rf"['\"]({ANY_ID})(?=['\"])", source)) - CLAUSE_ID_LOOKALIKES
+            if quoted <= found.keys():
+                continue  # Parsing is slow, and only adds string literals with an unknown prefix.
+            for node in ast.walk(ast.parse(source)):
+                if isinstance(node, ast.Constant) and node.value in quoted:
+                    found[node.value] = f"{where}:{node.lineno}"
     return found
 
 
@@ -255,7 +255,10 @@ def raised_in_code() -> dict[tuple[str, str], str]:
     """(error code, clause) of every call in `dsdproto` that names both as constants, with a place."""
     found = {}
     for path in sorted((ROOT / "dsdproto").rglob("*.py")):
-        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+        source = path.read_text("utf-8")
+        if "ErrorCode" not in source:
+            continue
+        for node in ast.walk(ast.parse(source)):
             if not isinstance(node, ast.Call):
                 continue
             for code, clause in zip(node.args, node.args[1:]):

@@ -39,7 +39,7 @@ SCHEMA = json.loads(resources.files("conformance.report").joinpath("report.schem
 @pytest.mark.parametrize("keep", list(Keep))
 def test_the_json_report_follows_its_schema(keep: Keep) -> None:
     jsonschema.Draft202012Validator.check_schema(SCHEMA)
-    jsonschema.validate(sample(keep).to_json(), SCHEMA)
+    jsonschema.Draft202012Validator(SCHEMA).validate(sample(keep).to_json())
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_schema_rejects_invalid_reports(path: tuple[Any, ...]) -> None:
         where = where[step]
     where[path[-1]] = "wrong"
     with pytest.raises(jsonschema.ValidationError):
-        jsonschema.validate(content, SCHEMA)
+        jsonschema.Draft202012Validator(SCHEMA).validate(content)
 
 
 def test_a_report_survives_a_file(tmp_path: Path) -> None:
@@ -72,7 +72,7 @@ def test_a_report_survives_a_file(tmp_path: Path) -> None:
 def test_keys_of_later_versions_are_left_out() -> None:
     content = sample().to_json()
     content["weather"] = content["cases"][0]["mood"] = "fine"
-    assert Report.from_json(content) == sample()
+    assert Report.from_json(content) == sample.__wrapped__()
 
 
 @pytest.mark.parametrize(
@@ -417,7 +417,7 @@ def ids(changes: list[Any]) -> list[str]:
 
 
 def test_identical_report_has_no_regressions() -> None:
-    found = compare(sample(), sample())
+    found = compare(sample(), sample.__wrapped__())
     assert not found.worse
     assert ids(found.still_failing) == [
         "philox/known-answers", "coupled/greedy", "replay/broken-suite", "verify/truncated",

@@ -44,10 +44,11 @@ def test_every_file_is_made() -> None:
     assert vectors.files() == sorted(GENERATORS)
 
 
-@pytest.mark.parametrize("name", FILES)
-def test_package_matches_published_vectors(name: str) -> None:
+@pytest.mark.slow
+def test_package_matches_wide_vectors() -> None:
+    """`test_example_passes_every_vector` in test_suite_static.py checks the other files."""
     wrong = {}
-    for each in vectors.load(name):
+    for each in vectors.load("wide"):
         found = difference(each, call_example(each["request"]))
         if found is not None:
             wrong[each["id"]] = found
@@ -56,9 +57,10 @@ def test_package_matches_published_vectors(name: str) -> None:
 
 @pytest.mark.parametrize("name", sorted(GENERATORS))
 def test_vectors_are_well_made(name: str) -> None:
+    clauses = set(known())
     for each in vectors.load(name):
         assert each["revision"] >= 1 and each["title"], each["id"]
-        assert each["clauses"] and not set(each["clauses"]) - set(known()), each["id"]
+        assert each["clauses"] and not set(each["clauses"]) - clauses, each["id"]
         assert len(each["expect"]) == 1, each["id"]
 
 

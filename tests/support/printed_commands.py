@@ -74,27 +74,26 @@ def lines_of_help() -> Iterator[Printed]:
     yield from walk("dsdp", make_parser())
 
 
+def _string_literals(tree: ast.AST) -> Iterator[str]:
+    """Yield strings other than docstrings, with ``GAP`` for each field of an f-string."""
+    skipped: set[ast.AST] = set()
+    for node in ast.walk(tree):  # Parents come before their children.
+        if isinstance(node, ast.Expr):
+            skipped.add(node.value)
+        elif isinstance(node, ast.JoinedStr):
+            skipped.update(node.values)
+            yield "".join(str(part.value) if isinstance(part, ast.Constant) else "GAP" for part in node.values)
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str) and node not in skipped:
+            yield node.value
+
+
 def lines_of_messages() -> Iterator[Printed]:
     """Yield backquoted commands from string literals other than docstrings."""
     for path in sorted(path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
         source = path.read_text("utf-8")
         if not MAY_QUOTE.search(source):
             continue
-        tree = ast.parse(source)
-        documentation = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
-        within = {id(part) for node in ast.walk(tree) if isinstance(node, ast.JoinedStr) for part in node.values}
-        for node in ast.walk(tree):
-            if isinstance(node, ast.JoinedStr):
-                parts = [part.value if isinstance(part, ast.Constant) else "GAP" for part in node.values]
-                text = "".join(map(str, parts))
-            elif (
-                isinstance(node, ast.Constant)
-                and isinstance(node.value, str)
-                and not {id(node)} & (documentation | within)
-            ):
-                text = node.value
-            else:
-                continue
+        for text in _string_literals(ast.parse(source)):
             for candidate in QUOTED.findall(text):
                 if COMMAND.match(candidate) and " " in candidate:
                     yield Printed(candidate, path.relative_to(ROOT).as_posix(), False)
