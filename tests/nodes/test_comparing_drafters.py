@@ -124,6 +124,7 @@ def test_a_remote_drafter_rates_other_models_by_its_own_rounds(step, best):
     assert max(rated, key=rated.get) == best
 
 
+@pytest.mark.slow
 def test_an_idle_remote_drafter_has_drafts_ready_after_more_verdicts():
     def ready(lookahead):
         home = HomeCluster(LARGE_TARGET, None).join("two", replace(NATIVE, rates=(0.5, 0.2, 0.15)), guest=False)

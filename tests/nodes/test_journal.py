@@ -18,10 +18,9 @@ from hypothesis import strategies as st
 
 from dsdproto.commit.records import Accepted, Committed, Forgotten, Founded, Promised, VoterRecord
 from dsdproto.errors import LocalError
-from dsdproto.registry import Role
 from dsdproto.roles.voter import Voter, VoterConfig
 from dsdproto.session import chain_of
-from dsdproto.wire.schema import bstr, record, tokens, uint
+from dsdproto.wire.schema import bstr, record
 from reference_nodes._local import locks
 from reference_nodes.client import make_contract
 from reference_nodes.votes import compacted, open_votes
@@ -36,42 +35,9 @@ from reference_nodes.votes.journal_file import (
 from reference_nodes.votes.journal_mark import Mark
 from reference_nodes.votes.journal_sqlite import SPARE_PAGES, SqliteJournal
 from reference_nodes.votes.journal_wal import FRAME, HEADER, examine
+from tests.nodes.journal_stubs import NODE, Gone, Noted, append, noted, open_journal, session
 
-NODE = bytes(range(32))
 PAGE_BYTES = 4096
-
-
-@record
-class Noted:
-    """A stub for a voter's record."""
-
-    session: bytes = bstr(1, size=16)
-    number: int = uint(2)
-    tokens: tuple[int, ...] = tokens(3, max_items=1000)
-
-
-@record
-class Gone:
-    """A tombstone for a forgotten session."""
-
-    session: bytes = bstr(1, size=16)
-
-
-def session(number: int) -> bytes:
-    return number.to_bytes(16, "big")
-
-
-def noted(number: int, of: int = 1, size: int = 3) -> Noted:
-    """Return record ``number`` of session ``of``, with ``size`` tokens."""
-    return Noted(session=session(of), number=number, tokens=tuple(range(size)))
-
-
-def open_journal(path: Path, **more: object) -> SqliteJournal:
-    return SqliteJournal(path, NODE, [Noted], Gone, **more)  # type: ignore[arg-type]
-
-
-def append(journal: SqliteJournal, *records: object) -> None:
-    journal.append([(Role.VOTER, record) for record in records])
 
 
 def read_records(path: Path) -> list[object]:
@@ -249,7 +215,8 @@ def test_two_cannot_use_one_file(path):
     with pytest.raises(JournalBusy, match="another process"):
         open_journal(path)
     program = (
-        "import sys; from pathlib import Path; from tests.nodes.test_journal import *\n"
+        "import sys; from pathlib import Path; from tests.nodes.journal_stubs import open_journal\n"
+        "from reference_nodes.votes.journal_file import JournalBusy\n"
         "try: open_journal(Path(sys.argv[1]))\n"
         "except JournalBusy: print('busy')"
     )
@@ -306,7 +273,7 @@ def test_other_file_types_are_rejected(path):
 WRITER = """
 import sys
 from pathlib import Path
-from tests.nodes.test_journal import append, noted, open_journal
+from tests.nodes.journal_stubs import append, noted, open_journal
 
 journal = open_journal(Path(sys.argv[1]))
 number = len(journal.load())

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import io
+import os
+import shutil
 import subprocess
+import sys
 import tarfile
+import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,6 +16,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("dsdp", "dsdproto", "dsdpsystem", "dsdpmodels", "reference_nodes", "conformance")
+_RUN_HOME = os.environ.get("DSDP_HOME")
+"""The temporary data directory that all workers share. Read at import, because tests override the variable."""
 
 
 class Release(NamedTuple):
@@ -30,8 +36,28 @@ RELEASES = {
 
 
 def unpack(version: str, folder: Path) -> Path:
-    """Write the packages of a release into ``folder``. Skips the test in a checkout without that history."""
-    commit = RELEASES[version].commit
+    """Link the packages of a release into ``folder``. Skips the test in a checkout without that history.
+
+    All tests of a run share the sources and their bytecode, so do not modify them.
+    """
+    folder.mkdir(parents=True, exist_ok=True)
+    shared = Path(_RUN_HOME or folder, f"release-{version}")
+    if not shared.exists():
+        staging = Path(tempfile.mkdtemp(dir=shared.parent))
+        _extract(RELEASES[version].commit, staging)
+        try:
+            staging.rename(shared)
+        except OSError:
+            if not shared.exists():  # Otherwise another worker was faster.
+                raise
+    link = shutil.copytree if sys.platform == "win32" else os.symlink
+    for package in shared.iterdir():
+        if not (folder / package.name).exists():
+            link(package, folder / package.name)
+    return folder
+
+
+def _extract(commit: str, folder: Path) -> None:
     try:
         there = _git("ls-tree", "--name-only", commit, *PACKAGES).decode().split()
         source = _git("archive", commit, *there)
@@ -41,7 +67,6 @@ def unpack(version: str, folder: Path) -> Path:
         # Python 3.11.2 has no extraction filters.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(folder)
-    return folder
 
 
 def _git(*words: str) -> bytes:

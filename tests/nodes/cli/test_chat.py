@@ -32,7 +32,7 @@ def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     home = tmp_path_factory.mktemp("home")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DSDP_HOME", str(home))
-        subprocess.run([*DSDP, "init"], check=True, capture_output=True)
+        dsdp("init").check_returncode()
         serve = ["serve", "--roles", "leader,verifier", "--model", TARGET, "--host", "127.0.0.1", "--no-mdns", "--json"]
         with subprocess.Popen([*DSDP, *serve, "--until-eof"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
             assert node.stdin is not None and node.stdout is not None

@@ -89,11 +89,18 @@ def run(tmp_path, monkeypatch):
     return lambda scenario: main(scenario=scenario)
 
 
-@pytest.fixture
-def folder(tmp_path):
+@pytest.fixture(scope="module")
+def original(tmp_path_factory):
     """A model with four layers of three chunks each."""
-    make_heavy(write_scripted_model(tmp_path / "hub" / "acme" / "my", ["Hello."]), 4, 4096)
-    return tmp_path / "hub" / "acme" / "my"
+    path = write_scripted_model(tmp_path_factory.mktemp("original") / "my", ["Hello."])
+    make_heavy(path, 4, 4096)
+    return path
+
+
+@pytest.fixture
+def folder(original, tmp_path):
+    """A fresh copy of the model, whose digests are not cached yet."""
+    return shutil.copytree(original, tmp_path / "hub" / "acme" / "my", copy_function=shutil.copy)
 
 
 @pytest.fixture

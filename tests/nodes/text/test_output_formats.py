@@ -158,8 +158,9 @@ def check_round_trip(model: Model, family: Family, seeds: range) -> None:
 
 
 @pytest.mark.parametrize("name", FAMILIES)
-def test_template_output_is_parsed_and_allowed(model: Callable[[str], Model], name: str) -> None:
-    check_round_trip(model(name), FAMILIES[name], range(8))
+@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 8), marks=pytest.mark.slow)], ids=["0-3", "4-7"])
+def test_template_output_is_parsed_and_allowed(model: Callable[[str], Model], name: str, seeds: range) -> None:
+    check_round_trip(model(name), FAMILIES[name], seeds)
 
 
 @pytest.mark.campaign

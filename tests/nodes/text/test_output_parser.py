@@ -198,11 +198,17 @@ MARKS = sorted(
 PARTS = st.sampled_from([*MARKS, *"f{}[](),:=\"'\\\n 1s", '<|"|>', '{"name": "f", "arguments": {', xml(s="a")[:-30]])
 
 
-@settings(deadline=None, max_examples=150)
-@given(st.lists(PARTS, max_size=14), st.booleans(), st.booleans(), st.booleans())
-def test_parsing_is_independent_of_chunking(parts: list[str], cut: bool, atomic: bool, expect: bool) -> None:
-    text, options = "".join(parts), {"cut": cut, "streamed": () if atomic else None, "expect_thought": expect}
-    assert parse(text, **options) == parse(*text, **options) == parse(*parts, **options)
+@pytest.mark.usual("50")
+@pytest.mark.parametrize("examples", [50, 150])
+def test_parsing_is_independent_of_chunking(examples: int) -> None:
+    @settings(deadline=None, max_examples=examples)
+    @given(st.lists(PARTS, max_size=14), st.booleans(), st.booleans(), st.booleans())
+    def check(parts: list[str], cut: bool, atomic: bool, expect: bool) -> None:
+        text = "".join(parts)
+        options = {"cut": cut, "streamed": () if atomic else None, "expect_thought": expect}
+        assert parse(text, **options) == parse(*text, **options) == parse(*parts, **options)
+
+    check()
 
 
 @pytest.mark.parametrize(

@@ -58,6 +58,7 @@ async def serve_family(folder, family):
                 yield model, ask
 
 
+@pytest.mark.usual("Qwen 3.5", "gpt-oss", "Ministral 3", "Gemma 4")
 @pytest.mark.parametrize("family", REASONERS)
 def test_truncation_is_independent_of_token_chunking(tmp_path, family):
     model = ScriptedModel(tmp_path, FAMILIES[family])
