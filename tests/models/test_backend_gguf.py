@@ -203,6 +203,7 @@ def test_a_file_of_floats_is_served_as_bfloat16(tmp_path: Path) -> None:
     assert load_target(files).profile.dtype.startswith("bf16 weights")
 
 
+@pytest.mark.usual("mixed Q4_0 and Q8_0")
 @pytest.mark.parametrize("others", [{}, {"ffn_down": "Q8_0"}], ids=["Q4_0", "mixed Q4_0 and Q8_0"])
 def test_logits_match_sequential_decoding(tmp_path: Path, others: dict[str, str]) -> None:
     files = locate(str(write(tmp_path / "tiny.gguf", "Q4_0", **others)))

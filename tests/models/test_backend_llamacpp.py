@@ -68,7 +68,7 @@ def tokens(count: int, seed: int = 1) -> list[int]:
     return np.random.default_rng(seed).integers(0, VOCAB, count).tolist()
 
 
-@pytest.mark.usual("llama-Q4_K-threads0", "qwen3_moe-Q4_K-threads4", "phi3-Q8_0-threads3")
+@pytest.mark.usual("qwen3_moe-Q4_K-threads4", "phi3-Q8_0-threads3")
 @pytest.mark.parametrize(
     ("family", "kind", "threads"),
     [

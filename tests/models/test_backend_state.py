@@ -16,6 +16,8 @@ from dsdpmodels.tm1 import tm1_target
 from tests.support.tiny_llama import ODD, SMALL, write_model
 
 BLOCK = 64  # positions per exported block
+DRAFT = (9, 8, 7)
+Baseline = tuple[list[bytes], np.ndarray]
 TargetFactory = Callable[[], StateBackend]
 
 
@@ -43,30 +45,46 @@ def export_blocks(target: StateBackend, prefix: list[int], count: int) -> list[b
     return [target.export("source", prefix, BLOCK * number) for number in range(count)]
 
 
+@pytest.fixture(scope="module")
+def baseline(make: TargetFactory) -> Baseline:
+    """The blocks of `text(330)`, and the logits of `DRAFT` after it, from a target that imports nothing."""
+    reference = make()
+    return export_blocks(reference, text(330), 5), logits(reference, text(330), DRAFT)
+
+
+@pytest.fixture(scope="module")
+def aligned_baseline(make: TargetFactory) -> Baseline:
+    """The blocks and logits of `text(320)`, which ends at a block boundary."""
+    reference = make()
+    return export_blocks(reference, text(320), 5), logits(reference, text(320))
+
+
 @pytest.mark.parametrize("computed", [0, 64, 100, 128])
-def test_imported_state_gives_identical_logits(make: TargetFactory, computed: int) -> None:
-    prefix, reference = text(330), make()
-    blocks = export_blocks(reference, prefix, 5)
+def test_imported_state_gives_identical_logits(make: TargetFactory, baseline: Baseline, computed: int) -> None:
+    prefix = text(330)
+    blocks, expected = baseline
     other = make()
     if computed:
         other.prefill("s", prefix, computed)  # type: ignore[attr-defined]
     start = computed // BLOCK
     assert other.adopt("s", prefix, BLOCK * start, blocks[start:]) == 320
     assert other.cached("s", prefix) == 320  # type: ignore[attr-defined]
-    draft = (9, 8, 7)
-    assert np.array_equal(logits(other, prefix, draft), logits(reference, prefix, draft))
+    assert np.array_equal(logits(other, prefix, DRAFT), expected)
     assert [other.export("s", prefix, BLOCK * number) for number in range(5)] == blocks
 
 
 @pytest.mark.parametrize("length", [320, 319, 257, 256, 70, 1])
-def test_decoding_resumes_from_any_imported_position(make: TargetFactory, length: int) -> None:
+def test_decoding_resumes_from_any_imported_position(
+    make: TargetFactory, aligned_baseline: Baseline, length: int
+) -> None:
     """Also after a rollback into an imported block, which has no hidden states."""
     prefix, reference = text(320), make()
+    blocks, expected = aligned_baseline
     other = make()
-    other.adopt("s", prefix, 0, export_blocks(reference, prefix, 5))
+    other.adopt("s", prefix, 0, blocks)
     known = tuple(prefix[length : length + 3])  # drafts that the cache seems to hold already
     assert np.array_equal(logits(other, prefix[:length], known), logits(reference, prefix[:length], known, "new"))
-    assert np.array_equal(logits(other, prefix), logits(reference, prefix, (), "newer"))
+    assert np.array_equal(logits(other, prefix), expected)
 
 
 def test_imported_state_can_be_shared_and_renamed(make: TargetFactory) -> None:

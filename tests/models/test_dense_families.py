@@ -71,7 +71,7 @@ def test_a_folder_is_computed_as_transformers_does(folders: Any, family: str) ->
     check_close(logits(target), transformers_logits(folders(family), PROMPT), 2e-3)
 
 
-@pytest.mark.usual("qwen3-four bits", "mistral-sixteen bits")
+@pytest.mark.usual("qwen3-four bits", "qwen2-sixteen bits")
 @pytest.mark.parametrize("options", ["", ":q4"], ids=["sixteen bits", "four bits"])
 @pytest.mark.parametrize("family", NON_LLAMA_FAMILIES)
 def test_logits_match_sequential_decoding(folders: Any, family: str, options: str) -> None:

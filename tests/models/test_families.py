@@ -54,7 +54,7 @@ def test_folders_match_transformers(tiny, name):
     assert relative_error(logits_of(target_of(files), TEXT), tiny[name].logits) < TOLERANCE
 
 
-@pytest.mark.usual("granite", "lfm2.5-8b-a1b")
+@pytest.mark.usual("lfm2.5-8b-a1b")
 @pytest.mark.parametrize("name", FILES)
 def test_gguf_files_match_llama_cpp(tiny, tmp_path, monkeypatch, name):
     files = locate(str(popular_gguf(tmp_path, name, "F32", FILES[name])))

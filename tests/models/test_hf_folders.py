@@ -63,6 +63,9 @@ SIZES = {"vocab_size", "hidden_size", "intermediate_size"}
 """Changing these fields would not match the weights."""
 
 
+@pytest.mark.usual(
+    "num_hidden_layers", "rms_norm_eps", "hidden_act", "rope_theta", "rope_parameters", "tie_word_embeddings"
+)
 @pytest.mark.parametrize("field", FIELDS)
 def test_config_fields_match_transformers(tmp_path: Path, field: str) -> None:
     assert matches_transformers(write_folder(tmp_path / "m", **{field: FIELDS[field]}))

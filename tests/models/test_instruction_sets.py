@@ -52,7 +52,7 @@ def emulated_dot(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value
 )
 def test_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch, bits: int, option: bool, avx512: bool) -> None:
     """``option`` enables VNNI for weights below 8 bits, and the single-stream kernel for 16 bits."""
-    vnni = bits < 8 and option
+    vnni = option and bits not in (8, 16)
     if avx512 and not HOST_ISA.avx512 and not vnni:
         pytest.skip("this processor has no AVX-512")
     if vnni and not (HOST_ISA.vnni and avx512 <= HOST_ISA.avx512):

@@ -19,6 +19,7 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import Text, vocabulary
 from dsdpmodels.loading import load_draft
 from dsdpmodels.own._sampler import CompiledSampler
+from dsdpmodels.translate import _mapped
 from dsdpmodels.translate._mapped import MappedDraft
 from dsdpmodels.translate._search import LOGIT_SCALE
 from tests.support.tiny_hf import write_folder, write_tokenizer
@@ -30,6 +31,8 @@ TEMPLATE = (
     "<|role|>assistant<|body|>{{ '(no reasoning)' if enable_thinking is false }}"
 )
 
+cached_text = cache(Text)
+
 
 class ScriptedDraft:
     """A draft model that records what it sees. It knows ``scripts``: texts and their probabilities."""
@@ -37,7 +40,7 @@ class ScriptedDraft:
     name = "scripted"
 
     def __init__(self, folder, scripts=None, max_context=4096):
-        self.text = Text(folder)
+        self.text = cached_text(folder)
         self.vocab_size = vocabulary(folder)[0]
         self.max_context = max_context
         self.counters = Counters()
@@ -87,6 +90,17 @@ def folders(tmp_path_factory):
     }
 
 
+@pytest.fixture(scope="module", autouse=True)
+def shared_tables():
+    """Build the read-only vocabulary tables once. For SmolLM2 they take about a second."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(_mapped, "Vocabulary", cache(_mapped.Vocabulary))
+        patch.setattr(_mapped, "TokenMap", cache(_mapped.TokenMap))
+        yield
+    cached_text.cache_clear()
+    shared_pair.cache_clear()
+
+
 @pytest.fixture
 def always_look_ahead(monkeypatch):
     """The ids of a tiny vocabulary say nothing about which tokens are frequent."""
@@ -96,7 +110,7 @@ def always_look_ahead(monkeypatch):
 def pair(target, draft, **options):
     """Return (mapped drafter, its mock draft model, target tokenizer) for two tokenizer folders."""
     model = ScriptedDraft(draft, **options)
-    text = Text(target)
+    text = cached_text(target)
     return MappedDraft(model, model.text, text, vocabulary(target)[0]), model, text
 
 

@@ -63,7 +63,7 @@ def test_the_end_of_the_prompt_stays_cached_during_a_long_response(folder):
 
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.slow), pytest.param(3, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("sessions", [1, 2])
+@pytest.mark.parametrize("sessions", [pytest.param(1, marks=pytest.mark.slow), 2])
 def test_eviction_changes_no_bits(folder, monkeypatch, sessions, seed):
     monkeypatch.setattr(_windows, "MARGIN", 4)
     bounded = target_with(folder, sessions)

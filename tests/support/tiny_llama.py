@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -85,13 +86,19 @@ def random_weights(shape: dict[str, int], seed: int) -> dict[str, np.ndarray]:
     return weights
 
 
+@lru_cache(maxsize=4)
+def _cached_weights(seed: int, **shape: int) -> dict[str, np.ndarray]:
+    """Many tests write the same model. The result is shared, so it must not be modified."""
+    return random_weights(shape, seed)
+
+
 def write_model(
     directory: Path, shape: dict[str, int], seed: int = 1, vocab: int | None = None, **changes: Any
 ) -> Path:
     """A model directory; its tokenizer has `vocab` entries (default: as many as the embedding has rows)."""
     directory.mkdir(parents=True, exist_ok=True)
     (directory / "config.json").write_text(json.dumps(config_of(shape, **changes)))
-    write_safetensors(directory / "model.safetensors", random_weights(shape, seed))
+    write_safetensors(directory / "model.safetensors", _cached_weights(seed, **shape))
     entries = {f"t{i}": i for i in range(shape["vocab"] if vocab is None else vocab)}
     tokenizer = {"model": {"type": "WordLevel", "vocab": entries, "unk_token": "t0"}, "added_tokens": []}
     (directory / "tokenizer.json").write_text(json.dumps(tokenizer))
