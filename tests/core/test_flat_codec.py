@@ -15,7 +15,6 @@ from dsdproto.wire import messages as m
 from dsdproto.wire.codec import decode_payload, encode_payload
 from dsdproto.wire.flat import read_flat, write_flat
 from dsdproto.wire.schema import MESSAGES, SPECS, to_item
-from tests.core.sampled import given_sampled
 from tests.support.wire_samples import instances, sample
 
 HOT_PATH_MESSAGES = (m.Propose, m.Advance, m.Verify, m.Verdict, m.Block)
@@ -56,13 +55,12 @@ def test_keys_and_sizes_of_maps_fit_into_their_heads() -> None:
     assert all(len(spec.fields) < 24 for spec in SPECS.values())
 
 
-@given_sampled(
+@settings(max_examples=300, deadline=None, derandomize=True)
+@given(
     st.sampled_from(sorted(MESSAGES)).flatmap(lambda code: instances(MESSAGES[code])),
     st.integers(0, 99),
     st.integers(0, 2),
     st.binary(max_size=3),
-    usual=100,
-    slow=300,
 )
 def test_input_matches_strict_reader(value: Any, at: int, num_deleted: int, inserted: bytes) -> None:
     payload = encode_payload(value)

@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dsdplab.simulator.world import ALL_FEATURES, SimLink
@@ -24,7 +24,6 @@ from dsdproto.roles.verifier import Verifier
 from dsdproto.roles.verifier.followers import Followers
 from dsdproto.roles.work import VerifyWork
 from dsdproto.wire.messages import Assign, Assigned, Capacity, Error, Follow, Followed, Release, Verify
-from tests.core.sampled import given_sampled
 from tests.support.simulated_cluster import Cluster, contract, target_only
 
 OLD_FEATURES = frozenset({1, 3, 5})
@@ -267,12 +266,8 @@ def test_load_reports_are_limited_to_one_per_second() -> None:
 EVENTS = st.sampled_from(["crash", "cut", "leave", "stall", "run", "run"])
 
 
-@given_sampled(
-    events=st.lists(st.tuples(EVENTS, st.integers(0, 2), st.integers(1, 40)), max_size=6),
-    keeps=st.booleans(),
-    usual=12,
-    slow=30,
-)
+@settings(max_examples=30, deadline=None, derandomize=True, print_blob=True)
+@given(events=st.lists(st.tuples(EVENTS, st.integers(0, 2), st.integers(1, 40)), max_size=6), keeps=st.booleans())
 def test_verifier_faults_do_not_change_the_stream(events: list[tuple[str, int, int]], keeps: bool) -> None:
     """Verifiers crash, disconnect, drain and stall in any order. One of them eventually returns."""
     testbed = FollowerCluster(*NAMES, keeps=keeps)

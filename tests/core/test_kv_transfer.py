@@ -174,8 +174,7 @@ def test_source_of_corrupt_state_is_not_retried() -> None:
     assert exchange.shunned.keys() == {b"one".ljust(32, b"\0")}
 
 
-@pytest.mark.usual("10")
-@pytest.mark.parametrize("examples", [10, 20, 100])
+@pytest.mark.parametrize("examples", [20, pytest.param(100, marks=pytest.mark.slow)])
 def test_transfer_faults_change_no_token(examples: int) -> None:
     settings(max_examples=examples, deadline=None, derandomize=True)(given(st.data())(check_faulty_transfer))()
 

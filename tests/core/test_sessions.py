@@ -7,6 +7,7 @@ import sys
 from collections import Counter
 
 import pytest
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from dsdproto.policy.routing import RoundRobin
@@ -15,7 +16,6 @@ from dsdproto.roles.client import Completed, Failed
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Capacity, Propose, Verdict
-from tests.core.sampled import given_sampled
 from tests.support.simulated_cluster import Cluster, contract, target_only
 
 SAMPLINGS = [
@@ -428,8 +428,11 @@ def test_message_sequence_of_a_session():
     assert chart[-4:] == ["leader: Block", "leader: Release", "leader: Detach", "leader: End"]
 
 
-@given_sampled(
-    data=st.data(), sampling=st.sampled_from(SAMPLINGS), agreement=st.sampled_from([0.5, 0.9, 1.0]), usual=15, slow=60
+@settings(max_examples=60, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
+@given(
+    data=st.data(),
+    sampling=st.sampled_from(SAMPLINGS),
+    agreement=st.sampled_from([0.5, 0.9, 1.0]),
 )
 def test_output_does_not_depend_on_what_becomes_of_proposals(data, sampling, agreement):
     """Proposals lost, duplicated, delayed past others (so stale and reordered), or replaced by nonsense."""

@@ -12,7 +12,6 @@ from dsdproto.prefix import PrefixChain
 from dsdproto.sampling import CoupledSampler, SamplingParameters, walk
 from dsdproto.testmodel import TestModel, context_of
 from dsdproto.trie import DraftTrie, TrieError, Waste
-from tests.core.sampled import given_sampled
 
 
 def chain(*tokens: int) -> PrefixChain:
@@ -350,7 +349,8 @@ def play(t: DraftTrie, steps, naive: Naive | None = None) -> None:
             assert node is not None and node.id == node_id and node.digest == chain(*path).digest
 
 
-@given_sampled(st.lists(STEP, max_size=14), usual=50, slow=150)
+@settings(max_examples=150, deadline=None, derandomize=True)
+@given(st.lists(STEP, max_size=14))
 def test_without_pressure_it_is_a_set_of_paths(steps):
     play(trie(max_nodes=10**6, max_ahead=10**6, history=10**6, max_parked=10**6), steps, Naive())
 
@@ -402,12 +402,11 @@ def test_the_same_inputs_make_the_same_trie(steps):
 # -- end to end ----------------------------------------------------------------------------------------------
 
 
-@given_sampled(
+@settings(max_examples=40, deadline=None, derandomize=True)
+@given(
     st.randoms(use_true_random=False),
     st.sampled_from([SamplingParameters(), SamplingParameters.from_floats(0.8, 3, 0.95)]),
     st.sampled_from([0, 30000, 60000, 65536]),
-    usual=12,
-    slow=40,
 )
 def test_reordered_duplicated_lost_and_stale_proposals_change_no_token(random, parameters, agreement):
     """With three drafters on unreliable links, the output equals target-only decoding and the counters add up."""
