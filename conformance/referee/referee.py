@@ -67,11 +67,11 @@ class Referee:
 
     def weigh(self, now: float) -> None:
         """Report or discard the tentative violations whose grace period has expired."""
-        expired = [each for each in self.suspicions if now > each.event.at + REORDER_WINDOW_S * self.slowness()]
+        expired = [each for each in self.suspicions if now > each.told.at + REORDER_WINDOW_S * self.slowness()]
         for each in expired:
             self.suspicions.remove(each)
             if each.holds() and each.broken.party.judged:
-                self.breaches.append(each.broken.breach(each.event))
+                self.breaches.append(each.broken.breach(each.told))
 
     def open(self, told: Observation) -> None:
         """Start tracking the channel that this opening message creates."""

@@ -90,7 +90,7 @@ def test_status_shows_unmeasured_gains():
 def test_the_reported_speedup_is_the_measured_one():
     baseline, drafted = HomeNetwork([Machine()]), HomeNetwork([Machine(drafts=True)])
     request = Request(prompt=4, tokens=600)
-    speedup = baseline.seconds_per_token(request) / drafted.ask(request)
+    speedup = baseline.ask(request) / drafted.ask(request)
     assert paces(drafted.leader)[0]["speedup"] == pytest.approx(speedup, rel=0.06)
 
 
