@@ -442,7 +442,6 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     "reference_nodes.text.prompt_files": {"SHOWN": "MAX_QUOTED_CHARS"},
     "reference_nodes.trust._tokens": {"USED": "ALREADY_USED_TEXT"},
     "reference_nodes.vllm._sampling": {"Choice": "BatchSampler", "OUT": "EXCLUDED_SCORE"},
-    "reference_nodes.vllm.custom_class": {"MORE": "EXTRA_SAMPLING_FIELDS"},
     "reference_nodes.vllm.drafting": {
         "LONGEST_PAUSE": "MAX_RESTART_DELAY_S",
         "PAUSE": "RESTART_DELAY_S",

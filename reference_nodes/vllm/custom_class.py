@@ -33,7 +33,7 @@ else:
 
 log = logging.getLogger("vllm.dsdp")
 
-EXTRA_SAMPLING_FIELDS = (
+MORE = (
     *("presence_penalty", "frequency_penalty", "min_tokens", "logit_bias", "allowed_token_ids"),
     *("structured_outputs", "logprobs", "bad_words"),
 )
@@ -190,7 +190,7 @@ def _walk(sampler: CoupledSampler, rows: np.ndarray, position: int, drafts: Sequ
 
 
 def _is_purely_coupled(params: Any) -> bool:
-    has_extras = params.repetition_penalty != 1 or any(getattr(params, name) for name in EXTRA_SAMPLING_FIELDS)
+    has_extras = params.repetition_penalty != 1 or any(getattr(params, name) for name in MORE)
     return uses_coupled_sampling(params) and not has_extras
 
 
