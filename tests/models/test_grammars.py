@@ -180,7 +180,8 @@ def test_text_that_the_grammar_leaves_no_choice_about_is_forced(tongue: GrammarF
     matcher = tongue.open({"const": "hello"})
     forced = matcher.forced(())
     assert tongue.decode(forced) == '"hello"' and forced[-1] == STOP_TOKEN
-    assert len(tongue.open({"const": "x" * 1000}).forced(())) == MAX_FORCED
+    long_constant = tongue.open_local(json.dumps({"const": "x" * 1000}))  # A worker's time limit depends on the CPU.
+    assert len(long_constant.forced(())) == MAX_FORCED
 
 
 def test_forced_text_is_looked_for_once(tongue: GrammarFixture, monkeypatch: pytest.MonkeyPatch) -> None:
