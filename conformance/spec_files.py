@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import re
 import sys
+from functools import lru_cache
 from pathlib import Path
 
 SPEC = Path(__file__).parents[1] / "SPEC.md"
@@ -37,7 +38,11 @@ _LEGACY_ANCHOR = re.compile(r'<a id="[^"]+"></a>(?:\n\n)?')
 
 def with_pointers(spec: Path = SPEC) -> str:
     """Return SPEC.md without HTML anchors, and with a :data:`POINTER` in place for each row of Appendix C."""
-    text = _LEGACY_ANCHOR.sub("", spec.read_text("utf-8"))
+    return _insert_pointers(_LEGACY_ANCHOR.sub("", spec.read_text("utf-8")))
+
+
+@lru_cache(maxsize=8)
+def _insert_pointers(text: str) -> str:
     for row in "".join(_INDEX.findall(text)).splitlines():
         title, within = (cell.strip() for cell in row.split("|")[1:3])
         body = ""

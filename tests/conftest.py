@@ -107,13 +107,25 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, pytest.CollectReport, object]:
+    """Let workers start at different folders, so that they reuse each other's bytecode in a fresh checkout."""
+    report = yield
+    if collector.path == Path(__file__).parent and (worker := getattr(collector.config, "workerinput", None)):
+        third = int(worker["workerid"].removeprefix("gw")) % 3
+        start = len(report.result) * third // 3
+        report.result = report.result[start:] + report.result[:start]
+    return report
+
+
 @pytest.hookimpl(tryfirst=True)  # before `-m` deselects tests
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    def place(item: pytest.Item) -> int:
+    def place(item: pytest.Item) -> tuple[int, str]:
         path = item.path.as_posix()
         # Mix the folders, so that some workers compute while others wait for nodes and browsers.
         mixed = zlib.crc32(item.path.name.encode()) if hasattr(config, "workerinput") else 0
-        return next((n for n, name in enumerate(LONG) if f"tests/{name}" in path), len(LONG) + mixed)
+        rank = next((n for n, name in enumerate(LONG) if f"tests/{name}" in path), len(LONG) + mixed)
+        return rank, path if mixed else ""  # Workers must agree on the order.
 
     items.sort(key=place)
     missing = _mark_unusual_cases(items)

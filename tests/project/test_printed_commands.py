@@ -70,9 +70,7 @@ SPECIAL = {
     "--layers ": "tests/nodes/test_pipeline_processes.py::test_each_machine_is_killed_mid_response",
     "--identity DIR": "tests/suite/test_suite_cli.py::test_issue_creates_credentials_for_both_sides",
     "--prompts": "tests/nodes/cli/test_chat.py::test_many_prompts_and_one_from_a_pipe",
-    "--assist-prefill": (
-        "tests/lan/test_placement_recovery.py::test_assisted_prefill_does_not_change_output"
-    ),
+    "--assist-prefill": ("tests/lan/test_placement_recovery.py::test_assisted_prefill_does_not_change_output"),
     "--receipt": "tests/nodes/test_receipts.py::test_command_verifies_a_session_receipt",
     "--schema": "tests/http/test_http_structured.py::test_responses_match_their_constraints",
     "< question": "tests/nodes/cli/test_chat.py::test_many_prompts_and_one_from_a_pipe",
