@@ -177,8 +177,8 @@ def test_states_fit_in_memory(tiny: TinyFactory, monkeypatch: pytest.MonkeyPatch
     trail = target._engine.model.trail
     for key in range(20):
         prefill_in_chunks(target, str(key), [key, *TEXT], 64)
-    arrays = [row for taken in trail.tape.values() for row in taken.values()]
-    for mark in trail.marks.values():
+    arrays = [row for taken in trail.input_log.values() for row in taken.values()]
+    for mark in trail.checkpoints.values():
         arrays += [each for state, window in mark.states.values() for each in (state, *window)]
     held = {id(each): each.nbytes for each in arrays}
     assert 0.4 < sum(held.values()) / (target.max_sessions * session) <= 1

@@ -85,7 +85,7 @@ def test_stage_reads_only_its_own_tensors(tmp_path: Path) -> None:
     )
     assert head.held.text == stage.held.text and len(stage.held.digests) == 2
     model: Any = stage._model  # type: ignore[attr-defined]
-    size, layer = (sum(each.numel() for each in part.parameters()) for part in (model._head, model._own[2]))
+    size, layer = (sum(each.numel() for each in part.parameters()) for part in (model._head, model._loaded[2]))
     assert size < 2.8 * layer, "the stage holds only its own layer"
     pipeline = make_pipeline(locate(str(folder)), 2)
     pipeline.stages = [stage]

@@ -132,7 +132,9 @@ async def check_network_readers(document, certified):
         patch.object(leader, "say", output.append),
         patch("reference_nodes.cli.asking.ask_status", at_address),
         patch("reference_nodes.trust.load_identity"),
-        patch.multiple(_known_nodes, ask_status=at_address, known_here=lambda identity: (["here:1"], ())),
+        patch.multiple(
+            _known_nodes, ask_status=at_address, local_addresses_and_interfaces=lambda identity: (["here:1"], ())
+        ),
         patch.object(local, "ask_status", at_address),
     ):
         await leader.report_skipped_drafters(link)

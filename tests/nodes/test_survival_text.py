@@ -14,8 +14,8 @@ from reference_nodes.control._status import describe_fault_tolerance
 )
 def test_too_few_voters(role, ending):
     hello = SimpleNamespace(node_id=bytes(32), roles=(role,))
-    seen = SimpleNamespace(hello=hello, peers=[], voter_stopped=False)
-    state = SimpleNamespace(seen=seen, machines=lambda: ([], 0), serving=lambda: True)
+    snapshot = SimpleNamespace(hello=hello, peers=[], voter_stopped=False)
+    state = SimpleNamespace(snapshot=snapshot, machines=lambda: ([], 0), serving=lambda: True)
     survived, text = describe_fault_tolerance(state, str)
     assert not survived
     assert text.endswith(ending)

@@ -82,7 +82,6 @@ def choose_verifier(
             except PeerError as error:
                 feature_error = error
                 continue
-            # The offered target must be compatible with the one that the session began with.
             answers = target_info_of(offer)
             if (began := session.answers) is not None and not _may_follow(began, answers, any_profile):
                 continue
