@@ -127,7 +127,7 @@ def time_forward(
         planner.budget.earn(session.pace / planner.forward.single_row / state.sessions)
 
 
-def record_contributions(leader: LeaderState, session: Session, verifier: VerifierHandle, added: Counter[int]) -> None:
+def record_contributions(leader: LeaderState, session: Session, seat: VerifierHandle, added: Counter[int]) -> None:
     """Record what each drafter adds to the others (L-21). ``added``: tokens that it alone proposed, by its number."""
     remote = _remote(session) if planner_of(leader, session).forward.single_row >= tuning.MIN_PASS_S else []
     active = [each for each in remote if not each.rests and each.rounds and each.lag.missed < MAX_MISSED_ROUNDS]
