@@ -273,10 +273,7 @@ class Peer:
             raise Skipped(f"the case needs a max_payload of {len(payload)} bytes, and the node's is {limit} (F-2)")
         if not isinstance(message, Pong | Status):
             self._tells(channel, described(message))
-        if wild:
-            self.judge.wild.add(channel)
-        else:
-            self.judge.said(channel, message)
+        self.judge.said(channel, message, legal=not wild)
         self._prompts.add(prompt_of(type_of(message), payload))
         await self.raw(encode_frame(type_of(message), channel, payload), remark, pieces=pieces, audit=audit)
 

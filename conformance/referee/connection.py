@@ -77,9 +77,13 @@ class ConnectionChecker:
         version = min(self.hello.version_max, self.their.version_max)
         return hashlib.sha256(acceptor + dialer + cbor.encode({1: version, 2: list(self.agree())})).digest()
 
-    def said(self, channel: int, message: Any) -> None:
-        """Record a legal message sent by this side."""
-        self._track_channel(channel, message, mine=True)
+    def said(self, channel: int, message: Any, *, legal: bool = True) -> None:
+        """Record a message sent by this side. Unless it is known to be legal, stop checking its channel."""
+        if legal:
+            self._track_channel(channel, message, mine=True)
+        else:
+            self.wild.add(channel)
+            self._track_closing(channel, message)
 
     def _record_violation(self, clause: str, problem: str, frame: Frame) -> None:
         if self.violation is None:
@@ -128,6 +132,7 @@ class ConnectionChecker:
             self._record_violation("CH-3", f"{name_of(kind)} on channel {channel}", frame)
             return
         if channel == 0 or channel in self.wild:
+            self._track_closing(channel, message)
             return
         if channel in self._closed_by_node:
             self._record_violation("CH-8", f"{name_of(kind)} on a channel that its sender has closed", frame)
@@ -172,3 +177,9 @@ class ConnectionChecker:
                 self.channels.add(channel, kind, mine)
         elif channel in self.channels.open:
             self.channels.note(channel, message)
+
+    def _track_closing(self, channel: int, message: Any) -> None:
+        """Even an unchecked channel must stop counting against `max_channels` when either side closes it (CH-8)."""
+        state = self.channels.open.get(channel)
+        if state is not None and type(message) in (state.plane.closing, Error):
+            self.channels.close(channel)

@@ -134,27 +134,29 @@ async def voter_not_stopped(t: LiveHarness) -> None:
     await leader.dismiss(0)
 
 
+async def answer_status(peer: Peer, document: str) -> None:
+    """Answer STATUS_REQUEST with `document` for `QUIET_S` seconds, then restore the peer's automatic replies."""
+    deadline = trio.current_time() + QUIET_S
+    # Answer what arrives at the deadline too, and never cancel a send: either would break the link.
+    while peer.waiting(0) or (trio.current_time() < deadline and not peer.ended):
+        arrival = None
+        with trio.move_on_at(deadline):
+            arrival = await peer.next(0)
+        if arrival and isinstance(arrival.message, m.StatusRequest):
+            await peer.send(m.Status(document=document))
+        elif arrival and isinstance(arrival.message, m.Ping):
+            await peer.send(m.Pong(sequence=arrival.message.sequence))
+    peer.manual = False
+
+
 @every_role("any-status", "The node keeps running whatever a peer's STATUS contains", "C-12", waits=QUIET_S)
 async def any_status(t: LiveHarness) -> None:
-    async def answer(peer: Peer, document: str) -> None:
-        deadline = trio.current_time() + QUIET_S
-        # Answer what arrives at the deadline too, and never cancel a send: either would break the link.
-        while peer.waiting(0) or (trio.current_time() < deadline and not peer.ended):
-            arrival = None
-            with trio.move_on_at(deadline):
-                arrival = await peer.next(0)
-            if arrival and isinstance(arrival.message, m.StatusRequest):
-                await peer.send(m.Status(document=document))
-            elif arrival and isinstance(arrival.message, m.Ping):
-                await peer.send(m.Pong(sequence=arrival.message.sequence))
-        peer.manual = False
-
     peers = []
     async with trio.open_nursery() as nursery:
         for document in STATUS_DOCUMENTS:
             peers.append(peer := await t.connect(greet=False))
             peer.manual = True  # Stop answering PING automatically.
             await peer.greet()
-            nursery.start_soon(answer, peer, document)
+            nursery.start_soon(answer_status, peer, document)
     for peer in peers:
         await peer.alive("C-12")

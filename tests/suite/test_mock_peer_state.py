@@ -1,0 +1,75 @@
+"""A mock peer's own bookkeeping never fails a correct node."""
+
+import random
+
+import pytest
+import trio
+import trio.testing
+
+from conformance.case import load
+from conformance.live._cases_common.placement import QUIET_S, answer_status
+from conformance.live.hello import hello_of
+from conformance.live.peer import Peer
+from conformance.reach.pki import Authority
+from conformance.trial import Trial
+from dsdproto.registry import ErrorCode, Role
+from dsdproto.wire import messages as m
+from dsdproto.wire.codec import decode_message, encode_payload, type_of
+from dsdproto.wire.frames import Frame, FrameDecoder
+from tests.support.simulated_cluster import contract
+
+ERROR = m.Error(code=int(ErrorCode.COMPUTE_FAILED), clause="V-9", text="failed")
+ASSIGN = m.Assign(session=bytes(16), contract=contract(), committed=())
+ASSIGNED = m.Assigned(model="test", profile=bytes(32), profile_text="", max_nodes=1, max_context=100)
+
+
+def frame(channel, message):
+    return Frame(type_of(message), channel, encode_payload(message))
+
+
+def mock_verifier():
+    """Return a mock verifier that allows one channel and has received READY, and the node's end of its stream."""
+    identity = Authority.new().identity("suite")
+    hello = hello_of(identity, random.Random(1), (Role.VERIFIER,), max_channels=1)
+    near, far = trio.testing.memory_stream_pair()
+    peer = Peer("verifier", Trial(next(iter(load())), seed=1), near, identity, hello)
+    peer.judge.taken(frame(0, m.Ready(negotiated=bytes(32))))
+    return peer, far
+
+
+@pytest.mark.parametrize("unchecked", [False, True])
+@pytest.mark.parametrize(
+    ("sent", "received", "violated"),
+    [(ASSIGNED, m.Release(), None), (ASSIGNED, ERROR, None), (ERROR, None, None), (ASSIGNED, None, "CH-5")],
+    ids=["node-releases", "node-fails", "mock-refuses", "still-open"],
+)
+def test_only_open_channels_count_against_max_channels(sent, received, violated, unchecked):
+    async def main():
+        peer, _ = mock_verifier()
+        checker = peer.judge
+        checker.taken(frame(2, ASSIGN))
+        await peer.send(sent, 2, wild=unchecked)
+        if received is not None:
+            checker.taken(frame(2, received))
+        assert checker.violation is None
+        checker.taken(frame(4, ASSIGN))
+        return checker.violation and checker.violation.finding.clause
+
+    assert trio.run(main) == violated
+
+
+def test_ping_at_the_status_deadline_is_answered():
+    clock = trio.testing.MockClock()
+
+    async def main():
+        peer, node = mock_verifier()
+        peer.manual = True  # Disable automatic replies.
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(answer_status, peer, "{}")
+            await trio.testing.wait_all_tasks_blocked()
+            clock.jump(QUIET_S)
+            await peer._take(frame(0, m.Ping(sequence=7)))
+        await peer.stream.send_eof()
+        return [decode_message(each) for each in FrameDecoder(1024).feed(await node.receive_some())]
+
+    assert trio.run(main, clock=clock) == [m.Pong(sequence=7)]
