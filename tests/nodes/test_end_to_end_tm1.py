@@ -314,8 +314,10 @@ async def test_other_cluster_is_rejected_with_a_reason(testbed: LiveCluster, tmp
 @in_trio
 async def test_stalled_client_alone_is_dropped(testbed: LiveCluster) -> None:
     request = contract(30_000)
+    # The stalled client sends no heartbeats. On a busy machine, they would time out before the buffer fills.
+    config = testbed.config(*SERVER_ROLES, max_outbound=10_000, heartbeat_ms=60_000)
     async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(testbed.config(*SERVER_ROLES, max_outbound=10_000)))
+        leader = await stack.enter_async_context(open_node(config))
         gate = VerdictGate(leader, wait_for_drafts=False)
         lazy = await ScriptedPeer.connect(testbed.identity(), leader, Role.CLIENT)
         (link,) = leader.peers.links.values()
