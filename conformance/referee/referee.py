@@ -82,7 +82,7 @@ class Referee:
                 if self._reuses_session_id(message, told):
                     return
                 # OPEN always starts with new state.
-                leader_state = self._leader_session(told, message.session, message.contract, 0, anew=True)
+                leader_state = self._leader_session(told, message.session, message.contract, 0, restart=True)
                 leader_state.stream.asked = message
                 leader_state.stream.max_drafters, leader_state.stream.followers = (
                     message.max_drafters,
@@ -116,18 +116,18 @@ class Referee:
         return used
 
     def _leader_session(
-        self, event: Observation, session: bytes, contract: Contract, view: int | None = None, *, anew: bool = False
+        self, event: Observation, session: bytes, contract: Contract, view: int | None = None, *, restart: bool = False
     ) -> LeaderSession:
         """Return the leader's state for a session. A higher view or a new takeover attempt starts a new state."""
         stream = self.streams.get(session)
-        if stream is None or anew:
+        if stream is None or restart:
             stream = self.streams[session] = Stream(contract, prompt_chain(contract))
-        leader = event.to if anew else event.by
+        leader = event.to if restart else event.by
         key = (*leader.run, session)
         leader_state = self.leads.get(key)
         if (
             leader_state is None
-            or anew
+            or restart
             or (view is not None and (view > leader_state.view or leader_state.stood_in_vain))
         ):
             if leader_state is not None:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from conformance._matrix.table import plan_cells
-from conformance.chaos.pool import Stock as Implementation
+from conformance.chaos.pool import Stock as NodeLauncher
 from conformance.cli import main
 from conformance.testee import About
 from tests.support.example_adapters import ROOT
@@ -39,7 +39,7 @@ def matrix(folder: Path, commands: list[str], *more: str) -> tuple[int, dict[tup
 
 
 def test_each_pair_meets_in_each_pairing_with_either_side_dialing() -> None:
-    implementations = [Implementation([name], None, About(name, "1", "", ALL_ROLES, ("start",))) for name in "xyz"]
+    implementations = [NodeLauncher([name], None, About(name, "1", "", ALL_ROLES, ("start",))) for name in "xyz"]
     cells = list(plan_cells(implementations))
     assert len(cells) == 9 * (3 + 5)
     ids = {case.id for cell in cells for case in cell.cases}
@@ -48,8 +48,8 @@ def test_each_pair_meets_in_each_pairing_with_either_side_dialing() -> None:
 
 
 def test_missing_capability_is_unsupported() -> None:
-    solo = Implementation(["solo"], None, About("solo", "1", "", ("leader", "verifier"), ("start",)))
-    codec = Implementation(["codec"], None, About("codec", "1", "", ALL_ROLES))
+    solo = NodeLauncher(["solo"], None, About("solo", "1", "", ("leader", "verifier"), ("start",)))
+    codec = NodeLauncher(["codec"], None, About("codec", "1", "", ALL_ROLES))
     cells = list(plan_cells([solo, codec]))
     assert [case.id for cell in cells for case in cell.cases] == [
         "core/leader-a-dials-verifier-a",

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from conformance.case import CASES, load
 from conformance.chaos._node_assignment import NodeAssignment
-from conformance.chaos.pool import Stock as Implementation
+from conformance.chaos.pool import Stock as NodeLauncher
 from conformance.cli import main
 from conformance.door.exec import ExecDoor as ExecAdapter
 from conformance.door.mixed import MixedAdapter
@@ -30,8 +30,8 @@ EXAMPLE = f"'{sys.executable}' -m conformance.examples.python"
 ALL_ROLES = ("client", "leader", "drafter", "verifier", "voter")
 
 
-def implementation(name: str, *roles: str) -> Implementation:
-    return Implementation([name], None, About(name, "1", "", roles or ALL_ROLES))
+def implementation(name: str, *roles: str) -> NodeLauncher:
+    return NodeLauncher([name], None, About(name, "1", "", roles or ALL_ROLES))
 
 
 @given(seed=st.integers(0, 1 << 32), count=st.integers(2, 5), rounds=st.integers(1, 6))
