@@ -16,11 +16,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import reduce
 
 from llvmlite import ir
 
 from ._compilation_units import compile_separately
+from ._ir_cache import emit_once
 from ._thread_pool import RangeEmitter, parallel_for, thread_count
 from .jit import LANES, Emitter, f32, f32p, f32x8, i16, i16p, i32, i32p, i64, i64p
 from .panels import ceil_div, smin
@@ -282,13 +284,15 @@ class Attention:
         If rows attend to later positions, `rows` has the last position of each path, and `anchors` each row's own
         position, from which its sliding window reaches back.
         """
+        shape = replace(shape, layers=0, hidden=0, intermediate=0)  # Models that differ only in these share the kernel.
         self._anchors = [rows[1] if anchors is None else anchors] if shape.window else []
         self._e, self._shape, self._rows = e, shape, rows
         self._team = team
         self._lanes = LANES if shape.head_dim % lanes else lanes
         # A browser has too few registers for bundles.
         self._max_bundle_rows = 1 if e.wasm else shape.bundle
-        self._kernel = self._attend(i16p if short else f32p)
+        cell = i16p if short else f32p
+        self._kernel = emit_once(e.module, (shape, short, lanes), lambda empty: self._attend(empty, cell))
         self._first_rows, self._shared = (e.b.alloca(i64, e.b.add(rows[0], i64(1))) for _ in range(2))
         self._bundles = self._bundle()
 
@@ -364,12 +368,13 @@ class Attention:
             e.set(shortest, smin(b, e.get(shortest), _length(e, positions, r)))
         return b.and_(b.sub(e.get(shortest), smin(b, e.get(shortest), i64(self._shape.window))), i64(-CHUNK_POSITIONS))
 
-    def _attend(self, cell: ir.Type) -> ir.Function:
+    def _attend(self, module: ir.Module, cell: ir.Type) -> ir.Function:
         """Emit attention for a range of work units, each a (group of query heads, bundle) pair.
 
         All bundles of one KV head run before the next head: they may share keys, which then stay in the CPU cache.
         """
-        module, shape, together = self._e.module, self._shape, self._shape.together
+        shape = self._shape
+        together = shape.together
         kinds = [i64, i64p, i64p, f32p, i64, i32p, i32p, i64, cell, cell, i64, f32p, i64]
         e = RangeEmitter(module, "attend", kinds + [f32p] * shape.sinks + [i32p] * len(self._anchors))
         compile_separately(e.fn)

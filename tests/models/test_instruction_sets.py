@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from llvmlite import ir
 
+from dsdpmodels.own import _ir_cache
 from dsdpmodels.own._isa import X86, _x86
 from dsdpmodels.own._planes import PLANES, Planes, pack_planes
 from dsdpmodels.own.jit import Emitter, Library, aligned, host_features, i32
@@ -57,6 +58,7 @@ def test_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch, bits: int, optio
         pytest.skip("this processor has no AVX-512")
     if vnni and not (HOST_ISA.vnni and avx512 <= HOST_ISA.avx512):
         monkeypatch.setattr(_x86, "_dot", emulated_dot)
+        monkeypatch.setattr(_ir_cache, "_functions", {})
     isa, module = X86(True, True, True, avx512, vnni), ir.Module("tiles")
     kernel_class = {4: Nibbles, 8: Bytes, 16: partial(Words, one_stream=option)}.get(bits, partial(Planes, bits))
     product(module, kernel_class(isa=isa))

@@ -1,0 +1,47 @@
+"""Reusing a function's LLVM IR gives the same text as emitting it again."""
+
+import random
+from unittest import mock
+
+import pytest
+from llvmlite import ir
+
+from dsdpmodels.own import _attention, kernels, panels
+from dsdpmodels.own._compilation_units import split
+from dsdpmodels.own._ir_cache import emit_once
+from dsdpmodels.own.jit import Emitter
+
+FEATURES = ("", "+avx2,+f16c,+fma", "+avx2,+f16c,+fma,+avx512f,+avx512bw,+avx512vl,+avx512vnni")
+
+
+def test_function_is_emitted_once_per_input_and_target(tmp_path):
+    emit = mock.Mock(side_effect=lambda module: Emitter(module, "nothing", []).finish())
+    for value, triple, calls in [(1, "x86_64", 1), (1, "x86_64", 1), (2, "x86_64", 2), (1, "wasm32", 3)]:
+        module = ir.Module()
+        module.triple = triple
+        assert emit_once(module, (tmp_path, value), emit) is module.globals["nothing"]
+        assert emit.call_count == calls
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(40, marks=pytest.mark.slow)])
+def test_random_forward_passes_match_uncached_ones(count, monkeypatch):
+    monkeypatch.setattr(kernels, "Library", lambda module, *_: split(module))
+    emit_forward = kernels.compile_forward.__wrapped__
+    for seed in range(count):
+        choose = random.Random(seed).choice
+        shape = kernels.Shape(
+            layers=1,
+            hidden=choose([64, 128]),
+            heads=2,
+            kv_heads=choose([1, 2]),
+            head_dim=choose([32, 64]),
+            intermediate=64,
+            eps=1e-5,
+        )
+        options = {"cpu": "", "features": choose(FEATURES), "bits": choose([(16,), (8,), (4,), (4, 6)])}
+        cached = emit_forward(shape, **options)
+        with monkeypatch.context() as patch:
+            for user in (_attention, panels):
+                patch.setattr(user, "emit_once", lambda module, inputs, emit: emit(module))
+            is_equal = emit_forward(shape, **options) == cached  # A diff of this much text would take minutes.
+        assert is_equal, f"seed {seed}"
