@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping
 from decimal import Context, Decimal
 from fractions import Fraction
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -27,7 +28,7 @@ def tables(rope: Mapping[str, Any], head_dim: int, positions: int) -> tuple[np.n
 
     `rope`: rope_type, rope_theta and the type's own parameters, as `_rope_settings.read_rope` returns them.
     """
-    frequency = _powers(float(rope["rope_theta"]), head_dim)
+    frequency = np.array(_powers(float(rope["rope_theta"]), head_dim))
     if rope["rope_type"] == "linear":
         frequency = frequency / float(rope["factor"])
     if rope["rope_type"] == "llama3":
@@ -54,14 +55,15 @@ def exact_log(value: float) -> float:
     return float(_DECIMAL_CONTEXT.ln(Decimal(value)))
 
 
-def _powers(theta: float, size: int) -> np.ndarray:
+@lru_cache
+def _powers(theta: float, size: int) -> tuple[float, ...]:
     """Return theta ** -(i / size) for even i, as correctly rounded float64 [size / 2].
 
     The exponents are float64 values, as in earlier versions.
     """
     base = _DECIMAL_CONTEXT.ln(Decimal(theta))
     exponents = [Decimal(-i / size) for i in range(0, size, 2)]
-    return np.array([float(_DECIMAL_CONTEXT.exp(_DECIMAL_CONTEXT.multiply(base, exponent))) for exponent in exponents])
+    return tuple(float(_DECIMAL_CONTEXT.exp(_DECIMAL_CONTEXT.multiply(base, exponent))) for exponent in exponents)
 
 
 def _llama3(frequency: np.ndarray, rope: Mapping[str, Any]) -> np.ndarray:
@@ -101,21 +103,25 @@ def _parts(value: Fraction, bits: int, count: int) -> list[float]:
     return found
 
 
+_HALF_PI_PARTS = _parts(_HALF_PI, 32, 4)
+
+
 def _sine_and_cosine(angle: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return the sine and cosine of float64 angles in 0..10**6, accurate to about one ULP."""
     quarters = np.rint(angle * (2 / math.pi))
     rest = angle
-    for part in _parts(_HALF_PI, 32, 4):
+    for part in _HALF_PI_PARTS:
         rest = rest - quarters * part
     square = rest * rest
     sine, cosine = np.ones_like(rest), np.ones_like(rest)
     for power in range(18, 0, -2):  # Taylor series, highest term first; the next term is below 1e-19
-        sine = 1 - sine * square * (1 / (power * (power + 1)))
-        cosine = 1 - cosine * square * (1 / (power * (power - 1)))
+        for series, divisor in ((sine, power * (power + 1)), (cosine, power * (power - 1))):
+            series *= square
+            series *= -1 / divisor
+            series += 1
     sine *= rest
-    quadrant = quarters.astype(np.int64) % 4
-    odd = quadrant % 2 == 1
-    return (
-        np.where(odd, cosine, sine) * np.where(quadrant >= 2, -1, 1),
-        np.where(odd, sine, cosine) * np.where((quadrant == 1) | (quadrant == 2), -1, 1),
-    )
+    quadrant = quarters.astype(np.int64)
+    odd = (quadrant & 1).astype(bool)
+    sine_sign = 1 - (quadrant & 2)
+    cosine_sign = 1 - ((quadrant + 1) & 2)
+    return np.where(odd, cosine, sine) * sine_sign, np.where(odd, sine, cosine) * cosine_sign

@@ -17,7 +17,12 @@ from dsdpmodels.disk import from_json
 def bf16_bits(array: np.ndarray) -> np.ndarray:
     """Round floats to the nearest bfloat16 (ties to even), as uint16 bits."""
     bits = np.ascontiguousarray(array, np.float32).view(np.uint32)
-    return ((bits + 0x7FFF + ((bits >> 16) & 1)) >> 16).astype(np.uint16)
+    rounded = bits >> 16  # The other steps work in place, because temporary arrays cost more than the arithmetic.
+    rounded &= 1
+    rounded += 0x7FFF
+    rounded += bits
+    rounded >>= 16
+    return rounded.astype(np.uint16)
 
 
 def from_bf16(bits: np.ndarray) -> np.ndarray:

@@ -349,7 +349,7 @@ def test_powers_are_rounded_correctly() -> None:
     for theta, size in ((474000.0, 64), (10000.0, 128), (500000.0, 96)):
         with mpmath.workprec(200):
             expected = [float(mpmath.mpf(theta) ** mpmath.mpf(-i / size)) for i in range(0, size, 2)]
-        assert rope._powers(theta, size).tolist() == expected
+        assert list(rope._powers(theta, size)) == expected
 
 
 def test_rope_tables_of_known_models_are_unchanged(tmp_path: Path) -> None:
