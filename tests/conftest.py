@@ -34,6 +34,7 @@ _USER_OFFLINE = os.environ.setdefault("DSDP_TESTS_USER_OFFLINE", os.environ.get(
 _OUTSIDE = os.environ | {"HF_HUB_OFFLINE": _USER_OFFLINE}
 os.environ["HF_HUB_OFFLINE"] = "1"
 os.environ["DSDP_NO_GPU"] = "1"  # tests expect CPU engines and numerics, even on a machine with a GPU
+os.environ["LANGUAGE"] = "C"  # Otherwise argparse searches the disk for a translation of each of its messages.
 
 # Nodes register the models that they serve, so each run has its own data directory. Its workers inherit it.
 if "DSDP_TESTS_USER_HOME" not in os.environ:
@@ -49,7 +50,7 @@ settings.register_profile("untimed", deadline=None, suppress_health_check=[Healt
 settings.load_profile("untimed")
 
 # The default threshold of 700 allocations makes collection and the simulators spend much of their time collecting.
-gc.set_threshold(20_000)
+gc.set_threshold(100_000)
 
 MODEL = "smollm2"
 
@@ -104,6 +105,7 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
+        gc.freeze()
         gc.enable()
 
 
@@ -165,7 +167,6 @@ def _freeze_live_objects() -> None:
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Fetch the weights once if a selected test needs them; where that is impossible, such tests are skipped."""
-    _freeze_live_objects()
     wanted = [item for item in session.items if item.get_closest_marker("model")]
     if not wanted or session.config.option.collectonly:
         return

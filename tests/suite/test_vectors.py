@@ -11,7 +11,6 @@ import pytest
 
 from conformance.clauses import known
 from conformance.examples.python.__main__ import answer
-from conformance.make_vectors import MAKERS as GENERATORS
 from conformance.reach.process import Answer, read_answer
 from conformance.static import vectors
 from conformance.static.compare import difference
@@ -32,16 +31,23 @@ def vectors_for(file: str, function: str) -> list[dict[str, Any]]:
     return [each for each in vectors.load(file) if each["request"].get("function") == function]
 
 
-FILES = [pytest.param(name, marks=[pytest.mark.slow] * (name == "wide")) for name in sorted(GENERATORS)]
+FILES = [pytest.param(name, marks=[pytest.mark.slow] * (name == "wide")) for name in vectors.files()]
+
+
+@pytest.fixture
+def generators():
+    from conformance.make_vectors import MAKERS  # The import computes vectors, which would slow down collection.
+
+    return MAKERS
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_the_generator_still_writes_the_published_file(name: str) -> None:
-    assert (vectors.VECTORS / f"{name}.json").read_text() == vectors.document(name, GENERATORS[name]())
+def test_the_generator_still_writes_the_published_file(name: str, generators) -> None:
+    assert (vectors.VECTORS / f"{name}.json").read_text() == vectors.document(name, generators[name]())
 
 
-def test_every_file_is_made() -> None:
-    assert vectors.files() == sorted(GENERATORS)
+def test_every_file_is_made(generators) -> None:
+    assert vectors.files() == sorted(generators)
 
 
 @pytest.mark.slow
@@ -55,7 +61,7 @@ def test_package_matches_wide_vectors() -> None:
     assert not wrong
 
 
-@pytest.mark.parametrize("name", sorted(GENERATORS))
+@pytest.mark.parametrize("name", vectors.files())
 def test_vectors_are_well_made(name: str) -> None:
     clauses = set(known())
     for each in vectors.load(name):
@@ -82,7 +88,7 @@ def test_wide_rows_defeat_a_sampler_that_takes_shortcuts() -> None:
 
 
 def test_ids_are_used_once() -> None:
-    ids = [each["id"] for name in GENERATORS for each in vectors.load(name)]
+    ids = [each["id"] for name in vectors.files() for each in vectors.load(name)]
     assert len(ids) == len(set(ids))
 
 
