@@ -38,6 +38,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "shrunk": "shrink",
     },
     "conformance._retry": {"excuse": "timing_explanation"},
+    "conformance._role_scope": {"adds_evidence": "is_supported_optional", "binds": "applies_to_role"},
     "conformance.chaos._node_assignment": {"Casting": "NodeAssignment"},
     "conformance.chaos.cases_lives": {
         "FOUND_OUT": "RECOVERY_TIMEOUT_S",
@@ -75,8 +76,10 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     "conformance.live._mock_head": {
         "BUSY": "BUSY_TIMEOUT_S",
         "Place": "RowInput",
+        "START": "INITIAL_STATE",
         "Seating": "MockHead",
         "seat": "reserve_stage",
+        "seat_of": "reservation_for",
     },
     "conformance.live._other_models": {
         "Foreign": "UnknownModel",

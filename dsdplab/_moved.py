@@ -182,7 +182,11 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "LATENCIES": "LATENCY_LABELS",
         "in_words": "metric_label",
     },
-    "dsdplab.simulator.plan._transit": {"Lane": "OneWayLink", "Way": "LinkDirection"},
+    "dsdplab.simulator.plan._transit": {
+        "FASTEST_RETRANSMIT": "RETRANSMIT_MARGIN_S",
+        "Lane": "OneWayLink",
+        "Way": "LinkDirection",
+    },
     "dsdplab.simulator.plan.contracts": {
         "Asked": "TextContracts",
         "Planned": "SyntheticContracts",
@@ -196,7 +200,9 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     "dsdplab.simulator.plan.forwards": {"Drafting": "DraftTimer", "Verifying": "VerifyTimer"},
     "dsdplab.simulator.plan.membership": {"LOOK_EVERY": "POLL_INTERVAL_S"},
     "dsdplab.simulator.plan.rounds._clients": {
+        "DIGEST": "DUMMY_DIGEST",
         "Question": "PendingRequest",
+        "SESSION": "DUMMY_SESSION_ID",
         "SHORTEST": "MINIMAL_CONTRACT",
         "longer": "extra_bytes",
     },

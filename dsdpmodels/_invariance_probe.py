@@ -1,7 +1,7 @@
 """Test a target for batch invariance by comparing a row's logits across batches of many sizes and contents.
 
-Kernels are selected by batch size, and sum in different orders. If a row is bit-identical in every batch of at least
-`floor` rows, a backend that pads smaller batches meets the guarantee of `TargetBackend`.
+Kernels are selected by batch size, and sum in different orders. If a row is bit-identical in every batch from some
+minimum size on, a backend that pads smaller batches meets the guarantee of `TargetBackend`.
 """
 
 from __future__ import annotations
@@ -35,48 +35,48 @@ class Probed:
 
 
 def probe(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> Probed:
-    """Find the smallest batch size (`floor`) from which all batches of up to `most` rows agree.
+    """Find the smallest batch size from which all batches of up to `most` rows give bit-identical logits.
 
-    A floor of `most` means that only batches of exactly that size agree. Sizes are tried in descending order: some
+    A result of `most` means that only batches of exactly that size agree. Sizes are tried in descending order: some
     large ones and all small ones. Computes about seven times `most` rows.
     """
     rng = np.random.default_rng(seed)
     tokens = _tokens(rng, vocab_size, most)
     first = compute(tokens)
-    known = {token: row.tobytes() for token, row in zip(tokens, first)}
+    expected = {token: row.tobytes() for token, row in zip(tokens, first)}
 
     def agrees(size: int) -> bool:
         batch = rng.choice(tokens, size, replace=False)
         batch[::REPEAT_STRIDE] = batch[-1]
         batch = rng.permutation(batch).tolist()
-        return all(row.tobytes() == known[token] for token, row in zip(batch, compute(batch), strict=True))
+        return all(row.tobytes() == expected[token] for token, row in zip(batch, compute(batch), strict=True))
 
-    return Probed(_floor(agrees, sizes(most)), _digest(first))
+    return Probed(_smallest_invariant_size(agrees, sizes(most)), _digest(first))
 
 
 def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int = 1) -> int | None:
-    """Find the floor like :func:`probe`, but with chains, and at every size up to `MAX_EXHAUSTIVE_SIZE`.
+    """Find the minimum batch size like :func:`probe`, but with chains, and at every size up to `MAX_EXHAUSTIVE_SIZE`.
 
-    Gates have only a few values per row, and values after the last full SIMD vector get different bits. Which sizes
-    leave a remainder depends on the model, and a gate's effect on the recurrent state shows only in later rows. For
-    `most` = 32 this computes 664 rows in 62 forward passes.
+    The gates of recurrent layers have only a few values per row, and values after the last full SIMD vector round
+    differently. Which sizes leave such a remainder depends on the model. Chains are needed because a gate's effect on
+    the recurrent state shows only in later rows. For `most` = 32 this computes 664 rows in 62 forward passes.
     """
     rng = np.random.default_rng(seed)
     tokens = _tokens(rng, vocab_size, most)
     chains = [tokens[at : at + SHORT_CHAIN_TOKENS] for at in range(0, most, SHORT_CHAIN_TOKENS)]
 
-    def bits(batch: Sequence[Sequence[int]]) -> list[tuple[tuple[int, ...], bytes]]:
+    def rows_by_path(batch: Sequence[Sequence[int]]) -> list[tuple[tuple[int, ...], bytes]]:
         paths = [tuple(chain[: depth + 1]) for chain in batch for depth in range(len(chain))]
         return [(path, row.tobytes()) for path, row in zip(paths, compute(batch), strict=True)]
 
-    known = dict(bits(chains))
+    expected = dict(rows_by_path(chains))
 
     def same(size: int, lengths: Sequence[int]) -> bool:
         """Compare a batch of chains of these lengths plus short ones, which may repeat to vary MoE group sizes."""
         batch = [tokens[:length] for length in lengths]
         while left := size - sum(map(len, batch)):
             batch.append(chains[rng.integers(len(chains))][: min(left, int(rng.integers(2, SHORT_CHAIN_TOKENS + 1)))])
-        return all(row == known.setdefault(path, row) for path, row in bits(batch))
+        return all(row == expected.setdefault(path, row) for path, row in rows_by_path(batch))
 
     def agrees(size: int) -> bool:
         """Test one batch size. A chain's rows may share an attention call, so its length can select a kernel too."""
@@ -84,11 +84,13 @@ def probe_chains(compute: ComputesChains, vocab_size: int, most: int, seed: int 
             return same(size, [int(rng.integers(1, size + 1))])
         return same(size, [size]) and same(size, [n for n in range(1, size) if n * (n + 1) <= 2 * size])
 
-    return _floor(agrees, sorted({*sizes(most), *range(1, min(most, MAX_EXHAUSTIVE_SIZE) + 1)}, reverse=True))
+    return _smallest_invariant_size(
+        agrees, sorted({*sizes(most), *range(1, min(most, MAX_EXHAUSTIVE_SIZE) + 1)}, reverse=True)
+    )
 
 
 def output_digest(compute: Compute, vocab_size: int, most: int, seed: int = 1) -> str:
-    """Compute only `Probed.answers`, with one forward pass."""
+    """Compute only the output digest that :func:`probe` reports, with one forward pass."""
     return _digest(compute(_tokens(np.random.default_rng(seed), vocab_size, most)))
 
 
@@ -100,13 +102,13 @@ def _tokens(rng: np.random.Generator, vocab_size: int, max_rows: int) -> list[in
     return rng.choice(vocab_size, max_rows, replace=vocab_size < max_rows).tolist()
 
 
-def _floor(agrees: Callable[[int], bool], tried: Sequence[int]) -> int | None:
-    floor = None
+def _smallest_invariant_size(agrees: Callable[[int], bool], tried: Sequence[int]) -> int | None:
+    smallest = None
     for size in tried:
         if not all(agrees(size) for _ in range(0, MIN_COMPARED_ROWS, size)):
             break
-        floor = size
-    return floor
+        smallest = size
+    return smallest
 
 
 def _digest(rows: np.ndarray) -> str:

@@ -1,7 +1,7 @@
-"""Transfer image rows between nodes, so that role machines only see contracts that have them (clauses IM-3 to IM-5).
+"""Fetch a request's image embeddings from the peer before a role's state machine sees it (clauses IM-3 to IM-5).
 
-The receiver of an OPEN, ASSIGN or ENLIST holds it back and requests the missing rows on its channel. Each link fetches
-for one channel at a time, which bounds both memory and the delay of other sessions' messages.
+The receiver of an OPEN, ASSIGN or ENLIST holds it back and requests the missing embeddings on its channel. Each link
+fetches for one channel at a time, which bounds both memory and the delay of other sessions' messages.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from dsdproto.wire.messages import Assign, Enlist, Image, ImageData, ImageReques
 
 TIMER = ("images", None)
 WITH_ROWS = (Open, Assign, Enlist)
-"""Opening messages whose receiver needs the rows. Drafters do not."""
+"""Opening messages whose receiver needs the embeddings. Drafters do not."""
 WINDOW = 8
-"""Unanswered requests per link."""
+"""Maximum unanswered requests per link."""
 STALL_TIMEOUT_S = 30.0
 MAX_CACHE_BYTES = 2 * MAX_IMAGE_BYTES
 MAX_CACHE_ENTRIES = 1024
 MAX_LINK_BYTES = 8 * MAX_IMAGE_BYTES
-"""Rows of all open channels of one link."""
+"""Maximum bytes of embeddings across all open channels of one link."""
 MAX_DEFERRED = 256
-"""Messages that may arrive on a channel while its rows are incomplete."""
+"""Messages that may arrive on a channel while its embeddings are incomplete."""
 
 
 @dataclass(slots=True)
@@ -34,17 +34,17 @@ class _Download:
     opening: Open | Assign | Enlist
     deferred: list[Received] = field(default_factory=list)
     complete: dict[Image, bytes] = field(default_factory=dict)
-    """rows by :func:`_identity`"""
+    """embeddings by :func:`_identity`"""
     buffer: bytearray = field(default_factory=bytearray)
     """received part of the image that the oldest request is for"""
-    unsent: deque[tuple[Image, int]] = field(default_factory=deque)
-    unanswered: deque[tuple[Image, int]] = field(default_factory=deque)
+    unsent: deque[tuple[Image, int]] = field(default_factory=deque)  # (image, byte offset) per chunk
+    unanswered: deque[tuple[Image, int]] = field(default_factory=deque)  # (image, length in bytes) per chunk
     deadline: float | None = None
     """None while it waits for an earlier download on its link"""
 
     @property
     def domain(self) -> bytes | None:
-        """The scope in which its rows are cached, or None if they must not be (clause IM-5)."""
+        """The cache namespace of its embeddings, or None if they must not be cached (clause IM-5)."""
         if isinstance(self.opening, Open):
             return None if self.opening.domain == bytes(32) else self.opening.domain or b""
         return self.opening.domain if isinstance(self.opening, Assign) else None
@@ -52,17 +52,20 @@ class _Download:
 
 @dataclass(slots=True)
 class ImageTransfer(Speaker):
-    """One node's uploads and downloads. After each call, run :meth:`advance` and take the effects."""
+    """One node's uploads and downloads, keyed by (link, channel). Does no I/O.
+
+    After each call, run :meth:`advance` and collect the sends, refusals and timers queued in ``out``.
+    """
 
     max_retention_s: float = DEFAULT_RETENTION_S
-    """the operator's limit for cached prefixes, which also applies to rows"""
+    """the operator's limit for cached prefixes, which also applies to embeddings"""
     downloads: dict[Key, _Download] = field(default_factory=dict)
     _uploads: dict[Key, tuple[Image, ...]] = field(default_factory=dict)
     _allowance: dict[Key, int] = field(default_factory=dict)
     """bytes that the peer may still request"""
     _reserved: dict[Key, int] = field(default_factory=dict)
     _cache: dict[tuple[int, bytes, Image], tuple[bytes, float]] = field(default_factory=dict)
-    """(link, domain, image) -> (rows, expiry), least recently used first"""
+    """(link, cache namespace, image) -> (embeddings, expiry), least recently used first"""
     _timer: float | None = None
 
     def offer(self, key: Key, images: tuple[Image, ...]) -> None:
@@ -108,7 +111,7 @@ class ImageTransfer(Speaker):
         self._cache = {name: entry for name, entry in self._cache.items() if now < entry[1]}
 
     def advance(self, now: float) -> list[Received]:
-        """Apply timeouts and send requests. Return the held messages of the channels whose rows are complete."""
+        """Apply timeouts and send requests. Return the held messages of the channels whose download is complete."""
         ready: list[Received] = []
         deadlines: dict[int, float] = {}
         for key, download in list(self.downloads.items()):
@@ -201,7 +204,7 @@ class ImageTransfer(Speaker):
 
 
 def _identity(image: Image) -> Image:
-    """Return a key for the rows. It includes the shape, since a peer can claim a known digest for another one."""
+    """Return an image's cache key. It includes the shape, since a peer can claim a known digest for another one."""
     return replace(image, position=0)
 
 

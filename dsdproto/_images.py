@@ -1,7 +1,7 @@
 """Images in a prompt: their digests, and the model's view of them (spec/images.md).
 
-An encoder turns a picture into *rows*: one embedding for each of its positions in the prompt. A contract names the
-rows by digest. Within a node, the rows are attached to the contract, so that they live as long as its session.
+A vision encoder turns an image into an embedding matrix, with one row per prompt position. On the wire, a request
+(`Contract`) refers to the embeddings by digest. Within a node they are attached to it, and live as long as its session.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ LABEL = b"dsdp-image-1"
 MAX_MAGNITUDE = 0x4980
 """The bfloat16 bits of 2 ** 20. Infinity and NaN compare above it too."""
 MIN_BYTES_PER_S = 125_000
-"""The slowest transfer of rows that a leader waits for: 1 Mbit/s."""
+"""The slowest transfer of embeddings that a leader waits for: 1 Mbit/s."""
 
 
 def digest_of(height: int, width: int, hidden: int, data: bytes) -> bytes:
-    """Return the 32-byte digest of an image's rows (clause IM-1)."""
+    """Return the 32-byte digest of an image's embeddings (clause IM-1)."""
     digest = sha256(LABEL + struct.pack(">III", height, width, hidden))
     digest.update(data)
     return digest.digest()
@@ -37,7 +37,7 @@ def in_range(data: bytes) -> bool:
 
 
 def make_image(position: int, height: int, width: int, data: bytes) -> Image:
-    """Return the record of an image that starts at ``position`` of the prompt, with its rows attached.
+    """Return the record of an image that starts at ``position`` of the prompt, with its embeddings attached.
 
     :param data: little-endian bfloat16, [height, width, hidden].
 
@@ -56,12 +56,12 @@ def make_image(position: int, height: int, width: int, data: bytes) -> Image:
 
 
 def rows_of(contract: Contract) -> bytes:
-    """Return the concatenated rows that are attached to a contract, for storage."""
+    """Return the concatenated image embeddings that are attached to a request, for storage."""
     return b"".join([image.data or b"" for image in contract.images or ()])
 
 
 def with_rows(contract: Contract, rows: bytes) -> Contract:
-    """Attach the result of :func:`rows_of` to a decoded contract. Raises LocalError if it does not match."""
+    """Attach the result of :func:`rows_of` to a decoded request. Raises LocalError if it does not match."""
     images = []
     offset = 0
     for image in contract.images or ():
@@ -73,19 +73,19 @@ def with_rows(contract: Contract, rows: bytes) -> Contract:
 
 
 def without_rows(contract: Contract) -> Contract:
-    """Return an equal contract that keeps no rows in memory."""
+    """Return an equal request that keeps no embeddings in memory."""
     if not contract.images:
         return contract
     return replace(contract, images=tuple([replace(image, data=None) for image in contract.images]))
 
 
 def transfer_timeout_s(contract: Contract) -> float:
-    """Return the extra seconds that a peer gets to fetch a contract's rows before it responds."""
+    """Return the extra seconds that a peer gets to fetch a request's embeddings before it responds."""
     return sum([image.size for image in contract.images or ()]) / MIN_BYTES_PER_S
 
 
 def check_images(contract: Contract, offer: ModelOffer) -> None:
-    """Raise PeerError if a verifier's target cannot read the contract's images (clause IM-2)."""
+    """Raise PeerError if a verifier's model cannot read the request's images (clause IM-2)."""
     for image in contract.images or ():
         if image.hidden != offer.image_hidden:
             reads = "no images" if offer.image_hidden is None else f"rows of {offer.image_hidden}, not {image.hidden}"
@@ -94,7 +94,7 @@ def check_images(contract: Contract, offer: ModelOffer) -> None:
 
 
 class ImageToken(int):
-    """One row of an image, as a token in the prefix that a target receives.
+    """One embedding vector of an image, as a token in the prefix that a target receives.
 
     Its value is derived from the image's digest, so every prefix cache tells pictures apart by comparing tokens
     (clause IM-6). The value lies above any vocabulary, so an engine without image support refuses it.
@@ -102,9 +102,9 @@ class ImageToken(int):
 
     image: Image
     index: int
-    """number of the row within the image"""
+    """index of the embedding within the image"""
     placeholder: int
-    """the token that the contract's prompt has at this position"""
+    """the token that the request's prompt has at this position"""
 
     def __new__(cls, image: Image, index: int, placeholder: int) -> ImageToken:
         value = b"\x01" + image.digest + struct.pack(">II", index, placeholder)
@@ -119,7 +119,7 @@ class ImageToken(int):
 
     @property
     def row(self) -> bytes:
-        """Little-endian bfloat16, [hidden]."""
+        """The embedding: little-endian bfloat16, [hidden]."""
         assert self.image.data is not None
         size = 2 * self.image.hidden
         return self.image.data[self.index * size : (self.index + 1) * size]

@@ -64,7 +64,7 @@ class Node:
         self.identity = config.identity
         """replaced when the certificate is renewed"""
         self.peers: Peers
-        self.guests: GuestLinks
+        self.guests: GuestLinks  # browsers that draft for their own requests
         self.reports: PeerReports
         self.weights = WeightsServer()
         self.placement: NodeReport | None = None
@@ -78,8 +78,8 @@ class Node:
         self.loaded: dict[Role, Any] = {}
         """the loaded model of each role"""
         self.notary: Notary | None = None
-        """signs receipts for its verifiers"""
-        self.upkeep: NodeController | None = None  # set only under `dsdp up`
+        """signs its verifiers' output, so that clients get verifiable receipts"""
+        self.upkeep: NodeController | None = None  # the `dsdp up` controller, if the node has one
         self.asks: list[str] = []
         """models that a local client is waiting for, and that some machine of the cluster should load"""
         self.api: str | None = None
@@ -92,8 +92,8 @@ class Node:
     def current_problems(self) -> dict[str, Problem]:
         """Return :attr:`problems`, missing listeners, and a full disk even if no write has failed yet."""
         problems = dict(self.problems)
-        if self.presence and self.config.follow is not None and (places := ", ".join(self.presence.unavailable)):
-            text = f"this node cannot listen on {places}: the interface is down, or the port is in use."
+        if self.presence and self.config.follow is not None and (addresses := ", ".join(self.presence.unavailable)):
+            text = f"this node cannot listen on {addresses}: the interface is down, or the port is in use."
             problems["not-listening"] = Problem(text)
         if self.identity and self.config.host is not None and disk_is_full(self.identity.directory):
             text = "the disk of its data directory is full, so it cannot save votes, settings or certificates."
@@ -169,8 +169,8 @@ class Node:
         """
         roles = {Role.LEADER, Role.VOTER} if voting else {Role.LEADER}
         own = self.host.machine.roles.get(Role.LEADER)
-        stays = leader is not None or not (isinstance(own, Leader) and own.leaves)
-        if roles <= self.host.machine.roles.keys() and leader in (None, self.node_id) and stays:
+        may_use_local = leader is not None or not (isinstance(own, Leader) and own.leaves)
+        if roles <= self.host.machine.roles.keys() and leader in (None, self.node_id) and may_use_local:
             return LOCAL_NEAR  # the in-process link to this node's own leader
         with trio.move_on_after(wait):
             while True:

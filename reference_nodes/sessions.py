@@ -2,8 +2,8 @@
 
 This module does not depend on a node. :mod:`reference_nodes.client` opens sessions on one.
 
-A session's *contract* is its request: the prompt, sampling parameters and limits. Under the commit profile `solo`, one
-leader runs the session. Under `quorum`, a group of voters replicates it, so that it survives the loss of its leader.
+A session that voters replicate (`quorum`) survives the loss of its leader. An unreplicated one (`solo`) can resume
+after a lost connection by resubmitting its request.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ from reference_nodes.errors import NodeError
 Item = Started | Committed | Interrupted | Resumed | Completed
 """A stream event: the session was accepted, tokens became final, the stream stalled, it resumed, or it ended."""
 RESUMABLE = (DownCause.TIMED_OUT, DownCause.RESET, DownCause.REPLACED)
-"""Ends of a link after which a `solo` stream continues on a new one."""
+"""Causes of a disconnect after which an unreplicated stream resumes on a new connection."""
 
 
 def continuation_contract(contract: Contract, started: Started, tokens: tuple[int, ...], signed: bool) -> Contract:
-    """Return the contract that continues a `solo` session after ``tokens``, once its link was lost.
+    """Return the request (prompt, sampling parameters and limits) that resumes a lost session after ``tokens``.
 
-    The stream depends only on the contract and the position, so the new session yields the same tokens as the old one.
+    The stream depends only on the request and the position, so the new session yields the same tokens as the old one.
 
-    :param signed: whether a receipt is requested.
+    :param signed: whether the client wants a receipt, a signed record of the response.
     """
     # Grammars and penalties count from the end of the prompt, and a receipt covers the whole stream of one contract.
     if signed or contract.parameters is not None:
@@ -75,30 +75,30 @@ class SessionFailed(NodeError):
 class Session:
     """One open session: an asynchronous iterator of Started, Committed and, last, Completed.
 
-    Under `quorum`, or after a link is cut, Interrupted may occur in between, each followed by Resumed. Unread items are
+    On a failover or a disconnect, Interrupted may occur in between, each followed by Resumed. Unread items are
     buffered in memory, up to the ``contract.max_tokens`` that the caller requested.
 
     :param elsewhere: whether the owner retries at another leader if this one is lost before it responds; see
         :attr:`unheard`.
-    :param reopened: whether the owner continues the session after its link is cut; see :attr:`cut`.
+    :param reopened: whether the owner continues the session after a disconnect; see :attr:`cut`.
     """
 
     def __init__(self, client: Client, elsewhere: bool = False, reopened: bool = False) -> None:
         self.client = client
         self.reopened = reopened
         self.cut: Failed | None = None
-        """set while a `solo` stream whose link timed out or was reset waits for :meth:`go_on`"""
+        """the connection error of an unreplicated stream, until :meth:`go_on` resumes it"""
         self.silent_since: float | None = None
         """when the link timed out, on Trio's clock; None if tokens have arrived since"""
         self.opened: Started | None = None
         """like :attr:`started`, but set on arrival, even if the iterator has not been read"""
         self._contract = client.contract
         self._earlier: tuple[int, ...] = ()
-        """tokens received before the last cut"""
+        """tokens received before the last disconnect"""
         self._drafters: dict[int, DrafterEntry] | None = None
-        """after a cut: the drafters of the original session and all its continuations"""
+        """after a reconnect: the drafters of the original session and all its continuations"""
         self.unheard: Failed | None = None
-        """set if the leader was lost before OPENED and the caller has not been notified yet"""
+        """the error if the leader was lost before it accepted the session; withheld from the caller during retries"""
         self._can_fail_over = elsewhere
         self._items, self._ready = trio.open_memory_channel[Item | Failed](math.inf)
         self._changed = trio.Event()
@@ -112,7 +112,7 @@ class Session:
 
     @property
     def id(self) -> bytes:
-        """The 16-byte session ID. It changes on a retry at another leader before Started, and after a cut."""
+        """The 16-byte session ID. It changes on a retry at another leader before Started, and on a reconnect."""
         return self.client.session
 
     @property
@@ -131,7 +131,7 @@ class Session:
 
     @property
     def group(self) -> tuple[bytes, ...]:
-        """The node IDs of the session's voters; empty under `solo`, and before the session has started."""
+        """The node IDs of the session's voters; empty without replication, and before the session has started."""
         return self.client.group
 
     @property
@@ -196,7 +196,7 @@ class Session:
         self._changed = trio.Event()
 
     def go_on(self, client: Client) -> None:
-        """Continue after a cut with a new session, whose stream may start anywhere in the tokens already received."""
+        """Resume after a disconnect with a new session, which may repeat any of the tokens already received."""
         self._earlier, self._drafters = self.tokens, dict(self.drafters)
         self.client, self.cut = client, None
 

@@ -1,7 +1,8 @@
 """The interoperability scenario for each pairing of roles, such as leader and drafter.
 
-Each runs in a level 4 test cluster whose nodes come from two implementations. The suite mocks all other roles,
-so any failure is between those two. Streams are compared with TM-1's exact output, and the referee checks every link.
+Each runs in a fault-injecting test cluster whose nodes come from two implementations. The suite mocks all other roles,
+so any failure is between those two. Streams must equal the output of the deterministic test model (TM-1), and every
+link is checked for protocol violations.
 """
 
 from __future__ import annotations
@@ -14,11 +15,13 @@ import trio
 
 from conformance.chaos import players
 from conformance.chaos.cases_client import asked_by as client_config
-from conformance.chaos.cases_client import judged
-from conformance.chaos.cases_quorum import agreed, changed_hands
+from conformance.chaos.cases_client import judged as checked_outcomes
+from conformance.chaos.cases_quorum import agreed as check_voters_agree
+from conformance.chaos.cases_quorum import changed_hands as require_failover
 from conformance.chaos.pool import Stock as NodeLauncher
 from conformance.chaos.reader import Reader
-from conformance.chaos.town import FORMING_SECONDS, Node
+from conformance.chaos.town import FORMING_SECONDS as FORMATION_TIMEOUT_S
+from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
 from conformance.live import hands as mocks
 from conformance.verdict import Inconclusive, Silence
@@ -36,7 +39,7 @@ LEADER_ROLES = (Role.LEADER, Role.VOTER)  # The roles of a commit group member t
 
 @dataclass(frozen=True)
 class NodeSpec:
-    """A node that a scenario needs. ``config`` holds extra configuration for the `start` verb."""
+    """A node that a scenario needs. ``config`` holds extra configuration for the request that starts it."""
 
     name: str
     roles: tuple[Role, ...]
@@ -105,7 +108,8 @@ class PairingRun:
         await reader.finished()
 
     async def until(self, what: Callable[[], bool], clause: str, said: str) -> None:
-        with trio.move_on_after(self.t.trial.seconds(FORMING_SECONDS)):
+        """Poll until the condition holds. On timeout, fail the case with this clause and message."""
+        with trio.move_on_after(self.t.trial.seconds(FORMATION_TIMEOUT_S)):
             while not what():
                 await trio.sleep(VERDICT_DELAY_S)
             return
@@ -113,6 +117,7 @@ class PairingRun:
 
 
 async def _client(run: PairingRun, *, loses_leader: bool) -> None:
+    """Check that a client completes a stream at every leader, optionally with one leader killed mid-stream."""
     t = run.t
     session = t.session(quorum=run.quorum, max_tokens=TOKENS)
     spec = NodeSpec("k", (Role.CLIENT,), config={"session": client_config(session)})
@@ -128,7 +133,7 @@ async def _client(run: PairingRun, *, loses_leader: bool) -> None:
         await nodes["a"].crash()
         if len(verifiers[0].hand.requests) >= TOKENS:
             raise Inconclusive("the stream was complete before its leader was killed")
-    for outcome in await judged(client, session):
+    for outcome in await checked_outcomes(client, session):
         if "finish" not in outcome:
             raise Silence("Q-53" if loses_leader else "S-10", "a client's stream did not complete", "END", outcome)
 
@@ -142,10 +147,11 @@ async def client_voter(run: PairingRun) -> None:
 
 
 async def leader_drafter(run: PairingRun) -> None:
+    """Check that the drafter's tokens reach the mock verifier, and then that a stream survives a fault."""
     nodes = await run.nodes(run.leaders(crashes=True), [NodeSpec("d", (Role.DRAFTER,))])
     verifier, *_ = await run.verifiers(nodes.values())
     # A leader does not wait for the drafter's link, so the first streams may go without it.
-    with trio.move_on_after(run.t.trial.seconds(FORMING_SECONDS)) as waited:
+    with trio.move_on_after(run.t.trial.seconds(FORMATION_TIMEOUT_S)) as waited:
         while verifier.hand is None or not any(request.tokens for request in verifier.hand.requests):
             await (await run.read(nodes["a"], max_tokens=TOKENS // 2, temperature=0)).finished()
     if waited.cancelled_caught:
@@ -154,10 +160,11 @@ async def leader_drafter(run: PairingRun) -> None:
 
 
 async def leader_verifier(run: PairingRun) -> None:
+    """Check that a stream with mock drafters survives a fault. The verifier's links are delayed to prolong it."""
     nodes = await run.nodes(run.leaders(crashes=True), [NodeSpec("v", (Role.VERIFIER,))])
     for wire in nodes["v"].around():
         wire.slow(VERDICT_DELAY_S / 2)
-    for style in (mocks.honest, mocks.lying):  # together they make trees
+    for style in (mocks.honest, mocks.lying):  # Correct and wrong drafts together form trees.
         await players.drafter(run.t, style.__name__, nodes["a"], style)
     await run.check_fault_recovery(nodes["a"], nodes["v"])
 
@@ -174,13 +181,13 @@ async def leader_voter(run: PairingRun) -> None:
     await reader.reached(reader.count + TOKENS_BEFORE_FAULT)
     await a.crash()
     await reader.finished()
-    changed_hands(reader)
-    await agreed(run.t, reader, (b,))
+    require_failover(reader)
+    await check_voters_agree(run.t, reader, (b,))
 
 
 @dataclass(frozen=True)
 class Pairing:
-    """Two roles and their scenario. ``documents``: `core` runs it with `solo` sessions, `quorum` with a group."""
+    """Two roles and their scenario. ``documents``: `core` runs it with one leader, `quorum` with replicas."""
 
     first: Role
     second: Role

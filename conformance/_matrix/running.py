@@ -35,9 +35,10 @@ def run(
 ) -> Matrix:
     """Test each pair of the implementations started by ``commands`` (as given to `--exec`), and return the results.
 
-    :param documents: documents to build tables for; empty means all.
+    :param options: test runner settings. Their timeout multiplier also applies to starting the implementations.
+    :param documents: parts of the spec (core, quorum) to build tables for; empty means all.
     :param ids: case ids to run, with `*` and `?` as wildcards; empty means all.
-    Raises LocalError if a command does not answer `describe`, and SelectionError if an id matches no case.
+    Raises LocalError if a command fails the `describe` handshake, and SelectionError if an id matches no case.
     """
     if len(commands) > len(LETTERS):
         raise LocalError(f"a matrix has at most {len(LETTERS)} implementations; pass fewer --exec options")
@@ -48,10 +49,10 @@ def run(
         cases = [case for cell in cells for case in cell.cases]
         runner = Runner(adapter, options, progress)
         results = runner.run(Selection(ids=tuple(ids)).of(cases) if ids else cases)
-        about = adapter.about()
+        description = adapter.about()
     full_report = report(
         results,
-        about,
+        description,
         options,
         started=started,
         seconds=time.monotonic() - begin,
@@ -62,11 +63,12 @@ def run(
     reports = {
         case.id: replace(case, reproduce=case.reproduce.replace(" run ", " matrix ", 1)) for case in full_report.cases
     }
+    # Label the implementations A, B, ..., each with its name, version, command line, roles and capabilities.
     implementations = {
         letter: Implementation(each.name, each.version, each.door, list(each.roles), list(each.supports))
         for letter, each in zip(LETTERS, (launcher.about for launcher in launchers))
     }
-    filled = [cell.filled(reports) for cell in cells]
+    result_cells = [cell.filled(reports) for cell in cells]
     return Matrix(
-        FORMAT, full_report.suite, full_report.spec, implementations, full_report.run, full_report.passed, filled
+        FORMAT, full_report.suite, full_report.spec, implementations, full_report.run, full_report.passed, result_cells
     )

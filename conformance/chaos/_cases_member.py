@@ -1,4 +1,8 @@
-"""Cases for a placement member that loads models on demand (PL-6, PL-11, PL-12) and shares weights (WT-7)."""
+"""Cases for a cluster member that loads models on demand (PL-6, PL-11, PL-12) and shares weights (WT-7).
+
+A mock peer requests models and sets their idle timeouts (keep-alive entries) in PEER_REPORT messages, and reads the
+result from the member's own reports.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +34,15 @@ REPORT_INTERVAL_S = 0.5
 KEEP_ALIVE_S = 3
 TRANSFER_BYTES = 16 * CHUNK_BYTES
 LIMITED_BYTES_PER_S = 25e6
-"""A source that sends less than this on loopback counts as limited, even if it does so when idle."""
+"""A node that uploads weights more slowly than this on loopback counts as throttled, even if it does so when idle."""
 
 
 class _Member:
-    """The member under test, as a linked leader and client sees it."""
+    """The node under test, as seen by a mock peer with the leader and client roles.
+
+    :param desired: the model that the cluster is configured to serve.
+    :param stored: other models on the node's disk.
+    """
 
     def __init__(self, t: LiveHarness, peer: Peer, desired: Model, stored: list[Model]) -> None:
         self.t = t
@@ -53,7 +61,7 @@ class _Member:
         return bool(self.states(model) & LOADED)
 
     async def until(self, condition: Callable[[], object], clause: str, said: str) -> None:
-        """Read messages until ``condition`` holds. On a timeout, fail ``clause`` with the message ``said``."""
+        """Read messages until ``condition`` holds. On a timeout, fail ``clause`` with the given message."""
         with trio.move_on_after(self.t.trial.seconds(CHANGE_TIMEOUT_S)):
             while not condition() and await self.peer.next(0):
                 pass
@@ -87,6 +95,8 @@ MemberCheck = Callable[[_Member], Awaitable[None]]
 
 
 def member_case(name: str, title: str, *clauses: str) -> Callable[[MemberCheck], CheckFunction]:
+    """Return a decorator that registers a case. Its node starts with stored test models that differ only in seed."""
+
     def register(check: MemberCheck) -> CheckFunction:
         @wraps(check)
         async def run(t: ChaosCluster) -> None:

@@ -1,4 +1,4 @@
-"""`quorum` cases that need a dedicated node: one with no peers yet, with specific roles, or that is restarted."""
+"""Consensus cases that need a dedicated node: one with no peers yet, with specific roles, or that is restarted."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ async def _start_leader(t: ChaosCluster, *roles: Role, **config: int) -> PeerCon
 
 
 async def _connect(connector: PeerConnector, role: Role) -> Peer:
+    """Connect a mock peer with a certificate from the test cluster's CA, and wait for a PING round trip."""
     name = f"{role.name.lower()}-{len(connector.town.peers)}"
     peer = await connector.connect(role, identity=connector.town.pool.authority.identity(name), name=name)
     await peer.alive("H-2")
@@ -58,6 +59,7 @@ async def leader_without_voter(t: ChaosCluster) -> None:
     await _add_voters(connector, 3)
     stream = await _open(connector)
     codes = [ErrorCode.QUORUM_UNAVAILABLE]
+    # An implementation without any voter support may use another error code.
     if not any("voter" in node.stock.about.roles for node in t.nodes.values()):
         codes.append(ErrorCode.COMMIT_PROFILE_UNSUPPORTED)  # It need not implement `quorum` at all (clause K-1).
     await stream.peer.refused(stream.channel, "Q-3", *codes)
@@ -81,9 +83,10 @@ async def four_of_five(t: ChaosCluster) -> None:
 )  # fmt: skip
 async def voter_alone_restarts(t: ChaosCluster) -> None:
     voter, group = await start_single_voter(t)  # A real voter, in a commit group with two mock leaders.
-    leader = await group.lead()  # Enlist the voter as the leader of view 0.
+    leader = await group.lead()  # A mock leader gets the voter's promise for election term 0.
     log = await prepare_two_blocks(leader)
     await leader.dismiss(DismissReason.RESIGNED)
+    # In term 3, announce different model numerics, and propose the stream's end without committing it.
     leader = await group.lead(3, peer=leader.peer, profile=ANOTHER_PROFILE, profile_text="text")
     await leader.prepare(log, (), int(Finish.CLOSED))
     await voter.crash()

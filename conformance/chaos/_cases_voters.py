@@ -1,6 +1,7 @@
 """Voter durability cases (section 16.10): state that must survive a kill, a corrupt last record, a full voter.
 
-Each case starts a real voter in a commit group with two mock leaders, which enlist it and send it blocks.
+Each case starts a real voter in a replication group with two mock leaders. As in Paxos, a leader has the voter promise
+an election term (ENLIST), and then appends blocks of tokens to its log (PREPARE).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ MAX_SESSIONS, BATCH_SIZE = 1056, 32
 
 
 def _with_new_session(t: ChaosCluster, group: Group) -> Group:
+    """Return the same nodes with a new session that has the same request parameters."""
     return replace(group, session=t.twin(group.session))
 
 
@@ -43,7 +45,14 @@ async def _restart(voter: Node) -> None:
     "Q-60", "Q-61", "Q-10", "Q-20", "Q-12", "Q-63", role=Role.VOTER,
 )  # fmt: skip
 async def ledgers_survive(t: ChaosCluster) -> None:
-    voter, truncated = await start_single_voter(t)  # This session's log is truncated in a later view.
+    """Write four sessions, kill the voter twice, and check what it restores.
+
+    - ``truncated``: term 0 commits tokens 5, 6 and appends 7, 8, 9. Term 3 replaces 8, 9 by a final 4, at log index 7.
+    - ``empty``: only term 3 is promised. An older term, other request parameters or another group must be refused.
+    - ``ended``: the session is over, and must be refused as unknown.
+    - ``last``: one uncommitted block is written just before each kill, and both must survive.
+    """
+    voter, truncated = await start_single_voter(t)  # This session's log is truncated in a later term.
     empty, ended, last = (_with_new_session(t, truncated) for _ in range(3))  # `last` is written before each kill.
     prompt, peer = truncated.session.prompt, await truncated.link(0)
     profile = t.rng.randbytes(32)
@@ -75,6 +84,7 @@ async def ledgers_survive(t: ChaosCluster) -> None:
     ):
         await peer.refused(await peer.open(message), clause, code)
     answer = (await truncated.lead(6, peer=peer)).answer
+    # Expected: the last block's term and index, the log, its committed length, and where the reported tokens start.
     truncated.check_report(answer, 3, 7, (*prompt, 5, 6, 7, 4), len(prompt) + 2, len(prompt))
     t.trial.expect("Q-60", "a restarted voter has lost the stream's finish reason", LENGTH, answer.finish)
     last.check_report((await last.lead(peer=peer)).answer, 0, 2, (*prompt, 5, 6), len(prompt), len(prompt))
@@ -90,7 +100,7 @@ def _corrupt_record_case(name: str, title: str, corrupt: Callable[[bytes], bytes
     async def check(t: ChaosCluster) -> None:
         voter, group = await start_single_voter(t)
         store, prompt = Path(voter.config["store"]), group.session.prompt
-        leader = await group.lead()  # Enlist the voter as the leader of view 0.
+        leader = await group.lead()  # Send ENLIST as the leader of election term 0.
         await leader.prepare(prompt, (5, 6))
         before = _sizes(store)
         await leader.prepare((*prompt, 5, 6), (7,) * 40)
@@ -134,6 +144,7 @@ _corrupt_record_case(
     role=Role.VOTER,
 )  # fmt: skip
 async def voter_full(t: ChaosCluster) -> None:
+    """Open sessions until the voter refuses one. It must keep an active session, and one that awaits a new leader."""
     _, active = await start_single_voter(t)
     waiting, prompt, peer = _with_new_session(t, active), active.session.prompt, await active.link(0)
     leader, resigning = await active.lead(peer=peer), await waiting.lead(peer=peer)

@@ -29,6 +29,7 @@ class RestartScenario(VotingScenario):
         self.clients = 0
 
     async def new_group(self) -> Group:
+        """Return a three-voter group for a new session: the node under test and two mocks."""
         if not self.t.nodes:
             self.node = await self.t.node("b", *LEADER_AND_VOTER, crashes=True)
             self.road = PeerConnector(self.t, await self.t.wire("suite->b", self.node))
@@ -42,6 +43,7 @@ class RestartScenario(VotingScenario):
         return await self.road.connect(Role.CLIENT, identity=self.t.pool.authority.identity(name), name=name)
 
     async def restart(self) -> None:
+        """Crash and restart the node, which disconnects the mock leader and all clients."""
         self.leading, self.readers = None, []
         await self.node.crash()
         await self.node.start()
@@ -59,12 +61,14 @@ class RestartScenario(VotingScenario):
         send_commit, killed = self.rng.random() < 0.5, self.rng.random() < 0.6
         if self.leading is None:
             await self.next_leader()
+        # Keep a mock voter other than the leader connected, so that the node can still form a majority.
         voter = self.others[self.group.leader_of(2 if self.view % 3 == 0 else 0).node_id]
         await voter.link()
         await self.finish(told=send_commit)
         for other in self.others.values():  # After a later restart, the node may ask about this session again.
-            ledger = other.seat(self.group.session.id)  # The mock voter's record of this session.
-            ledger.log, ledger.label, ledger.known, ledger.finish = (
+            state = other.seat(self.group.session.id)  # The mock voter's record of this session.
+            # Copy the tokens, the last block's (term, number), the committed position and the finish reason.
+            state.log, state.label, state.known, state.finish = (
                 self.log,
                 self.label,
                 self.committed,

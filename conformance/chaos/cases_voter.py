@@ -1,4 +1,8 @@
-"""Voter restart cases with mock leaders: promises and the ids of forgotten sessions must survive a kill."""
+"""Voter restart cases with mock leaders: promises and the ids of forgotten sessions must survive a kill.
+
+A voter replicates a session's token log, like a Paxos acceptor. The leader of a view (a term, in Raft) sends ENLIST.
+The voter answers with ENLISTED, which reports its log and promises to refuse the leaders of earlier views.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from typing import Any
 
 import trio
 
-from conformance.chaos.network import Wire
+from conformance.chaos.network import Wire as FaultProxy
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
@@ -28,10 +32,10 @@ MIN_FILE_BYTES = 1024
 
 @dataclass
 class PeerConnector:
-    """Connects mock peers to a node under test, whose address may change with each restart."""
+    """Connects mock peers through a proxy to a node under test, whose address may change with each restart."""
 
     town: ChaosCluster
-    wire: Wire
+    wire: FaultProxy
 
     @property
     def trial(self) -> Trial:
@@ -73,19 +77,20 @@ async def prepare_two_blocks(leading: LeaderChannel) -> tuple[int, ...]:
     "Q-60", "Q-61", "Q-10", "Q-13", "Q-17", role=Role.VOTER,
 )  # fmt: skip
 async def promises_survive(t: ChaosCluster) -> None:
+    """After the restart, view 0 must be refused, and view 2 must learn of view 0's two uncommitted blocks."""
     voter, group = await start_single_voter(t)
-    leader = await group.lead()  # Enlist the voter as the leader of view 0.
+    leader = await group.lead()  # Connect as the leader of view 0, and send ENLIST.
     log = await prepare_two_blocks(leader)
     await leader.peer.hang_up()
-    later = await group.lead(2)
+    new_leader = await group.lead(2)
     await voter.crash()
-    await later.peer.over("E-6")  # Wait for the connection to close.
+    await new_leader.peer.over("E-6")  # Wait for the connection to close.
     await voter.start()
-    old = await group.link(0)
-    await old.refused(await old.open(group.enlist_of(0)), "Q-13", ErrorCode.VIEW_STALE)
-    again = await group.lead(2)
+    stale_peer = await group.link(0)
+    await stale_peer.refused(await stale_peer.open(group.enlist_of(0)), "Q-13", ErrorCode.VIEW_STALE)
+    reconnected = await group.lead(2)
     committed = len(group.session.prompt)
-    group.check_report(again.answer, 0, 2, log, committed, committed)
+    group.check_report(reconnected.answer, 0, 2, log, committed, committed)
 
 
 @chaos_case(
@@ -135,11 +140,11 @@ async def damaged_store(t: ChaosCluster) -> None:
 
 def corrupt_files(store: Path) -> list[str]:
     """Corrupt 32 bytes in the middle of each large file, and return the names of those files."""
-    found = sorted(path for path in store.rglob("*") if path.is_file() and path.stat().st_size >= MIN_FILE_BYTES)
-    for path in found:
+    paths = sorted(path for path in store.rglob("*") if path.is_file() and path.stat().st_size >= MIN_FILE_BYTES)
+    for path in paths:
         with path.open("r+b") as file:
             file.seek(path.stat().st_size // 2)
-            rest = file.read(32)
-            file.seek(-len(rest), os.SEEK_CUR)
-            file.write(bytes(byte ^ 0x55 for byte in rest))
-    return [path.name for path in found]
+            original = file.read(32)
+            file.seek(-len(original), os.SEEK_CUR)
+            file.write(bytes(byte ^ 0x55 for byte in original))
+    return [path.name for path in paths]

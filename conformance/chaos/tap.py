@@ -1,4 +1,4 @@
-"""A TLS-terminating proxy between two nodes of a test cluster, which passes their plaintext to the referee.
+"""A TLS-terminating proxy between two nodes of a test cluster, so that their traffic can be checked.
 
 Nodes authenticate each other's keys, and the suite issued those keys. The proxy therefore presents to each node the
 identity of the other. It does not modify the data. Network faults (:mod:`conformance.chaos.network`) are injected
@@ -30,7 +30,7 @@ class _Node(Protocol):
     name: str
     identity: Identity
 
-    def target(self) -> tuple[str, int] | None: ...
+    def target(self) -> tuple[str, int] | None: ...  # The node's listen address, or None while it is down.
 
 
 class _Cluster(Protocol):
@@ -41,7 +41,7 @@ class _Cluster(Protocol):
 
 
 class Tap:
-    """The proxy for connections that node ``near`` dials to node ``far``."""
+    """Proxies the connections from one node (``near``) to another (``far``) and reports their plaintext."""
 
     def __init__(self, town: _Cluster, near: _Node, far: _Node) -> None:
         self.town, self.near, self.far = town, near, far
@@ -64,27 +64,27 @@ class Tap:
         async with trio.open_nursery() as nursery:
             await trio.serve_listeners(self._handle_connection, [self._listener], handler_nursery=nursery)
 
-    async def _handle_connection(self, near: trio.SocketStream) -> None:
+    async def _handle_connection(self, inbound: trio.SocketStream) -> None:
         target = self.far.target()
         try:
             if target is None:
                 return
-            far = await trio.open_tcp_stream(*target)
+            outbound = await trio.open_tcp_stream(*target)
             with trio.fail_after(HANDSHAKE_TIMEOUT_S):
-                dialer = trio.SSLStream(near, _server_context(self.far.identity), server_side=True)
+                dialer = trio.SSLStream(inbound, _server_context(self.far.identity), server_side=True)
                 await dialer.do_handshake()
                 alpn = dialer.selected_alpn_protocol() or ""
                 context = self.near.identity.context(False, alpn=alpn)
-                acceptor = trio.SSLStream(far, context, server_hostname="dsdp.internal")
+                acceptor = trio.SSLStream(outbound, context, server_hostname="dsdp.internal")
                 await acceptor.do_handshake()
         except (*BROKEN, trio.TooSlowError):
             return
         else:
             await self._relay(dialer, acceptor, alpn)
         finally:
-            end_of(near, reset=True)
+            end_of(inbound, reset=True)
             with suppress(UnboundLocalError):
-                end_of(far, reset=True)
+                end_of(outbound, reset=True)
 
     async def _relay(self, dialer: Stream, acceptor: Stream, alpn: str) -> None:
         link = None

@@ -18,13 +18,14 @@ from conformance.verdict import Conclusion, Skipped, Unsupported
 
 
 class MixedAdapter:
-    """Adapter over several `--exec` implementations. It runs only level 4 cases, taking nodes from each in turn."""
+    """Adapter over several `--exec` implementations. Cluster tests (level 4) take their nodes from each in turn."""
 
     def __init__(self, doors: Sequence[ExecAdapter]) -> None:
         self.doors = tuple(doors)  # One adapter per implementation.
         self._processes: Pool | None = None
 
     def about(self) -> About:
+        """Describe the mix: the roles that any implementation has, and the capabilities that all of them support."""
         descriptions = [adapter.about() for adapter in self.doors]
         *others, last = descriptions
         return About(
@@ -42,6 +43,7 @@ class MixedAdapter:
         if case.rung is not SuiteLevel.CHAOS:
             return Skipped("several --exec form a mixed cluster, which needs --level 4")
         for need in ("start", *case.needs):
+            # Upper-case names are protocol features, not adapter capabilities.
             if not need.isupper() and need not in self.about().supports:
                 return Unsupported(f"not all implementations support {need}")
         return None
@@ -53,6 +55,7 @@ class MixedAdapter:
     async def live_trial(self, trial: Trial) -> AsyncIterator[ChaosCluster]:
         """Yield a test cluster for one case. All cases share one pool of node processes."""
         if self._processes is None:
+            # The pool gets each implementation's launch command, and the first one's timeout multiplier.
             self._processes = Pool(tuple(adapter.stock() for adapter in self.doors), patience=self.doors[0].patience)
         async with chaos_trial(trial, self._processes) as cluster:
             yield cluster

@@ -1,8 +1,8 @@
 """Check a verifier whose model the suite does not have, against its own output (clause S-SAMP-13).
 
-A numeric profile promises that logits depend on the prefix alone. So the verifier first decodes a session one token a
-round, and every later verdict must repeat those tokens and margins, whatever the drafts, the batch and the cache.
-Margins are what makes the check sharp: they change with the last bits of the logits, long before a token does.
+This needs a verifier that declares bit-exact logits, which depend only on the prefix. It first decodes without drafts,
+one token per round. Later runs must repeat each token and its score margin over the runner-up, regardless of drafts,
+batching and caching. The margin reveals changes in the logits' last bits that are too small to change the token.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ class RecordedSession(Session):
 
 
 async def predictable_session(t: LiveHarness, **changes: Any) -> Session:
-    """Return a session whose whole stream is known, by computing or recording it. ``changes`` go to the contract.
+    """Return a session whose whole stream is known, by computing or recording it. ``changes`` override settings.
 
-    Raises Unsupported for a real model without a numeric profile, which promises no equal bits.
+    Raises Unsupported for a real model that does not declare bit-exact logits.
     """
     session = await t.session(**changes)
     if session.predictable:
@@ -45,11 +45,11 @@ async def predictable_session(t: LiveHarness, **changes: Any) -> Session:
         raise Unsupported("this case needs bit-exact output, which the target model does not promise (S-SAMP-13)")
     recorded = RecordedSession(t.rng.randbytes(16), session.contract, session.model, session.max_context)
     peer = await t.connect(Role.LEADER, name="baseline")
-    work = await assign(peer, session)
+    assignment = await assign(peer, session)
     while session.finish_at(prefix := session.tokens) is None:
-        verdict = await work.ask()  # Run one VERIFY round and check its verdict.
+        verdict = await assignment.ask()  # Run one VERIFY round and check its verdict.
         recorded.baseline[prefix] = {"token": verdict.token, "margin": verdict.margin}
-    await work.release()
+    await assignment.release()
     await peer.alive("H-2")
     await peer.leave()
     return recorded

@@ -1,6 +1,6 @@
 """Finishes a live case: waits for the messages that the node still has to send, and records protocol violations.
 
-Both come from the referee, a passive checker of all traffic.
+A passive traffic checker (``trial.referee``) tracks both. For example, a PING obliges the node to send a PONG.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ MAX_FINDINGS = 5
 
 
 async def wait_for_obligations(trial: Trial) -> None:
-    """Wait until all obligations that are pending now are met. One that exceeds its time limit is a breach."""
+    """Wait for everything that the node is required to do as of now. Record a violation for what times out."""
     referee, start = trial.referee, trial.elapsed
     initial = {(obligation.clause, obligation.party, obligation.about) for obligation in referee.owed()}
     while initial:
@@ -26,33 +26,34 @@ async def wait_for_obligations(trial: Trial) -> None:
             for obligation in referee.owed()
             if (obligation.clause, obligation.party, obligation.about) in initial
         ]
-        late = [obligation for obligation in pending if now > start + trial.seconds(obligation.limit)]
-        referee.breaches += [obligation.breach(now) for obligation in late]
-        if late or not pending:
+        overdue = [obligation for obligation in pending if now > start + trial.seconds(obligation.limit)]
+        referee.breaches += [obligation.breach(now) for obligation in overdue]
+        if overdue or not pending:
             return
         await trio.sleep(WAIT_POLL_S)
 
 
 async def watch_obligations(trial: Trial) -> None:
     """Raise Failed as soon as an obligation exceeds its time limit. Only for cases in which all peers conform."""
-    since: dict[tuple[object, ...], float] = {}
+    first_seen: dict[tuple[object, ...], float] = {}
     while True:
         now = trio.current_time()
+        # Include heartbeats, which are due for as long as a link is up.
         obligations = {
             (obligation.clause, obligation.party, obligation.about): obligation
             for obligation in trial.referee.owed(going_on=True)
         }
-        since = {key: since.get(key, now) for key in obligations}
+        first_seen = {key: first_seen.get(key, now) for key in obligations}
         for key, obligation in obligations.items():
-            if now > since[key] + trial.seconds(obligation.limit):
-                breach = obligation.breach(trial.elapsed)
-                raise Failed(breach.clause, breach.said, timed=True)
+            if now > first_seen[key] + trial.seconds(obligation.limit):
+                violation = obligation.breach(trial.elapsed)
+                raise Failed(violation.clause, violation.said, timed=True)
         await trio.sleep(WATCH_POLL_S)
 
 
 def record_findings(trial: Trial) -> None:
-    """Record the referee's findings against the nodes under test in the trial."""
-    breaches = list(dict.fromkeys(trial.referee.breaches))
+    """Add the first distinct violations to the case's results, as (clause, message, expected, actual, timing flag)."""
+    violations = list(dict.fromkeys(trial.referee.breaches))
     trial.history += [
-        Finding(each.clause, each.said, each.wanted, each.got, each.timed) for each in breaches[:MAX_FINDINGS]
+        Finding(each.clause, each.said, each.wanted, each.got, each.timed) for each in violations[:MAX_FINDINGS]
     ]

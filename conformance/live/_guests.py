@@ -25,11 +25,11 @@ from dsdproto.registry import Role
 from dsdproto.wire.messages import Attach
 
 SUBPROTOCOL = "dsdp.guest.1"
-SWITCHING, FORBIDDEN = 101, 403  # HTTP status codes.
+HTTP_SWITCHING, FORBIDDEN = 101, 403  # HTTP status codes.
 
 
 class GuestPeer(Peer):
-    """A link whose stream is a :class:`Tunnel`, without TLS."""
+    """A mock peer that is connected over a WebSocket, without TLS."""
 
     @property
     def tunnel(self) -> Tunnel:
@@ -37,10 +37,11 @@ class GuestPeer(Peer):
 
     @property
     def peer_id(self) -> bytes:
-        """The node id that the node under test proved to a member of its cluster."""
+        """The id of the node under test, as authenticated on a cluster member's connection."""
         return cast(bytes, self.site.hello.node_id)
 
     def _close_half(self) -> None:
+        """Shut down sending, once, and keep reading to see whether the node closes its side."""
         self.closes = False
         with suppress(OSError):
             self.tunnel.socket.shutdown(socket.SHUT_WR)
@@ -51,6 +52,7 @@ async def request(
 ) -> tuple[Tunnel, int]:
     """Request a guest WebSocket. Return the tunnel and the HTTP status, or 0 if the node sent no valid response."""
     transport = await t.site.dial.tcp(t.trial.seconds())
+    # A seeded RNG picks the WebSocket fragment sizes. The task keeps the socket open until the case ends.
     tunnel = Tunnel(transport, ConnectionType.CLIENT, t.trial.dice(f"{t.trial.source}/cuts"))
     t.nursery.start_soon(tunnel.hold)
     with trio.move_on_after(t.trial.seconds()):
@@ -59,7 +61,7 @@ async def request(
         answer = await tunnel.next_event()
         if isinstance(answer, events.AcceptConnection):
             t.trial.expect("G-1", "the wrong subprotocol was selected", SUBPROTOCOL, answer.subprotocol)
-            return tunnel, SWITCHING
+            return tunnel, HTTP_SWITCHING
         return tunnel, answer.status_code if isinstance(answer, events.RejectConnection) else 0
     raise Silence("G-1", "a guest's WebSocket upgrade request is not answered", "a status", "nothing")
 
@@ -98,18 +100,20 @@ class Guest:
         return self.known
 
     async def remove(self) -> None:
+        """Revoke the key at the node under test."""
         self.known = False
         await self._call_adapter("put_out")
 
     async def _call_adapter(self, verb: str) -> bool:
+        """Send a command with this key to the adapter that controls the node. Return whether it succeeded."""
         assert self.t.site.tell is not None
         return await self.t.site.tell(self.t.trial, verb, self.key)
 
     async def dial(self, *, greet: bool = True, **hello: Any) -> GuestPeer:
         """Open a link as a drafter for the case's own model. ``hello`` overrides fields of HELLO."""
         tunnel, status = await request(self.t, self.subprotocols)
-        if status != SWITCHING:
-            raise Failed("G-1", "a registered guest key is refused", SWITCHING, status)
+        if status != HTTP_SWITCHING:
+            raise Failed("G-1", "a registered guest key is refused", HTTP_SWITCHING, status)
         return await self.link(tunnel, greet=greet, **hello)
 
     async def link(self, tunnel: Tunnel, *, greet: bool = True, **hello: Any) -> GuestPeer:
@@ -129,7 +133,7 @@ class Guest:
 
     async def drafts(self) -> MockDrafter:
         """Open a new link that accepts every session and mostly proposes the target's tokens."""
-        model = self.t.own_model().drafter(60_000)
+        model = self.t.own_model().drafter(60_000)  # Agrees with the target with probability 60,000 / 65,536.
         drafter = MockDrafter(self.t, await self.dial(models=(model.offer(),)), model)
         self.t.nursery.start_soon(drafter.serve)
         await drafter.peer.alive("H-2")

@@ -1,4 +1,4 @@
-"""Brings a leader under test to the first round after a reassignment or a takeover."""
+"""Test setup: make a leader replace a lost verifier or succeed a lost leader, then pause at its next VERIFY."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ class Recovered:
 
 
 async def _read_at_voter(t: LiveHarness, previous: TakeoverState) -> None:
+    """Read the whole stream after a takeover, and advance the expected session state to its end."""
     await read_all(t, previous)
     session = previous.group.session
     session.extend(session.stream()[0])
@@ -50,32 +51,32 @@ async def recover(
 ) -> Recovered:
     """Run a session, then disconnect its verifier or its previous leader.
 
-    ``twist`` may replace the new verifier's verdicts. The keyword options apply only to a reassignment.
+    The optional callback may replace the new mock verifier's verdicts. The keyword options are unused in a takeover.
     """
     gate = VerdictGate(0)  # The verifier withholds its verdicts.
     add_verifier = partial(mocks.verifier, t, t.own_model(), connect=hello, grammars=grammars)
     read_to_end: Callable[[], Awaitable[object]]
 
-    async def answer(*arguments: Any) -> Verdict | None:
+    async def gated_verdict(*arguments: Any) -> Verdict | None:
         verdict = await gate(*arguments)
         return await twist(*arguments) if twist else verdict
 
     if recovery is Recovery.TAKEOVER:
         await t.need_role(Role.VOTER)
         previous = await prepare_takeover(t, max_drafters=8)
-        await other_member(t, previous)
+        await other_member(t, previous)  # Connect the third voter, so that a majority outlives the old leader.
         session = previous.group.session
         to_disconnect = previous.leading.peer
         read_to_end = partial(_read_at_voter, t, previous)
     else:
-        first = await add_verifier(twist=VerdictGate(1))  # The verifier pauses after one verdict.
+        old_verifier = await add_verifier(twist=VerdictGate(1))  # The verifier pauses after one verdict.
         session = solo_session(t, **(contract or {}))
         stream = await open_stream(t, session, logprobs=logprobs, **(hello or {}))
         await stream.start()
-        await wait_for_verify(first, 2)
-        to_disconnect = first.peer
+        await wait_for_verify(old_verifier, 2)
+        to_disconnect = old_verifier.peer
         read_to_end = stream.finish
-    verifier = await add_verifier(twist=answer)
+    verifier = await add_verifier(twist=gated_verdict)
     await to_disconnect.hang_up()
     clause = "Q-41" if recovery is Recovery.TAKEOVER else "L-4"
     await verifier.until(lambda: bool(verifier.requests), clause, f"no VERIFY after the {recovery}", TAKEOVER_TIMEOUT_S)

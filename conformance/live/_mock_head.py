@@ -1,5 +1,7 @@
-"""A mock head: the verifier that drives a pipeline stage. It reserves the stage's layers with SEAT and sends
-activations (*rows*). For the test model TM-1 a row is one 64-bit integer, so the expected output is known exactly."""
+"""Mock the first node of a pipeline-parallel model: reserve a later stage, send it activations and check its output.
+
+In the test model TM-1, a token's activation is one 64-bit integer, so the expected output is known exactly.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +19,10 @@ from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Error, Hello, ModelOffer, Passed, Rows, Seat, Seated
 
 FEATURES = (1, 3, 5, int(Feature.LAYERS))  # 1, 3 and 5 are TREES, SCORES and ORIGINS.
-SLOTS, CONTEXT = 48, 32  # KV cache slots and context length that SEAT reserves by default.
+SLOTS, CONTEXT = 48, 32  # KV cache slots and context length to reserve by default.
 BUSY_TIMEOUT_S = 3.0
-"""Seconds for the stage to notice that the previous case's head is gone."""
-START = reference.context_of([])  # The test model's state before the first token.
+"""Seconds for the stage to notice that the previous case's mock is gone."""
+INITIAL_STATE = reference.context_of([])  # The test model's state before the first token.
 RowInput = tuple[int, int, int]
 """(KV cache slot, parent's slot, token)."""
 
@@ -44,7 +46,7 @@ async def offer_of(t: _NodeUnderTest) -> ModelOffer:
 
 @dataclass
 class MockHead:
-    """A mock head that has reserved the layers of the stage under test."""
+    """A mock verifier that has reserved layers ``first`` to ``last`` (exclusive) of the stage under test."""
 
     peer: Peer
     channel: int
@@ -55,29 +57,29 @@ class MockHead:
     contexts: dict[int, int] = field(default_factory=dict)
     """The state that the stage's layers must hold, by slot."""
     due: list[tuple[int, list[int]]] = field(default_factory=list)
-    """The expected rows of each unanswered job."""
+    """(job number, expected output activations) of each unanswered request."""
 
-    async def ask(self, places: Sequence[RowInput], **more: Any) -> None:
-        """Send ROWS for these positions, without waiting for the output."""
-        await self.peer.send(self.rows_of(places, **more), self.channel)
+    async def ask(self, places: Sequence[RowInput], **fields: Any) -> None:
+        """Send the input activations for these positions, without waiting for the output."""
+        await self.peer.send(self.make_request(places, **fields), self.channel)
 
-    def rows_of(self, positions: Sequence[RowInput], **more: Any) -> Rows:
-        """Return the next ROWS, and record the response that it needs."""
+    def make_request(self, positions: Sequence[RowInput], **fields: Any) -> Rows:
+        """Build the next request and record its expected output, which is empty with ``quiet=1``."""
         inputs, outputs = [], []
         for slot, parent, token in positions:
-            context = START if slot == parent else self.contexts[parent]
+            context = INITIAL_STATE if slot == parent else self.contexts[parent]
             inputs.append(reference.tm1_layer(self.first, context, token))
             outputs.append(reference.tm1_layer(self.last, context, token))
             self.contexts[slot] = reference.context_after(context, token)
         self.job += 1
-        self.due.append((self.job, [] if more.get("quiet") else outputs))
+        self.due.append((self.job, [] if fields.get("quiet") else outputs))
         slots, parents = tuple([position[0] for position in positions]), tuple([position[1] for position in positions])
         rows = b"".join([row.to_bytes(8, "big") for row in inputs])
-        message = {"job": self.job, "slots": slots, "parents": parents, "rows": rows, **more}
+        message = {"job": self.job, "slots": slots, "parents": parents, "rows": rows, **fields}
         return Rows(**message)
 
     async def answered(self) -> None:
-        """Check that the next PASSED has exactly the expected rows."""
+        """Check that the stage's next response has exactly the expected activations."""
         passed = await self.peer.expect(Passed, self.channel, "LY-5")
         job, rows = self.due.pop(0)
         if passed.job != job:
@@ -86,22 +88,22 @@ class MockHead:
         if got != rows or len(passed.rows) != 8 * len(rows):
             raise Failed("S-TM1-6", "the stage's output activations (`rows` in PASSED) are wrong", rows, got)
 
-    async def compute(self, places: Sequence[RowInput], **more: Any) -> None:
-        await self.ask(places, **more)
+    async def compute(self, places: Sequence[RowInput], **fields: Any) -> None:
+        await self.ask(places, **fields)
         await self.answered()
 
 
-def seat_of(offer: ModelOffer, **changes: Any) -> Seat:
-    """Return a SEAT that reserves all offered layers. ``changes`` override its fields."""
+def reservation_for(offer: ModelOffer, **changes: Any) -> Seat:
+    """Return a request to reserve all offered layers. ``changes`` override its fields."""
     first, last = offer.layers or (0, 1)
     values: dict[str, Any] = {"first": first, "last": last, "slots": SLOTS, "max_context": CONTEXT, **changes}
     return Seat(model=offer.name, **values) if "model" not in values else Seat(**values)
 
 
 async def reserve_stage(t: _NodeUnderTest, peer: Peer | None = None, **changes: Any) -> MockHead:
-    """Send SEAT for the stage's layers, retrying while it is busy."""
+    """Reserve the stage's layers, retrying while it is busy."""
     offer = await offer_of(t)
-    message = seat_of(offer, **changes)
+    message = reservation_for(offer, **changes)
     peer = peer or await t.connect(Role.VERIFIER, features=FEATURES)
     with trio.move_on_after(BUSY_TIMEOUT_S) as waited:
         while True:

@@ -18,21 +18,21 @@ from dsdproto.wire.messages import ModelOffer
 
 PERIOD, PROMPT_REPEATS = 7, 3
 ZERO_LOGIT = 0
-"""The logit of a row's only token, as float32 bits."""
+"""The logit of the only possible next token, as float32 bits."""
 
 
 @dataclass(frozen=True)
 class PeriodicModel(Model):
     """A mock target that repeats every :data:`PERIOD` tokens, so that n-gram lookup predicts it.
 
-    :param vocabulary: the vocabulary's digest (clause S-11). ``v`` is its size.
+    :param vocabulary: the vocabulary's digest (clause S-11). The inherited field ``v`` is the vocabulary size.
     :param title: the name of the target that it stands for, or empty for any.
     """
 
     vocabulary: bytes = b""
     title: str = ""
     claimed: bytes = NO_PROFILE
-    """The numeric profile that it claims."""
+    """The digest of weights and kernels (the numeric profile) that it advertises."""
 
     @property
     def name(self) -> str:
@@ -55,10 +55,12 @@ class PeriodicModel(Model):
         return self
 
     def prompt(self, rng: random.Random) -> tuple[int, ...]:
-        usual = range(4, self.v) if self.v >= 4 + PERIOD else range(self.v)
-        return tuple(rng.sample(usual, min(PERIOD, len(usual)))) * PROMPT_REPEATS
+        """Return one period of distinct random tokens, repeated :data:`PROMPT_REPEATS` times."""
+        token_ids = range(4, self.v) if self.v >= 4 + PERIOD else range(self.v)
+        return tuple(rng.sample(token_ids, min(PERIOD, len(token_ids)))) * PROMPT_REPEATS
 
     def row(self, prefix: tuple[int, ...]) -> dict[int, int]:
+        """Return the next-token logits by token id. A prefix shorter than one period is hashed to pick the token."""
         if len(prefix) >= PERIOD:
             return {prefix[-PERIOD]: ZERO_LOGIT}
         return {context_of(prefix) % self.v: ZERO_LOGIT}
@@ -76,6 +78,7 @@ class UnknownModel(Model):
 
     @property
     def known(self) -> bool:
+        """Whether the suite can compute this model's logits."""
         return False
 
     @property
@@ -111,10 +114,10 @@ class UnknownModel(Model):
 
 def choose_model(offers: Iterable[ModelOffer], role: Role) -> Model | None:
     """Return the model to test a role with: a TM-1 model if offered, else the first offer, else None."""
-    mine = [offer for offer in offers if offer.role == role]
-    for offer in mine:
+    role_offers = [offer for offer in offers if offer.role == role]
+    for offer in role_offers:
         try:
             return Model.parse(offer.name)
         except NotTestModel:
             continue
-    return UnknownModel.of(mine[0]) if mine else None
+    return UnknownModel.of(role_offers[0]) if role_offers else None

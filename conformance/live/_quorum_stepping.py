@@ -1,4 +1,8 @@
-"""Helpers that step a `quorum` leader through a session: the case decides when each verdict and vote is sent."""
+"""Mock verifiers and voters that step a leader through a replicated (`quorum`) session, one message at a time.
+
+The leader recruits each voter with ENLIST, and the voter reports its log in ENLISTED. Each block of tokens then goes
+through PREPARE, VOTE and COMMIT. The test case decides when each verdict and vote is sent.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +33,11 @@ QUIET_S = 0.15
 VOTER_TIMEOUT_S = 1.5
 """Seconds after ENLIST beyond which a leader may time a voter out. The default timeout is 2 s (clause Q-44)."""
 MAX_SUITE_DELAY_S = 1.0
-"""Seconds of measured delay in the suite itself from which a leader's timeout is blamed on the suite."""
+"""If the suite itself stalls for more seconds than this, a timeout at the leader makes the case inconclusive."""
 
 
 def group_case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], Any]:
-    """Register a level 3 case that connects voters to a leader. Such cases run one at a time."""
+    """Register a live-node (level 3) case that connects voters to a leader. Such cases run one at a time."""
     name = f"{role.name.lower()}/{name}"
     return case(name, title, clauses=clauses, rung=SuiteLevel.LIVE, role=role, timeout=180.0, serial="voters", **more)
 
@@ -58,7 +62,7 @@ async def send_together(peer: Peer, *messages: tuple[int, Any]) -> None:
 
 @dataclass
 class AnyGroup(Group):
-    """A group of any size and order."""
+    """A voter group with explicit members, of any number and in any order."""
 
     members: bytes
 
@@ -83,6 +87,7 @@ class SteppedVerifier:
     async def _hold_verdict(
         self, mock: mocks.VerifierHand, channel: int, _: Session, request: Verify, verdict: Verdict
     ) -> Verdict:
+        """Verdict hook of the mock: delay the correct verdict until its round is allowed."""
         while request.round > self.allowed:
             await mock.change.wait()
         return verdict
@@ -117,7 +122,7 @@ class SteppedVoter:
     enlist: Enlist
     session: Session
     since: float
-    """Trial time in seconds at which the leader may have started to wait for this voter."""
+    """Seconds into the test case at which the leader may have started to wait for this voter."""
     committed: int = 0
     """Height of the last COMMIT."""
 
@@ -125,17 +130,18 @@ class SteppedVoter:
         self._own_delay = self.peer.trial.own_delay()
 
     def report_of(self, log: Log, **changes: Any) -> Enlisted:
-        whole = self.session.prompt + log.tokens
-        right = Enlisted(
+        """Build the ENLISTED message that describes ``log``, with ``changes`` overriding its fields."""
+        all_tokens = self.session.prompt + log.tokens
+        correct = Enlisted(
             view=log.view,
             height=log.height,
             committed=len(self.session.prompt) + log.committed,
-            position=len(whole),
-            digest=self.session.digest_of(whole),
-            tokens=whole[self.enlist.committed :],
+            position=len(all_tokens),
+            digest=self.session.digest_of(all_tokens),
+            tokens=all_tokens[self.enlist.committed :],
             finish=log.finish,
         )
-        return replace(right, **changes)
+        return replace(correct, **changes)
 
     async def say(self, message: Any) -> None:
         """Send a message and wait until the leader has read it. Raise Inconclusive if the voter has timed out."""
@@ -147,6 +153,7 @@ class SteppedVoter:
             raise Inconclusive(f"the leader dropped {self.peer.name} after {self.waited:.1f} s, before it could answer")
 
     async def report(self, log: Log | None = None) -> None:
+        """Answer ENLIST with this log, by default an empty one."""
         await self.say(self.report_of(log or Log()))
 
     async def vote(self, prepare: Prepare) -> None:
@@ -159,7 +166,7 @@ class SteppedVoter:
             if isinstance(message, Commit):
                 self.committed = message.height
             timed_out = isinstance(message, Error) and message.code == ErrorCode.COMPUTE_FAILED
-            # A leader that has had no majority for its resignation time may resign (clause Q-43).
+            # A leader may step down after too long without a majority (clause Q-43).
             timed_out |= isinstance(message, Dismiss) and kind is not Dismiss and self.waited > VOTER_TIMEOUT_S
             if timed_out:
                 self._check_suite_delay()
@@ -215,7 +222,10 @@ async def lock_voters(t: LiveHarness) -> None:
 
 
 async def followers(t: LiveHarness, count: int) -> int | None:
-    """Return ``count`` if the node has FOLLOWERS, else None: it may treat the field as unknown (clause R-1)."""
+    """Return the number of standby verifiers to request: ``count``, or None if the node lacks FOLLOWERS.
+
+    Such a node may treat the field as unknown (clause R-1).
+    """
     return count if Feature.FOLLOWERS in (await t.hello()).features else None
 
 

@@ -26,7 +26,7 @@ WATCH_S = 0.2
 
 
 def live_case(case_id: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], CheckFunction]:
-    """Register a level 3 case for the role that its id begins with."""
+    """Register a test case that runs against a live node (suite level 3), in the role that its id begins with."""
     role = Role[case_id.partition("/")[0].upper()]
     return case(case_id, title, clauses=clauses, rung=SuiteLevel.LIVE, role=role, **more)
 
@@ -67,7 +67,7 @@ async def wait_for_verify(verifier: MockVerifier, count: int, clause: str = "L-6
 async def run_until_paused(
     t: LiveHarness, session: Session, gate: VerdictGate, **options: Any
 ) -> tuple[MockVerifier, Stream]:
-    """Run a session up to the VERIFY at which ``gate`` pauses it. ``options`` go to the mock verifier."""
+    """Start a mock verifier with ``options`` and the hook ``gate``, and run a session until a verdict is withheld."""
     verifier = await mocks.verifier(t, session.model, twist=gate, **options)
     stream = await open_stream(t, session)
     await stream.start()
@@ -76,7 +76,7 @@ async def run_until_paused(
 
 
 async def verifier_with_response(t: LiveHarness, answer: Error | dict[str, Any], **options: Any) -> MockVerifier:
-    """Connect a verifier for the case's own model that answers ASSIGN with an ERROR or with overridden fields."""
+    """Connect a mock verifier that answers ASSIGN with this ERROR, or with these fields overridden in ASSIGNED."""
 
     async def on_assign(_: Assign) -> Error | Assigned:
         return answer if isinstance(answer, Error) else replace(verifier.assigned(), **answer)

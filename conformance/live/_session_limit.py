@@ -1,4 +1,4 @@
-"""Keep a run within the number of sessions that a verifier or drafter can hold (clauses C-15, CH-5, D-2, V-9).
+"""Keep a test run within the number of sessions that a verifier or drafter can hold (clauses C-15, CH-5, D-2, V-9).
 
 A node with a real model may have room for only a few. It can announce that in CAPACITY, or just answer OVERLOADED.
 Either way, cases then open sessions one case at a time, and a case that needs more than the node holds is skipped.
@@ -40,6 +40,7 @@ class SessionLimit:
         self._owner: Trial | None = None
 
     def _open_sessions(self, trial: Trial) -> int:
+        """Count the channels that this test case has opened and the node has accepted."""
         peers = [peer for peer in self._peers if peer.trial is trial and not peer.ended]
         return sum(channel.mine and channel.answered for peer in peers for channel in peer.channels.open.values())
 
@@ -64,6 +65,7 @@ class SessionLimit:
 
     async def reserve(self, peer: Peer) -> None:
         """Call before opening a session. Raises Skipped if it would exceed a limit that the node announced."""
+        # Ping once to learn the capacity, unless the case handles PING itself.
         if not self._capacity_checked and not peer.manual:
             await peer.alive("H-2")  # CAPACITY follows READY, so it arrives before this PONG.
             self._capacity_checked = True

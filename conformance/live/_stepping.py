@@ -1,7 +1,7 @@
 """Step a leader through a session round by round: each VERDICT is withheld until the case releases it.
 
-A case therefore knows where the leader's root is when a proposal arrives, however slow the machine is. The first VERIFY
-has no drafts, so the first step is one token.
+A case therefore knows the leader's verified prefix when a proposal arrives, however slow the machine is. The first
+VERIFY has no drafts, so the first step is one token.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from dsdproto.wire.messages import Advance, Attach, Attached, Close, Detach, End
 
 Prefix = tuple[int, ...]
 WASTE_CAUSES = ("stale", "wrong", "late", "duplicate", "too_deep", "evicted", "orphan", "unverified")
-"""Names of the registry "waste causes", in order."""
+"""Reasons why a draft token was discarded, in the order of the spec's "waste causes" registry."""
 SHORT_WAIT_S = 0.2  # Seconds to wait for ATTACH from a leader that did not attach a late drafter before.
 LIKELY_SCORE = 4
-"""A score that makes a node worth verifying."""
+"""A quantized negative log-probability that is low enough for the leader to verify the draft token."""
 
 
 @dataclass
@@ -37,7 +37,7 @@ class ScriptedDrafter:
 
     state: DraftSession
     max_credit: int
-    """The greatest credit that the leader has announced."""
+    """The highest flow control limit, in outstanding draft tokens, that the leader has announced."""
     error: Error | None = None
 
     @property
@@ -46,7 +46,7 @@ class ScriptedDrafter:
 
     @property
     def credit_left(self) -> int:
-        """Number of further draft nodes that the leader must accept (clause D-6)."""
+        """Number of further draft tokens that the leader must accept (clause D-6)."""
         return self.max_credit - self.state.outstanding
 
     async def say(self, message: Any, *, wild: bool = False) -> None:
@@ -55,12 +55,13 @@ class ScriptedDrafter:
         await self.receive_pending()
 
     async def answer(self) -> None:
+        """Accept the leader's ATTACH."""
         await self.say(Attached(model=self.peer.hello.models[0].name))
 
     def proposal(
         self, base: Prefix, tokens: Prefix, parents: Prefix | None = None, score: int = LIKELY_SCORE
     ) -> Propose:
-        """Build the next PROPOSE and number its nodes (clause D-4)."""
+        """Build the next PROPOSE, a draft tree that continues ``base``, and number its nodes (clause D-4)."""
         paths = [base]
         for token, parent in zip(tokens, parents or range(len(tokens))):
             paths.append((*paths[parent], token))
@@ -79,7 +80,7 @@ class ScriptedDrafter:
         await self.say(self.proposal(base, tokens, parents, score))
 
     async def propose_at_position(self, base: Prefix, position: int, tokens: Prefix) -> None:
-        """Propose below the digest of ``base`` with a wrong position. The nodes are numbered but have no valid path."""
+        """Send PROPOSE with the digest of ``base`` but a wrong position. Its tokens are numbered but invalid."""
         message = replace(self.proposal(base, tokens), position=position)
         self.state.nodes[-len(tokens) :] = [()] * len(tokens)
         await self.say(message)
@@ -153,6 +154,7 @@ class SteppedSession:
         return self.verified.tokens
 
     async def begin(self, origins: bool) -> None:
+        """Connect a mock verifier that withholds its verdicts, open the session, and wait for the first VERIFY."""
         self.verifier = await mocks.verifier(self.t, self.verified.model, twist=self._hold_verdict)
         self.stream = await open_stream(self.t, replace(self.verified, committed=[]), origins=origins)
         await self.stream.start()

@@ -35,6 +35,7 @@ UNSUPPORTED = ErrorCode.PARAMETERS_UNSUPPORTED
     needs=NEEDS,
 )
 async def parameters(t: LiveHarness) -> None:
+    """A session with a grammar must go only to the verifier that has its engine, and the drafter with the feature."""
     model = t.own_model()
     old = await mocks.verifier(t, model, connect={"name": "old-verifier"}, grammars="table/1")
     other = await mocks.verifier(
@@ -49,12 +50,14 @@ async def parameters(t: LiveHarness) -> None:
         t.trial.expect("S-PAR-1", "a verifier without PARAMETERS is assigned such a session", [], old.assigns)
         t.trial.expect("S-PAR-3", "a verifier without the grammar's engine is assigned the session", [], other.assigns)
         mocks.same_contract(right.assigns[-1], session)
-    # `seats` lists the sessions attached to a mock drafter.
+    # Both sessions must have used the capable drafter, and neither the old one.
     t.trial.expect("S-PAR-1", "a drafter without PARAMETERS is attached to such a session", [], old_drafter.seats)
     t.trial.expect("L-12", "a PARAMETERS-capable drafter was not attached to every session", 2, len(drafter.seats))
 
 
 def _open_refused(name: str, title: str, *clauses: str, codes: tuple[ErrorCode, ...], **contract: Any) -> None:
+    """Register a case in which the leader must refuse this request, and then serve a plain one on the same link."""
+
     async def check(t: LiveHarness) -> None:
         verifier = await mocks.verifier(t, t.own_model(), connect=WITH_FEATURE, grammars="table/1")
         stream = await open_stream(t, solo_session(t, **contract), **WITH_FEATURE)
@@ -179,6 +182,7 @@ async def quorum_parameters(t: LiveHarness) -> None:
     needs=NEEDS,
 )
 async def forced_text(t: LiveHarness) -> None:
+    """The mock verifier appends grammar-forced tokens to its verdicts, so the leader must need fewer rounds."""
     model = t.own_model()
     for forces, max_tokens in ((3, 30), (255, 400)):
         verifier = await mocks.verifier(
@@ -204,17 +208,18 @@ Lie = Callable[[Verdict, Session, Verify], Verdict]
 
 def _with_forced(session: Session, verdict: Verdict, request: Verify, forced: tuple[int, ...], **more: Any) -> Verdict:
     """Return the verdict with ``forced`` appended, and the matching digest."""
-    own = session.walk(request.tokens, None if request.parents is None else tuple(request.parents)).tokens
-    digest = session.digest_of(session.tokens + own + forced)
+    verified = session.walk(request.tokens, None if request.parents is None else tuple(request.parents)).tokens
+    digest = session.digest_of(session.tokens + verified + forced)
     return replace(verdict, forced=forced, digest=digest[:16], **more)
 
 
-def _wrong_forced(name: str, title: str, lie: Lie, contract: dict[str, Any] | None = None) -> None:
+def _wrong_forced(name: str, title: str, corrupt: Lie, contract: dict[str, Any] | None = None) -> None:
+    """Register a case in which the leader must refuse a verdict with invalid forced tokens."""
     lying_verifier(
         f"forced-{name}",
         title,
         "V-22",
-        lie,
+        corrupt,
         ErrorCode.VERDICT_INVALID,
         more=("V-6",),
         needs=NEEDS,
@@ -230,10 +235,9 @@ _wrong_forced(
     lambda v, s, r: replace(v, forced=(4, 5)),
 )
 _wrong_forced(
-    # `v` is the vocabulary size.
     "outside",
     "Forced text outside the vocabulary is refused",
-    lambda v, s, r: _with_forced(s, v, r, (4, s.model.v)),
+    lambda v, s, r: _with_forced(s, v, r, (4, s.model.v)),  # The vocabulary size is the first invalid token id.
 )
 _wrong_forced(
     "behind-the-end",

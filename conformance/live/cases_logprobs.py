@@ -42,11 +42,14 @@ ONE_TOKEN = replace(GRAMMAR, grammar=b"\x0f\x01\x01\x01\x01\x10\x00\x00\x00\x00"
     needs=NEEDS,
 )
 async def verdicts_have_logprobs(t: LiveHarness) -> None:
+    """Each output token must have its negative log probability, and those of the top 0, 2 or 20 tokens."""
     peer = await t.connect(Role.LEADER, **WITH_FEATURE)
-    for count in (0, 2, 20):
-        work = await assign(peer, await t.session(max_tokens=20), logprobs=count)
-        # Run one VERIFY round and check its verdict.
-        while (await work.ask((*work.session.ahead(2), *work.session.other(work.session.tokens)))).finish is None:
+    for top_n in (0, 2, 20):
+        assignment = await assign(peer, await t.session(max_tokens=20), logprobs=top_n)
+        # Until the stream ends, send two correct draft tokens and an unrelated one, and check each verdict.
+        while (
+            await assignment.ask((*assignment.session.ahead(2), *assignment.session.other(assignment.session.tokens)))
+        ).finish is None:
             continue
 
 
@@ -59,10 +62,11 @@ async def verdicts_have_logprobs(t: LiveHarness) -> None:
 )
 async def uses_raw_logits(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, **WITH_FEATURE)
+    # Columns: sampling parameters, stop tokens, correct draft tokens per round.
     for parameters, stops, drafted in ((GRAMMAR, STOPS, 2), (PENALTIES, STOPS, 2), (ONE_TOKEN, STOPS[:1], 0)):
         session = await t.session(**contract_with(parameters, max_tokens=20, stop_tokens=stops))
-        work = await assign(peer, session, logprobs=3)
-        while (await work.ask(work.session.ahead(drafted))).finish is None:
+        assignment = await assign(peer, session, logprobs=3)
+        while (await assignment.ask(assignment.session.ahead(drafted))).finish is None:
             continue
 
 
@@ -87,18 +91,21 @@ async def without_feature(t: LiveHarness) -> None:
     needs=NEEDS,
 )
 async def logprobs_are_forwarded(t: LiveHarness) -> None:
+    """Of two mock verifiers, only the slower one supports logprobs. The leader must still choose it."""
     model = t.own_model()
     old = await mocks.verifier(t, model, connect={"name": "old-verifier"})
-    right = await mocks.verifier(t, model, connect=WITH_FEATURE, twist=delayed_by(0.02))
+    capable = await mocks.verifier(t, model, connect=WITH_FEATURE, twist=delayed_by(0.02))
     await mocks.drafter(t, model.drafter(), connect=WITH_FEATURE)
-    for count in (0, 3):
-        await run_stream(t, solo_session(t, max_tokens=20), logprobs=count, **WITH_FEATURE)
+    for top_n in (0, 3):
+        await run_stream(t, solo_session(t, max_tokens=20), logprobs=top_n, **WITH_FEATURE)
         t.trial.expect("S-23", "a logprobs session is assigned to a verifier without LOGPROBS", [], old.assigns)
-        t.trial.expect("S-23", "`logprobs` of ASSIGN is not that of OPEN", count, right.assigns[-1].logprobs)
+        t.trial.expect("S-23", "`logprobs` of ASSIGN is not that of OPEN", top_n, capable.assigns[-1].logprobs)
     await run_stream(t, solo_session(t, max_tokens=5), **WITH_FEATURE)
 
 
-def _open_refused(name: str, title: str, code: ErrorCode, verifier: dict[str, Any], **contract: Any) -> None:
+def _open_refused_case(name: str, title: str, code: ErrorCode, verifier: dict[str, Any], **contract: Any) -> None:
+    """Register a case in which the leader must refuse a logprobs request, and then serve an ordinary one."""
+
     async def check(t: LiveHarness) -> None:
         mock = await mocks.verifier(t, t.own_model(), connect=verifier)
         stream = await open_stream(t, solo_session(t, **contract), logprobs=0, **WITH_FEATURE)
@@ -109,8 +116,8 @@ def _open_refused(name: str, title: str, code: ErrorCode, verifier: dict[str, An
     leader_case(f"logprobs-{name}", title, "S-23", "E-3", needs=NEEDS, bracket=True)(check)
 
 
-_open_refused("no-verifier", "If no verifier has LOGPROBS, OPEN is refused", ErrorCode.PARAMETERS_UNSUPPORTED, {})
-_open_refused(
+_open_refused_case("no-verifier", "If no verifier has LOGPROBS, OPEN is refused", ErrorCode.PARAMETERS_UNSUPPORTED, {})
+_open_refused_case(
     "quorum",
     "Logprobs under `quorum` are refused",
     ErrorCode.COMMIT_PROFILE_UNSUPPORTED,
@@ -119,10 +126,12 @@ _open_refused(
 )
 
 
-def _wrong(name: str, title: str, lie: Callable[[bytes], bytes | None]) -> None:
+def _bad_logprobs_case(name: str, title: str, corrupt: Callable[[bytes], bytes | None]) -> None:
+    """Register a case in which the leader must reject a verdict whose encoded logprobs are corrupted."""
+
     def corrupt_verdict(verdict: Verdict, session: Session, request: Verify) -> Verdict:
         assert verdict.logprobs is not None
-        return replace(verdict, logprobs=lie(verdict.logprobs))
+        return replace(verdict, logprobs=corrupt(verdict.logprobs))
 
     lying_verifier(
         f"logprobs-{name}",
@@ -136,9 +145,11 @@ def _wrong(name: str, title: str, lie: Callable[[bytes], bytes | None]) -> None:
     )
 
 
-_wrong("absent", "A verdict without the logprobs that were asked for is refused", lambda data: None)
-_wrong("short", "A verdict with too few logprobs is refused", lambda data: data[:-3])
-_wrong("outside", "Logprobs of an invalid token id are refused", lambda data: data[:3] + b"\xff\xff\xff" + data[6:])
+_bad_logprobs_case("absent", "A verdict without the logprobs that were asked for is refused", lambda data: None)
+_bad_logprobs_case("short", "A verdict with too few logprobs is refused", lambda data: data[:-3])
+_bad_logprobs_case(
+    "outside", "Logprobs of an invalid token id are refused", lambda data: data[:3] + b"\xff\xff\xff" + data[6:]
+)
 
 
 # ---------------------------------------------------------------- clients

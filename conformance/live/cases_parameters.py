@@ -28,12 +28,12 @@ NEEDS = ("PARAMETERS",)  # Features that the node must support.
 TABLE = bytes.fromhex("07000100001a000000021000000000")
 """The grammar table of the example in S-PAR-7."""
 GRAMMAR = Parameters(engine="table/1", kind=int(GrammarKind.TABLE), grammar=TABLE)
-PENALTIES = Parameters(  # In 1/65536, except ids and `window`. Offsets: 100 for biases, 2 for frequency and presence.
+PENALTIES = Parameters(  # Fixed point with 65536 for 1.0, except for token ids and `window`.
     bias_tokens=(5, 9, 12),
-    bias_values=(0, 6553600 + 200_000, 13107200),
+    bias_values=(0, 6553600 + 200_000, 13107200),  # Offset by 100: -100, about 3, and 100.
     repetition=85197,
     window=40,
-    frequency=150_000,
+    frequency=150_000,  # Offset by 2, like `presence`.
     presence=229376,
     min_p=3277,
 )
@@ -67,13 +67,13 @@ async def find_sensitive_session(
         await trio.sleep(0)  # Let other tasks read their messages.
         model = await t.model()
         prompt = tuple(t.rng.randrange(4, model.v) for _ in range(PROMPT_TOKENS))  # `v` is the vocabulary size.
-        plain = await t.session(prompt=prompt, temperature=temperature, max_tokens=60, stop_tokens=STOPS)
-        stops = STOPS if parameters.grammar is None else tuple(sorted({*STOPS[:1], plain.say(plain.prompt)}))
+        baseline = await t.session(prompt=prompt, temperature=temperature, max_tokens=60, stop_tokens=STOPS)
+        stops = STOPS if parameters.grammar is None else tuple(sorted({*STOPS[:1], baseline.say(baseline.prompt)}))
         contracts = [
-            replace(plain.contract, parameters=encode_parameters(requested), stop_tokens=stops)
+            replace(baseline.contract, parameters=encode_parameters(requested), stop_tokens=stops)
             for requested in (parameters, without)
         ]
-        session, other = (Session(plain.id, each, plain.model, plain.max_context) for each in contracts)
+        session, other = (Session(baseline.id, each, baseline.model, baseline.max_context) for each in contracts)
         if session.stream() != other.stream():
             break
     return session
@@ -94,7 +94,7 @@ def _applied_case(
             drafted = Session(t.rng.randbytes(16), undrafted.contract, undrafted.model, undrafted.max_context)
             await decode(await assign(peer, undrafted))
             work = await assign(peer, drafted)
-            # Run one VERIFY round and check its verdict.
+            # Until the stream ends, send drafts that start with three correct tokens, and check each verdict.
             while (await work.ask((*drafted.ahead(3), *drafted.other(drafted.tokens)))).finish is None:
                 continue
 
@@ -125,6 +125,7 @@ _applied_case(
     needs=(*NEEDS, "FOLLOWERS"),
 )
 async def taken_over(t: LiveHarness) -> None:
+    """Assign a session in mid-stream, first directly and then as a hot standby."""
     peer = await t.connect(Role.LEADER, features=FEATURES)
     requested = replace(PENALTIES, engine="table/1", kind=0, grammar=TABLE)
     for follow in (None, 1):
@@ -140,7 +141,7 @@ async def taken_over(t: LiveHarness) -> None:
 def _refusal_case(
     name: str, title: str, parameters: Parameters | bytes, code: ErrorCode, *clauses: str, **contract: Any
 ) -> None:
-    """Register a case in which ASSIGN is refused, also with `follow`, and another session is unaffected."""
+    """Register a case in which ASSIGN is refused, also for a hot standby, and another session is unaffected."""
 
     async def check(t: LiveHarness) -> None:
         peer = await t.connect(Role.LEADER, features=FEATURES)

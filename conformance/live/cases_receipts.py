@@ -1,4 +1,4 @@
-"""Cases for receipts (S-24, V-24): verifiers sign what they verified, and leaders forward the signatures."""
+"""Cases for signed output (S-24, V-24): verifiers sign their tokens, and leaders send clients the signatures."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ from dsdproto.identity import RECEIPT_CONTEXT, sign, verify
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Assign, Assigned, Followed, Stretch, Verdict, Verify
 
+# Features 1, 3 and 5 are TREES, SCORES and ORIGINS.
 WITH_FEATURE: dict[str, Any] = {"features": (1, 3, 5, int(Feature.FOLLOWERS), int(Feature.RECEIPTS))}  # HELLO options.
 NEEDS = ("RECEIPTS",)  # Features that the node must support.
-SIGNED_AT = 1_700_000_000
+SIGNED_AT = 1_700_000_000  # An arbitrary Unix time for the mocks' signatures.
 
 
 def payload(session: Session, start: int, tokens: tuple[int, ...], signed_at: int) -> bytes:
@@ -48,27 +49,28 @@ async def _signed_round(work: Assignment, start: int, drafts: tuple[int, ...] = 
     verdict, certificate = await work.ask(drafts), work.peer.certificate  # Run one VERIFY round and check its verdict.
     if verdict.signed_at is None or verdict.signature is None:
         raise Failed("V-24", "VERDICT lacks the requested `signature` or `signed_at`", "both fields", verdict)
-    wanted = payload(work.session, start, work.session.tokens, verdict.signed_at)
-    if not verify(certificate.public_key(), RECEIPT_CONTEXT, wanted, verdict.signature):  # type: ignore[arg-type]
-        raise Failed("V-24", "`signature` does not cover the verified tokens", (start, wanted), verdict.signature)
+    message = payload(work.session, start, work.session.tokens, verdict.signed_at)
+    if not verify(certificate.public_key(), RECEIPT_CONTEXT, message, verdict.signature):  # type: ignore[arg-type]
+        raise Failed("V-24", "`signature` does not cover the verified tokens", (start, message), verdict.signature)
     return verdict
 
 
 async def _assign_with_receipt(t: LiveHarness, **contract: Any) -> Assignment:
     peer = await t.connect(Role.LEADER, **WITH_FEATURE)
     work = await assign(peer, await t.session(**contract), receipt=1)
-    right = peer.certificate.public_bytes(Encoding.DER)
-    t.trial.expect("V-24", "`certificate` of ASSIGNED is not the verifier's own", right, work.answer.certificate)
+    expected = peer.certificate.public_bytes(Encoding.DER)
+    t.trial.expect("V-24", "`certificate` of ASSIGNED is not the verifier's own", expected, work.answer.certificate)
     return work
 
 
 @verifier_case("receipt", "Each verdict is signed, for all that was verified so far", "V-24", "N-6", needs=NEEDS)
 async def signed(t: LiveHarness) -> None:
-    work = await _assign_with_receipt(t, max_tokens=20)
-    start = work.session.position
-    while (await _signed_round(work, start, work.session.ahead(2))).finish is None:
+    assignment = await _assign_with_receipt(t, max_tokens=20)
+    start = assignment.session.position
+    # Submit two correct draft tokens per round until the stream ends.
+    while (await _signed_round(assignment, start, assignment.session.ahead(2))).finish is None:
         continue
-    plain = await assign(work.peer, await t.session(max_tokens=3))
+    plain = await assign(assignment.peer, await t.session(max_tokens=3))
     verdict = await plain.ask()
     t.trial.expect("V-24", "an unrequested signature", (None, None), (verdict.signed_at, verdict.signature))
 
@@ -81,14 +83,15 @@ async def signed(t: LiveHarness) -> None:
     needs=(*NEEDS, "FOLLOWERS"),
 )
 async def after_others(t: LiveHarness) -> None:
-    work = await _assign_with_receipt(t, max_tokens=20)
-    session = work.session
-    await _signed_round(work, session.position)
-    await work.peer.send(next_follow(work, 3), work.channel)
-    await work.peer.expect(Followed, work.channel, "V-15")
+    assignment = await _assign_with_receipt(t, max_tokens=20)
+    session = assignment.session
+    await _signed_round(assignment, session.position)
+    # Append three tokens as if another verifier had produced them. The signed range must restart after them.
+    await assignment.peer.send(next_follow(assignment, 3), assignment.channel)
+    await assignment.peer.expect(Followed, assignment.channel, "V-15")
     start = session.position
-    await _signed_round(work, start)
-    await _signed_round(work, start, session.ahead(2))
+    await _signed_round(assignment, start)
+    await _signed_round(assignment, start, session.ahead(2))
 
 
 # ---------------------------------------------------------------- leaders
@@ -103,7 +106,7 @@ class Signer:
         self.certificate = self.identity.certificate.public_bytes(Encoding.DER)
         self.start: int | None = None
         self.said: Stretch | None = None
-        """The last stretch that it signed: a receipt entry for a run of tokens from one verifier."""
+        """Its latest signature, as the entry that the leader must put in the client's receipt."""
 
     async def come(self) -> MockVerifier:
         """Connect to the leader, with hooks that answer ASSIGN and VERIFY."""
@@ -193,14 +196,14 @@ async def unrequested_receipt(t: LiveHarness) -> None:
     await other.start()
     await server.start()
     await server.send(len(server.stream))
-    stretch = Stretch(
+    receipt_entry = Stretch(
         certificate=t.identity("signer").certificate.public_bytes(Encoding.DER),
         position=server.session.position,
         signed_at=SIGNED_AT,
         signature=b"\1",
     )
     # Deliberately invalid, so exempt from the suite's own checks.
-    await server.say(server.end_of(receipt=(stretch,)), wild=True)
+    await server.say(server.end_of(receipt=(receipt_entry,)), wild=True)
     await server.peer.alive("E-3")
     await other.send_all()
     await expect_accepted(other)

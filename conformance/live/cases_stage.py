@@ -1,6 +1,7 @@
-"""Cases for a stage (sections 14.7 to 14.9): a node that runs some layers of the target for a verifier, its head.
+"""Cases for a pipeline stage, which runs some of the target model's layers for a verifier (sections 14.7 to 14.9).
 
-Each input row is given as (KV cache slot, parent's slot, token).
+The suite acts as the verifier at the head of the pipeline. It reserves the stage (SEAT), sends activations (ROWS) and
+checks the output (PASSED). Each input row is given as (KV cache slot, parent's slot, token).
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from conformance.case import case
 from conformance.live._mock_head import (
     CONTEXT,
     FEATURES,
+    INITIAL_STATE,
     SLOTS,
-    START,
     RowInput,
     chain,
     offer_of,
+    reservation_for,
     reserve_stage,
-    seat_of,
 )
 from conformance.live._recovery import Recovery, repeat_after
 from conformance.live.testee import LiveTestee as LiveHarness
@@ -31,7 +32,7 @@ from dsdproto.wire.messages import Rows, Vacate
 
 
 def stage_case(name: str, title: str, *clauses: str, **more: object):  # type: ignore[no-untyped-def]
-    """Register a level 3 stage case. A stage serves one head at a time, so these run one at a time."""
+    """Register a level 3 (live node) case. A stage serves one verifier at a time, so these run serially."""
     more = {"serial": "seat", "needs": ("LAYERS",), **more}
     return case(f"stage/{name}", title, clauses=clauses, rung=SuiteLevel.LIVE, role=Role.STAGE, **more)  # type: ignore[arg-type]
 
@@ -41,48 +42,48 @@ def stage_case(name: str, title: str, *clauses: str, **more: object):  # type: i
 
 @stage_case("chain", "A sequence is computed row by row and in batches", "LY-5", "LY-6", "S-TM1-6", "LY-4")
 async def a_chain(t: LiveHarness) -> None:
-    head = await reserve_stage(t)
-    await head.compute(chain([11, 22, 33]))
-    await head.compute([(3, 2, 44)])
-    await head.compute([(4, 3, 55), (5, 4, 66)])
-    await head.compute([(slot, slot - 1, slot * 7) for slot in range(6, 30)])
+    verifier = await reserve_stage(t)
+    await verifier.compute(chain([11, 22, 33]))
+    await verifier.compute([(3, 2, 44)])
+    await verifier.compute([(4, 3, 55), (5, 4, 66)])
+    await verifier.compute([(slot, slot - 1, slot * 7) for slot in range(6, 30)])
 
 
 @stage_case("tree", "Branches of one sequence, and a second sequence alongside", "LY-4", "S-TM1-6")
 async def a_tree(t: LiveHarness) -> None:
-    head = await reserve_stage(t)
-    await head.compute([*chain([5, 6, 7]), *chain([8, 9], start=10)])
-    await head.compute([(20, 2, 1), (21, 2, 4), (22, 20, 4), (23, 11, 4), (24, 22, 9), (25, 1, 7)])
-    await head.compute([(26, 24, 3), (27, 25, 3), (28, 23, 3)])
+    verifier = await reserve_stage(t)
+    await verifier.compute([*chain([5, 6, 7]), *chain([8, 9], start=10)])
+    await verifier.compute([(20, 2, 1), (21, 2, 4), (22, 20, 4), (23, 11, 4), (24, 22, 9), (25, 1, 7)])
+    await verifier.compute([(26, 24, 3), (27, 25, 3), (28, 23, 3)])
 
 
 @stage_case("overwritten", "A reused place holds the row that came last", "LY-4", "S-TM1-6")
 async def overwritten(t: LiveHarness) -> None:
-    head = await reserve_stage(t)
-    await head.compute(chain([5, 6, 7, 8]))
-    await head.compute([(2, 1, 99), (3, 2, 8)])
-    await head.compute([(4, 3, 1), (0, 0, 12)])
-    await head.compute([(1, 0, 13)])
+    verifier = await reserve_stage(t)
+    await verifier.compute(chain([5, 6, 7, 8]))
+    await verifier.compute([(2, 1, 99), (3, 2, 8)])
+    await verifier.compute([(4, 3, 1), (0, 0, 12)])
+    await verifier.compute([(1, 0, 13)])
 
 
 @stage_case("quiet", "Rows sent with `quiet` are still computed", "LY-5", "S-TM1-6")
 async def quiet(t: LiveHarness) -> None:
-    head = await reserve_stage(t)
-    await head.compute(chain([5, 6, 7]), quiet=1)
-    await head.compute([(3, 2, 8)], quiet=0)
+    verifier = await reserve_stage(t)
+    await verifier.compute(chain([5, 6, 7]), quiet=1)  # Fill the KV cache without returning activations.
+    await verifier.compute([(3, 2, 8)], quiet=0)
 
 
 @stage_case("in-advance", "Four ROWS may be in flight; the answers come in order", "LY-5")
 async def pipelined_rows(t: LiveHarness) -> None:
-    head = await reserve_stage(t)
+    verifier = await reserve_stage(t)
     for number in range(4):
         # Send ROWS without waiting for the output.
-        await head.ask([(slot, max(slot - 1, 0), slot) for slot in range(8 * number, 8 * number + 8)])
+        await verifier.ask([(slot, max(slot - 1, 0), slot) for slot in range(8 * number, 8 * number + 8)])
     for _ in range(4):
-        await head.answered()  # Check the output in the next PASSED.
+        await verifier.answered()  # Check the output in the next PASSED.
 
 
-# ---------------------------------------------------------------- seats
+# ---------------------------------------------------------------- reservations
 
 
 @stage_case("offer", "The offer lists the stage's layers", "LY-1")
@@ -100,10 +101,10 @@ async def the_offer(t: LiveHarness) -> None:
 async def some_layers(t: LiveHarness) -> None:
     offer = await offer_of(t)
     first, last = offer.layers or (0, 1)
-    head = await reserve_stage(t, first=last - 1)
-    await head.compute(chain([5, 6, 7]))
-    again = await reserve_stage(t, head.peer, last=first + 1)
-    await again.compute(chain([5, 6, 7]))
+    verifier = await reserve_stage(t, first=last - 1)
+    await verifier.compute(chain([5, 6, 7]))
+    second_reservation = await reserve_stage(t, verifier.peer, last=first + 1)
+    await second_reservation.compute(chain([5, 6, 7]))
 
 
 @stage_case("not-offered", "SEAT beyond the offered layers, model or context is refused", "LY-2")
@@ -118,46 +119,48 @@ async def not_offered(t: LiveHarness) -> None:
     ):
         if code is too_long and offer.max_context == (1 << 32) - 1:
             continue  # SEAT cannot ask for more.
-        await peer.refused(await peer.open(seat_of(offer, **changes)), "LY-2", code)
+        await peer.refused(await peer.open(reservation_for(offer, **changes)), "LY-2", code)
     await (await reserve_stage(t, peer)).compute(chain([5, 6]))
 
 
 @stage_case("one-head", "Another head is refused, until the first one is gone", "LY-2", "LY-3")
 async def one_head(t: LiveHarness) -> None:
-    head = await reserve_stage(t)
+    verifier = await reserve_stage(t)
     other = await t.connect(Role.VERIFIER, features=FEATURES)
-    await other.refused(await other.open(seat_of(head.offer)), "LY-2", ErrorCode.OVERLOADED)
-    await head.compute(chain([5, 6]))
-    await head.peer.send(Vacate(), head.channel)
+    await other.refused(await other.open(reservation_for(verifier.offer)), "LY-2", ErrorCode.OVERLOADED)
+    await verifier.compute(chain([5, 6]))
+    await verifier.peer.send(Vacate(), verifier.channel)
     await (await reserve_stage(t, other)).compute(chain([7, 8]))
 
 
 @stage_case("second-seat", "A head's new seat replaces its old one, and starts empty", "LY-2", "LY-3")
 async def second_seat(t: LiveHarness) -> None:
-    head = await reserve_stage(t)
-    await head.compute(chain([5, 6]))
-    again = await reserve_stage(t, head.peer)
-    await head.peer.expect(Vacate, head.channel, "LY-2")
-    again.contexts = dict(head.contexts)
-    await again.ask([(2, 1, 7)])
-    await again.peer.refused(again.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
+    verifier = await reserve_stage(t)
+    await verifier.compute(chain([5, 6]))
+    second_reservation = await reserve_stage(t, verifier.peer)
+    await verifier.peer.expect(Vacate, verifier.channel, "LY-2")
+    second_reservation.contexts = dict(verifier.contexts)
+    await second_reservation.ask([(2, 1, 7)])
+    await second_reservation.peer.refused(second_reservation.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
 
 
 # ---------------------------------------------------------------- refused requests
 
 
 def _refusal_case(name: str, title: str, rows: Sequence[RowInput], **changes: Any) -> None:
+    """Register a case in which the stage must reject ``rows`` as invalid, and then serve a new reservation."""
+
     async def check(t: LiveHarness, after: Recovery | None = None) -> None:
         if after:
             lost = await reserve_stage(t)
             await lost.compute(chain(range(5, 17)))
             await lost.peer.hang_up()
-        head = await reserve_stage(t)
-        await head.compute(chain([5, 6]))
-        head.contexts = {**dict.fromkeys(range(SLOTS), START), **head.contexts}
-        await head.ask(rows, **changes)
-        await head.peer.refused(head.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
-        await (await reserve_stage(t, head.peer)).compute(chain([5, 6]))
+        verifier = await reserve_stage(t)
+        await verifier.compute(chain([5, 6]))
+        verifier.contexts = {**dict.fromkeys(range(SLOTS), INITIAL_STATE), **verifier.contexts}
+        await verifier.ask(rows, **changes)
+        await verifier.peer.refused(verifier.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
+        await (await reserve_stage(t, verifier.peer)).compute(chain([5, 6]))
 
     stage_case(name, title, "LY-4", "E-3")(check)
     repeat_after(f"stage/{name}", Recovery.REASSIGNMENT)
@@ -175,7 +178,7 @@ async def uneven(t: LiveHarness) -> None:
     good = cbor.decode(encode_payload(Rows(job=1, slots=(0, 1), parents=(0, 0), rows=bytes(16))))
     peer = await t.connect(Role.VERIFIER, features=FEATURES)
     for key, value in ((3, bytes(9)), (4, bytes(17))):  # three parents; seventeen bytes for two rows
-        head = await reserve_stage(t, peer)
-        await head.peer.frame(MessageType.ROWS, head.channel, cbor.encode({**good, key: value}))
-        await head.peer.refused(head.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
-        await (await reserve_stage(t, head.peer)).compute(chain([5, 6]))
+        verifier = await reserve_stage(t, peer)
+        await verifier.peer.frame(MessageType.ROWS, verifier.channel, cbor.encode({**good, key: value}))
+        await verifier.peer.refused(verifier.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
+        await (await reserve_stage(t, verifier.peer)).compute(chain([5, 6]))

@@ -1,4 +1,8 @@
-"""Cases for KV cache transfer (sections 14.4 to 14.6): one verifier fetches blocks from another, by their hashes."""
+"""Cases for KV cache transfer (sections 14.4 to 14.6): one verifier fetches blocks from another, by their hashes.
+
+FETCH names the wanted blocks by cache key, HELD returns a SHA-256 of each one's contents, and PART messages carry the
+bytes. For flow control, FETCH and GRANT give the byte offset up to which the sender may send.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +28,13 @@ from dsdproto.wire.messages import Assign, Assigned, Done, Error, Fetch, Grant, 
 
 FEATURES = (1, 3, 5, int(Feature.STATE))  # 1, 3 and 5 are TREES, SCORES and ORIGINS.
 NEEDS = ("STATE",)  # Features that the node must support.
-LAYOUT = "layout=tm-1\n"  # The state of the test model TM-1 has one correct form.
+LAYOUT = "layout=tm-1\n"  # The only valid KV cache layout of the test model TM-1.
 BLOCK_TOKENS, BLOCK_BYTES = 64, 4096  # Tokens and bytes per block.
 ABSENT = bytes(32)  # The digest with which HELD marks a block that the holder lacks.
 
 
 def names_of(session: Session, layout: str = LAYOUT, scope: bytes | None = None) -> list[bytes]:
-    """Return the names of the session's full blocks, first to last (clause ST-14)."""
+    """Return the cache keys of the session's full blocks, first to last (clause ST-14)."""
     scope = session.digests(())[0] if scope is None else scope
     return reference.state_names(session.model.profile, layout, scope, list(session.tokens))
 
@@ -54,7 +58,7 @@ class CachedSession:
     taker: Peer  # The mock verifier that fetches blocks from the node.
     work: Assignment
     names: list[bytes]
-    """Block names, last block first."""
+    """The blocks' cache keys, last block first."""
     blocks: list[bytes]
 
 
@@ -71,7 +75,7 @@ async def prefill_and_connect(t: LiveHarness, length: int, domain: bytes | None 
 
 
 async def send_fetch(taker: Peer, names: list[bytes], until: int, count: int | None = None) -> tuple[int, list[bytes]]:
-    """Send FETCH. Return the channel and a digest for each name."""
+    """Send FETCH for at most ``until`` bytes. Return the channel and each requested block's content digest."""
     channel = await taker.open(Fetch(names=b"".join(names), until=until))
     held = await taker.expect(Held, channel, "ST-7")
     digests = [held.digests[at : at + 32] for at in range(0, len(held.digests), 32)]
@@ -186,7 +190,9 @@ async def state_many(t: LiveHarness) -> None:
     await read_parts(cached.taker, channel, BLOCK_BYTES * len(cached.names))
 
 
-def _refused(name: str, title: str, clause: str, code: ErrorCode, wrong: Callable[[CachedSession], Any]) -> None:
+def _refusal_case(name: str, title: str, clause: str, code: ErrorCode, wrong: Callable[[CachedSession], Any]) -> None:
+    """Register a case in which an invalid message must be refused without affecting the session or later fetches."""
+
     async def check(t: LiveHarness) -> None:
         cached = await prefill_and_connect(t, 200)
         channel, digests = await send_fetch(cached.taker, cached.names, 100)
@@ -203,7 +209,7 @@ def _refused(name: str, title: str, clause: str, code: ErrorCode, wrong: Callabl
     verifier_case(f"state-{name}", title, clause, "E-3", needs=NEEDS, bracket=True, serial="state")(check)
 
 
-_refused("less-credit", "A lowered GRANT is refused", "ST-4", ErrorCode.STATE_INVALID, lambda at: Grant(until=99))
+_refusal_case("less-credit", "A lowered GRANT is refused", "ST-4", ErrorCode.STATE_INVALID, lambda at: Grant(until=99))
 
 
 @verifier_case("state-name-cut", "`names` that is not a multiple of 32 bytes is refused", "ST-14", "E-2",
@@ -242,18 +248,19 @@ class Transfer:
 
     leader: Peer
     source: Peer
-    """The holder's link for all other planes."""
+    """The mock verifier's ordinary connection, for everything but the KV transfer."""
     holder: Peer
+    """The connection on which the mock verifier serves KV blocks."""
     session: Session
     channel: int
     """The session's channel."""
     fetch: int
     """The channel of the first FETCH."""
     names: list[bytes]
-    """The session's block names, first to last."""
+    """The cache keys of the session's blocks, first to last."""
     last: bytes
     """The last full block."""
-    asked: list[bytes]  # The block names in the first FETCH.
+    asked: list[bytes]  # The cache keys in the first FETCH.
 
     async def goes_on(self) -> None:
         """Check that the session is verified normally, whatever became of the transfer (clause ST-1)."""
@@ -340,7 +347,7 @@ def _block_case(name: str, title: str, clause: str, corrupt: Callable[[bytes], t
     verifier_case(f"state-{name}", title, clause, "ST-1", "S-17", needs=(*NEEDS, "peers"), serial="state")(check)
 
 
-def _forged(block: bytes) -> bytes:
+def _corrupted(block: bytes) -> bytes:
     """Return a corrupted copy of the block."""
     return bytes(byte ^ 0x55 for byte in block)
 
@@ -349,6 +356,6 @@ _block_case(
     "right", "Right state: the stream is that of the target", "ST-2", lambda block: (sha256(block).digest(), block)
 )
 _block_case("damaged", "A block that does not match its digest is refused", "ST-7",
-       lambda block: (sha256(block).digest(), _forged(block)))  # fmt: skip
+       lambda block: (sha256(block).digest(), _corrupted(block)))  # fmt: skip
 _block_case("false", "Wrong state with the right digest is not used either", "ST-10",
-       lambda block: (sha256(_forged(block)).digest(), _forged(block)))  # fmt: skip
+       lambda block: (sha256(_corrupted(block)).digest(), _corrupted(block)))  # fmt: skip

@@ -1,4 +1,4 @@
-"""Patch builders for link mutants, which change what a connection sends, accepts or refuses."""
+"""Mutation testing: source patches that inject bugs into what a connection sends, accepts or refuses."""
 
 from __future__ import annotations
 
@@ -14,10 +14,14 @@ DIALS, ACCEPTS = "self.side is Side.DIALER", "self.side is Side.ACCEPTOR"
 
 
 def mutant(name: str, breaks: str, clause: str, case_id: str, *patches: Patch, hopeless: bool = False) -> Mutant:
-    """Return a mutant in the role of ``case_id``, the case that must detect it (default family: `verifier-link/`).
-    ``breaks`` describes the bug, and ``hopeless`` means that no case is expected to pass with it."""
+    """Return a mutant that the conformance case ``case_id`` must detect.
+
+    :param breaks: a description of the bug.
+    :param case_id: its prefix (default: `verifier-link/`) selects the role in which the mutant runs.
+    :param hopeless: whether the bug is so severe that no case is expected to pass."""
     case_id = case_id if "/" in case_id else f"verifier-link/{case_id}"
     family = case_id.partition("/")[0].removesuffix("-link")
+    # These test no single role: they use the suite's --exec interface, or a cluster of several nodes.
     role = {"breach": EXEC, "negotiate": EXEC, "chaos": CHAOS}.get(family, family)
     return Mutant(name, breaks, clause, role, (case_id,), patches, hopeless=hopeless)
 

@@ -34,14 +34,14 @@ SOME_ERROR = "m.Error(code=0x011C, clause='E-7', text='no')"
 PING_DUE = "silence >= step"
 
 
-def _parity(dialer: bool) -> tuple[Patch, ...]:
+def _fixed_channel_parity(dialer: bool) -> tuple[Patch, ...]:
     """Always number channels as the dialer does (or the acceptor), regardless of the node's actual side."""
     return Patch(CONNECTION, "dialer=side is Side.DIALER)", f"dialer={dialer})"), Patch(
         NODE, "1 if event.dialer else 2", "1" if dialer else "2"
     )
 
 
-def _numbered(number: str) -> tuple[Patch, ...]:
+def _renumbers_channels(number: str) -> tuple[Patch, ...]:
     """Send the leader's channels as ``number`` on the wire, and map received frames back."""
     return (
         before(
@@ -80,13 +80,14 @@ def _stays_open(condition: str) -> Patch:
     return before("        with trio.move_on_after(FAREWELL):\n", f"if {condition}: await self._hung_up.wait()", LINK)
 
 
+# `hopeless=True` marks a bug so severe that no case is expected to pass.
 MUTANTS: tuple[Mutant, ...] = (
     # ------------------------------------------------------------ numbers of channels
-    mutant("acceptor-opens-odd", "opens odd channels also where it was dialed", "CH-1", "client-link/opens-at-leaders", *_parity(True), hopeless=True),
-    mutant("dialer-opens-even", "opens even channels also when dialing", "CH-1", "client-link/dials-and-works", *_parity(False)),
+    mutant("acceptor-opens-odd", "opens odd channels also where it was dialed", "CH-1", "client-link/opens-at-leaders", *_fixed_channel_parity(True), hopeless=True),
+    mutant("dialer-opens-even", "opens even channels also when dialing", "CH-1", "client-link/dials-and-works", *_fixed_channel_parity(False)),
     mutant("dialer-takes-odd-channels", "lets the acceptor open odd channels", "CH-1", "dials-channel-parity", unless("self.is_mine(number) != sender_is_me", "self.dialer", CHANNELS)),
-    mutant("leader-uses-numbers-again", "gives a new channel the number of one that is closed", "CH-2", "leader-link/channels-in-turn", *_numbered("2")),
-    mutant("leader-counts-down", "opens channels with decreasing numbers", "CH-2", "leader-link/channels-in-turn", *_numbered("1000 - channel")),
+    mutant("leader-uses-numbers-again", "gives a new channel the number of one that is closed", "CH-2", "leader-link/channels-in-turn", *_renumbers_channels("2")),
+    mutant("leader-counts-down", "opens channels with decreasing numbers", "CH-2", "leader-link/channels-in-turn", *_renumbers_channels("1000 - channel")),
     mutant("refuses-gaps", "refuses a gap between channel numbers", "CH-2", "channel-gaps", refuses(f"kind in OPENING and {CHANNEL} > 999 + self.channels._highest[False]", code="CHANNEL_MISUSED")),
     mutant("channel-numbers-with-signs", "treats channel numbers from 2^31 on as lower ones", "CH-2", "channel-gaps", Patch(CHANNELS, "if number <= highest:", "if number <= highest or number >> 31:")),
     mutant("gaps-were-never-opened", "treats a number in a gap as one that was never opened", "CH-2", "channel-closed-ones",

@@ -30,6 +30,7 @@ def _dialer(name: str, bug: str, clause: str, case_ids: tuple[str, ...], *patche
 def _mutant(
     role: str, name: str, bug: str, clause: str, case_id: str, module: str, old: str | Unchecked, new: str = ""
 ) -> Mutant:
+    """Return a mutant that replaces ``old`` with ``new`` in ``module``, or disables the selected check."""
     other_roles = ("voter",) if case_id.startswith("leader/quorum") else ("leader",) if role == "voter" else ()
     return Mutant(f"{role}-{name}", bug, clause, role, (case_id,), (Patch(module, old, new),), other_roles)
 

@@ -1,4 +1,4 @@
-"""Mutants (nodes with one injected bug) for sessions, the leader and the `solo` commit profile. An entry lists name,
+"""Mutants (nodes with one injected bug) for sessions, the leader and unreplicated commits. An entry lists name,
 bug, violated clause, the case that must detect it, and source patches."""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
@@ -27,7 +27,10 @@ NUMBERS = "conformance.examples.python.numbers"
 
 
 def _mutant(name: str, bug: str, clause: str, case_id: str, *patches: Patch, hopeless: bool = False) -> Mutant:
-    """Return a mutant in the role that its ``case_id`` case tests."""
+    """Return a mutant that runs in the role that ``case_id`` tests.
+
+    :param hopeless: whether the bug is so severe that no case is expected to pass.
+    """
     family = case_id.partition("/")[0]
     role = {"chaos": CHAOS, "vocabulary": EXEC, "tm1": EXEC}.get(family, family)
     return Mutant(name, bug, clause, role, (case_id,), patches, ("leader",) if role == "voter" else (), hopeless)
@@ -202,7 +205,7 @@ def _delivers(blocks: str) -> Patch:
     )
 
 
-def _text(text: str) -> Patch:
+def _profile_text(text: str) -> Patch:
     """Replace the text of every numeric profile with this expression. In it, `text` is the correct one."""
     return _before(PROFILES, "        return text if self.identical else", f"text = {text}")
 
@@ -210,19 +213,19 @@ def _text(text: str) -> Patch:
 MARKED = "session.lost == 'marked'"
 UNMARKED = f"not {MARKED}"
 CLOSED = _marked(MACHINE, "                self._close(session, now)")
-OWN_MODEL = Patch(
+CUSTOM_MODEL_NAME = Patch(
     OFFERS,
     "        role=int(Role.VERIFIER),\n        name=short(backend.name),\n",
     "        role=int(Role.VERIFIER),\n        name='a-model-of-its-own',\n",
 )
-CLAIM = "profile=backend.profile.digest if backend.profile.identical else None,"
+ADVERTISE_PROFILE = "profile=backend.profile.digest if backend.profile.identical else None,"
 SHORT_VERIFIER_TIMEOUT = Patch(
     "dsdproto.roles.leader.config", "verifier_patience: float = 10.0", "verifier_patience: float = 2.0"
 )
-NO_PROFILE_IN_NAMES = _hashes_contract_as("replace(contract, profile=None)")
-NO_PROMPT_IN_NAMES = _before(SESSION, "    chain.extend(committed)", "chain._digests[-1] = chain._digests[0]")
+HASH_OMITS_PROFILE = _hashes_contract_as("replace(contract, profile=None)")
+HASH_OMITS_PROMPT = _before(SESSION, "    chain.extend(committed)", "chain._digests[-1] = chain._digests[0]")
 SIZE_IGNORED = _refuses_vocabulary_if("contract.vocabulary_digest != offer.vocabulary_digest")
-PADDING_TAKEN = _refuses_vocabulary_if(
+ACCEPTS_PADDED_VOCAB = _refuses_vocabulary_if(
     "contract.vocabulary_size > offer.vocabulary_size or contract.vocabulary_digest != offer.vocabulary_digest"
 )
 SHORT_DIGEST = _refuses_vocabulary_if(
@@ -236,11 +239,11 @@ CONTEXT_SECOND = _finish_first("position >= max_context and last not in contract
 # Source fragments that the mutants replace.
 NUMBER = "number = len(session.entries) + 1"
 SET_ORIGINS = "session.origins = bool(message.origins) and leader.links[key[0]].has(Feature.ORIGINS)"
-FRESH = "fresh = sorted(set(origins) - session.announced - {0})"
+FIND_UNANNOUNCED = "fresh = sorted(set(origins) - session.announced - {0})"
 ATTACHING = "                workers.attach_drafters(self, session)"
 SEND_VERIFY = "        self.out.append(Send(*seat.key, ask(session, seat, plan.subtree, now, guesses)))"
-STOPS = "if stop and any(token in stop for token in (*before, *tokens[:-1])):"
-OUTSIDE = "if max(block.tokens) >= self.contract.vocabulary_size:"
+STOP_TOKEN_CHECK = "if stop and any(token in stop for token in (*before, *tokens[:-1])):"
+TOKEN_RANGE_CHECK = "if max(block.tokens) >= self.contract.vocabulary_size:"
 OPENED_AT = "if message.position != self.chain.position:"
 UNKNOWN = "        if frame.type % 2 == 0:"
 
@@ -281,30 +284,30 @@ MUTANTS: tuple[Mutant, ...] = (
             _on_duplicate_open("old.opened or leader.sessions.pop(old.id); raise PeerError(ErrorCode.SESSION_EXISTS, 'S-1', 'twice')")),
     # ---------------------------------------------------------------- S-2
     _mutant("verifier-names-without-profile", "omits the contract's `profile` from d(0)", "S-2", "verifier/assign-with-profile",
-            NO_PROFILE_IN_NAMES),
+            HASH_OMITS_PROFILE),
     _mutant("drafter-names-without-profile", "omits the contract's `profile` from d(0)", "S-2", "drafter/contract-with-profile",
-            NO_PROFILE_IN_NAMES),
+            HASH_OMITS_PROFILE),
     _mutant("leader-names-without-profile", "omits the contract's `profile` from d(0)", "S-2", "leader/with-profile",
-            NO_PROFILE_IN_NAMES),
+            HASH_OMITS_PROFILE),
     _mutant("leader-names-without-model", "omits the contract's model from d(0)", "S-2", "leader/solo-warm",
             _hashes_contract_as("replace(contract, model='')"), hopeless=True),
     _mutant("client-names-without-stop-tokens", "omits the contract's stop tokens from d(0)", "S-2", "chaos/client-tells-the-end",
             _hashes_contract_as("replace(contract, stop_tokens=())")),
     _mutant("verifier-chain-without-prompt", "chains the stream to d(0), not to the prompt", "S-2", "verifier/assign-with-profile",
-            NO_PROMPT_IN_NAMES, hopeless=True),
+            HASH_OMITS_PROMPT, hopeless=True),
     _mutant("drafter-chain-without-prompt", "chains the stream to d(0), not to the prompt", "S-2", "drafter/contract-with-profile",
-            NO_PROMPT_IN_NAMES, hopeless=True),
+            HASH_OMITS_PROMPT, hopeless=True),
     _mutant("leader-chain-without-prompt", "chains the stream to d(0), not to the prompt", "S-2", "leader/solo-warm",
-            NO_PROMPT_IN_NAMES, hopeless=True),
+            HASH_OMITS_PROMPT, hopeless=True),
     # ---------------------------------------------------------------- S-3
     _mutant("verifier-any-vocabulary-size", "ignores the size of the vocabulary", "S-3", "verifier/assign-vocabulary-size",
             SIZE_IGNORED),
     _mutant("drafter-any-vocabulary-size", "ignores the size of the vocabulary", "S-3", "drafter/attach-vocabulary-size",
             SIZE_IGNORED),
     _mutant("verifier-smaller-vocabulary", "accepts a vocabulary that is smaller than its own", "S-3", "verifier/assign-nearly-right",
-            PADDING_TAKEN),
+            ACCEPTS_PADDED_VOCAB),
     _mutant("drafter-smaller-vocabulary", "accepts a vocabulary that is smaller than its own", "S-3", "drafter/attach-nearly-right",
-            PADDING_TAKEN),
+            ACCEPTS_PADDED_VOCAB),
     _mutant("verifier-short-vocabulary-digest", "compares half of the vocabulary's digest", "S-3", "verifier/assign-nearly-right",
             SHORT_DIGEST),
     _mutant("drafter-short-vocabulary-digest", "compares half of the vocabulary's digest", "S-3", "drafter/attach-nearly-right",
@@ -399,15 +402,15 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant("client-first-block-anywhere", "accepts a first BLOCK at any position", "S-8", "client/block-first-not-at-opened",
             Patch(CLIENT, "if block.position != self.chain.position:", "if self.tokens and block.position != self.chain.position:")),
     _mutant("client-one-id-more", "accepts the id that equals the size of the vocabulary", "S-8", "client/block-outside",
-            Patch(CLIENT, OUTSIDE, "if max(block.tokens) > self.contract.vocabulary_size:")),
+            Patch(CLIENT, TOKEN_RANGE_CHECK, "if max(block.tokens) > self.contract.vocabulary_size:")),
     _mutant("client-one-id-less", "refuses the last id of the vocabulary", "S-8", "client/block-last-id",
-            Patch(CLIENT, OUTSIDE, "if max(block.tokens) >= self.contract.vocabulary_size - 1:")),
+            Patch(CLIENT, TOKEN_RANGE_CHECK, "if max(block.tokens) >= self.contract.vocabulary_size - 1:")),
     _mutant("client-first-id-only", "checks only the first token of a BLOCK against the vocabulary", "S-8", "client/block-last-id",
-            Patch(CLIENT, OUTSIDE, "if block.tokens[0] >= self.contract.vocabulary_size:")),
+            Patch(CLIENT, TOKEN_RANGE_CHECK, "if block.tokens[0] >= self.contract.vocabulary_size:")),
     _mutant("client-block-behind-stop", "accepts a BLOCK after one that ended with a stop token", "S-8", "client/block-behind-stop",
-            Patch(CLIENT, STOPS, "if any(token in stop for token in tokens[:-1]):")),
+            Patch(CLIENT, STOP_TOKEN_CHECK, "if any(token in stop for token in tokens[:-1]):")),
     _mutant("client-first-stop-token-only", "accepts tokens after all stop tokens but its first", "S-8", "chaos/client-minds-stop-tokens",
-            Patch(CLIENT, STOPS, "if any(token in stop[:1] for token in (*before, *tokens[:-1])):")),
+            Patch(CLIENT, STOP_TOKEN_CHECK, "if any(token in stop[:1] for token in (*before, *tokens[:-1])):")),
     _mutant("client-block-behind-length", "accepts a BLOCK after the one that reached max_tokens", "S-8", "client/block-behind-length",
             Patch(CLIENT, "if len(tokens) > left:", "if len(tokens) > left > 0:")),
     # ---------------------------------------------------------------- S-9
@@ -538,21 +541,21 @@ MUTANTS: tuple[Mutant, ...] = (
             _before(ENDING, "    return End(", "if not session.opened: session.chain.truncate(0)")),
     # ---------------------------------------------------------------- S-16
     _mutant("verifier-profile-in-another-order", "has the lines of its own model's profile in another order", "S-16", "verifier/profile-and-text",
-            OWN_MODEL, _text("''.join(sorted(text.splitlines(True)))")),
+            CUSTOM_MODEL_NAME, _profile_text("''.join(sorted(text.splitlines(True)))")),
     _mutant("verifier-profile-without-last-line-feed", "does not end the last line of its own model's profile", "S-16", "verifier/profile-and-text",
-            OWN_MODEL, _text("text[:-1]")),
+            CUSTOM_MODEL_NAME, _profile_text("text[:-1]")),
     _mutant("verifier-profile-names-a-file", "names its own model's weights by a file, not by their digest", "S-16", "verifier/profile-and-text",
-            OWN_MODEL, _text("text.replace('=none', '=model.bin')")),
+            CUSTOM_MODEL_NAME, _profile_text("text.replace('=none', '=model.bin')")),
     _mutant("verifier-profile-of-another-text", "hashes its own model's profile without the last line feed", "S-16", "verifier/profile-and-text",
-            OWN_MODEL, Patch(PROFILES, "sha256(self.text.encode())", "sha256(self.text.strip().encode())")),
+            CUSTOM_MODEL_NAME, Patch(PROFILES, "sha256(self.text.encode())", "sha256(self.text.strip().encode())")),
     _mutant("verifier-one-profile-for-tm1", "gives all TM-1 targets one profile", "S-16", "verifier/assign-with-profile",
-            _text("text.replace(self.kernels, 'tm-1')"), hopeless=True),
+            _profile_text("text.replace(self.kernels, 'tm-1')"), hopeless=True),
     _mutant("verifier-offers-zeros", "has zeros in its offer where it claims no profile", "S-16", "verifier/profile-and-text",
-            OWN_MODEL, Patch(OFFERS, CLAIM, "profile=bytes(32),")),
+            CUSTOM_MODEL_NAME, Patch(OFFERS, ADVERTISE_PROFILE, "profile=bytes(32),")),
     _mutant("verifier-claims-in-assigned", "claims no profile in its offer, and one in ASSIGNED", "S-16", "verifier/profile-and-text",
-            OWN_MODEL, Patch(OFFERS, CLAIM, "profile=None,"), Patch(REQUESTS, "offer.profile or bytes(32),", "__import__('hashlib').sha256(offer.profile_text.encode()).digest(),"), hopeless=True),
+            CUSTOM_MODEL_NAME, Patch(OFFERS, ADVERTISE_PROFILE, "profile=None,"), Patch(REQUESTS, "offer.profile or bytes(32),", "__import__('hashlib').sha256(offer.profile_text.encode()).digest(),"), hopeless=True),
     _mutant("verifier-tm1-on-one-thread", "reports `threads=1` of TM-1", "S-16", "verifier/assign-with-profile",
-            _text("text.replace('=any', '=1')"), hopeless=True),
+            _profile_text("text.replace('=any', '=1')"), hopeless=True),
     _mutant("tm1-profile-without-kernel-name", "omits `tm-1` before the name in `kernels`", "S-16", "tm1/offer-0",
             Patch(NUMBERS, "kernels=tm-1 {target.name}", "kernels={target.name}")),
     # ---------------------------------------------------------------- S-17
@@ -572,9 +575,9 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant("leader-origins-without-feature", "sends origins over a link without the feature", "S-18", "leader/origins",
             Patch(OPENING, SET_ORIGINS, "session.origins = bool(message.origins)"), _before(CONNECTION, "        routine = self.channels.is_routine(channel, kind, sender_is_me=True)", "if kind is m.Block: return self._put(type_of(message), channel, encode_payload(message)) or []")),
     _mutant("leader-announces-one-drafter", "announces only the first drafter of a session", "S-18", "leader/drafters-in-turn",
-            Patch(ROUNDS, FRESH, f"{FRESH} if not session.announced else []")),
+            Patch(ROUNDS, FIND_UNANNOUNCED, f"{FIND_UNANNOUNCED} if not session.announced else []")),
     _mutant("leader-announces-a-block-late", "announces a number in the BLOCK after the first that uses it", "S-18", "leader/drafters-in-turn",
-            Patch(ROUNDS, FRESH, f"{FRESH}\n    fresh, session.held[b'late'] = session.held.get(b'late', []), fresh")),
+            Patch(ROUNDS, FIND_UNANNOUNCED, f"{FIND_UNANNOUNCED}\n    fresh, session.held[b'late'] = session.held.get(b'late', []), fresh")),
     _mutant("leader-number-of-one-that-left", "gives a drafter the number of one that left, and announces it again", "S-18", "leader/drafters-in-turn",
             Patch(WORKERS, NUMBER, "number = min({*range(1, 257)} - {seat.entry.number for seat in session.drafters.values()})"), _before(WORKERS, "        session.entries[number] = entry", "session.announced.discard(number)")),
     _mutant("leader-number-by-count", "numbers a drafter by how many are attached, and says nothing of it", "S-18", "leader/drafters-in-turn",

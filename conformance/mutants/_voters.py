@@ -1,5 +1,11 @@
-"""Mutants (nodes with one injected bug) for a voter's promises, votes and storage. An entry lists name, bug, violated
-clause, the case that must detect it, and source patches. `voter` entries test one node, `chaos` entries a cluster."""
+"""Mutants (nodes with one injected bug) for voters, which replicate each session's token log.
+
+As in Paxos, a leader first asks the voters to promise its view number (ENLIST), and then sends blocks of tokens
+(PREPARE) for them to store and acknowledge (VOTE).
+
+An entry lists name, bug, violated clause, the case that must detect it, and source patches.
+`voter` entries test one node, `chaos` entries a cluster.
+"""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations
@@ -19,12 +25,12 @@ LOW_SESSION_LIMIT = Patch(VOTER, "max_sessions: int = 1024", "max_sessions: int 
 
 
 def _patch_enlist_comparison(contract: str, group: str) -> Patch:
-    """Compare these expressions, instead of the message's fields, with the ledger's contract and group."""
+    """Compare these expressions, instead of the message's fields, with the stored request and list of voters."""
     return Patch(VOTER, "(message.contract, group) != (", f"({contract}, {group}) != (")
 
 
 def _restrict_leader_alive(condition: str) -> Patch:
-    """Add a condition for answering LEADER_ALIVE."""
+    """Add a condition for refusing a higher view while the current leader is connected (LEADER_ALIVE)."""
     return Patch(
         VOTER,
         "> ledger.promised and seat.leader is not None:",
@@ -53,7 +59,7 @@ def _alter_stored_record(kind: str, fields: str) -> Patch:
 
 
 MUTANTS: tuple[Mutant, ...] = (
-    # Q-10.1
+    # Q-10.1: promises survive a restart
     chaos("voter-first-promise-unstored", "does not store the promise that begins a ledger", "Q-10", "chaos/ledgers-survive",
         Patch(VOTER, "effects.append(Persist(promised, (Send(*key, ledger.report(message.committed)),)))", "effects.append(Persist(replace(promised, view=0) if ledger.empty else promised, (Send(*key, ledger.report(message.committed)),)))"),
         IMPORT_REPLACE),
@@ -65,7 +71,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # Q-10.2
     voter("voter-promise-counts-later", "accepts an older view while the channel of the promised one has had no block", "Q-10", "voter/older-views",
         before(VOTER, "        if message.view < ledger.promised or (own", "        if seat.leader is not None and ledger.view <= message.view < ledger.promised:\n            return\n")),
-    # Q-11.1
+    # Q-11.1: only a view's designated leader may request it
     voter("voter-any-founder", "lets anybody begin a ledger", "Q-11", "voter/enlist-by-others",
         Patch(VOTER, "if sender != group[leader_of(message.view, len(group))]:", "if message.session in self.seats and sender != group[leader_of(message.view, len(group))]:")),
     voter("voter-any-later-leader", "lets any member ask for a later view", "Q-11", "voter/enlist-by-others",
@@ -74,7 +80,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(VOTER, "if sender != group[leader_of(message.view, len(group))]:", "if sender in group and sender != group[leader_of(message.view, len(group))]:")),
     voter("voter-views-of-three", "lets views go round three members, however large the group", "Q-11", "voter/enlist-in-five",
         Patch(VOTER, "if sender != group[leader_of(message.view, len(group))]:", "if sender != group[message.view % min(3, len(group))]:")),
-    # Q-12.1
+    # Q-12.1: a session's request and list of voters never change
     voter("voter-any-prompt", "does not compare the tokens of the prompt", "Q-12", "voter/enlist-other-terms",
         _patch_enlist_comparison("replace(message.contract, prompt=ledger.contract.prompt)", "group"),
         IMPORT_REPLACE),
@@ -90,7 +96,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _patch_enlist_comparison("message.contract", "group[: len(ledger.group)]")),
     voter("voter-terms-of-later-views", "does not compare contract and group for a higher view", "Q-12", "voter/enlist-other-terms",
         Patch(VOTER, "(message.contract, group) != (ledger.contract, ledger.group)", "message.view <= ledger.promised and (message.contract, group) != (ledger.contract, ledger.group)")),
-    # Q-13.1
+    # Q-13.1: stale views are rejected
     voter("voter-one-view-back", "accepts the view just below the promised one", "Q-13", "voter/older-views",
         Patch(VOTER, "        if message.view < ledger.promised or (own", "        if message.view + 1 < ledger.promised or (own")),
     voter("voter-stale-by-its-log", "checks a view against the label of its log, not against its promise", "Q-13", "voter/higher-view",
@@ -105,7 +111,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(VOTER, "(own and message.view ==", "((own or seat.leader is not None) and message.view ==")),
     voter("voter-no-return-in-later-views", "refuses the leader of the promised view in a view above 0", "Q-13", "voter/older-views",
         Patch(VOTER, "(own and message.view ==", "((own or message.view > 0) and message.view ==")),
-    # Q-14.1
+    # Q-14.1: no view change while the current leader is connected
     voter("voter-deposes-before-blocks", "promises a higher view while its leader has sent no block", "Q-14", "voter/leader-alive-always",
         _restrict_leader_alive("and not ledger.empty")),
     voter("voter-deposes-later-leaders", "guards the leader of view 0 alone", "Q-14", "voter/leader-alive-always",
@@ -134,7 +140,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(VOTER, '            effects.append(Refuse(*seat.leader, PeerError(ErrorCode.SESSION_EXISTS, "Q-16", text)))\n', '            if not message.view:\n                effects.append(Refuse(*seat.leader, PeerError(ErrorCode.SESSION_EXISTS, "Q-16", text)))\n')),
     voter("voter-older-channel-is-stale", "ends the older channel with VIEW_STALE", "Q-16", "voter/one-channel",
         Patch(VOTER, "ErrorCode.SESSION_EXISTS", "ErrorCode.VIEW_STALE")),
-    # Q-17.1
+    # Q-17.1: the log state that a voter reports to a leader
     voter("voter-reports-promised-view", "reports the promised view for that of its log", "Q-17", "voter/report-from-anywhere",
         Patch(LEDGER, "            view=self.view,\n", "            view=self.promised,\n")),
     voter("voter-reports-no-finish", "reports no `finish` that is not committed", "Q-17", "voter/finish-in-log",
@@ -183,7 +189,7 @@ MUTANTS: tuple[Mutant, ...] = (
     voter("voter-commit-of-later-view", "accepts a COMMIT of a later view", "Q-21", "voter/commit-other-view",
         Patch(LEDGER, "if commit.view != self.promised:", "if commit.view < self.promised:"),
         Patch(LEDGER, "held = (self.view, self.height) >= (commit.view, commit.height)", "held = self.height >= commit.height")),
-    # Q-22.1
+    # Q-22.1: a block must extend a known prefix and preserve committed tokens
     voter("voter-base-by-short-digest", "compares 16 bytes of the base", "Q-22", "voter/bases-nearly-right",
         _repair_prepare("prepare.base[:16] == self.chain.digest_at(min(prepare.position, self.chain.position))[:16]", "base=self.chain.digest_at(prepare.position)")),
     voter("voter-base-by-digest-alone", "finds the base by its digest, whatever position is named", "Q-22", "voter/bases-nearly-right",
@@ -204,7 +210,7 @@ MUTANTS: tuple[Mutant, ...] = (
     leader_of_group("leader-no-second-catching-up", "enlists a voter again, and continues where its last channel ended", "Q-22", "leader/quorum-voter-mismatch",
         Patch(BALLOT, "                member.sent = 0  # on its next channel it is caught up first (clause Q-33)\n", ""),
         Patch(COMMIT, "    prepare = ballot.catch_up(member,", "    prepare = None if member.sent else ballot.catch_up(member,")),
-    # Q-23.1
+    # Q-23.1: applying a block sets the log's tokens, view and block height
     voter("voter-keeps-longer-log", "keeps what lies after a block whose tokens it has already", "Q-23", "voter/cuts-and-labels",
         Patch(LEDGER, "        self.chain.truncate(record.position + common)\n", "        if common == len(record.tokens) > 0:\n            self.view, self.height = record.view, record.height\n            return\n        self.chain.truncate(record.position + common)\n")),
     voter("voter-counts-heights-itself", "labels its log with its own count of blocks", "Q-23", "voter/cuts-and-labels",
@@ -257,7 +263,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(BALLOT, "named.digest != vote.digest", "named.digest[:16] != vote.digest[:16]")),
     leader_of_group("leader-vote-of-any-channel", "accepts a VOTE for a block that only other voters were sent", "Q-24", "leader/quorum-vote-of-another-channel",
         Patch(BALLOT, "not member.first <= vote.height", "not vote.height")),
-    # Q-25.1
+    # Q-25.1: block validation, also after the end of the response is committed
     voter("voter-block-by-short-digest", "compares 16 bytes of a block's digest", "Q-25", "voter/blocks-nearly-right",
         _repair_prepare("PrefixChain(prepare.base, prepare.tokens).digest[:16] == prepare.digest[:16]", "digest=PrefixChain(prepare.base, prepare.tokens).digest")),
     voter("voter-empty-block-any-digest", "does not check the digest of a block without tokens", "Q-25", "voter/blocks-nearly-right",
@@ -311,7 +317,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch("reference_nodes.votes.journal_sqlite", "if acknowledged > last:", "if acknowledged > last + 1:")),
     chaos("voter-misses-no-end", "does not notice that its last record is gone", "Q-61", "chaos/last-record-missing",
         Patch("reference_nodes.votes.journal_sqlite", "self._mark.write(self._batch - 1)", "pass")),
-    # Q-63.1
+    # Q-63.1: which sessions may be evicted
     voter("voter-forgets-at-the-end", "forgets a session as soon as it has ended", "Q-63", "voter/resume-after-end",
         Patch(VOTER, "if message.reason == DismissReason.SESSION_ENDED and seat.ledger.empty:", "if message.reason == DismissReason.SESSION_ENDED:")),
     chaos("voter-room-from-leaderless", "makes room by forgetting a session that waits for a leader", "Q-63", "chaos/voter-full",

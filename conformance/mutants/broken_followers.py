@@ -1,5 +1,9 @@
-"""Mutants (nodes with one injected bug) for followers, which are standby verifiers (SPEC.md, 14, 15). An entry lists
-name, bug, violated clause, role, the cases that must detect it, and patches (`Unchecked` disables an `if`)."""
+"""Mutation tests for hot standby verifiers (SPEC.md, 14, 15).
+
+A standby follows a session: the leader sends it the verified tokens in FOLLOW messages, so that its KV cache is ready
+for a failover. Each entry lists name, injected bug, violated clause, role, the cases that must detect it, and source
+patches. A patch replaces old text with new text, or disables an `if` (`Unchecked`).
+"""
 
 # ruff: noqa: E501 (source fragments are quoted verbatim)
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The base class for the referee's per-channel checkers, which each plane (sub-protocol) subclasses."""
+"""The base class for checking one channel's messages for protocol violations. Each sub-protocol has a subclass."""
 
 from __future__ import annotations
 
@@ -50,10 +50,13 @@ class ObservedChannel:
         return not (self.void or self.link.spoiled or (self.lead is not None and self.lead.void))
 
     def begin(self, told: Observation) -> None:
-        """Check the opening message. Raises :class:`Broken`."""
+        """Check the opening message. Raises :class:`Broken` on a protocol violation."""
 
     def hear(self, told: Observation) -> None:
-        """Check a message from either side. Raises :class:`Broken`."""
+        """Check that the channel is open and the sender's role may send this message, then check its content.
+
+        Raises :class:`Broken` on a protocol violation.
+        """
         if self.closed:
             self._check_after_close(told)
             return
@@ -68,7 +71,7 @@ class ObservedChannel:
             self.take(told)
 
     def take(self, told: Observation) -> None:
-        """Apply the plane's rules to a message."""
+        """Check a message against the rules of the channel's sub-protocol, and update the tracked state."""
         raise NotImplementedError
 
     def close(self, at: float, told: Observation | None = None) -> None:
@@ -81,7 +84,7 @@ class ObservedChannel:
         """Update the session's state after the channel has closed."""
 
     def owed(self) -> Iterator[Obligation]:
-        """Yield both sides' pending obligations on this channel."""
+        """Yield what each side is still required to do on this channel, such as answering a request."""
         yield from ()
 
     def _check_after_close(self, event: Observation) -> None:

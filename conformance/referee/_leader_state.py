@@ -1,4 +1,4 @@
-"""The referee's per-session state, to check that a leader's traffic is consistent."""
+"""Session state that the conformance suite reconstructs from observed traffic, to detect a leader's violations."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NO_PROFILE = bytes(32)
 
 @lru_cache(maxsize=512)
 def first_digest(contract: Contract) -> bytes:
-    """Return the contract's digest d(0) (clause S-2)."""
+    """Return the digest of the request, d(0), with which the hash chain over its tokens starts (clause S-2)."""
     return contract_digest(encode_payload(contract))
 
 
@@ -57,12 +57,12 @@ class Stream:
     followers: int = 0
     group: bytes | None = None
     model: str | None = None
-    """The model in the first ENLIST."""
+    """The model in the first ENLIST, the message with which a leader recruits a voter."""
     finish: int | None = None
     """The committed finish reason, as reported by a leader or voter."""
 
     def deliver(self, base: int, tokens: Tokens, told: Observation, clause: str) -> None:
-        """Record the observed BLOCK ``told``, whose tokens start at position ``base``.
+        """Record that a BLOCK message delivered ``tokens`` to a client, starting at position ``base``.
 
         Raise Broken if it contradicts tokens that any client received (clauses K-4, Q-51).
         """
@@ -76,7 +76,7 @@ class Stream:
 
 @dataclass(eq=False)
 class LeaderSession:
-    """The state of one session at one leader process, in one view."""
+    """The state of one session at one leader process, in one view (leadership term)."""
 
     leader: Party
     stream: Stream
@@ -135,11 +135,12 @@ class LeaderSession:
         return members > 1 and self.founded and self.count.committed(members) >= max(self.count.blocks, default=0)
 
     def goes_to(self, told: Observation) -> None:
-        """Check an ASSIGN or ATTACH. Raise :class:`Broken` if the leader may not send it."""
+        """Raise Broken if the leader may not add a verifier (ASSIGN) or drafter (ATTACH) with this message."""
         if self.is_over(told.at):
             raise Broken(self.over_by, told.by, f"{self.over}, but ASSIGN or ATTACH is still sent", timed=True)
         if told.by.judged and self.stream.asked and not self.over and told.message.contract != self.contract:
             raise Broken("S-12", told.by, "`contract` differs from that in OPEN", self.contract, told.message.contract)
+        # A missing majority is provable only if all of the leader's links are observed.
         if self.view and self.leader.whole and not self.founded:  # In view 0 the prefix is known: it is the prompt.
             raise Broken("Q-30", told.by, "ASSIGN or ATTACH before a majority has answered ENLIST")
 
@@ -148,9 +149,9 @@ class LeaderSession:
         contract = self.contract
         vocabulary = Role.VERIFIER, contract.vocabulary_size, contract.vocabulary_digest
         for offer in party.hello.models if party.hello is not None else ():
-            named = self.target is None or offer.name == self.target[0]
-            same = self.target is None or self.target[1] in (NO_PROFILE, offer.profile)
-            if (offer.role, offer.vocabulary_size, offer.vocabulary_digest) == vocabulary and named and same:
+            name_ok = self.target is None or offer.name == self.target[0]
+            profile_ok = self.target is None or self.target[1] in (NO_PROFILE, offer.profile)
+            if (offer.role, offer.vocabulary_size, offer.vocabulary_digest) == vocabulary and name_ok and profile_ok:
                 return contract.model in ("", offer.name) and contract.profile in (None, offer.profile)
         return False
 

@@ -25,7 +25,7 @@ class _Violation:
 
 
 class MockAudit:
-    """The rules that mock peers broke in one case without meaning to."""
+    """Collects the unintended protocol violations of mock peers during one test case."""
 
     def __init__(self) -> None:
         self.subject: tuple[str, ...] = ()
@@ -42,7 +42,7 @@ class MockAudit:
             self._violations.append(_Violation(event, broken))
 
     def expect_error(self, link: LinkView, channel: int) -> None:
-        """The case waits for an ERROR, so the violations in that ERROR's scope were deliberate."""
+        """Discard a channel's violations (0: the whole link's). An expected ERROR means they were deliberate."""
         for violation in self._in_scope(link, channel):
             self._violations.remove(violation)
 
@@ -61,7 +61,7 @@ class MockAudit:
 
 
 def connection_violations(event: Observation, payload_bytes: int) -> Iterator[Broken]:
-    """Yield the ways in which a mock peer's message contradicts the two HELLO messages of its link."""
+    """Yield a mock message's violations of the channel rules, and of the limits, features and roles in HELLO."""
     sender = event.by.hello
     receiver = event.to.hello
     if sender is None or receiver is None:
@@ -81,8 +81,8 @@ def connection_violations(event: Observation, payload_bytes: int) -> Iterator[Br
             yield Broken("C-10", event.by, f"{name}.{field} without the feature {feature.name}")
     if kind is Attach and message.width > 1 and Feature.TREES not in features:
         yield Broken("C-10", event.by, "ATTACH.width above 1 without the feature TREES")
-    if kind in OPENING:
-        plane = OPENING[kind]
-        assists = plane.answerer == Role.STAGE and Feature.ASSIST in features  # clause PF-6
-        if plane.opener not in sender.roles or not (assists or plane.answerer in receiver.roles):
+    if kind in OPENING:  # Opening a channel requires a specific role at each end.
+        spec = OPENING[kind]
+        can_be_stage = spec.answerer == Role.STAGE and Feature.ASSIST in features  # clause PF-6
+        if spec.opener not in sender.roles or not (can_be_stage or spec.answerer in receiver.roles):
             yield Broken("C-9", event.by, f"{name} on a link where one side lacks the role for it")

@@ -1,4 +1,7 @@
-"""The referee's vote tally for a view (a leader's term), and what each voter must remember (clauses Q-34, Q-60)."""
+"""Consensus state reconstructed from observed traffic, for conformance checks (clauses Q-34, Q-60).
+
+It counts the votes in each view (like a Raft term), and tracks what each voter must remember.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,10 @@ class VoterState:
     """One voter's promises and votes in a session, which must survive a restart (clause Q-60)."""
 
     promised: int = 0
+    """Highest view that the voter has promised, in the Paxos sense."""
     promised_at: float = 0.0
     label: Label = (0, 0)
-    """Label of the last block that the voter voted for."""
+    """View and height of the last block that the voter voted for."""
     committed: dict[bytes, int] = field(default_factory=dict)
     """Committed position announced to the voter, by process instance. It need not survive a restart."""
     target: tuple[str, bytes] | None = None
@@ -32,7 +36,7 @@ class VoterState:
 
     @property
     def all_heard(self) -> bool:
-        """Whether the referee saw all input to the voter. It stops tracking a channel after a violation."""
+        """Whether all input to the voter was observed. A channel is no longer tracked after a violation."""
         return not self.leads and all(channel.fair for channel in self.seats)
 
     def promise(self, view: int, at: float) -> None:
@@ -47,7 +51,7 @@ class VoterState:
 
     def learn(self, told: Observation, position: int, ended: bool) -> None:
         """Record that a COMMIT gave this instance of the voter a committed position, and perhaps the stream's end."""
-        instance = told.to.run[1]
+        instance = told.to.run[1]  # The receiver's instance id, which changes with each restart.
         self.committed[instance] = max(self.committed.get(instance, 0), position)
         if ended:
             self.over.setdefault(instance, (told.at, told.link, told.to))

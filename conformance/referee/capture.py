@@ -1,4 +1,4 @@
-"""Runs the referee on captured sessions: one node's transcript (in the `replay` format), or a suite report."""
+"""Finds protocol violations in recorded traffic: a node's transcript (in the `replay` format), or a suite report."""
 
 from __future__ import annotations
 
@@ -23,29 +23,30 @@ class NoCapture(DsdpError):
 
 def of_transcript(transcript: dict[str, Any]) -> Referee:
     """Check one node's transcript. Raise KeyError, ValueError or TypeError if it is malformed."""
-    referee = Referee()
+    checker = Referee()
     # Violations by all nodes are reported, but only the recorder has all of its links in the transcript.
     recorder = Party(f"recorder {transcript['recorder'][:8]}", judged=True, whole=True)
     links: list[Link] = []
     for number, connection in enumerate(transcript["connections"]):
         peer = Party(f"peer {connection['peer'][:8]}", judged=True)
         recorder_dialed = connection["side"] == "dialer"
-        links.append(referee.link(f"connection {number}", *((recorder, peer) if recorder_dialed else (peer, recorder))))
-    for index, (number, direction, data, *at) in enumerate(transcript["steps"]):
-        seconds = float(at[0]) if at else index * STEP
+        links.append(checker.link(f"connection {number}", *((recorder, peer) if recorder_dialed else (peer, recorder))))
+    for index, (number, direction, data, *timestamp) in enumerate(transcript["steps"]):
+        seconds = float(timestamp[0]) if timestamp else index * STEP
         link = links[number]
         if direction == "lost":
             link.end(seconds)
         else:
             # `parties[True]` is the dialer, so the second argument says whether the dialer sent the data.
             link.feed(seconds, (direction == "out") == (link.parties[True] is recorder), bytes.fromhex(data))
-    referee.weigh(inf)  # Resolve all tentative violations.
-    return referee
+    checker.weigh(inf)  # No later message can explain a suspected violation, so report or discard each one now.
+    return checker
 
 
 def of_wire(wire: list[dict[str, Any]]) -> Referee:
     """Check the wire log of one case in a report, which holds the traffic between the node and the mock peers."""
-    referee = Referee()
+    checker = Referee()
+    # Report only the node's violations, since mock peers break rules on purpose. The log has all of the node's links.
     node = Party("node", judged=True, whole=True)
     links: dict[str, Link] = {}
     for entry in wire:
@@ -54,7 +55,7 @@ def of_wire(wire: list[dict[str, Any]]) -> Referee:
             if "connected as" in text or "was dialed as" in text:
                 peer = Party(name, judged=False)
                 ends = (peer, node) if "connected as" in text else (node, peer)
-                links[name] = referee.link(name, *ends)
+                links[name] = checker.link(name, *ends)
             elif name in links and text.startswith(("closed by", "broken off", "the suite hangs up")):
                 links[name].end(entry["t"])
         elif name in links and not entry["door"]:  # Skip the test adapter's control traffic.
@@ -63,8 +64,8 @@ def of_wire(wire: list[dict[str, Any]]) -> Referee:
                 link.spoil()  # Stop checking the link, because the log entry is truncated.
             by_node = entry["direction"] == "received"
             link.feed(entry["t"], by_node == (link.parties[True] is node), bytes.fromhex(entry["hex"]))
-    referee.weigh(inf)
-    return referee
+    checker.weigh(inf)
+    return checker
 
 
 def check_file(path: Path) -> Iterator[tuple[str, list[Breach]]]:

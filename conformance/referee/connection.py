@@ -100,6 +100,7 @@ class ConnectionChecker:
             self._record_violation("C-1", "a frame follows GOODBYE or the ERROR that ended the connection", frame)
             return
         if message is None:
+            # As in TLS, GREASE values are reserved for checking that peers ignore unknown types.
             legal = frame.type in GREASE_TYPES or frame.type in PRIVATE_TYPES
             if not legal:
                 self._record_violation(
@@ -158,6 +159,7 @@ class ConnectionChecker:
                 self._record_violation("C-10", f"{name_of(kind)}.{field} without the feature {feature.name}", frame)
 
     def _check_roles(self, kind: type, frame: Frame) -> None:
+        """Check that the node may open this channel: both sides have the roles, and the channel limit allows it."""
         plane = OPENING[kind]
         answerer = plane.answerer
         if answerer == Role.STAGE and Feature.ASSIST in self.features and self.hello is not None:

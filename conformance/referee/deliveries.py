@@ -1,6 +1,8 @@
-"""Referee rules for the session plane (SPEC.md, section 11), between a client and a leader or voter.
+"""Check observed traffic between a client and a leader or voter for protocol violations (SPEC.md, section 11).
 
-Rules that depend on all of a node's input apply only if all its links are observed (`Party.whole`).
+The client requests a stream with OPEN or RESUME. It gets OPENED, the tokens in BLOCK messages, and then END.
+A violation raises an exception with the clause id, the offending node and a description. Rules that depend on all of a
+node's input apply only if all its links are observed.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ class ClientChannel(ObservedChannel):
     opening: Open
 
     def __init__(self, told: Observation, lead: LeaderSession) -> None:
+        """Start from the observed OPEN message and the tracked state of the leader's session."""
         self.position = len(told.message.contract.prompt)
         self.wants_end = False
         """Whether the client has sent CLOSE."""
@@ -40,7 +43,7 @@ class ClientChannel(ObservedChannel):
         return self.opening.contract.commit_profile == CommitProfile.QUORUM
 
     def take(self, told: Observation) -> None:
-        """Check an observed message against the session plane's rules. Raise Broken on a violation."""
+        """Check the next observed message on this channel. Raise :class:`Broken` on a protocol violation."""
         match told.message:
             case Opened() as opened:
                 self._check_opened(opened, told)
@@ -52,6 +55,7 @@ class ClientChannel(ObservedChannel):
                 self.wants_end = True
 
     def _check_opened(self, opened: Opened, event: Observation) -> None:
+        """Check the leader's reply against the client's request and the models that its verifiers run."""
         session, contract = self.lead, self.opening.contract
         assert session is not None
         self.answered = True
@@ -87,6 +91,7 @@ class ClientChannel(ObservedChannel):
         session.opened, session.opened_at, session.target = opened, event.at, (opened.model, opened.profile)
 
     def _check_block(self, block: Block, event: Observation) -> None:
+        """Check that the tokens continue the stream, are verified and, under `quorum`, are committed."""
         session, contract = self.lead, self.opening.contract
         assert session is not None
         if not self.answered:
@@ -112,7 +117,7 @@ class ClientChannel(ObservedChannel):
         for entry in block.drafters or ():
             if self.known.setdefault(entry.number, entry.node_id) != entry.node_id:
                 raise Broken("S-18", event.by, f"BLOCK reuses drafter number {entry.number} for another drafter")
-        if not session.leader.whole:
+        if not session.leader.whole:  # A proposal may have arrived on an unobserved link.
             return
         channels = [channel for channel in session.seats if isinstance(channel, DraftChannel | VerifyChannel)]
         for at, number in enumerate(block.origins or b"", block.position):
@@ -129,6 +134,7 @@ class ClientChannel(ObservedChannel):
                 raise Broken("S-18", event.by, problem, "", node.hex()[:8])
 
     def _check_end(self, end: End, event: Observation) -> None:
+        """Check the final position, digest and finish reason, and under `quorum` the majority vote."""
         session, contract = self.lead, self.opening.contract
         assert session is not None
         if end.position != self.position or session.verified.digest_at(self.position) != end.digest:
@@ -153,55 +159,57 @@ class ClientChannel(ObservedChannel):
             raise Broken("S-9", event.by, "`finish` of END does not match the last token", wanted, end.finish)
 
     def ended(self, told: Observation | None) -> None:
-        lead = self.lead
-        assert lead is not None
+        """Handle the channel's closing: record whether and why the leader must release the session's peers."""
+        session = self.lead
+        assert session is not None
         message = told.message if told is not None else None
         refused = isinstance(message, Error) and told is not None and told.by is self.answerer
         if isinstance(message, End):
-            lead.end(self.closed_at, "the stream has ended")
+            session.end(self.closed_at, "the stream has ended")
         elif refused and not (self.quorum and self.answered):
-            lead.end(self.closed_at, "the session has failed")
+            session.end(self.closed_at, "the session has failed")
         elif refused and isinstance(message, Error) and message.code in RESIGNED:
-            lead.end(self.closed_at, "the leader has resigned", "Q-43")
+            session.end(self.closed_at, "the leader has resigned", "Q-43")
         elif not self.quorum:  # Under `quorum` it may continue without its client, even before OPENED (clause Q-38).
-            lead.end(self.closed_at, "the client has left")
+            session.end(self.closed_at, "the client has left")
 
     # ------------------------------------------------------------ pending obligations
 
     def owed(self) -> Iterator[Obligation]:
         """Yield the messages that the leader still has to send."""
-        lead = self.lead
-        assert lead is not None
+        session = self.lead
+        assert session is not None
         if self.wants_end:
             # Under `quorum`, END waits for the votes on the closing block (clause Q-38).
-            if not (self.answered and lead.leader.whole and lead.count.blocks) or lead.voted:
+            if not (self.answered and session.leader.whole and session.count.blocks) or session.voted:
                 yield self.due("S-15", self.answerer, "CLOSE has to be answered with END")
             return
-        if self.quorum and self.answered and lead.leader.whole:
-            yield from self._quorum_obligations(lead)
-        channels = [channel for channel in lead.seats if isinstance(channel, VerifyChannel) and channel.open]
-        if not lead.watched or (self.quorum and lead.over) or any(not channel.fair for channel in channels):
+        if self.quorum and self.answered and session.leader.whole:
+            yield from self._quorum_obligations(session)
+        channels = [channel for channel in session.seats if isinstance(channel, VerifyChannel) and channel.open]
+        # The remaining rules need all verifier traffic to be observed and free of earlier violations.
+        if not session.watched or (self.quorum and session.over) or any(not channel.fair for channel in channels):
             return
         if (
             self.answered
             and not channels
-            and lead.finish is None
-            and (fresh := self._unused_verifier(lead)) is not None
+            and session.finish is None
+            and (fresh := self._unused_verifier(session)) is not None
         ):
             problem = f"the verifier is lost, and the session must be assigned to {fresh.name}"
             yield self.due("L-4", self.answerer, problem, limit=5.0)
         if self.quorum:
             return
-        if self.answered and self.position < lead.verified.position:
-            problem = f"tokens are verified up to position {lead.verified.position}, and must be sent to the client"
+        if self.answered and self.position < session.verified.position:
+            problem = f"tokens are verified up to position {session.verified.position}, and must be sent to the client"
             yield self.due("K-3", self.answerer, problem, self.position)
-        elif self.answered and lead.finish is not None:
+        elif self.answered and session.finish is not None:
             yield self.due("S-9", self.answerer, "the stream is complete, and END must be sent")
-        working = [channel for channel in channels if not channel.follows]
+        working = [channel for channel in channels if not channel.follows]  # Exclude standby verifiers.
         idle = any(channel.answered for channel in working) and not any(channel.waiting for channel in working)
-        if idle and lead.finish is None:
-            problem = f"the verifier is idle at position {lead.verified.position}, and VERIFY must be sent"
-            yield self.due("L-6", self.answerer, problem, lead.verified.position)
+        if idle and session.finish is None:
+            problem = f"the verifier is idle at position {session.verified.position}, and VERIFY must be sent"
+            yield self.due("L-6", self.answerer, problem, session.verified.position)
 
     def _quorum_obligations(self, session: LeaderSession) -> Iterator[Obligation]:
         """Yield the leader's obligations to send the client committed tokens and the end or failure of the stream."""
@@ -217,7 +225,7 @@ class ClientChannel(ObservedChannel):
             yield self.due("Q-37", self.answerer, "a majority has voted for the end, and END must be sent")
 
     def _unused_verifier(self, session: LeaderSession) -> Party | None:
-        """Return a suitable connected verifier that has not had this session yet, or None."""
+        """Return a suitable verifier on a healthy link that has not had this session yet, or None."""
         used_links = {channel.link for channel in session.seats if isinstance(channel, VerifyChannel)}
         for link in self.link.referee.links:
             party = link.parties[link.parties[0].node == session.leader.node]
@@ -233,6 +241,7 @@ class ResumeChannel(ObservedChannel):
     opening: Resume
 
     def __init__(self, told: Observation, stream: Stream | None, ballot: VoterState | None) -> None:
+        """Start from the observed RESUME message and, if known, the tracked state of the stream and the voter."""
         self.position = told.message.position
         self.stream, self.ballot = stream, ballot
         self.wants_end = False
@@ -240,6 +249,7 @@ class ResumeChannel(ObservedChannel):
         super().__init__(told, None)
 
     def begin(self, told: Observation) -> None:
+        """Check that RESUME goes to one of the session's voters, and matches what the client was sent."""
         stream, message = self.stream, self.opening
         if stream is None:
             return
@@ -303,12 +313,12 @@ class ResumeChannel(ObservedChannel):
                 problem = "a later view has a different target, and VIEW_STALE must be sent"
                 yield self.due("Q-54", self.answerer, problem)
                 return
-            known = self.ballot.known(self.answerer)
-            if known is not None and known >= self.position and not self.answered:
-                problem = f"positions up to {known} are committed, and RESUME has to be answered"
+            committed = self.ballot.known(self.answerer)
+            if committed is not None and committed >= self.position and not self.answered:
+                problem = f"positions up to {committed} are committed, and RESUME has to be answered"
                 yield self.due("Q-50", self.answerer, problem)
-            elif known is not None and known > self.position:
-                problem = f"tokens are committed up to position {known}, and must be sent to the client"
+            elif committed is not None and committed > self.position:
+                problem = f"tokens are committed up to position {committed}, and must be sent to the client"
                 yield self.due("Q-50", self.answerer, problem, self.position)
             elif self.ballot.ended(self.answerer) and self.answered:
                 yield self.due("Q-50", self.answerer, "the end of the stream is committed, and END must be sent")

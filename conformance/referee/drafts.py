@@ -1,4 +1,8 @@
-"""Referee rules for the draft plane (SPEC.md, section 12), between a leader and a drafter."""
+"""Check the observed traffic between a leader and a drafter for protocol violations (SPEC.md, section 12).
+
+The leader opens a channel with ATTACH and announces verified tokens with ADVANCE. The drafter sends draft tokens with
+PROPOSE, and its credit limits how many may be unverified.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,8 @@ class DraftChannel(ObservedChannel):
     opening: Attach
 
     def __init__(self, told: Observation, lead: LeaderSession) -> None:
-        self.announced = prompt_chain(told.message.contract)
+        """Start tracking a channel, given its observed ATTACH and the state of the leader's session."""
+        self.announced = prompt_chain(told.message.contract)  # The verified prefix that the drafter has been sent.
         self.drafted = 0
         self.nodes: dict[int, Node] = {}
         """The nodes that descend from the announced prefix, by number."""
@@ -54,8 +59,8 @@ class DraftChannel(ObservedChannel):
         ]
         duplicates = [channel for channel in other_drafters if channel.answerer.node == self.answerer.node]
         if duplicates:  # Only tentative, because a DETACH on another link may be observed late.
-            broken = Broken("L-12", told.by, "a drafter is attached twice to one session")
-            told.link.referee.suspect(told, broken, lambda: self._exceeds_limit(duplicates, 0))
+            violation = Broken("L-12", told.by, "a drafter is attached twice to one session")
+            told.link.referee.suspect(told, violation, lambda: self._exceeds_limit(duplicates, 0))
         if any(
             channel.left_over(self.link)
             for channel in session.seats
@@ -65,8 +70,8 @@ class DraftChannel(ObservedChannel):
         limit = session.stream.max_drafters
         if limit is not None and len(other_drafters) >= limit:
             problem = "more drafters are attached to a session than its client allows"
-            broken = Broken("ROLE-1", told.by, problem, f"{limit} at most", len(other_drafters) + 1)
-            told.link.referee.suspect(told, broken, lambda: self._exceeds_limit(other_drafters, limit - 1))
+            violation = Broken("ROLE-1", told.by, problem, f"{limit} at most", len(other_drafters) + 1)
+            told.link.referee.suspect(told, violation, lambda: self._exceeds_limit(other_drafters, limit - 1))
         # The announced tokens must match the verified prefix.
         session.say(len(session.contract.prompt), message.committed, told, "L-12", "`committed` of ATTACH")
         self.announced.extend(message.committed)
@@ -118,6 +123,7 @@ class DraftChannel(ObservedChannel):
             raise Broken("D-6", event.by, problem, f"{credit} at most, by its credit", outstanding, timed=True)
 
     def _base(self, propose: Propose, event: Observation) -> Node:
+        """Return the node that a PROPOSE extends: an announced prefix or an earlier draft token."""
         if self.announced.names(propose.position, propose.base):
             return Node(propose.position, self.announced.digest_at(propose.position), 0, None)
         known = self.named.get(propose.base)
@@ -164,6 +170,7 @@ class DraftChannel(ObservedChannel):
     # ------------------------------------------------------------ the leader
 
     def _advance(self, advance: Advance, event: Observation) -> None:
+        """Check that an ADVANCE extends the announced prefix by verified tokens, and apply it."""
         path: Tokens = ()
         if advance.ref:
             node = self.nodes.get(advance.ref)
@@ -192,6 +199,7 @@ class DraftChannel(ObservedChannel):
     # ------------------------------------------------------------ pending obligations
 
     def owed(self) -> Iterator[Obligation]:
+        """Yield the message that is still due on this channel, if any, with its clause and the peer to send it."""
         session = self.lead
         assert session is not None
         if session.over:

@@ -1,4 +1,4 @@
-"""The referee's data types: link endpoints, observed messages, violations and pending obligations."""
+"""Data types of the passive protocol checker: link endpoints, observed messages, violations and pending obligations."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MAX_SHOWN_CHARS = 200
 class Party:
     """One end of a link.
 
-    :param judged: whether its violations are reported. Mock peers that break rules on purpose are not judged.
+    :param judged: whether its violations are reported. False for mock peers that break rules on purpose.
     :param whole: whether all links of this node are observed, so that all of its input is known.
     """
 
@@ -43,12 +43,12 @@ class Party:
 
 
 class ChannelView(Protocol):
-    """The channel interface used by leader and voter records; see
+    """The channel interface used to track leaders and voters; see
     :class:`conformance.referee._channels.ObservedChannel`.
     """
 
     @property
-    def fair(self) -> bool: ...  # Still checked, because no violation has affected it.
+    def fair(self) -> bool: ...  # Whether the channel is still checked, because no violation has affected it.
 
 
 class LinkView(Protocol):
@@ -65,16 +65,17 @@ class LinkView(Protocol):
     @property
     def referee(self) -> RefereeView: ...
     @property
-    def sound(self) -> bool: ...  # Reliable: no data may have been lost or delayed.
+    def sound(self) -> bool: ...  # Whether the link is reliable: no data can have been lost or delayed.
     @property
     def open(self) -> bool: ...
     @property
     def runs(self) -> set[tuple[bytes, bytes]]: ...  # Node id and instance of both ends.
+    # Whether a PONG proves that `party` read what was sent at time `at`, and had time to act on it.
     def has_read(self, party: Party, at: float, now: float) -> bool: ...
 
 
 class RefereeView(Protocol):
-    """The referee interface used by channels; see :class:`conformance.referee.Referee`."""
+    """The protocol checker's interface used by channels; see :class:`conformance.referee.Referee`."""
 
     slowness: Callable[[], float]
     """Returns the current multiplier for all time limits."""
@@ -107,7 +108,7 @@ class Observation:
 
 @dataclass(frozen=True, slots=True)
 class Breach:
-    """A violation of a clause by a judged party.
+    """A reported violation of a specification clause.
 
     :param said: a one-sentence description, with location and time.
     """
@@ -119,7 +120,7 @@ class Breach:
     wanted: str = ""
     got: str = ""
     timed: bool = False
-    """Whether the violation assumes that the party had enough time, by the referee's estimate."""
+    """Whether the violation assumes that the party had enough time, by the checker's estimate."""
 
 
 class Broken(Exception):
@@ -133,6 +134,7 @@ class Broken(Exception):
         self.wanted, self.got = shown(wanted), shown(got)
 
     def breach(self, told: Observation) -> Breach:
+        """Return the violation to report, with the time and location of the message that revealed it."""
         got = self.got or brief(told.message)
         said = f"{self.said} ({told.place})"
         return Breach(self.clause, self.party.name, told.at, said, self.wanted, got, self.timed)
@@ -142,6 +144,7 @@ class Broken(Exception):
 class Obligation:
     """A pending obligation: something that a party still has to do, given the messages observed so far.
 
+    :param said: a description for the report.
     :param about: a key that distinguishes this obligation from earlier and later ones of the same kind.
     :param limit: seconds allowed to fulfill it.
     """
@@ -153,6 +156,7 @@ class Obligation:
     limit: float = 3.0
 
     def breach(self, now: float) -> Breach:
+        """Return the violation to report when the time limit has expired."""
         said = f"{self.said}, and {self.limit:g} s later that has not happened ({now:.3f} s, {self.party.name})"
         return Breach(self.clause, self.party.name, now, said, timed=True)
 
@@ -161,6 +165,7 @@ class Obligation:
 class Suspicion:
     """A tentative violation, which a message observed late on another link may still explain.
 
+    :param told: the message that revealed it.
     :param holds: returns whether it is still unexplained.
     """
 

@@ -1,4 +1,7 @@
-"""Referee rules for a whole link: decodes its bytes, checks heartbeats and passes each message to its channel."""
+"""Check one observed connection for protocol violations.
+
+This decodes its bytes, checks heartbeats and passes each message to the checker of its channel.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ DUPLICATE_WINDOW_S = 1.0
 
 
 class _Referee(RefereeView, Protocol):
-    """The referee interface to which a link reports."""
+    """The cluster-wide traffic checker, which collects the violations of all links."""
 
     breaches: list[Breach]  # confirmed violations
     mocks: MockAudit
@@ -202,6 +205,7 @@ class Link:
         return any(sent > at and answered < before for sent, answered in self.read[party])
 
     def _on_channel_message(self, channel: ObservedChannel, event: Observation) -> None:
+        """Check a message on a channel. After a violation has affected the channel, only track whether it closes."""
         if isinstance(event.message, Error):
             was_checked = channel.open and channel.fair
             channel.close(event.at, event)
@@ -219,6 +223,7 @@ class Link:
             raise Broken("E-1", event.by, problem)
 
     def _blame(self, broken: Broken, event: Observation) -> None:
+        """Stop checking the affected channel and session, and report the violation if the offender is under test."""
         observed = self.seats.get(event.channel)
         if observed is not None:
             observed.void = True
@@ -269,8 +274,8 @@ class Link:
         self.heard[party] = at
         if last is None or not party.judged or not self.open or not self.sound:
             return
-        quiet = max(last, *self.ready.values()) + (self.quiet + REORDER_WINDOW_S) * self.referee.slowness()
-        if at > quiet and not self.pings[party] and self.asked.get(party, 0.0) <= last:
+        ping_deadline = max(last, *self.ready.values()) + (self.quiet + REORDER_WINDOW_S) * self.referee.slowness()
+        if at > ping_deadline and not self.pings[party] and self.asked.get(party, 0.0) <= last:
             problem = (
                 f"{party.name} received nothing on {self.name} for {at - last:.1f} s, and sent no PING ({at:.3f} s)"
             )
@@ -319,6 +324,7 @@ class Link:
 
     @property
     def runs(self) -> set[tuple[bytes, bytes]]:
+        """The (node id, instance) of both endpoints. The instance changes with each restart."""
         return {party.run for party in self.parties}
 
     def end(self, at: float) -> None:

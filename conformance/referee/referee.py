@@ -1,6 +1,4 @@
-"""The referee's entry point: reports violations in observed messages (`Observation`), with a checker
-(`ObservedChannel`) per channel.
-"""
+"""A passive protocol monitor: creates a checker for each observed channel, and collects the violations."""
 
 from __future__ import annotations
 
@@ -27,7 +25,8 @@ class Referee:
     >>> link.feed(0.25, False, hello)  # for each chunk: time in seconds, whether the dialer sent it, the bytes
     >>> referee.breaches, list(referee.owed())  # violations so far, and pending obligations
 
-    Violations by a party with ``judged=False`` are not reported (see ``mocks``), nor is what others do in response.
+    Pass ``judged=False`` for a mock peer that may break rules on purpose. Its violations are not reported
+    (see ``mocks``), nor is what others do in response.
 
     :param slowness: returns the current multiplier for all time limits.
     """
@@ -48,6 +47,7 @@ class Referee:
         self.lawful = False
         """Whether all mock peers follow the rules, so that any ERROR that accuses one is a violation."""
         self.suspicions: list[Suspicion] = []
+        """Tentative violations, which a message that is still in flight may explain."""
         self.opened: set[bytes] = set()
         """Session ids that clients have used."""
 
@@ -99,10 +99,10 @@ class Referee:
                 channel = VerifyChannel(told, self._leader_session(told, message.session, message.contract))
             case Enlist():
                 leader_state = self._leader_session(told, message.session, message.contract, message.view)
-                ballots = self._voter_state(told.to, message.session), self._voter_state(told.by, message.session)
-                channel = CommitChannel(told, leader_state, *ballots)
+                voter_states = self._voter_state(told.to, message.session), self._voter_state(told.by, message.session)
+                channel = CommitChannel(told, leader_state, *voter_states)
             case _:
-                return  # The state plane has no rules that span channels.
+                return  # KV cache transfers have no rules that span channels.
         told.link.seats[told.channel] = channel
         if channel.fair:  # No earlier violation has stopped the checks.
             channel.begin(told)
@@ -138,22 +138,22 @@ class Referee:
         return leader_state
 
     def led_before(self, told: Observation) -> bool:
-        """Return whether an earlier instance of this ENLIST's sender led the same view.
+        """Return whether the sender of this leadership request (ENLIST) led the same view before a restart.
 
         Merely requesting the view does not count: the node's own voter promises last (Q-30), so it may not be stored.
         """
         node, instance = told.by.run
         return any(
             leader_state.view == told.message.view and bool(leader_state.count.blocks)
-            for (other, run, session), leader_state in self.leads.items()
-            if other == node and run != instance and session == told.message.session
+            for (other_node, other_instance, session), leader_state in self.leads.items()
+            if other_node == node and other_instance != instance and session == told.message.session
         )
 
     def _voter_state(self, voter: Party, session: bytes) -> VoterState:
         return self.ballots.setdefault((voter.node, session), VoterState())
 
     def owed(self, *, going_on: bool = False) -> Iterator[Obligation]:
-        """Yield the pending obligations of all judged parties.
+        """Yield the actions that the protocol still requires of the nodes under test.
 
         :param going_on: include the heartbeat obligations, which recur for as long as a link is up.
         """

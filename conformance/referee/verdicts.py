@@ -1,4 +1,4 @@
-"""Referee rules for the verify plane (SPEC.md, section 14), between a leader and a verifier."""
+"""Check the observed messages between a leader and a verifier against SPEC.md, section 14."""
 
 from __future__ import annotations
 
@@ -24,18 +24,19 @@ VERDICT_TIMEOUT_S = 10.0
 
 
 class VerifyChannel(ObservedChannel):
-    """A verify channel, in the states of section 14.1."""
+    """Tracks one leader-to-verifier channel through the states of section 14.1, and raises Broken on a violation."""
 
     closing = Release
     opening: Assign
 
     def __init__(self, told: Observation, lead: LeaderSession) -> None:
+        """Start from the observed ASSIGN, and from what is known about the leader's session."""
         message: Assign = told.message
         self.prefix = prompt_chain(message.contract)
         self.prefix.extend(message.committed)
         self.assigned: Assigned | None = None
         self.rounds = 0
-        self.waiting: Verify | None = None
+        self.waiting: Verify | None = None  # The request that has no verdict yet.
         self.finished = False
         self.follows = message.follow == 1
         """Whether the verifier is a standby (follower)."""
@@ -80,6 +81,7 @@ class VerifyChannel(ObservedChannel):
         session.say(len(contract.prompt), message.committed, told, "L-4", "`committed` of ASSIGN")
         if self.follows and self._exceeds_follower_limit():
             problem = "a session has more followers than its client allows, even counting one extra for a handover"
+            # Report this only if the limit is still exceeded after a grace period.
             told.link.referee.suspect(
                 told, Broken("ROLE-1", told.by, problem, session.stream.followers), self._exceeds_follower_limit
             )
@@ -105,6 +107,7 @@ class VerifyChannel(ObservedChannel):
                 raise Broken(clause, event.by, f"`{name}` of ASSIGN differs from that of OPEN", wanted, got)
 
     def take(self, told: Observation) -> None:
+        """Check the next observed message of either side, and update the channel's state."""
         if told.by is self.answerer:
             self.told_at = told.at
         match told.message:
@@ -162,16 +165,17 @@ class VerifyChannel(ObservedChannel):
         depths = [0]
         for parent in parents:
             depths.append(depths[parent] + 1)
-        for problem, right in (
+        for problem, valid in (
             ("more nodes than `max_nodes` of ASSIGNED", len(verify.tokens) <= assigned.max_nodes),
             ("a path beyond `max_context`", verify.position + max(depths) <= assigned.max_context),
             ("two sibling nodes with the same token", len(set(zip(parents, verify.tokens))) == len(parents)),
             ("a token outside the vocabulary", max(verify.tokens, default=0) < self.opening.contract.vocabulary_size),
         ):
-            if not right:
+            if not valid:
                 raise Broken("V-5", event.by, f"VERIFY has {problem}")
 
     def _follow(self, follow: Follow, event: Observation) -> None:
+        """Check that a FOLLOW extends a standby verifier's prefix, and matches the verified tokens."""
         if (follow.position, follow.base) != (self.prefix.position, self.prefix.short):
             problem = "FOLLOW's `position` or prefix hash (`base`) does not match the tokens that the verifier has"
             raise Broken("V-14", event.by, problem, self.prefix.position, follow.position)
@@ -238,8 +242,8 @@ class VerifyChannel(ObservedChannel):
         while node:
             path.append(verify.tokens[node - 1])
             node = node - 1 if verify.parents is None else verify.parents[node - 1]
-        own = () if verdict.token is None else (verdict.token,)
-        return (*reversed(path), *own, *(verdict.forced or ()))
+        sampled = () if verdict.token is None else (verdict.token,)
+        return (*reversed(path), *sampled, *(verdict.forced or ()))
 
     # ------------------------------------------------------------ pending obligations
 

@@ -1,4 +1,8 @@
-"""Referee rules for the commit plane (spec/quorum.md): proposals, promises, votes and their durability."""
+"""Check observed consensus traffic against spec/quorum.md: proposals, promises, votes and their durability.
+
+As in Paxos, a leader collects promises for its term (ENLIST, ENLISTED), proposes numbered blocks of tokens (PREPARE),
+and sends COMMIT once a majority has voted. A violation raises an exception with the clause and the node at fault.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from dsdproto.wire.messages import Commit, Dismiss, Enlist, Enlisted, Error, Pre
 
 
 class CommitChannel(ObservedChannel):
-    """A commit channel between a leader and one voter. ``own`` is the record of the voter on the leader's node."""
+    """Checks the messages between a leader and one voter. ``own`` tracks the voter on the leader's own node."""
 
     closing = Dismiss
     opening: Enlist
@@ -60,7 +64,7 @@ class CommitChannel(ObservedChannel):
         if allowed != (stream.max_drafters, stream.followers):
             problem = "ENLIST does not preserve the client's limits on drafters and standby verifiers"
             raise Broken("ROLE-1", told.by, problem, (stream.max_drafters, stream.followers), allowed)
-        if told.by.judged:  # The suite's mock leaders do reuse their views, and a voter must accept that.
+        if told.by.judged:  # Skip the suite's mock leaders: they reuse election terms, and a voter must accept that.
             self._check_view_unused(told, session)
         if self.own.ended(told.by, told.at):
             raise Broken("Q-40", told.by, "a node took over a session that it knows has ended", timed=True)
@@ -92,6 +96,7 @@ class CommitChannel(ObservedChannel):
             raise Broken("Q-15", event.by, problem)
 
     def take(self, told: Observation) -> None:
+        """Check the next message observed on this channel."""
         match told.message:
             case Enlisted() as enlisted:
                 self._enlisted(enlisted, told)
@@ -107,6 +112,7 @@ class CommitChannel(ObservedChannel):
     # ------------------------------------------------------------ the voter
 
     def _enlisted(self, enlisted: Enlisted, event: Observation) -> None:
+        """Check a voter's promise, and the log that it reports, against its earlier promises and votes."""
         voter, view = self.voter, self.opening.view
         self.answered = True
         if voter.below(view, event):
@@ -120,6 +126,7 @@ class CommitChannel(ObservedChannel):
         if enlisted.committed > enlisted.position:
             raise Broken("Q-17", event.by, "a voter's ENLISTED claims more committed tokens than its log holds")
         max_committed = max(voter.committed.values(), default=len(self.opening.contract.prompt))
+        # This can only be checked if all messages to the voter were observed.
         if event.by.whole and voter.all_heard and enlisted.committed > max_committed:
             problem = "a voter claims a committed position beyond what any leader announced to it"
             raise Broken("Q-17", event.by, problem, f"up to {max_committed}", enlisted.committed)
@@ -149,6 +156,7 @@ class CommitChannel(ObservedChannel):
     # ------------------------------------------------------------ the leader
 
     def _prepare(self, prepare: Prepare, event: Observation) -> None:
+        """Check that a proposed block follows an election, extends the log and is the same for all voters."""
         report, session = self.report, self.lead
         assert session is not None
         if report is None or not session.founded:
@@ -183,7 +191,7 @@ class CommitChannel(ObservedChannel):
             raise Broken("Q-33", event.by, problem, self.count.blocks[prepare.height], block)
 
     def _check_first_height(self, prepare: Prepare, session: LeaderSession, event: Observation) -> None:
-        """Check that a view's first height is above that of the best reported log (clause Q-32)."""
+        """Check that a term's first block number is above that of the best reported log (clause Q-32)."""
         if self.count.blocks:
             return
         channels = [
@@ -200,6 +208,7 @@ class CommitChannel(ObservedChannel):
             raise Broken("Q-32", event.by, problem, f"above {reports[needed - 1][1]}", prepare.height)
 
     def _commit(self, commit: Commit, event: Observation) -> None:
+        """Check that the block was proposed and, if all of the leader's traffic is observed, has a majority."""
         block = self.count.blocks.get(commit.height)
         if commit.view != self.opening.view or block is None:
             raise Broken("Q-39", event.by, "COMMIT names a block that was never proposed", sorted(self.count.blocks))
@@ -215,6 +224,7 @@ class CommitChannel(ObservedChannel):
             self.own.leads_to_the_end(event)
 
     def _dismiss(self, dismiss: Dismiss, event: Observation) -> None:
+        """Check that the leader's reason for releasing the voter agrees with the votes on the stream's end."""
         session = self.lead
         assert session is not None
         ends = [height for height, block in self.count.blocks.items() if block.finish is not None]
@@ -223,12 +233,14 @@ class CommitChannel(ObservedChannel):
         if dismiss.reason == DismissReason.SESSION_ENDED and established and not voted:
             problem = "a voter was dismissed with reason SESSION_ENDED without having voted for the end of the stream"
             raise Broken("Q-40", event.by, problem, "reason RESIGNED")
+        # Assume that the leader has the vote only after enough time on a fault-free link.
         known = voted and event.at > self.voted_at + REORDER_WINDOW_S * self.link.referee.slowness() and self.link.sound
         if dismiss.reason == DismissReason.RESIGNED and known and self.count.ended(len(self.members)):
             problem = "the leader dismissed a voter with reason RESIGNED, though a majority voted for the stream's end"
             raise Broken("Q-37", event.by, problem, "reason SESSION_ENDED", timed=True)
 
     def ended(self, told: Observation | None) -> None:
+        """End the leader's term if the channel closed with DISMISS, or because the voter promised a later term."""
         session = self.lead
         assert session is not None
         if told is None:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cache
 
 from conformance._implementation_order import FIRST
-from conformance._role_scope import adds_evidence, binds
+from conformance._role_scope import applies_to_role, is_supported_optional
 from conformance.case import WELCOME, Case
 from conformance.case import Rung as SuiteLevel
 from conformance.clauses import ADVICE, CORE, DOCUMENTS, known
@@ -65,7 +65,9 @@ def _is_relevant(case: Case, roles: Collection[Role], result: Result | None) -> 
     if case.rung >= SuiteLevel.LIVE:
         return case.role is None or case.role in roles
     supports = case.needs if result is not None and result.outcome.verdict.ran else ()
-    return not roles or any(binds(case, role) or adds_evidence(case, role, supports) for role in roles)
+    return not roles or any(
+        applies_to_role(case, role) or is_supported_optional(case, role, supports) for role in roles
+    )
 
 
 def _document(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from conformance._role_scope import adds_evidence, documents_of, is_required
+from conformance._role_scope import documents_of, is_required, is_supported_optional
 from conformance.case import Case
 from conformance.case import Rung as SuiteLevel
 from conformance.report._documents import FAILED, UNSURE, is_gap, violates_document
@@ -19,13 +19,13 @@ _PROBLEMS = (
     (UNSURE, BadgeState.INCOMPLETE, "without a verdict"),
     ((Verdict.XFAIL,), BadgeState.KNOWN_FAILURES, "known to fail"),
 )
-"""The verdicts that keep a role from passing, worst first."""
+"""Results that keep a role from passing, worst first: (case verdicts, the role's state, label in the report)."""
 
 
 def role_verdict(role: Role, suite: Iterable[Case], results: Sequence[Result]) -> RoleVerdict:
     """Judge a role by the ``results`` of a run. ``suite`` has all cases, including those that were not selected."""
     required = {case.id: case for case in suite if is_required(case, role)}
-    relevant = [result for result in results if _counts(result, role)]
+    relevant = [result for result in results if _is_relevant(result, role)]
     states = []
     remaining = []
     for verdicts, state, label in _PROBLEMS:
@@ -33,11 +33,11 @@ def role_verdict(role: Role, suite: Iterable[Case], results: Sequence[Result]) -
             states.append(state)
             remaining.append(f"{_cases(ids)} {label}: {_examples(ids)}")
 
-    gaps: dict[str, list[str]] = {}
+    untested_by_reason: dict[str, list[str]] = {}
     for result in relevant:
         if result.case.id in required and is_gap(result):
-            gaps.setdefault(result.outcome.reason, []).append(result.case.id)
-    remaining += [f"{_cases(ids)} not tested, {reason}: {_examples(ids)}" for reason, ids in gaps.items()]
+            untested_by_reason.setdefault(result.outcome.reason, []).append(result.case.id)
+    remaining += [f"{_cases(ids)} not tested, {reason}: {_examples(ids)}" for reason, ids in untested_by_reason.items()]
 
     selected = {result.case.id for result in results}
     for level in SuiteLevel:
@@ -48,13 +48,19 @@ def role_verdict(role: Role, suite: Iterable[Case], results: Sequence[Result]) -
     return RoleVerdict(role.name.lower(), states[0], remaining)
 
 
-def _counts(result: Result, role: Role) -> bool:
-    """Return whether a result bears on the role. Any of its cases can reveal a violation of the core."""
+def _is_relevant(result: Result, role: Role) -> bool:
+    """Return whether a result counts toward the role's verdict.
+
+    Required cases count, as do optional offline cases for the parts of the spec that the role must implement.
+    Any other case of the role counts only if it found a violation of those parts.
+    """
     case = result.case
-    documents = documents_of(role)
-    if case.role is role and any(violates_document(result, name) for name in documents):
+    required_specs = documents_of(role)
+    if case.role is role and any(violates_document(result, name) for name in required_specs):
         return True
-    return is_required(case, role) or (case.document in documents and adds_evidence(case, role, case.needs))
+    return is_required(case, role) or (
+        case.document in required_specs and is_supported_optional(case, role, case.needs)
+    )
 
 
 def _cases(ids: Collection[str]) -> str:

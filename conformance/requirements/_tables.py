@@ -1,4 +1,9 @@
-"""Loads and validates the TOML tables that map each requirement to its mutants or to an exemption from testing."""
+"""Load and validate the TOML tables that show how each MUST requirement is tested.
+
+An entry quotes its sentence (``quote``) and lists the mutants, deliberately broken implementations, that violate it
+(``nodes``). It can also exempt some violations from testing (``excused``), exempt the whole requirement (``excuse``),
+or refer to other requirements whose tests cover it (``same``).
+"""
 
 from __future__ import annotations
 
@@ -10,13 +15,14 @@ from functools import cache
 from importlib import resources
 from typing import Any
 
-from conformance.clauses import CORE, Clause, known
+from conformance.clauses import CORE, Clause
+from conformance.clauses import known as spec_clauses
 from conformance.mutants.table import MUTANTS
 from conformance.requirements._sentences import sentences
 
 HELD = (CORE, "quorum")
 """The documents whose coverage is tracked per requirement. The others are tracked per clause."""
-_KEYS = {"quote", "nodes", "excused", "excuse", "same"}
+_ENTRY_KEYS = {"quote", "nodes", "excused", "excuse", "same"}
 _MIN_REASON_WORDS = 5
 
 Tables = Mapping[str, Mapping[str, Any]]
@@ -67,8 +73,8 @@ def tables() -> Tables:
 
 @cache
 def requirements() -> dict[str, Requirement]:
-    """Return the requirements of the documents in :data:`HELD`, by id, in specification order."""
-    return _requirements(known(), tables())
+    """Return the requirements of the core and quorum documents, by id, in specification order."""
+    return _requirements(spec_clauses(), tables())
 
 
 def excused_clauses() -> dict[str, str]:
@@ -77,9 +83,9 @@ def excused_clauses() -> dict[str, str]:
     for each in requirements().values():
         by_clause.setdefault(each.clause.id, []).append(each)
     return {
-        name: " ".join(dict.fromkeys(one.excuse for each in own for one in each.situations))
-        for name, own in by_clause.items()
-        if all(each.situations and not each.cases for each in own)
+        name: " ".join(dict.fromkeys(one.excuse for each in group for one in each.situations))
+        for name, group in by_clause.items()
+        if all(each.situations and not each.cases for each in group)
     }
 
 
@@ -94,6 +100,7 @@ def _requirements(clauses: Mapping[str, Clause], entries: Tables) -> dict[str, R
 
 
 def _situations(entry: Mapping[str, Any]) -> Iterator[Situation]:
+    """Yield an entry's mutants, each with the cases that detect it, and then its exemptions."""
     for name in entry.get("nodes", ()):
         if name in MUTANTS:
             yield Situation(MUTANTS[name].breaks, name, MUTANTS[name].killers)
@@ -106,37 +113,40 @@ def _situations(entry: Mapping[str, Any]) -> Iterator[Situation]:
 def faults(clauses: Mapping[str, Clause], entries: Tables) -> list[str]:
     """Return the gaps in the tables and their mismatches with the clauses. Each line starts with a requirement id."""
     found = _requirements(clauses, entries)
-    named = Counter(node for entry in entries.values() for node in entry.get("nodes", ()))
+    mutant_counts = Counter(mutant_name for entry in entries.values() for mutant_name in entry.get("nodes", ()))
     lines = [f"{name}: the specification has no such requirement" for name in entries if name not in found]
     for name, each in found.items():
         if name in entries:
-            lines += [f"{name}: {fault}" for fault in _faults(each, entries[name], found, named)]
+            lines += [f"{name}: {fault}" for fault in _entry_errors(each, entries[name], found, mutant_counts)]
         if not each.covered:
             lines.append(f"{name}: neither a mutant nor an exemption: {each.text}")
     return lines
 
 
-def _faults(
-    each: Requirement, entry: Mapping[str, Any], others: Mapping[str, Requirement], named: Counter[str]
+def _entry_errors(
+    requirement: Requirement, entry: Mapping[str, Any], others: Mapping[str, Requirement], mutant_counts: Counter[str]
 ) -> Iterator[str]:
-    for key in sorted(entry.keys() - _KEYS):
+    for key in sorted(entry.keys() - _ENTRY_KEYS):
         yield f"unknown key {key!r}"
     quote = entry.get("quote", "")
-    if not quote or quote not in each.text:
-        yield f"its quote is not in its sentence: {each.text}"
-    elif sum(quote in text for text in sentences(each.clause).values()) > 1:
+    if not quote or quote not in requirement.text:
+        yield f"its quote is not in its sentence: {requirement.text}"
+    elif sum(quote in text for text in sentences(requirement.clause).values()) > 1:
         yield "its quote also matches another sentence of the clause"
-    for node in entry.get("nodes", ()):
-        if node not in MUTANTS:
-            yield f"there is no mutant {node}"
-        elif MUTANTS[node].clause != each.clause.id:
-            yield f"{node} breaks {MUTANTS[node].clause}"
-        elif named[node] > 1:
-            yield f"{node} is also listed for another requirement"
+    for mutant_name in entry.get("nodes", ()):
+        if mutant_name not in MUTANTS:
+            yield f"there is no mutant {mutant_name}"
+        elif MUTANTS[mutant_name].clause != requirement.clause.id:
+            yield f"{mutant_name} breaks {MUTANTS[mutant_name].clause}"
+        elif mutant_counts[mutant_name] > 1:
+            yield f"{mutant_name} is also listed for another requirement"
     if "excuse" in entry and entry.keys() & {"nodes", "excused", "same"}:
         yield "`excuse` cannot be combined with `nodes`, `excused` or `same`"
-    if any(not one.mutant and len(one.excuse.split()) < _MIN_REASON_WORDS for one in each.situations):
+    if any(
+        not situation.mutant and len(situation.excuse.split()) < _MIN_REASON_WORDS
+        for situation in requirement.situations
+    ):
         yield "exempted without an adequate reason"
-    for name in each.same:
+    for name in requirement.same:
         if name not in others or not others[name].cases:
             yield f"said to be the same as {name}, which has no case"

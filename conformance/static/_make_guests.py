@@ -1,4 +1,7 @@
-"""Generates the vectors for section 4.5: a guest's node id, and an OPEN that names a guest."""
+"""Generates test vectors for guest drafters, which authenticate with a secret key, not a certificate (section 4.5).
+
+They cover deriving a node id from the key, and the OPEN message with which a client asks for such a drafter.
+"""
 
 from __future__ import annotations
 
@@ -31,16 +34,17 @@ def _open(guest: bytes) -> bytes:
 
 
 def make() -> list[Vector]:
+    """Return the vectors. Each has an id, a title, spec clauses, a request, and the expected result or error."""
     out = []
     for name, key in KEYS.items():
-        title, answer = f"the node id of a guest's key: {name.replace('-', ' ')}", {"node_id": _node_id(key).hex()}
-        out.append(vector(f"guest/id-{name}", title, "G-2", compute("guest_id", key=key), ok=answer))
+        title, expected = f"the node id of a guest's key: {name.replace('-', ' ')}", {"node_id": _node_id(key).hex()}
+        out.append(vector(f"guest/id-{name}", title, "G-2", compute("guest_id", key=key), ok=expected))
     guest = _node_id(KEYS["shortest"])
     data, message = _open(guest), decoded_message("OPEN", {**sample("OPEN"), "guest": guest})
     title = "OPEN that names a guest"
     out.append(vector("guest/open", title, "G-4", decode_request(data), ok={"message": message}))
     out.append(vector("guest/encode-open", title, "G-4", {"verb": "encode", **message}, ok={"bytes": data.hex()}))
-    for size in (31, 33):
+    for size in (31, 33):  # A node id has exactly 32 bytes.
         title = f"OPEN whose guest has {size} bytes"
         out.append(vector(f"guest/open-of-{size}", title, "G-4 R-5", decode_request(_open(bytes(size))), error=INVALID))
     return out

@@ -1,7 +1,7 @@
 """``dsdp bench prefill``: time to first token for a long prompt, on one machine and with pipelined prefill.
 
 The real state machines and models take turns in this process. Each machine's clock advances by the time that its own
-work took. The links are simulated. A *stage* is a machine that runs a range of the model's layers for the verifier.
+work took. The links are simulated. Each extra machine is a pipeline stage that runs a range of the model's layers.
 """
 
 from __future__ import annotations
@@ -66,14 +66,15 @@ class _TimedExecutor(Target):
 
     def took(self, work: Any) -> float:
         """Run the work and return its CPU time in seconds."""
-        begin, spent = time.perf_counter(), time.thread_time()
+        begin, cpu_begin = time.perf_counter(), time.thread_time()
         self.results.append(self.loaded.executor.run(work))
         self.seconds += time.perf_counter() - begin
-        cpu_s = time.thread_time() - spent
+        cpu_s = time.thread_time() - cpu_begin
         self.spent += cpu_s
         return cpu_s
 
     def result(self, work: Any) -> Any:
+        """Return the result that was stored when the work was timed."""
         return self.results.pop()
 
 
@@ -81,6 +82,7 @@ class _Lan(ShapedNetwork):
     """A simulated network in which every link between verifier and stages has limited bandwidth."""
 
     def _carries_state(self, link: SimLink) -> bool:
+        """Return whether the bandwidth limit applies to this link."""
         return LEADER not in (link.ends[0][0], link.ends[1][0])
 
 
@@ -127,7 +129,7 @@ class PrefillCluster:
 
 
 def long_prompt(model: str, tokens: int) -> tuple[int, ...]:
-    """Return the last ``tokens`` tokens of the mix's long question, repeated if it is too short."""
+    """Return the last ``tokens`` tokens of a long benchmark prompt, repeated if it is too short."""
     text = Vocabulary(model).encode(HELD_OUT.prompts()[12])
     return tuple((text * (1 + tokens // len(text)))[-tokens:])
 
@@ -170,7 +172,7 @@ def bench_prefill(model: str, tokens: int, limit: int, gigabits: float, say: Cal
     }
 
 
-def prefill_text(found: dict[str, Any]) -> str:
+def prefill_text(report: dict[str, Any]) -> str:
     """Format the report as text."""
     rows = [
         (
@@ -181,10 +183,10 @@ def prefill_text(found: dict[str, Any]) -> str:
             run["together"],
             f"{run['bytes'] / 1e6:.0f}",
         )
-        for run in found["runs"]
+        for run in report["runs"]
     ]
     head = ("machines", "first token, s", "times as soon", "machines at work", "positions together", "MB on links")
-    same = "All have the same logits." if found["identical"] else "NOT THE SAME LOGITS."
-    title = f"{found['model']}, {found['tokens']} tokens, one thread a machine, {found['gigabits']:g} Gbit/s"
-    drifted = any(run["times_as_soon"] > MAX_DRIFT_RATIO * run["at_work"] for run in found["runs"])
-    return f"{title}\n\n{table(head, rows)}\n\n{same} {found['simulated']}{DRIFT_WARNING * drifted}"
+    same = "All have the same logits." if report["identical"] else "NOT THE SAME LOGITS."
+    title = f"{report['model']}, {report['tokens']} tokens, one thread a machine, {report['gigabits']:g} Gbit/s"
+    drifted = any(run["times_as_soon"] > MAX_DRIFT_RATIO * run["at_work"] for run in report["runs"])
+    return f"{title}\n\n{table(head, rows)}\n\n{same} {report['simulated']}{DRIFT_WARNING * drifted}"

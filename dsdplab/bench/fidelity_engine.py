@@ -1,9 +1,9 @@
-"""The planning simulator's model of vLLM with the DSDP plugin, and a drafter on the same machine.
+"""Simulate vLLM with the DSDP plugin and a drafter on the same machine, to predict a live benchmark's results.
 
 vLLM runs forward passes back to back and never waits for drafts: each pass takes those available when it starts.
 Drafters learn the new tokens when the pass ends, and learn of a new request after its prefill. The leader, the drafter
-and the plugin's verifier adapter (`ExternalVerifier`) are the same state machines as in live nodes. The `Sharing*` and
-`Shared*` base classes model nodes that run on one machine and slow each other down.
+and the plugin's verifier adapter (`ExternalVerifier`) are the same state machines as in live nodes. The simulated nodes
+slow each other down, as processes on one machine do.
 """
 
 from __future__ import annotations
@@ -179,8 +179,8 @@ class Engine:
     def _submit(self, number: int) -> None:
         if number < len(self._fleet.recorded):
             now, self._num_submitted = self._world.now, self._num_submitted + 1
-            wanted = workload.Request(number, now, 0, *self._fleet.recorded[number])
-            contract = self._fleet.contracts.of(wanted, quorum=False)
+            request = workload.Request(number, now, 0, *self._fleet.recorded[number])
+            contract = self._fleet.contracts.of(request, quorum=False)
             self._running.append(_Stream(number, self._num_submitted.to_bytes(16, "big"), contract, now))
 
     def _forward(self) -> None:
@@ -204,13 +204,13 @@ class Engine:
     def _on_forward(self, done: VerifyDone) -> None:
         """Handle a finished forward pass: collect drafts for the next one before announcing the new tokens."""
         now, streams, self._running = self._world.now, self._running, []
-        for each, walk in zip(streams, done.walks):
-            assert isinstance(walk, Walked)
-            each.drafts = self._drafts(each.session, walk.tokens)
-            each.said += walk.tokens
+        for each, verified in zip(streams, done.walks):
+            assert isinstance(verified, Walked)
+            each.drafts = self._drafts(each.session, verified.tokens)
+            each.said += verified.tokens
             each.forwards += 1
             each.first = each.first or now
-            self._report_tokens(each, walk.tokens)
+            self._report_tokens(each, verified.tokens)
             if each.remaining:
                 self._running.append(each)
             else:

@@ -36,10 +36,11 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 @dataclass(slots=True)
 class Move:
-    """One row of the report: a way to move a session ("read" is prefill, "fetch" is transfer, or "both")."""
+    """Results of migrating a session to another verifier, for one context length, method and bandwidth."""
 
     context: int
     how: str
+    """How the destination gets the KV cache: by prefill ("read"), by download ("fetch"), or by "both" at once."""
     gigabits: float | None
     """Link bandwidth in Gbit/s, or None if nothing is transferred."""
     seconds: list[float] = field(default_factory=list)
@@ -49,13 +50,14 @@ class Move:
     bytes: int = 0
     """Bytes sent over the state connection in the last run."""
     rows: int = 0
+    """Rows of logits that were compared."""
     equal: int = 0
     """Rows of logits that are bit-identical to those of the verifier that prefilled everything."""
 
 
 @dataclass(slots=True)
 class Pair:
-    """Two identical targets. The first keeps its KV cache between moves."""
+    """Two instances of the target model. The source keeps its KV cache between migrations."""
 
     here: Target  # source
     there: Target  # destination

@@ -1,7 +1,8 @@
 """``dsdp bench structured``: structured output, with real processes and TLS.
 
-Every stream is compared with a run without drafts: one token per forward pass without skipping ahead over forced
-tokens. That run is also the speed baseline. Both prefill the prompts' common prefix only once, as servers do.
+Every stream is compared with a run without drafts, which takes one forward pass per token, even for tokens that the
+grammar forces. That run is also the speed baseline.
+Both prefill the prompts' common prefix only once, as servers do.
 The same requests also go to llama.cpp's server.
 """
 
@@ -109,12 +110,12 @@ def decode_baseline(executor: VerifyExecutor, contract: Contract) -> BaselineRes
     Raises BackendError.
     """
     params = parameters_of(contract)
-    begin, first, matcher = time.perf_counter(), 0.0, None
+    begin, ttft_s, matcher = time.perf_counter(), 0.0, None
     if params is not None and params.engine is not None and params.kind is not None and params.grammar is not None:
         matcher = executor.run(GrammarWork(params.engine, params.kind, params.grammar, contract.stop_tokens)).matcher
     text, start = contract.prompt, len(contract.prompt)
     while len(text) - start < contract.max_tokens and text[-1] not in (contract.stop_tokens if text[start:] else ()):
-        left = contract.max_tokens - (len(text) - start)
+        remaining = contract.max_tokens - (len(text) - start)
         item = ScoreItem(
             BASELINE_SESSION,
             text,
@@ -122,18 +123,18 @@ def decode_baseline(executor: VerifyExecutor, contract: Contract) -> BaselineRes
             (),
             contract.sampling,
             contract.stop_tokens,
-            left,
+            remaining,
             params,
             start,
             matcher,
-            judges=True,
+            judges=True,  # Do not append the tokens that the grammar forces.
         )
-        (walked,) = executor.run(VerifyWork((item,), None, ())).walks
-        if isinstance(walked, str):
-            raise BackendError(walked)
-        text += walked.tokens
-        first = first or time.perf_counter() - begin
-    return BaselineResponse(text[start:], time.perf_counter() - begin, first)
+        (result,) = executor.run(VerifyWork((item,), None, ())).walks
+        if isinstance(result, str):
+            raise BackendError(result)
+        text += result.tokens
+        ttft_s = ttft_s or time.perf_counter() - begin
+    return BaselineResponse(text[start:], time.perf_counter() - begin, ttft_s)
 
 
 async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, Any]:
@@ -156,7 +157,7 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
         ModeResult("verifier killed", 8),
     ]
     requests = {t: questions(vocabulary, engine, args.max_tokens, t, args.seed) for t in TEMPERATURES}
-    requests = {t: some[:: max(1, len(some) // args.requests)] for t, some in requests.items()}
+    requests = {t: batch[:: max(1, len(batch) // args.requests)] for t, batch in requests.items()}
     valid: list[bool] = []
     with open_baseline(target.files, 0 if args.no_llamacpp else args.threads) as baseline:
         async with open_cluster(args.model, drafters, logs, leaders, ("--threads", str(threads))) as cluster:
@@ -178,11 +179,11 @@ async def bench_structured(args: argparse.Namespace, logs: Path) -> dict[str, An
 
             progress, references = Progress(), list[tuple[Question, BaselineResponse]]()
             await ask(requests[0.0][0], 0.0, counts=False)  # warm-up: an engine's first grammar takes a second
-            for temperature, some in requests.items():
-                for number, question in enumerate(some):
-                    progress(f"T = {temperature:g}", number, len(some))
+            for temperature, batch in requests.items():
+                for number, question in enumerate(batch):
+                    progress(f"T = {temperature:g}", number, len(batch))
                     await ask(question, temperature)
-                progress(f"T = {temperature:g}", len(some), len(some))
+                progress(f"T = {temperature:g}", len(batch), len(batch))
             progress.finish()
             await _run_with_failure(cluster, modes[3], references)
     modes[3].speedups, modes[3].seconds = [], 0.0  # these ran concurrently, so their times are not comparable

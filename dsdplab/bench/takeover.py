@@ -2,8 +2,8 @@
 
 A leader without a model, two verifiers and two more voters run as separate processes, with the client in this one. Each
 run starts a session on the only verifier. Mid-stream, a second verifier joins with an empty KV cache. Then comes the
-fault: the first is killed or drained, or other sessions overload it until the leader moves the session. The *pause* is
-the longest time between two blocks from then on. The tokens are compared with the target's output without drafts.
+fault: the first is killed or drained, or other sessions overload it until the leader moves the session. The report
+gives the longest gap in the stream from then on, and compares the tokens with the target's output without drafts.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class FaultConfig:
     """Prompt length in tokens."""
     followers: int
     commit: str
-    """The commit profile: "solo" or "quorum"."""
+    """Whether the leader commits tokens alone ("solo"), or with a majority of voters ("quorum")."""
 
 
 @dataclass(slots=True)
@@ -77,7 +77,7 @@ class Fault:
     here: Child
     """The session's original verifier."""
     run: StreamRecord
-    """The stream's blocks, their arrival times, and the time of the fault (``struck``)."""
+    """The streamed blocks of tokens, their arrival times, and the time of the fault."""
     begun: trio.Event = field(default_factory=trio.Event)
     """Set once the stream has produced enough tokens for the fault."""
     over: bool = False
@@ -95,7 +95,7 @@ class Fault:
 
 
 def contract_of(vocabulary: Vocabulary, length: int) -> Contract:
-    """Return a contract with a prompt of `length` tokens and no stop tokens, so that it outlasts the run."""
+    """Return a request with a prompt of `length` tokens and no stop tokens, so that it outlasts the run."""
     text = QUESTIONS.read_text("utf-8")
     tokens = vocabulary.encode(Prompt(text, raw=True))
     prompt = [tokens[index % len(tokens)] for index in range(length)]
@@ -142,12 +142,12 @@ async def one_run(stage: TakeoverCluster, contract: Contract, cell: FaultConfig,
 
 
 async def _inject_fault(
-    cluster: TakeoverCluster, cell: FaultConfig, fault: Fault, session: Session, long: Contract
+    cluster: TakeoverCluster, config: FaultConfig, fault: Fault, session: Session, long: Contract
 ) -> None:
     """Start a second verifier, and inject the fault once the stream is running and its followers have caught up."""
     await fault.begun.wait()
     async with trio.open_nursery() as background:
-        if cell.how == "rebalance":
+        if config.how == "rebalance":
             for _ in range(BACKGROUND_SESSIONS):
                 background.start_soon(_neighbour, cluster, long)
             while len([each for each in (await cluster.sessions()).values() if each["at"]]) <= BACKGROUND_SESSIONS:
@@ -157,12 +157,12 @@ async def _inject_fault(
             polled_at = time.perf_counter()
             found = (await cluster.sessions())[session.id.hex()]
             caught_up = [each for each in found["followers"] if each["lacks"] <= MAX_FOLLOWER_LAG]
-            if cell.how == "rebalance":
+            if config.how == "rebalance":
                 fault.over = found["at"] not in (None, fault.here.name)
                 if not fault.over:
                     fault.run.struck = polled_at
-            elif len(caught_up) >= cell.followers:
-                fault.here.process.send_signal(signal.SIGKILL if cell.how == "kill" else DRAIN or signal.SIGTERM)
+            elif len(caught_up) >= config.followers:
+                fault.here.process.send_signal(signal.SIGKILL if config.how == "kill" else DRAIN or signal.SIGTERM)
                 fault.run.struck, fault.over = time.perf_counter(), True
             if not fault.over:
                 await trio.sleep(POLL_INTERVAL_S)
@@ -280,14 +280,14 @@ def _median_round_s(run: StreamRecord) -> float | None:
     return statistics.median(gaps) if gaps else None
 
 
-def _row(cell: FaultConfig, runs: list[StreamRecord], reference: tuple[int, ...]) -> dict[str, Any]:
-    """Summarize a cell in milliseconds. ``token_ms`` and ``round_ms`` are the pace before the fault."""
+def _row(config: FaultConfig, runs: list[StreamRecord], reference: tuple[int, ...]) -> dict[str, Any]:
+    """Summarize the runs in milliseconds. ``token_ms`` and ``round_ms`` are the pace before the fault."""
     compared = [run.compare(reference[: _length(run)]) for run in runs]
     pauses = [1000 * run.stall for run in runs]
     before = [1000 * (run.struck - run.times[0]) / run.at_token for run in runs if run.struck and run.at_token]
     rounds = [1000 * took for run in runs if (took := _median_round_s(run)) is not None]
     return {
-        **dataclasses.asdict(cell),
+        **dataclasses.asdict(config),
         "pause_median_ms": round(statistics.median(pauses), 1),
         "pause_worst_ms": round(max(pauses), 1),
         "pauses_ms": [round(pause, 1) for pause in pauses],

@@ -3,9 +3,8 @@
 This module only records; it checks nothing. A promise or a block is recorded when it reaches the disk, and every other
 action when a state machine performs it.
 
-Under `quorum`, a leader replicates a session's tokens to voters, as in Paxos. Leadership terms are numbered *views*,
-and a *height* is a block's number in the log. A `Ballot` is a leader's state for one view, and a `Ledger` is a voter's
-log for one session. A `Key` identifies a client's channel as (link, channel).
+The model describes how a leader replicates a session's tokens to voters, as in Paxos: a voter promises an election
+term, accepts blocks of tokens into its log, and learns which of them are committed.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ class History:
     steps: list[Step] = field(default_factory=list)
     channels: dict[Key, int] = field(default_factory=dict)
     _delivered: dict[Key, Prefix] = field(default_factory=dict)
-    """The tokens that the client on each channel has so far."""
+    """The tokens that each client has so far, by (link, channel)."""
     _by_digest: dict[bytes, Prefix] = field(default_factory=dict)
     """Prefixes that were sent to a client, by digest."""
     _logs: dict[str, Prefix] = field(default_factory=dict)
@@ -62,15 +61,15 @@ class History:
     _known: dict[str, Prefix] = field(default_factory=dict)
     """The prefix that each voter knows to be committed."""
     _recorded: set[tuple[int, Step]] = field(default_factory=set)
-    """The steps already recorded for each ballot."""
+    """The steps already recorded, each with the ``id()`` of the leader state that took it."""
     _ballots: list[Ballot] = field(default_factory=list)
-    """Ballots that have adopted a log. A buggy leader may have two in one view."""
+    """The leaders' per-term states that have adopted a log. A buggy leader may have two in one election term."""
 
     def __post_init__(self) -> None:
         self._by_digest[chain_of(self.contract).digest] = ()
 
     def record_write(self, name: str, record: VoterRecord) -> None:
-        """Record a write that reached a voter's disk."""
+        """Record a durable write of a voter: a promised election term, or a block with its term and index."""
         voter = self.group.index(name)
         if isinstance(record, Promised):
             self.steps.append(Step("Promise", (voter, record.view)))
@@ -87,19 +86,19 @@ class History:
             self.steps.append(Step("Learn", (self.group.index(name), ledger.promised, known)))
 
     def record_restart(self, name: str, ledger: Ledger | None) -> None:
-        """Record a voter's restart. ``ledger`` is None if its store has nothing for this session."""
+        """Record a voter's restart with its restored log, which is None if nothing was stored for this session."""
         voter = self.group.index(name)
         known = self._known[name] = () if ledger is None else self._committed(ledger)
-        then: tuple[tuple[str, int | Prefix], ...] = ()
+        expected: tuple[tuple[str, int | Prefix], ...] = ()
         if ledger is not None:
-            then = (
-                # A ledger that was created but whose first promise was lost is restored with view 0.
+            expected = (
+                # A log that was created but whose first promise was lost is restored with view 0.
                 (f"(memory[{voter}].promised < 0 -> 0 : memory[{voter}].promised)", ledger.promised),
                 (f"memory[{voter}].label / HEIGHTS", ledger.view),
                 (f"HEIGHT(memory[{voter}].label)", ledger.height),
                 (f"memory[{voter}].log", self._prefix(ledger.chain, ledger.chain.position, ledger.finish)),
             )
-        self.steps.append(Step("Restart", (voter, known), then))
+        self.steps.append(Step("Restart", (voter, known), expected))
 
     def record_leader_event(self, session: Session, ballot: Ballot) -> None:
         """Record the new steps of a leader that has adopted a log and just handled an event."""

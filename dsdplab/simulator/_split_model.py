@@ -1,7 +1,7 @@
-"""Simulated executors for the head and the stages of a pipeline that runs the deterministic test model.
+"""Simulated executors that run the deterministic test model with pipeline parallelism.
 
-No executor has the whole model. A head's verdicts come from the activations that its stages return, so wrong data in
-any KV cache slot shows up in the next token.
+No executor has the whole model. The first machine samples from the activations that later stages return, so wrong
+data in any KV cache slot shows up in the next token.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class SimulatedStage:
 
 
 class SimulatedHead(TableVerifier):
-    """The executor for a head: the first layers and everything outside the layers. Common prefixes share slots.
+    """The first machine's executor: the first layers and everything outside the layers. Common prefixes share slots.
 
     While one forward pass waits for rows, others may start. They see its slots only after it finishes.
 
@@ -145,12 +145,12 @@ class SimulatedHead(TableVerifier):
         try:
             yield from self._compute(new, {slot for slots in nodes for slot in slots})
         except MissingStage as missing:
-            why = str(missing)
-            return VerifyDone((why,) * len(work.score), None if work.prefill is None else why, len(new), 0.0)
+            reason = str(missing)
+            return VerifyDone((reason,) * len(work.score), None if work.prefill is None else reason, len(new), 0.0)
         self._slot_ids |= new_slots  # another pass may have computed the same prefix: the last one wins
         contexts = [[self._contexts[slot] for slot in slots] for slots in nodes]
-        walks = tuple([self._walk(item, each) for item, each in zip(work.score, contexts)])
-        return VerifyDone(walks, prefilled, len(new), 0.0)
+        results = tuple([self._walk(item, each) for item, each in zip(work.score, contexts)])
+        return VerifyDone(results, prefilled, len(new), 0.0)
 
     # ------------------------------------------------------------ slots
 
@@ -225,16 +225,16 @@ class SimulatedHead(TableVerifier):
         parents = tuple([slot if (parent := self._parents[slot]) == ROOT else parent for slot in slots])
         rows = encode_rows([self._sent[stage][slot] for slot in slots])
         work = LayersWork(tuple(slots), parents, rows, wanted)
-        given = yield RowsWanted(stage, work, heard=self._generations[stage])
-        if given.error:
-            raise MissingStage(given.error)
-        if given.renewed:  # The stage was replaced.
-            if given.turn > self._generations[stage]:  # otherwise another pass has already handled it
-                self._generations[stage] = given.turn
+        reply = yield RowsWanted(stage, work, heard=self._generations[stage])
+        if reply.error:
+            raise MissingStage(reply.error)
+        if reply.renewed:  # The stage was replaced.
+            if reply.turn > self._generations[stage]:  # otherwise another pass has already handled it
+                self._generations[stage] = reply.turn
                 self._computed[stage].clear()
             return None
         self._computed[stage].update(slots)
-        return decode_rows(given.rows)
+        return decode_rows(reply.rows)
 
     def _ancestors(self, new: Collection[int]) -> set[int]:
         """Return the ancestors of the `new` slots."""

@@ -1,11 +1,11 @@
 """Engine for models whose cache cannot be truncated at an arbitrary position.
 
-Each session is a single sequence, and a draft tree is computed one branch at a time.
+Each session is a single llama.cpp sequence, and a draft tree is computed one branch at a time.
 
-- **Recurrent layers** roll back through llama.cpp's *snapshots*, one per row of the last forward pass. Some
+- **Recurrent layers** roll back through llama.cpp's state snapshots, one per token of the last forward pass. Some
   architectures have none. A parallel branch would need its own state, and would read all weights again.
-- **A sliding window** rolls back as far as its cells still exist. Its cache never wraps around, because attention sums
-  in cell order: before the cache fills up, the window is moved to its front.
+- **A sliding window** rolls back as far as its KV cache cells still exist. Attention sums in cell order, so a cache
+  that wrapped around would round differently. Instead, the window is moved to the front before the cache fills up.
 
 To roll back further, a session restores a state checkpoint (see :class:`Checkpoints`).
 Two positions always get a checkpoint: near the end of the prompt, and where the sequence diverged before.
@@ -41,8 +41,9 @@ DRAFT_CELLS = 64
 class ChainEngine(Engine):
     """An `Engine` that rolls back through snapshots and checkpoints.
 
-    `marks`: maximum checkpoints per session. `walks`: whether the caller requests a node only after accepting the path
-    to it, as a verifier does. Otherwise all wanted nodes are computed immediately.
+    :param marks: maximum checkpoints per session.
+    :param walks: compute tree nodes lazily, for a caller that requests a node only after accepting the path to it, as a
+        verifier does. Otherwise all wanted nodes are computed immediately.
     """
 
     def __init__(
@@ -60,13 +61,16 @@ class ChainEngine(Engine):
         self._max_checkpoints, self._lazy = marks, walks
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
-        """Return how many leading positions of `prefix` are available at no further cost."""
+        """Return how many leading positions of `prefix` are available at no further cost.
+
+        Recomputing fewer positions than the minimum batch size counts as free, because batches are padded to that size.
+        """
         session = self._sessions.get(key)
         if session is None:
             return 0
         matching = session.matching(prefix)
-        resumable = session.marks.reach(matching)  # the longest prefix that a rollback can restore
-        return matching if matching - resumable < self._forward.least else resumable  # so few rows just replace padding
+        resumable = session.marks.resumable_length(matching)  # the longest prefix that a rollback can restore
+        return matching if matching - resumable < self._forward.least else resumable  # below the minimum batch size
 
     def _rewind(self, session: Session[Context], length: int) -> None:
         _roll_back(session, length)
@@ -84,21 +88,23 @@ class ChainEngine(Engine):
 
     def branch(self, request: TreeRequest, node: int, wanted: Collection[int]) -> dict[int, np.ndarray]:
         """Return the logits of `node` and of wanted nodes on the deepest path below it, within the snapshot limit."""
-        below = {node}
+        subtree = {node}
         for number in range(node + 1, len(request.parents) + 1):
-            if request.parents[number - 1] in below:
-                below.add(number)
-        deepest_path = lay_out(request.parents, closure(request.parents, below.intersection(wanted))).trunk
-        end, top = len(request.prefix) - 1, deepest_path.index(node)
+            if request.parents[number - 1] in subtree:
+                subtree.add(number)
+        deepest_path = lay_out(request.parents, closure(request.parents, subtree.intersection(wanted))).trunk
+        end, node_depth = len(request.prefix) - 1, deepest_path.index(node)
         session = self._sessions.get(request.key)
         if session is not None and session.context.snapshots:
-            del deepest_path[top + session.context.snapshots + 1 :]
+            del deepest_path[node_depth + session.context.snapshots + 1 :]
         path = [*map(int, request.prefix), *(int(request.tokens[each - 1]) for each in deepest_path[1:])]
-        logits_at = {end + depth: each for depth, each in enumerate(deepest_path) if depth >= top and each in wanted}
+        logits_at = {
+            end + depth: each for depth, each in enumerate(deepest_path) if depth >= node_depth and each in wanted
+        }
         matching = 0 if session is None else session.matching(path)
         missing = [at for at in logits_at if session is None or at >= matching or at not in session.logits]
         if missing or session is None:
-            committed = end + 1 + (top if self._lazy else 0)
+            committed = end + 1 + (node_depth if self._lazy else 0)
             session = self._advance(request.key, path, min(matching, *missing), committed, logits_at)
         return {each: session.logits[at] for at, each in logits_at.items()}
 
@@ -125,7 +131,7 @@ class ChainEngine(Engine):
                 _roll_back(session, keep)  # before its cache grows: a copy has no snapshots
             (session,) = self._sessions.reserve(need)
             if session.context is not before:
-                session.marks.pack(len(session.chain))
+                session.marks.mark_compacted(len(session.chain))
             if prompt > len(session.chain):
                 session.marks.prompt = prompt
             rows = [Row(path[at], at, (0,), at in logits_at) for at in range(len(session.chain), len(path))]
@@ -155,12 +161,12 @@ class ChainEngine(Engine):
         """Run one forward pass. Padding rows join the same sequence, like drafts that will never be accepted."""
         context, start = session.context, len(session.chain)
         min_rows = self._least(rows)
-        full = [*rows, *(Row(0, start + number, (0,), False) for number in range(len(rows), min_rows))]
-        self._prepare(session, len(full), committed)
-        context.decode(padded(full, min_rows))
-        session.chain += [row.token for row in full]
+        batch = [*rows, *(Row(0, start + number, (0,), False) for number in range(len(rows), min_rows))]
+        self._prepare(session, len(batch), committed)
+        context.decode(padded(batch, min_rows))
+        session.chain += [row.token for row in batch]
         if context.model.recurrent:
-            session.marks.floor = start + 1 if len(full) <= context.snapshots + 1 else len(session.chain)
+            session.marks.floor = start + 1 if len(batch) <= context.snapshots + 1 else len(session.chain)
         session.logits |= {row.position: context.logits(number) for number, row in enumerate(rows) if row.wanted}
         self._count(rows)
 
@@ -189,7 +195,7 @@ class ChainEngine(Engine):
             checkpoints.states[start] = context.mark()
         if full:
             context.restore(checkpoints.states[start])
-            checkpoints.pack(start)
+            checkpoints.mark_compacted(start)
 
 
 class _Branches(Mapping[int, np.ndarray]):
@@ -212,22 +218,25 @@ class _Branches(Mapping[int, np.ndarray]):
 
 
 def _roll_back(session: Session[Context], keep: int) -> None:
-    """Roll back to `keep` positions, or to the last checkpoint before that. A forward pass must follow."""
+    """Roll back to `keep` positions, or to the last checkpoint before that. A forward pass must follow.
+
+    Truncation is used where it is still valid, and a checkpoint is restored otherwise.
+    """
     context, checkpoints = session.context, session.marks
-    length = checkpoints.reach(keep)
-    if length == 0 and session.chain:  # An empty fork keeps `marks.fork`.
+    length = checkpoints.resumable_length(keep)
+    if length == 0 and session.chain:  # An already empty session keeps its pinned divergence point.
         context.clear()
         session.marks = checkpoints = Checkpoints()
     elif length < checkpoints.floor:
         context.restore(checkpoints.states[length])  # restore first, so that no recurrent state needs truncating
         context.cut(0, length)
-        checkpoints.pack(length)
+        checkpoints.mark_compacted(length)
     elif length < len(session.chain):
         context.cut(0, length)
     if context.model.recurrent and length < len(session.chain):
         checkpoints.floor = length  # snapshots can be used only once
     if keep - length >= LONG_ROLLBACK:
         checkpoints.fork = keep - DIVERGENCE_MARGIN
-    checkpoints.forget(length)
+    checkpoints.drop_after(length)
     del session.chain[length:]
     session.logits = {at: logits for at, logits in session.logits.items() if at < length}

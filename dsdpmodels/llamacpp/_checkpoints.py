@@ -22,7 +22,7 @@ class Checkpoints:
     floor: int = 0
     """The shortest length to which truncation is valid. llama.cpp accepts shorter ones, then computes garbage."""
     packed: int = 0
-    """The length at which the window's cells were last moved to the front of their cache."""
+    """The length at which the sliding window's KV entries were last compacted to the front of their cache."""
     prompt: int = 0
     """A pinned checkpoint position near the prompt's end, after which a chat's next turn will diverge."""
     fork: int = 0
@@ -32,15 +32,15 @@ class Checkpoints:
         """Return the last checkpoint at or before `length`, or 0 for the empty sequence."""
         return max([at for at in self.states if at <= length], default=0)
 
-    def reach(self, length: int) -> int:
+    def resumable_length(self, length: int) -> int:
         """Return the greatest length, up to `length`, that the session can resume from."""
         return length if length >= self.floor else self.before(length)
 
-    def pack(self, length: int) -> None:
+    def mark_compacted(self, length: int) -> None:
         """Record that the cache was restored or copied at `length`: it has no snapshots or cells before the window."""
         self.floor = self.packed = length
 
-    def forget(self, length: int) -> None:
+    def drop_after(self, length: int) -> None:
         """Drop the checkpoints beyond `length`."""
         self.states = {at: state for at, state in self.states.items() if at <= length}
 
@@ -55,8 +55,8 @@ class Checkpoints:
         positions = [0, *sorted(self.states), length]
         pinned = {self.prompt, self.fork, max(at for at in positions if at <= committed)}
 
-        def loss(index: int) -> tuple[bool, float]:
+        def eviction_cost(index: int) -> tuple[bool, float]:
             before, at, after = positions[index - 1 : index + 2]
             return at in pinned, (length - before + DIVERGENCE_MARGIN) / (length - after + DIVERGENCE_MARGIN)
 
-        del self.states[positions[min(range(1, len(positions) - 1), key=loss)]]
+        del self.states[positions[min(range(1, len(positions) - 1), key=eviction_cost)]]

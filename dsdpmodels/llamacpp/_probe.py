@@ -1,7 +1,7 @@
 """Startup probe for llama.cpp: tests batch invariance at every batch size, and rollback of the recurrent state.
 
-A model is batch-invariant if a row's logits are bit-identical whatever else is in the batch. The recurrent state rolls
-back through checkpoints, which we copy out, or *snapshots*, which llama.cpp keeps for the last batch's rows.
+A model is batch-invariant if a row's logits are bit-identical whatever else is in the batch. After a rejected draft,
+the recurrent state is restored from our own checkpoint, or from llama.cpp's per-token snapshots of the last batch.
 
 The probe takes a minute for a large model, so its result is cached. The first forward pass still runs at every start,
 and a digest of its logits is part of the cache key.
@@ -27,7 +27,7 @@ PREFIX_TOKENS = 16
 MIN_COMPARED_ROWS = 12
 """Minimum rows to compare per batch size, because a different kernel can produce identical bits for some rows."""
 ATTENTION_STEP_CELLS = 256
-"""The step, in cells, by which llama.cpp widens its attention."""
+"""llama.cpp pads the attended part of the KV cache to a multiple of this many cells (token slots)."""
 REPEAT_STRIDE = 3
 """Every n-th row repeats the same token, so that mixture-of-experts models compute groups of unequal sizes."""
 MIN_CACHED_MODEL_BYTES = 1 << 28
@@ -45,7 +45,7 @@ class ProbeResult:
     """The result of the probe."""
 
     floor: int | None
-    """The smallest batch size from which all batches agree. None: even the largest is not batch-invariant."""
+    """The smallest batch size from which all logits are identical. None: even the largest is not batch-invariant."""
     snapshots: bool
     """Whether the model has snapshots that correctly restore its recurrent state."""
     answers: str
@@ -58,15 +58,15 @@ def probe(model: Model, threads: int, most: int, name: str = "", say: Say = sile
     `name` is the cache key, and must cover everything else that the logits depend on; "" disables caching. Computes
     about 600 rows in 65 forward passes. Raises UnsupportedModel if the recurrent state cannot be restored.
     """
-    trial = _ChainProbe(model, most) if model.recurrent else _TreeProbe(model, most)
-    digest = hashlib.sha256(trial.first.tobytes()).hexdigest()[:16]
-    trial.context.set_threads(threads)
+    tester = _ChainProbe(model, most) if model.recurrent else _TreeProbe(model, most)
+    digest = hashlib.sha256(tester.first.tobytes()).hexdigest()[:16]
+    tester.context.set_threads(threads)
 
     def run(report: Say) -> ProbeResult:
-        floor = _find_floor(trial, most, report)
-        if floor and model.offloaded and isinstance(trial, _TreeProbe) and not trial.agrees_in_a_fuller_cache():
+        floor = _min_invariant_batch(tester, most, report)
+        if floor and model.offloaded and isinstance(tester, _TreeProbe) and not tester.agrees_in_a_fuller_cache():
             floor = None
-        return ProbeResult(floor, isinstance(trial, _ChainProbe) and trial.can_roll_back(floor), digest)
+        return ProbeResult(floor, isinstance(tester, _ChainProbe) and tester.can_roll_back(floor), digest)
 
     if not name or not is_large(model):
         return run(silent)
@@ -84,22 +84,23 @@ def probe_rollback(model: Model, threads: int) -> ProbeResult:
     return ProbeResult(None, snapshots, "")
 
 
-def _find_floor(trial: _TreeProbe | _ChainProbe, max_rows: int, say: Say) -> int | None:
+def _min_invariant_batch(tester: _TreeProbe | _ChainProbe, max_rows: int, say: Say) -> int | None:
+    """Test batch sizes from `max_rows` down until the logits differ. Return the last size that passed, if any."""
     rows = {size: size * -(-MIN_COMPARED_ROWS // size) for size in range(max_rows, 0, -1)}
     total = sum(rows.values())
     done = 0
     reported = -PROGRESS_STEP
-    floor = None
+    min_batch = None
     for size, count in rows.items():
         percent = 100 * done // total
         if percent >= reported + PROGRESS_STEP:
             reported += PROGRESS_STEP
             say(f"testing llama.cpp for batch invariance (first start only): {reported} %")
-        if not trial.agrees(size):
+        if not tester.agrees(size):
             break
-        floor = size
+        min_batch = size
         done += count
-    return floor
+    return min_batch
 
 
 def _prefix(model: Model) -> list[Row]:
@@ -172,9 +173,9 @@ class _ChainProbe:
     def agrees(self, size: int) -> bool:
         return all(self._matches(start, size) for start in range(0, MIN_COMPARED_ROWS, size))
 
-    def can_roll_back(self, floor: int | None) -> bool:
+    def can_roll_back(self, min_batch: int | None) -> bool:
         """Return whether snapshots roll back correctly. Raises UnsupportedModel if checkpoints do not."""
-        if floor is None and not self._matches(0, MIN_COMPARED_ROWS, exactly=False):
+        if min_batch is None and not self._matches(0, MIN_COMPARED_ROWS, exactly=False):
             raise UnsupportedModel(
                 f"{self.context.model.description}: this llama.cpp cannot restore the model's recurrent state, which "
                 "is needed after a rejected draft. A newer build may work: set DSDP_LIBLLAMA to its library"
@@ -182,6 +183,6 @@ class _ChainProbe:
         size = self.context.snapshots + 1
         for kept in (1, size - 1) if size > 1 else ():
             self._forward(0, size)
-            if not self._matches(kept, size, exactly=floor is not None and floor <= size):
+            if not self._matches(kept, size, exactly=min_batch is not None and min_batch <= size):
                 return False
         return size > 1

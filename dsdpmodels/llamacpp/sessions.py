@@ -108,11 +108,11 @@ class Sessions(Generic[C]):
         checkpoints = replace(other.marks, states=dict(other.marks.states))
         context = self._copy_cache(other, size if len(other.chain) < size else other.context.positions)
         session = Session(context, [*other.chain], marks=checkpoints)
-        checkpoints.pack(len(session.chain))
+        checkpoints.mark_compacted(len(session.chain))
         rewind(session)
         if context.positions > size:
             session.context = self._copy_cache(session, size)
-            session.marks.pack(len(session.chain))
+            session.marks.mark_compacted(len(session.chain))
         self._live[key] = session
         self._free_idle(0)
 

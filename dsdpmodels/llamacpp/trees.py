@@ -1,8 +1,8 @@
-"""Map a draft tree onto llama.cpp's KV cache, in which each cell belongs to a set of *sequences*.
+"""Map a draft tree onto llama.cpp's KV cache, in which each cell belongs to a set of sequence ids.
 
-One path of the tree, the *trunk*, belongs to sequence 0 like the prefix. It is computed first, so it directly follows
+The tree's longest path belongs to sequence 0 like the prefix. It is computed first, so it directly follows
 the prefix and can stay when its tokens are committed. Attention sums in cell order, so only cells in position order may
-stay. Each leaf off the trunk gets its own sequence, which is removed at the end of the request.
+stay. Every other leaf gets its own sequence, which is removed at the end of the request.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ class Layout:
     """The assignment of a tree's nodes to sequences. Node 0 is the end of the prefix."""
 
     trunk: list[int]
-    """The nodes of the trunk, starting at node 0."""
+    """The nodes of the longest path, starting at node 0."""
     twigs: list[int]
     """All other nodes, parents first."""
     forks: list[int]
-    """For each leaf off the trunk, how many trunk nodes are its ancestors."""
+    """For each leaf off the longest path, how many of its ancestors are on that path."""
     seen_by: dict[int, list[int]]
-    """For each node in `twigs`, the indices of the leaves at or below it. Leaf i is sequence i + 1."""
+    """For each node off the longest path, the indices of the leaves at or below it. Leaf i is sequence i + 1."""
 
 
 def closure(parents: Sequence[int], wanted: Collection[int]) -> list[int]:
-    """Return the wanted nodes, their ancestors and node 0, in ascending order."""
+    """Return the wanted nodes, their ancestors and node 0, sorted. The parent of node i is `parents[i - 1]`."""
     needed = {0}
     for node in wanted:
         while node not in needed:
@@ -36,9 +36,9 @@ def closure(parents: Sequence[int], wanted: Collection[int]) -> list[int]:
 
 
 def lay_out(parents: Sequence[int], nodes: Sequence[int]) -> Layout:
-    """Lay out `nodes`, which must come from `closure`.
+    """Assign sequence ids to `nodes`, which must be sorted and include all their ancestors, as from `closure`.
 
-    The trunk follows the deepest branch (on a tie, the earliest child), because a drafter extends its likeliest branch.
+    Sequence 0 gets the longest path (on a tie, the earliest child), because a drafter extends its likeliest branch.
     """
     height = dict.fromkeys(nodes, 0)
     deepest_child: dict[int, int] = {}  # the child through which the deepest branch continues
@@ -46,28 +46,28 @@ def lay_out(parents: Sequence[int], nodes: Sequence[int]) -> Layout:
         parent = parents[node - 1]
         if height[node] + 1 >= height[parent]:  # descending order, so the earliest child wins a tie
             height[parent], deepest_child[parent] = height[node] + 1, node
-    trunk = [0]
-    while trunk[-1] in deepest_child:
-        trunk.append(deepest_child[trunk[-1]])
-    trunk_index = {node: index for index, node in enumerate(trunk)}
-    side_nodes = [node for node in nodes if node not in trunk_index]
+    main_path = [0]
+    while main_path[-1] in deepest_child:
+        main_path.append(deepest_child[main_path[-1]])
+    depth_on_path = {node: index for index, node in enumerate(main_path)}
+    side_nodes = [node for node in nodes if node not in depth_on_path]
     leaves_below: dict[int, list[int]] = {node: [] for node in side_nodes}
     forks: list[int] = []
     for leaf in side_nodes:
         if leaf in deepest_child:
             continue
         node = leaf
-        while node not in trunk_index:
+        while node not in depth_on_path:
             leaves_below[node].append(len(forks))
             node = parents[node - 1]
-        forks.append(trunk_index[node] + 1)
-    return Layout(trunk, side_nodes, forks, leaves_below)
+        forks.append(depth_on_path[node] + 1)
+    return Layout(main_path, side_nodes, forks, leaves_below)
 
 
 def split(parents: Sequence[int], wanted: Collection[int], most: int) -> Iterator[list[int]]:
-    """Split a tree into closures with at most `most` leaves off the trunk. Only huge trees need more than one.
+    """Split a tree into subtrees that each need up to `most` extra sequences. Only huge trees yield more than one.
 
-    The last closure has the whole tree's trunk. An ancestor of several leaves may be in several closures.
+    All start at node 0, so they may share ancestors. The last one contains the whole tree's longest path.
     """
     whole = closure(parents, wanted)
     layout, inner = lay_out(parents, whole), {parents[node - 1] for node in whole[1:]}

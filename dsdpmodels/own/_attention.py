@@ -1,11 +1,11 @@
-"""Emit attention kernels over the KV cache slots of each row's path, in the operation order that `kernels` specifies.
+"""Emit paged attention kernels as LLVM IR, in the floating-point operation order that `kernels` specifies.
 
 With a long context, attention is memory-bound. So each key and value is loaded once for as many queries as can use it:
-for query heads that share a KV head, and for a *bundle*, a run of adjacent rows whose paths share a prefix. A row's
+for query heads that share a KV head, and for adjacent rows (tokens) of the batch that share a prefix. A row's
 result is bit-identical either way, since only the order between rows changes.
 
-A row is one token of the batch, and its *path* lists the cache slots that it attends to. The functions here generate
-LLVM IR through an `Emitter`, `e`, on vectors of `LANES` (8) floats. `shape.together` query heads are processed at once.
+Each row has a table of the KV cache slots that it attends to. Rows whose tables share a prefix are bundled into one
+unit of work. The kernels use vectors of `LANES` (8) floats. `shape.together` query heads are processed at once.
 Where the CPU has `lanes` = 16, a vector holds two such groups of eight, so the order of operations stays the same.
 
 A sliding window masks the scores before it. A bundle skips the positions before its earliest window in multiples of
@@ -38,7 +38,7 @@ CACHE_LINE_BYTES = 64
 
 
 def _length(e: Emitter, positions: ir.Value, row: ir.Value) -> ir.Value:
-    """Return the length of a row's path."""
+    """Return the number of positions that a row attends to."""
     return e.b.add(e.b.sext(e.b.load(e.at(positions, row)), i64), i64(1))
 
 
@@ -53,15 +53,15 @@ def _tiles(e: Emitter, count: ir.Value, *sizes: int) -> Iterator[tuple[ir.Value,
 
 
 class _KvReader:
-    """Accessor for one KV head's keys or values along a path of `length` positions, whose slots may be scattered."""
+    """Reads one KV head's keys or values at `length` positions, through a table of possibly scattered cache slots."""
 
     def __init__(self, e: Emitter, shape: Shape, cells: ir.Value, path: ir.Value, length: ir.Value) -> None:
-        self._e, self._width, self._cells, self._path, self._length = e, shape.head_dim, cells, path, length
+        self._e, self._width, self._cache, self._slots, self._length = e, shape.head_dim, cells, path, length
         self._bf16 = cells.type == i16p
 
     def _at(self, position: ir.Value) -> ir.Value:
         e, b = self._e, self._e.b
-        return e.at(self._cells, b.mul(b.sext(b.load(e.at(self._path, position)), i64), i64(self._width)))
+        return e.at(self._cache, b.mul(b.sext(b.load(e.at(self._slots, position)), i64), i64(self._width)))
 
     def vectors(self, *positions: ir.Value, lanes: int = LANES) -> Callable[[int], ir.Value]:
         """Return a function that loads a vector by index, as float32. It has `lanes` elements of each position."""
@@ -164,15 +164,17 @@ def _softmax(e: Emitter, scores: ir.Value, length: ir.Value, lanes: int, sink: i
     return b.fadd(e.sum8(e.get(total)), b.extract_element(e.exp8(e.splat(b.fsub(sink, top))), i32(0)))
 
 
-def _weights(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.Function:
+def _weights(module: ir.Module, shape: Shape, kv_type: ir.Type, lanes: int) -> ir.Function:
     """Emit one row's scores from position `first` (a multiple of 8) on, then its softmax except for the division.
 
     `norms` holds the heads' sinks, if any, and receives the divisors. The queries are overwritten with zeros, to
     accumulate the weighted sums. With a sliding window, a last argument counts the positions up to the row's own.
     """
-    e = Emitter(module, "attention_weights", [f32p, i32p, i64, i64, cell, f32p, i64, f32p] + [i64] * bool(shape.window))
-    queries, path, first, length, all_keys, scores, score_stride, norms, *window_end = e.fn.args
-    b, heads, keys = e.b, range(shape.together), _KvReader(e, shape, all_keys, path, length)
+    e = Emitter(
+        module, "attention_weights", [f32p, i32p, i64, i64, kv_type, f32p, i64, f32p] + [i64] * bool(shape.window)
+    )
+    queries, slots, first, length, all_keys, scores, score_stride, norms, *window_end = e.fn.args
+    b, heads, keys = e.b, range(shape.together), _KvReader(e, shape, all_keys, slots, length)
     score_row = [e.at(scores, b.mul(score_stride, i64(h))) for h in heads]
 
     def dots_at(p: ir.Value) -> list[ir.Value]:
@@ -203,11 +205,11 @@ def _weights(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.F
     return e.finish()
 
 
-def _weighted(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.Function:
+def _weighted(module: ir.Module, shape: Shape, kv_type: ir.Type, lanes: int) -> ir.Function:
     """Emit a function that adds one row's weighted values from position `first` on, then divides by `norms`."""
-    e = Emitter(module, "attention_sums", [f32p, i32p, i64, i64, cell, f32p, i64, f32p])
-    sums, path, first, length, all_values, scores, score_stride, norms = e.fn.args
-    b, heads, values = e.b, range(shape.together), _KvReader(e, shape, all_values, path, length)
+    e = Emitter(module, "attention_sums", [f32p, i32p, i64, i64, kv_type, f32p, i64, f32p])
+    sums, slots, first, length, all_values, scores, score_stride, norms = e.fn.args
+    b, heads, values = e.b, range(shape.together), _KvReader(e, shape, all_values, slots, length)
     for part in _register_groups(e, shape, shape.together, lanes):
         places = {(h, j): e.at(sums, h * shape.head_dim + j * lanes) for h in heads for j in part}
         acc = {at: e.var(e.load8(place, ir.VectorType(f32, lanes))) for at, place in places.items()}
@@ -224,11 +226,11 @@ def _weighted(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.
     return e.finish()
 
 
-def _shared_scores(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.Function:
+def _shared_scores(module: ir.Module, shape: Shape, kv_type: ir.Type, lanes: int) -> ir.Function:
     """Emit a function that scores a bundle's queries at the `shared` positions that they have in common."""
-    e = Emitter(module, "attention_shared_scores", [f32p, i64, i32p, i64, cell, f32p, i64])
-    queries, count, path, shared, all_keys, scores, score_stride = e.fn.args
-    b, keys = e.b, _KvReader(e, shape, all_keys, path, shared)
+    e = Emitter(module, "attention_shared_scores", [f32p, i64, i32p, i64, kv_type, f32p, i64])
+    queries, count, slots, shared, all_keys, scores, score_stride = e.fn.args
+    b, keys = e.b, _KvReader(e, shape, all_keys, slots, shared)
     with e.loop(i64(0), shared, lanes) as p:
         key = keys.shared_vectors([b.add(p, i64(at)) for at in range(0, lanes, LANES)], LANES)
         eight = [key(i64(i)) for i in range(LANES)]
@@ -242,11 +244,11 @@ def _shared_scores(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -
     return e.finish()
 
 
-def _shared_sums(module: ir.Module, shape: Shape, cell: ir.Type, lanes: int) -> ir.Function:
+def _shared_sums(module: ir.Module, shape: Shape, kv_type: ir.Type, lanes: int) -> ir.Function:
     """Emit a function that adds the weighted values of the shared positions to each query's sums."""
-    e = Emitter(module, "attention_shared_sums", [f32p, i64, i32p, i64, cell, f32p, i64])
-    sums, count, path, shared, all_values, scores, score_stride = e.fn.args
-    b, values = e.b, _KvReader(e, shape, all_values, path, shared)
+    e = Emitter(module, "attention_shared_sums", [f32p, i64, i32p, i64, kv_type, f32p, i64])
+    sums, count, slots, shared, all_values, scores, score_stride = e.fn.args
+    b, values = e.b, _KvReader(e, shape, all_values, slots, shared)
     with e.loop(i64(0), shared, CHUNK_POSITIONS) as p:
         span = values.shared_vectors([p], CHUNK_POSITIONS, lanes)
         for n, size in _tiles(e, count, 3 if lanes == LANES else 4, 1):
@@ -279,9 +281,9 @@ class Attention:
         lanes: int,
         anchors: ir.Value | None = None,
     ) -> None:
-        """`rows` is (count, positions, paths, path stride). Rows are bundled here, once for all layers.
+        """`rows` is (count, positions, slot tables, table stride). Rows are bundled here, once for all layers.
 
-        If rows attend to later positions, `rows` has the last position of each path, and `anchors` each row's own
+        If rows attend to later positions, `rows` has the last position of each table, and `anchors` each row's own
         position, from which its sliding window reaches back.
         """
         shape = replace(shape, layers=0, hidden=0, intermediate=0)  # Models that differ only in these share the kernel.
@@ -291,8 +293,8 @@ class Attention:
         self._lanes = LANES if shape.head_dim % lanes else lanes
         # A browser has too few registers for bundles.
         self._max_bundle_rows = 1 if e.wasm else shape.bundle
-        cell = i16p if short else f32p
-        self._kernel = emit_once(e.module, (shape, short, lanes), lambda empty: self._attend(empty, cell))
+        kv_type = i16p if short else f32p
+        self._kernel = emit_once(e.module, (shape, short, lanes), lambda empty: self._attend(empty, kv_type))
         self._first_rows, self._shared = (e.b.alloca(i64, e.b.add(rows[0], i64(1))) for _ in range(2))
         self._bundles = self._bundle()
 
@@ -350,7 +352,7 @@ class Attention:
         return e.get(count)
 
     def _common(self, one: ir.Value, other: ir.Value, most: ir.Value) -> ir.Value:
-        """Return the length of the common prefix of two paths, up to `most` slots."""
+        """Return the length of the common prefix of two slot tables, up to `most` slots."""
         e, b = self._e, self._e.b
         same = e.var(most)
         with e.loop(i64(0), most) as p:
@@ -368,14 +370,14 @@ class Attention:
             e.set(shortest, smin(b, e.get(shortest), _length(e, positions, r)))
         return b.and_(b.sub(e.get(shortest), smin(b, e.get(shortest), i64(self._shape.window))), i64(-CHUNK_POSITIONS))
 
-    def _attend(self, module: ir.Module, cell: ir.Type) -> ir.Function:
+    def _attend(self, module: ir.Module, kv_type: ir.Type) -> ir.Function:
         """Emit attention for a range of work units, each a (group of query heads, bundle) pair.
 
         All bundles of one KV head run before the next head: they may share keys, which then stay in the CPU cache.
         """
         shape = self._shape
         together = shape.together
-        kinds = [i64, i64p, i64p, f32p, i64, i32p, i32p, i64, cell, cell, i64, f32p, i64]
+        kinds = [i64, i64p, i64p, f32p, i64, i32p, i32p, i64, kv_type, kv_type, i64, f32p, i64]
         e = RangeEmitter(module, "attend", kinds + [f32p] * shape.sinks + [i32p] * len(self._anchors))
         compile_separately(e.fn)
         bundles, first_rows, all_shared, work, work_stride, positions, all_paths, path_stride, *buffers = e.given
@@ -389,7 +391,7 @@ class Attention:
         queries = e.buffer(self._max_bundle_rows * width)
         with e.loop(e.first, e.last) as unit:
             head, bundle = b.mul(b.sdiv(unit, bundles), i64(together)), b.srem(unit, bundles)
-            plane = b.mul(b.sdiv(head, i64(shape.heads // shape.kv_heads)), b.mul(pool, i64(shape.head_dim)))
+            kv_offset = b.mul(b.sdiv(head, i64(shape.heads // shape.kv_heads)), b.mul(pool, i64(shape.head_dim)))
             first_row = b.load(e.at(first_rows, bundle))
             rows = b.sub(b.load(e.at(first_rows, bundle, 1)), first_row)
             source = e.at(work, b.mul(first_row, work_stride), b.mul(head, i64(shape.head_dim)))
@@ -405,31 +407,34 @@ class Attention:
             if sinks:
                 with e.loop(i64(0), b.mul(rows, i64(together))) as query:
                     b.store(b.load(e.at(sinks[0], head, b.srem(query, i64(together)))), e.at(norms, query))
-            for cells, for_all, for_each in ((keys, _shared_scores, _weights), (values, _shared_sums, _weighted)):
+            for cells, emit_shared, emit_per_row in (
+                (keys, _shared_scores, _weights),
+                (values, _shared_sums, _weighted),
+            ):
                 if self._max_bundle_rows > 1:
                     args = [
                         queries,
                         b.mul(rows, i64(together)),
                         paths,
                         shared,
-                        e.at(cells, plane),
+                        e.at(cells, kv_offset),
                         scores,
                         score_stride,
                     ]
-                    b.call(for_all(module, shape, cell, self._lanes), args)
+                    b.call(emit_shared(module, shape, kv_type, self._lanes), args)
                 with e.loop(i64(0), rows) as r:
                     length = b.sub(_length(e, positions, b.add(first_row, r)), skipped)
                     query = b.mul(r, i64(together))
                     args = [e.at(queries, b.mul(r, i64(width))), e.at(paths, b.mul(r, path_stride)), shared, length]
                     args += [
-                        e.at(cells, plane),
+                        e.at(cells, kv_offset),
                         e.at(scores, b.mul(query, score_stride)),
                         score_stride,
                         e.at(norms, query),
                     ]
-                    if shape.window and for_each is _weights:
+                    if shape.window and emit_per_row is _weights:
                         args.append(b.sub(_length(e, anchors, b.add(first_row, r)), skipped))
-                    b.call(for_each(module, shape, cell, self._lanes), args)
+                    b.call(emit_per_row(module, shape, kv_type, self._lanes), args)
             with e.loop(i64(0), rows) as r, e.loop(i64(0), i64(width), LANES) as i:
                 e.store8(e.load8(e.at(queries, b.mul(r, i64(width)), i)), e.at(source, b.mul(r, work_stride), i))
         return e.finish()

@@ -185,7 +185,7 @@ def build(
 def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT_COMPUTE) -> int:
     """Return the end of the longest layer range from `first` that fits in memory, or `first` if no layer fits.
 
-    This includes a KV cache for the context that `compute` requests, or for `USEFUL` tokens by default. Reads only the
+    This includes a KV cache for the context that `compute` requests, or else for the default context. Reads only the
     files' headers. Raises UnsupportedModel.
     """
     opened = open_model(files, range(first, first + 1))

@@ -1,7 +1,8 @@
 """Packing and matmul kernel for MXFP4 weights: four-bit floats with one power-of-two scale per 32.
 
-Layout of 8 columns x 32 k, 144 bytes: each column's scale as bfloat16, then the codes as in `quantised`. The kernel
-looks up each code's doubled value, which is an integer, so that a block's sums are exact as for the K-quants.
+A block of 8 output columns x 32 inputs takes 144 bytes: each column's scale as bfloat16, then the four-bit codes, in
+the same order as in `quantised.py`. The kernel looks up each code's doubled value, which is an integer, so that a
+block's sums are exact, as for GGUF's K-quants.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from .panels import padded
 from .quantised import BLOCK
 
 KERNEL = "4mx"
-"""Stands for the bit width in the names of this kernel, since four bits alone mean `quantised`."""
-SCALE_WORDS = LANES // 2
+"""Replaces the bit width in this kernel's names, since a plain "4" identifies the 4-bit integer kernel."""
+SCALE_WORDS = LANES // 2  # 32-bit words that hold a block's scales.
 BLOCK_WORDS = SCALE_WORDS + 4 * LANES
-MAGNITUDES = (0, 1, 2, 3, 4, 6, 8, 12)
+MAGNITUDES = (0, 1, 2, 3, 4, 6, 8, 12)  # Twice the absolute values of FP4 (E2M1).
 ZERO_POINT = max(MAGNITUDES)
 VALUES = [ZERO_POINT + sign * magnitude for sign in (1, -1) for magnitude in MAGNITUDES]
 """Each code's doubled value plus `ZERO_POINT`, because the products take unsigned weights."""
@@ -62,7 +63,7 @@ def pack_mxfp4(weights: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
 
 
 class Mxfp4(Planes):
-    """The kernel for MXFP4 weights and 8-bit activations."""
+    """The kernel for MXFP4 weights and 8-bit activations: the K-quant kernel with different weight decoding."""
 
     def __init__(self, isa: InstructionSet) -> None:
         super().__init__(5, isa)  # `VALUES` have five bits.

@@ -2,9 +2,10 @@
 
 Activations are quantized to bytes as for 4-bit weights (see `quantised`), and a block's sums are exact integers too.
 
-Layout of 8 columns x 32 k: two float16 scales per column (see `KQuant`), then the bit *planes* of q, low bits first.
-A plane of w bits takes w vectors of eight 32-bit words, one column per lane. Byte b of a word holds the fields of
-k = 4j + b for 8 / w values of j, so that one shift and mask yield the weights of four k.
+These widths do not divide a byte, so each integer weight q is split into two bit planes that do, such as 5 = 4 + 1.
+A block covers 8 output columns and 32 input indices k. It stores two float16 scales per column (see `KQuant`), then
+the planes, low bits first. A w-bit plane takes w SIMD vectors of eight 32-bit words, one column per lane. Byte b of a
+word holds the bits for k = 4j + b, for 8 / w values of j, so one shift and mask extract four consecutive weights.
 """
 
 from __future__ import annotations
@@ -27,16 +28,16 @@ from .quantised import BLOCK, RECORD, Nibbles, block_scales, row_scales
 PLANES = {3: (2, 1), 5: (4, 1), 6: (4, 2)}
 """Bit widths of the planes, by bits per weight."""
 STEPS = BLOCK // 4
-"""Words in a quantized row's block. Each is multiplied by one vector of weights."""
+"""32-bit words in a block of int8 activations. Each is multiplied by one vector of weights."""
 EACH_BYTE = 0x01010101
 
 
 def _fields(bits: int, step: int) -> Iterator[tuple[int, int, int, int]]:
-    """Yield for each plane: the vector with a step's field, its shift in a byte, its shift in q, and its mask."""
-    below = 0
+    """Locate four weights from k = 4 * `step`. Yields (vector, shift in byte, shift in q, mask) per plane."""
+    q_shift = 0
     for width in PLANES[bits]:
-        yield 1 + below + step * width // 8, step * width % 8, below, EACH_BYTE * ((1 << width) - 1)
-        below += width
+        yield 1 + q_shift + step * width // 8, step * width % 8, q_shift, EACH_BYTE * ((1 << width) - 1)
+        q_shift += width
 
 
 def planes_bytes(bits: int, n: int, k: int) -> int:
@@ -60,8 +61,8 @@ def pack_planes(bits: int, weights: Sequence[Matrix], allocate: Allocate) -> np.
         words = np.ascontiguousarray(q.view(np.uint32).reshape(-1, LANES, blocks, STEPS).transpose(3, 0, 2, 1))
         planes = np.zeros((bits + 1, *words.shape[1:]), np.uint32)
         for step, word in enumerate(words):
-            for vector, shift, below, mask in _fields(bits, step):
-                planes[vector] |= (word >> below & mask) << shift
+            for vector, shift, q_shift, mask in _fields(bits, step):
+                planes[vector] |= (word >> q_shift & mask) << shift
         panels[:] = planes.transpose(1, 2, 0, 3)
         by_scale = scales.reshape(-1, LANES, blocks, 2).transpose(0, 2, 3, 1)
         panels[:, :, 0].view(np.float16)[:] = by_scale.reshape(-1, blocks, 2 * LANES)
@@ -112,14 +113,15 @@ class Planes(Kind):
         return e.finish()
 
     def tile(self, module: ir.Module, rows: int, together: int) -> ir.Function:
+        """Emit the microkernel that multiplies `rows` rows of activations by `together` panels of weights."""
         if self.lanes > LANES and together > 1:
             return wide_tile(module, self, rows, together)
         e = Emitter(module, f"tile_{self.name}_{rows}x{together}", TILE)
-        x, stride, depth, w, first, last, ahead, pace, sums = e.fn.args
+        x, stride, depth, w, first, last, prefetch_start, prefetch_rate, sums = e.fn.args
         b, panel = e.b, self.panel(e.b, depth)
         totals = load_sums(e, sums, first, rows * together)
         values = e.var(e.at(x, b.mul(b.sdiv(first, i64(BLOCK)), stride)))
-        weights, fetched = e.var(e.at(w, self.place(b, first))), e.var(ahead)
+        weights, fetched = e.var(e.at(w, self.place(b, first))), e.var(prefetch_start)
         with e.loop(first, last, BLOCK):
             record, block, fetching = e.get(values), e.get(weights), e.get(fetched)
             records = [e.at(record, r * self.record) for r in range(rows)]
@@ -127,7 +129,7 @@ class Planes(Kind):
                 self._block(e, e.at(block, b.mul(panel, i64(p))), records, totals[p::together])
                 for line in range(0, self._words, 2 * LANES):
                     e.prefetch(e.at(fetching, b.mul(panel, i64(p)), line))
-            e.set(fetched, e.at(fetching, b.sdiv(b.mul(pace, i64(self._words)), i64(2 * LANES))))
+            e.set(fetched, e.at(fetching, b.sdiv(b.mul(prefetch_rate, i64(self._words)), i64(2 * LANES))))
             e.set(values, e.at(record, stride))
             e.set(weights, e.at(block, self._words))
         store_sums(e, totals, sums)
@@ -169,10 +171,10 @@ class Planes(Kind):
     def _weights(self, e: Emitter, blocks: Sequence[ir.Value], step: int) -> ir.Value:
         """Return an i32 lane for each column of `blocks`, with four consecutive q of one byte each."""
         b, fields = e.b, []
-        for vector, shift, below, mask in _fields(self._bits, step):
+        for vector, shift, q_shift, mask in _fields(self._bits, step):
             word = e.join([e.load8(e.at(block, vector * LANES), i32x8) for block in blocks])
-            word = (b.lshr if shift > below else b.shl)(word, word.type(abs(shift - below)))
-            fields.append(b.and_(word, word.type(mask << below)))
+            word = (b.lshr if shift > q_shift else b.shl)(word, word.type(abs(shift - q_shift)))
+            fields.append(b.and_(word, word.type(mask << q_shift)))
         return b.or_(*fields)
 
     def scales(self, e: Emitter, panels: Sequence[ir.Value], depth: ir.Value) -> list[ir.Value]:

@@ -1,7 +1,7 @@
-"""A cache for recurrent layer states that lets a row continue from any slot, as it can with a KV cache.
+"""Cache the states of recurrent layers, so that decoding can resume after any cached token, as with a KV cache.
 
 Each row of a batch is one token, and comes with the path of KV cache slots from position 0 up to its own.
-Since every position applies the same step, a recurrent state is a function of a row's path, and nothing ever needs to
+Since every position applies the same step, a recurrent state depends only on that path, and nothing ever needs to
 be rolled back. The cached data only saves time, and any of it may be evicted:
 
 - A checkpoint has all recurrent layers' states after one slot. It is large, so there are few.
@@ -39,7 +39,7 @@ Compute = Callable[["Route", np.ndarray, np.ndarray, np.ndarray, np.ndarray], np
 
 
 class CheckpointHints(NamedTuple):
-    """The caller's hints about the sequences, [rows] each. They place checkpoints, and change no result."""
+    """The caller's hints about the sequences, [rows] each. They only affect where checkpoints are saved."""
 
     committed: np.ndarray
     """Length of the committed sequence that the row belongs to or extends."""
@@ -284,10 +284,10 @@ def _paths_to_checkpoint(
 ) -> tuple[dict[int, np.ndarray], dict[int, np.ndarray]]:
     """Return the paths that need a `LATEST` checkpoint and those that need a `BRANCH` one, by final slot."""
     committed = _by_last_slot([row_path[:length] for row_path, length in zip(row_paths, hints.committed)])
-    passed = _by_last_slot(
+    extended = _by_last_slot(
         [row_path[:-1] for row_path, length in zip(row_paths, hints.committed) if len(row_path) <= length]
     )
-    latest = {slot: path for slot, path in committed.items() if slot not in passed}
+    latest = {slot: path for slot, path in committed.items() if slot not in extended}
     return latest, _by_last_slot([row_path[:-1] for row_path, diverges in zip(row_paths, hints.parts) if diverges])
 
 

@@ -1,4 +1,6 @@
-"""The coupled sampler with a compiled inner loop (clauses S-RNG and S-SAMP).
+"""Seeded Gumbel-max sampling in fixed point, with an LLVM-compiled inner loop (clauses S-RNG and S-SAMP).
+
+The noise depends only on seed, position and token id, so drafter and target draw the same noise.
 
 NumPy needs milliseconds to find the nucleus of a whole vocabulary and to draw its noise. This kernel computes the same
 integers as `dsdproto.sampling.fixed` and `philox`.
@@ -39,6 +41,7 @@ class CompiledSampler(CoupledSampler):
     def _top_of_nucleus(
         self, logits: np.ndarray, ids: np.ndarray | None, peak: float, position: int, width: int
     ) -> list[tuple[int, int]]:
+        """Return the best `width` (score, token) pairs within the top-p set. `peak` is the maximum logit."""
         logits = np.ascontiguousarray(logits, np.float32)
         ids = None if ids is None else np.ascontiguousarray(ids, np.int64)
         best = np.empty((min(width, len(logits)), 2), np.int64)
@@ -58,26 +61,29 @@ def compile_sampler() -> Callable[..., None]:
 
 
 def emit_sampler(module: ir.Module) -> ir.Function:
-    """Emit a function that fills `best` with (score, token) pairs, best first. `ids` is ascending, or null."""
+    """Emit a function that fills `best` with (score, token) pairs, best first. `ids` is ascending, or null.
+
+    A score is the token's Gumbel noise minus its temperature-scaled gap to the maximum logit, in bits (Q24).
+    """
     e = Emitter(module, "sample", [f32p, i64p, i64, i64, i64, i64, i64, i64, i64p, i64, i32p], public=True)
-    logits, ids, size, peak, factor, top_p, seed, position, best, width, scratch = e.fn.args
+    logits, ids, size, max_logit, inverse_temperature, top_p, seed, position, best, width, scratch = e.fn.args
     b = e.b
     end = b.shl(width, i64(1))
     with e.loop(i64(0), end) as index:
         b.store(i64(NO_SCORE), e.at(best, index))
-    max_difference = b.udiv(i64(1 << 62), factor)
+    max_difference = b.udiv(i64(1 << 62), inverse_temperature)
     words = e.entry.alloca(i64, _CHUNK)  # [4, LANES]: the random words of the blocks from `generated` on
     generated = e.var(i64(-1))
     seeds = e.splat(seed)
     positions = e.splat(position)
 
-    def drop_of(logit: ir.Value) -> ir.Value:
-        difference = b.sub(peak, _logit_q24(e, logit))
-        drop = b.lshr(b.mul(difference, factor), i64(32))
-        return b.select(b.icmp_signed(">", difference, max_difference), i64(fixed.DROP_MAX), drop)
+    def scaled_gap(logit: ir.Value) -> ir.Value:
+        difference = b.sub(max_logit, _logit_q24(e, logit))
+        gap = b.lshr(b.mul(difference, inverse_temperature), i64(32))
+        return b.select(b.icmp_signed(">", difference, max_difference), i64(fixed.DROP_MAX), gap)
 
     def weight_of(logit: ir.Value) -> ir.Value:
-        return b.select(b.fcmp_ordered(">", logit, f32(-np.inf)), _weight_q40(e, drop_of(logit)), i64(0))
+        return b.select(b.fcmp_ordered(">", logit, f32(-np.inf)), _weight_q40(e, scaled_gap(logit)), i64(0))
 
     count = e.var(size)
     has_top_p = b.icmp_signed("<", top_p, i64(Q16))
@@ -94,10 +100,10 @@ def emit_sampler(module: ir.Module) -> ir.Function:
             for number, vector in enumerate(_philox(b, seeds, positions, blocks)):
                 e.store8(vector, e.at(words, number * LANES))
 
-    def may_rank(logit: ir.Value, word: ir.Value) -> ir.Value:
+    def may_enter_best(logit: ir.Value, word: ir.Value) -> ir.Value:
         # A word with n leading ones has less than n + 1 bits of noise.
         ones = _leading_zeros(b, b.not_(b.shl(word, i64(32))))
-        noise_to_beat = b.add(b.load(e.at(best, end, -2)), drop_of(logit))
+        noise_to_beat = b.add(b.load(e.at(best, end, -2)), scaled_gap(logit))
         enough = b.icmp_signed(">=", ones, b.ashr(noise_to_beat, i64(24)))
         return b.and_(enough, b.fcmp_ordered(">", logit, f32(-np.inf)))
 
@@ -109,7 +115,7 @@ def emit_sampler(module: ir.Module) -> ir.Function:
             generate(start)
             logit = _chunk_maximum(e, "fmax", e.at(logits, start))
             word = _chunk_maximum(e, "smax", words)
-            e.set(length, b.select(may_rank(logit, word), e.get(length), i64(0)))
+            e.set(length, b.select(may_enter_best(logit, word), e.get(length), i64(0)))
         with e.loop(start, b.add(start, e.get(length))) as candidate:
             index = _look_up_if(e, has_top_p, scratch, candidate)
             token = _look_up_if(e, has_ids, ids, index)
@@ -117,8 +123,8 @@ def emit_sampler(module: ir.Module) -> ir.Function:
             lane = b.and_(b.lshr(token, i64(2)), i64(LANES - 1))
             word = b.load(e.at(words, b.mul(b.and_(token, i64(3)), i64(LANES)), lane))
             logit = b.load(e.at(logits, index))
-            with b.if_then(may_rank(logit, word), likely=False):
-                _insert(e, best, end, b.sub(_noise_q24(e, word), drop_of(logit)), token)
+            with b.if_then(may_enter_best(logit, word), likely=False):
+                _insert(e, best, end, b.sub(_noise_q24(e, word), scaled_gap(logit)), token)
     return e.finish()
 
 
@@ -200,16 +206,18 @@ def _logit_q24(e: Emitter, logit: ir.Value) -> ir.Value:
     return b.fptosi(e.unary("llvm.floor", scaled), i64)
 
 
-def _weight_q40(e: Emitter, drop: ir.Value) -> ir.Value:
+def _weight_q40(e: Emitter, gap: ir.Value) -> ir.Value:
+    """Return 2^-x in Q40 for x in Q24: a token's softmax weight relative to the most likely token."""
     b = e.b
-    entry = b.load(e.at(_table(e, "exp2"), b.and_(b.lshr(drop, i64(12)), i64(0xFFF))))
-    decrease = b.mul(b.and_(entry, i64(0xFF_FFFF)), b.and_(drop, i64(0xFFF)))
+    entry = b.load(e.at(_table(e, "exp2"), b.and_(b.lshr(gap, i64(12)), i64(0xFFF))))
+    decrease = b.mul(b.and_(entry, i64(0xFF_FFFF)), b.and_(gap, i64(0xFFF)))
     weight = b.sub(b.lshr(entry, i64(24)), b.lshr(decrease, i64(12)))
-    whole_bits = e.call("llvm.smin.i64", i64, b.lshr(drop, i64(24)), i64(63))
+    whole_bits = e.call("llvm.smin.i64", i64, b.lshr(gap, i64(24)), i64(63))
     return b.lshr(b.shl(weight, i64(fixed.WEIGHT_SHIFT)), whole_bits)
 
 
 def _noise_q24(e: Emitter, word: ir.Value) -> ir.Value:
+    """Convert a random 32-bit word to Gumbel noise in bits (Q24): -log2(-log2 u), with u = (2 word + 1) / 2^33."""
     b = e.b
     odd = b.add(b.shl(word, i64(1)), i64(1))
     noise = e.var(i64(0))

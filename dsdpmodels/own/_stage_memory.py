@@ -23,7 +23,7 @@ USEFUL = 2048
 """Default context to reserve memory for, in tokens: enough for a conversation of a few turns."""
 
 Matrices = Sequence[tuple[Packing, Sequence[Matrix]]]
-"""Matrices with their packings, as returned by `plan` in `layers`."""
+"""Weight matrices with their in-memory storage formats, as returned by `plan` in `layers`."""
 
 
 def budget() -> int:

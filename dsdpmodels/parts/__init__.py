@@ -1,8 +1,8 @@
 """Pipeline parallelism: the interfaces of a target model whose layers are split across machines.
 
-The *head* has the first layers, the embeddings and the output head. It owns the sessions and assigns each token
-position a KV cache *slot* (`split`). The other machines are *stages*: they transform *rows* (hidden states, one per
-position), and store their layers' KV cache in the slots that the head names (`_slots`).
+The first machine has the first layers, the embeddings and the LM head. It owns the sessions and allocates a KV cache
+slot for each token (module `split`). Later pipeline stages transform the hidden states, one row per token, and store
+their own layers' keys and values in the same slots (module `_slots`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class StageInfo:
 
     name: str
     """the model's name"""
-    part: range
+    part: range  # the indices of its layers
     total: int
     """number of layers in the whole model"""
     digests: tuple[bytes, ...]
@@ -35,7 +35,7 @@ class StageInfo:
 
 
 class ComputesPart(Protocol):
-    """A stage: consecutive layers of a target, run for a remote head. Synchronous; one call at a time."""
+    """A pipeline stage that runs consecutive layers for another machine. Synchronous; one call at a time."""
 
     held: StageInfo
 
@@ -47,11 +47,12 @@ class ComputesPart(Protocol):
         ...
 
     def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes, coordinates: bytes = b"") -> bytes:
-        """Run the layers on the concatenated input `rows`, and return the output rows.
+        """Run the layers on the concatenated hidden states `rows`, and return their output in the same form.
 
         Each row's KV state is stored in its slot. `parents` gives the slot of each row's preceding position, or its own
-        slot for position 0. A row must come after its parent. `coordinates` is as in `LayersWork`, and is passed only
-        if it is not empty. The later positions that a row attends to must be the next rows of the same call.
+        slot for position 0. A row must come after its parent. `coordinates` holds RoPE coordinates and attention
+        ranges for images (see `LayersWork`), and is passed only if it is not empty.
+        The later positions that a row attends to must be the next rows of the same call.
 
         Raises BadRequest or ContextFull, in which case nothing has changed.
         """
@@ -59,17 +60,18 @@ class ComputesPart(Protocol):
 
 
 class ComputesHead(Protocol):
-    """A head: the first layers of a target, with its embeddings and output head."""
+    """The first machine of a pipeline: a target's first layers, its embeddings and its LM head."""
 
     held: StageInfo
 
     def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TargetBackend:
-        """Return the complete target, whose remaining layers run in `parts` stages that `ask` reaches.
+        """Return the complete target, whose remaining layers run in `parts` remote stages.
 
         This invalidates any target returned earlier.
 
         :param digests: the digest of each remaining layer, as the stages report them.
         :param slots: the KV cache capacity, in positions, that all machines have.
+        :param ask: sends hidden states to a stage and blocks until it responds.
         """
         ...
 
@@ -106,7 +108,7 @@ class Assists(Protocol):
 
 @runtime_checkable
 class TakesHelp(Protocol):
-    """A fully loaded target that stages can help with prefill. Such a prompt has its own `key` until `hand_over`."""
+    """A fully loaded target that can offload prefill. The prompt has a temporary cache `key` until `hand_over`."""
 
     def all_layers(self) -> tuple[StageInfo, int, int] | None:
         """Return its layers as a stage would describe them, the bytes per row, and the KV bytes per layer and position.
@@ -116,7 +118,7 @@ class TakesHelp(Protocol):
         ...
 
     def begin(self, key: Hashable, tokens: Sequence[int], start: int, count: int, layers: int) -> bytes:
-        """Run the first `layers` on `count` positions from `start`, and return their rows. Raises BackendError."""
+        """Run the first `layers` on `count` positions from `start`; return hidden states. Raises BackendError."""
         ...
 
     def complete(self, key: Hashable, start: int, state: bytes, rows: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Track a stage's KV cache slots. The head assigns each position a slot, and names the slot of its predecessor."""
+"""Track a pipeline stage's KV cache. The first machine sends each token's slot and that of the token before it."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ class SlotTable:
         self.positions = np.full(slots, UNSET, np.int32)
 
     def put(self, slots: Sequence[int], parents: Sequence[int]) -> np.ndarray:
-        """Assign rows to these slots, overwriting them, and return their positions as int32 [rows].
+        """Assign tokens to these slots, overwriting them, and return their positions as int32 [tokens].
 
-        A row must come after its parent. Raises BadRequest or ContextFull, in which case nothing has changed.
+        A token must come after its parent. Raises BadRequest or ContextFull, in which case nothing has changed.
         """
         if len(slots) != len(parents) or not slots:
             raise BadRequest(
@@ -34,16 +34,16 @@ class SlotTable:
             raise BadRequest(f"a row refers to a KV cache slot outside 0 to {self.slots - 1}")
         if len(set(slots)) < len(slots):
             raise BadRequest("two rows of one forward pass must not have the same slot in the KV cache")
-        known, stored = dict.fromkeys(slots, UNSET), self.positions
+        new_positions, stored = dict.fromkeys(slots, UNSET), self.positions
         for slot, parent in zip(slots, parents):
-            before = UNSET if parent == slot else known.get(parent, stored[parent])
-            if before == UNSET and parent != slot:
+            parent_pos = UNSET if parent == slot else new_positions.get(parent, stored[parent])
+            if parent_pos == UNSET and parent != slot:
                 raise BadRequest(
                     f"the token in KV cache slot {slot} cannot follow slot {parent}, in which nothing was computed"
                 )
-            known[slot] = int(before) + 1
-        if max(known.values()) >= self.max_context:
-            raise ContextFull(f"position {max(known.values())} is beyond max_context {self.max_context}")
-        positions = np.fromiter(known.values(), np.int32, len(slots))
+            new_positions[slot] = int(parent_pos) + 1
+        if max(new_positions.values()) >= self.max_context:
+            raise ContextFull(f"position {max(new_positions.values())} is beyond max_context {self.max_context}")
+        positions = np.fromiter(new_positions.values(), np.int32, len(slots))
         self.parents[list(slots)], self.positions[list(slots)] = parents, positions
         return positions

@@ -19,7 +19,7 @@ PIECE = 256
 """Maximum rows per request when rebuilding the KV cache of a replacement stage, except to finish an image."""
 
 Ask = Callable[[RowsWanted], RowsGiven]
-"""Sends rows to a stage and blocks for its output, an error, or the news that the stage was replaced (`renewed`)."""
+"""A blocking RPC to a stage. The reply has its output, an error, or a notice that its machine was replaced."""
 
 
 class PartMissing(BackendError):
@@ -42,16 +42,21 @@ class ComputesEnds(Protocol):
 
 
 class SplitModel:
-    """A `ComputesRows` (see `own.rows`) over remote stages, bit-identical to the unsplit model.
+    """Runs forward passes across remote stages, bit-identical to the unsplit model. See `own.rows.ComputesRows`.
 
     It stores every row that it sent. When a stage is replaced, it replays to the new one those rows that the current
     forward pass depends on.
 
-    While `ask` waits for rows, other threads may call `forward` and `take` for different slots.
+    While one thread waits for a stage, other threads may run passes for different slots.
     """
 
     def __init__(self, ends: ComputesEnds, parts: int, ask: Ask) -> None:
-        """`parts`: the number of remote stages. `ask`: runs rows through one stage, and may block for a long time."""
+        """Combine the local layers with the remote stages.
+
+        :param ends: the local layers, which start and finish each pass.
+        :param parts: the number of remote stages.
+        :param ask: runs rows through one stage, and may block for a long time.
+        """
         self.slots, self.max_context = ends.slots, ends.max_context
         self._local, self._ask = ends, ask
         self.image_hidden = image_hidden_of(ends)
@@ -65,7 +70,7 @@ class SplitModel:
         self._replaced = [False] * parts
         """by stage: whether its machine has been replaced"""
         self._last_replacement = [0] * parts
-        """by stage: the sequence number (`turn`) of the latest replacement seen"""
+        """by stage: the sequence number of the latest replacement seen"""
 
     def forward(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Return the final hidden states; see `Llama.forward`. Raises PartMissing."""
@@ -101,7 +106,7 @@ class SplitModel:
             reply = self._ask(RowsWanted(stage, work, heard=self._last_replacement[stage]))
             if reply.error:
                 raise PartMissing(reply.error)
-            if reply.renewed:
+            if reply.renewed:  # A new machine runs the stage, so its KV cache must be rebuilt.
                 if not reply.turn or reply.turn > self._last_replacement[stage]:  # or another pass handled it
                     self._last_replacement[stage], self._delivered[stage] = reply.turn, False
                     self._replaced[stage] = True
@@ -122,14 +127,14 @@ class SplitModel:
         """Return the next rows on these paths that the stage lacks, or None if it has all."""
         on_path = np.arange(paths.shape[1]) <= positions[:, None]
         row, position = np.nonzero(on_path & ~self._delivered[stage][paths])
-        found, first = np.unique(paths[row, position], return_index=True)
-        if not len(found):
+        missing_slots, first = np.unique(paths[row, position], return_index=True)
+        if not len(missing_slots):
             return None
         order = np.argsort(first)  # Going path by path keeps the rows of an image adjacent.
-        ahead = 0 if self.coordinates is None else self.coordinates.ahead(found[order[:PIECE][-1]])
-        order = order[: PIECE + ahead]
+        rest_of_image = 0 if self.coordinates is None else self.coordinates.ahead(missing_slots[order[:PIECE][-1]])
+        order = order[: PIECE + rest_of_image]
         row, position = row[first][order], position[first][order].astype(np.int32)
-        return self._work(position, found[order], paths[row], sent[found[order]], wanted=False)
+        return self._work(position, missing_slots[order], paths[row], sent[missing_slots[order]], wanted=False)
 
     def _work(
         self, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, rows: np.ndarray, wanted: bool

@@ -1,6 +1,6 @@
 """Estimate when a response will finish on a verifier. Routing and migration compare verifiers by this.
 
-It is built from the measurements of the draft planner::
+The estimate uses the timings that each verifier's `DraftPlanner` collects::
 
     queued prefills + own prefill + tokens * (forward pass + network and stalls) / speedup from drafts
 
@@ -20,32 +20,32 @@ from dsdproto._scheduler.planner import DraftPlanner, Option
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """The work that is left of a response."""
+    """The remaining work for one response."""
 
     context: int
-    """its length so far, with the prompt"""
+    """current sequence length in tokens, including the prompt"""
     tokens: int
     """expected number of further tokens"""
     reference: ForwardTime
-    """says how passes grow with the context. That depends on the model, and an idle verifier has not shown it"""
+    """how this model's forward time grows with context length. Used for all verifiers, as idle ones lack the data"""
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """A verifier that could compute a response."""
+    """A candidate verifier for a response, with its measured speed and current load."""
 
     planner: DraftPlanner
     uncached: int = 0
-    """positions of the response that it has to prefill"""
+    """tokens of the sequence that the verifier must prefill"""
     sessions: int = 0
-    """its other sessions"""
+    """number of other sessions on the verifier"""
     queued: int = 0
-    """positions that those have yet to prefill"""
-    drafts: Sequence[Option] = ()
+    """tokens that the other sessions have yet to prefill"""
+    drafts: Sequence[Option] = ()  # the available drafters, once per drafting mode
     shares_prefill: bool = False
-    """whether it may share this prefill with other such verifiers (clause PF-6)"""
+    """whether it may split this prefill with other verifiers that have this flag (clause PF-6)"""
     age: float = 0.0
-    """time since it was measured"""
+    """time since the verifier's speed was last measured"""
 
     @property
     def measured(self) -> bool:
@@ -53,9 +53,11 @@ class Route:
 
     @property
     def delay(self) -> float:
+        """Mean time per round that is lost to the network and to stalls."""
         return max(self.planner.delay.estimate(0.0), 0.0)
 
     def _scale(self, response: Response, context: int) -> float:
+        """Return the factor on measured times for this context length, and for the slowdown of an overdue reply."""
         forward = self.planner.forward
         growth = response.reference.context_factor(context) / forward.context_factor(forward.context)
         return growth * self.planner.lateness
@@ -65,12 +67,12 @@ class Route:
         return self._scale(response, response.context - self.uncached // 2) * self.planner.position_s
 
     def prefill_seconds(self, response: Response) -> float:
-        """Return the time until decoding can begin. Prefills take turns, so a longer one delays it only so much."""
+        """Return the time until decoding begins. Prefills interleave, so each other adds at most this one's length."""
         positions = self.uncached + min(self.queued, self.sessions * self.uncached)
         return self.delay + positions * self.position_seconds(response)
 
     def token_seconds(self, response: Response, sessions: int | None = None) -> float:
-        """Return the time per token with the best drafts, in a batch of ``sessions`` (None: the others and this)."""
+        """Return the time per token with the best drafts, in a batch of ``sessions`` (default: current plus one)."""
         sessions = sessions or self.sessions + 1
         scale = self._scale(response, response.context)
         passes = self.planner.forward.curve(1 + tuning.MAX_ROUTE_DRAFTS, sessions)
@@ -81,7 +83,7 @@ class Route:
         """Return the time until the response has finished."""
         queued_s = max(self.queued - self.sessions * self.uncached, 0) * self.position_seconds(response)
         decode_s = response.tokens * self.token_seconds(response)
-        # The rest of those prefills runs between this response's rounds, a chunk at a time.
+        # The rest of the queued prefills runs between this response's rounds, a chunk at a time.
         return self.prefill_seconds(response) + decode_s + min(queued_s, 2.0 * decode_s)
 
     def cost(self, response: Response) -> float:
@@ -101,10 +103,11 @@ def choose_route(routes: Sequence[Route], response: Response) -> int:
     # A shared prefill takes about as long wherever the session runs, so it is little reason to leave the default.
     sharing = [index for index, route in enumerate(routes) if route.measured and route.shares_prefill]
     rates = {index: 1.0 / routes[index].position_seconds(response) for index in sharing if not routes[index].sessions}
-    for index, own in rates.items():
-        together = own + tuning.HELPER_EFFICIENCY * (sum(rates.values()) - own)
-        costs[index] -= routes[index].uncached * (1.0 / own - 1.0 / together)
+    for index, own_rate in rates.items():
+        combined_rate = own_rate + tuning.HELPER_EFFICIENCY * (sum(rates.values()) - own_rate)
+        costs[index] -= routes[index].uncached * (1.0 / own_rate - 1.0 / combined_rate)
     for index, route in enumerate(routes[1:], start=1):
+        # Penalize alternatives by a margin for measurement error and staleness.
         # The margin does not grow with the load, or the default would always get more sessions than equal machines.
         drift = tuning.LOAD_SIGMA * min(route.age / tuning.LOAD_CHANGE_S, 1.0)
         margin = exp(tuning.ROUTING_SIGMAS * hypot(routes[0].planner.forward.error, route.planner.forward.error, drift))

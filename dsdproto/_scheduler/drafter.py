@@ -1,4 +1,4 @@
-"""The estimate of one drafter, the acceptance of its draft model, and what it adds to other drafters."""
+"""Running estimates of a drafter's speed and acceptance rate, and of whether other drafters make it redundant."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class DrafterEstimate:
     replayed: bool = False
     """whether the latest steps were timed by replaying a response on an idle machine"""
     behind: bool = False
-    """it has missed several rounds, and has not proposed in time since. That leaves no step to time"""
+    """whether its proposals have been late for several rounds, so that its draft steps cannot be timed"""
     prepared: HitRate = field(default_factory=HitRate)
     """how often it already had drafts for the next round when its first choice was wrong"""
 
@@ -38,10 +38,10 @@ class DrafterEstimate:
         self.rtt = min(seconds, 1.2 * self.rtt + 0.0005) if self.rtt else seconds
 
     def pooled_with(self, other: DrafterEstimate) -> DrafterEstimate:
-        """Return these costs with the acceptance of both nodes, if ``other`` runs the same draft model.
+        """Return this estimate with its acceptance rates pooled with those of another node with the same draft model.
 
-        Measured on different text, one model would seem better on one node than on another. A node that is worse than
-        chance and text can explain keeps its own rate, and does not lower that of a barely measured node.
+        Nodes see different text, so without pooling the model would seem better on one of them. Rates are not pooled
+        if they differ by more than sampling error and text explain, or if this one is higher and has few samples.
         """
         rates = self.acceptance, other.acceptance
         low, high = sorted(rates, key=HitRate.estimate)
@@ -53,17 +53,20 @@ class DrafterEstimate:
         return replace(self, acceptance=self.acceptance + other.acceptance, second=self.second + other.second)
 
     def step_seconds(self, forward: float) -> float:
-        """Return the time of a draft step. ``forward`` is the target's, and scales the prior."""
+        """Return the seconds to draft one token. The prior scales with ``forward``, the target's forward pass time."""
         return self.step.estimate(tuning.PRIOR_STEP * forward)
 
     def prefill_seconds(self, forward: float, tokens: int) -> float:
-        """Return the time to prefill. A token costs at most a step, so one stall cannot pause a drafter for good."""
+        """Return the seconds to prefill ``tokens`` tokens.
+
+        The time per token is capped at one draft step, so that a single stall cannot pause a drafter permanently.
+        """
         step = self.step_seconds(forward)
         return tokens * min(self.prefill.estimate(tuning.PRIOR_PREFILL * step), step)
 
 
 def by_model(drafters: Mapping[DrafterId, DrafterEstimate], model: str, own: DrafterEstimate) -> DrafterEstimate:
-    """Return the estimate ``own`` with the acceptance of its draft ``model``, on whichever node that was measured."""
+    """Return ``own`` with its acceptance rates pooled with those of the most sampled other drafter of ``model``."""
     others = [each for (_, name), each in drafters.items() if name == model and each is not own]
     return own.pooled_with(max(others, key=lambda each: each.acceptance.trials)) if others else own
 
@@ -79,9 +82,9 @@ class Pairing:
     redundant: bool = False
     """paused, because other drafters propose the same tokens (clause L-21)"""
     gain: MeasuredGain = field(default_factory=MeasuredGain)
-    """of the rounds in which it drafted"""
+    """measured speedup of the rounds in which it drafted"""
     added: Finding = Finding.UNKNOWN
-    """whether these were faster than the rounds of the verifier's own drafter"""
+    """whether those rounds were faster than the rounds with the verifier's colocated drafter"""
 
     def observe(self, tokens: int) -> bool:
         """Record a round shared with other drafters. Return whether this drafter adds too little to keep running."""
@@ -103,9 +106,9 @@ def update_redundancy(active: Sequence[tuple[Pairing, int]], paused: Sequence[Pa
         each.redundant = not each.skip_round()
     if len(active) < 2:
         return
-    if spare := [each for each, tokens in active if each.observe(tokens)]:
+    if redundant_drafters := [each for each, tokens in active if each.observe(tokens)]:
         # One at a time, the slowest first: a token that two drafters proposed was unique to neither.
-        max(spare, key=lambda each: each.drafter.rtt + each.drafter.step.seconds).redundant = True
+        max(redundant_drafters, key=lambda each: each.drafter.rtt + each.drafter.step.seconds).redundant = True
         for each, _ in active:
             if not each.redundant:
                 each.unique = HitRate()

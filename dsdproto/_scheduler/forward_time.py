@@ -3,9 +3,11 @@
 A leader never sees a controlled experiment: rows, context length and machine load all change together. Separate means
 per row count would compare old passes with new ones. So a Kalman filter splits the logarithm of each time into::
 
-    level (drifts quickly) + growth up to this row count (drifts slowly) + slowdown by the drafters that were running
+    single-row time (drifts quickly) + growth up to this row count (drifts slowly) + slowdown by running drafters
 
-The level refers to the current context length. One more variable says how it grows with the context.
+The state vector holds, in order: the single-row time at the current context length, the growth between each two
+adjacent row counts in ``tuning.KNOTS``, the slowdowns by colocated and by remote drafters, and the exponent with which
+the time grows with the context.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from dsdproto._scheduler.estimates import Ratio
 
 
 class Contender(IntEnum):
-    """Drafters that may compete with the target for cores or memory bandwidth. The value is its state variable."""
+    """Drafters that may compete with the target for cores or memory bandwidth. Values index the state vector."""
 
     COLOCATED = len(tuning.KNOTS)
     REMOTE = len(tuning.KNOTS) + 1
@@ -37,7 +39,7 @@ _DRIFT = [0.02**2, *[(0.004 * span) ** 2 for span in _SPANS], 0.004**2, 0.004**2
 """Variance that each variable gains per forward pass."""
 SIZE = len(_PRIOR_MEAN)
 CONTEXT = SIZE - 1
-"""State variable of the context exponent. Those before it are stored across restarts."""
+"""Index of the context exponent in the state vector. The entries before it are stored across restarts."""
 
 
 def _prior_covariance() -> list[list[float]]:
@@ -48,7 +50,7 @@ def _prior_covariance() -> list[list[float]]:
 
 @lru_cache(maxsize=512)
 def _segment(rows: int) -> tuple[int, float]:
-    """Return the state variable of the last segment that ``rows`` reaches, and the share of it that counts."""
+    """Return the state index of the row count interval that contains ``rows``, and the interpolation weight in it."""
     rows = min(rows, tuning.KNOTS[-1])
     index = max(bisect_left(tuning.KNOTS, rows), 1)
     return index, log(rows / tuning.KNOTS[index - 1]) / _SPANS[index - 1]
@@ -65,7 +67,7 @@ class ForwardTime:
     """number of single-row passes during which no drafter ran"""
     since_baseline: int = 0
     context: int = 0
-    """context length, in tokens, to which the level refers"""
+    """context length, in tokens, to which the single-row time refers"""
     error: float = sqrt(tuning.NOISE)
     """standard deviation of the logarithm of a pass time, as of the last measurement"""
 
@@ -80,17 +82,17 @@ class ForwardTime:
             return sum(values[:last]) + share * values[last] + sum([values[each] for each in running])
 
         error = log(seconds) - project(self.mean)
-        shared = [project(row) for row in covariance]
+        cross_cov = [project(row) for row in covariance]
         # A drafter runs for only a part of some passes, so the larger its slowdown, the more that varies.
-        variance = project(shared) + tuning.NOISE + sum([0.5 * self.mean[each] ** 2 for each in running])
+        variance = project(cross_cov) + tuning.NOISE + sum([0.5 * self.mean[each] ** 2 for each in running])
         outlier = error * error > tuning.OUTLIER_SIGMAS**2 * variance
         if outlier:
             variance = (error / tuning.OUTLIER_SIGMAS) ** 2
-        gains = [each / variance for each in shared]
+        gains = [each / variance for each in cross_cov]
         self.mean = [value + gain * error for value, gain in zip(self.mean, gains)]
-        self.covariance = [[c - gain * s for c, s in zip(row, shared)] for row, gain in zip(covariance, gains)]
-        # While drafters run, the time of a whole pass is known better than its level.
-        remaining = min(self.covariance[0][0], project(shared) * (1.0 - project(gains)))
+        self.covariance = [[c - gain * s for c, s in zip(row, cross_cov)] for row, gain in zip(covariance, gains)]
+        # While drafters run, the time of a whole pass is known better than the single-row time.
+        remaining = min(self.covariance[0][0], project(cross_cov) * (1.0 - project(gains)))
         self.error = sqrt(abs(remaining) + tuning.NOISE)
         if outlier:  # If it happens again, the machine's load has changed.
             self.covariance[0][0] += variance
@@ -104,7 +106,7 @@ class ForwardTime:
         self.covariance[0][0] += sigma**2
 
     def set_context(self, context: int) -> None:
-        """Move the level to another context length. The next passes then correct the exponent too."""
+        """Rescale the single-row time to another context length. The next passes then correct the exponent too."""
         step = log1p(context / tuning.CONTEXT_SCALE) - log1p(self.context / tuning.CONTEXT_SCALE)
         self.context = context
         # A change of load at the same moment can push the exponent out of the physically possible range.

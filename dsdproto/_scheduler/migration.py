@@ -11,13 +11,13 @@ from dsdproto.policy._migration import MigrationCosts, Placement
 
 
 class Move(NamedTuple):
-    """A migration that is worth its prefill."""
+    """A migration whose speedup outweighs prefilling the session again on the destination."""
 
     link: int
     costs: MigrationCosts
     """time per token on the current verifier (``here``) and on the destination (``there``)"""
     prefill_s: float = 0.0
-    """without a KV cache transfer"""
+    """prefill time on the destination without a KV cache transfer"""
     idle: bool = False
     """whether the destination has no sessions"""
 
@@ -28,7 +28,7 @@ class Move(NamedTuple):
 
 
 def compare(here: Route, there: Route, response: Response) -> MigrationCosts:
-    """Return the time per remaining token on two verifiers, and that of the prefill on the second."""
+    """Return the time per remaining token on both verifiers, and the total prefill time on the second."""
     decode_s = replace(there, uncached=0).cost(response) - there.delay
     remaining = response.tokens
     return MigrationCosts(
@@ -37,8 +37,14 @@ def compare(here: Route, there: Route, response: Response) -> MigrationCosts:
 
 
 def plan_move(placement: Placement, link: int, costs: MigrationCosts, transfer: float, idle: bool) -> Move | None:
-    """Return the move to ``link`` if it pays. ``transfer``: fraction of the prefill that a KV cache transfer leaves."""
+    """Return the migration to the verifier on ``link``, or None if the speedup does not justify the prefill.
+
+    :param placement: the thresholds for speedup and time saved.
+    :param transfer: fraction of the prefill time that remains with a KV cache transfer.
+    :param idle: whether the destination has no sessions.
+    """
     net = replace(costs, reading=costs.reading * min(transfer, 1.0))  # Shorten the prefill time.
-    # On an idle machine the prefill delays nobody, so a clearly lower time per token, with the prefill, is enough.
+    # On an idle machine the prefill delays nobody, so it is enough that the time per token is clearly lower
+    # with the prefill amortized over the remaining tokens.
     worthwhile = placement.pays(net) or (idle and placement.uneven(net.here, net.there + net.reading / net.left))
     return Move(link, net, costs.reading, idle) if worthwhile else None

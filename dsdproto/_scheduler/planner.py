@@ -1,7 +1,7 @@
 """Choose where a session's drafts come from, by applying the cost model to what was measured (clauses L-19, L-21).
 
-The planner picks the :class:`Mode` with the best expected speedup. Now and then it runs another mode for a few rounds
-(a *trial*) to measure it, and charges the expected loss to an exploration budget. Throughout, ``rounds[k]`` is the
+The planner picks the :class:`Mode` with the best expected speedup. Occasionally it tries another mode for a few rounds
+to measure it, and charges the expected loss to an exploration budget. Throughout, ``rounds[k]`` is the
 duration of a round that verifies ``k`` draft tokens.
 """
 
@@ -28,9 +28,9 @@ class Mode(Enum):
     REMOTE = "remote"
     """drafters on other nodes than the verifier"""
     TURNS = "turns"
-    """the verifier's own drafter, between forward passes"""
+    """a drafter on the verifier's node, which alternates with the target's forward passes"""
     CONCURRENT = "concurrent"
-    """the verifier's own drafter, during forward passes"""
+    """a drafter on the verifier's node, which runs during the target's forward passes"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class Option:
     mode: Mode
     costs: DrafterEstimate
     unread: int = 0
-    """tokens that it must prefill on the target's cores first"""
+    """prefill backlog: tokens that the drafter must process on the target's cores before it can draft"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,24 +53,27 @@ class Decision:
 
 
 BASELINE = Decision(Mode.NONE, trial=True)
-"""No drafts of any kind, until one such pass has been timed. Every speedup is relative to it."""
+"""Disables all drafting until one forward pass without drafts has been timed. Speedups are relative to that time."""
 
 
 @dataclass(slots=True)
 class DraftPlanner(VerifierEstimate):
-    """A verifier's estimate with the drafting decisions for it. It outlives sessions, links and drafters."""
+    """Chooses the drafting mode for one verifier from its measured costs. It outlives sessions, links and drafters."""
 
     drafters: dict[DrafterId, DrafterEstimate] = field(default_factory=dict)
-    """the most recently used last. All verifiers of a target share this table"""
+    """estimates by drafter, the most recently used last. All verifiers of a target share this table"""
     pairings: dict[DrafterId, Pairing] = field(default_factory=dict)
     budget: ExplorationBudget = field(default_factory=ExplorationBudget)
     mode: Mode = Mode.NONE
     """the best mode at the last decision"""
     gain: MeasuredGain = field(default_factory=MeasuredGain)
-    """of all rounds of sessions that had drafters, and the verifier to themselves"""
+    """measured speedup over all rounds of sessions that had drafters and did not share the verifier"""
 
     def pair(self, drafter: DrafterId, contender: Contender) -> Pairing:
-        """Return what is known of a drafter that is about to work with this verifier."""
+        """Return a drafter's statistics with this verifier.
+
+        A new drafter resets the estimate of how much its kind (colocated or remote) slows the target down.
+        """
         if drafter not in self.pairings:
             self.forward.forget(contender)
         pairing = touch(self.pairings, drafter, Pairing, tuning.MAX_DRAFTERS)
@@ -78,7 +81,10 @@ class DraftPlanner(VerifierEstimate):
         return pairing
 
     def speedup(self, option: Option, rounds: Sequence[float], sigmas: float = 0.0, sessions: int = 1) -> float:
-        """Return an option's speedup over the target alone, with all estimates moved by ``sigmas`` in its favour."""
+        """Return an option's expected speedup over decoding without drafts.
+
+        :param sigmas: standard deviations by which all estimates are moved in the option's favor.
+        """
         costs, forward = option.costs, self.forward.single_row
         acceptance, second = costs.acceptance.estimate(sigmas=sigmas), costs.second.estimate(tuning.PRIOR_SECOND)
         step = costs.step_seconds(forward) * 0.5 ** (sigmas / (1.0 + costs.acceptance.trials) ** 0.5)
@@ -86,7 +92,7 @@ class DraftPlanner(VerifierEstimate):
             step += costs.prefill_seconds(forward, sessions - 1)
         if option.mode is Mode.TURNS:
             return plan_sequential(rounds, [acceptance] * tuning.MAX_DEPTH, step, second).speedup
-        # Only a drafter that has time to spare during a pass prepares other outcomes.
+        # Drafting ahead for alternative verification results requires idle time during the forward pass.
         spare = max(1.0 - (costs.rtt + 2.0 * step) / rounds[0], 0.0)
         prepared = min(costs.prepared.estimate(0.0), spare)
         speedup = plan_concurrent(rounds, acceptance, step, costs.rtt, second, prepared).speedup
@@ -134,9 +140,9 @@ class DraftPlanner(VerifierEstimate):
         self.mode = best.mode if best else Mode.NONE
         if explore and self._baseline_due(speedup):
             return BASELINE
-        bar = rank((best, speedup))
+        score_to_beat = rank((best, speedup))
         if explore and best is not None and best.mode is Mode.REMOTE and _is_near(best, rounds):
-            bar = max(bar, score(best, 1.5))  # A trial would pause it before it has been measured.
+            score_to_beat = max(score_to_beat, score(best, 1.5))  # A trial would pause it before it has been measured.
         for option, expected in scores if explore else ():
             if option is None or option.mode is self.mode:
                 continue
@@ -144,8 +150,8 @@ class DraftPlanner(VerifierEstimate):
                 continue  # Its trial would pause the node's own drafter for several rounds without drafts.
             loss = tuning.TRIAL_ROUNDS * max(1.0 - expected / speedup, self._worst_loss(option, rounds))
             loss = max(loss + self._prefill(option) / rounds[0], tuning.MIN_TRIAL_COST)
-            # Half a pass stays in reserve for timing the target alone. A gain within the error would not show.
-            if loss + 0.5 <= self.budget.balance and score(option, 1.0) > exp(self.forward.error) * bar:
+            # Reserve half a pass of the budget for timing the baseline. Skip gains below the measurement error.
+            if loss + 0.5 <= self.budget.balance and score(option, 1.0) > exp(self.forward.error) * score_to_beat:
                 self.budget.spend(loss)
                 return Decision(option.mode, max(expected, 1.0), trial=True)
         return Decision(self.mode, speedup)

@@ -20,27 +20,33 @@ class Plan(NamedTuple):
     depth: int = 0
 
 
-def _trees(rounds: Sequence[float], acceptance: Sequence[float], second: float) -> Iterator[tuple[int, float, float]]:
-    """Yield depth, expected tokens and round time of chains of growing depth, with the second choices that pay."""
-    tokens, reach, siblings = 1.0, 1.0, list[float]()
+def _trees(
+    rounds: Sequence[float], acceptance: Sequence[float], second_choice_rate: float
+) -> Iterator[tuple[int, float, float]]:
+    """Yield (depth, expected tokens, round time) for draft trees of increasing depth.
+
+    Each tree is a chain of the drafter's first choices. Its second choices are added as sibling leaves for as long as
+    they raise the expected tokens per second.
+    """
+    tokens, path_probability, sibling_gains = 1.0, 1.0, list[float]()
     for depth, accepted in enumerate(acceptance[: len(rounds) - 1], start=1):
-        siblings.append(reach * (1.0 - accepted) * second)
-        reach *= accepted
-        tokens += reach
-        with_siblings, count = tokens, depth
-        for sibling in siblings[: len(rounds) - 1 - depth]:
-            if (with_siblings + sibling) * rounds[count] <= with_siblings * rounds[count + 1]:
+        sibling_gains.append(path_probability * (1.0 - accepted) * second_choice_rate)
+        path_probability *= accepted
+        tokens += path_probability
+        with_siblings, num_drafts = tokens, depth
+        for gain in sibling_gains[: len(rounds) - 1 - depth]:
+            if (with_siblings + gain) * rounds[num_drafts] <= with_siblings * rounds[num_drafts + 1]:
                 break
-            with_siblings, count = with_siblings + sibling, count + 1
-        yield depth, with_siblings, rounds[count]
-        if reach < tuning.MIN_REACH:
+            with_siblings, num_drafts = with_siblings + gain, num_drafts + 1
+        yield depth, with_siblings, rounds[num_drafts]
+        if path_probability < tuning.MIN_REACH:
             return
 
 
 def plan_sequential(rounds: Sequence[float], acceptance: Sequence[float], step: float, second: float = 0.0) -> Plan:
     """Plan for a drafter that takes turns with the target, so that their times add up.
 
-    :param acceptance: by depth, given that the earlier drafts were accepted.
+    :param acceptance: acceptance probability at each depth, given that the earlier drafts were accepted.
     :param step: time to draft one token.
     :param second: probability that its second choice is right where the first is wrong.
     """
@@ -64,25 +70,29 @@ def plan_concurrent(
     After a rejection its drafts are lost. The target then waits for new ones, or decodes alone until the drafter is
     ahead again, whichever is faster.
 
-    :param prepared: probability that it has drafts for the outcome of a rejection too.
+    :param step: time to draft one token.
+    :param second: probability that the drafter's second choice is right where the first is wrong.
+    :param prepared: probability that, after a rejection, it already has drafts that continue the target's token.
     """
     best, baseline_s = Plan(), rounds[0]
     for depth, tokens, seconds in _trees(rounds, [acceptance] * tuning.MAX_DEPTH, second):
-        missed = (1.0 - acceptance ** (depth + 1)) * (1.0 - prepared)
-        restart = rtt + depth * step
-        steady = max(seconds, (depth + 1) * step)
-        rate = tokens / ((1.0 - missed) * steady + missed * (restart + seconds))
-        if 0.01 < acceptance < 1.0 and restart < tuning.MAX_ROUNDS_BEHIND * (baseline_s - step):
-            # Expected rounds until the drafter has been right for as long as it needs to get ahead.
-            plain = missed * (acceptance ** -max(ceil(restart / (baseline_s - step)), 1) - 1.0) / (1.0 - acceptance)
-            rate = max(rate, (tokens + plain) / (steady + plain * baseline_s))
+        miss_rate = (1.0 - acceptance ** (depth + 1)) * (1.0 - prepared)
+        restart_s = rtt + depth * step
+        steady_s = max(seconds, (depth + 1) * step)
+        rate = tokens / ((1.0 - miss_rate) * steady_s + miss_rate * (restart_s + seconds))
+        if 0.01 < acceptance < 1.0 and restart_s < tuning.MAX_ROUNDS_BEHIND * (baseline_s - step):
+            # Expected rounds without drafts: to get ahead again, the drafter needs a streak of correct tokens.
+            plain = (
+                miss_rate * (acceptance ** -max(ceil(restart_s / (baseline_s - step)), 1) - 1.0) / (1.0 - acceptance)
+            )
+            rate = max(rate, (tokens + plain) / (steady_s + plain * baseline_s))
         if rate * baseline_s > best.speedup:
             best = Plan(rate * baseline_s, depth)
     return best
 
 
 def round_value(rounds: Sequence[float], reach: Sequence[float], rate: float) -> float:
-    """Return the most tokens that a round can gain over decoding at ``rate`` tokens per second for as long.
+    """Return a round's best net gain: its expected tokens, minus its duration times ``rate`` (tokens per second).
 
     :param reach: probability of each available draft to be accepted, in descending order.
     """

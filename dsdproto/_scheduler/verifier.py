@@ -1,4 +1,4 @@
-"""The estimate of one target on one verifier, which every decision reads. Times are in seconds."""
+"""Timing estimates for one target model on one verifier, as input to scheduling. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from dsdproto.policy.cost import CostModel
 
 @dataclass(slots=True)
 class VerifierEstimate:
-    """A verifier's forward passes, prefills, link and queue, as its leader sees them."""
+    """A leader's estimates of a verifier's forward pass time, prefill speed, network latency and queueing."""
 
     forward: ForwardTime = field(default_factory=ForwardTime)
     prefill: Ratio = field(default_factory=Ratio)
-    """time of one position in a pass as large as a prefill chunk, as a fraction of a pass with one row"""
+    """prefill time per token, as a fraction of a single-token forward pass"""
     overhead: float = 0.0
     """time of a round besides the forward pass"""
     delay: Ratio = field(default_factory=Ratio)
-    """mean time of the network and of stalls"""
+    """mean time per round that is lost to the network and to stalls"""
     rtt: Duration = field(default_factory=Duration)
     lateness: float = 1.0
-    """how many times slower than expected the verifier is, as far as a response that is still missing shows"""
+    """slowdown factor inferred from an overdue response; reset to 1 by the next measured round"""
     measured_at: float = -inf
     best_pass: float = inf
     busy: bool = False
@@ -53,7 +53,13 @@ class VerifierEstimate:
     def observe_round(
         self, rows: int, compute_s: float, seconds: float, now: float, running: tuple[Contender, ...] = ()
     ) -> None:
-        """Record a forward pass of ``compute_s`` whose verdict came after ``seconds``, not counting queueing."""
+        """Update the estimates with one measured round.
+
+        :param rows: token positions in the forward pass.
+        :param compute_s: duration of the forward pass.
+        :param seconds: time until the verdict arrived, not counting queueing.
+        :param running: the kinds of drafters that may have competed for cores or memory bandwidth.
+        """
         forward = self.forward
         if rows >= tuning.PREFILL_ROWS and forward.passes:
             self.prefill.observe(min(compute_s / rows / forward.single_row, 1.0))
@@ -64,13 +70,14 @@ class VerifierEstimate:
         self.measured_at = now
         if self.rtt.samples >= tuning.CHANGE_SAMPLES:
             pass_s = forward.without_context
-            self.best_pass = min(1.0002 * self.best_pass, pass_s)  # It fades: a machine can become slower for good.
+            self.best_pass = min(1.0002 * self.best_pass, pass_s)  # Drifts up, as a slowdown may be permanent.
+            # Hysteresis: each threshold depends on the flag's current value.
             self.busy = pass_s > tuning.BUSY_FACTORS[self.busy] * max(self.best_pass, tuning.MIN_BUSY_PASS_S)
             slow_s = tuning.SLOW_LINK_FACTORS[self.slow_link] * max(pass_s, tuning.MIN_SLOW_RTT_S)
             self.slow_link = self.rtt.seconds > slow_s
 
     def begin_probe(self) -> None:
-        """Prepare for a probe's passes. Earlier measurements are out of date, which is why there is one."""
+        """Discount stale measurements before the verifier's speed is measured again."""
         self.forward.set_context(0)
         self.forward.expect_new_level(1.0)
         self.delay = Ratio()
@@ -78,13 +85,13 @@ class VerifierEstimate:
 
 
 def probe_interval(pass_s: float) -> float:
-    """Return the age at which an idle verifier with this pass time is measured again."""
+    """Return the seconds between speed measurements of an idle verifier whose forward pass takes ``pass_s``."""
     return max(tuning.PROBE_INTERVAL_S, min(tuning.PROBE_INTERVAL_PASSES * pass_s, tuning.MAX_PROBE_INTERVAL_S))
 
 
 @dataclass(slots=True, kw_only=True)
 class _CostView(CostModel):
-    """The queue price, and the estimate as window policies and routers expect it. The base class gives the priors."""
+    """Adapts the estimates for window policies and routers. The base class supplies priors and the queueing cost."""
 
     estimate: VerifierEstimate
 

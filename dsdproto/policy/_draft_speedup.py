@@ -23,7 +23,7 @@ QUICK = MIN_PASS_S
 MAX_OTHER_LOAD = 0.2
 """Share of a verifier used by other sessions above which a session's speed says nothing about its drafters."""
 TRIAL, APPEALS, PROBE, SETTLED, LEAST_REST, LONGEST_REST, MARGIN, CLEAR, STALE = 12, 2, 4, 2, 64, 1024, 1.03, 1.5, 384
-"""Unused, and kept for programs that import them."""
+"""Tuning constants of earlier releases. They have no effect, and remain so that imports keep working."""
 
 
 @dataclass(slots=True)
@@ -36,9 +36,9 @@ class Mean:
 
     def add(self, seconds: float, tokens: int) -> None:
         self.rounds += 1
-        gain = max(SMOOTHING, 1 / self.rounds)  # The first few samples have equal weight.
-        self.seconds += gain * (seconds - self.seconds)
-        self.tokens += gain * (tokens - self.tokens)
+        weight = max(SMOOTHING, 1 / self.rounds)  # The first few samples have equal weight.
+        self.seconds += weight * (seconds - self.seconds)
+        self.tokens += weight * (tokens - self.tokens)
 
     @property
     def value(self) -> float:
@@ -50,7 +50,8 @@ class Mean:
 class Pace:
     """Decide whether drafting speeds up a verifier.
 
-    Call :meth:`observe` for each verdict. While ``resting`` is set, pause the drafters by giving them no credit.
+    It compares the time per token with and without drafts. Call :meth:`observe` after each verification round.
+    While ``resting`` is set, pause the drafters by setting their flow-control credit to zero.
     """
 
     resting: bool = False
@@ -105,36 +106,38 @@ class Pace:
     ) -> None:
         """Record a round that yielded ``tokens`` tokens in ``seconds`` (None if not timed), and update ``resting``.
 
-        :param drafts: nodes that were verified in it.
+        :param drafts: draft tokens that were verified in it.
         :param drafters: names of the drafters that are attached to its session.
         :param forward: seconds of a forward pass of one row.
         :param crowd: share of the verifier that other sessions use, 0 to 1.
         """
-        planner, working = self._planner, bool(drafters) and not self.resting
-        self.still = 0 if working else self.still + 1
-        self.fresh = 0 if drafts else max(self.fresh - working, 0)
+        planner, drafting = self._planner, bool(drafters) and not self.resting
+        self.still = 0 if drafting else self.still + 1
+        self.fresh = 0 if drafts else max(self.fresh - drafting, 0)
         if not drafters <= self.met or crowd > MAX_OTHER_LOAD or forward < QUICK:
+            # A new drafter, a busy verifier or a very short pass invalidates the comparison, so restart it.
             planner.forward.forget(Contender.REMOTE)
             self.met, self._costs, self.drafted = self.met | drafters, DrafterEstimate(), None
             self.resting, self.judged, self.left, self.fresh = False, False, TRIAL_ROUNDS, PREFILL_ROUNDS
             return
         # A paused drafter finishes its step first, and one that resumes has tokens to prefill.
-        if not seconds or self.still == 1 or (working and self.fresh):
+        if not seconds or self.still == 1 or (drafting and self.fresh):
             return
-        self._record(tokens, seconds, working)
+        self._record(tokens, seconds, drafting)
         self.left -= 1
         if drafters and self.left <= 0:
             decision = planner.decide([Option(Mode.REMOTE, self._costs)], HORIZON_TOKENS)
             self.resting, self.judged = decision.mode is Mode.NONE, planner.mode is Mode.NONE
-            self.left, self.fresh = 1 if decision is BASELINE else TRIAL_ROUNDS, 0 if working else PREFILL_ROUNDS
+            self.left, self.fresh = 1 if decision is BASELINE else TRIAL_ROUNDS, 0 if drafting else PREFILL_ROUNDS
 
-    def _record(self, tokens: int, seconds: float, working: bool) -> None:
+    def _record(self, tokens: int, seconds: float, drafting: bool) -> None:
+        """Add a timed round to the planner's estimates, and to the average with or without drafts."""
         planner = self._planner
         # The caller picks the number of drafts, so their whole cost counts as a slowdown, and rows as free.
-        for rows in (1, 1 + MAX_DEPTH) if working else (1,):
-            planner.forward.observe(rows, seconds, (Contender.REMOTE,) if working else ())
+        for rows in (1, 1 + MAX_DEPTH) if drafting else (1,):
+            planner.forward.observe(rows, seconds, (Contender.REMOTE,) if drafting else ())
         planner.budget.earn(seconds / planner.forward.single_row)
-        if working:
+        if drafting:
             if planner.mode is Mode.NONE and self.alone is not None:
                 # A trial can lose more than the planner expected.
                 planner.budget.balance -= max(seconds / self.alone.value - tokens, 0.0)

@@ -1,6 +1,6 @@
-"""Whether a drafter is paused because it adds little to the others (clause L-21).
+"""Pause a drafter that contributes few accepted tokens beyond those of the other drafters (clause L-21).
 
-This is the released interface to the rule that leaders apply through :mod:`dsdproto._scheduler.planner`.
+This is a backward-compatible interface to the rule that leaders apply through :mod:`dsdproto._scheduler.planner`.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from dsdproto._scheduler.drafter import Pairing
 
 TRIAL, LITTLE, LEAST_REST, LONGEST_REST = 12, 0.1, 48, 768
-"""Unused, and kept for programs that import them."""
+"""Former tuning constants. They have no effect, and are kept for programs that import them."""
 
 
 @dataclass(slots=True)
 class MarginalGain:
-    """Tracks how many accepted tokens one drafter adds to those of the others, and whether it is paused (``resting``).
+    """Tracks the accepted tokens that only this drafter proposed, and whether the drafter is paused.
 
     Call :meth:`observe` for each round in which it runs beside others, and :meth:`rested` for each while it is paused.
     """
@@ -31,12 +31,15 @@ class MarginalGain:
     _pairing: Pairing = field(default_factory=Pairing, init=False, repr=False)
 
     def observe(self, added: int) -> bool:
-        """Record a round with ``added`` tokens that only this drafter proposed. If True, call :meth:`sleep`."""
+        """Record a round with ``added`` accepted tokens that only this drafter proposed.
+
+        Return True if it contributes too little. The caller should then pause it with :meth:`sleep`.
+        """
         self.rounds, self.added = self.rounds + 1, self.added + added
         return self._pairing.observe(added)
 
     def begin(self) -> None:
-        """Resume the drafter and forget its record, as when other drafters join or leave."""
+        """Resume the drafter and reset its statistics, as when other drafters join or leave."""
         self.resting, self.rounds, self.added, self._pairing = False, 0, 0, Pairing()
 
     def sleep(self) -> None:

@@ -1,7 +1,7 @@
 """Store earlier responses on a drafter, so that it can draft from them in later sessions (spec/remembering.md).
 
-Responses are stored per *owner*, a leader and a cache domain. Each owner has its own quota and is never evicted for
-another, so one owner's text cannot affect what another observes.
+Responses are partitioned by the leader and cache namespace that own them. Each partition has its own quota and is
+never evicted for another, so one owner's text cannot affect what another observes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ RESPONSE_TTL_S = 3600.0
 """Seconds after which a stored response expires."""
 
 Owner = tuple[bytes, bytes]
-"""Node id of the leader, and the domain that it named."""
+"""(node id of the leader, cache namespace that the leader specified)"""
 
 
 @dataclass(slots=True)
@@ -29,7 +29,7 @@ class OwnerHistory:
     answers: deque[tuple[float, tuple[int, ...]]] = field(default_factory=deque)
     """(expiry time, tokens) of each response, oldest first"""
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
-    """acceptance rate by score when drafting from these responses. A shared estimator would leak how they are used"""
+    """acceptance rate of drafts from these responses, by confidence score. Sharing it would leak how they are used"""
 
 
 @dataclass(slots=True)
@@ -39,7 +39,10 @@ class ResponseHistory:
     shelves: dict[Owner, OwnerHistory] = field(default_factory=dict)
 
     def keep(self, owner: Owner, answer: tuple[int, ...], acceptance: AcceptanceEstimator, now: float) -> None:
-        """Store a response, evicting the owner's oldest. Ignore a new owner if its leader is at its quota of owners."""
+        """Store a response, and evict the owner's oldest ones if it exceeds its token quota.
+
+        A new owner is ignored if its leader already uses its fair share of the MAX_OWNERS partitions.
+        """
         held, free = sum([leader == owner[0] for leader, _ in self.shelves]), MAX_OWNERS - len(self.shelves)
         if not answer or not (owner in self.shelves or within_share(held, free, GATEWAY_RATIO)):
             return

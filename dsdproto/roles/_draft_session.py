@@ -20,6 +20,7 @@ from dsdproto.wire.parameters import Parameters
 @dataclass(slots=True)
 class DraftSession:
     key: Key
+    """(link, channel) to the leader"""
     contract: Contract
     tokens: tuple[int, ...]
     """the verified prefix, prompt included"""
@@ -31,25 +32,26 @@ class DraftSession:
     width: int
     """maximum children per draft node"""
     scores: bool
+    """whether drafts are sent with their scores"""
     flush: FlushPolicy
     since: float
-    """time of ATTACH"""
+    """time at which the leader attached this drafter to the session (ATTACH)"""
     parameters: Parameters | None = None
     """sampling parameters that the target applies"""
     idle_since: float | None = None
     """time at which its credit ran out"""
     turn: int | None = None
-    """nodes that the leader of this node lets the next step expand; None: it does not schedule the steps"""
+    """maximum draft nodes to expand in the next step, if a leader in this process schedules the steps; else None"""
     alarm: float | None = None
-    """deadline of its pending timer"""
+    """deadline of the timer that sends buffered drafts"""
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
-    """the drafter's shared estimator, or that of ``owner``"""
+    """acceptance rate estimator: the drafter's shared one, or the one stored with the response history"""
     owner: Owner | None = None
-    """leader and domain under which its response is stored for later drafting; None: it is not stored"""
+    """key (leader, cache salt) of the history that stores its response for later drafting; None if it is not stored"""
     remembered: tuple[tuple[int, ...], ...] = ()
-    """that owner's responses at the time of ATTACH"""
+    """token ids of the earlier responses in that history, at the time of ATTACH"""
     cache_domain: bytes | None = None
-    """the leader's node id and ``cache_domain`` of ATTACH; None: it shares no prefix"""
+    """prefix cache namespace: the leader's node id and ``cache_domain`` of ATTACH; None disables prefix sharing"""
     retention_s: float = DEFAULT_RETENTION_S
     """seconds for which its prefix stays cached after DETACH"""
     cached: int = 0

@@ -1,10 +1,10 @@
 """Manage the remote stages of a split model: assign layers to them and route activations (SPEC.md, LY-1 to 9).
 
 The verifier at the head of the pipeline computes the first layers. It sends rows of hidden states through each later
-layer range, and retains them for replay. It reserves stages with the SEAT message. One stage usually computes a
-whole range, but several may replace one that failed::
+layer range, and retains them for replay. It reserves a stage with a SEAT request, which SEATED confirms, and releases
+it with VACATE. One stage usually computes a whole range, but several may replace one that failed::
 
-    range:  VACANT --offers cover it--> SEAT to each --SEATED--> READY --rows--> READY
+    range:  VACANT --offers cover it--> RESERVING --all accept--> READY --rows--> READY
                ^                                                   |
                +------ a stage disconnects, times out or fails ----+
 
@@ -56,14 +56,16 @@ COOLDOWN_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class GroupConfig:
+    """Settings of a pipeline's head, the machine that computes the first layers."""
+
     own: ModelOffer
-    """the head's layers, as a stage's offer. Stages need the same name, vocabulary and ``profile_text``"""
+    """the head's model and layer range. Stages must match its name, vocabulary and numerics (``profile_text``)"""
     layers: int
     """number of layers in the whole model"""
     payload: int = MAX_PAYLOAD
     """maximum payload that this node accepts, in bytes"""
     patience: float = 10.0
-    """seconds that sessions wait for unavailable layers"""
+    """timeout in seconds for sessions that wait for unavailable layers"""
 
 
 @dataclass(slots=True)
@@ -130,8 +132,8 @@ class Group(Speaker):
     @property
     def elsewhere(self) -> list[tuple[int, int]]:
         """Layer ranges on other machines, whether already assigned to this head or only offered."""
-        seated = {(stage.first, stage.last) for _, stage in self.seats.values()}
-        return sorted(seated | {(each.first, each.last) for each in self._offers(float("inf"))})
+        reserved = {(stage.first, stage.last) for _, stage in self.seats.values()}
+        return sorted(reserved | {(each.first, each.last) for each in self._offers(float("inf"))})
 
     @property
     def ready(self) -> bool:
@@ -180,7 +182,7 @@ class Group(Speaker):
         self._assign_vacant(now)
 
     def received(self, event: Received, now: float) -> None:
-        """Handle a message on one of the channels in :attr:`seats`."""
+        """Handle a reserved stage's message: its confirmation, computed rows, a release or an error."""
         key = (event.link, event.channel)
         part, stage = self.seats[key]
         match event.message:
@@ -208,7 +210,7 @@ class Group(Speaker):
     # ------------------------------------------------------------ layer assignment
 
     def _offers(self, now: float) -> dict[LayerRange, ModelOffer]:
-        """Return the compatible layer ranges offered by stages that have no seat yet."""
+        """Return the compatible layer ranges offered by stages that this head has not reserved."""
         taken, found = {key[0] for key in self.seats}, {}
         for link, up in self._links.items():
             cooling_down = now < self._cooldowns.get(up.peer.node_id, now)
@@ -241,11 +243,12 @@ class Group(Speaker):
         found = assign_layers(*self._remote_range, list(offers))
         if found is None:
             return
-        whole = {span: next(each for each in offers if covers(each, span)) for span in found}
-        self.layout = cut_target(self.config.own, [(span, offers[whole[span]]) for span in found])
+        covering = {span: next(each for each in offers if covers(each, span)) for span in found}
+        self.layout = cut_target(self.config.own, [(span, offers[covering[span]]) for span in found])
         self.parts = [RemoteLayers(first, last, lost=float("-inf")) for first, last in self.layout.parts]
 
     def _seat(self, part: RemoteLayers, span: LayerRange, now: float) -> None:
+        """Ask a stage to reserve the layers ``span`` and their KV cache for this head."""
         assert self.layout is not None
         link, first, last = span.machine, span.first, span.last
         up = self._links[link]
@@ -273,11 +276,11 @@ class Group(Speaker):
             self._lose(key, "", now)
 
     def _lose(self, key: Key, why: str, now: float) -> None:
-        """Remove a seat. ``why`` is the reason for losing the stage, or empty if it was released on purpose."""
+        """Drop a reservation. ``why`` says how the stage was lost, and is empty if it was released on purpose."""
         part, stage = self.seats.pop(key)
         self.losses += stage.seated and bool(why)
         part.seats.remove(stage)
-        part.turn += 1
+        part.turn += 1  # A new generation invalidates the chunks in flight.
         if any(each.job for each in (stage, *part.seats)):
             part.renewed = part.turn
         part.lost = now if part.lost is None else part.lost
@@ -294,7 +297,7 @@ class Group(Speaker):
     # ------------------------------------------------------------ rows
 
     def wanted(self, job: Any, wanted: RowsWanted, now: float) -> None:
-        """Send rows that the model needs computed to the stages of their part."""
+        """Send rows that the model needs computed to the stages of their layer range."""
         part = self.parts[wanted.part]
         generation = part.told if wanted.heard is None else wanted.heard
         self._forwards[job] = Forward(job, part, wanted.work, wanted.forward, generation)
@@ -307,7 +310,7 @@ class Group(Speaker):
                 self._send_rows(forward, now)
 
     def _send_rows(self, forward: Forward, now: float) -> None:
-        """Send a pass's rows in chunks if its part is ready, unless the model must first learn of a new stage."""
+        """Send a pass's rows in chunks if its layers are ready, unless the model must first learn of a new stage."""
         part = forward.part
         if part.lost is not None:
             if self.given_up:
@@ -361,10 +364,10 @@ class Group(Speaker):
             if chunk.of is forward.results and None not in chunk.of:
                 self._resume(forward, RowsGiven(b"".join([each or b"" for each in chunk.of])))
 
-    def _resume(self, forward: Forward, given: RowsGiven) -> None:
+    def _resume(self, forward: Forward, result: RowsGiven) -> None:
         """Resume the model's blocked forward pass with a result."""
         del self._forwards[forward.job]
-        self.out.append(Compute(forward.job, replace(given, forward=forward.number)))
+        self.out.append(Compute(forward.job, replace(result, forward=forward.number)))
 
     # ------------------------------------------------------------ timers
 
@@ -379,7 +382,7 @@ class Group(Speaker):
         for _, stage in list(self.seats.values()):
             if stage.late is None or now < stage.late:
                 continue
-            # Keep a slow stage if there is no replacement, unless it never accepted its seat.
+            # Keep a slow stage if there is no replacement, unless it never accepted the reservation.
             if stage.refuses(now) or assign_layers(stage.first, stage.last, list(self._offers(now))):
                 self.out.append(Send(*stage.key, Vacate()))
                 self._start_cooldown(stage.key, "it is not responding", now)

@@ -1,6 +1,7 @@
 """State of a split model's remote layer ranges and pending forward passes, for :mod:`dsdproto.roles._pipeline_stages`.
 
-Each remote pipeline stage computes some of the layers, on one row of hidden states per token.
+A pipeline stage that replaces a failed one starts with an empty KV cache. Generation numbers detect forward passes
+that were requested before the model learned of that loss.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ class RemoteLayers:
     turn: int = 0
     """generation number, incremented whenever a stage is lost"""
     renewed: int = 0
-    """the latest generation in which a stage lacks rows that were sent earlier"""
+    """the generation that began with the latest loss of KV cache; requests from earlier generations are stale"""
     told: int = 0
-    """the latest such generation that was reported to the model"""
+    """the generation of the latest KV cache loss that the model was notified of"""
 
     @property
     def vacant(self) -> list[tuple[int, int]]:

@@ -1,7 +1,7 @@
-"""Client-side state of one pipeline stage: its queue of rows and its response times (SPEC.md, LY-5, LY-7 and LY-8).
+"""Request queue and timeouts for one remote stage of a pipeline-parallel model (SPEC.md, LY-5, LY-7 and LY-8).
 
-The verifier that owns the model keeps one :class:`StageClient` for each stage that it has reserved. The stage confirms
-with SEATED. The verifier then sends hidden states, one row per token, in ROWS, and PASSED returns the output.
+The verifier that owns the model keeps one :class:`StageClient` for each stage that it has reserved. Once the stage
+confirms (SEATED), the verifier sends it hidden states, one row per token (ROWS), and receives the output (PASSED).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ MIN_TIMEOUT_S = 1.0
 INITIAL_TIMEOUT_S = 10.0
 """Response timeout in seconds until a response time has been measured."""
 SEATED_TIMEOUT_S = 60.0
-"""Seconds that a stage may take to allocate memory and send SEATED."""
+"""Seconds that a stage may take to allocate memory and confirm the reservation."""
 RTT_SMOOTHING = 0.2
 """Weight of the latest sample in the moving average of the round-trip time."""
 OVERHEAD_ROWS = 8
@@ -58,8 +58,8 @@ class StageClient:
     since: float
     """time at which the reservation was requested"""
     seated: bool = False
-    """whether the stage has confirmed it"""
-    job: int = 0
+    """whether the stage has confirmed the reservation"""
+    job: int = 0  # sequence number of the last request
     queue: deque[RowChunk] = field(default_factory=deque)
     _in_flight: deque[tuple[RowChunk, bool, float]] = field(default_factory=deque)
     """chunks in flight, each with whether output rows are expected, and its send time"""
@@ -76,7 +76,7 @@ class StageClient:
     """the same, including that wait"""
 
     def next(self, now: float, back: bool) -> Rows | None:
-        """Return the next ROWS to send, or None if the queue is empty or too many are in flight.
+        """Return the next request to send, or None if the queue is empty or too many are in flight.
 
         :param back: always request the output rows, because a later stage needs them.
         """
@@ -88,23 +88,25 @@ class StageClient:
         self.job += 1
         work, back = chunk.work, back or chunk.work.wanted
         self._in_flight.append((chunk, back, now))
-        quiet = None if back else 1
+        omit_output = None if back else 1
         restore = 1 if work.restore else None
         return Rows(
             job=self.job,
             slots=work.slots,
             parents=work.parents,
             rows=work.rows,
-            quiet=quiet,
+            quiet=omit_output,
             restore=restore,
             coordinates=work.coordinates or None,
         )
 
     def passed(self, passed: Passed, now: float) -> RowChunk:
-        """Return the chunk that a PASSED belongs to. Raises PeerError if it is out of order or has the wrong size."""
-        due = self.job - len(self._in_flight) + 1
-        if not self._in_flight or passed.job != due:
-            text = f"a pipeline stage answered out of order: got a response to job {passed.job}, expected {due}"
+        """Return the chunk that a response is for. Raises PeerError if it is out of order or has the wrong size."""
+        expected_job = self.job - len(self._in_flight) + 1
+        if not self._in_flight or passed.job != expected_job:
+            text = (
+                f"a pipeline stage answered out of order: got a response to job {passed.job}, expected {expected_job}"
+            )
             raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "LY-5", text, scope=Scope.SESSION)
         chunk, return_rows, sent = self._in_flight.popleft()
         size = len(chunk.work.rows) if return_rows else 0
@@ -134,7 +136,7 @@ class StageClient:
         return max(self._in_flight[0][2], self._responded_at) if self._in_flight else None
 
     def refuses(self, now: float) -> bool:
-        """Return whether the wait for SEATED has timed out."""
+        """Return whether the stage has failed to confirm the reservation in time."""
         return not self.seated and now >= self.since + SEATED_TIMEOUT_S
 
     @property
@@ -145,12 +147,12 @@ class StageClient:
         if not self._in_flight:
             return None
         chunk, _, sent = self._in_flight[0]
-        usual = (
+        timeout_s = (
             TIMEOUT_FACTOR
             * self._row_seconds
             * (len(chunk.work.slots) + awaited(chunk.work.coordinates) + OVERHEAD_ROWS)
         )
-        return max(sent, self._responded_at) + (max(MIN_TIMEOUT_S, usual) if usual else INITIAL_TIMEOUT_S)
+        return max(sent, self._responded_at) + (max(MIN_TIMEOUT_S, timeout_s) if timeout_s else INITIAL_TIMEOUT_S)
 
 
 def split_rows(work: LayersWork, most: int) -> list[LayersWork]:

@@ -25,10 +25,10 @@ def judged(
     by: Adjuster | None,
     masked: Masked | None = None,
 ) -> Walked:
-    """Walk the draft tree in ``item`` for as long as it matches the sampled tokens, and return the verdict's contents.
+    """Accept drafts from the tree in ``item`` while they match the target's samples, and return the accepted path.
 
     :param row_of: returns the target's logits after a tree node, float32 [vocabulary]. Node 0 is the prefix.
-    :param by: applies the item's grammar, bias and penalties, if it has any.
+    :param by: the logits processor for the item's grammar, bias and penalties, if it has any.
     :param masked: computes only the logits that a grammar allows, if the model can; see :meth:`Adjuster.along`.
 
     Raises RowError, TreeError, and GrammarError if the tokens so far violate the grammar.

@@ -1,4 +1,4 @@
-"""The head: the verifier of a model that is split across several machines (SPEC.md, 14.7 to 14.9).
+"""The first stage (head) of a pipeline-parallel model, which acts as its verifier (SPEC.md, 14.7 to 14.9).
 
 Once all layers are assigned, leaders see an ordinary verifier. The head's model computes the first layers and requests
 the others during the forward pass. :class:`~dsdproto.roles._pipeline_stages.Group` has remote stages compute them.
@@ -30,8 +30,8 @@ class Head(Verifier):
     """Verifier of a split model, with ``handle(event, now) -> effects``. ``config.offer`` starts out provisional.
 
     :param group: the remote stages.
-    :param complete: returns the final configuration once the layout is known. Its offer has the numeric profile of the
-        whole model (clause LY-9). The model receives work only after this call.
+    :param complete: returns the final configuration once every layer has a machine. Its offer has the numeric profile
+        of the whole model (clause LY-9). The model receives work only after this call.
     """
 
     group: Group = field(kw_only=True)
@@ -39,7 +39,7 @@ class Head(Verifier):
     watch: Stopwatch = field(default_factory=Stopwatch)
     """measures the time that forward passes spend on this machine"""
     _has_layout: bool = False
-    """whether the layout is known"""
+    """whether every layer has been assigned to a machine"""
     _offered: bool = False
     """whether the model was announced, which happens once all stages have accepted their layers"""
     _given_up: bool = False
@@ -74,7 +74,9 @@ class Head(Verifier):
             self.out.append(Show((self.config.offer,)))  # Announce the model to peers.
         if self._offered and group.given_up != self._given_up:
             self._given_up = not self._given_up
+            # Report the changed capacity to leaders immediately.
             self.announcer.tell(self._load(), now, self.out, at_once=True)
+        # Send PROGRESS periodically while layers are missing, and once more when they are back.
         if group.waits and now >= self._progress_sent_at + MAX_PROGRESS_INTERVAL_S:
             self._progress_sent_at = now
             self._send_progress()
@@ -91,21 +93,21 @@ class Head(Verifier):
         """Stop timing a local step. If it completes a decode pass, add the pass to the cost estimate."""
         self.watch.answered(event.job, now)
         if not isinstance(event.result, RowsWanted):
-            scores = isinstance(event.result, VerifyDone) and self.running[event.job].prefill is None
-            self.watch.ended(event.job, event.result.rows if scores else 0)
+            is_decode = isinstance(event.result, VerifyDone) and self.running[event.job].prefill is None
+            self.watch.ended(event.job, event.result.rows if is_decode else 0)
 
     def stopped(self) -> bool:
         """Return whether all jobs in flight are waiting for remote stages, so that the model can start another."""
         return self.config.forwards > 1 and self.group.ready and self.running.keys() <= self.group.asked
 
     def abreast(self, rows: Sequence[int]) -> int:
-        """Return the number of forward passes to keep in flight, given the ``rows`` of each session."""
+        """Return the number of micro-batches to keep in flight, given each session's token count in ``rows``."""
         stages, total = self.group.stages, sum(rows)
-        returns = [each.returns for each in self.sessions.values() if each.returns is not None]
+        verify_gaps = [each.returns for each in self.sessions.values() if each.returns is not None]
         # Time per round in which no machine computes: stage round trips, and the wait for the next VERIFY.
-        idle_s = sum([stage.away for stage in stages]) + sum(returns) / max(len(returns), 1)
-        machines = [cost.curve(total) for cost in (self.watch.cost, *[stage.cost for stage in stages])]
-        return min(abreast(len(rows), total, machines, idle_s), self.config.forwards)
+        idle_s = sum([stage.away for stage in stages]) + sum(verify_gaps) / max(len(verify_gaps), 1)
+        cost_curves = [cost.curve(total) for cost in (self.watch.cost, *[stage.cost for stage in stages])]
+        return min(abreast(len(rows), total, cost_curves, idle_s), self.config.forwards)
 
     def _apply_layout(self, layout: Layout) -> None:
         """Apply the final configuration, now that every layer has a machine."""
@@ -125,6 +127,7 @@ class Head(Verifier):
                 self.out.append(Send(*session.key, Progress(place=place, computed=session.cached)))
 
     def _load(self) -> tuple[int, int]:
+        """Return the verifier's load, with no free capacity while new sessions are refused."""
         served, free = Verifier._load(self)
         return served, free if self._offered and not self._given_up else 0
 

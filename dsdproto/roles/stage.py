@@ -1,16 +1,16 @@
-"""The stage role: compute a range of layers for another node's model (SPEC.md, 14.7 to 14.9).
+"""A pipeline-parallel stage: compute a range of layers for another node's model (SPEC.md, 14.7 to 14.9).
 
-The *head* is the verifier that owns the model. It reserves the stage with SEAT, then sends hidden states in ROWS::
+The verifier that owns the model reserves the stage, sends it hidden states and gets the output hidden states back.
+Arrows show the wire messages::
 
-    FREE --SEAT--> SEATING --SEATED--> TAKEN --ROWS--> computes --PASSED--> TAKEN
-      ^              |                   |
-      +--------------+--- VACATE, ERROR, link lost: all state is discarded
+    free --SEAT--> allocating --SEATED--> reserved --ROWS--> computing --PASSED--> reserved
+      ^                |                     |
+      +----------------+---------------------+  VACATE, ERROR, link lost: all state is discarded
 
-The head picks the KV cache slot of each position, so a stage has no sessions and does no lookups. It only checks that
-the predecessors of each position are present.
+The verifier picks the KV cache slot of each position, so a stage has no sessions and does no lookups. It only checks
+that the predecessors of each position are present.
 
-A *row* is one token's hidden state. PASSED returns the output rows. A head that only borrows the stage for a prefill
-also asks for the rows' KV state, which is sent in KEPT messages.
+A verifier that only borrows the stage for a prefill also gets the computed keys and values, in KEPT messages.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from dsdproto.wire.messages import Error, Kept, ModelOffer, Passed, Rows, Seat, 
 
 @dataclass(slots=True)
 class _Reservation:
-    """The head that has reserved this stage."""
+    """A verifier's reservation of this stage, with its queued requests and responses."""
 
     key: Key
     node: bytes
@@ -56,12 +56,12 @@ class _Reservation:
     waiting: deque[list[Rows]] = field(default_factory=deque)
     """ROWS messages to compute, grouped into jobs; the first job may be in progress"""
     answers: deque[Kept | Passed] = field(default_factory=deque)
-    """responses not sent yet, because the KV state of one ROWS can exceed the link's send queue"""
+    """responses not sent yet, because the KV state of one request can exceed the link's send queue"""
     sending: bool = False
 
     @property
     def unanswered(self) -> int:
-        """Number of jobs whose PASSED has not been sent, except one that still waits for the rest of an image."""
+        """Number of jobs whose output has not been sent, except one that still waits for the rest of an image."""
         complete = sum([not awaited(batch[-1].coordinates) for batch in self.waiting])
         return complete + sum([isinstance(answer, Passed) for answer in self.answers])
 
@@ -86,16 +86,16 @@ class Stage(Speaker):
     offers: tuple[ModelOffer, ...]
     counters: StageCounters = field(default_factory=StageCounters)
     tenant: _Reservation | None = None
-    """the current reservation; a stage serves one head at a time"""
+    """the current reservation; a stage serves one verifier at a time"""
     _nodes: dict[int, bytes] = field(default_factory=dict)
     """peer's node id, by link"""
     _max_kept_bytes: dict[int, int] = field(default_factory=dict)
-    """maximum bytes per KEPT message, for each link that supports them"""
+    """maximum bytes of KV state per message, for each link that supports sending it"""
     _jobs: int = 0
     _job: tuple[int, _Reservation | None] | None = None
     """number and owner of the job in flight; a job without an owner only frees memory"""
     _needs_release: bool = False
-    """whether the model still holds state of a previous head"""
+    """whether the model still holds state of a previous reservation"""
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Process one event and return its effects. ``now`` is in seconds. A peer's misbehavior never raises."""
@@ -135,7 +135,7 @@ class Stage(Speaker):
                     self._vacate()
 
     def _seat(self, key: Key, seat: Seat) -> None:
-        """Reserve the stage for a head. Raises PeerError if the request cannot be met (clause LY-2)."""
+        """Reserve the stage for a verifier. Raises PeerError if the request cannot be met (clause LY-2)."""
         offer = next((offer for offer in self.offers if offer.name == seat.model), None)
         first, last = (0, 0) if offer is None or offer.layers is None else offer.layers
         if offer is None or not first <= seat.first < seat.last <= last:
@@ -162,7 +162,7 @@ class Stage(Speaker):
         self.tenant = _Reservation(key, node, SeatWork(seat.first, seat.last, seat.slots, seat.max_context))
 
     def _rows(self, tenant: _Reservation, rows: Rows) -> None:
-        """Validate and queue a ROWS message. Raises PeerError if it is invalid (clauses LY-4 and LY-5)."""
+        """Validate and queue input hidden states. Raises PeerError if they are invalid (clauses LY-4 and LY-5)."""
         if not tenant.seated or tenant.unanswered >= UNANSWERED_ROWS:
             when = f"while {tenant.unanswered} are unanswered" if tenant.seated else "before SEATED"
             text = f"ROWS {rows.job} {when}"
@@ -196,7 +196,7 @@ class Stage(Speaker):
             self._vacate()
 
     def _vacate(self) -> None:
-        """Drop the head and schedule the release of its state (clause LY-3)."""
+        """End the reservation and schedule the release of its state (clause LY-3)."""
         self.tenant, self._needs_release = None, True
 
     # ------------------------------------------------------------ jobs
@@ -223,7 +223,7 @@ class Stage(Speaker):
         self.out.append(Compute(self._jobs, work))
 
     def _next_batch(self, tenant: _Reservation) -> list[Rows]:
-        """Return the messages to compute next, if their last run is complete (clause IM-8)."""
+        """Return the messages to compute next, unless they still wait for the rest of an image (clause IM-8)."""
         while tenant.waiting and awaited(tenant.waiting[0][-1].coordinates):
             if len(tenant.waiting) == 1:
                 return []
@@ -239,7 +239,7 @@ class Stage(Speaker):
             )
         (_, tenant), self._job = self._job, None
         if tenant is None or tenant is not self.tenant:
-            return  # The head that requested it is gone.
+            return  # The verifier that requested it is gone.
         result, error = event.result, event.error
         if error is not None or isinstance(result, str):
             self._refuse(tenant.key, PeerError(ErrorCode.COMPUTE_FAILED, "LY-2", error or result))
@@ -257,7 +257,7 @@ class Stage(Speaker):
             self.out.append(Send(*tenant.key, Seated()))
 
     def _answer(self, tenant: _Reservation) -> None:
-        """Send queued responses. After a KEPT, wait until it has been written to the link (clause LY-8)."""
+        """Send queued responses. After KV state, wait until it has been written to the link (clause LY-8)."""
         while tenant.answers and not tenant.sending:
             answer = tenant.answers.popleft()
             self.out.append(Send(*tenant.key, answer))

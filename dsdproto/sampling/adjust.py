@@ -45,7 +45,7 @@ class Counts:
         self._prompt, self._window = prompt, window
 
     def go(self, text: Sequence[int]) -> None:
-        """Update the counts to match ``text``. If it extends the previous sequence, only new tokens are counted."""
+        """Update the counts to the token ids in ``text``: incrementally if they extend the previous sequence."""
         before = len(self.text)
         if list(text[:before]) != self.text:
             self.text, before = [], 0
@@ -143,7 +143,9 @@ class Adjuster:
         row_of: Callable[[int], np.ndarray],
         masked: Masked | None = None,
     ) -> Callable[[int], np.ndarray]:
-        """Wrap ``row_of`` so that a :func:`~dsdproto.sampling.walk.walk` of the tree gets adjusted logits.
+        """Wrap ``row_of``, which maps a draft tree node to its logits, so that it returns adjusted logits.
+
+        Call the result in order along the accepted path, as :func:`~dsdproto.sampling.walk.walk` does.
 
         :param masked: computes only the logits that the grammar allows, where that is cheaper than the full row.
         """

@@ -1,7 +1,7 @@
 """Applies the machine's trust store to a running node: exchanges lists, and closes links to revoked peers (J-13).
 
 The trust store holds the revocation lists that the cluster's certificate authority has signed. Each list has a
-version number, and names the revoked nodes and fleets.
+version number, and names the revoked nodes and fleets (machines that share a reusable join token).
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Revocation:
         self._sent: dict[int, tuple[Revoked, ...]] = {}
         """the list versions already sent, by link number"""
         self._received: dict[bytes, Revoked] = {}
-        """by linked peer: the last list from it that was in force here"""
+        """the last list that each connected peer sent and that was current on this node"""
 
     def refusal(self, node_id: bytes) -> str:
         """Return why a node may not have a link, or an empty string."""
@@ -89,7 +89,7 @@ class Revocation:
         self._store.refresh()
 
     def take(self, message: m.Revoked, sender: bytes | None = None) -> None:
-        """Handle a list from a peer."""
+        """Store and enforce a revocation list that a peer sent."""
         revocation_list = from_message(message)
         self._store.add(revocation_list)
         if sender is not None and revocation_list in self._store.editions:
@@ -115,12 +115,12 @@ class Revocation:
                 self._log(added, revoked)
 
     def _send_lists(self) -> None:
-        links, editions = self._node.links_to(), self._store.editions
+        links, current_lists = self._node.links_to(), self._store.editions
         for link in links:
-            for revocation_list in editions:
+            for revocation_list in current_lists:
                 if revocation_list not in self._sent.get(link.number, ()):
                     link.send(0, to_message(revocation_list))
-        self._sent = {link.number: editions for link in links}
+        self._sent = {link.number: current_lists for link in links}
         linked = {link.peer_id for link in links}
         self._received = {peer: revocation_list for peer, revocation_list in self._received.items() if peer in linked}
 
@@ -139,12 +139,12 @@ class Revocation:
 
 
 def trust_message_handler(revocation: Revocation, renewal: Any) -> Any:
-    """Return a link's handler for the messages that belong to no role."""
+    """Return a link's handler for revocation and certificate renewal messages."""
 
-    def take(peer_id: bytes, message: Any) -> Any:
+    def handle(peer_id: bytes, message: Any) -> Any:
         if isinstance(message, m.Revoked):
             revocation.take(message, peer_id)
             return None
         return renewal(peer_id, message)
 
-    return take
+    return handle

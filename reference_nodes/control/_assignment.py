@@ -52,14 +52,14 @@ class RoleAssignment:
 
 @dataclass(frozen=True, slots=True)
 class Costs:
-    """Benchmark results for choosing a role. Times are in seconds."""
+    """Benchmark results that compare this machine with the cluster that it joins. Times are in seconds."""
 
     there: float
     """seconds per token of the cluster's target without drafts, as seen by a client on this machine"""
     here: float
     """seconds per forward pass of the same target on this machine; infinite if it cannot run here"""
     row: float | Sequence[float]
-    """the cost of extra rows in a forward pass (see :func:`reference_nodes.draft_models.speedup`)"""
+    """the relative cost of extra tokens in a forward pass (see :func:`reference_nodes.draft_models.speedup`)"""
     drafts: Mapping[str, DraftCost]
     added: Mapping[str, float] = field(default_factory=dict)
     """speedup of each of ``drafts`` over the cluster's current drafters; empty if it has no remote drafters"""
@@ -80,17 +80,23 @@ def decide(model: str, costs: Costs) -> RoleAssignment:
     """
     forward_s = costs.here if costs.here < inf else None
     # Plan for two machines and an unsplit model: the cluster, which always holds it, and this one.
-    holder = Machine("cluster", (0, 1), keeps=True, seconds=max(costs.there, MIN_FORWARD_S))
+    cluster = Machine("cluster", (0, 1), keeps=True, seconds=max(costs.there, MIN_FORWARD_S))
     joining = Machine("joining", room=ModelCapacity(whole=forward_s is not None), seconds=forward_s)
-    share = plan([holder, joining], 1).get(joining.id)
-    return replace(_first_assignment(model, costs, share.reason if share else None), forward_s=forward_s)
+    placement = plan([cluster, joining], 1).get(joining.id)
+    return replace(_first_assignment(model, costs, placement.reason if placement else None), forward_s=forward_s)
 
 
 def _first_assignment(model: str, costs: Costs, reason: Reason | None) -> RoleAssignment:
-    """``reason`` is why the plan gives this machine the target, or None if it does not."""
-    cluster_time = f"{_ms(costs.there)} in the cluster"
+    """Choose between verifying, drafting and only voting.
+
+    The machine verifies if it is faster than the cluster, or can relieve a busy cluster that has remote drafters.
+    Otherwise it drafts if that is worthwhile, or else verifies if the plan gives it the target.
+
+    :param reason: why the plan gives this machine the target, or None if it does not.
+    """
+    cluster_time = f"{_format_ms(costs.there)} in the cluster"
     verifier = (Role.VERIFIER, Role.VOTER)
-    timing = f"the target takes {_ms(costs.here)} per token here and {cluster_time}"
+    timing = f"the target takes {_format_ms(costs.here)} per token here and {cluster_time}"
     if costs.here == inf:
         timing = f"the target cannot run here, and takes {cluster_time}"
     if reason is Reason.FASTER:
@@ -99,24 +105,26 @@ def _first_assignment(model: str, costs: Costs, reason: Reason | None) -> RoleAs
         return RoleAssignment(
             verifier, model, None, f"there are concurrent users, and {timing}: this machine shares the load"
         )
-    gains = gains_of(costs)
-    best = max(gains, key=lambda name: gains[name], default=None)
-    if best is not None and gains[best] >= MIN_SPEEDUP:
+    speedups = gains_of(costs)
+    best = max(speedups, key=lambda name: speedups[name], default=None)
+    if best is not None and speedups[best] >= MIN_SPEEDUP:
         cost, others = costs.drafts[best], [name for name in costs.drafts if name != best]
         why = (
-            f"{best} takes {_ms(cost.seconds)} per token here with {100 * cost.acceptance:.0f}% acceptance"
-            f"{f', which is better than {_listed(others)}' if others else ''}; the cluster's target takes "
-            f"{_ms(costs.there)}: about {gains[best]:.1f} times as fast with these drafts"
+            f"{best} takes {_format_ms(cost.seconds)} per token here with {100 * cost.acceptance:.0f}% acceptance"
+            f"{f', which is better than {_join_names(others)}' if others else ''}; the cluster's target takes "
+            f"{_format_ms(costs.there)}: about {speedups[best]:.1f} times as fast with these drafts"
             f"{' as with the current drafters' if costs.added else ' as without any'}"
         )
         return RoleAssignment((Role.DRAFTER, Role.VOTER), model, best, why)
-    tried = f"{_listed(list(costs.drafts))} would give no speedup" if costs.drafts else "no draft model runs here"
+    draft_note = (
+        f"{_join_names(list(costs.drafts))} would give no speedup" if costs.drafts else "no draft model runs here"
+    )
     if reason:
-        return RoleAssignment(verifier, model, None, f"{tried}, and {timing}: this machine shares the load")
-    return RoleAssignment((Role.VOTER,), None, None, f"{tried}, and {timing}: this machine only votes")
+        return RoleAssignment(verifier, model, None, f"{draft_note}, and {timing}: this machine shares the load")
+    return RoleAssignment((Role.VOTER,), None, None, f"{draft_note}, and {timing}: this machine only votes")
 
 
-def _listed(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     """Join names as ``a``, ``a and b`` or ``a, b and c``."""
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
@@ -128,5 +136,5 @@ def manual_assignment(roles: Sequence[Role], model: str | None, draft_model: str
     )
 
 
-def _ms(seconds: float) -> str:
+def _format_ms(seconds: float) -> str:
     return f"{1000 * seconds:.1f} ms" if seconds < 0.1 else f"{1000 * seconds:.0f} ms"

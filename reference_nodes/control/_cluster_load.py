@@ -42,10 +42,11 @@ def cluster_of(document: Mapping[str, Any], target: str) -> ClusterLoad:
 
 
 def _from_load(load: LeaderLoad | None, target: str) -> ClusterLoad:
+    """Convert a leader's load report. Pass times are used only if one has four or more draft tokens."""
     if load is None:
         return ClusterLoad()
     single_row_us = load.forward_us[0] if load.forward_us else 0
-    # Ignore passes that were slower than their rows one by one: they were stalled, as a first pass is by paging.
+    # A batch that took longer than one pass per token was stalled, such as by paging in the weights. Ignore it.
     relative_times = {
         drafts: pass_us / single_row_us
         for drafts, pass_us in enumerate(load.forward_us)
@@ -58,9 +59,9 @@ def _from_load(load: LeaderLoad | None, target: str) -> ClusterLoad:
 def parse_drafter_stats(document: Mapping[str, Any], node: str) -> DrafterStats | None:
     """Return the statistics in a leader's status for the drafter with ID ``node``, or None if it has not drafted."""
     leader = StatusView(document)["leader"]
-    counters = [share for share in leader["totals"]["drafters"] if share["node"].text == node]
+    counters = [entry for entry in leader["totals"]["drafters"] if entry["node"].text == node]
     if not counters:
         return None
-    known = [float(pace["speedup"].number) for pace in leader["paces"] if pace["speedup"].value is not None]
+    speedups = [float(timing["speedup"].number) for timing in leader["paces"] if timing["speedup"].value is not None]
     paused = any(each["node"].text == node and each["resting"].value is True for each in leader["drafters"])
-    return DrafterStats(int(counters[0]["drafted"].number), max(known, default=None), paused)
+    return DrafterStats(int(counters[0]["drafted"].number), max(speedups, default=None), paused)

@@ -2,6 +2,9 @@
 
 For each peer, the policy needs the half-open range of layers that it has or is loading, and how much of the model fits
 in its memory. A peer whose certificate limits its roles is trusted less.
+
+Each report also names the model that its sender thinks the cluster should serve, with a version stamp. The highest
+stamp wins; 0 marks a local guess that no other machine adopts.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ def desired_of(report: m.NodeReport) -> DesiredModel | None:
 
 
 def register_of(report: m.NodeReport) -> ModelRegister:
-    """Return a member's replica of the cluster's model."""
+    """Return the model choices that a peer knows of: the last served, any pending, and the last abandoned."""
     desired = desired_of(report)
     if report.abandoned is None:  # Up to 0.5.0, a report does not say whether its model has been served (PL-10).
         return ModelRegister(pending=desired)
@@ -48,12 +51,12 @@ def machines_of(me: Machine, layers: int, peers: Sequence[Peer], desired: Desire
 
     :param layers: the number of layers as known to this machine; 1 if unknown.
     """
-    seen = {id_text(peer.hello.node_id): (peer, *_machine(peer, desired)) for peer in peers}
-    layers = max([layers, *(me.holds or ALL), *(count for peer, _, count in seen.values() if not peer.limited)])
-    if layers == 1:  # Only a verifier may say how many there are, and only if no unrestricted machine knows (PL-3).
-        layers = max([1, *(count for _, each, count in seen.values() if each.holds and not each.holds[0])])
+    peer_states = {id_text(peer.hello.node_id): (peer, *_machine(peer, desired)) for peer in peers}
+    layers = max([layers, *(me.holds or ALL), *(count for peer, _, count in peer_states.values() if not peer.limited)])
+    if layers == 1:  # No fully trusted machine knows the layer count, so take it from a restricted verifier (PL-3).
+        layers = max([1, *(count for _, each, count in peer_states.values() if each.holds and not each.holds[0])])
     machines = [me]
-    for peer, machine, count in seen.values():
+    for peer, machine, count in peer_states.values():
         if machine.holds is not None and count > layers:
             machine = replace(machine, holds=None)
         machine = replace(machine, context=offered_context(peer.hello, desired.model))
@@ -70,16 +73,16 @@ def offered_context(hello: m.Hello, model: str | None) -> int:
 def _machine(peer: Peer, desired: DesiredModel) -> tuple[Machine, int]:
     """Return a peer's placement state for the desired model, and the layer count that its report implies."""
     name, node = id_text(peer.hello.node_id), peer.report and peer.report.node
-    theirs = node and desired_of(node)
+    peer_model = node and desired_of(node)
     # A peer that is not on this version of the model is marked as fixed, so that it is assigned no other layers.
-    if node and theirs and theirs.stamp < desired.stamp <= (node.abandoned or 0):
+    if node and peer_model and peer_model.stamp < desired.stamp <= (node.abandoned or 0):
         return Machine(name, room=ModelCapacity(), fixed=True, seconds=0.0), 1  # It has given up on this change.
-    if not node or not theirs or theirs.model != desired.model:
+    if not node or not peer_model or peer_model.model != desired.model:
         # A member that is about to adopt the model will report its capacity soon. The others wait for that.
         unknown = not peer.limited and (peer.report is None or bool(node and node.follows and desired.stamp))
         held_layers, layers = _offered(peer, desired.model)
         return Machine(name, held_layers, room=None if unknown else ModelCapacity(), fixed=True, seconds=0.0), layers
-    if theirs.stamp != desired.stamp and theirs.weights != desired.weights and desired.stamp:
+    if peer_model.stamp != desired.stamp and peer_model.weights != desired.weights and desired.stamp:
         return Machine(name, fixed=True, seconds=0.0), 1  # Its weights differ, and it is about to adopt ours.
     span = node.holds or ()
     held_layers = (span[0], span[1]) if len(span) == 2 and (span[0] < span[1] or span == ALL) else None

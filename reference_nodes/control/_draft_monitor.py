@@ -37,7 +37,7 @@ LOOK_SECONDS = 30.0
 IDLE_POLL_S = 1.0
 """Seconds between checks for whether this machine has become idle."""
 SWITCH_GAIN = 1.1
-"""Expected speed over the current model that justifies loading another."""
+"""Minimum ratio of another model's speedup to the current model's that justifies a switch."""
 LOOKS, ENOUGH = 2, 64
 """Unused, and kept for programs that import them."""
 STATUS_TIMEOUT_S = 5.0
@@ -47,17 +47,17 @@ STATUS_TIMEOUT_S = 5.0
 async def monitor_drafters(
     node: Node, found: DraftResults, drafts: str, compute: Compute, say: Say, keep: Callable[[DraftResults, str], None]
 ) -> None:
-    """Run until cancelled, comparing the models in ``found`` while the node is idle.
+    """Periodically compare the draft models while the node is idle, and switch to a faster one. Runs until cancelled.
 
     :param found: the candidate draft models, with their expected and measured speedups.
     :param drafts: the current draft model.
     :param say: prints a status message.
-    :param keep: called with the updated results and the current draft model after each change.
+    :param keep: callback that saves the updated results and the current draft model after each change.
     """
     while True:
         await trio.sleep(LOOK_SECONDS)
         before, (found, better, message) = (found, drafts), await _better_drafter(node, found, drafts)
-        if better is not None and await _change(node, better, found.target, compute):
+        if better is not None and await _switch_model(node, better, found.target, compute):
             say(message)
             drafts = better
         elif better is not None:
@@ -74,10 +74,11 @@ async def _better_drafter(node: Node, results: DraftResults, current: str) -> tu
     if not (expected := _speedups(node, current, known)):
         return results, None, ""
     listed = {each.name for each in results.drafts}
-    pulled = [each.name for each in known if each.fetched and each.name in expected.keys() - listed]
-    results = replace(results, drafts=(*results.drafts, *[Draft(name, round(expected[name], 2)) for name in pulled]))
+    added = [each.name for each in known if each.fetched and each.name in expected.keys() - listed]
+    results = replace(results, drafts=(*results.drafts, *[Draft(name, round(expected[name], 2)) for name in added]))
     results = results.noted(current, expected[current])  # Record the current model's measured speedup.
-    # A model that has drafted here is judged by its measured speedup, so a wrong estimate is acted on only once.
+    # Use each model's measured speedup if it has one, and the estimate otherwise. That way, an overestimated model is
+    # loaded only once.
     gains = {
         each.name: expected.get(each.name, 0.0) if each.brought is None else each.brought for each in results.drafts
     }
@@ -92,7 +93,10 @@ async def _better_drafter(node: Node, results: DraftResults, current: str) -> tu
 
 
 def _speedups(node: Node, current: str, known: Sequence[Candidate]) -> dict[str, float]:
-    """Rate the models for this machine's own verifier, or for other machines if it drafts more for those."""
+    """Return the expected speedup by draft model; empty while the drafter is busy or has not been measured.
+
+    The estimate is for this machine's own verifier, or for other machines if it drafts more for those.
+    """
     roles = node.host.machine.roles
     drafter = roles.get(Role.DRAFTER)
     if not isinstance(drafter, Drafter) or drafter.sessions:
@@ -106,13 +110,13 @@ def _speedups(node: Node, current: str, known: Sequence[Candidate]) -> dict[str,
     links = node.links_to(Role.LEADER)
     if not links or not drafter.remote_round.seconds:
         return {}
-    loads = [report.load.forward_us for link in links if (report := node.reports.of(link)) and report.load]
-    planner = remote_planner(max(loads, key=sum, default=()), drafter.remote_round.seconds)
+    timings = [report.load.forward_us for link in links if (report := node.reports.of(link)) and report.load]
+    planner = remote_planner(max(timings, key=sum, default=()), drafter.remote_round.seconds)
     costs = replace(drafter.remote_costs, rtt=min([link.distance for link in links]))
     return speedups(planner, costs, current, known, Mode.REMOTE)
 
 
-async def _change(node: Node, name: str, target: str, compute: Compute) -> bool:
+async def _switch_model(node: Node, name: str, target: str, compute: Compute) -> bool:
     """Switch to the draft model ``name`` once this machine is idle. Return whether it could be loaded."""
     while is_verifying(node):
         await trio.sleep(IDLE_POLL_S)

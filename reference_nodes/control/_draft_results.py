@@ -1,4 +1,4 @@
-"""A machine's results for the draft models of one target, and the choice of which to use next. No I/O."""
+"""Track each draft model's predicted and measured speedup on this machine, and choose which to use next. No I/O."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ class DraftResults:
 
     @classmethod
     def of(cls, target: str, expected: Iterable[tuple[str, float]], tried: bool) -> DraftResults:
-        return cls(target, tuple(Draft(name, round(gain, 2), tried) for name, gain in dict(expected).items()))
+        """Build results from (model name, predicted speedup) pairs. ``tried``: whether they were benchmarked here."""
+        return cls(target, tuple(Draft(name, round(speedup, 2), tried) for name, speedup in dict(expected).items()))
 
     def noted(self, name: str, brought: float) -> DraftResults:
         """Return a copy that records the leader's measured speedup for the model ``name``."""
@@ -52,8 +53,8 @@ class DraftResults:
         if not self.drafts:
             return None
         measured = [each for each in self.drafts if each.brought is not None]
-        top = max(measured, key=lambda each: each.brought or 0.0, default=None)
+        fastest = max(measured, key=lambda each: each.brought or 0.0, default=None)
         unused = [each for each in self.drafts if each.brought is None]
-        if top is not None and ((top.brought or 0.0) >= MIN_SPEEDUP or not unused):
-            return top
+        if fastest is not None and ((fastest.brought or 0.0) >= MIN_SPEEDUP or not unused):
+            return fastest
         return max(unused, key=lambda each: each.expected)

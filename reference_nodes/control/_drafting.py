@@ -1,4 +1,4 @@
-"""The Reconciler's jobs that keep a draft model loaded for the target in use. No I/O.
+"""Jobs of the `dsdp up` control loop that keep a draft model loaded for the target model in use. No I/O.
 
 Jobs are generators that yield I/O requests, such as `LoadDrafter`, and are resumed with their results.
 """
@@ -22,6 +22,7 @@ FALLBACK_DRAFTER = "ngram"
 def target_needing_drafter(state: NodeState) -> ModelOffer | None:
     """Return the target for which a draft model should be loaded now, if any."""
     offers, drafters = state.offers(trusted=True), state.models_for(Role.DRAFTER)
+    # Unless a verifier is already running here, wait until the assigned layers of the target are loaded.
     if state.assigned_span != state.loaded_span() and not state.models_for(Role.VERIFIER):
         return None
     if not drafters or state.needs_drafter:
@@ -35,6 +36,7 @@ def target_needing_drafter(state: NodeState) -> ModelOffer | None:
     idle = {model.name for model in models if model.state == ModelState.LOADED} - active
     if matching - idle:  # Nodes not run by `dsdp up` do not report whether their models are in use.
         return None
+    # Switch to a target that is in use. Failing that, switch to the desired model if the drafter suits no target.
     return offers.get(min(active) if active else "" if matching else state.model or "")
 
 
@@ -44,22 +46,25 @@ def _may_draft(state: NodeState) -> bool:
         return Role.DRAFTER in state.pinned_roles
     if not state.machine().drafts or state.models_for(Role.STAGE):
         return False
+    # A machine may draft if it has no layers of the target, already drafts, or founded the cluster.
     if state.assigned_span is None or state.models_for(Role.DRAFTER) or state.settings.first:
         return True
+    # Any other drafts only once benchmarks show that it is a standby replica of the target.
     return state.measured_reason() is Reason.STANDS_BY
 
 
 def draft_for(state: NodeState, offer: ModelOffer) -> Steps[None]:
     """Load a draft model. One is downloaded only for the desired model, never for a request. Raises ModelError."""
     is_desired, desired_model = offer.name == state.model, state.saved.wish
-    known = (
+    previous_location = (
         state.draft_target if is_desired and not state.needs_drafter and not state.models_for(Role.DRAFTER) else None
     )
     chosen = state.settings.draft_model or (state.draft_model if is_desired and not state.needs_drafter else None)
-    location, remote = state.saved.sources.get(offer.name) or known, not state.models_for(Role.VERIFIER)
+    location, remote = state.saved.sources.get(offer.name) or previous_location, not state.models_for(Role.VERIFIER)
     target, name, results = yield ChooseDrafter(offer, location, chosen, is_desired, state.assigned_span, remote)
     name = yield from _load(state, name, target, FALLBACK_DRAFTER if state.settings.draft_model is None else None)
     state.notify(f"drafting for {offer.name} with {name}")
+    # The cluster's desired model may have changed during the load.
     if is_desired and desired_model == state.saved.wish:
         state.draft_model, state.draft_target, state.needs_drafter = name, target, False
         # If candidates were compared, keep their speedups for later comparisons.
@@ -78,7 +83,7 @@ def _load(state: NodeState, name: str, target: str, fallback: str | None) -> Ste
 
 
 def upgrade_drafter(state: NodeState) -> Steps[None]:
-    """Replace the draft model if the cost model expects another one to be clearly faster."""
+    """Replace the draft model if the cost model expects another to be clearly faster. Update the saved speedups."""
     assert state.saved.found is not None and state.draft_model is not None
     desired_model = state.saved.wish
     results, better, message = yield CompareDrafters(state.saved.found, state.draft_model)

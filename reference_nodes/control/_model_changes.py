@@ -1,4 +1,8 @@
-"""Start, replicate, commit and abandon changes of the cluster's model (clauses PL-4 and PL-8 to PL-10). No I/O."""
+"""Switch the model that the cluster serves (clauses PL-4 and PL-8 to PL-10). No I/O.
+
+Machines replicate the choice in a last-writer-wins register, ordered by timestamp. A user's change is pending until
+the new model is served, and is then committed. If no machine can serve it, it is abandoned and rolled back.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from reference_nodes.control.placement import AGREE, SETTLE, Machine, ModelCapac
 
 
 def request(state: NodeState, event: ModelRequested) -> None:
-    """Begin a user's change."""
+    """Record a user's request for a model as the pending change."""
     source = event.source
     state.failures.pop(source.name, None)
     _update(state, state.saved.register.propose(source.name, source.weights, event.unix_time))
@@ -25,7 +29,7 @@ def request(state: NodeState, event: ModelRequested) -> None:
 
 
 def reconcile(state: NodeState) -> None:
-    """Merge the peers' values. Commit a pending change once it is served, or abandon it if no machine can serve it."""
+    """Merge the peers' registers. Commit a pending change once it is served, or abandon it if it cannot be."""
     _merge_peers(state)
     _resolve_legacy_peers(state)
     register = state.saved.register
@@ -39,6 +43,10 @@ def reconcile(state: NodeState) -> None:
 
 
 def _merge_peers(state: NodeState) -> None:
+    """Adopt the latest model choice among the peers.
+
+    If nobody has chosen one (timestamp 0), a machine without assigned layers adopts a model that is already served.
+    """
     own = merged = state.saved.register
     for theirs in map(register_of, state.peer_members().values()):
         # A machine that gave up while it was cut off must not cancel a download that is under way.
@@ -58,7 +66,10 @@ def _merge_peers(state: NodeState) -> None:
 
 
 def _resolve_legacy_peers(state: NodeState) -> None:
-    """Move peers of 0.5.0 and earlier off an abandoned change. They follow nothing but a higher stamp."""
+    """Roll back an abandoned change on peers of version 0.5.0 and earlier.
+
+    They only adopt a higher timestamp, so the previous model is committed again with one.
+    """
     own = state.saved.register
     legacy = [register_of(report).desired for report in state.peer_members().values() if report.abandoned is None]
     stuck = max((each for each in legacy if each > own.desired and 0 < each.stamp <= own.abandoned), default=None)
@@ -71,7 +82,7 @@ def _resolve_legacy_peers(state: NodeState) -> None:
 
 
 def _update(state: NodeState, new: ModelRegister) -> None:
-    """Store a new value. The previous model stays loaded until the desired one is served."""
+    """Save the register's new value. The previous model stays loaded until the desired one is served."""
     old = state.saved.register
     if new == old:
         return

@@ -1,4 +1,4 @@
-"""The model that a cluster should serve, as a replicated, versioned value. No I/O."""
+"""The model that a cluster should serve, as a replicated last-writer-wins register with logical timestamps. No I/O."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from dataclasses import dataclass, replace
 from dsdproto.wire.messages import U64
 
 DEFAULT_STAMP = 1
-"""Stamp of the default model. Any user's choice supersedes it."""
+"""Timestamp of the default model. Any user's choice supersedes it."""
 RECOVERED_STAMP = 2
-"""Stamp of a model that this machine was configured with at an unknown time."""
+"""Timestamp of a model that this machine was configured with at an unknown time."""
 ERA = 1 << 40
-"""A stamp is the Unix time plus a multiple of this."""
+"""A logical timestamp has the Unix time in its low 40 bits, and an epoch counter above them."""
 MAX_CLOCK_SKEW_S = 60
 
 
@@ -20,7 +20,7 @@ class DesiredModel:
     """The model that a cluster should serve. The highest value wins, so machines agree without a vote (clause PL-4)."""
 
     stamp: int
-    """see :func:`next_stamp`; 0 marks this machine's own guess, which no other adopts"""
+    """logical timestamp from :func:`next_stamp`; 0 marks this machine's own guess, which no other adopts"""
     model: str
     """the name under which it is served"""
     weights: str = ""
@@ -34,9 +34,10 @@ UNKNOWN = DesiredModel(0, "")
 
 
 def next_stamp(highest: int, unix_time: float) -> int:
-    """Return a stamp above ``highest``, such that changes with the same history are ordered by wall time (PL-8).
+    """Return a timestamp above ``highest``, such that changes with the same history are ordered by wall time (PL-8).
 
-    After a stamp from the future, a new era begins. Adding one would make concurrent changes tie until that date.
+    If ``highest`` is too far ahead of the clock, the epoch counter is incremented. Returning ``highest + 1`` instead
+    would make concurrent changes tie until the clock caught up.
     """
     stamp = highest - highest % ERA + int(unix_time) % ERA
     if stamp < highest - MAX_CLOCK_SKEW_S:
@@ -53,7 +54,7 @@ class ModelRegister:
     pending: DesiredModel | None = None
     """a later choice that has been neither served nor abandoned"""
     abandoned: int = 0
-    """the highest stamp of an abandoned change"""
+    """the highest timestamp of an abandoned change"""
 
     @property
     def desired(self) -> DesiredModel:

@@ -24,7 +24,7 @@ VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class SavedState:
-    """The state that survives a restart, stored in ``up.json``."""
+    """The state that survives a restart, stored in ``up.json``. The field names are that file's keys."""
 
     part: RoleAssignment | None = None
     """the machine's role assignment; None before the first start"""
@@ -37,30 +37,31 @@ class SavedState:
     sources: Mapping[str, str] = field(default_factory=dict)
     """the ``--model`` values that the user gave, by served name"""
     keeps: bool = False
-    """whether this machine is a permanent holder of the model, which placement never takes from it"""
+    """whether this machine always hosts the model, so that automatic placement never unloads it"""
     asked: Mapping[str, str | None] | None = None
     """the options of the last start that decide roles and models; None if an earlier version wrote the file"""
     pinned: bool = False
     """whether the operator chose its roles"""
     rollback: Rollback | None = None
-    """set while ``wish`` is pending"""
+    """the model to restore if the pending model change fails; None if no change is pending"""
     abandoned: int = 0
-    """the highest stamp of an abandoned model change"""
+    """the highest version number of an abandoned model change"""
     typed_model: str | None = None
     """the ``--model`` on the last start's command line"""
     stale_option: bool = False
     """whether the model in ``options.toml`` may be out of date"""
     weights: str | None = None
-    """the digest that the files of ``part.model`` had when it was saved; None if unknown"""
+    """digest of the assigned model's files when the state was saved; None if unknown"""
 
     @property
     def register(self) -> ModelRegister:
-        """This machine's replica of the cluster's model, which is stored in the fields that 0.5.0 reads."""
+        """This machine's copy of the replicated model setting, built from the fields that version 0.5.0 reads."""
         if self.rollback is None:
             return ModelRegister(self.wish or UNKNOWN, None, self.abandoned)
         return ModelRegister(self.rollback.desired, self.wish, self.abandoned)
 
     def with_register(self, register: ModelRegister) -> SavedState:
+        """Return a copy that stores this value of the replicated model setting."""
         rollback = self.rollback if register.pending else None
         if register.pending and (rollback is None or rollback.desired != register.committed):
             rollback = Rollback(register.committed, self.sources.get(register.committed.model))
@@ -95,7 +96,7 @@ def _read(directory: Path) -> SavedState | None:
             options and dict(options),
             bool(
                 data.get("pinned", assignment and assignment.why == USER_CHOICE_REASON)
-            ),  # Up to 0.4.0, only this text said so.
+            ),  # Files up to version 0.4.0 mark pinned roles only by this reason text.
             rollback and Rollback(_parse_desired(rollback["desired"]), rollback["source"]),
             int(data.get("abandoned", 0)),
             data.get("typed_model"),
@@ -121,19 +122,19 @@ def save_state(directory: Path, memory: SavedState) -> None:
 
 def save_draft_model(directory: Path, found: DraftResults, drafts: str) -> None:
     """Save ``drafts`` as the draft model for the next start, leaving the roles unchanged."""
-    memory = load_state(directory)
-    if memory.part is not None:
+    state = load_state(directory)
+    if state.part is not None:
         try:
-            save_state(directory, replace(memory, part=replace(memory.part, draft_model=drafts), found=found))
+            save_state(directory, replace(state, part=replace(state.part, draft_model=drafts), found=found))
         except OSError as error:  # the running node is not affected
             log.warning("cannot save the draft model %s for the next start: %s", drafts, error)
 
 
 def measured_drafts(base: Path, target: str) -> list[Draft]:
     """Return the draft models that were measured for a target on this machine, under any of its identities."""
-    found = [load_state(path.parent).found for path in sorted(node_dir(base, "x").parent.glob(f"*/{FILE}"))]
-    drafts = [draft for each in found if each is not None and each.target == target for draft in each.drafts]
-    return [draft for draft in drafts if draft.tried or draft.brought]
+    results = [load_state(path.parent).found for path in sorted(node_dir(base, "x").parent.glob(f"*/{FILE}"))]
+    drafts = [draft for each in results if each is not None and each.target == target for draft in each.drafts]
+    return [draft for draft in drafts if draft.tried or draft.brought]  # benchmarked, or measured while serving
 
 
 def _parse_assignment(found: dict[str, Any]) -> RoleAssignment:

@@ -1,7 +1,8 @@
-"""The Reconciler's first job, before the node opens: restore the saved role assignment or choose a new one. No I/O.
+"""The first job of the `dsdp up` controller (Reconciler): decide the node's roles and models before it opens. No I/O.
 
 The job is a generator that yields I/O requests and is resumed with their results. It restores the last run's assignment
-unless that is incomplete or the user has changed the options.
+unless that is incomplete or the user has changed the options. It also initializes this machine's replica of the
+cluster's desired model, a timestamped value in which the latest choice wins.
 """
 
 from __future__ import annotations
@@ -31,9 +32,10 @@ def changed_options(settings: UpSettings, saved: SavedState) -> set[str]:
     """Return the options that the user has changed since the last start. Repeating a command changes none."""
     if settings.recovering:
         return set()
-    old = saved.asked or {}  # the options of the last start
-    changed = {name for name, value in settings.saved_form().items() if value != old.get(name)}
-    # The saved model follows the cluster's, so a service's command line or an unwritable file can lag behind it.
+    old_options = saved.asked or {}  # the options of the last start
+    changed = {name for name, value in settings.saved_form().items() if value != old_options.get(name)}
+    # The saved model is updated whenever the cluster's changes. A service's fixed command line or an unwritable options
+    # file then still names the old model, which must not count as a change by the user.
     lags = settings.model == saved.typed_model if "model" in settings.typed else saved.stale_option
     return changed - {"model"} if lags or not settings.model else changed
 
@@ -61,7 +63,7 @@ def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
             requested = ModelRequested(source, unix_time)
             changed.remove("model")
             model = (before.asked or {}).get("model") or before.sources.get(before.wish.model, before.wish.model)
-    # Naming the model again with another context length or engine asks for a new split.
+    # Naming the model again with another context length or engine asks to divide its layers among machines again.
     reconfigured = settings.new_options and requested is None and bool(settings.typed & settings.saved_form().keys())
     resumes = _is_complete(before.part) and not changed and not reconfigured
     if not resumes:
@@ -69,7 +71,8 @@ def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
     assignment = state.part
     runs_target = bool(HOLDING & set(assignment.roles))
     if not resumes or before.asked is None:
-        # Placement never takes the model from a permanent holder.
+        # Automatic placement must not unload the target from the cluster's first machine, from one whose roles the
+        # user chose, or from one that is assigned a range of layers here.
         is_permanent = runs_target and (settings.first or state.saved.pinned or assignment.layers is not None)
         state.saved = replace(state.saved, keeps=is_permanent)
     if assignment.model is not None and (runs_target or (model and not resumes)):
@@ -96,7 +99,10 @@ def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
 
 
 def open_without_models(state: NodeState, error: Exception) -> None:
-    """Leave all models to the Reconciler, which retries. Raises ``error`` after a join or with new options."""
+    """Start without models, and let the Reconciler retry loading them.
+
+    Raises ``error`` if the user should correct it: a cluster error while joining, or a load error with new options.
+    """
     if state.settings.joining if isinstance(error, CLUSTER_ERRORS) else state.strict:
         raise error
     if not state.startup_error:
@@ -125,8 +131,8 @@ def _choose(state: NodeState, model: str | None) -> Steps[None]:
             (FIRST_MACHINE_ROLES if settings.first else [Role.DRAFTER]) if settings.roles is None else settings.roles
         )
         roles = assign_roles(wanted, first=settings.first, pinned=settings.roles)
-        why = USER_CHOICE_REASON if state.saved.pinned else NO_MODELS
-        assignment = RoleAssignment(roles, model or (default if settings.first else None), None, why)
+        reason = USER_CHOICE_REASON if state.saved.pinned else NO_MODELS
+        assignment = RoleAssignment(roles, model or (default if settings.first else None), None, reason)
         state.saved = replace(state.saved, part=assignment, found=None)
         open_without_models(state, error)
     else:
@@ -144,14 +150,18 @@ def _record_model(state: NodeState, location: str, chosen: bool, unix_time: floa
             return
         source = Source(location, clipped(location, 128), available=False)
     saved = state.saved.with_register(_initial_register(state, source, chosen, unix_time))
-    own = {source.name: source.location}
+    locations = {source.name: source.location}
     # The assignment is saved later than a change, and may still have the previous location of this name.
-    sources = {**saved.sources, **own} if chosen else {**own, **saved.sources}
+    sources = {**saved.sources, **locations} if chosen else {**locations, **saved.sources}
     state.saved = replace(saved, sources=sources, weights=source.weights)
 
 
 def _initial_register(state: NodeState, source: Source, chosen: bool, unix_time: float) -> ModelRegister:
-    """Return the cluster's model at startup. Only a user's change on the first machine creates a version (PL-8)."""
+    """Return the cluster's model at startup. Only a user's change on the first machine creates a version (PL-8).
+
+    Replacing the model's files counts as such a change. Any other machine keeps its saved value, or records its own
+    model with timestamp 0, which no peer adopts.
+    """
     settings, saved = state.settings, state.saved
     register = saved.register
     old = register.desired

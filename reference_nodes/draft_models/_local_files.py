@@ -46,7 +46,7 @@ def canonical_name(name: str) -> str:
 
 
 def text_of(target: str) -> ModelFiles | None:
-    """Return a model's local files, or None if not even its tokenizer is present. Does not use the network."""
+    """Return a model's local files, which may be only its tokenizer and configuration, or None. Works offline."""
     base_name = target.removesuffix(Q4)
     try:
         return locate_tokenizer(base_name) if base_name in PULLABLE else locate_some(base_name)
@@ -57,7 +57,10 @@ def text_of(target: str) -> ModelFiles | None:
 
 
 def judged(text: ModelFiles) -> ModelFiles:
-    """Determine the engine from the configuration, for a model whose weights have not been downloaded."""
+    """Return the model's files, marked with whether the built-in engine supports it, or why not.
+
+    This is decided from the configuration, for a model whose weights have not been downloaded.
+    """
     if text.kind != "hf" or text.refusal or text.path is None:
         return text
     return judged_files(text)

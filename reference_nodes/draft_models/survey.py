@@ -43,8 +43,8 @@ def usual(target: str, *, apart: bool = False, without: Container[str] = ()) -> 
     best = max(local, key=gain, default=None)
     if remote and (best is None or max(map(gain, remote)) >= MIN_DOWNLOAD_GAIN * gain(best)):
         # On the target's machine, a large draft model may be clearly slower overall despite the best acceptance rate.
-        enough = max(map(gain, remote)) / MIN_DOWNLOAD_GAIN
-        best = _smallest([each for each in remote if gain(each) >= enough])
+        min_speedup = max(map(gain, remote)) / MIN_DOWNLOAD_GAIN
+        best = _smallest([each for each in remote if gain(each) >= min_speedup])
     weightless = [each.name for each in found if each.size is None]  # such as n-gram lookup
     return [best.name, *weightless] if best else weightless
 
@@ -62,7 +62,9 @@ def survey(
     """Benchmark the most promising draft models on a sample response. Blocks for a few seconds, plus any download.
 
     :param target: only its tokenizer is needed.
-    :param served: see :func:`~reference_nodes.draft_models.candidates`.
+    :param said: the recorded request and response to replay.
+    :param say: called with progress messages.
+    :param served: the real target's name, if ``target`` only supplies its vocabulary.
     :param besides: other machines' draft models. Local copies are benchmarked too, to find a model to complement them.
     """
     fetch_tokenizers(target, served)
@@ -115,9 +117,9 @@ def worth_fetching(found: Sequence[Candidate]) -> list[Candidate]:
 def _prefer_related(
     options: Sequence[Candidate], gain: Callable[[Candidate], float] = lambda each: each.expected
 ) -> list[Candidate]:
-    """Drop unrelated models that are estimated to be worse than a related one, however small or local they are.
+    """Drop models with a foreign vocabulary unless their estimate beats all that have (nearly) the target's.
 
-    Their estimates hold for English at best.
+    That applies even to small or local ones, because their estimates hold for English at best.
     """
     available = [each for each in options if each.related and each.size and (each.fetched or not each.gated)]
     threshold = max(map(gain, available), default=0.0)
@@ -126,8 +128,8 @@ def _prefer_related(
 
 def _smallest(options: Sequence[Candidate]) -> Candidate:
     """Return the smallest candidate whose estimated speedup is close to the best."""
-    enough = max(each.expected for each in options) / MIN_DOWNLOAD_GAIN
-    near = [each for each in options if each.expected >= enough]
+    min_speedup = max(each.expected for each in options) / MIN_DOWNLOAD_GAIN
+    near = [each for each in options if each.expected >= min_speedup]
     return min(near, key=lambda each: each.size.parameters if each.size else 0)
 
 

@@ -43,19 +43,19 @@ class DraftTable:
 def drafts_in(rows: np.ndarray, ends: np.ndarray, history: np.ndarray, most: int) -> tuple[np.ndarray, np.ndarray]:
     """Return drafts for R sessions: (tokens int32 [R, most], number of valid tokens per row [R]).
 
-    :param rows: [R], from :meth:`Board.chains`.
+    :param rows: [R], from :meth:`DraftTable.chains`.
     :param ends: [R], current length of each sequence, prompt included.
     :param history: [R, H], the last tokens of each sequence, the newest in the last column. A chain is valid only if
         it matches the tokens sampled since its base position.
     """
-    lengths = history.shape[1]
+    history_len = history.shape[1]
     sampled = ends - rows[:, BASE]  # tokens that the engine has sampled since the chain's base position
-    known = (sampled >= 0) & (sampled <= lengths)
-    sampled = np.where(known, sampled, 0)
-    # Each row's window of `lengths` tokens before its next draft, and `most` from there on.
+    in_history = (sampled >= 0) & (sampled <= history_len)
+    sampled = np.where(in_history, sampled, 0)
+    # Each row's window of H tokens before its next draft, and `most` from there on.
     starts = np.arange(len(rows)) * rows.shape[1] + TOKENS + sampled
-    window = rows.take(starts[:, None] + np.arange(-lengths, most), mode="clip")
-    behind = np.arange(lengths) < lengths - sampled[:, None]  # columns from before the chain
-    agree = ((window[:, :lengths] == history) | behind).all(1)
-    counts = np.where(known & agree, rows[:, COUNT] - sampled, 0)
-    return window[:, lengths:], counts.clip(0, most)
+    window = rows.take(starts[:, None] + np.arange(-history_len, most), mode="clip")
+    before_chain = np.arange(history_len) < history_len - sampled[:, None]  # columns from before the chain
+    agree = ((window[:, :history_len] == history) | before_chain).all(1)
+    counts = np.where(in_history & agree, rows[:, COUNT] - sampled, 0)
+    return window[:, history_len:], counts.clip(0, most)

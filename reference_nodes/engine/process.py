@@ -61,6 +61,7 @@ class Service:
     seats: ExternalVerifier
     """The verifier role, which turns the tokens that the engine samples into verdicts."""
     board: DraftTable
+    """The shared-memory table from which the engine reads its drafts."""
     sessions: dict[int, bytes] = field(default_factory=dict)
     """Session id by slot."""
     serials: dict[int, int] = field(default_factory=dict)
@@ -79,6 +80,7 @@ class Service:
             slot, serial = numbers.tolist()
             return self._end(slot, serial, machine, clients, now)
         assert kind == SAMPLED
+        # Layout: the batch size n, then n slots, n serial numbers, n token counts, and all tokens.
         rows = int(numbers[0])
         slots, serials, counts = (numbers[1 + i * rows : 1 + (i + 1) * rows].tolist() for i in range(3))
         tokens, at, effects = numbers[1 + 3 * rows :].tolist(), 0, []
@@ -94,7 +96,7 @@ class Service:
     def _begin(self, request: Mapping[str, Any], machine: NodeMachine, clients: Clients, now: float) -> list[Effect]:
         try:
             contract = contract_of(request, self.seats.offer)
-            chain_of(contract)  # an engine may have more tokens than its tokenizer, and longer prompts
+            chain_of(contract)  # Validate the prompt: the engine may allow more token ids, and longer prompts.
         except DsdpError as error:
             log.warning("a request runs without drafts: %s", error)
             return []
@@ -125,9 +127,9 @@ class Service:
             if state is None:
                 continue
             # The engine does not wait for the leader, so skip the tokens sampled since the last verdict.
-            ahead = self.seats.ahead(session)
-            base = state.trie.position + len(ahead)
-            chain = (base, drafts_after(state.trie, ahead, MAX_CHAIN_TOKENS))
+            newer_tokens = self.seats.ahead(session)
+            base = state.trie.position + len(newer_tokens)
+            chain = (base, drafts_after(state.trie, newer_tokens, MAX_CHAIN_TOKENS))
             if self.published.get(slot) != chain:
                 self.published[slot] = chain
                 self.board.publish(slot, self.serials[slot], *chain)
@@ -135,7 +137,7 @@ class Service:
 
 def contract_of(told: Mapping[str, Any], offer: ModelOffer) -> Contract:
     """Build a session contract from a JSON-decoded :class:`reference_nodes.engine.Request`."""
-    adjustments = dict(told["weighs"])
+    adjustments = dict(told["weighs"])  # Logit adjustments, such as penalties and bias.
     adjustments["bias"] = {int(token): value for token, value in adjustments.get("bias", {}).items()}
     parameters = parameters_from_floats(**adjustments)
     if told["grammar"] is not None:
@@ -151,7 +153,7 @@ def contract_of(told: Mapping[str, Any], offer: ModelOffer) -> Contract:
         model=offer.name,
         parameters=parameters,
     )
-    if told["coupled"]:
+    if told["coupled"]:  # The engine uses DSDP's seeded sampler instead of its own.
         return contract
     return replace(contract, sampling=replace(contract.sampling, method=int(Method.OWN)))
 
@@ -180,17 +182,17 @@ def leader_config(most: int, slots: int) -> LeaderConfig:
 
 
 async def serve(told: Mapping[str, Any]) -> None:
-    """Run the node until stdin ends."""
+    """Run the node with the JSON-decoded settings from the command line, until stdin ends."""
     verifier = ExternalVerifier(offer_of(told["offer"]), told["most"])
     config = replace(config_of({**told["config"], "roles": ROLES}), leader=leader_config(told["most"], told["slots"]))
     service = Service(verifier, DraftTable(Path(told["board"]), told["slots"]))
     async with open_node(config, seats=verifier) as node, trio.open_nursery() as nursery:
-        nursery.start_soon(_watch, service, node)
-        await _listen(service, node)
+        nursery.start_soon(_publish_drafts, service, node)
+        await _read_messages(service, node)
         nursery.cancel_scope.cancel()
 
 
-async def _listen(service: Service, node: Node) -> None:
+async def _read_messages(service: Service, node: Node) -> None:
     received = bytearray()
     async with open_stdin() as pipe:
         while data := await pipe.receive_some(1 << 20):
@@ -208,7 +210,7 @@ def _handle_message(service: Service, kind: int, body: bytes, machine: NodeMachi
     return service.take(kind, body, machine, now)
 
 
-async def _watch(service: Service, node: Node) -> None:
+async def _publish_drafts(service: Service, node: Node) -> None:
     """Publish drafts that arrive between two engine steps.
 
     Wakes only on a message, because every wake-up of this process may preempt the engine.

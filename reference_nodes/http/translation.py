@@ -23,7 +23,11 @@ PATH_COMPONENT_END = re.compile(r"[.\[]|$")
 
 
 class Translation:
-    """A chat completion request under construction, with the client's original field names for error messages."""
+    """A chat completion request under construction, with the client's original field names for error messages.
+
+    An API adapter adds fields, messages, tool results and tool definitions, then calls :meth:`request`. With each item
+    it passes the item's path in the client's body, so that a validation error names the field that the client wrote.
+    """
 
     def __init__(self, body: object) -> None:
         """Raises :class:`ApiError` if ``body`` is not an object."""
@@ -65,26 +69,26 @@ class Translation:
         self.fields.discard(*names)
 
     def call(self, name: str, own: str) -> None:
-        """Record that the client knows the chat field ``name``, including its subfields, as ``own``."""
+        """Make errors about the chat field ``name`` and its subfields use the client's field path ``own`` instead."""
         self._names[name] = own
 
     def say(self, message: dict[str, Any], own: str) -> None:
-        """Append a message that came from the client's field ``own``."""
+        """Append a complete chat message, and record its path in the client's body for error messages."""
         self.call(f"messages[{len(self.messages)}]", own)
         self.messages.append(message)
 
     def speak(
         self, role: str, parts: Mapping[str, object], calls: Iterable[object], own: str, thought: str = ""
     ) -> None:
-        """Append content ``parts`` (keyed by the client's field paths), tool calls and reasoning for ``role``.
+        """Add content ``parts`` (keyed by the client's field paths), tool calls and reasoning to ``role``'s turn.
 
         These APIs send one turn as several items, so adjacent items of one role form one message.
         """
         if not self.messages or self.messages[-1]["role"] != role:
             self.say({"role": role, "content": []}, own)
         message = self.messages[-1]
-        for place, part in parts.items():
-            self.call(f"messages[{len(self.messages) - 1}].content[{len(message['content'])}]", place)
+        for path, part in parts.items():
+            self.call(f"messages[{len(self.messages) - 1}].content[{len(message['content'])}]", path)
             message["content"].append(part)
         for call in calls:
             message.setdefault("tool_calls", []).append(call)
@@ -105,7 +109,7 @@ class Translation:
         self.say({"role": "tool", "tool_call_id": call, "content": content}, own)
 
     def offer(self, function: Mapping[str, Any], own: str) -> None:
-        """Append a function tool."""
+        """Append the definition of a function tool, and record its path in the client's body for error messages."""
         self.call(f"tools[{len(self.tools)}].function", own)
         self.call(f"tools[{len(self.tools)}]", own)
         self.tools.append({"type": "function", "function": dict(function)})
@@ -139,8 +143,8 @@ class Translation:
 
     def field_name(self, name: str) -> str:
         """Return the client's name for a field of the chat request."""
-        within = [chat for end in PATH_COMPONENT_END.finditer(name) if (chat := name[: end.start()]) in self._names]
-        longest = within[-1] if within else ""
+        prefixes = [chat for end in PATH_COMPONENT_END.finditer(name) if (chat := name[: end.start()]) in self._names]
+        longest = prefixes[-1] if prefixes else ""
         return self._names.get(longest, "") + name[len(longest) :]
 
 

@@ -1,7 +1,7 @@
 """Recompute a receipt's response on a local target. The response is its own draft, so each pass checks many tokens.
 
-A receipt is a signed record of a request (its ``contract``) and the response. Replay is exact only with the same
-numeric profile, which identifies the weights and the arithmetic that produced it.
+A receipt is a signed record of a request and its response. Replay is exact only with the same weights and arithmetic,
+which the receipt identifies.
 """
 
 from __future__ import annotations
@@ -69,24 +69,24 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
     Raises :class:`CannotCheck` if the target has another numeric profile, or fails.
     """
     check_profile(receipt)
-    contract, offer = receipt.contract, target.offer
-    if offer.profile != receipt.profile:
-        local_lines = (offer.profile_text or "").splitlines()
+    request, model = receipt.contract, target.offer
+    if model.profile != receipt.profile:
+        local_lines = (model.profile_text or "").splitlines()
         other = [line for line in receipt.profile_text.splitlines() if line not in local_lines]
         raise CannotCheck(
-            f"cannot replay the response: {offer.name} has another numeric profile (weights, precision or engine) "
+            f"cannot replay the response: {model.name} has another numeric profile (weights, precision or engine) "
             f"on this machine, so its output may legitimately differ. The receipt's profile has {', '.join(other)}.",
             "Check it on a machine like the one that generated it, or select the same model with --model.",
         )
-    parameters = parameters_of(contract)
+    parameters = parameters_of(request)
     try:
-        check_vocabulary(contract, offer, "machine")
-        check_engine(parameters, offer)
-        check_images(contract, offer)
+        check_vocabulary(request, model, "machine")
+        check_engine(parameters, model)
+        check_images(request, model)
     except PeerError as error:
         raise CannotCheck(f"{error.text}.") from error
-    matcher, prompt, response = _matcher(receipt, parameters, target), contract.prompt, receipt.tokens
-    inputs = with_images(prompt, contract.images or ())
+    matcher, prompt, response = _matcher(receipt, parameters, target), request.prompt, receipt.tokens
+    inputs = with_images(prompt, request.images or ())
     prefilled = 0
     while prefilled < len(prompt) - 1:
         done = target.executor.run(VerifyWork((), PrefillItem(SESSION, inputs[:-1], PREFILL_CHUNK_TOKENS), ()))
@@ -97,39 +97,39 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
     def verify(at: int, count: int) -> Walked:
         """Verify up to ``count`` response tokens from index ``at`` as drafts, and return the model's own tokens."""
         prefix = prompt + response[:at]
-        remaining = offer.max_context - len(prefix)
+        remaining = model.max_context - len(prefix)
         drafts = response[at : at + min(count, remaining)]
         if remaining < 1:
             raise CannotCheck(
-                f"the context of {offer.name} holds {offer.max_context} tokens, too few to replay the response."
+                f"the context of {model.name} holds {model.max_context} tokens, too few to replay the response."
             )
         item = ScoreItem(
             session=SESSION,
             prefix=prefix,
             tokens=drafts,
             parents=tuple(range(len(drafts))),
-            sampling=contract.sampling,
-            stop_tokens=contract.stop_tokens,
-            limit=min(contract.max_tokens - at, remaining),
+            sampling=request.sampling,
+            stop_tokens=request.stop_tokens,
+            limit=min(request.max_tokens - at, remaining),
             parameters=parameters,
             prompt=len(prompt),
             matcher=matcher,
-            judges=True,
+            judges=True,  # Only check these tokens; do not append those that the grammar forces next.
             with_images=inputs + response[:at],
         )
-        (walk,) = target.executor.run(VerifyWork((item,), None, ())).walks
-        if isinstance(walk, str):
-            raise CannotCheck(f"{walk}.")
-        return walk
+        (result,) = target.executor.run(VerifyWork((item,), None, ())).walks
+        if isinstance(result, str):
+            raise CannotCheck(f"{result}.")
+        return result
 
     at, max_drafts = 0, max(1, min(DRAFTS, target.backend.max_rows - 1))
     try:
         while at < len(response):
-            own = verify(at, max_drafts).tokens
-            same = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(own, response[at:])))
+            target_tokens = verify(at, max_drafts).tokens
+            same = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(target_tokens, response[at:])))
             at += same
-            if same < len(own) and at < len(response):
-                return Difference(at + 1, response[at], own[same], verify(at, 0).margin)
+            if same < len(target_tokens) and at < len(response):
+                return Difference(at + 1, response[at], target_tokens[same], verify(at, 0).margin)
             if progress is not None:
                 progress(at)
     finally:

@@ -60,7 +60,8 @@ class VerifyExecutor:
 
     Each job releases caches, prefills, scores all draft trees in one forward pass, and walks each to accept tokens.
 
-    :param grammars: engines for the target's vocabulary; ``table/1`` is always there.
+    :param inline: jobs are short enough to run on the event loop, without a worker thread.
+    :param grammars: constrained decoding engines for the target's vocabulary. The test engine ``table/1`` is added.
     """
 
     def __init__(self, backend: TargetBackend, *, inline: bool = False, grammars: Sequence[GrammarEngine] = ()) -> None:
@@ -147,6 +148,7 @@ class VerifyExecutor:
         return VerifyDone(walks, end, chunk + _rows(work.score, cached), elapsed_s, had=cached, batched_prefill=chunk)
 
     def _run_as_stage(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | str | None:
+        """Serve another verifier as a pipeline stage: allocate a KV cache, run layers, or free the cache."""
         assert self.stage is not None, "a verifier without a stage accepts no seat"
         if isinstance(work, SeatWork) and isinstance(self.backend, TakesHelp) and (sizes := self.backend.all_layers()):
             # This KV cache comes on top of the target's, for which memory was set aside.
@@ -180,7 +182,11 @@ class VerifyExecutor:
             return f"prefill of {len(item.prefix)} positions: {error}", False
 
     def _prefill_pipelined(self, session: Hashable, item: PipelineItem, num_cached: int) -> tuple[bytes, bool]:
-        """Return the rows for the stages, and whether their state was wrong. An error never fails the session."""
+        """Advance a prefill whose later layers run on other machines. An error never fails the session.
+
+        Stores the KV state that they returned, then runs the next step, or moves the finished cache to the session.
+        Returns the step's output, and whether their KV state was wrong.
+        """
         backend = self.backend
         assert isinstance(backend, TakesHelp)
         try:
@@ -219,6 +225,7 @@ class VerifyExecutor:
         return self.backend.score([_tree(item) for item in items])
 
     def _walk(self, item: ScoreItem, rows: Rows) -> Walked | str:
+        """Verify one draft tree against its logits. Return the accepted path, or an error message."""
         parameters = item.parameters
         sampler = self._samplers.get(item.session, item.sampling, None if parameters is None else parameters.min_p)
         adjuster = None if parameters is None else self._adjuster(item, parameters)
@@ -233,17 +240,17 @@ class VerifyExecutor:
             if adjuster is not None:
                 adjuster.matcher = None  # The matcher holds a worker, which must be freed when the session ends.
 
-    def _with_head_drafts(self, item: ScoreItem, walked: Walked | str) -> Walked | str:
-        """Add the draft head's tokens to a walk.
+    def _with_head_drafts(self, item: ScoreItem, result: Walked | str) -> Walked | str:
+        """Add drafts for the next round, from the model's own draft head, to a verification result.
 
         The head samples as the target will, with the session's noise, grammar and penalties.
         """
-        if not item.guesses or isinstance(walked, str) or walked.forced or walked.tokens[-1] in item.stop_tokens:
-            return walked
-        count = min(item.guesses, item.limit - len(walked.tokens))
+        if not item.guesses or isinstance(result, str) or result.forced or result.tokens[-1] in item.stop_tokens:
+            return result
+        count = min(item.guesses, item.limit - len(result.tokens))
         if count < 1 or not isinstance(self.backend, Guesses):
-            return walked
-        begin, parameters, prefix, found = time.perf_counter(), item.parameters, item.prefix + walked.tokens, []
+            return result
+        begin, parameters, prefix, drafts = time.perf_counter(), item.parameters, item.prefix + result.tokens, []
         sampler = self._samplers.get(item.session, item.sampling, None if parameters is None else parameters.min_p)
         adjuster = None if parameters is None else self._adjuster(item, parameters)
 
@@ -252,28 +259,30 @@ class VerifyExecutor:
                 adjuster.begin((*prefix, *before))
                 row = adjuster.row(row)
             (best,) = sampler.ranked(row, len(prefix) + len(before), 1)
-            found.append(Child(best.token, best.cost))
+            drafts.append(Child(best.token, best.cost))
             return None if best.token in item.stop_tokens else best.token
 
         try:
-            self.backend.guess(item.session, item.inputs + walked.tokens, count, choose)
+            self.backend.guess(item.session, item.inputs + result.tokens, count, choose)
         except (LocalError, GrammarError, BackendError) as error:  # A draft head error must not invalidate the verdict.
             log.debug("no more drafts after position %d: %s", len(prefix), error)
         finally:
             if adjuster is not None:
                 adjuster.matcher = None
-        return replace(walked, guesses=tuple(found), guessing=time.perf_counter() - begin)
+        return replace(result, guesses=tuple(drafts), guessing=time.perf_counter() - begin)
 
     def _adjuster(self, item: ScoreItem, parameters: Parameters) -> Adjuster:
-        known = self._adjusters.get(item.session)
-        if known is None or known.parameters is not parameters:
-            known = Adjuster(parameters, item.prompt, self.backend.vocab_size)
-            self._adjusters[item.session] = known
-        known.matcher = item.matcher
-        return known
+        """Return the session's logits processor, which applies its grammar, bias and penalties."""
+        adjuster = self._adjusters.get(item.session)
+        if adjuster is None or adjuster.parameters is not parameters:
+            adjuster = Adjuster(parameters, item.prompt, self.backend.vocab_size)
+            self._adjusters[item.session] = adjuster
+        adjuster.matcher = item.matcher
+        return adjuster
 
 
 def _pipeline_step(backend: TakesHelp, session: Hashable, item: PipelineItem) -> bytes:
+    """Run a prefill chunk through the first or the later layers, or export the later layers' KV state for it."""
     if item.fork and item.start:
         backend.fork(item.key, session, item.tokens[: item.start])
     end = item.start + item.count
@@ -290,4 +299,5 @@ def _tree(item: ScoreItem) -> TreeRequest:
 
 
 def _rows(items: Sequence[ScoreItem], cached: Mapping[Hashable, int]) -> int:
+    """Return the number of positions to compute: uncached prefix tokens plus draft tokens."""
     return sum(len(item.prefix) - cached[item.session] + len(item.tokens) for item in items)

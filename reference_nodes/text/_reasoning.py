@@ -17,19 +17,20 @@ def is_thinking(vocabulary: Vocabulary, prompt: Sequence[int]) -> bool | None:
     """Return whether the prompt ends inside reasoning; None if the model does not reason or has finished reasoning."""
     if (reasoning_format := vocabulary.dialect.thought) is None:
         return None
-    end = vocabulary.whole(prompt[-TAIL_TOKENS:]).rstrip()
+    tail_text = vocabulary.whole(prompt[-TAIL_TOKENS:]).rstrip()  # decoded with special tokens
+    # In formats where a response consists of several messages, the closing tag ends only one, so reasoning may follow.
     return (
         None
-        if end.endswith(reasoning_format.end.strip()) and not reasoning_format.opener
-        else end.endswith(reasoning_format.begin.strip())
+        if tail_text.endswith(reasoning_format.end.strip()) and not reasoning_format.opener
+        else tail_text.endswith(reasoning_format.begin.strip())
     )
 
 
 def detokenizer_for(vocabulary: Vocabulary, prompt: Sequence[int], bound: bool, goes_on: bool = False) -> Stream:
     """Return a detokenizer for a response.
 
-    :param bound: a grammar constrains the response, so any reasoning before it is dropped.
-    :param goes_on: the response continues the prompt's text, instead of starting a new message.
+    If a grammar constrains the response, any reasoning before it is dropped. The last argument says that the response
+    continues the prompt's text, instead of starting a new message.
     """
     thinking = is_thinking(vocabulary, prompt) if bound else None
     stream: Stream = vocabulary.stream(begin=not (bound or goes_on))

@@ -27,7 +27,7 @@ class TextDelta:
     """Newly committed tokens, and the text that they make final. A possible start of a stop string is held back."""
 
     pieces: tuple[Piece, ...]
-    """(text, drafter number) pairs; 0 is the target."""
+    """Pairs of a text and the number of the drafter that proposed it; 0 stands for the target model."""
     tokens: tuple[int, ...] = ()
     origins: bytes = b""
     """The drafter number of each token."""
@@ -88,7 +88,7 @@ class SessionStream:
     async def begun(self) -> None:
         """Wait until the cluster has accepted the request; any rejection comes before that. Raises SessionFailed."""
         while self.session.started is None:
-            self._note(await anext(self.session))
+            self._record_stats(await anext(self.session))
 
     def __aiter__(self) -> SessionStream:
         return self
@@ -104,22 +104,23 @@ class SessionStream:
             except StopAsyncIteration:
                 return self._end()
             if isinstance(item, Committed):
-                return self._take(item)
-            self._note(item)
+                return self._decode_block(item)
+            self._record_stats(item)
             if isinstance(item, Interrupted | Resumed):
                 return item
         raise StopAsyncIteration
 
-    def _note(self, item: SessionItem) -> None:
+    def _record_stats(self, item: SessionItem) -> None:
         self.done.note(item, time.perf_counter() - self.begin)
 
-    def _take(self, block: Committed) -> TextDelta:
+    def _decode_block(self, block: Committed) -> TextDelta:
+        """Decode a block of committed tokens, and drop those that follow a stop string."""
         before, origins = self._pieces.tokens, block.origins or bytes(len(block.tokens))
         parts = self._pieces.sort(block.tokens, origins)
         self._logprobs += zip(block.tokens, block.logprobs)
-        taken = self._pieces.tokens - before  # up to the end of a stop string
-        delta = TextDelta(tuple(pieces_of(parts)), block.tokens[:taken], origins[:taken], tuple(parts))
-        self._note(replace(block, tokens=delta.tokens, origins=delta.origins))
+        num_tokens = self._pieces.tokens - before  # up to the end of a stop string
+        delta = TextDelta(tuple(pieces_of(parts)), block.tokens[:num_tokens], origins[:num_tokens], tuple(parts))
+        self._record_stats(replace(block, tokens=delta.tokens, origins=delta.origins))
         return delta
 
     def judged(self, begin: int = 0) -> list[ScoredToken]:
@@ -131,9 +132,9 @@ class SessionStream:
 
     def _end(self) -> TextDelta:
         """Set the finish reason at the end of the stream, and return the text that was held back."""
-        cut = self.done.finish in (Finish.LENGTH, Finish.CONTEXT_FULL)
-        parts = self._pieces.end(cut)
-        self.finish = "length" if cut and not self._pieces.stopped else "stop"
+        truncated = self.done.finish in (Finish.LENGTH, Finish.CONTEXT_FULL)
+        parts = self._pieces.end(truncated)
+        self.finish = "length" if truncated and not self._pieces.stopped else "stop"
         self.done.stopped = self._pieces.stopped
         return TextDelta(tuple(pieces_of(parts)), parts=tuple(parts))
 
@@ -155,4 +156,4 @@ class SessionStream:
         await end_session(self._node, self.session)
         async for item in self.session:
             if not isinstance(item, Committed):
-                self._note(item)
+                self._record_stats(item)

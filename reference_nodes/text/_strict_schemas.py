@@ -182,7 +182,7 @@ def _keys(patterns: Mapping[str, Any]) -> dict[str, Any]:
 def _format(schema: dict[str, Any], has_pattern: bool) -> str:
     """Remove a format that the engine must not see, and return the pattern that replaces it, or an empty string.
 
-    :param described: the schema has its own pattern, which is how zod defines its custom formats.
+    :param has_pattern: the schema has its own pattern, which is how zod defines its custom formats.
     """
     name = schema.get("format")
     if name in FORMATS:

@@ -16,7 +16,7 @@ from reference_nodes.text.request import Request
 
 Result = TypeVar("Result")
 LONG_BYTES = 1 << 18
-"""Minimum input size for :attr:`Lane.LONG`."""
+"""Minimum input size for :attr:`Pool.LONG`."""
 THREADS = 2
 """Threads per pool. They share the interpreter with the node, so more would only slow the node down."""
 

@@ -46,7 +46,7 @@ class JsonCallStyle:
     """Whether calls are wrapped in ``<tool_call>`` tags. Otherwise a response is one bare call, or has none."""
     lines: bool = False
     """Whether the tags are on lines of their own."""
-    arguments: str = "arguments"
+    arguments: str = "arguments"  # The JSON key that holds a call's arguments.
 
     @property
     def form(self) -> CallFormat:
@@ -55,9 +55,9 @@ class JsonCallStyle:
 
 def detect_call_style(template: str) -> JsonCallStyle:
     """Detect the JSON tool-call format from the literal text of a chat template."""
-    marked = BEGIN in template
-    named = not marked and '"parameters": ' in template  # Llama 3's format
-    return JsonCallStyle(marked, f"{BEGIN}\n" in template, "parameters" if named else "arguments")
+    has_tags = BEGIN in template
+    uses_parameters = not has_tags and '"parameters": ' in template  # Llama 3's format
+    return JsonCallStyle(has_tags, f"{BEGIN}\n" in template, "parameters" if uses_parameters else "arguments")
 
 
 def argument_grammars(tools: Sequence[Mapping[str, Any]], wanted: ToolSettings) -> Iterator[OutputGrammar]:
@@ -113,9 +113,9 @@ def _json_or_call_grammar(
     shared = {keyword: schema.pop(keyword) for keyword in ("$defs", "definitions", "x-guidance") if keyword in schema}
     calls = []
     for name, text, _ in tools:
-        bound = {**(ANY_OBJECT if "$ref" in text else json.loads(text))}
-        bound.pop("x-guidance", None)
-        fields = {"name": {"const": name}, arguments: bound}
+        argument_schema = {**(ANY_OBJECT if "$ref" in text else json.loads(text))}
+        argument_schema.pop("x-guidance", None)
+        fields = {"name": {"const": name}, arguments: argument_schema}
         calls.append({"type": "object", "properties": fields, "required": list(fields), "additionalProperties": False})
     return OutputGrammar(GrammarKind.JSON_SCHEMA, json.dumps({"anyOf": [schema, *calls], **shared}), answer.param)
 

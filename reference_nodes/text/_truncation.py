@@ -33,7 +33,7 @@ def truncate(
     """Drop old turns of a chat that has over ``limit`` tokens. System messages stay, and the current turn if it fits.
 
     :param count_tokens: returns the length of a chat's prompt, or infinity if it exceeds the context.
-    :param grid_limit: like ``limit``, but the same for all requests of a chat.
+    :param stable_limit: like ``limit``, but the same for all requests of a chat.
     :param context: the length that no prompt may reach. The current turn may take more than ``limit``.
     """
     non_system = [index for index, message in enumerate(messages) if message["role"] != "system"]

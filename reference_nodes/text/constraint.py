@@ -1,7 +1,7 @@
-"""Turn a request's output constraints into contract parameters: the grammar, its engine, and reasoning before it.
+"""Turn a request's output constraints into the decoding parameters that its session sends to the cluster.
 
-The *contract* is the request that a session sends to the cluster. An `OutputGrammar` is a grammar (JSON schema, regex
-or Lark text) with the name of the request field that it came from.
+The parameters include a grammar (JSON schema, regex or Lark text), which may allow reasoning before the output, and
+the engine that enforces it. Errors name the request field that the grammar came from.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ TOKEN = re.compile(r"<\[([0-9]{1,9})\]>")
 def parameters_of(
     request: Request, target: Target, prompt: Sequence[int] | None, unenforced: set[str] | None = None
 ) -> Parameters:
-    """Return the contract's extra parameters, such as grammar and logit bias. Raises :class:`RequestError`.
+    """Return the session's extra parameters, such as grammar and logit bias. Raises :class:`RequestError`.
 
     :param prompt: None if the reasoning is over, so that the grammar must not allow any.
     :param unenforced: receives the schema keywords that the grammar does not enforce.
@@ -65,7 +65,10 @@ def parameters_of(
 
 
 def constrains_tool_calls(request: Request) -> bool:
-    """Return whether a grammar constrains the response's tool calls."""
+    """Return whether a grammar constrains the response's tool calls.
+
+    It does if the request has tools, and requires a call, has a strict tool or asks for structured output.
+    """
     tool_settings, output_grammar = request.calls, request.shape
     if output_grammar is not None and output_grammar.kind != GrammarKind.JSON_SCHEMA and not tool_settings.demanded:
         return False  # A regex, choice or custom grammar asks for specific text, not for a tool call.
@@ -75,21 +78,20 @@ def constrains_tool_calls(request: Request) -> bool:
 def grammar_fields(
     shape: OutputGrammar, vocabulary: Vocabulary, prompt: Sequence[int] | None, engine: str, words: bool = True
 ) -> dict[str, Any]:
-    """Return the parameter fields that constrain the response to ``prompt`` to ``shape``. Raises GrammarError.
+    """Return the parameter fields that enforce the grammar ``shape`` after ``prompt``. Raises GrammarError.
 
     :param words: whether the response is text for the user; False for a tool-call grammar.
     """
     thinking = None if prompt is None else is_thinking(vocabulary, prompt)
-    whole = shape if thinking is None else with_reasoning_prefix(shape, thinking, vocabulary.dialect, words)
+    full = shape if thinking is None else with_reasoning_prefix(shape, thinking, vocabulary.dialect, words)
     # The grammar is validated without the tokenizer, so a byte stands in for each special token.
-    without_specials = TOKEN.sub(
-        lambda found: "<[1]>" if int(found[1]) in vocabulary.specials else found[0], whole.text
-    )
-    _check(whole.kind, (whole.text if whole is shape and words else without_specials).encode())
-    return {"engine": engine, "kind": int(whole.kind), "grammar": whole.text.encode()}
+    without_specials = TOKEN.sub(lambda found: "<[1]>" if int(found[1]) in vocabulary.specials else found[0], full.text)
+    _check(full.kind, (full.text if full is shape and words else without_specials).encode())
+    return {"engine": engine, "kind": int(full.kind), "grammar": full.text.encode()}
 
 
 def _engine(target: Target, param: str) -> str:
+    """Return the name of the target's grammar engine. Raises RequestError for the field ``param`` if it has none."""
     if target.engine is None:
         if target.offered:
             text = f"{target.name} is served without grammars: its node lacks llguidance or the model's tokenizer."
@@ -115,10 +117,10 @@ def _refusal(request: Request, grammar: OutputGrammar, error: GrammarError) -> R
         except GrammarError as found:
             grammar, error = part, found
             break
-    place = "" if isinstance(error, OverBudget) else _locate_error(grammar, str(error))
+    location = "" if isinstance(error, OverBudget) else _locate_error(grammar, str(error))
     ignorable = not isinstance(error, OverBudget) and _compiles_if_lenient(grammar)
     advice = f' Set `"{STRICT}": false` at the top of the schema to ignore it.' if ignorable else ""
-    text = f"`{grammar.param}` was rejected: {error}{place}.{advice}"
+    text = f"`{grammar.param}` was rejected: {error}{location}.{advice}"
     return RequestError(text, param=grammar.param, code="invalid_value")
 
 
@@ -140,17 +142,17 @@ def _until_deadline(parts: Iterable[Part]) -> Iterator[Part]:
     return takewhile(lambda _: time.monotonic() < end, parts)
 
 
-def _locate_error(grammar: OutputGrammar, fault: str) -> str:
+def _locate_error(grammar: OutputGrammar, message: str) -> str:
     """Locate an error in a schema: the innermost subschema that fails on its own with the same message."""
-    whole = json.loads(grammar.text) if grammar.kind == GrammarKind.JSON_SCHEMA else None
-    if not isinstance(whole, dict) or why_expensive(whole):
+    root = json.loads(grammar.text) if grammar.kind == GrammarKind.JSON_SCHEMA else None
+    if not isinstance(root, dict) or why_expensive(root):
         return ""
-    shared = {keyword: whole[keyword] for keyword in SHARED if keyword in whole}
-    for place, schema in _until_deadline(islice(schemas_in(whole), MAX_TRIED)):
+    shared = {keyword: root[keyword] for keyword in SHARED if keyword in root}
+    for path, schema in _until_deadline(islice(schemas_in(root), MAX_TRIED)):
         try:
             check_grammar(grammar.kind, json.dumps({**shared, **schema}).encode())
         except GrammarError as error:
-            if str(error) == fault:
-                named = ", ".join(f"`{keyword}`" for keyword in schema if keyword not in SHARED)
-                return f" (at {place}, which has {named})"
+            if str(error) == message:
+                keywords = ", ".join(f"`{keyword}`" for keyword in schema if keyword not in SHARED)
+                return f" (at {path}, which has {keywords})"
     return ""

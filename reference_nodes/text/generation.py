@@ -1,7 +1,6 @@
 """Run a session to completion, and return its tokens, text and statistics.
 
-The *contract* is the session's request: prompt, sampling parameters and limits. A `SessionStream` iterates over the
-session's events and records them in a `Generation`. Each `TextDelta` event holds newly committed tokens and their text.
+Optional callbacks receive the tokens and text as they are committed, and report queueing and stalls.
 """
 
 from __future__ import annotations
@@ -59,12 +58,13 @@ async def generate(
 ) -> Generation:
     """Run one session to its end. Raises NoLeader, SessionFailed; NoReceipt if a requested receipt is missing.
 
+    :param contract: the request: prompt, sampling parameters and limits.
     :param wait: seconds to wait for a leader.
     :param patience: seconds without a token after which an interrupted session fails.
     :param domain: sessions of the same domain may share a prefix cache.
     :param followers: number of standby verifiers that can take over at once.
     :param enough: called after each block; the session ends once it returns true.
-    :param stream: detokenizer, for ``say`` and :attr:`Generation.text`.
+    :param stream: detokenizer, for the text callback and :attr:`Generation.text`.
     :param stops: strings that end the text.
     :param receipt: request a signed receipt, for :attr:`Generation.receipt`.
     """
@@ -81,8 +81,8 @@ async def generate(
         receipt=receipt,
     )
     async with opening as session:
-        reading = SessionStream(node, session, begin, stream, stops)
-        return await read_all(node, reading, show=show, watch=watch, news=news, enough=enough, say=say, receipt=receipt)
+        events = SessionStream(node, session, begin, stream, stops)
+        return await read_all(node, events, show=show, watch=watch, news=news, enough=enough, say=say, receipt=receipt)
 
 
 async def read_all(
@@ -98,22 +98,22 @@ async def read_all(
     think: TextCallback | None = None,
 ) -> Generation:
     """Read an open session to its end, with the arguments and errors of :func:`generate`. ``think`` gets reasoning."""
-    session, done = reading.session, reading.done
+    session, result = reading.session, reading.done
     ending = False
     stall: Stall | None = None
     texts: list[str] = []
     async with _report_waiting(node, session, news):
         async for item in reading:
-            if watch is not None and done.stalls and done.stalls[-1] != stall:
-                stall = dataclasses.replace(done.stalls[-1])
-                watch(done.stalls[-1])
+            if watch is not None and result.stalls and result.stalls[-1] != stall:
+                stall = dataclasses.replace(result.stalls[-1])
+                watch(result.stalls[-1])
             if not isinstance(item, TextDelta):
                 continue
             if show is not None and item.tokens:
                 show(item.tokens, item.origins)
             texts.append(item.text)
             thought = pieces_of(item.parts, Kind.THOUGHT)
-            done.thought += "".join(text for text, _ in thought)
+            result.thought += "".join(text for text, _ in thought)
             if think is not None:
                 think(thought)
             if say is not None:
@@ -121,16 +121,16 @@ async def read_all(
             if enough is not None and not ending and enough():
                 ending = True
                 await end_session(node, session)
-        done.text = "".join(texts)
-        done.drafters = dict(session.drafters)
+        result.text = "".join(texts)
+        result.drafters = dict(session.drafters)
         if receipt:
-            done.receipt = receipt_of(session, None if node.identity is None else node.identity.authority)
-    return done
+            result.receipt = receipt_of(session, None if node.identity is None else node.identity.authority)
+    return result
 
 
 @asynccontextmanager
 async def _report_waiting(node: Node, session: Session, news: WaitCallback | None) -> AsyncIterator[None]:
-    """Report changes in the session's waiting status to ``news`` while the block runs."""
+    """Report changes in the session's waiting status to the callback while the block runs."""
 
     async def report() -> None:
         assert news is not None

@@ -34,8 +34,9 @@ from reference_nodes.trust.revoked import EXPIRY_FILE, begin_epoch
 
 FORMAT = "dsdp-backup-1"
 MAX_BYTES = 64 << 20
-TOP_FILES = (*FILES, MEMBERS_FILE, DENIED, EXPIRY_FILE)
+TOP_LEVEL_FILES = (*FILES, MEMBERS_FILE, DENIED, EXPIRY_FILE)
 TOKEN_FILE = re.compile(r"tokens/[0-9a-f]{16}/(terms\.json|[0-9a-f]{64}\.seat)")
+"""Matches the files of a multi-use (fleet) join token: its policy, and one record per enrolled machine."""
 REMINDER_FILE = "backup-suggested"
 """Marker file in the CA's directory that suppresses the backup reminder."""
 
@@ -47,19 +48,19 @@ class BadBackup(TrustError):
 
 
 def back_up(cluster: Cluster, target: Path) -> None:
-    """Write the CA, its members, fleets and revocations to ``target``, readable by this user only.
+    """Write the CA, its members, multi-use join tokens and revocations to ``target``, readable by this user only.
 
     It replaces only an earlier backup of the same cluster. Raises :class:`AlreadyThere`, :class:`TrustError`, OSError.
     """
-    paths = [cluster.directory / name for name in TOP_FILES]
+    paths = [cluster.directory / name for name in TOP_LEVEL_FILES]
     paths += [path for token in fleet_tokens(cluster) for path in token.directory.iterdir()]
     files = {}
     for path in paths:
         if _belongs_in_backup(name := path.relative_to(cluster.directory).as_posix()):
             with suppress(FileNotFoundError):
                 files[name] = path.read_text("utf-8", "replace")
-    everyone = {member.node: member for member in (*_own_members(cluster), *members(cluster.directory))}
-    files[MEMBERS_FILE] = "".join(map(member_line, everyone.values()))
+    members_by_id = {member.node: member for member in (*_own_members(cluster), *members(cluster.directory))}
+    files[MEMBERS_FILE] = "".join(map(member_line, members_by_id.values()))
     if target.exists() and not _has_key(target, files[FILES[0]]):
         raise AlreadyThere(f"{target} exists and is not a backup of this cluster.", "Choose another file name.")
     store = cluster.trust_store
@@ -67,7 +68,7 @@ def back_up(cluster: Cluster, target: Path) -> None:
     document = {"format": FORMAT, "files": files, "revoked": [*map(to_document, store.editions)]}
     document["sha256"] = _checksum(document)
     try:
-        # Unlike files in a home, this one must not pass to the owner of its directory.
+        # Unlike files in a DSDP home directory, a backup must not inherit its directory's owner.
         disk.replace_file(target, json.dumps(document, indent=1).encode() + b"\n", 0o600)
     except OSError as error:
         raise TrustError(f"cannot write {target}: {error.strerror}.") from error
@@ -79,7 +80,7 @@ def restore(source: Path, home: Path) -> Cluster:
 
     Raises :class:`BadBackup`, :class:`AlreadyThere`, :class:`TrustError`, OSError; no CA is installed then.
     """
-    files, editions = _read(source)
+    files, revocation_lists = _read(source)
     target = cluster_dir(home)
     if target.exists():
         raise AlreadyThere(f"{target} already holds a certificate authority.", "To replace it, run `dsdp leave` first.")
@@ -88,10 +89,10 @@ def restore(source: Path, home: Path) -> Cluster:
         publish_directory(staging, {name: (content, 0o600) for name, content in files.items()})
         try:
             cluster = load_cluster(staging)
-            begin_epoch(staging)
+            begin_epoch(staging)  # Its revocation lists must not replace those that it has not seen (clause J-14).
         except TrustError as error:
             raise BadBackup(error.text.replace(str(staging), str(source)), "Use another backup.") from error
-        _merge_into_home(home, cluster, editions)
+        _merge_into_home(home, cluster, revocation_lists)
         dismiss_reminder(cluster)
         staging.rename(target)
     finally:
@@ -105,14 +106,15 @@ def dismiss_reminder(cluster: Cluster) -> None:
         replace_file(cluster.directory / REMINDER_FILE, b"", 0o644)
 
 
-def _merge_into_home(home: Path, cluster: Cluster, editions: list[Revoked]) -> None:
+def _merge_into_home(home: Path, cluster: Cluster, revocation_lists: list[Revoked]) -> None:
+    """Import the backup's revocation lists. Raise if this machine is revoked or belongs to another cluster."""
     identities = local_identities(home)
     own = [identity for identity in identities if identity.cluster_id == cluster.cluster_id]
     if identities and not own:
         raise BadBackup("this machine belongs to another cluster than the backup.", "Run `dsdp leave` first.")
     store = open_store(cluster_dir(home), cluster.certificate)
-    for edition in editions:
-        store.add(edition)
+    for revocation_list in revocation_lists:
+        store.add(revocation_list)
     for identity in own:
         store.check(identity.certificate, "this machine", "Restore on another one, or run `dsdp leave` first.")
 
@@ -126,7 +128,7 @@ def _own_members(cluster: Cluster) -> list[Member]:
 
 
 def _belongs_in_backup(name: str) -> bool:
-    return name in TOP_FILES or TOKEN_FILE.fullmatch(name) is not None
+    return name in TOP_LEVEL_FILES or TOKEN_FILE.fullmatch(name) is not None
 
 
 def _checksum(document: object) -> str:
@@ -134,6 +136,7 @@ def _checksum(document: object) -> str:
 
 
 def _has_key(backup: Path, key: str) -> bool:
+    """Return whether ``backup`` is a valid backup of the CA with this private key."""
     try:
         return backup.is_file() and _read(backup)[0].get(FILES[0]) == key.encode()
     except BadBackup:
@@ -141,6 +144,7 @@ def _has_key(backup: Path, key: str) -> bool:
 
 
 def _read(source: Path) -> tuple[dict[str, bytes], list[Revoked]]:
+    """Return a backup's files by relative path, and its revocation lists. Raises :class:`BadBackup`."""
     advice = "Name a file that `dsdp backup` wrote."
     try:
         with open(source, "rb") as file:
@@ -150,7 +154,7 @@ def _read(source: Path) -> tuple[dict[str, bytes], list[Revoked]]:
         files = {name: text.encode() for name, text in document["files"].items()}
         if document.pop("sha256") != _checksum(document) or not all(map(_belongs_in_backup, files)):
             raise ValueError("unexpected content")
-        return files, [from_document(edition) for edition in document["revoked"]]
+        return files, [from_document(revocation_list) for revocation_list in document["revoked"]]
     except OSError as error:
         raise BadBackup(f"cannot read {source}: {error.strerror}.", advice) from error
     except (ValueError, KeyError, TypeError, AttributeError) as error:

@@ -1,6 +1,7 @@
 """Certificate restrictions: the roles that a node may have, and its fleet (spec/roles.md, spec/fleets.md).
 
-Both are URIs in the subject alternative names, which every TLS library exposes and none rejects.
+Both are URIs in the subject alternative names, which every TLS library exposes and none rejects. Machines that join
+with one reusable token, such as those of an autoscaler, share a fleet ID.
 """
 
 from __future__ import annotations

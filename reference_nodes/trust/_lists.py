@@ -1,6 +1,8 @@
 """The signed revocation list: its entries, its order and its file format (clauses J-13 to J-15, FL-5).
 
-Fleets and epochs are encoded as 32-byte entries, so nodes that know neither still verify, store and relay the list.
+An entry revokes one node or a whole fleet of nodes. Restoring the certificate authority from a backup can fork the
+list's history, so further entries hold a version vector. All entries have the 32 bytes of a node id, so nodes that know
+only node ids still verify, store and relay the list.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ FIRST_EPOCH = bytes(8)
 
 @dataclass(frozen=True, slots=True)
 class Revoked:
-    """One signed version ("edition") of the revocation list."""
+    """One signed version of the revocation list."""
 
     number: int = 0
     nodes: tuple[bytes, ...] = ()
@@ -52,7 +54,7 @@ def epoch_entries(versions: dict[bytes, int]) -> set[bytes]:
 
 
 def version_vector(*editions: Revoked) -> dict[bytes, int]:
-    """Return, for each epoch, the number of its last edition that these editions include."""
+    """Return, for each epoch, the highest version number that these lists include."""
     versions: dict[bytes, int] = {}
     for edition in editions:
         encoded = [entry.removeprefix(EPOCH_PREFIX) for entry in edition.nodes if entry.startswith(EPOCH_PREFIX)]
@@ -63,7 +65,7 @@ def version_vector(*editions: Revoked) -> dict[bytes, int]:
 
 
 def revoked_entries(editions: Iterable[Revoked]) -> frozenset[bytes]:
-    """Return the node ids and fleet entries of all editions."""
+    """Return the node ids and fleet entries of all these lists."""
     return frozenset(entry for edition in editions for entry in edition.nodes if not entry.startswith(EPOCH_PREFIX))
 
 
@@ -76,7 +78,7 @@ def supersedes(new: Revoked, old: Revoked) -> bool:
 
 
 def current_editions(editions: Iterable[Revoked]) -> tuple[Revoked, ...]:
-    """Return the editions that no other supersedes, by ascending number. Only a restored backup leads to several."""
+    """Return the lists that no other supersedes, by ascending number. Only a restored backup leads to several."""
     distinct: dict[tuple[int, tuple[bytes, ...]], Revoked] = {}
     for edition in editions:  # Anyone can turn an ECDSA signature into a second valid one, so the first copy stays.
         distinct.setdefault((edition.number, edition.nodes), edition)
@@ -88,8 +90,8 @@ def genuine(revoked: Revoked, authority: x509.Certificate) -> bool:
     """Return whether the list is well formed and signed by the CA with the certificate ``authority``."""
     key = load_public_key(authority.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
     payload = revoked_payload(revoked.number, b"".join(revoked.nodes))
-    whole = all(len(entry) == NODE_ID_BYTES for entry in revoked.nodes)
-    return whole and verify(key, REVOKED_CONTEXT, payload, revoked.signature)
+    well_formed = all(len(entry) == NODE_ID_BYTES for entry in revoked.nodes)
+    return well_formed and verify(key, REVOKED_CONTEXT, payload, revoked.signature)
 
 
 def to_message(edition: Revoked) -> messages.Revoked:

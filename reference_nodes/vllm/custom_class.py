@@ -37,14 +37,14 @@ MORE = (
     *("presence_penalty", "frequency_penalty", "min_tokens", "logit_bias", "allowed_token_ids"),
     *("structured_outputs", "logprobs", "bad_words"),
 )
-"""SamplingParams fields that make vLLM's sampler do more than the coupled rule does."""
+"""SamplingParams fields that the replacement sampler lacks. vLLM samples the requests that set one."""
 
 
 class Worker(Base):  # type: ignore[misc]
     """The platform's worker, extended to give the proposer its model runner, the only source of request ids."""
 
     def init_device(self) -> None:
-        """Create the model runner, and install the coupled sampler if it is configured."""
+        """Create the model runner. With the ``coupled`` option, share random numbers with the drafters."""
         super().init_device()
         runner = self.model_runner
         proposer = getattr(runner, "drafter", None)
@@ -103,7 +103,7 @@ class Proposer:
         assert self._drafting is not None
         requests, batch = self.runner.requests, self.runner.input_batch.req_ids[: len(sampled)]
         if batch != self._batch or len(requests) != len(self._known):  # rare, and slow
-            self._follow(requests)
+            self._sync_requests(requests)
             followed = self._drafting.followed
             self._batch, self._rows = batch, np.array([at for at, name in enumerate(batch) if name in followed], int)
         rows = self._rows if all(sampled) else np.array([row for row in self._rows if sampled[row]], int)
@@ -118,10 +118,11 @@ class Proposer:
             found = np.empty((len(rows), 2 + self._max_drafts), np.int64)
             for row, count, *drafts in found[: match(*published, lengths, rows, tokens, found)].tolist():
                 out[row] = drafts[:count]
+        # Send the sampled tokens to the drafters.
         self._drafting.say(lambda: (batch, lengths.tolist(), sampled))  # last, since it wakes the background thread
         return out
 
-    def _follow(self, requests: dict[str, Any]) -> None:
+    def _sync_requests(self, requests: dict[str, Any]) -> None:
         """Start drafting for new requests, and stop for finished ones."""
         assert self._drafting is not None
         if self._known == requests.keys():
@@ -141,9 +142,9 @@ class Proposer:
 
 
 def sample(runner: Any, original: Any, logits: torch.Tensor, spec_decode_metadata: Any) -> SamplerOutput:
-    """Replace the runner's ``_sample``: sample coupled rows here (S-SAMP-12), and leave the others to vLLM.
+    """Replace the runner's ``_sample``: sample eligible requests here (S-SAMP-12), and leave the others to vLLM.
 
-    The *coupled rule* is DSDP's deterministic sampler, whose random numbers drafters share.
+    They use DSDP's deterministic sampler, which shares its random numbers with the drafters.
     This is needed because vLLM 0.32 rejects custom logits processors together with speculative decoding.
     """
     batch = runner.input_batch
@@ -168,7 +169,7 @@ def sample(runner: Any, original: Any, logits: torch.Tensor, spec_decode_metadat
         name = batch.req_ids[row]
         params = runner.requests[name].sampling_params
         seed = seed_of(params, name, engine_of(runner.vllm_config))
-        chosen = _walk(
+        chosen = _verify_drafts(
             _sampler(rule_of(params), seed),
             rows[first + row : first + row + count + 1],
             int(batch.num_tokens_no_spec[row]),
@@ -179,7 +180,7 @@ def sample(runner: Any, original: Any, logits: torch.Tensor, spec_decode_metadat
     return output
 
 
-def _walk(sampler: CoupledSampler, rows: np.ndarray, position: int, drafts: Sequence[int]) -> list[int]:
+def _verify_drafts(sampler: CoupledSampler, rows: np.ndarray, position: int, drafts: Sequence[int]) -> list[int]:
     """Sample along a chain of drafts, up to and including the first token that differs from its draft."""
     sampled: list[int] = []
     for row, draft in zip(rows, [*drafts, None]):

@@ -1,6 +1,6 @@
 """Look up drafts for a whole batch in one pass over vLLM's arrays. Compiled with numba, a vLLM dependency.
 
-The DSDP node publishes each session's best draft chain in a shared-memory table, the *board*. A row holds the session's
+The DSDP node publishes each session's best draft chain in a shared-memory table. A row holds the session's
 SERIAL number, the position of the chain's first token (BASE), its length (COUNT) and its TOKENS. vLLM may have sampled
 up to HISTORY tokens since BASE. If those match the start of the chain, the rest of the chain is the request's drafts.
 """
@@ -24,15 +24,17 @@ def match(
     tokens: np.ndarray,
     found: np.ndarray,
 ) -> int:
-    """Like :func:`reference_nodes.engine._shared_drafts.drafts_in`. Fills one row per request with drafts; returns
-    their count.
+    """Write one output row for each of the R requests that has drafts, and return the number of rows written.
 
-    :param board: int32 [board slots, TOKENS + MAX_CHAIN_TOKENS].
-    :param serials: int64 [board slots], the serial number of the session that owns each slot.
+    This is the batched form of :func:`reference_nodes.engine._shared_drafts.drafts_in`.
+
+    :param board: int32 [session slots, TOKENS + MAX_CHAIN_TOKENS], the shared table of draft chains.
+    :param serials: int64 [session slots], the serial number of the session that owns each slot.
     :param slots: int64 [R], the slot of each request; negative for no drafts.
     :param ends: int64 [R], current length of each sequence, prompt included.
     :param places: int64 [R], the row of ``tokens`` that holds each whole sequence.
-    :param found: int64 [R, 2 + most], the output: row of ``tokens``, number of drafts, drafts.
+    :param tokens: int32 [sequences, positions], vLLM's token ids.
+    :param found: int64 [R, 2 + maximum drafts], the output: row of ``tokens``, number of drafts, drafts.
     """
     filled = 0
     for row in range(len(slots)):
@@ -44,14 +46,14 @@ def match(
         sampled = ends[row] - base
         if base < 0 or sampled < 0 or sampled >= length or sampled > HISTORY:
             continue
-        for at in range(sampled):
-            if board[slot, TOKENS + at] != tokens[places[row], base + at]:
+        for offset in range(sampled):
+            if board[slot, TOKENS + offset] != tokens[places[row], base + offset]:
                 break
         else:
             count = min(length - sampled, found.shape[1] - 2)
             found[filled, 0], found[filled, 1] = places[row], count
-            for at in range(count):
-                found[filled, 2 + at] = board[slot, TOKENS + sampled + at]
+            for offset in range(count):
+                found[filled, 2 + offset] = board[slot, TOKENS + sampled + offset]
             filled += 1
     return filled
 

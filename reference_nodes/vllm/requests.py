@@ -1,7 +1,7 @@
 """Convert vLLM requests and sampling parameters to their DSDP equivalents.
 
-The *coupled rule* is DSDP's deterministic sampler, whose random numbers drafters share. A *contract* is a request in
-the form that the protocol sends to drafters.
+DSDP's sampler is deterministic. Drafters receive each request with its seed, so that they draw the same random numbers
+as the target.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from reference_nodes.vllm.options import Options, max_drafters_of
 log = logging.getLogger("vllm.dsdp")
 
 MAX_STOP_TOKENS = 64
-"""Maximum stop tokens in a contract. If a request ends at an omitted one, the engine closes its session anyway."""
+"""Maximum stop tokens sent to drafters. If a request ends at an omitted one, the engine closes its session anyway."""
 
 
 SLOT_SEEDS: dict[int, int] = {}
@@ -31,12 +31,12 @@ SLOT_SEEDS: dict[int, int] = {}
 
 
 def uses_coupled_sampling(params: Any) -> bool:
-    """Return whether coupled sampling applies to these SamplingParams. Greedy requests do not need it."""
+    """Return whether these SamplingParams need random numbers shared with drafters. Greedy requests do not."""
     return bool(params.temperature > 0)
 
 
 def rule_of(params: Any) -> SamplingParameters:
-    """Convert SamplingParams for the coupled rule. Never raises for values vLLM accepts: that would kill the engine."""
+    """Convert SamplingParams for DSDP's sampler. Never raises for values vLLM accepts: that would kill the engine."""
     top_k = min(max(params.top_k, 0), TOP_K_MAX)
     return SamplingParameters.from_floats(params.temperature, top_k, params.top_p, params.min_p or 0.0)
 
@@ -73,7 +73,7 @@ def request_of(
 ) -> Request | None:
     """Return the request as drafters see it, or None if it gets no drafts.
 
-    :param params: vLLM's SamplingParams. Features that a contract cannot express (stop strings, some grammars) lower
+    :param params: vLLM's SamplingParams. Features that the protocol cannot express (stop strings, some grammars) lower
         the acceptance rate but never change the output.
     :param done: number of tokens at the end of ``prompt`` that the engine generated before a preemption.
     """
@@ -102,7 +102,7 @@ def request_of(
 
 
 def logit_adjustments(params: Any) -> dict[str, Any]:
-    """Return the logit bias and penalties of these SamplingParams, clamped to what a contract can express."""
+    """Return the logit bias and penalties of these SamplingParams, clamped to what the protocol can express."""
     clamped = {
         "frequency": min(max(params.frequency_penalty or 0.0, -2.0), 2.0),
         "presence": min(max(params.presence_penalty or 0.0, -2.0), 2.0),

@@ -25,7 +25,7 @@ AUDIT_ALL = LeaderConfig(audit=1.0)
 def with_wrong_tokens(run: Callable[[Any], Any], seeds: Collection[int], shift: int = 1) -> Callable[[Any], Any]:
     """Make a verifier return a wrong token wherever the target chooses one, in sessions with these seeds."""
 
-    def lying(work: Any) -> Any:
+    def run_with_wrong_tokens(work: Any) -> Any:
         done = run(work)
         walks = list(done.walks)
         for index, item in enumerate(work.score):
@@ -35,10 +35,10 @@ def with_wrong_tokens(run: Callable[[Any], Any], seeds: Collection[int], shift: 
                 walks[index] = replace(walks[index], tokens=(*tokens[:-1], other))
         return replace(done, walks=tuple(walks))
 
-    return lying
+    return run_with_wrong_tokens
 
 
-def make_liar(testbed: FollowerCluster, name: str, seeds: Collection[int]) -> None:
+def make_dishonest(testbed: FollowerCluster, name: str, seeds: Collection[int]) -> None:
     node = testbed.world.nodes[name]
     run, duration = node.run[Role.VERIFIER]
     node.run[Role.VERIFIER] = (with_wrong_tokens(run, seeds), duration)
@@ -50,6 +50,7 @@ def finish_audits(testbed: FollowerCluster) -> None:
 
 
 def test_honest_response_passes_its_audit() -> None:
+    """The other verifier recomputes the 70 tokens after the 30-token prompt, and finds no mismatch."""
     testbed = FollowerCluster(leader=AUDIT_ALL, checks=True)  # Only bit-exact verifiers can audit.
     request = contract(prompt(30), max_tokens=70)
     session = testbed.open(request, leader="leader", followers=1, drafters=0)
@@ -72,24 +73,24 @@ def failed_audits(testbed: FollowerCluster) -> dict[str, int]:
 
 def test_third_verifier_resolves_a_disagreement() -> None:
     testbed = FollowerCluster("one", leader=AUDIT_ALL, checks=True)
-    make_liar(testbed, "one", {0})
+    make_dishonest(testbed, "one", {0})
     session = testbed.open(contract(prompt(30), seed=0), leader="leader", followers=1, drafters=0)
     testbed.finish(session)
     testbed.target("two", leads=False, checks=True)
     testbed.join("two")
     testbed.finish(until=lambda: bool(testbed.leader.audits.contradictions))
-    (found,) = testbed.leader.audits.contradictions
+    (dispute,) = testbed.leader.audits.contradictions
     # "one" generated the token, and the auditor "two" computed another. Neither is blamed until a third decides.
-    assert (found.said_by.rstrip(b"\0"), found.judged_by.rstrip(b"\0")) == (b"one", b"two")
-    assert found.position == 30 and found.said == (found.own + 1) % 512 and found.margin > 0
-    assert (found.wrong, failed_audits(testbed)) == (None, {})
-    assert testbed.leader.audits.tally(found.said_by).contradicted == 1
+    assert (dispute.said_by.rstrip(b"\0"), dispute.judged_by.rstrip(b"\0")) == (b"one", b"two")
+    assert dispute.position == 30 and dispute.said == (dispute.own + 1) % 512 and dispute.margin > 0
+    assert (dispute.wrong, failed_audits(testbed)) == (None, {})
+    assert testbed.leader.audits.tally(dispute.said_by).contradicted == 1
 
     testbed.target("three", leads=False, checks=True)
     testbed.join("three")
     finish_audits(testbed)
-    assert (found.wrong, failed_audits(testbed)) == (found.said_by, {"one": 1})
-    assert testbed.leader.audits.tally(found.said_by).contradicted == 0
+    assert (dispute.wrong, failed_audits(testbed)) == (dispute.said_by, {"one": 1})
+    assert testbed.leader.audits.tally(dispute.said_by).contradicted == 0
 
 
 def test_false_accuser_is_detected_and_audit_completes() -> None:
@@ -98,13 +99,13 @@ def test_false_accuser_is_detected_and_audit_completes() -> None:
     node = testbed.world.nodes["two"]
     run, duration = node.run[Role.VERIFIER]
 
-    def accusing(work: Any) -> Any:
+    def audit_with_wrong_seed(work: Any) -> Any:
         score = tuple(
             replace(item, sampling=replace(item.sampling, seed=99)) if item.judges else item for item in work.score
         )
         return run(replace(work, score=score))
 
-    node.run[Role.VERIFIER] = (accusing, duration)
+    node.run[Role.VERIFIER] = (audit_with_wrong_seed, duration)
     session = testbed.open(contract(prompt(30), temperature=1.0), leader="leader", followers=1, drafters=0)
     testbed.finish(until=lambda: len(testbed.streams[session]) > 3)
     assert testbed.serving() == "one"
@@ -123,7 +124,7 @@ def test_each_verifier_is_audited_for_its_own_span(liar: str) -> None:
     testbed.finish(until=lambda: len(testbed.streams[session]) > 30)
     testbed.target("two", leads=False, checks=True)
     testbed.join("two")
-    make_liar(testbed, liar, {1})
+    make_dishonest(testbed, liar, {1})
     testbed.finish(until=lambda: len(testbed.streams[session]) > 50)
     testbed.world.crash("one")
     testbed.finish(session)
@@ -134,8 +135,8 @@ def test_each_verifier_is_audited_for_its_own_span(liar: str) -> None:
     assert failed_audits(testbed) == {liar: 1}
     tallies = {node.rstrip(b"\0"): tally for node, tally in testbed.leader.audits.verifiers.items()}
     assert [tallies[name].checked for name in (b"one", b"two")] == [1, 1]
-    (found,) = testbed.leader.audits.contradictions
-    assert (found.position < 30 + 40) == (liar == "one")
+    (dispute,) = testbed.leader.audits.contradictions
+    assert (dispute.position < 30 + 40) == (liar == "one")
 
 
 def test_audits_apply_seeds_parameters_and_grammars() -> None:
@@ -161,7 +162,7 @@ def test_premature_end_is_detected() -> None:
     node = testbed.world.nodes["one"]
     run, duration = node.run[Role.VERIFIER]
 
-    def lazy(work: Any) -> Any:
+    def stop_early(work: Any) -> Any:
         done = run(work)
         walks = tuple(
             replace(walk, tokens=(*walk.tokens[:-1], 0)) if len(item.prefix) > 40 else walk
@@ -169,7 +170,7 @@ def test_premature_end_is_detected() -> None:
         )
         return replace(done, walks=walks)
 
-    node.run[Role.VERIFIER] = (lazy, duration)
+    node.run[Role.VERIFIER] = (stop_early, duration)
     session = testbed.open(contract(prompt(30), stop=(0,)), leader="leader", followers=1, drafters=0)
     testbed.finish(session)
     assert len(testbed.streams[session]) == 12
@@ -219,6 +220,7 @@ def test_audits_do_not_evict_cached_prefixes() -> None:
 
 
 def test_audit_shares_prompts_only_with_consent() -> None:
+    """A session whose client allows no standby verifiers is never sent to an auditor."""
     testbed = FollowerCluster(leader=AUDIT_ALL, checks=True)
     session = testbed.open(contract(prompt(30)), leader="leader", followers=0, drafters=0)
     testbed.finish(session)
@@ -239,7 +241,7 @@ def test_inexact_targets_are_skipped_and_reported_once() -> None:
 def test_dishonest_verifier_cannot_evade_audits() -> None:
     """When asked to audit others, it reports a numerics mismatch or does not reply."""
     testbed = FollowerCluster("one", leader=AUDIT_ALL, checks=False)
-    make_liar(testbed, "one", {0})
+    make_dishonest(testbed, "one", {0})
     testbed.finish(testbed.open(contract(prompt(30), seed=0), leader="leader", followers=1, drafters=0))
     testbed.target("mute", leads=False, checks=True)
     run, _ = testbed.world.nodes["mute"].run[Role.VERIFIER]
@@ -270,19 +272,19 @@ def test_audit_queue_is_bounded_and_drops_at_random() -> None:
 @pytest.mark.slow
 def test_detection_probability_matches_theory() -> None:
     """The clusters differ only in their secret. The bounds are a 99% confidence interval."""
-    share, answers, clusters, found = 0.2, 5, 160, 0
+    audit_rate, responses, clusters, detected = 0.2, 5, 160, 0
     for number in range(clusters):
         testbed = FollowerCluster(
-            "one", leader=LeaderConfig(audit=share, secret=number.to_bytes(4, "big")), checks=True
+            "one", leader=LeaderConfig(audit=audit_rate, secret=number.to_bytes(4, "big")), checks=True
         )
-        make_liar(testbed, "one", set(range(answers)))
-        for seed in range(answers):
+        make_dishonest(testbed, "one", set(range(responses)))
+        for seed in range(responses):
             testbed.finish(testbed.open(contract(seed=seed, max_tokens=1), leader="leader", followers=1, drafters=0))
         for name in ("two", "three"):
             testbed.target(name, leads=False, checks=True)
             testbed.join(name)
         finish_audits(testbed)
         assert failed_audits(testbed) == ({"one": testbed.leader.audits.drawn} if testbed.leader.audits.drawn else {})
-        found += bool(failed_audits(testbed))
-    chance = 1 - (1 - share) ** answers
-    assert abs(found / clusters - chance) < 2.58 * math.sqrt(chance * (1 - chance) / clusters)
+        detected += bool(failed_audits(testbed))
+    chance = 1 - (1 - audit_rate) ** responses
+    assert abs(detected / clusters - chance) < 2.58 * math.sqrt(chance * (1 - chance) / clusters)

@@ -1,4 +1,8 @@
-"""The cost model on the simulated clock: never slower than no drafts, and close to the best fixed setting."""
+"""The leader's cost model, which decides how much to draft, on a simulated clock.
+
+It must be no slower than decoding without drafts, and close to the best fixed number of drafts per round.
+LARGE_TARGET and NATIVE hold the latencies of a 1.7B target and a 135M draft model.
+"""
 
 import statistics
 from dataclasses import replace
@@ -21,7 +25,8 @@ def test_first_response_on_random_machines(count):
 
 
 @pytest.mark.parametrize("seed", [5, 9])
-def test_the_replay_of_a_fixed_window_agrees_with_the_role_machines(seed):
+def test_fixed_window_estimate_matches_the_full_simulation(seed):
+    """Validate the previous test's baseline, with two draft tokens per round and no drafting during verification."""
     setup = random_setup(seed)
     setup = replace(setup, drafter=replace(setup.drafter, rates=setup.drafter.rates[:1]))
     measured = setup.speedup(never_slower=False, window_policy=lambda: Sized(2))
@@ -29,6 +34,7 @@ def test_the_replay_of_a_fixed_window_agrees_with_the_role_machines(seed):
 
 
 def test_a_paused_drafter_is_scored_while_the_node_is_idle():
+    """A drafter as slow as the target is paused, so its acceptance rate is measured by replaying the response."""
     cluster = HomeCluster(LARGE_TARGET, replace(NATIVE, step=LARGE_TARGET.step), one_core=True)
     cluster.seconds_per_token(60)
     (costs,) = [costs for planner in cluster.leader.planners.values() for costs in planner.drafters.values()]
@@ -45,7 +51,9 @@ def test_lookup_continues_the_longest_match():
     assert [token for token, _ in lookup.propose()][:2] == [4, 5]
 
 
-def test_lookup_speeds_up_a_repeating_text_where_no_draft_model_pays(monkeypatch):
+def test_lookup_speeds_up_repetitive_text_if_the_draft_model_is_useless(monkeypatch):
+    """The draft model's acceptance rate is 0. N-gram lookup helps once the output repeats every 40 tokens."""
+
     def speedup():
         return LARGE_TARGET.step / HomeCluster(
             LARGE_TARGET, replace(NATIVE, rates=(0.0,)), one_core=True

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader
 from dsdproto.wire.messages import Advance, Propose
@@ -29,11 +28,6 @@ def count_sent(cluster: Cluster, name: str, kind: type) -> int:
     return sum(node == name and isinstance(message, kind) for _, node, _, message in cluster.world.log)
 
 
-def of(cluster: Cluster, name: str, role: Role) -> Any:
-    """Return a node's state machine for one role."""
-    return cluster.world.nodes[name].machine.roles[role]
-
-
 def twin_drafter_cluster(number: int) -> Cluster:
     """Return a cluster with two identical drafters that has completed one session."""
     cluster = Cluster()
@@ -51,15 +45,15 @@ def test_redundant_drafter_is_paused() -> None:
     cluster.target()
     drafters: list[Drafter] = [cluster.drafter("one", 0.9), cluster.drafter("two", 0.9)]
     assert run_session(cluster) < 1.05 * run_session(single)
-    shares = []
+    proposal_ratios = []
     for each in (
         cluster,
         *map(twin_drafter_cluster, (2, 3)),
-    ):  # In a single session, the timing of the second trial is random.
+    ):  # Use several seeds, because the point at which the leader retries the paused drafter varies.
         min_proposals, max_proposals = sorted(count_sent(each, name, Propose) for name in ("one", "two"))
-        shares.append(min_proposals / max_proposals)
-    assert max(shares) < 0.7 and sum(shares) / len(shares) < 0.6
-    # The first pause lasts beyond position 250. Another trial follows it.
+        proposal_ratios.append(min_proposals / max_proposals)
+    assert max(proposal_ratios) < 0.7 and sum(proposal_ratios) / len(proposal_ratios) < 0.6
+    # The first pause lasts beyond position 250. Then the leader tries the drafter again.
     early = [
         node for _, node, _, message in cluster.world.log if isinstance(message, Propose) and message.position < 250
     ]
@@ -77,7 +71,7 @@ def test_paused_drafter_resumes_when_the_other_leaves() -> None:
     assert isinstance(leader, Leader)
     for name in ("one", "two"):
         cluster.drafter(name, 0.9)
-    for _ in range(2):  # The first session may end during a trial.
+    for _ in range(2):  # The first session may end while the leader is retrying the paused drafter.
         run_session(cluster)
     # Exactly one drafter is in backoff because of its low marginal gain.
     (paused,) = [link for link, each in leader.links.items() if each.worth and each.worth.resting]

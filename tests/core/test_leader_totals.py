@@ -7,11 +7,15 @@ from tests.support.simulated_cluster import Cluster, contract
 
 
 def check_totals(leader: Leader) -> None:
+    """Check that every drafted token was accepted, was discarded, or is pending (in the trie or buffered for it).
+
+    The per-drafter counters and the histogram of accepted tokens per round must also add up to the totals.
+    """
     totals = leader.totals.plus(leader.sessions.values())
-    live = sum(len(session.trie) + session.trie.parked for session in leader.sessions.values())
-    assert totals.drafted == totals.accepted + sum(totals.waste.values()) + live
-    assert sum(share.drafted for share in totals.drafters.values()) == totals.drafted
-    assert sum(share.accepted for share in totals.drafters.values()) == totals.accepted
+    pending = sum(len(session.trie) + session.trie.parked for session in leader.sessions.values())
+    assert totals.drafted == totals.accepted + sum(totals.waste.values()) + pending
+    assert sum(counts.drafted for counts in totals.drafters.values()) == totals.drafted
+    assert sum(counts.accepted for counts in totals.drafters.values()) == totals.accepted
     assert sum(totals.lengths.values()) == totals.rounds
     assert sum(length * rounds for length, rounds in totals.lengths.items()) == totals.accepted
 

@@ -31,6 +31,7 @@ VOCAB_SIZE = 64
 
 
 def contract(parameters: Parameters | None = NO_STOP_GRAMMAR, **changes: Any) -> Contract:
+    """Return the settings of a greedy session with these logit-processing parameters."""
     values: dict[str, Any] = {
         "prompt": (5, 6, 7),
         "sampling": Sampling(method=int(Method.COUPLED), temperature=0, top_k=0, top_p=65536, seed=1),
@@ -46,11 +47,12 @@ def contract(parameters: Parameters | None = NO_STOP_GRAMMAR, **changes: Any) ->
     return Contract(**values)
 
 
-# ---------------------------------------------------------------- rows
+# ---------------------------------------------------------------- logits
 
 
 @pytest.mark.parametrize("window", [None, 1, 5, 40])
 def test_token_counts_are_path_independent(window: int | None) -> None:
+    """The incremental token counts for penalties match a full recount after any appends and rollbacks."""
     rng = random.Random(4)
     counts = Counts(16, 3, window)  # vocabulary size, prompt length, window
     text: list[int] = []
@@ -67,25 +69,26 @@ def test_token_counts_are_path_independent(window: int | None) -> None:
         assert counts.seen.tolist() == [latest.count(token) for token in range(16)]  # in the window
 
 
-def test_neutral_parameters_leave_the_row_alone() -> None:
-    row = np.array([0.1, -0.3, 1e-9, 2.0], np.float32)
-    row.flags.writeable = False  # as backends return it
+def test_neutral_parameters_leave_logits_unchanged() -> None:
+    logits = np.array([0.1, -0.3, 1e-9, 2.0], np.float32)
+    logits.flags.writeable = False  # as backends return it
+    # Values are fixed point (65536 is 1.0). Bias is offset by 100, frequency and presence penalties by 2.
     neutral = Parameters(
         bias_tokens=(1,), bias_values=(6553600,), repetition=65536, frequency=131072, presence=131072, min_p=9
     )
-    assert penalised(row, (1, 2, 3, 3), 1, neutral) is row
-    changed = penalised(row, (1, 2, 3, 3), 1, parameters_from_floats(presence=0.5))
-    assert changed[:2].tobytes() == row[:2].tobytes() and changed[3] == 1.5 and row[3] == 2.0
+    assert penalised(logits, (1, 2, 3, 3), 1, neutral) is logits
+    changed = penalised(logits, (1, 2, 3, 3), 1, parameters_from_floats(presence=0.5))
+    assert changed[:2].tobytes() == logits[:2].tobytes() and changed[3] == 1.5 and logits[3] == 2.0
 
 
 @pytest.mark.parametrize("grammar", [True, False])
-def test_failed_row_is_rejected_despite_masking(grammar: bool) -> None:
+def test_invalid_logits_are_rejected_despite_masking(grammar: bool) -> None:
     matcher = TableEngine(4).open(0, b"\x01\x00\x00\x00\x00", (3,)) if grammar else None
-    for row in ([1.0, np.nan, 0.0, 0.0], [-np.inf] * 4):
+    for logits in ([1.0, np.nan, 0.0, 0.0], [-np.inf] * 4):
         adjuster = Adjuster(NO_STOP_GRAMMAR if grammar else parameters_from_floats(bias={1: 5}), 1, 4, matcher)
         adjuster.begin((1,))
         with pytest.raises(RowError):
-            adjuster.row(np.array(row, np.float32))
+            adjuster.row(np.array(logits, np.float32))
 
 
 def test_parameters_from_floats() -> None:
@@ -106,12 +109,12 @@ def test_parameters_from_floats() -> None:
             parameters_from_floats(**{name: value})
 
 
-def test_a_contract_that_changes_nothing_has_no_parameters() -> None:
+def test_default_parameters_decode_to_none() -> None:
     assert parameters_of(contract(Parameters())) is None
     assert parameters_of(contract(None)) is None
 
 
-def test_half_a_grammar_is_refused_on_both_sides() -> None:
+def test_incomplete_grammar_fails_to_encode_and_decode() -> None:
     with pytest.raises(LocalError, match="belong together"):
         encode_parameters(Parameters(engine="table/1"))
     with pytest.raises(PeerError) as refused:
@@ -123,7 +126,7 @@ def test_half_a_grammar_is_refused_on_both_sides() -> None:
 
 
 def verdict_of(request: Contract, drafted: tuple[int, ...], forced: tuple[int, ...] | None) -> tuple[Subtree, Verdict]:
-    """All drafts are accepted, then 9, then ``forced``."""
+    """Return a draft chain and a verdict that accepts it, samples token 9 and appends the grammar-forced tokens."""
     chain = chain_of(request)
     digest = chain.digest
     for token in (*drafted, 9, *(forced or ())):
@@ -198,6 +201,7 @@ def test_assigned_waits_for_the_grammar() -> None:
 
 
 def test_follower_is_silent_before_assigned() -> None:
+    """A standby verifier reports its prefill progress only after the grammar has compiled."""
     harness = VerifierHarness()
     harness.assign(follow=1)
     finish_prefill(harness)
@@ -216,7 +220,7 @@ def test_a_grammar_that_cannot_be_opened_ends_the_session(error: str | None, cod
     assert not harness.machine.sessions
 
 
-def test_a_session_that_ended_before_its_grammar_was_open() -> None:
+def test_grammar_compiled_after_release_is_ignored() -> None:
     harness = VerifierHarness()
     harness.assign()
     harness.take(Received(1, 2, Release()))

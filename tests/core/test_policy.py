@@ -1,4 +1,4 @@
-"""Policy decisions, checked against closed forms, brute force and simple simulations."""
+"""Speculation and batching policies, checked against closed forms, brute force and simple simulations."""
 
 from __future__ import annotations
 
@@ -19,10 +19,13 @@ from dsdproto.policy.window import best_count, worth_waiting
 
 @pytest.mark.parametrize(("kappa", "window"), [(5, 4), (10, 6), (20, 8), (50, 11), (100, 14)])
 def test_best_chain_is_the_closed_form(kappa, window):
-    """a = 0.8; kappa = fixed cost of a round over the cost of one more token (Leviathan et al.; W is Lambert's)."""
-    reach = [0.8**i for i in range(1, 40)]  # the probability that each draft token is accepted
-    seconds = [kappa + n for n in range(-1, 41)]  # rows: the prefix end and n nodes, of which n + kappa is the cost
-    assert abs(best_count(reach, seconds) - window) <= 1
+    """The draft length is within 1 of the Lambert W optimum for an acceptance rate of 0.8 (Leviathan et al.).
+
+    ``kappa`` is the fixed cost of a round divided by the cost of one more token.
+    """
+    acceptance = [0.8**i for i in range(1, 40)]  # the probability that each draft token is accepted
+    seconds = [kappa + n for n in range(-1, 41)]  # by batch size: 1 prefix token and n drafts cost kappa + n
+    assert abs(best_count(acceptance, seconds) - window) <= 1
 
 
 @given(
@@ -55,7 +58,7 @@ def test_cost_model_learns_the_machine(first_rows_free):
     for rows in range(1, 10):
         assert curve[rows] == pytest.approx(true_seconds(rows), rel=0.08)
     assert curve[1:] == sorted(curve[1:])
-    # In the flat part nodes are free, so even unlikely ones are worth taking there.
+    # Where the cost curve is flat, draft tokens are free, so even unlikely ones are worth verifying.
     assert best_count([0.3, 0.12, 0.09, 0.01, 0.01], model.curve(6)) == (3 if first_rows_free else 1)
 
 
@@ -82,7 +85,7 @@ def test_contention_cost_rises_with_queueing_and_decays_without():
     assert model.price == 0.0 and model.crowd < 0.01
 
 
-def test_verdict_without_timings_leaves_the_price_unchanged():
+def test_verdict_without_timings_adds_no_contention_cost():
     model = CostModel()
     model.shared(4, 0, 0.5, 0.0)
     assert model.price == model.crowd == 0.0
@@ -129,11 +132,13 @@ def test_no_wait_while_drafts_are_available():
 
 
 def test_flush_deadline_depends_on_the_leader_backlog():
+    """A drafter either sends its buffered draft tokens now (0.11 s), or holds them until later in the round."""
     policy = FlushPolicy(last=-3.0)
     policy.advanced(0.0)  # prefill time does not count as a round
     policy.advanced(0.1)
     policy.stepped(0.005)  # a twentieth of a round
     soon = pytest.approx(0.1 + 0.75 * 0.1)
+    # Buffered drafts, sent drafts, expected accepted buffered drafts, next draft's probability, send time.
     for unsent, sent, gain, prospect, due in [
         (1, 0, 0.9, 0.8, soon),  # the leader waits, but one more likely node is worth it
         (4, 0, 3.2, 0.6, 0.11),  # no longer worth it: delay costs more with more to verify
@@ -153,6 +158,7 @@ def test_one_message_a_round_after_the_last_step_that_ends_in_time():
     policy.advanced(1.0)
 
     def due(now: float, more: float) -> float:
+        """Return the send time, given the time at which the running draft step should end."""
         return policy.due(2, 3, 8, 0.0, 0.9, now, more)
 
     assert due(1.5, more=1.7) == due(1.8, more=1.88) == pytest.approx(1.9)

@@ -1,4 +1,7 @@
-"""The last prefill chunk includes all tokens that are certain to follow, for models that cache their results."""
+"""A verifier prefills the prompt's last token together with the first tokens that a grammar forces.
+
+This applies only to models that can later score prefilled positions without another forward pass.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from dsdproto.wire.messages import Assigned
 from tests.core.test_parameters import COMPILED_GRAMMAR, VerifierHarness
 
 PROMPT = (5, 6, 7)
-"""the prompt of the `VerifierHarness` harness's contract"""
+"""The prompt of the session that `VerifierHarness.assign` starts."""
 FORCED_START = GrammarDone(COMPILED_GRAMMAR.matcher, begins=(1, 2, 3))  # a grammar that forces these first tokens
 
 
@@ -20,25 +23,25 @@ def started_prefill(harness: VerifierHarness) -> tuple[object, PrefillItem] | No
 
 
 def test_prompt_tail_and_forced_tokens_share_a_pass() -> None:
-    """With ``remembers``, the model can score prefilled positions without another forward pass."""
+    """If the model caches its prefill outputs, prefill waits for the grammar and then covers all six tokens."""
     harness = VerifierHarness(remembers=True)
     harness.assign()
-    assert started_prefill(harness) is None
+    assert started_prefill(harness) is None  # The grammar is still compiling.
     harness.take(Computed(harness.job, FORCED_START))
     job, item = started_prefill(harness) or (None, None)
     assert harness.sent_types == [Assigned]
     assert item is not None and item.prefix == (*PROMPT, 1, 2, 3) and item.budget == 6
-    harness.take(Computed(job, VerifyDone((), 6, 0, 0.0)))
+    harness.take(Computed(job, VerifyDone((), 6, 0, 0.0)))  # The job finishes with six positions prefilled.
     (session,) = harness.machine.sessions.values()
-    assert (session.cached, session.missing) == (3, 0)  # counts only the tokens so far
+    assert (session.cached, session.missing) == (3, 0)  # The forced tokens are not part of the sequence yet.
 
 
 def test_a_slow_grammar_does_not_keep_the_prompt_waiting() -> None:
     harness = VerifierHarness(remembers=True)
     harness.assign()
-    (until,) = [each.at for each in harness.effects if isinstance(each, SetTimer) and each.key == GRAMMAR_TIMER]
-    assert until == 1.0 + GRAMMAR_WAIT_S
-    harness.effects = harness.machine.handle(TimerFired(GRAMMAR_TIMER), until)
+    (deadline,) = [each.at for each in harness.effects if isinstance(each, SetTimer) and each.key == GRAMMAR_TIMER]
+    assert deadline == 1.0 + GRAMMAR_WAIT_S  # The harness delivers events at time 1.0.
+    harness.effects = harness.machine.handle(TimerFired(GRAMMAR_TIMER), deadline)
     _, item = started_prefill(harness) or (None, None)
     assert item is not None and item.prefix == PROMPT
 

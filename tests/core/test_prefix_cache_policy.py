@@ -1,4 +1,4 @@
-"""Which prefixes are forked, taken over and evicted, and that the accounting matches the model's memory."""
+"""The verifier's prefix cache: when a new session forks or takes over an entry, eviction, and KV slot accounting."""
 
 import random
 
@@ -10,12 +10,12 @@ from dsdproto.roles.verifier.cache import RETENTION_S
 from dsdproto.roles.work import CacheLayout
 from tests.support.simulated_cluster import Cluster, contract
 
-SYSTEM = tuple(range(100))
-CHAT_A, CHAT_B = SYSTEM + (1,) * 200, SYSTEM + (2,) * 200
+SYSTEM_PROMPT = tuple(range(100))
+CHAT_A, CHAT_B = SYSTEM_PROMPT + (1,) * 200, SYSTEM_PROMPT + (2,) * 200
 
 
-def memory_with(**texts):
-    """Return a prefix cache that has these token sequences by key, oldest first."""
+def cache_with(**texts):
+    """Return a prefix cache that has these token sequences by key, oldest first, each with a 200-token prompt."""
     memory = PrefixReuse()
     for now, (key, text) in enumerate(texts.items()):
         memory.cache.keep(key, b"d", text, now, prompt=200)
@@ -23,6 +23,7 @@ def memory_with(**texts):
 
 
 @pytest.mark.parametrize(
+    # The new session's tokens, KV slots left for the cache (None: unlimited), expected renames, expected forks.
     ("text", "free", "adopt", "share"),
     [
         pytest.param((*CHAT_A, 5), None, [("a", "new")], [], id="next turn"),
@@ -33,14 +34,15 @@ def memory_with(**texts):
 )
 def test_fork_or_take_over(text, free, adopt, share):
     """A new session either renames a cached prefix, (old, new), or forks it, (source, new, length)."""
-    memory = memory_with(a=CHAT_A)
+    memory = cache_with(a=CHAT_A)
     memory.reuse("new", b"d", text, shares=True)
     memory.trim(free, 1, CacheLayout(), 1.0)
     assert (memory.release, memory.adopt, memory.share) == ([], adopt, share)
 
 
 def test_dropped_reasoning_is_evicted_before_an_older_chat():
-    memory = memory_with(a=CHAT_A, b=CHAT_B)
+    """Chat B continues without its last response. With room for two sequences, it takes over its entry and A stays."""
+    memory = cache_with(a=CHAT_A, b=CHAT_B)
     memory.reuse("new", b"d", (*CHAT_B[:196], 9), shares=True)
     memory.trim(None, 1, CacheLayout(max_sequences=2), 2.0)
     assert memory.errands() == ((), (("b", "new"),), ())  # pending releases, renames and forks
@@ -67,12 +69,12 @@ def test_accounting_equals_the_slots_that_the_model_holds(seed):
         cached, limit = memory.reuse(key, b"d", text, shares=True), rng.choice([300, 2000, 2000])
         if rng.random() < 0.6:
             memory.trim(limit - len(text), 1, layout, 0.0)
-            release, adopt, share = memory.errands()
-            for each in release:
+            releases, renames, forks = memory.errands()
+            for each in releases:
                 model_slots.pop(each, None)
-            for old, new in adopt:
+            for old, new in renames:
                 model_slots[new] = model_slots.pop(old)
-            for source, new, length in share:
+            for source, new, length in forks:
                 model_slots[new] = model_slots[source][:length]
             texts = {entry.key: entry.tokens for entry in memory.cache.kept} | {key: text}
             model_slots[key] = model_slots.get(key, [])[:cached] + [

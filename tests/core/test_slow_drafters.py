@@ -1,4 +1,9 @@
-"""Slow, distant and guest drafters speed up their own sessions where possible, and never slow down a session."""
+"""Slow, distant and guest drafters speed up their own sessions where possible, and never slow down a session.
+
+Each test simulates a home network: a server that runs the target and optionally a local drafter, plus remote drafters.
+A guest, such as a phone's browser, may draft only for sessions that name it. Constants such as BROWSER and NATIVE are
+latency profiles. A target's step time is its seconds per token without drafts, the baseline for speedups.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,8 @@ import pytest
 
 from dsdproto import _testing
 from dsdproto._scheduler.tuning import SESSIONS_PER_DRAFTER
-from dsdproto.effects import LOCAL_NEAR, Received, Show
+from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
+from dsdproto.effects import Received, Show
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.roles.leader import totals
 from dsdproto.wire.messages import Advance, Attach, Block, Capacity, Error, Open
@@ -86,7 +92,7 @@ def test_redundant_local_drafter_is_paused_unless_faster(remote: Device) -> None
     home.seconds_per_token(130)
     # The drafters that are in backoff because of their low marginal gain.
     paused = [link for link, each in home.leader.links.items() if each.worth and each.worth.resting]
-    assert paused == [LOCAL_NEAR if remote is NATIVE else home.links["near"].ends[1][1]]  # local or remote link
+    assert paused == [LOCAL_LINK if remote is NATIVE else home.links["near"].ends[1][1]]  # local or remote link
 
 
 def test_local_drafter_covers_for_a_phone_during_prefill() -> None:
@@ -115,7 +121,7 @@ def test_only_the_useless_drafter_is_paused(guest: bool) -> None:
 
 @pytest.mark.slow
 def test_short_later_response_with_a_phone_is_no_slower_than_0_4_0() -> None:
-    """The speedup of a 40-token response varies from 1.45 to over 2. Version 0.4.0 averages 1.86 on these 24."""
+    """The speedup of a 40-token response varies from 1.45 to over 2. Version 0.4.0 averages 1.86 on these 24 seeds."""
     speedups = []
     for number in range(24):
         home = HomeCluster(LARGE_TARGET, luck=1 + 7919 * number).join("phone", BROWSER)
@@ -125,7 +131,7 @@ def test_short_later_response_with_a_phone_is_no_slower_than_0_4_0() -> None:
     assert geometric_mean(speedups) > 1.86
 
 
-def test_unlocking_a_phone_begins_no_new_trial() -> None:
+def test_paused_drafter_stays_paused_after_reconnecting() -> None:
     home = HomeCluster(LARGE_TARGET).join("phone", USELESS_DRAFTER)
     home.seconds_per_token(40, "phone")
     home.world.cut(home.links["phone"])
@@ -135,14 +141,12 @@ def test_unlocking_a_phone_begins_no_new_trial() -> None:
 
 
 def test_guest_does_not_slow_concurrent_users() -> None:
-    def other_person(home: HomeCluster) -> float:
+    def other_user(home: HomeCluster) -> float:
         session = home.open(40)
         home.open(200, "phone")
         return home.finish(session)
 
-    assert (
-        other_person(HomeCluster(LARGE_TARGET)) / other_person(HomeCluster(LARGE_TARGET).join("phone", BROWSER)) > 0.99
-    )
+    assert other_user(HomeCluster(LARGE_TARGET)) / other_user(HomeCluster(LARGE_TARGET).join("phone", BROWSER)) > 0.99
 
 
 def test_two_guests_draft_at_the_same_time() -> None:
@@ -168,7 +172,7 @@ def test_guest_attaches_to_its_own_full_session(late: bool) -> None:
     assert {attach.session for attach in sent(home, "phone", Attach)} == {own}
 
 
-def test_a_busy_member_with_the_guests_model_drafts_beside_it() -> None:
+def test_busy_cluster_drafter_is_attached_alongside_a_guest() -> None:
     home = HomeCluster(LARGE_TARGET).join("member", NATIVE, guest=False).join("phone", BROWSER)
     home.leader.links[home.links["member"].ends[1][1]].drafts = SESSIONS_PER_DRAFTER
     assert drafters_of(home, start_session(home, "phone")) == {"member", "phone"}
@@ -192,6 +196,7 @@ def test_no_block_of_another_session_names_a_guest() -> None:
 
 
 def test_guest_is_limited_to_the_drafter_role() -> None:
+    """A guest that claims every role cannot verify, vote or open a session, and gets no cluster announcements."""
     home = HomeCluster(LARGE_TARGET).join("phone", BROWSER)
     server, phone = home.world.nodes[SERVER], home.world.nodes["phone"].machine
     phone.hello = replace(phone.hello, roles=tuple(sorted(map(int, Role))), models=server.machine.hello.models)
@@ -209,7 +214,7 @@ def test_guest_is_limited_to_the_drafter_role() -> None:
     assert isinstance(refusal, Error) and refusal.code == ErrorCode.ROLE_UNSUPPORTED
 
 
-def test_totals_keep_members_and_the_last_guests(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_statistics_keep_members_and_latest_guests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(totals, "MAX_GUESTS", 2)
     home = HomeCluster(LARGE_TARGET, NATIVE)
     for name in "abc":
@@ -224,7 +229,7 @@ def test_drafter_prefills_a_long_prompt_after_a_short_response() -> None:
 
 
 def test_prefill_time_is_excluded_from_round_overhead() -> None:
-    """It would make rows look free, and waiting too."""
+    """Otherwise, verifying more draft tokens and waiting for drafts would both seem to cost nothing by comparison."""
     home = HomeCluster(LARGE_TARGET).join("native", NATIVE, rtt=0.0, guest=False)
     session = home.open(40, prompt=4000)
     assert home.world.run(lambda: len(home.blocks[session]) == 2)

@@ -43,11 +43,15 @@ def replay(draft_token: float = 0.02, prompt_token: float = 0.005) -> dict[Setti
     request = contract(
         tuple(range(PROMPT_TOKENS)), OUTPUT_TOKENS, (target.offer.vocabulary_size, target.offer.vocabulary_digest)
     )
-    forwards = Profile(
+    target_timings = Profile(
         "verifier", "", {}, (Step(1, 1, 32, (FORWARD_S,) * 3, 1),), (Prefill(PROMPT_TOKENS, 0, (0.4,) * 3, 1),)
     )
     recording = Recording(
-        target.files, target.offer, [request], [tuple(range(PROMPT_TOKENS, PROMPT_TOKENS + OUTPUT_TOKENS))], forwards
+        target.files,
+        target.offer,
+        [request],
+        [tuple(range(PROMPT_TOKENS, PROMPT_TOKENS + OUTPUT_TOKENS))],
+        target_timings,
     )
     tab, native = (
         Engine(draft_next_integer, Times([draft_token], [prompt_token])),
@@ -56,9 +60,9 @@ def replay(draft_token: float = 0.02, prompt_token: float = 0.005) -> dict[Setti
     return replay_all(recording, tab, native, (5, 400), lambda stage, done, total: None)
 
 
-def speedups(**tab: float) -> dict[str, float]:
+def speedups(**latencies: float) -> dict[str, float]:
     """Return the simulated speedup from a browser drafter, keyed by round-trip time in milliseconds."""
-    return dict(report.summarize_replays(replay(**tab), (5, 400), [""])["speedup_apart"])
+    return dict(report.summarize_replays(replay(**latencies), (5, 400), [""])["speedup_apart"])
 
 
 def test_replays_use_the_measured_latencies() -> None:
@@ -66,13 +70,14 @@ def test_replays_use_the_measured_latencies() -> None:
     assert all(
         answer.tokens == list(range(PROMPT_TOKENS, PROMPT_TOKENS + OUTPUT_TOKENS)) for (answer,) in replays.values()
     )
-    found = report.summarize_replays(replays, (5, 400), [""])
-    assert found["replays"]["target_alone"]["ms_per_token"]["median"] == pytest.approx(1e3 * FORWARD_S, rel=0.02)
-    # No round can bring more than three drafts and the target's own token.
-    assert 2 < found["speedup_apart"]["5"] <= 4 and 2 < found["tokens_per_round"]["5"] <= 4
-    assert found["speedup_apart"]["400"] < found["speedup_apart"]["5"]
-    assert found["replays"]["own_drafter"]["speedup_overall"] > 2
-    assert found["speed_beside_own_drafter"]["400"] < 1.2
+    summary = report.summarize_replays(replays, (5, 400), [""])
+    assert summary["replays"]["target_alone"]["ms_per_token"]["median"] == pytest.approx(1e3 * FORWARD_S, rel=0.02)
+    # With the browser as the only drafter, at round-trip times of 5 and 400 ms.
+    # A round yields at most three draft tokens and the target's own token.
+    assert 2 < summary["speedup_apart"]["5"] <= 4 and 2 < summary["tokens_per_round"]["5"] <= 4
+    assert summary["speedup_apart"]["400"] < summary["speedup_apart"]["5"]
+    assert summary["replays"]["own_drafter"]["speedup_overall"] > 2
+    assert summary["speed_beside_own_drafter"]["400"] < 1.2
 
 
 @pytest.mark.parametrize("slow", [{"draft_token": 2.0}, {"prompt_token": 1.0}], ids=str)
@@ -80,15 +85,16 @@ def test_slow_drafting_or_prefill_gives_no_speedup(slow: dict[str, float]) -> No
     assert speedups(**slow)["5"] < 1.1
 
 
-def test_the_leader_takes_the_tab_for_the_guest_of_the_session(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_treats_the_tab_as_the_users_device(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The tab is limited to sessions that ask for it, and this one does. The server's drafter is unrestricted."""
     seen, limits = set(), workers.limits
 
-    def watched(leader: Any, session: Any, key: Any) -> Any:
+    def spy_on_limits(leader: Any, session: Any, key: Any) -> Any:
         drafter = leader.links[key[0]]
         seen.add((drafter.up.guest, drafter.node_id == session.guest, leader.config.never_slower))
         return limits(leader, session, key)
 
-    monkeypatch.setattr(workers, "limits", watched)
+    monkeypatch.setattr(workers, "limits", spy_on_limits)
     replay()
     assert seen == {(True, True, True), (False, False, True)}
 
@@ -112,12 +118,12 @@ def run_benchmark(model: str, draft: str, *more: str) -> int:
 def test_a_real_tab_drafts_the_targets_own_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model = write_tiny_model(tmp_path / "model")
     assert run_benchmark(model, model, "--json") == 0
-    found = json.loads(capsys.readouterr().out)
-    assert found["identical"] and found["texts"]["replayed"] == {"answers": 4, "same_text": 4}
-    assert all(found["texts"][name]["accepted"] > 0 for name in ("greedy", "sampled"))
-    assert set(found["engines"]) == {"native", "relaxed", "plain"} and set(found["speedup_apart"]) == {"5"}
-    assert found["draft_token_over_native"] == found["engines"]["relaxed"]["draft_token_over_native"]["median"]
-    assert "Speedups are simulated" in report.phone_text(found)
+    summary = json.loads(capsys.readouterr().out)
+    assert summary["identical"] and summary["texts"]["replayed"] == {"answers": 4, "same_text": 4}
+    assert all(summary["texts"][name]["accepted"] > 0 for name in ("greedy", "sampled"))
+    assert set(summary["engines"]) == {"native", "relaxed", "plain"} and set(summary["speedup_apart"]) == {"5"}
+    assert summary["draft_token_over_native"] == summary["engines"]["relaxed"]["draft_token_over_native"]["median"]
+    assert "Speedups are simulated" in report.phone_text(summary)
 
 
 @needs_chromium
@@ -136,9 +142,9 @@ def test_benchmark_fails_on_mismatch_or_no_drafts(
 @needs_chromium
 def test_unsupported_draft_model_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model, other = write_tiny_model(tmp_path / "model"), write_tiny_model(tmp_path / "other")
-    words = tokenizer_json()["model"]
-    words["vocab"]["x"] = words["vocab"].pop("!")
-    write_tokenizer(Path(other), model=words)
+    tokenizer_model = tokenizer_json()["model"]
+    tokenizer_model["vocab"]["x"] = tokenizer_model["vocab"].pop("!")
+    write_tokenizer(Path(other), model=tokenizer_model)
     assert run_benchmark(model, other) == 2
     assert "different vocabularies" in capsys.readouterr().err
     assert run_benchmark(model, model, "--max-tokens", "2000") == 2

@@ -1,4 +1,7 @@
-"""Components of `dsdp bench fidelity`: simulated shared machines, predictions, metrics and the delay relay."""
+"""`dsdp bench fidelity` compares the simulator's predictions with live runs.
+
+These tests cover its parts: CPU contention, latency tables, predictions, metrics and the delay relay.
+"""
 
 import json
 import socket
@@ -34,13 +37,14 @@ from reference_nodes.cli.main import main
 
 pytestmark = pytest.mark.slow
 
+# Baseline RTT in seconds, CPU seconds to relay one message, and core count.
 METADATA = {"base_rtt": 0.001, "passing": 0.0002, "cores": 2}
 
 # ---------------------------------------------------------------- two nodes on one machine
 
 
 class Node:
-    """A stub node for a shared machine, with a world and a list of results."""
+    """A stub simulated node that records (end time, reported duration) for each of its jobs."""
 
     def __init__(self, world):
         self.world, self.results, self.owed = world, [], 0.0
@@ -49,15 +53,19 @@ class Node:
         self.results.append((self.world.now, done.result.seconds))
 
 
-def run_jobs(*given):
-    """Run jobs (begin, work, slowdown) on one machine; (end, seconds reported) of each."""
+def run_jobs(*jobs):
+    """Simulate jobs on one machine, and return (end time, reported duration) of each.
+
+    A job is (start time, seconds of work when alone, slowdown factor while another job runs).
+    """
     world, machine, nodes = World(), SharedMachine(), []
-    for begin, work, slowdown in given:
+    for begin, work, slowdown in jobs:
         node = Node(world)
         nodes.append(node)
 
         def start(node=node, work=work, slowdown=slowdown):
             done = Computed((Role.DRAFTER, 1), DraftDone((), work))
+            # Fields: node, result, incarnation, total work, remaining work, start time, slowdown.
             machine.begin(_Job(node, done, 0, work, work, world.now, slowdown))
 
         world.at(begin, start)
@@ -92,16 +100,16 @@ def test_slowdown_scales_with_memory_traffic():
     for node, memory_share in zip(nodes, (0.25, 1.0)):
         machine.begin(_Job(node, Computed((Role.DRAFTER, 1), DraftDone((), 1.0)), 0, 1.0, 1.0, 0.0, 2.0, memory_share))
     world.run()
-    # The second goes on 1.25 times as slowly for 1.25 s; the first, half as fast, has 0.375 s left by then.
+    # The second job is slowed by 1.25x and ends at 1.25 s. The first runs at half speed, so 0.375 s then remain.
     assert [node.results[0][0] for node in nodes] == [pytest.approx(1.625), pytest.approx(1.25)]
 
 
-def test_a_prompt_reads_the_weights_once_and_computes():
+def test_prefill_is_less_memory_bound_than_decode():
     """Check (slowdown under contention, share of time spent reading weights) for a prefill and a decode step."""
     steps, contended = (step(3, 1, 128, 0.02),), (step(3, 1, 128, 0.03),)
     table = Table(Profile("verifier", "m", {}, steps, (Prefill(64, 0, (0.1, 0.1, 0.1), 3),), {}, "d", contended))
     device = SharedDevice(table, table)
-    device.seconds(0, 0, 64, 64, median_draw)
+    device.seconds(0, 0, 64, 64, median_draw)  # rows, sessions, context tokens, prefill tokens
     assert device.suffers() == pytest.approx((1.5, 0.2))
     device.seconds(3, 1, 128, 0, median_draw)
     assert device.suffers() == pytest.approx((1.5, 1.0))
@@ -147,6 +155,7 @@ def test_missing_prefix_cost_is_capped_at_prefill_cost():
 
 
 def step(rows, sessions, context, median, n=9, low=0.9, high=1.2):
+    """Return ``n`` forward pass timings, summarized as (p10, median, p90) seconds."""
     return Step(rows, sessions, context, (median * low, median, median * high), n)
 
 
@@ -265,7 +274,7 @@ def test_a_prediction_serves_every_request_once(folder):
     assert rows_of(folder, 0.0, 2) == (seconds, rows), "the same files and seed give the same run"
 
 
-def test_no_more_clients_ask_than_there_are_requests(folder):
+def test_concurrency_is_capped_by_request_count(folder):
     _, rows = rows_of(folder, 0.0, 8, requests=3)
     assert sorted(row.number for row in rows) == [0, 1, 2]
     assert len({row.arrived for row in rows}) == 1

@@ -1,4 +1,8 @@
-"""The set-up of the DSD paper: its cells, ratios, learned controller and command, on short runs of a small fleet."""
+"""Tests for ``dsdp sim paper``, which simulates the experiments of arXiv 2511.21669 (DSD), on a small fleet.
+
+The experiments compare policies for the draft length: no drafts, a fixed length of 4, a threshold rule, the paper's
+learned adaptive window controller (AWC), and DSDP's own.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,7 @@ def test_grid_matches_the_paper() -> None:
     assert set(quick) < set(cells) and len(quick) <= 20
 
 
-def test_scenario_of_a_cell_is_the_papers_fleet() -> None:
+def test_scenario_matches_the_papers_fleet() -> None:
     scenario = setting.scenario_of(Cell(1000, 0.03, "awc", "random", "length-aware"), setting.FULL, seed=3)
     assert {group.name: group.count for group in scenario.group} == {"target": 20, "edge": 1000}
     assert scenario.link[0].rtt == 0.03 and scenario.seed == 3
@@ -69,7 +73,7 @@ def test_scenario_of_a_cell_is_the_papers_fleet() -> None:
 
 
 @pytest.mark.slow
-def test_same_cell_twice_is_the_same_and_policies_differ(small_fleet: None) -> None:
+def test_runs_are_deterministic_and_policies_differ(small_fleet: None) -> None:
     cells = [Cell(80, 0.01, policy) for policy in ("alone", "static4", "awc", "ours")]
     first = paper.run_cells(cells, TINY, seed=1)
     again = paper.run_cells(cells[1:2], TINY, seed=1)
@@ -92,10 +96,10 @@ def test_run_without_responses_has_no_result() -> None:
 
 
 def test_ratios_match_manual_calculation() -> None:
-    cell, four, awc_cell = (Cell(600, 0.01, policy) for policy in ("ours", "static4", "awc"))
+    cell, static4, awc_cell = (Cell(600, 0.01, policy) for policy in ("ours", "static4", "awc"))
     results = {
         cell: make_result(150, 0.04, 90),
-        four: make_result(100, 0.05, 0.0),
+        static4: make_result(100, 0.05, 0.0),
         awc_cell: make_result(120, 0.05, 60),
     }
     found = compare.ratios(results, cell)
@@ -107,8 +111,10 @@ def test_ratios_match_manual_calculation() -> None:
     assert found["goodput_over_awc"] == 1.5
     assert "throughput_over_alone" not in found
     alone = Cell(600, 0.01, "alone")
-    further = Cell(600, 0.03, "ours")
-    assert compare.ratios({further: make_result(90), alone: make_result(100)}, further)["throughput_over_alone"] == 0.9
+    high_rtt = Cell(600, 0.03, "ours")
+    assert (
+        compare.ratios({high_rtt: make_result(90), alone: make_result(100)}, high_rtt)["throughput_over_alone"] == 0.9
+    )
 
 
 @pytest.mark.parametrize(
@@ -146,7 +152,7 @@ def test_bundled_weights_give_windows_and_state_their_source() -> None:
     assert body["figures"]["settings"] >= 20 and "train_awc" in body["recipe"]
     sizes = [net(state(acceptance=a / 10, rtt=r / 100)) for a in range(3, 10) for r in range(1, 12)]
     assert all(-2.0 < size < 16.0 for size in sizes)
-    # What it was trained for: longer windows where more is accepted, short ones where waiting costs more than it gives.
+    # It should choose longer drafts at high acceptance, and short ones at low acceptance with a high RTT.
     near = [(queue, rtt) for queue in (0.0, 0.05, 0.2, 0.5) for rtt in (0.005, 0.01)]
     few, many = ([net(state(acceptance=a, queue=queue, rtt=rtt)) for queue, rtt in near] for a in (0.3, 0.9))
     assert fmean(many) > fmean(few) + 1.0
@@ -166,7 +172,7 @@ def test_network_forward_pass_and_shape_check() -> None:
 
 @pytest.mark.slow
 def test_training_fits_its_labels() -> None:
-    """Labels that follow from acceptance alone: the network learns the rule, and the file it writes can be read."""
+    """The network learns labels that depend only on acceptance, and its weights survive a JSON round trip."""
     pytest.importorskip("torch")
     labelled = []
     for number in range(20):
@@ -181,13 +187,13 @@ def test_training_fits_its_labels() -> None:
     assert figures["held_out_share_of_best_throughput"] > figures["held_out_share_with_window_4"]
 
 
-def test_sweep_of_one_setting_prefers_windows_where_they_pay() -> None:
+def test_long_drafts_help_at_high_acceptance() -> None:
     easy = train_awc.Setting(acceptance=0.95, rtt=0.01, sessions=2, base=0.06, per_row=1e-4, draft=0.003)
-    alone, nothing = train_awc.throughput(easy, train_awc.ALONE, 3.0)
-    eight, seen = train_awc.throughput(easy, 8, 3.0)
-    assert eight > 2 * alone
-    assert not nothing and seen
-    assert seen[-1].acceptance > 0.8 and seen[-1].rtt == 0.01
+    baseline, baseline_states = train_awc.throughput(easy, train_awc.ALONE, 3.0)
+    with_drafts, states = train_awc.throughput(easy, 8, 3.0)
+    assert with_drafts > 2 * baseline
+    assert not baseline_states and states
+    assert states[-1].acceptance > 0.8 and states[-1].rtt == 0.01
     assert train_awc.drawn(3) == train_awc.drawn(3) != train_awc.drawn(4)
 
 

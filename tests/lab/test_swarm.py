@@ -36,9 +36,9 @@ from dsdproto.wire.messages import Verdict
 from reference_nodes.cli.main import main
 
 SEEDS = (*range(1, 101), 289, 344, 379, 486, 544, 2743)
-FOLLOWER_SEEDS = (*range(1, 21), 54, 72, 78, 186, 268, 317, 319)
+STANDBY_SEEDS = (*range(1, 21), 54, 72, 78, 186, 268, 317, 319)
 PIPELINE_SEEDS = (*range(1, 23), 1227)
-"""The first seeds, and each later one that is the first to catch a planted bug."""
+"""Each list has a range of low seeds, plus each higher seed that is the first to catch some injected bug."""
 QUICK_MUTANTS = {
     "log-is-cut-at-a-view-change": 100,
     "block-is-not-stored": 20,
@@ -55,7 +55,7 @@ QUICK_MUTANTS = {
     "heads-wait-for-each-other": 20,
     "guest-drafts-after-a-takeover": 20,
 }
-"""Injected bugs that are caught quickly, with their seeds. ``dsdp sim mutants`` runs all of them."""
+"""Ids of injected bugs that are caught quickly -> number of seeds to try. ``dsdp sim mutants`` runs every bug."""
 
 
 def diagnostics(outcome) -> str:
@@ -66,7 +66,7 @@ def diagnostics(outcome) -> str:
 # ---------------------------------------------------------------- nothing breaks
 
 
-def test_a_swarm_of_quorum_sessions() -> None:
+def test_replicated_sessions_keep_invariants() -> None:
     swarm = sweep(SEEDS)
     assert swarm.seeds == len(SEEDS)
     assert not swarm.found, explain(swarm.found[0].seed, last=60)
@@ -75,24 +75,24 @@ def test_a_swarm_of_quorum_sessions() -> None:
     assert swarm.runs_with["takeovers"] > 10
     assert swarm.runs_with["crashes"] > 20
     assert swarm.runs_with["overwritten blocks"] > 0
-    assert swarm.runs_with["foundings without all"] > 5
+    assert swarm.runs_with["foundings without all"] > 5  # sessions opened while a voter was unavailable
 
 
 @pytest.mark.parametrize(
     "seeds", [range(1, 21), pytest.param(range(1, 61), marks=pytest.mark.slow)], ids=["some", "all"]
 )
-def test_a_swarm_of_solo_sessions(seeds: range) -> None:
+def test_unreplicated_sessions_keep_invariants(seeds: range) -> None:
     for seed in seeds:
         outcome = run(random_scenario(seed, CommitProfile.SOLO))
         assert outcome.violation is None, diagnostics(outcome)
 
 
-def test_a_swarm_whose_texts_have_a_grammar() -> None:
-    """Also with penalties. Drafts, kills, takeovers and followers change no token, including forced ones."""
+def test_constrained_decoding_keeps_invariants() -> None:
+    """With a grammar and penalties, drafts, crashes and failovers change no token, including grammar-forced ones."""
     forced = 0
     for seed in range(1, 41):
-        drawn = random_scenario(seed)
-        scenario = replace(with_followers(drawn) if seed % 2 else drawn, constrained=True)
+        base = random_scenario(seed)
+        scenario = replace(with_followers(base) if seed % 2 else base, constrained=True)
         outcome = run(scenario)
         assert outcome.violation is None, diagnostics(outcome)
         verdicts = [message for _, kind, _, _, message in outcome.trace if isinstance(message, Verdict)]
@@ -100,10 +100,10 @@ def test_a_swarm_whose_texts_have_a_grammar() -> None:
     assert forced > 10
 
 
-def test_a_swarm_whose_sessions_change_their_verifier() -> None:
-    swarm = sweep(FOLLOWER_SEEDS, followers=True)
+def test_verifier_failover_keeps_invariants() -> None:
+    swarm = sweep(STANDBY_SEEDS, followers=True)
     assert not swarm.found, swarm.found
-    # Otherwise the test is vacuous.
+    # The runs must cover hot standbys, switches to them, voluntary migrations, and complete and aborted KV transfers.
     assert swarm.runs_with["followers"] > 5
     assert swarm.runs_with["changeovers"] > 3
     assert swarm.runs_with["moves"] > 2
@@ -112,6 +112,7 @@ def test_a_swarm_whose_sessions_change_their_verifier() -> None:
 
 
 def test_a_swarm_with_split_targets() -> None:
+    """The target's layers are pipelined across machines, some of which fail."""
     swarm = sweep(PIPELINE_SEEDS, parts=True)
     assert not swarm.found, explain(swarm.found[0].seed, last=60, parts=True)
     assert swarm.runs_with["targets in parts"] > 5
@@ -120,6 +121,7 @@ def test_a_swarm_with_split_targets() -> None:
 
 
 def test_a_swarm_with_guests() -> None:
+    """Users' own devices draft for their sessions, through reconnects and leader failovers."""
     swarm = sweep(range(1, 25), guests=True)
     assert not swarm.found, explain(swarm.found[0].seed, last=60, guests=True)
     assert swarm.runs_with["guests"] > 10
@@ -220,8 +222,8 @@ def test_shrinking_keeps_the_check_and_drops_what_does_not_matter() -> None:
     assert smaller.violation is not None and first.violation is not None
     assert smaller.violation.check == first.violation.check == "durability"
     assert len(smaller.scenario.faults) <= len(first.scenario.faults)
-    sound = run(smaller.scenario)
-    assert sound.violation is None and shrink(sound) is sound
+    without_bug = run(smaller.scenario)
+    assert without_bug.violation is None and shrink(without_bug) is without_bug
 
 
 # ---------------------------------------------------------------- scenarios generated by Hypothesis
@@ -237,7 +239,7 @@ def faults(members: int) -> st.SearchStrategy[Fault]:
         other=st.sampled_from((*MEMBERS[:members], CLIENT)),
         length=st.floats(0.01, 3.0).map(lambda length: round(length, 3)),
         mask=st.integers(1, 2**members - 1),
-        kept=st.sampled_from((0, 1, 99)),
+        kept=st.sampled_from((0, 1, 99)),  # in-flight disk writes that survive a crash
     )
 
 
@@ -253,6 +255,7 @@ def scenarios(draw_from: st.DrawFn) -> Scenario:
         numerics=draw_from(st.sampled_from(Numerics)),
         opens_at=draw_from(st.integers(0, members - 1)),
         chaos=draw_from(st.sampled_from((2.0, 0.5))),
+        # A minority of the members never recovers.
         left_out=tuple(draw_from(st.lists(st.sampled_from(MEMBERS[:members]), max_size=members // 2, unique=True))),
         delay=draw_from(st.sampled_from((0.001, 0.0, 0.05))),
         jitter=draw_from(st.sampled_from((0.0, 0.02))),

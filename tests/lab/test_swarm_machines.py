@@ -1,4 +1,4 @@
-"""Swarm testing of placement: machines join, crash, return and change speed, and injected bugs are detected."""
+"""Simulate model placement while machines join, crash, return and change speed, with and without injected bugs."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from dsdplab.simulator.swarm import sweep
 from reference_nodes.cli.main import main
 
 INJECTED_BUGS = {
-    "lost-layers-are-not-taken": (2, "answers"),
-    "everybody-has-room": (1, "room"),
-    "nobody-stands-by": (44, "second-copy"),
-    "any-machine-may-die": (27, "survives"),
-    "plan-forgets-who-has-the-model": (207, "flap"),
+    "lost-layers-are-not-taken": (2, "answers"),  # The cluster must serve requests again after a failure.
+    "everybody-has-room": (1, "room"),  # Assigned layers must fit in memory.
+    "nobody-stands-by": (44, "second-copy"),  # The model must be replicated where possible.
+    "any-machine-may-die": (27, "survives"),  # A replicated session must survive failures.
+    "plan-forgets-who-has-the-model": (207, "flap"),  # Placement must be stable.
     "one-measurement-is-believed": (130, "flap"),
-    "every-change-is-urgent": (9, "mid-answer"),
-    "default-creates-a-version": (15, "model"),
+    "every-change-is-urgent": (9, "mid-answer"),  # Only a failure may interrupt a response.
+    "default-creates-a-version": (15, "model"),  # The last successful choice of model must win.
     "only-the-requester-rolls-back": (43, "model"),
     "rollback-creates-a-version": (9, "model"),
     "failed-option-write-is-forgotten": (120, "model"),
@@ -35,16 +35,16 @@ def test_sample_of_seeds_passes() -> None:
 
 @pytest.mark.slow
 def test_larger_sample_passes_and_covers_every_event() -> None:
-    swarm = sweep(range(1, 41), machines=True)
-    assert not swarm.found
+    results = sweep(range(1, 41), machines=True)
+    assert not results.found
     # Otherwise the test is vacuous.
     kinds = ("joins", "deaths", "returns", "changes of speed", "partitions and their ends", "changes")
     for kind in (*kinds, "deaths in mid-answer", "answers across a change", "reports of limited nodes"):
-        assert swarm.totals[kind] > 2, kind
+        assert results.totals[kind] > 2, kind
     for kind in ("model changes", "failed writes", "damaged files", "sleeps", "clock jumps", "restores", "hub outages"):
-        assert swarm.totals[kind] > 2, kind
-    assert swarm.totals["failed loads"]
-    assert swarm.longest["without loading"] > 15.0
+        assert results.totals[kind] > 2, kind
+    assert results.totals["failed loads"]
+    assert results.longest["without loading"] > 15.0  # The longest recovery in seconds, excluding model loading.
 
 
 @pytest.mark.campaign
@@ -54,10 +54,11 @@ def test_twenty_thousand_seeds() -> None:
 
 @pytest.mark.parametrize("name", INJECTED_BUGS)
 def test_injected_placement_bug_is_caught(name: str) -> None:
-    seed, check = INJECTED_BUGS[name]
+    """With the bug patched in, simulating its seed violates the expected invariant."""
+    seed, invariant = INJECTED_BUGS[name]
     with planted(name):
         violation = play(seed).violation
-    assert violation is not None and violation.check == check
+    assert violation is not None and violation.check == invariant
 
 
 def test_trusting_reports_beyond_a_nodes_roles_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:

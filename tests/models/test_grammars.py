@@ -82,7 +82,7 @@ class GrammarFixture:
 
 
 @pytest.fixture(scope="module")
-def tongue(tmp_path_factory: pytest.TempPathFactory) -> GrammarFixture:
+def grammars(tmp_path_factory: pytest.TempPathFactory) -> GrammarFixture:
     """The grammar engine for a Llama 2 style vocabulary with 290 entries and byte fallback."""
     return GrammarFixture(write_tokenizer(tmp_path_factory.mktemp("tiny")))
 
@@ -122,53 +122,53 @@ SCHEMAS = st.recursive(
 
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(schema=SCHEMAS, seed=st.integers(0, 1000))
-def test_allowed_output_matches_the_schema(tongue: GrammarFixture, schema: dict[str, Any], seed: int) -> None:
-    text = tongue.sample(tongue.open_local(json.dumps({**schema, "x-guidance": FIXED_WHITESPACE})), seed)
+def test_allowed_output_matches_the_schema(grammars: GrammarFixture, schema: dict[str, Any], seed: int) -> None:
+    text = grammars.sample(grammars.open_local(json.dumps({**schema, "x-guidance": FIXED_WHITESPACE})), seed)
     assert text is None or matches_schema(text, schema), text
 
 
 @pytest.mark.parametrize("file", SAMPLE)
-def test_public_schemas_are_kept_or_refused_by_name(tongue: GrammarFixture, file: str) -> None:
+def test_public_schemas_are_kept_or_refused_by_name(grammars: GrammarFixture, file: str) -> None:
     for group in SAMPLE[file]:
         schema = group["schema"]
         try:
             shape = json_grammar(schema, "format")
-            matcher = tongue.open_local(shape.text)
+            matcher = grammars.open_local(shape.text)
         except (GrammarError, RequestError) as error:
             assert any(keyword in str(error) for keyword in (*schema, "$dynamicAnchor")), error
             continue
-        texts = [tongue.sample(matcher, seed) for seed in range(8)]
+        texts = [grammars.sample(matcher, seed) for seed in range(8)]
         assert any(texts), group["description"]
         assert all(matches_schema(text, schema) for text in texts if text is not None), texts
         for test in group["tests"]:
             if not test["valid"]:
-                assert not accepts(tongue, matcher, json.dumps(test["data"], ensure_ascii=False)), test["description"]
+                assert not accepts(grammars, matcher, json.dumps(test["data"], ensure_ascii=False)), test["description"]
 
 
-def accepts(tongue: GrammarFixture, matcher: GrammarMatcher, text: str) -> bool:
+def accepts(grammars: GrammarFixture, matcher: GrammarMatcher, text: str) -> bool:
     try:
-        return bool(matcher.allowed(tongue.tokenizer(text))[STOP_TOKEN])
+        return bool(matcher.allowed(grammars.tokenizer(text))[STOP_TOKEN])
     except GrammarError:
         return False
 
 
-def test_valid_instances_are_accepted(tongue: GrammarFixture) -> None:
+def test_valid_instances_are_accepted(grammars: GrammarFixture) -> None:
     for group in (*SAMPLE["properties"], *SAMPLE["enum"], *SAMPLE["ref"][:2]):
         valid = [json.dumps(test["data"], ensure_ascii=False) for test in group["tests"] if test["valid"]]
-        matcher = tongue.open(group["schema"])
-        assert all(accepts(tongue, matcher, text) for text in valid), group["description"]
+        matcher = grammars.open(group["schema"])
+        assert all(accepts(grammars, matcher, text) for text in valid), group["description"]
 
 
 # ---------------------------------------------------------------- matcher states
 
 
-def test_matcher_state_depends_only_on_the_stream(tongue: GrammarFixture) -> None:
+def test_matcher_state_depends_only_on_the_stream(grammars: GrammarFixture) -> None:
     """The state depends on neither earlier queries nor the node."""
     schema = {"type": "array", "items": {"enum": ["the hello", "the hall", 7]}, "maxItems": 3}
-    stream = tongue.tokenizer('["the hello", 7, "the hall"]')
-    moved = tongue.open(schema)
+    stream = grammars.tokenizer('["the hello", 7, "the hall"]')
+    moved = grammars.open(schema)
     for at in (9, 3, 12, 0, len(stream), 5):
-        fresh = tongue.open(schema)
+        fresh = grammars.open(schema)
         assert np.array_equal(moved.allowed(stream[:at]), fresh.allowed(stream[:at]))
         assert moved.forced(stream[:at]) == fresh.forced(stream[:at])
     with pytest.raises(GrammarError, match="at 1 of the stream"):
@@ -176,16 +176,16 @@ def test_matcher_state_depends_only_on_the_stream(tongue: GrammarFixture) -> Non
     assert moved.allowed(stream)[STOP_TOKEN], "an invalid stream does not affect later calls"
 
 
-def test_text_that_the_grammar_leaves_no_choice_about_is_forced(tongue: GrammarFixture) -> None:
-    matcher = tongue.open({"const": "hello"})
+def test_text_that_the_grammar_leaves_no_choice_about_is_forced(grammars: GrammarFixture) -> None:
+    matcher = grammars.open({"const": "hello"})
     forced = matcher.forced(())
-    assert tongue.decode(forced) == '"hello"' and forced[-1] == STOP_TOKEN
-    long_constant = tongue.open_local(json.dumps({"const": "x" * 1000}))  # A worker's time limit depends on the CPU.
+    assert grammars.decode(forced) == '"hello"' and forced[-1] == STOP_TOKEN
+    long_constant = grammars.open_local(json.dumps({"const": "x" * 1000}))  # A worker's time limit depends on the CPU.
     assert len(long_constant.forced(())) == MAX_FORCED
 
 
-def test_forced_text_is_looked_for_once(tongue: GrammarFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    matcher = tongue.open_local(schema_text({"type": "object", "properties": {"name": {}}, "required": ["name"]}, ""))
+def test_forced_text_is_looked_for_once(grammars: GrammarFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    matcher = grammars.open_local(schema_text({"type": "object", "properties": {"name": {}}, "required": ["name"]}, ""))
     whole, calls = matcher.forced(()), list[int]()
     assert len(whole) > 2
     allowed = LibraryMatcher.allowed
@@ -195,47 +195,49 @@ def test_forced_text_is_looked_for_once(tongue: GrammarFixture, monkeypatch: pyt
 
 
 @pytest.mark.parametrize("text", ["ends </s> here", "a\u0308", "naïve café", "\U0001f600"])
-def test_forced_text_is_preserved_literally(tongue: GrammarFixture, text: str) -> None:
+def test_forced_text_is_preserved_literally(grammars: GrammarFixture, text: str) -> None:
     """Neither the text of a control token nor letters that a normalizer would change end up as something else."""
-    decoded = tongue.decode(tongue.open({"const": text}).forced(()))
+    decoded = grammars.decode(grammars.open({"const": text}).forced(()))
     assert json.loads(decoded) == text
 
 
 @pytest.mark.parametrize("begin", ["", "-3.", '[{"a": '])
-def test_number_length_is_bounded(tongue: GrammarFixture, begin: str) -> None:
+def test_number_length_is_bounded(grammars: GrammarFixture, begin: str) -> None:
     """The grammar limits the number of digits."""
-    matcher, (digit,) = tongue.open({}), tongue.tokenizer("1")
-    long = tongue.tokenizer(begin + "1" * MAX_DIGITS)
+    matcher, (digit,) = grammars.open({}), grammars.tokenizer("1")
+    long = grammars.tokenizer(begin + "1" * MAX_DIGITS)
     assert matcher.allowed(long[:-1])[digit]
     assert matcher.allowed(long).any() and not matcher.allowed(long)[digit]
 
 
-def test_explicit_digit_patterns_are_unbounded(tongue: GrammarFixture) -> None:
-    (digit,), many = tongue.tokenizer("1"), "1" * 2 * MAX_DIGITS
-    quoted, more = tongue.tokenizer('"' + many), tongue.tokenizer(many)
-    assert tongue.open({"type": "string"}).allowed(quoted)[digit]
-    assert tongue.open({"type": "string", "pattern": "^[0-9]+$"}).allowed(quoted)[digit]
-    assert tongue.open("[0-9]+", GrammarKind.REGEX).allowed(more)[digit]
+def test_explicit_digit_patterns_are_unbounded(grammars: GrammarFixture) -> None:
+    (digit,), many = grammars.tokenizer("1"), "1" * 2 * MAX_DIGITS
+    quoted, more = grammars.tokenizer('"' + many), grammars.tokenizer(many)
+    assert grammars.open({"type": "string"}).allowed(quoted)[digit]
+    assert grammars.open({"type": "string", "pattern": "^[0-9]+$"}).allowed(quoted)[digit]
+    assert grammars.open("[0-9]+", GrammarKind.REGEX).allowed(more)[digit]
 
 
-def test_stop_tokens_are_those_of_the_session(tongue: GrammarFixture) -> None:
-    letter = tongue.tokenizer("l")[0]
-    matcher = tongue.engine.open(GrammarKind.REGEX, b"(he)+l*", (letter,))
-    assert not matcher.allowed(tongue.tokenizer("h"))[[letter, STOP_TOKEN]].any()
-    assert matcher.allowed(tongue.tokenizer("he"))[letter] and not matcher.allowed(tongue.tokenizer("he"))[STOP_TOKEN]
+def test_stop_tokens_are_those_of_the_session(grammars: GrammarFixture) -> None:
+    letter = grammars.tokenizer("l")[0]
+    matcher = grammars.engine.open(GrammarKind.REGEX, b"(he)+l*", (letter,))
+    assert not matcher.allowed(grammars.tokenizer("h"))[[letter, STOP_TOKEN]].any()
+    assert (
+        matcher.allowed(grammars.tokenizer("he"))[letter] and not matcher.allowed(grammars.tokenizer("he"))[STOP_TOKEN]
+    )
 
 
-def test_stop_tokens_are_in_the_vocabulary(tongue: GrammarFixture) -> None:
+def test_stop_tokens_are_in_the_vocabulary(grammars: GrammarFixture) -> None:
     with pytest.raises(GrammarError, match="stop token 290 is not in the vocabulary"):
-        tongue.engine.open(GrammarKind.REGEX, b"a", (STOP_TOKEN, 290))
+        grammars.engine.open(GrammarKind.REGEX, b"a", (STOP_TOKEN, 290))
 
 
-def test_engines_with_one_name_tokenize_equally(tongue: GrammarFixture, tmp_path: Path) -> None:
+def test_engines_with_one_name_tokenize_equally(grammars: GrammarFixture, tmp_path: Path) -> None:
     again = grammar_engine(write_tokenizer(tmp_path / "again"))
     merges = tokenizer_json()["model"] | {"merges": [["l", "l"]]}
     other = grammar_engine(write_tokenizer(tmp_path / "other", model=merges))
     assert again is not None and other is not None
-    assert again.name == tongue.engine.name != other.name
+    assert again.name == grammars.engine.name != other.name
     assert re.fullmatch(r"llguidance/[\d.]+ [0-9a-f]{16}", again.name)
 
 
@@ -250,13 +252,15 @@ def test_a_tokenizer_without_bytes_offers_no_grammars(tmp_path: Path, caplog: py
 def test_byte_level_tokenizers(tmp_path: Path) -> None:
     directory = locate_text("smollm2").path
     assert directory is not None
-    tongue = GrammarFixture(directory)
+    grammars = GrammarFixture(directory)
     schema = {"enum": ["say <|im_end|> now", "naïve"]}
-    assert {tongue.sample(tongue.open(schema), seed) for seed in range(12)} == {'"say <|im_end|> now"', '"naïve"'}
+    assert {grammars.sample(grammars.open(schema), seed) for seed in range(12)} == {'"say <|im_end|> now"', '"naïve"'}
     field = "temperature_celsius"
     schema = {"type": "object", "properties": {field: {"type": "integer"}}, "required": [field]}
-    forced = tongue.open(schema).forced(())
-    assert tongue.decode(forced) == '{"temperature_celsius":' and len(forced) == 6, "forced text is tokenized normally"
+    forced = grammars.open(schema).forced(())
+    assert grammars.decode(forced) == '{"temperature_celsius":' and len(forced) == 6, (
+        "forced text is tokenized normally"
+    )
 
 
 # ---------------------------------------------------------------- bounds
@@ -283,24 +287,24 @@ def test_exceeded_limit_is_named(schema: dict[str, Any], word: str) -> None:
         check_grammar(GrammarKind.JSON_SCHEMA, json.dumps(schema).encode())
 
 
-def test_oversized_pattern_fails_only_its_own_response(tongue: GrammarFixture) -> None:
+def test_oversized_pattern_fails_only_its_own_response(grammars: GrammarFixture) -> None:
     """The pattern compiles quickly, and is expensive only to match. The limit counts states, not seconds."""
-    matcher = tongue.open_local(json.dumps({"type": "string", "pattern": "^(.*a.{30}|.*b.{30}|.*c.{25}d)$"}))
-    text = tongue.tokenizer('"' + "".join(random.Random(1).choices("abcd", k=9000)))
+    matcher = grammars.open_local(json.dumps({"type": "string", "pattern": "^(.*a.{30}|.*b.{30}|.*c.{25}d)$"}))
+    text = grammars.tokenizer('"' + "".join(random.Random(1).choices("abcd", k=9000)))
     with pytest.raises(GrammarStuck, match="too many states"):
         for length in range(len(text)):
             matcher.allowed(text[:length])
 
 
-def test_deep_schemas_do_not_end_the_process(tongue: GrammarFixture) -> None:
+def test_deep_schemas_do_not_end_the_process(grammars: GrammarFixture) -> None:
     """The library recurses, and 1,000 levels would overflow a default stack."""
-    assert tongue.decode(tongue.open(_nested_schema(1200)).allowed(()).nonzero()[0][:1].tolist()) == "{"
+    assert grammars.decode(grammars.open(_nested_schema(1200)).allowed(()).nonzero()[0][:1].tolist()) == "{"
     rules = "\n".join(f"r{n}: r{n + 1}" for n in range(8000))
-    matcher = tongue.open(f'start: r0\n{rules}\nr8000: "he"\n', GrammarKind.LARK)
-    assert tongue.decode(matcher.forced(())) == "he"
+    matcher = grammars.open(f'start: r0\n{rules}\nr8000: "he"\n', GrammarKind.LARK)
+    assert grammars.decode(matcher.forced(())) == "he"
 
 
-def test_grammar_errors_give_a_location(tongue: GrammarFixture) -> None:
+def test_grammar_errors_give_a_location(grammars: GrammarFixture) -> None:
     for kind, text, words in (
         (GrammarKind.REGEX, "(a", "unclosed group"),
         (GrammarKind.LARK, "start: missing", "unknown name"),
@@ -310,4 +314,4 @@ def test_grammar_errors_give_a_location(tongue: GrammarFixture) -> None:
         (99, "x", "kind 99"),
     ):
         with pytest.raises(GrammarError, match=words):
-            tongue.open(text, kind)
+            grammars.open(text, kind)

@@ -15,7 +15,7 @@ def test_every_checkpoint_is_of_the_text_as_it_is_now(steps):
     marks, text = Checkpoints(), []
     for step, (back, forward) in enumerate(steps):
         del text[max(len(text) - back, 0) :]
-        marks.forget(len(text))
+        marks.drop_after(len(text))
         text += [step] * forward
         marks.make_room(len(text), len(text), 4)
         marks.states[len(text)] = np.array(text)

@@ -1,4 +1,7 @@
-"""The llama.cpp invariance probe detects kernels that differ at any one batch size, and faulty state restores."""
+"""The startup probe for llama.cpp, tested by injecting faults.
+
+It must detect logits that are not bit-identical at every batch size, and faulty restores of a recurrent state.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,7 @@ def record_passes(
 
 
 @pytest.mark.parametrize("model", ["dense", "hybrid"])
-def test_every_size_is_tried_and_a_large_model_only_once(
+def test_probe_covers_every_batch_size_and_caches_its_result(
     files: dict[str, Path], model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
@@ -60,7 +63,7 @@ def test_every_size_is_tried_and_a_large_model_only_once(
     sizes.clear()
     assert target_of(files[model]).profile == first and sizes == [16, 32, 2, 2]
     (cache_file,) = (tmp_path / "probes").iterdir()
-    cache_file.write_text('{"floor"')
+    cache_file.write_text('{"floor"')  # A truncated cache file makes the probe run again.
     assert target_of(files[model]).profile == first and len(sizes) > 40
 
 
@@ -83,13 +86,16 @@ def test_passes_stay_below_the_blas_threshold(files: dict[str, Path], monkeypatc
     assert target.profile.identical and target.max_rows == 31 and "to 31 rows" in target.profile.kernels
 
 
-def test_snapshots_that_give_nonsense_are_not_used(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    cut, size = Context.cut, record_passes(monkeypatch, lambda rows: wrong.pop() if wrong else False)
-    wrong: list[bool] = []
+def test_faulty_state_snapshots_are_disabled(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    truncate, sizes = (
+        Context.cut,
+        record_passes(monkeypatch, lambda rows: corrupt_next.pop() if corrupt_next else False),
+    )
+    corrupt_next: list[bool] = []
 
     def faulty_truncate(context: Context, sequence: int, start: int = 0) -> None:
-        wrong[:] = [start == _probe.PREFIX_TOKENS + 1 and size[-1] > 1]
-        cut(context, sequence, start)
+        corrupt_next[:] = [start == _probe.PREFIX_TOKENS + 1 and sizes[-1] > 1]
+        truncate(context, sequence, start)
 
     monkeypatch.setattr(Context, "cut", faulty_truncate)
     target = target_of(files["hybrid"])
@@ -108,9 +114,9 @@ def test_state_that_cannot_be_restored_is_rejected(files: dict[str, Path], monke
         target_of(files["hybrid"])
 
 
-def test_on_a_gpu_bits_have_to_hold_in_a_fuller_cache(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_is_also_probed_with_a_fuller_kv_cache(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
     model, long_context = Model(load_library(), files["dense"], PROCESSOR), list[bool]()
     model.offloaded = model.layers
-    assert _probe.probe(model, 1, 16).floor is not None
+    assert _probe.probe(model, 1, 16).floor is not None  # Invariant from some batch size upward.
     record_passes(monkeypatch, lambda rows: long_context.append(rows[-1].position > 200) or any(long_context))
     assert _probe.probe(model, 1, 16).floor is None

@@ -45,13 +45,14 @@ FAMILIES: dict[str, dict[str, Any]] = {
 
 
 def make_pipeline(files: ModelFiles, *split_layers: int) -> LocalPipeline:
+    """Run a split model in this process, with a new stage at each given layer index and 900 KV cache slots."""
     return LocalPipeline(files, split_layers, layers_of(files), 900, compute=COMPUTE)
 
 
 @pytest.mark.usual("qwen3_moe")
 @pytest.mark.parametrize("family", FAMILIES)
-def test_rows_are_those_of_the_whole_model(tmp_path: Path, family: str) -> None:
-    """Windows, tied embeddings, scaled ones, experts: chains and trees of several sessions."""
+def test_logits_match_the_unsplit_model(tmp_path: Path, family: str) -> None:
+    """Batched draft chains and trees match with sliding windows, tied or scaled embeddings, and MoE layers."""
     files = locate(str(write_random_model(family, tmp_path, **FAMILIES[family])))
     whole, pipeline = load_target(files, compute=COMPUTE), make_pipeline(files, 1)
     assert check_batch_invariance(pipeline.target, whole, seed=1, rounds=2, largest=4, longest=40) > 4  # type: ignore[arg-type]
@@ -62,21 +63,23 @@ def test_rows_are_those_of_the_whole_model(tmp_path: Path, family: str) -> None:
 
 
 @pytest.mark.slow
-def test_three_machines_one_of_which_is_replaced(tmp_path: Path) -> None:
+def test_replacing_a_stage_preserves_logits(tmp_path: Path) -> None:
+    """Logits stay bit-identical when the second or third machine is replaced by one with an empty KV cache."""
     files = locate(str(write_random_model("qwen3", tmp_path, num_hidden_layers=4)))
     whole, pipeline = load_target(files, compute=COMPUTE), make_pipeline(files, 1, 2)
     prompt = np.random.default_rng(2).integers(0, 500, 70).tolist()
     for replaced in (set(), {0}, {1}):
         prompt += [5, 6]
         pipeline.lost = set(replaced)
-        ours, theirs = (
+        actual, expected = (
             target.score([TreeRequest("s", prompt, [7, 8], [0, 0])])[0] for target in (pipeline.target, whole)
         )
-        assert all(ours.row(node).tobytes() == theirs.row(node).tobytes() for node in range(3))
+        assert all(actual.row(node).tobytes() == expected.row(node).tobytes() for node in range(3))
 
 
 @pytest.mark.slow
 def test_stage_reads_only_its_own_tensors(tmp_path: Path) -> None:
+    """Logits stay the same if each machine's checkpoint has zeros for the tensors that it should not need."""
     folder = write_random_model("llama", tmp_path / "whole", num_hidden_layers=4, tie_word_embeddings=True)
     expected = load_target(locate(str(folder)), compute=COMPUTE)
     head = load_head(locate(str(copy_with_only_layers(folder, tmp_path / "head", range(2)))), 2, COMPUTE)
@@ -90,7 +93,7 @@ def test_stage_reads_only_its_own_tensors(tmp_path: Path) -> None:
     pipeline = make_pipeline(locate(str(folder)), 2)
     pipeline.stages = [stage]
     target = head.target(stage.held.digests, 1, *pipeline.limits, pipeline.ask)
-    stage.make_room(*pipeline.limits)
+    stage.make_room(*pipeline.limits)  # Allocate its KV cache.
     request = TreeRequest("s", [1, 2, 3])
     assert target.score([request])[0].row(0).tobytes() == expected.score([request])[0].row(0).tobytes()
 
@@ -112,12 +115,12 @@ def test_unsplittable_model_is_rejected(tmp_path: Path) -> None:
     stage = load_stage(files, range(1, 2), COMPUTE)
     with pytest.raises(BadRequest, match="7 bytes for 1 rows"):
         stage.compute([0], [0], bytes(7))
-    own = load_stage(files, range(1, 2), Compute(threads=1))
-    assert own.held.text != stage.held.text, "stages of different engines have different profile texts"
+    builtin = load_stage(files, range(1, 2), Compute(threads=1))
+    assert builtin.held.text != stage.held.text, "stages of different engines have different profile texts"
 
 
-def test_layers_that_need_more_than_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As Gemma 3n, whose layers each have an embedding of the token."""
+def test_layers_with_extra_inputs_cannot_be_split(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Patch Llama to pass a token embedding to every layer, as Gemma 3n does."""
     from transformers.models.llama.modeling_llama import LlamaDecoderLayer, LlamaModel
 
     original, plain = LlamaModel.forward, LlamaDecoderLayer.forward
@@ -133,7 +136,7 @@ def test_layers_that_need_more_than_rows(tmp_path: Path, monkeypatch: pytest.Mon
 
 @pytest.mark.slow
 def test_loaded_head_and_stage_match_the_unsplit_model(tmp_path: Path) -> None:
-    """Two sessions' forwards at a time give the tokens of the whole model."""
+    """Interleaved forward passes of two sessions produce the same tokens as the unsplit model."""
     name = str(write_random_model("qwen3", tmp_path))
     head, stage = (load_layer_range(name, layers, lambda text: None, COMPUTE) for layers in ("0:1", "1:"))
     assert isinstance(head, LoadedHead) and isinstance(stage, LoadedStage)
@@ -145,6 +148,7 @@ def test_loaded_head_and_stage_match_the_unsplit_model(tmp_path: Path) -> None:
     work = {key: VerifyWork((ScoreItem(key, (7, 8, key), (5,), (0,), GREEDY, (), 9),), None, ()) for key in range(2)}
     found = {key: head.executor.run(each) for key, each in work.items()}
     whole = VerifyExecutor(load_target(locate(name), compute=COMPUTE))
+    # Relay the first machine's hidden states to the second machine, and its output back.
     for key, request in found.items():
         assert isinstance(request, RowsWanted)
         rows = stage.executor.run(request.work)

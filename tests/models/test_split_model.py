@@ -49,26 +49,26 @@ class LocalPipeline:
         self.compute = compute or Compute(threads=1, cache_tokens=slots)
         self.head = load_head(files, split_layers[0], self.compute)
         self.stages = [load_stage(files, range(part.start - more, part.stop), self.compute) for part in layer_ranges]
-        held = [self.head.held, *(stage.held for stage in self.stages)]
-        assert len({each.text for each in held}) == 1
+        stage_infos = [self.head.held, *(stage.held for stage in self.stages)]
+        assert len({each.text for each in stage_infos}) == 1
         self.lost: set[int] = set()
         """indices of stages that will report a replacement at their next request"""
         self.work: list[tuple[int, int, bool]] = []
         """(stage index, rows, whether output was requested)"""
-        self.limits = slots, min(each.max_context for each in held)
+        self.limits = slots, min(each.max_context for each in stage_infos)
         for stage, part in zip(self.stages, layer_ranges):
             stage.make_room(*self.limits, part)  # Allocate its KV cache.
-        digests = [digest for each in held[1:] for digest in each.digests[more:]]
+        digests = [digest for each in stage_infos[1:] for digest in each.digests[more:]]
         self.target: TargetBackend = self.head.target(digests, len(self.stages), *self.limits, self.ask)
 
-    def ask(self, wanted: RowsWanted) -> RowsGiven:
+    def ask(self, stage_request: RowsWanted) -> RowsGiven:
         """Run one stage on a batch of activations, in place of a network request."""
-        stage, work = self.stages[wanted.part], wanted.work
-        if wanted.part in self.lost:
-            self.lost.discard(wanted.part)
+        stage, work = self.stages[stage_request.part], stage_request.work
+        if stage_request.part in self.lost:
+            self.lost.discard(stage_request.part)
             stage.make_room(*self.limits)  # reset it to a new stage
             return RowsGiven(b"", renewed=True)
-        self.work.append((wanted.part, len(work.slots), work.wanted))
+        self.work.append((stage_request.part, len(work.slots), work.wanted))
         extra = {"coordinates": work.coordinates} if work.coordinates else {}
         rows = stage.compute(work.slots, work.parents, work.rows, **extra)
         return RowsGiven(rows if work.wanted else b"")
@@ -84,9 +84,9 @@ def check_split(files: ModelFiles, split_layers: Sequence[int], layers: int, **s
 
 @pytest.mark.usual("two parts-four bits")
 @pytest.mark.parametrize("options", ["", "q4"], ids=["sixteen bits", "four bits"])
-@pytest.mark.parametrize("cuts", [(1,), (1, 3)], ids=["two parts", "three parts"])
-def test_every_row_is_that_of_the_whole_model(tmp_path: Path, cuts: Sequence[int], options: str) -> None:
-    check_split(ModelFiles("llama", "random", write_model(tmp_path, SMALL), options=options), cuts, 4, slots=300)
+@pytest.mark.parametrize("splits", [(1,), (1, 3)], ids=["two parts", "three parts"])
+def test_logits_match_the_unsplit_model(tmp_path: Path, splits: Sequence[int], options: str) -> None:
+    check_split(ModelFiles("llama", "random", write_model(tmp_path, SMALL), options=options), splits, 4, slots=300)
 
 
 @pytest.mark.slow
@@ -103,8 +103,8 @@ def test_other_families(tmp_path: Path, family: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cut", [1, 2])
-def test_mixed_quantization_stages_share_one_kv_format(tmp_path: Path, cut: int) -> None:
+@pytest.mark.parametrize("split_layer", [1, 2])
+def test_mixed_quantization_stages_share_one_kv_format(tmp_path: Path, split_layer: int) -> None:
     """If any layer has four-bit weights, every part stores keys and values in 16 bits."""
     from gguf import GGMLQuantizationType
 
@@ -116,10 +116,10 @@ def test_mixed_quantization_stages_share_one_kv_format(tmp_path: Path, cut: int)
         tensors={name: quantised(value, kinds[name]) for name, value in matrices.items()},
         raw={name: GGMLQuantizationType[kinds[name]] for name in matrices},
     )
-    check_split(locate(str(path)), (cut,), 3)
+    check_split(locate(str(path)), (split_layer,), 3)
 
 
-def test_the_test_model(tmp_path: Path) -> None:
+def test_synthetic_model_can_be_split(tmp_path: Path) -> None:
     check_split(ModelFiles("tm-1", "tm-1", options="s=3"), (5, 6), 16, slots=600, more=2)
 
 
@@ -135,47 +135,51 @@ def test_smollm2(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     while pipeline.target.prefill("s", prompt, 7) < len(prompt):
         pass
     request = TreeRequest("s", prompt, [5, 6, 7, 8, 9, 10], [0, 1, 1, 0, 4, 5])
-    ours, theirs = (target.score([request])[0] for target in (pipeline.target, whole))
-    assert all(ours.row(node).tobytes() == theirs.row(node).tobytes() for node in range(7))
+    split_logits, whole_logits = (target.score([request])[0] for target in (pipeline.target, whole))
+    assert all(split_logits.row(node).tobytes() == whole_logits.row(node).tobytes() for node in range(7))
 
 
 def test_replacement_stage_is_restored(tmp_path: Path) -> None:
+    """A new stage's KV cache is rebuilt by replaying each session's inputs when that session next runs."""
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
     whole, pipeline = load_target(files, compute=ONE_THREAD), LocalPipeline(files, (1, 2), 4)
     prompts = {key: np.random.default_rng(key).integers(0, 512, 60).tolist() for key in range(2)}
     draft = ([5, 6, 7], [0, 1, 1])
 
-    def same(key: int) -> bool:
+    def logits_match(key: int) -> bool:
         request = TreeRequest(key, prompts[key], *draft)
-        ours, theirs = (target.score([request])[0] for target in (pipeline.target, whole))
-        return all(ours.row(node).tobytes() == theirs.row(node).tobytes() for node in range(4))
+        split_logits, whole_logits = (target.score([request])[0] for target in (pipeline.target, whole))
+        return all(split_logits.row(node).tobytes() == whole_logits.row(node).tobytes() for node in range(4))
 
-    assert same(0) and same(1)
+    assert logits_match(0) and logits_match(1)
     for lost in ({0}, {1}, {0, 1}):
         for key in prompts:
             prompts[key] += [5, 6, 9]  # two of the draft, and another
         pipeline.lost, pipeline.work = set(lost), []
-        assert same(0)
-        fed = [(part, rows) for part, rows, wanted in pipeline.work if not wanted]
-        assert fed == [(part, len(prompts[0]) - 1) for part in sorted(lost)], "no row of the other session, none twice"
+        assert logits_match(0)
+        replayed = [(part, rows) for part, rows, needs_output in pipeline.work if not needs_output]
+        assert replayed == [(part, len(prompts[0]) - 1) for part in sorted(lost)], (
+            "no row of the other session, none twice"
+        )
         pipeline.work.clear()
-        assert same(1)
-        assert sum(not wanted for *_, wanted in pipeline.work) == len(lost)
+        assert logits_match(1)
+        assert sum(not needs_output for *_, needs_output in pipeline.work) == len(lost)
 
 
 def test_stage_is_lost_again_during_restore(tmp_path: Path) -> None:
+    """The replay of 600 positions fails at its second chunk, and starts over."""
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
     whole, pipeline = load_target(files, compute=ONE_THREAD), LocalPipeline(files, (2,), 4)
     prompt = np.random.default_rng(3).integers(0, 512, 600).tolist()
     pipeline.target.prefill("s", prompt, 600)
     pipeline.lost, original_ask, restored_rows = {0}, pipeline.ask, []
 
-    def ask(wanted: RowsWanted) -> RowsGiven:
-        if not wanted.work.wanted:
-            restored_rows.append(len(wanted.work.slots))
+    def ask(stage_request: RowsWanted) -> RowsGiven:
+        if not stage_request.work.wanted:
+            restored_rows.append(len(stage_request.work.slots))
             if len(restored_rows) == 2:
                 pipeline.lost = {0}
-        return original_ask(wanted)
+        return original_ask(stage_request)
 
     pipeline.target._engine.model._ask = ask  # type: ignore[attr-defined]
     ours, theirs = (target.score([TreeRequest("s", [*prompt, 1])])[0].row(0) for target in (pipeline.target, whole))
@@ -192,8 +196,8 @@ def test_missing_stage_fails_dependent_sessions(tmp_path: Path) -> None:
     with pytest.raises(PartMissing, match="lay on paul"):
         pipeline.target.score([TreeRequest("s", [1, 2, 3, 4, 5])])
     model._ask = original_ask
-    ours, theirs = (target.score([request])[0].row(1) for target in (pipeline.target, whole))
-    assert ours.tobytes() == theirs.tobytes()
+    split_logits, whole_logits = (target.score([request])[0].row(1) for target in (pipeline.target, whole))
+    assert split_logits.tobytes() == whole_logits.tobytes()
 
 
 def test_stage_reads_only_its_own_tensors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -203,8 +207,8 @@ def test_stage_reads_only_its_own_tensors(tmp_path: Path, monkeypatch: pytest.Mo
     head = load_head(_copy_with_only_layers(whole, tmp_path / "head", range(2)), 2, ONE_THREAD)
     stage = load_stage(_copy_with_only_layers(whole, tmp_path / "stage", range(2, 4)), range(2, 4), ONE_THREAD)
 
-    def ask(wanted: RowsWanted) -> RowsGiven:
-        return RowsGiven(stage.compute(wanted.work.slots, wanted.work.parents, wanted.work.rows))
+    def ask(stage_request: RowsWanted) -> RowsGiven:
+        return RowsGiven(stage.compute(stage_request.work.slots, stage_request.work.parents, stage_request.work.rows))
 
     target = head.target(stage.held.digests, 1, stage.held.slots, stage.held.max_context, ask)
     request = TreeRequest("s", [1, 2, 3])
@@ -229,7 +233,7 @@ def _copy_with_only_layers(model: Path, copy: Path, part: range) -> ModelFiles:
         ([1], [], "one of each"),
     ],
 )  # fmt: skip
-def test_a_stage_refuses_what_it_cannot_compute(slots: list[int], parents: list[int], message: str) -> None:
+def test_invalid_kv_slots_are_rejected(slots: list[int], parents: list[int], message: str) -> None:
     table = SlotTable(8, 4)
     table.put([0], [0])
     with pytest.raises(BadRequest, match=message):
@@ -244,7 +248,7 @@ def test_a_path_is_no_longer_than_the_context() -> None:
         table.put([0], [7])
 
 
-def test_layers_that_a_model_does_not_have(tmp_path: Path) -> None:
+def test_out_of_range_layers_are_rejected(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
     with pytest.raises(ModelError, match="has layers 0 to 4, not 2 to 5"):
         load_stage(files, range(2, 5))

@@ -19,13 +19,13 @@ from tests.support.tiny_llama import SMALL, write_model
 
 MB = 1_000_000
 LAYER_BYTES, HEAD_BYTES, KV_BYTES, OTHER_BYTES = 134 * MB, 201 * MB, 16_384, 16_384
-"""Bytes in SmolLM2-1.7B: per layer, for the output head, per position and layer, and per position otherwise."""
+"""Bytes in SmolLM2-1.7B: one layer, the output head, KV cache per token and layer, and hidden states per token."""
 
 
 @pytest.mark.parametrize(
     ("free", "context", "head", "stage"),
     [
-        (3000, USEFUL, 12, 13),  # two such machines hold its 24 layers
+        (3000, USEFUL, 12, 13),  # At the default context of 2048 tokens, two such machines hold all 24 layers.
         (3000, 8192, 7, 7),
         (2000, USEFUL, 7, 8),
         (4500, USEFUL, 19, 20),
@@ -37,17 +37,19 @@ def test_layers_reserve_memory_for_context(free: int, context: int, head: int, s
     budget, positions = int(LAYER_SHARE * free * MB), context + memory.DRAFT_POSITIONS
     sizes = [LAYER_BYTES] * 24
     assert layers_within(budget - HEAD_BYTES, sizes, positions, KV_BYTES, OTHER_BYTES) == head
+    # A later pipeline stage has no output head, but allocates extra KV cache slots as headroom.
     assert layers_within(budget, sizes, places(positions, range(12, 24)), KV_BYTES, OTHER_BYTES) == stage
 
 
 def test_head_leaves_spare_memory_on_stages() -> None:
-    """So the same machine can come back after a restart, when a little less memory is free."""
+    """The first machine uses only part of a stage's KV cache, so the stage can rejoin with a little less memory."""
     for wanted in (1, 7, 60, 512, 2304, 8448, 1 << 20):
         assert usable_slots(slots_to_offer(wanted)) == wanted
         assert usable_slots(slots_to_offer(wanted)) <= 0.9 * slots_to_offer(wanted) or wanted < 7
 
 
 def set_free_memory(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
+    """Mock ``free`` bytes of available memory, with none in use or reserved for the program itself."""
     monkeypatch.setattr(memory, "free_bytes", lambda: free)
     monkeypatch.setattr(memory, "taken_bytes", lambda: 0)
     monkeypatch.setattr(_stage_memory, "PROGRAM", 0)
@@ -55,19 +57,20 @@ def set_free_memory(monkeypatch: pytest.MonkeyPatch, free: int) -> None:
 
 @pytest.mark.slow
 def test_context_gets_the_remaining_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Memory just fits layers 1 to 3 with 600 tokens of context. The KV cache gets what the weights leave."""
     files = locate(str(write_model(tmp_path / "model", SMALL)))
     opened = open_model(files)
-    layer = size_of(slice_layers(plan(opened.config, opened.weights, q4=False), range(1)))
+    layer_bytes = size_of(slice_layers(plan(opened.config, opened.weights, q4=False), range(1)))
     kv_bytes, other_bytes = 2 * 2 * 32 * 4, 2 * 128 * 4
     short, long = Compute(max_context=600), Compute(max_context=1500)
 
-    def needed(layers: int, positions: int) -> int:
-        return layers * layer + positions * (layers * kv_bytes + other_bytes)
+    def bytes_needed(layers: int, positions: int) -> int:
+        return layers * layer_bytes + positions * (layers * kv_bytes + other_bytes)
 
     set_free_memory(
-        monkeypatch, int((needed(3, places(600 + memory.DRAFT_POSITIONS, range(1, 4))) + 1000) / LAYER_SHARE)
+        monkeypatch, int((bytes_needed(3, places(600 + memory.DRAFT_POSITIONS, range(1, 4))) + 1000) / LAYER_SHARE)
     )
-    assert fitting(files, 1, short) == 4
+    assert fitting(files, 1, short) == 4  # the exclusive end of the layer range that fits, starting at layer 1
     assert fitting(files, 1, long) < 4, "a longer context leaves memory for fewer layers"
     stage = load_stage(files, range(1, 4))
     assert 600 + memory.DRAFT_POSITIONS <= usable_slots(stage.held.slots) < 620 + memory.DRAFT_POSITIONS

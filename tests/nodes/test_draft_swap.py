@@ -28,6 +28,7 @@ BAD_DRAFT, GOOD_DRAFT = drafter(3, 0.0), drafter(1, 0.9)  # Test models with 0% 
 
 
 def test_new_model_of_a_paused_drafter_is_tried_immediately() -> None:
+    """A drafter with 10% acceptance halves the target's speed and is paused. With a perfect model, it is used again."""
     cluster = Cluster()
     add_contended_target(cluster, 2.0)
     leader = cluster.world.nodes["target"].machine.roles[Role.LEADER]
@@ -36,12 +37,15 @@ def test_new_model_of_a_paused_drafter_is_tried_immediately() -> None:
     seconds_per_token(cluster, 300)
     assert leader.links[LOCAL_LINK].pace.resting  # The leader has paused drafting.
     node, model = cluster.world.nodes["drafter"], "v=512,s=7,a=65536,d=2"
-    new = offer(Role.DRAFTER, f"tm-1:{model}")
-    cluster.world.perform("drafter", node.machine.perform(Role.DRAFTER, machine.change(new, None), cluster.world.now))
+    new_offer = offer(Role.DRAFTER, f"tm-1:{model}")
+    cluster.world.perform(
+        "drafter", node.machine.perform(Role.DRAFTER, machine.change(new_offer, None), cluster.world.now)
+    )
+    # Swap the simulated executor too: (function that runs a job, its duration in seconds).
     node.run[Role.DRAFTER] = DraftExecutor(tm1_draft(model)).run, lambda work: 0.003
     assert seconds_per_token(cluster, 60) < 0.8 * FORWARD_S
-    (share,) = leader.totals.drafters.values()
-    assert share.model == new.name
+    (drafter_totals,) = leader.totals.drafters.values()
+    assert drafter_totals.model == new_offer.name
 
 
 # ---------------------------------------------------------------- nodes
@@ -71,26 +75,27 @@ async def test_useless_draft_model_is_replaced(testbed: LiveCluster, monkeypatch
     saved: list[tuple[DraftResults, str]] = []
     changed = trio.Event()
 
-    def save(found: DraftResults, drafts: str) -> None:
-        saved.append((found, drafts))
-        if drafts == GOOD_DRAFT:
+    def save(results: DraftResults, draft_model: str) -> None:
+        saved.append((results, draft_model))
+        if draft_model == GOOD_DRAFT:
             changed.set()
 
     roles = (Role.LEADER, Role.VERIFIER, Role.DRAFTER, Role.CLIENT)
     async with open_node(testbed.config(*roles, draft=BAD_DRAFT)) as node, trio.open_nursery() as nursery:
-        VerdictGate(node)
+        VerdictGate(node)  # Wait for drafts in each round, or the test model would outrun its drafter.
         leader = node.host.machine.roles[Role.LEADER]
         assert isinstance(leader, Leader)
-        found = DraftResults.of("tm-1:v=512,s=7", [(BAD_DRAFT, 2.0), (GOOD_DRAFT, 1.5)], tried=True)
-        nursery.start_soon(monitor_drafters, node, found, BAD_DRAFT, ONE_THREAD, output.append, save)
+        # The target, and its candidates as (draft model, expected speedup).
+        results = DraftResults.of("tm-1:v=512,s=7", [(BAD_DRAFT, 2.0), (GOOD_DRAFT, 1.5)], tried=True)
+        nursery.start_soon(monitor_drafters, node, results, BAD_DRAFT, ONE_THREAD, output.append, save)
         await changed.wait()
         assert await generate_and_check(node, 60) == {GOOD_DRAFT}
         assert [offer.name for offer in node.hello.models if offer.role == Role.DRAFTER] == [GOOD_DRAFT]
         nursery.cancel_scope.cancel()
     assert output == [f"now drafting with {GOOD_DRAFT}: expected speedup 1.5, up from 1.0"]
-    found, drafts = saved[0]
+    results, draft_model = saved[0]
     # Only the old model has a measured speedup so far.
-    assert drafts == GOOD_DRAFT and [(each.name, each.brought) for each in found.drafts] == [
+    assert draft_model == GOOD_DRAFT and [(each.name, each.brought) for each in results.drafts] == [
         (BAD_DRAFT, 1.0),
         (GOOD_DRAFT, None),
     ]
@@ -107,8 +112,8 @@ async def test_remote_leader_is_queried_over_the_existing_link(testbed: LiveClus
         await node.wait_for(Role.LEADER)
         assert await fetch_drafter_stats(node) == []
         await generate_and_check(leader, 60)
-        (account,) = await fetch_drafter_stats(node)
-        assert account.drafted > 20 and not account.resting
+        (stats,) = await fetch_drafter_stats(node)
+        assert stats.drafted > 20 and not stats.resting
 
 
 def test_leader_measurements_become_a_gain() -> None:
@@ -119,12 +124,13 @@ def test_leader_measurements_become_a_gain() -> None:
 
 
 def test_every_candidate_has_its_turn_and_the_best_stays() -> None:
-    found = DraftResults.of("big", [("a", 3.0), ("b", 2.0), ("c", 1.5)], tried=True)
+    """Draft models are tried in order of expected speedup. After that, the rounded measured speedup decides."""
+    results = DraftResults.of("big", [("a", 3.0), ("b", 2.0), ("c", 1.5)], tried=True)
     order = []
     for speedup in (1.0, 0.9, 1.02):
-        best = found.best()
+        best = results.best()
         assert best is not None
         order.append(best.name)
-        found = found.noted(best.name, speedup)
-    assert order == ["a", "b", "c"] and found.best() == found.drafts[0]
-    assert found.noted("b", 1.3).best() == found.noted("b", 1.3).drafts[1]
+        results = results.noted(best.name, speedup)
+    assert order == ["a", "b", "c"] and results.best() == results.drafts[0]
+    assert results.noted("b", 1.3).best() == results.noted("b", 1.3).drafts[1]

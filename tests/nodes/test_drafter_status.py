@@ -8,6 +8,7 @@ from tests.support.simulated_cluster import Cluster, contract
 
 
 def reasons(cluster):
+    """Return the leader's reason code for each drafter that contributes nothing."""
     leader = cluster.world.nodes["target"].machine.roles[Role.LEADER]
     return list(unused_drafters(leader, leader.totals.plus(leader.sessions.values())).values())
 
@@ -16,13 +17,14 @@ def reasons(cluster):
     ("agreement", "options", "expected"),
     [
         (0.9, {}, []),
-        (0.9, {"digest": bytes(32)}, ["vocabulary"]),
-        (0.9, {"context": 2}, ["error"]),
-        (0.9, {"step": 1000.0}, ["silent"]),
+        (0.9, {"digest": bytes(32)}, ["vocabulary"]),  # another vocabulary than the target's
+        (0.9, {"context": 2}, ["error"]),  # a context length of two tokens
+        (0.9, {"step": 1000.0}, ["silent"]),  # 1000 seconds per draft step
         (0.0, {}, ["wrong"]),
     ],
 )
 def test_the_reason_after_a_session(agreement, options, expected):
+    """The drafter matches the target at the rate `agreement`. A useful drafter gets no reason code."""
     cluster = Cluster()
     cluster.target()
     cluster.drafter("one", agreement, **options)

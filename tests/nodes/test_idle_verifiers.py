@@ -1,4 +1,7 @@
-"""Idle verifiers help with a long prefill and take further users: real models, on a simulated clock."""
+"""Idle verifiers act as pipeline stages for another's long prefill, and take a share of concurrent sessions.
+
+The tests run tiny real models, mostly on a simulated clock.
+"""
 
 import random
 from dataclasses import replace
@@ -35,7 +38,7 @@ SEED, LAYERS, CHUNK_ROWS = 5, 4, 32
 PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=20 * CHUNK_ROWS + 1))
 POSITIONS = len(PROMPT) - 1
 LAYER_S, FORWARD_S = 0.005, 0.04
-"""Simulated time of one position in one layer, and of a forward pass besides that."""
+"""Simulated seconds per token and layer, and fixed seconds per verification pass."""
 UNASSISTED_PREFILL_S = POSITIONS * LAYERS * LAYER_S
 
 
@@ -49,11 +52,12 @@ def model(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def expected(model):
+    """The tokens that a single machine generates."""
     return Machines(model).answer()[0]
 
 
 class Machines(Cluster):
-    """The leader's machine, "target", and those that :meth:`add` links to it."""
+    """A simulated cluster. It starts with one machine, "target", which is both leader and verifier."""
 
     def __init__(self, model, layer_s=LAYER_S):
         super().__init__()
@@ -62,7 +66,8 @@ class Machines(Cluster):
         compute = self.world.compute
 
         def with_scoring_time(node, job, result, took):
-            # The simulator reports a job's whole time as that of scoring, which would leave none for its prefill.
+            # The simulator counts a job's whole duration as scoring time. Report zero for a job without
+            # verification results, so that its duration counts as prefill.
             compute(node, job, replace(result, seconds=0.0) if getattr(result, "walks", None) == () else result, took)
 
         self.world.compute = with_scoring_time
@@ -70,17 +75,19 @@ class Machines(Cluster):
     def add(self, name, slowdown=1.0, features=ALL_FEATURES, drafts=False, verifies=True, **changes):
         """Add a verifier whose compute takes ``slowdown`` times as long. ``changes`` overrides its model offer."""
         loaded = load_verifier(self.model, compute=ONE_THREAD)
-        self.digest, own = loaded.offer.vocabulary_digest, replace(loaded.offer, **changes)
-        draft = offer(Role.DRAFTER, f"tm-1:{TARGET}", self.digest)
+        self.digest, target_offer = loaded.offer.vocabulary_digest, replace(loaded.offer, **changes)
+        draft = offer(Role.DRAFTER, f"tm-1:{TARGET}", self.digest)  # a synthetic test model
         roles = [Role.VERIFIER] * verifies + [Role.LEADER] * (name == "target") + [Role.DRAFTER] * drafts
-        machine = NodeMachine(hello(name, roles, [own] + [draft] * drafts))
-        config = VerifierConfig(own, keeps=True, shares=True, remembers=True)  # With prefix caching and sharing.
-        parts = {"pipeline": pipeline_of(loaded, machine.channel), "assistant": assistant_of(loaded)}
-        machine.roles[Role.VERIFIER] = self.verifiers[name] = Verifier(config, **parts)
+        machine = NodeMachine(hello(name, roles, [target_offer] + [draft] * drafts))
+        # Enable prefix caching, prefix sharing, and scoring of prefilled positions without another pass.
+        config = VerifierConfig(target_offer, keeps=True, shares=True, remembers=True)
+        # The two sides of a shared prefill: requesting help, and giving it.
+        components = {"pipeline": pipeline_of(loaded, machine.channel), "assistant": assistant_of(loaded)}
+        machine.roles[Role.VERIFIER] = self.verifiers[name] = Verifier(config, **components)
         node, layer_counts = SimNode(name, machine), []
 
-        def seconds(work):
-            if isinstance(work, SeatWork):
+        def job_seconds(work):
+            if isinstance(work, SeatWork):  # Another verifier reserves a layer range here.
                 layer_counts.append(work.last - work.first)
             if isinstance(work, LayersWork):
                 return slowdown * self.layer_s * len(work.slots) * layer_counts[-1] * (not work.restore)
@@ -95,7 +102,7 @@ class Machines(Cluster):
                 )
             return slowdown * (self.layer_s * layers + FORWARD_S * self.layer_s / LAYER_S * bool(work.score))
 
-        node.run[Role.VERIFIER] = loaded.executor.run, with_queueing(self.world, seconds)
+        node.run[Role.VERIFIER] = loaded.executor.run, with_queueing(self.world, job_seconds)
         if drafts:
             machine.roles[Role.DRAFTER] = Drafter(DrafterConfig(draft))
             node.run[Role.DRAFTER] = DraftExecutor(tm1_draft(TARGET)).run, self._draft_step
@@ -112,17 +119,21 @@ class Machines(Cluster):
         return 0.003
 
     def ask(self, prompt=PROMPT, max_tokens=4, followers=1, domain=bytes(32)):
-        """Open a session, and return its id."""
+        """Open a session, and return its id.
+
+        :param followers: standby verifiers allowed; 0 also keeps the prompt on one machine.
+        :param domain: prefix cache namespace; all zeros disables reuse.
+        """
         request = contract(prompt, max_tokens=max_tokens, digest=self.digest, temperature=0.8, seed=SEED)
         return self.open(request, followers=followers, domain=domain)
 
     def answer(self, session=None, **options):
-        """Return the tokens, and the seconds until the first as a share of the prefill on one machine."""
+        """Run a session to its end. Return its tokens, and its time to first token over UNASSISTED_PREFILL_S."""
         begin, session = self.world.now, session or self.ask(**options)
         self.finish(until=lambda: bool(self.streams[session]))
-        share = (self.world.now - begin) / UNASSISTED_PREFILL_S
+        ttft_ratio = (self.world.now - begin) / UNASSISTED_PREFILL_S
         self.finish(session)
-        return self.streams[session], share
+        return self.streams[session], ttft_ratio
 
     def run_until_prefilled(self, positions):
         pipeline = self.verifiers["target"].pipeline
@@ -141,17 +152,19 @@ class Machines(Cluster):
         return self
 
     def stage_of(self, name="second"):
+        """Return a helper's pipeline stage, which tracks its current reservation and counts accepted ones."""
         return self.verifiers[name].assistant.stage
 
 
 @pytest.mark.usual("1-0.55")
 @pytest.mark.parametrize(("others", "max_share"), [(1, 0.55), (3, 0.33)])
 def test_idle_verifiers_share_a_long_prefill(model, expected, others, max_share):
+    """Each helper processes nearly every prompt token, and is released afterwards."""
     machines = Machines(model)
     for name in "abc"[:others]:
         machines.add(name)
-    tokens, share = machines.answer()
-    assert tokens == expected and share < max_share
+    tokens, ttft_ratio = machines.answer()
+    assert tokens == expected and ttft_ratio < max_share
     for name in "abc"[:others]:
         assert (machines.stage_of(name).counters.rows > 0.9 * POSITIONS) and machines.stage_of(name).tenant is None
 
@@ -195,8 +208,8 @@ def test_response_survives_loss_of_second_machine(model, expected):
     session = machines.ask()
     machines.run_until_prefilled(POSITIONS // 2)
     machines.world.crash("second")
-    tokens, share = machines.answer(session)
-    assert tokens == expected and share < 0.55
+    tokens, ttft_ratio = machines.answer(session)
+    assert tokens == expected and ttft_ratio < 0.55
 
 
 def test_a_slow_machine_is_dropped_and_not_asked_again(model, expected):
@@ -218,8 +231,8 @@ def test_a_machine_leaves_for_its_own_user_and_comes_back(model, expected):
     machines.run_until_prefilled(CHUNK_ROWS)
     short = machines.ask(PROMPT[:8])
     assert machines.answer(short)[1] < 0.05 and machines.verifiers["second"].counters.verdicts == probed + 4
-    tokens, share = machines.answer(session)
-    assert tokens == expected and share < 0.75 and machines.stage_of().counters.heads == 2
+    tokens, ttft_ratio = machines.answer(session)
+    assert tokens == expected and ttft_ratio < 0.75 and machines.stage_of().counters.heads == 2
 
 
 def test_a_machine_that_keeps_leaving_cannot_hold_a_prefill_back(model, expected, monkeypatch):
@@ -240,8 +253,8 @@ def test_asking_a_busy_machine_costs_nothing(model, expected):
     machines.ask(PROMPT[:8], max_tokens=300, followers=0)
     machines.wait(0.1)
     machines.leader.preferred = (first,)
-    tokens, share = machines.answer()
-    assert tokens == expected and share < 1.02 and machines.stage_of().counters.heads == 0
+    tokens, ttft_ratio = machines.answer()
+    assert tokens == expected and ttft_ratio < 1.02 and machines.stage_of().counters.heads == 0
 
 
 def test_a_short_prefill_is_shared(model):
@@ -256,8 +269,8 @@ def test_a_short_prefill_is_shared(model):
 def test_the_new_part_of_a_cached_prompt_is_shared(model, expected, features, shared):
     machines = Machines(model).add("second", features=features)
     machines.answer(prompt=PROMPT[:500], followers=0, domain=b"d" * 32)
-    tokens, share = machines.answer(domain=b"d" * 32)
-    assert tokens == expected and (share < 0.7 * (POSITIONS - 500) / POSITIONS) == shared
+    tokens, ttft_ratio = machines.answer(domain=b"d" * 32)
+    assert tokens == expected and (ttft_ratio < 0.7 * (POSITIONS - 500) / POSITIONS) == shared
     assert (machines.verifiers["target"].pipeline.positions > 100) == shared
     assert [*machines.ends.values()][-1].stats.cached == 500
 
@@ -300,8 +313,8 @@ def test_helping_leaves_the_kv_cache_of_the_helper_alone(model):
 @pytest.mark.parametrize("followers", [0, 1])
 def test_the_helpers_drafter_waits_for_the_first_token(model, followers):
     machines = Machines(model).add("second", drafts=True)
-    _, share = machines.answer(followers=followers, max_tokens=12)
-    assert (machines.drafted_at[0] > 0.9 * share * UNASSISTED_PREFILL_S) == bool(followers)
+    _, ttft_ratio = machines.answer(followers=followers, max_tokens=12)
+    assert (machines.drafted_at[0] > 0.9 * ttft_ratio * UNASSISTED_PREFILL_S) == bool(followers)
 
 
 def session_counts(machines):

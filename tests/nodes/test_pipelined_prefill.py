@@ -1,4 +1,7 @@
-"""Stages help an unsplit target prefill a long prompt. Results are bit-identical even if they fail."""
+"""Pipeline-parallel prefill: helper machines (stages) compute some layers for a verifier that has the whole model.
+
+The logits are bit-identical to those of a local prefill, even if a helper fails.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ PROMPT = tuple(random.Random(SEED).choices(range(4, 512), k=11 * CHUNK_ROWS + 5)
 
 @dataclass
 class LoadedModels:
-    """A target, its helper stages, and the reference logits from a prefill without helpers."""
+    """A target, its helper stages, and a digest of the reference logits from a prefill without helpers."""
 
     name: str
     target: LoadedTarget
@@ -49,6 +52,7 @@ class LoadedModels:
     logits: str = ""
 
     def machines(self) -> PrefillCluster:
+        """Return a simulated 1 Gbit/s cluster. A request to it returns (time to first token, logits digest)."""
         return PrefillCluster(self.target, self.stages, 1.0)
 
 
@@ -64,16 +68,16 @@ def loaded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DSDP_HOME", str(folder / "home"))
         name = f"{write_model(folder / 'model', SHAPE, max_position_embeddings=512)}{request.param}"
-        found = LoadedModels(
+        models = LoadedModels(
             name, load_verifier(name, compute=ONE_THREAD), [load_helper_stage(name, each) for each in ("2:3", "1:3")]
         )
-        _, found.logits = PrefillCluster(found.target, [], 1.0).ask(PROMPT)
-        yield found
+        _, models.logits = PrefillCluster(models.target, [], 1.0).ask(PROMPT)
+        yield models
 
 
 @pytest.fixture(autouse=True)
 def simulated_times(monkeypatch):
-    """Give each row 10 ms in each layer. The tiny model's own times are noise, and too short to share."""
+    """Charge 10 ms per token and layer. The tiny model's real times are noisy, and too short to justify offloading."""
 
     def simulated_duration(self, work):
         self.results.append(self.loaded.executor.run(work))
@@ -91,7 +95,7 @@ def simulated_times(monkeypatch):
 
 
 def stage_rows(machines: PrefillCluster) -> list[int]:
-    """Rows that each stage has computed."""
+    """Return the number of token positions that each stage has computed."""
     return [machines.world.nodes[name].machine.roles[Role.STAGE].counters.rows for name in machines.stages]  # type: ignore[attr-defined]
 
 
@@ -105,27 +109,28 @@ def is_clean(loaded: LoadedModels, machines: PrefillCluster) -> bool:
 
 
 def test_three_machine_prefill_is_bit_identical(loaded: LoadedModels) -> None:
-    machines, before = loaded.machines(), loaded.target.backend.counters.rows
-    assert machines.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
-    shared = stage_rows(machines)
-    assert min(shared) >= machines.verifier.pipeline.positions > len(PROMPT) - CHUNK_ROWS
+    cluster, before = loaded.machines(), loaded.target.backend.counters.rows
+    assert cluster.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
+    offloaded_rows = stage_rows(cluster)
+    assert min(offloaded_rows) >= cluster.verifier.pipeline.positions > len(PROMPT) - CHUNK_ROWS
     assert loaded.target.backend.counters.rows - before < CHUNK_ROWS, "the prefill was not offloaded"
-    assert is_clean(loaded, machines)
-    machines.ask(PROMPT[:9])
-    assert stage_rows(machines) == shared
+    assert is_clean(loaded, cluster)
+    cluster.ask(PROMPT[:9])
+    assert stage_rows(cluster) == offloaded_rows
 
 
 @pytest.mark.parametrize("which", [0, 1])
 @pytest.mark.parametrize("fault", ["killed", "silent"])
 def test_lost_stage_costs_only_chunks_in_flight(loaded: LoadedModels, fault: str, which: int) -> None:
-    machines = loaded.machines()
-    node = machines.world.nodes[machines.stages[which]]
+    """A stage crashes or stops responding halfway through the prompt. The completed chunks are still used."""
+    cluster = loaded.machines()
+    node = cluster.world.nodes[cluster.stages[which]]
 
     def inject_fault() -> None:
-        machines.world.crash(node.name) if fault == "killed" else setattr(node, "alive", False)
+        cluster.world.crash(node.name) if fault == "killed" else setattr(node, "alive", False)
 
-    assert machines.ask(PROMPT, inject_fault)[1] == loaded.logits, f"seed {SEED}"
-    assert len(PROMPT) // 3 < machines.verifier.pipeline.positions < len(PROMPT) - 1 and is_clean(loaded, machines)
+    assert cluster.ask(PROMPT, inject_fault)[1] == loaded.logits, f"seed {SEED}"
+    assert len(PROMPT) // 3 < cluster.verifier.pipeline.positions < len(PROMPT) - 1 and is_clean(loaded, cluster)
 
 
 @pytest.mark.parametrize("fault", ["other bits", "too short", "too long", "fails"])
@@ -136,7 +141,7 @@ def test_output_of_a_broken_stage_is_discarded(
     run = executor.run
 
     def broken(work: Any) -> Any:
-        if stage.counters.heads > 1:  # Otherwise the prompt would be tried there for ever.
+        if stage.counters.heads > 1:  # A second reservation: fail instead of retrying forever.
             pytest.fail("the broken stage was asked again")
         done = run(work)
         if not getattr(done, "state", b""):
@@ -145,44 +150,45 @@ def test_output_of_a_broken_stage_is_discarded(
         return replace(done, state=states[fault]) if fault in states else "no memory"
 
     monkeypatch.setattr(executor, "run", broken)
-    machines = PrefillCluster(loaded.target, loaded.stages[:1], 1.0)
-    stage = machines.world.nodes["stage-0"].machine.roles[Role.STAGE]
+    cluster = PrefillCluster(loaded.target, loaded.stages[:1], 1.0)
+    stage = cluster.world.nodes["stage-0"].machine.roles[Role.STAGE]
     for _ in range(2):
-        assert machines.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
-    assert machines.verifier.pipeline.positions == 0 and is_clean(loaded, machines)
+        assert cluster.ask(PROMPT)[1] == loaded.logits, f"seed {SEED}"
+    assert cluster.verifier.pipeline.positions == 0 and is_clean(loaded, cluster)
     assert stage.counters.heads == 1
 
 
 def test_a_stage_with_other_weights_is_not_asked(loaded: LoadedModels) -> None:
     other = replace(loaded.stages[0], offer=replace(loaded.stages[0].offer, digests=bytes(32)))
-    machines = PrefillCluster(loaded.target, [other], 1.0)
-    assert machines.ask(PROMPT)[1] == loaded.logits and stage_rows(machines) == [0]
+    cluster = PrefillCluster(loaded.target, [other], 1.0)
+    assert cluster.ask(PROMPT)[1] == loaded.logits and stage_rows(cluster) == [0]
 
 
 def test_a_session_that_ends_midway_leaves_nothing_behind(loaded: LoadedModels) -> None:
-    machines = loaded.machines()
+    cluster = loaded.machines()
 
     def release() -> None:
-        (key,) = machines.verifier.sessions
-        machines.world.nodes[VERIFIER].handle(Received(*key, Release()))
+        (key,) = cluster.verifier.sessions
+        cluster.world.nodes[VERIFIER].handle(Received(*key, Release()))
         raise InterruptedError
 
     with pytest.raises(InterruptedError):
-        machines.ask(PROMPT, release)
-    assert is_clean(loaded, machines) and max(stage_rows(machines)) < len(PROMPT) - 1
+        cluster.ask(PROMPT, release)
+    assert is_clean(loaded, cluster) and max(stage_rows(cluster)) < len(PROMPT) - 1
 
 
-def test_state_waits_for_the_link_message_by_message(loaded: LoadedModels, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kv_state_messages_are_paced(loaded: LoadedModels, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A stage paces the messages that carry its KV state: it never sends two at the same instant."""
     monkeypatch.setattr("dsdproto.roles.stage.MAX_PAYLOAD", 2000)
-    machines, sent = loaded.machines(), list[tuple[float, str]]()
-    send = machines.world.send
+    cluster, sent = loaded.machines(), list[tuple[float, str]]()
+    send = cluster.world.send
 
     def recording_send(node: Any, number: int, channel: int, message: Any) -> None:
-        sent.extend([(machines.world.now, node.name)] * isinstance(message, Kept))
+        sent.extend([(cluster.world.now, node.name)] * isinstance(message, Kept))
         send(node, number, channel, message)
 
-    monkeypatch.setattr(machines.world, "send", recording_send)
-    assert machines.ask(PROMPT)[1] == loaded.logits
+    monkeypatch.setattr(cluster.world, "send", recording_send)
+    assert cluster.ask(PROMPT)[1] == loaded.logits
     assert len(set(sent)) == len(sent) > len(PROMPT) // 2
 
 
@@ -198,17 +204,18 @@ async def test_real_nodes_match_single_node_output(loaded: LoadedModels, tmp_pat
         async with open_node(config) as stage:
             while not any(Role.STAGE in link.peer.roles for link in node.host.machine.links.values()):
                 await trio.lowlevel.checkpoint()
-            together = await generate(node, contract, domain=bytes(32), followers=1)
+            pipelined = await generate(node, contract, domain=bytes(32), followers=1)
             assert stage.host.machine.roles[Role.STAGE].counters.rows == len(PROMPT) - TAIL_ROWS
         alone = await generate(node, contract, domain=bytes(32))
-    assert together.tokens == alone.tokens
+    assert pipelined.tokens == alone.tokens
 
 
 # ---------------------------------------------------------------- work assignment
 
 
-def test_the_layers_that_machines_take_make_equal_shares() -> None:
+def test_helpers_choose_layers_that_balance_the_load() -> None:
     held: list[tuple[int, int]] = []
+    # Each added helper evens out the 24 layers: the busiest machine has 12, then 8.
     for slowest in (12, 8):
         held.append(choose_assist_layers(24, held))
         assert balance_layers(24, [LayerRange(at, *each, 1.0) for at, each in enumerate(held)])[0] == slowest
@@ -216,6 +223,7 @@ def test_the_layers_that_machines_take_make_equal_shares() -> None:
 
 
 def test_a_slow_machine_gets_few_layers_or_none() -> None:
+    """Each range is (machine, first layer, end layer, time per layer relative to the verifier)."""
     assert balance_layers(24, [LayerRange(1, 12, 24, 3.0)]) == (18, [LayerRange(1, 18, 24, 3.0)])
     assert (
         balance_layers(24, [LayerRange(1, 12, 24, 30.0)])[1] == [] == balance_layers(24, [LayerRange(1, 8, 16, 1.0)])[1]
@@ -224,11 +232,13 @@ def test_a_slow_machine_gets_few_layers_or_none() -> None:
 
 @given(st.lists(st.tuples(st.integers(0, 11), st.integers(1, 12), st.floats(0.1, 20.0)), max_size=5))
 def test_split_assigns_each_layer_once_to_a_machine_that_holds_it(drawn: list[tuple[int, int, float]]) -> None:
-    held = [LayerRange(at, first, min(first + count, 12), pace) for at, (first, count, pace) in enumerate(drawn)]
-    slowest, cut = balance_layers(12, held)
-    assert [each.last for each in cut] == [each.first for each in cut[1:]] + [12] * bool(cut)
-    assert len({each.machine for each in cut}) == len(cut) and 1 <= (cut[0].first if cut else 12) <= slowest <= 12
-    for each in cut:
+    held = [LayerRange(at, first, min(first + count, 12), layer_s) for at, (first, count, layer_s) in enumerate(drawn)]
+    slowest, split = balance_layers(12, held)
+    assert [each.last for each in split] == [each.first for each in split[1:]] + [12] * bool(split)
+    assert (
+        len({each.machine for each in split}) == len(split) and 1 <= (split[0].first if split else 12) <= slowest <= 12
+    )
+    for each in split:
         assert held[each.machine].first <= each.first < each.last <= held[each.machine].last
         assert (each.last - each.first) * each.seconds <= slowest + 1e-6
 

@@ -34,7 +34,8 @@ RUN_ARGS = ["Hi", "--system", "Be short.", "-n", "12", "-t", "0.8", "--top-k", "
 """The arguments to version 0.3.0's `dsdp run` that produced the sample receipt."""
 
 
-def test_a_receipt_checks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_old_receipt_verifies(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """`dsdp check` reproduces a response that version 0.3.0 recorded, and parsing the file loses no field."""
     assert main(["check", str(RECEIPT), "--home", str(tmp_path)]) == 0
     assert capsys.readouterr().out.endswith(f"the same: {TARGET} reproduces all 12 tokens on this machine\n")
     document = json.loads(RECEIPT.read_text("utf-8"))
@@ -43,6 +44,7 @@ def test_a_receipt_checks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 
 @in_trio
 async def test_contract_and_receipt_are_compatible_with_old_check(tmp_path: Path) -> None:
+    """The same arguments record the same request and tokens as in 0.3.0, whose `dsdp check` accepts the new file."""
     testbed, file = LiveCluster.create(tmp_path), tmp_path / "new.json"
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as node:
         options = ["--peer", str(node.address), "--home", str(tmp_path), "--name", testbed.identity().name]
@@ -73,6 +75,7 @@ def test_saved_up_state_loads(tmp_path: Path) -> None:
 
 
 def test_options_model_and_guests_of_0_4_0() -> None:
+    """The saved command-line options, desired model and registered guest devices are restored."""
     folder = SAMPLES / "node-0.4.0"
     assert read_options(folder) == {"model": "smollm2-1.7b:q4", "max-context": 4096, "no-mdns": True}
     assert load_state(folder).wish == DesiredModel(7, "smollm2-1.7b:q4")
@@ -106,22 +109,23 @@ trio.run(main)
 
 
 @in_trio
-async def test_authority_identities_and_votes_of_the_first_version(tmp_path: Path) -> None:
+async def test_ca_identity_and_votes_of_0_1_0_load(tmp_path: Path) -> None:
+    """A node starts from the certificate authority, identity and voter log that version 0.1.0 wrote."""
     home, source = tmp_path / "home", unpack("0.1.0", tmp_path / "old")
     request = replace(contract(30, 0.8), commit_profile=CommitProfile.QUORUM)
     command = [sys.executable, "-c", SCRIPT_FOR_0_1_0, str(home), encode_payload(request).hex()]
-    made = subprocess.run(command, cwd=source, stdout=subprocess.PIPE, check=True, timeout=HANG_TIMEOUT_S)
-    cluster_id, node_id, session, code = json.loads(made.stdout)
-    assert Path(code).is_relative_to(source)
+    result = subprocess.run(command, cwd=source, stdout=subprocess.PIPE, check=True, timeout=HANG_TIMEOUT_S)
+    cluster_id, node_id, session, module_path = json.loads(result.stdout)
+    assert Path(module_path).is_relative_to(source)
 
     testbed, old = LiveCluster(home, load_cluster(home / "cluster")), load_identity(home)
     assert (testbed.cluster.cluster_id.hex(), testbed.cluster.name, old.node_id.hex()) == (cluster_id, "first", node_id)
     async with (
         open_node(NodeConfig(roles=(Role.LEADER, Role.VERIFIER, Role.VOTER), identity=old, target=TARGET)) as node,
-        open_node(testbed.config(Role.CLIENT, host=None, peers=(str(node.address),))) as newcomer,
+        open_node(testbed.config(Role.CLIENT, host=None, peers=(str(node.address),))) as new_client,
     ):
         ledger = node.host.machine.roles[Role.VOTER].seats[bytes.fromhex(session)].ledger
         assert (ledger.contract, ledger.model) == (request, TARGET)
         assert tuple(ledger.chain.tokens) == request.prompt + target_only(request) and ledger.group == (old.node_id,)
         # The old authority issued the new node's certificate, and the old identity accepts it.
-        assert tuple((await generate(newcomer, contract())).tokens) == target_only(contract())
+        assert tuple((await generate(new_client, contract())).tokens) == target_only(contract())

@@ -1,4 +1,7 @@
-"""Matrix products on other processors are bit-identical to this machine's, and within an instruction budget."""
+"""Cross-compiled kernels are bit-identical to the host's, and matmuls stay within an instruction budget.
+
+The harness runs a function named `gemm`, so tests wrap other kernels in one.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from tests.platforms.instructions import CrossCompiledGemm
 
 pytestmark = pytest.mark.platforms
 MAX_INSTRUCTIONS = {3: 0.35, 4: 0.2, "4mx": 0.35, 5: 0.35, 6: 0.35, 8: 0.35, 16: 0.35}
-"""Instructions for each multiply-add with four rows, by weight format (bits per weight)."""
+"""Maximum instructions per multiply-add for a batch of four rows, by bits per weight. "4mx" is MXFP4."""
 
 
 @pytest.mark.parametrize("bits", MAX_INSTRUCTIONS)
@@ -30,15 +33,15 @@ MAX_INSTRUCTIONS = {3: 0.35, 4: 0.2, "4mx": 0.35, 5: 0.35, 6: 0.35, 8: 0.35, 16:
     ("cpu", "dot_instructions"),
     [("cortex-a72", ""), ("cortex-a76", "sdot"), ("apple-m1", "sdot"), ("neoverse-v2", "sdot smmla sudot")],
 )
-def test_arm(tmp_path: Path, cpu: str, dot_instructions: str, bits: int) -> None:
-    product, (x, packed) = CrossCompiledGemm(cpu, bits, tmp_path), operands(bits)
+def test_arm_matmul_matches_the_host(tmp_path: Path, cpu: str, dot_instructions: str, bits: int) -> None:
+    gemm, (x, packed) = CrossCompiledGemm(cpu, bits, tmp_path), operands(bits)
     expected = run_gemm(compile_product(bits).function("gemm"), x, packed)
-    for rows, found in zip(ROW_COUNTS, product.of(x, packed, ROW_COUNTS), strict=True):
+    for rows, found in zip(ROW_COUNTS, gemm.of(x, packed, ROW_COUNTS), strict=True):
         assert found.tobytes() == expected[:rows].tobytes(), f"{rows} rows"
     useful = {4: {"sdot", "smmla"}, 8: {"sdot", "sudot"}, 16: set()}.get(bits, {"sdot"})
-    assert set(re.findall(r"\b(sdot|smmla|sudot)\b", product.assembly)) == useful.intersection(dot_instructions.split())
+    assert set(re.findall(r"\b(sdot|smmla|sudot)\b", gemm.assembly)) == useful.intersection(dot_instructions.split())
     if dot_instructions:
-        assert product.cost(4)[0] <= MAX_INSTRUCTIONS[bits]
+        assert gemm.cost(4)[0] <= MAX_INSTRUCTIONS[bits]
 
 
 @pytest.mark.parametrize("cpu", ["cortex-a72", "cortex-a76"])
@@ -46,34 +49,34 @@ def test_arm_fits_the_same_scales(tmp_path: Path, cpu: str, monkeypatch: pytest.
     """The search for quantization scales is bit-identical on ARM."""
     rows, depth, rng = 32, 2048, np.random.default_rng(1)
 
-    def as_product(module: ir.Module, *_: object) -> None:
+    def emit_gemm(module: ir.Module, *_: object) -> None:
         """A `gemm` that fits its rows' scales, and outputs each group's error and the first row's norm."""
         emit_kernels(module, bfloat16=False)
         e = Emitter(module, "gemm", PRODUCT, public=True)
         x, width, count, w, _, _, out, *_ = e.fn.args
-        shares, steps, lows = (e.at(e.b.bitcast(w, f32p), number * depth) for number in range(3))
-        e.b.call(module.globals["fit"], [x, count, width, shares, steps, lows])
-        e.b.call(module.globals["errors"], [x, count, width, shares, steps, lows, out])
-        e.b.call(module.globals["squares"], [x, count.type(1), width, shares, out])
+        importance, scales, offsets = (e.at(e.b.bitcast(w, f32p), number * depth) for number in range(3))
+        e.b.call(module.globals["fit"], [x, count, width, importance, scales, offsets])
+        e.b.call(module.globals["errors"], [x, count, width, importance, scales, offsets, out])
+        e.b.call(module.globals["squares"], [x, count.type(1), width, importance, out])
         e.finish()
 
-    x, given = rng.standard_normal((rows, depth), np.float32), np.zeros((8, depth), np.float32)
-    given[0], given[1], given[2] = rng.dirichlet(np.ones(32), depth // 32).ravel(), 0.27, -2
-    monkeypatch.setattr(kernels, "_product", as_product)
-    (found,) = CrossCompiledGemm(cpu, 4, tmp_path).of(x, given, [rows])
-    as_product(module := ir.Module("here"))
-    here = np.empty_like(found)
-    Library(module).function("gemm")(x.ctypes.data, depth, rows, given.ctypes.data, 0, 0, here.ctypes.data, 0, 0, 0)
-    assert found.tobytes() == here.tobytes() and 0 < np.median(here) < 0.27**2 / 12
+    x, inputs = rng.standard_normal((rows, depth), np.float32), np.zeros((8, depth), np.float32)
+    inputs[0], inputs[1], inputs[2] = rng.dirichlet(np.ones(32), depth // 32).ravel(), 0.27, -2
+    monkeypatch.setattr(kernels, "_product", emit_gemm)
+    (found,) = CrossCompiledGemm(cpu, 4, tmp_path).of(x, inputs, [rows])
+    emit_gemm(module := ir.Module("here"))
+    host = np.empty_like(found)
+    Library(module).function("gemm")(x.ctypes.data, depth, rows, inputs.ctypes.data, 0, 0, host.ctypes.data, 0, 0, 0)
+    assert found.tobytes() == host.tobytes() and 0 < np.median(host) < 0.27**2 / 12
 
 
 @pytest.mark.parametrize("top_p", [62_259, 65_536])
 @pytest.mark.parametrize("cpu", ["cortex-a72", "cortex-a76", "neoverse-v2"])
 def test_arm_samples_the_same_tokens(tmp_path, cpu, top_p, monkeypatch):
-    seed, position, width, temperature = 3, 77, 8, 52_429
+    seed, position, width, temperature = 3, 77, 8, 52_429  # Temperature and top-p are in units of 1/65536.
     row = np.random.default_rng(seed).normal(0, 2, 3001).astype(np.float32)
 
-    def as_product(module, *_):
+    def emit_gemm(module, *_):
         """A `gemm` that outputs the sampler's (score, token) pairs, followed by the top-k indices."""
         e = Emitter(module, "gemm", PRODUCT, public=True)
         logits, size, _, _, _, _, out, *_ = e.fn.args
@@ -84,7 +87,7 @@ def test_arm_samples_the_same_tokens(tmp_path, cpu, top_p, monkeypatch):
         e.b.call(emit_top_k(module), [logits, size, i64(100), scratch])
         e.finish()
 
-    monkeypatch.setattr(kernels, "_product", as_product)
+    monkeypatch.setattr(kernels, "_product", emit_gemm)
     unused_weights = np.zeros(SCRATCH_WORDS * len(row), np.uint8)  # Their number sets the size of the output.
     ((out,),) = CrossCompiledGemm(cpu, 4, tmp_path, vectorize=True).of(row[None], unused_weights, [1])
     expected = CoupledSampler(SamplingParameters(temperature, 0, top_p), seed).ranked(row, position, width)
@@ -92,7 +95,9 @@ def test_arm_samples_the_same_tokens(tmp_path, cpu, top_p, monkeypatch):
     assert out.view(np.int32)[4 * width :][:100].tolist() == sorted(np.argsort(-row)[:100])
 
 
-def test_four_bits_gain_by_vnni(tmp_path: Path) -> None:
+def test_vnni_reduces_4_bit_instruction_count(tmp_path: Path) -> None:
     """With 256-bit vectors, each value needs its own broadcast, and there are only sixteen registers."""
-    avx2, narrow, wide = (CrossCompiledGemm(cpu, 4, tmp_path).cost(4)[0] for cpu in ("znver3", "alderlake", "znver4"))
-    assert wide <= 2 / 3 * avx2 and narrow <= 5 / 6 * avx2
+    avx2, vnni_256, vnni_512 = (
+        CrossCompiledGemm(cpu, 4, tmp_path).cost(4)[0] for cpu in ("znver3", "alderlake", "znver4")
+    )
+    assert vnni_512 <= 2 / 3 * avx2 and vnni_256 <= 5 / 6 * avx2

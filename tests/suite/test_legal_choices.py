@@ -1,4 +1,4 @@
-"""Choices that the specification leaves to a node fail no case."""
+"""The conformance suite does not fail a node for behavior that the specification allows."""
 
 from types import SimpleNamespace
 
@@ -19,7 +19,7 @@ from dsdproto.wire.messages import Error, ModelOffer, Ping
 from tests.support.patched_example import patched_example
 
 
-def test_a_verifier_may_take_as_many_nodes_as_verify_holds():
+def test_verifier_may_accept_the_maximum_tree_size():
     """The suite exceeds a verifier's tree size limit by one node, unless that limit is the protocol's maximum."""
 
     def request(max_nodes):
@@ -30,7 +30,7 @@ def test_a_verifier_may_take_as_many_nodes_as_verify_holds():
         request(255)
 
 
-def test_a_verifier_may_claim_no_profile():
+def test_verifier_may_omit_its_numeric_profile():
     async def model():
         vocabulary = {"vocabulary_size": 9, "vocabulary_digest": bytes(32)}
         return UnknownModel.of(ModelOffer(role=int(Role.VERIFIER), name="m", max_context=64, **vocabulary))
@@ -49,7 +49,7 @@ def test_a_dialer_may_refuse_a_certificate_with_one_error():
     assert not any(map(_may_be_a_refusal, others))
 
 
-def test_a_voter_may_be_full():
+def test_case_is_skipped_if_the_voter_is_at_its_session_limit():
     command = patched_example("live.VoterConfig = partial(live.VoterConfig, max_sessions=1)")
     with ExecAdapter(command) as adapter:
         first, second = (Runner(adapter, Options(seed)).run([load()["voter/promise"]])[0].outcome for seed in (1, 2))
@@ -57,16 +57,17 @@ def test_a_voter_may_be_full():
 
 
 @pytest.mark.parametrize("name", ["guesses-beside-a-newcomer", "once-of-two"])
-def test_an_authority_may_serve_one_newcomer_at_a_time(name):
+def test_certificate_authority_may_serve_one_joining_node_at_a_time(name):
+    """Cases that need two concurrent join connections are skipped if the second one is refused."""
     connections = []
 
     async def token():
         return "token"
 
-    async def visit(token):
+    async def connect(token):
         if connections:
             raise NoService("connection refused")
         connections.append(token)
 
     with pytest.raises(Skipped, match="one joining node at a time"):
-        trio.run(load()[f"join-authority/{name}"].check, SimpleNamespace(token=token, visit=visit))
+        trio.run(load()[f"join-authority/{name}"].check, SimpleNamespace(token=token, visit=connect))

@@ -1,4 +1,4 @@
-"""A mock peer's own bookkeeping never fails a correct node."""
+"""The conformance suite's mock peers track channels and answer PINGs, so that they never fail a correct node."""
 
 import random
 
@@ -31,10 +31,10 @@ def mock_verifier():
     """Return a mock verifier that allows one channel and has received READY, and the node's end of its stream."""
     identity = Authority.new().identity("suite")
     hello = hello_of(identity, random.Random(1), (Role.VERIFIER,), max_channels=1)
-    near, far = trio.testing.memory_stream_pair()
-    peer = Peer("verifier", Trial(next(iter(load())), seed=1), near, identity, hello)
-    peer.judge.taken(frame(0, m.Ready(negotiated=bytes(32))))
-    return peer, far
+    mock_end, node_end = trio.testing.memory_stream_pair()
+    peer = Peer("verifier", Trial(next(iter(load())), seed=1), mock_end, identity, hello)
+    peer.judge.taken(frame(0, m.Ready(negotiated=bytes(32))))  # Feed the protocol checker a frame from the node.
+    return peer, node_end
 
 
 @pytest.mark.parametrize("unchecked", [False, True])
@@ -44,6 +44,11 @@ def mock_verifier():
     ids=["node-releases", "node-fails", "mock-refuses", "still-open"],
 )
 def test_only_open_channels_count_against_max_channels(sent, received, violated, unchecked):
+    """The node opens channel 2, then 4. That exceeds the limit of one (clause CH-5) only if channel 2 is still open.
+
+    In between, the mock replies with `sent`, with or without validating it, and the node may send `received`.
+    """
+
     async def main():
         peer, _ = mock_verifier()
         checker = peer.judge
@@ -59,6 +64,7 @@ def test_only_open_channels_count_against_max_channels(sent, received, violated,
 
 
 def test_ping_at_the_status_deadline_is_answered():
+    """A PING that arrives just as the mock switches from manual back to automatic replies still gets its PONG."""
     clock = trio.testing.MockClock()
 
     async def main():

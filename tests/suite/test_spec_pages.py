@@ -10,33 +10,36 @@ import pytest
 
 from conformance import pages, versions
 from conformance._role_pages.outlines import EXTENSIONS, page_clauses
-from conformance.clauses import CORE, Level, known, read
+from conformance.clauses import CORE, Level
+from conformance.clauses import known as known_clauses
+from conformance.clauses import read as parse_clauses
 from conformance.spec_files import anchor, files, whole
 from dsdproto.registry import ErrorCode, Role
 from tests.support.spec_text import ROOT, between, spec
 
-REMEDY = "run: python -m conformance.update_spec"
+UPDATE_HINT = "run: python -m conformance.update_spec"
 
 
 @pytest.fixture(scope="module")
 def generated() -> dict[str, str]:
+    """The freshly generated text of each page, by file name."""
     return pages.pages(spec())
 
 
-def test_the_files_are_those_of_this_specification(generated: dict[str, str]) -> None:
+def test_generated_files_are_up_to_date(generated: dict[str, str]) -> None:
     written = {path.name: path.read_text("utf-8") for path in (ROOT / "spec").iterdir() if path.name in generated}
-    assert written == generated, REMEDY
-    assert between(spec(), "roles") == pages.roles_table(generated), REMEDY
+    assert written == generated, UPDATE_HINT
+    assert between(spec(), "roles") == pages.roles_table(generated), UPDATE_HINT
 
 
-@pytest.mark.parametrize("role", pages.FIRST)
-def test_a_role_reads_each_of_its_clauses_and_no_other_plane(role: Role, generated: dict[str, str]) -> None:
+@pytest.mark.parametrize("role", pages.FIRST)  # every role that has a page
+def test_role_page_has_only_its_own_clauses_and_messages(role: Role, generated: dict[str, str]) -> None:
     text = generated[f"{role.name.lower()}.md"]
-    copied = read(text)
+    copied = parse_clauses(text)
     assert list(copied) == page_clauses(role)
     for name, clause in copied.items():
-        assert clause.text.startswith(known()[name].text), name
-        assert known()[name].document in (CORE, EXTENSIONS.get(role)), name
+        assert clause.text.startswith(known_clauses()[name].text), name
+        assert known_clauses()[name].document in (CORE, EXTENSIONS.get(role)), name
     headings = set(re.findall(r"^\*\*([A-Z_]+) \(", text, re.M))
     assert ("VERIFY" in headings) == (role in (Role.LEADER, Role.VERIFIER))
     assert ("PROPOSE" in headings) == (role in (Role.LEADER, Role.DRAFTER))
@@ -46,7 +49,7 @@ def test_a_role_reads_each_of_its_clauses_and_no_other_plane(role: Role, generat
 @pytest.mark.parametrize("role", pages.FIRST)
 def test_role_page_has_every_clause_that_addresses_the_role(role: Role) -> None:
     subject = re.compile(rf"\b(?:A|An|The|Each|Every|, a|, the) (?:{role.name.lower()}|endpoint) (?:MUST|SHOULD)")
-    clauses = [clause for clause in known().values() if clause.document in (CORE, EXTENSIONS.get(role))]
+    clauses = [clause for clause in known_clauses().values() if clause.document in (CORE, EXTENSIONS.get(role))]
     addressed = {clause.id for clause in clauses if subject.search(clause.text)}
     assert len(addressed) > 10
     if role not in (Role.LEADER, Role.DRAFTER):
@@ -55,7 +58,7 @@ def test_role_page_has_every_clause_that_addresses_the_role(role: Role) -> None:
 
 
 def test_core_clauses_without_a_role_page() -> None:
-    core = {name for name, clause in known().items() if clause.document == CORE}
+    core = {name for name, clause in known_clauses().items() if clause.document == CORE}
     # No core message has an id in text form or a signature. R-3 addresses editors, and D-5 repeats S-SAMP-11.
     unused = {"N-3", "N-4", "N-5", "N-6", "N-7", "R-3", "S-SAMP-11"}
     assert core.difference(*map(page_clauses, pages.FIRST)) == unused
@@ -71,15 +74,15 @@ def test_role_page_defines_its_error_codes(role: Role, generated: dict[str, str]
 def test_drafter_page_is_complete_and_short(generated: dict[str, str]) -> None:
     text = generated["drafter.md"]
     before_first_test, rest = text.split("dsdp-conformance issue")
-    assert {"T-3", "N-1", "R-10", "S-11", "D-14"} <= read(before_first_test).keys()
-    assert {"S-RNG-1", "S-RNG-2", "S-SAMP-5", "S-SAMP-7", "S-TM1-4"} <= read(rest).keys()
+    assert {"T-3", "N-1", "R-10", "S-11", "D-14"} <= parse_clauses(before_first_test).keys()
+    assert {"S-RNG-1", "S-RNG-2", "S-SAMP-5", "S-SAMP-7", "S-TM1-4"} <= parse_clauses(rest).keys()
     attach = text.partition("**ATTACH (")[2].partition("**ATTACHED (")[0]
     assert re.findall(r"^\| (\d+) ", attach, re.M) == list("123456")
     assert pages.count_words(text) < 10_200
 
 
 def test_every_must_is_in_the_list(generated: dict[str, str]) -> None:
-    musts = [name for name, clause in read(spec()).items() if clause.level is Level.MUST]
+    musts = [name for name, clause in parse_clauses(spec()).items() if clause.level is Level.MUST]
     assert re.findall(r"^\d+\. \[([^\]]+)\]", generated["musts.md"], re.M) == musts
 
 
@@ -91,8 +94,8 @@ def test_table_lists_message_recipients(generated: dict[str, str]) -> None:
     assert tokens["kind"] == "tokens" and tokens["max_items"] > 1
 
 
-def test_the_rules_of_the_table_are_those_of_their_clauses(generated: dict[str, str]) -> None:
-    table, clauses = json.loads(generated["registry.json"]), read(spec())
+def test_registry_rules_match_their_clauses(generated: dict[str, str]) -> None:
+    table, clauses = json.loads(generated["registry.json"]), parse_clauses(spec())
     rules = table["rules"]
     for kind, clause in (("ascending", "R-6"), ("one_byte_for_each_token", "R-8")):
         assert all(f"`{name.partition('.')[2]}`" in clauses[clause].text for name in rules[kind])
@@ -112,7 +115,7 @@ def test_tutorial_frames_match_the_example_session() -> None:
         assert re.sub(r"\s", "", header + codes) in example, header
 
 
-def test_the_fields_of_an_extension_stand_in_the_table_of_their_message(tmp_path: Path) -> None:
+def test_extension_fields_are_merged_into_the_message_table(tmp_path: Path) -> None:
     (tmp_path / "spec").mkdir()
     added = "| in | key | field |\n|---|---|---|\n| OPEN | 3 | more |\n\n### 2.1 Who\n\nAll.\n"
     (tmp_path / "spec" / "votes.md").write_text(added)
@@ -125,7 +128,7 @@ def test_the_fields_of_an_extension_stand_in_the_table_of_their_message(tmp_path
         whole(tmp_path / "SPEC.md")
 
 
-def test_links_between_the_documents_lead_somewhere() -> None:
+def test_links_between_documents_resolve() -> None:
     for path in files():
         for target, mark in re.findall(r"\]\(([\w./-]*)#?([^):]*)\)", path.read_text("utf-8")):
             text = (path.parent / target if target else path).read_text("utf-8")
@@ -156,7 +159,7 @@ def test_links_to_the_sections_of_draft_5_still_resolve():
     assert {clause.anchor for clause in versions.load("draft-5").clauses.values()} <= anchors
 
 
-def test_a_pointer_stands_for_the_text_that_it_names(tmp_path: Path) -> None:
+def test_section_link_expands_to_the_linked_text(tmp_path: Path) -> None:
     (tmp_path / "spec").mkdir()
     (tmp_path / "spec" / "votes.md").write_text(
         "# Votes\n\n### 2.1 Who\n\nAll.\n\n#### Deeper\n\nx\n\n### 2.2 When\n\nNever.\n"

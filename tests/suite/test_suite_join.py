@@ -1,4 +1,4 @@
-"""The suite's live cases of joining: the reference passes them, and commands that break a clause do not."""
+"""Conformance cases for joining a cluster: the reference commands pass them, and injected bugs are detected."""
 
 from __future__ import annotations
 
@@ -43,6 +43,7 @@ SAMPLE = (
 # (fault in broken_joining.py, a case that detects it, the clause that it cites)
 EXTENSION_FAULTS = (
     ("gives_the_client_all_roles", "join-authority/client-roles", "RC-3"),
+    # Multi-use (fleet) tokens: the machine limit, wrong secrets, certificate contents and renewal.
     ("takes_a_machine_too_many", "join-fleet/places", "FL-2"),
     ("counts_a_key_again", "join-fleet/places", "FL-2"),
     ("closes_a_fleet_to_guesses", "join-fleet/guesses", "FL-2"),
@@ -52,22 +53,26 @@ EXTENSION_FAULTS = (
     ("renews_without_the_fleet", "join-fleet/renewal", "FL-4"),
     ("renews_with_all_roles", "join-fleet/renewal", "FL-4"),
     ("renews_for_long", "join-fleet/renewal", "FL-4"),
+    # Joining through a WebSocket: wrong URL path, unchecked subprotocol, no fallback to the next address.
     ("asks_at_another_path", "join-newcomer/websocket", "W-5"),
     ("takes_any_websocket", "join-newcomer/websocket-of-another-kind", "W-2"),
     ("tries_one_address", "join-newcomer/websocket-of-another-kind", "W-5"),
 )
 ALL_FAULTS = (
     *EXTENSION_FAULTS,
+    # Bugs in the certificate authority, such as unlimited wrong secrets or an unchecked proof of key possession.
     ("hears_any_number_of_guesses", "join-authority/guesses", "J-8"),
     ("takes_any_proof", "join-authority/faulty-requests", "J-5"),
     ("counts_bad_proofs_as_guesses", "join-authority/faulty-requests", "J-5"),
-    ("lets_two_in", "join-authority/once", "J-6"),
+    ("lets_two_in", "join-authority/once", "J-6"),  # accepts a single-use token twice
     ("reads_long_payloads", "join-authority/payload-too-long", "J-10"),
     ("answers_an_error_with_an_error", "join-authority/error-first", "E-6"),
-    ("numbers_no_certificates", "join-authority/renewal", "J-9"),
+    ("numbers_no_certificates", "join-authority/renewal", "J-9"),  # reuses a serial number
     ("gives_all_one_subject", "join-authority/same-name", "T-4"),
     ("speaks_first", "join-authority/says-nothing-first", "J-10"),
     ("prints_no_token", "join-authority/lets-in", ADAPTER_VIOLATION),
+    # Bugs in the joining node, in order: ignores the pinned CA, skips validating its certificate, saves it before
+    # validation, signs with the wrong context string, and exits with 0 on failure.
     ("talks_to_anybody", "join-newcomer/other-authority", "J-3"),
     ("takes_any_answer", "join-newcomer/answer-with-another-cluster-id", "J-7"),
     ("keeps_what_it_discards", "join-newcomer/answer-with-another-cluster-id", "J-7"),
@@ -84,7 +89,11 @@ def no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def make_adapter(home: Path, *program: str) -> JoinAdapter:
-    """``dsdp token`` and ``dsdp join``, the first for an authority in ``home``; and a node with a fleet."""
+    """Create a CA in ``home``. Return an adapter that runs ``dsdp token``, ``dsdp join`` and a multi-use token server.
+
+    :param program: Python arguments that run in place of the real ``dsdp``.
+
+    """
     init_cluster(cluster_dir(home), "ours")
     dsdp = shlex.join([sys.executable, *(program or ("-c", MAIN))])
     token = f"{dsdp} token --home {shlex.quote(str(home))} --host 127.0.0.1 --roles drafter"
@@ -166,14 +175,14 @@ def test_tokenless_renewal_is_checked(fault, warned, tmp_path):
 
 
 @pytest.mark.slow
-def test_counting_failed_joins_of_strangers_gives_a_warning(tmp_path: Path) -> None:
+def test_counting_unknown_tokens_as_wrong_secrets_warns(tmp_path: Path) -> None:
     adapter = make_adapter(tmp_path, str(SCRIPT), "counts_strangers")
     (result,) = run_cases(adapter, [load()["join-authority/guesses-of-strangers"]])
     assert result.outcome.verdict is Verdict.WARN, result.outcome
 
 
 @pytest.mark.slow
-def test_without_a_home_newcomers_come_one_by_one(tmp_path: Path) -> None:
+def test_joins_run_serially_without_a_home_placeholder(tmp_path: Path) -> None:
     """They always join the same cluster, so an implementation with a single identity store can be tested."""
     dsdp = shlex.join([sys.executable, "-c", MAIN])
     adapter = JoinAdapter(None, f"{dsdp} join --home {shlex.quote(str(tmp_path))} {{token}}")
@@ -214,7 +223,7 @@ def test_placeholders_are_substituted_per_argument() -> None:
     assert words == ["join", "--home=/x y", "a b", "{tokens}"]
 
 
-def test_a_program_that_is_not_there(tmp_path: Path) -> None:
+def test_missing_program_is_reported(tmp_path: Path) -> None:
     async def start() -> None:
         trial = Trial(load()["join-authority/once"], seed=1)
         async with running(TOKEN_COMMAND, [str(tmp_path / "none")], trial):

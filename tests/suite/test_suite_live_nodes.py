@@ -1,4 +1,7 @@
-"""The reference nodes pass conformance level 3: every case via ``--exec``, and a sample via ``--dial``."""
+"""The reference nodes pass the conformance suite's live cases (level 3).
+
+Every case runs on nodes that a test adapter starts (``--exec``). A sample also dials a running node (``--dial``).
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ JOIN_FIELDS = {
     ("Join", "certificate"),
     ("Joined", "client_certificate"),
 }
-"""Fields that belong to the cases of joining, which have commands of their own."""
+"""(message, field) pairs that belong to the cluster join cases, which run under separate commands."""
 EXAMPLE = [sys.executable, "-m", "conformance.examples.python"]
 
 
@@ -53,26 +56,27 @@ def never_sent(results: list[Result]) -> set[tuple[str, str]]:
     for result in results:
         for entry in result.wire.entries:
             if entry.direction is Direction.SENT and not entry.door:  # Skip the adapter's control messages.
-                optional -= set(_present(entry.data))
+                optional -= set(_present_fields(entry.data))
     return optional
 
 
-def _present(data: bytes) -> Iterator[tuple[str, str]]:
+def _present_fields(data: bytes) -> Iterator[tuple[str, str]]:
+    """Yield (record type, field name) for each field that is set in these frames, including nested records."""
     with suppress(PeerError):  # many of the suite's messages are deliberately invalid
         for frame in FrameDecoder(1 << 24).feed(data):
-            waiting = [decode_message(frame)]
-            while waiting:
-                record = waiting.pop()
+            stack = [decode_message(frame)]
+            while stack:
+                record = stack.pop()
                 for each in SPECS[type(record)].fields if type(record) in SPECS else ():
                     value = getattr(record, each.name)
-                    waiting += value if isinstance(value, tuple) else [value]
+                    stack += value if isinstance(value, tuple) else [value]
                     if value is not None:
                         yield type(record).__name__, each.name
 
 
-@some_cases(7, 24)
+@some_cases(7, 24)  # `make test` runs every 24th case from index 7, and `make slow` runs all.
 def test_reference_nodes_pass_level_3(part: slice) -> None:
-    """On a busy machine, a verifier may finish its prefill before it can fetch state, which ST-6 allows."""
+    """On a busy machine, a verifier may finish its prefill before it can fetch a KV cache, which ST-6 allows."""
     results = run_exec_cases([*EXAMPLE, "--nodes", "reference_nodes.door"], part=part, stages=True)
     assert [fault for fault in faults(results) if "finished its prefill before it fetched state" not in fault] == []
     counts = Counter(result.outcome.verdict for result in results)
@@ -81,10 +85,11 @@ def test_reference_nodes_pass_level_3(part: slice) -> None:
         assert counts[Verdict.PASS] > 900, counts
         # Leaders request audits only if configured to (clause L-22).
         audit_fields = {("Followed", "token"), ("Followed", "margin")}
-        # TM-1 has no draft head here, so head drafts cannot be requested. The variant "verifier-guessing" covers them.
+        # The test model has no draft head here, so VERIFY cannot request its drafts.
+        # The variant "verifier-guessing" covers them.
         others = {("Verify", "guesses"), ("Renewed", "certificate"), ("Passed", "compute_us")}
-        unmet = never_sent(results) - {*audit_fields, *others, *JOIN_FIELDS}
-        assert not unmet, "no case sends these fields"
+        uncovered = never_sent(results) - {*audit_fields, *others, *JOIN_FIELDS}
+        assert not uncovered, "no case sends these fields"
 
 
 @pytest.mark.slow
@@ -106,7 +111,7 @@ def test_the_largest_report_has_every_optional_field():
     assert not {record for record, _ in never_sent(results)} & {"PeerReport", "NodeReport", "LocalModel"}
 
 
-def test_another_persons_question_never_reaches_a_guest() -> None:
+def test_guest_never_receives_another_users_prompt() -> None:
     cases = cases_of(Role.LEADER, "guest-drafts", "guest-and-others", "guest-late")
     with ExecAdapter([sys.executable, "-m", "reference_nodes.door"]) as adapter:
         results = Runner(adapter, Options(seed=1, patience=3.0)).run(cases)
@@ -116,8 +121,8 @@ def test_another_persons_question_never_reaches_a_guest() -> None:
 @pytest.mark.slow
 @some_cases(0, 78)
 def test_example_alone_passes_level_3(part: slice) -> None:
-    """The example has its own links and storage, on asyncio. It lacks some extensions."""
+    """The example implementation has its own networking and storage, on asyncio. It lacks some extensions."""
     features = [f"feature {name}" for name in ("STATE", "ROLES", "PLACEMENT", "WEIGHTS")]
-    lacks = (*features, "accepts no WebSocket", "support welcome")
+    unsupported = (*features, "accepts no WebSocket", "support welcome")
     found = faults(run_exec_cases(EXAMPLE, part=part))
-    assert [fault for fault in found if not any(each in fault for each in lacks)] == []
+    assert [fault for fault in found if not any(each in fault for each in unsupported)] == []

@@ -1,4 +1,7 @@
-"""Conformance level 2: transcripts match the recording state machines, the example passes, and bad readers fail."""
+"""Tests of conformance level 2, in which an implementation replays recorded traffic and reports the resulting state.
+
+The Python example's replay must match the simulated nodes that made the recording, and buggy variants must fail.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +25,10 @@ from conformance.static import vectors
 from conformance.transcripts import HERE, KIND
 from conformance.transcripts.breach_table import breaches
 from conformance.transcripts.breaches import scene as build_scenario
-from conformance.transcripts.make import broken, recorded
-from conformance.transcripts.recording import cut, steps_of, transcript
+from conformance.transcripts.make import broken as violation_transcript
+from conformance.transcripts.make import recorded
+from conformance.transcripts.recording import cut as split_randomly
+from conformance.transcripts.recording import steps_of, transcript
 from conformance.transcripts.scenes import SCENES as SCENARIOS
 from conformance.transcripts.scenes import Scene as Scenario
 from conformance.transcripts.stage import alone as decode_target_only
@@ -47,11 +52,11 @@ def channels_of_plane(conclusions: dict[str, Any], plane: str) -> list[dict[str,
     return [channel for channel in conclusions["channels"] if channel["plane"] == plane]
 
 
-# ---------------------------------------------------------------- conclusions against the machines
+# ---------------------------------------------------------------- replayed state against the recording nodes
 
 
 @pytest.mark.parametrize("make", SCENARIOS, ids=lambda make: make.__name__)
-def test_the_stream_is_the_targets_own(make: Callable[[], Scenario]) -> None:
+def test_replayed_stream_matches_target_only_decoding(make: Callable[[], Scenario]) -> None:
     scenario = build_scenario(make)
     streams = {
         recorder: channels_of_plane(replay_node(scenario, recorder), "session") for recorder in scenario.recorders
@@ -67,43 +72,45 @@ def test_the_stream_is_the_targets_own(make: Callable[[], Scenario]) -> None:
         assert (seen[-1]["position"], seen[-1]["digest"]) == (client.chain.position, client.chain.digest.hex())
         assert all(channel["state"] == "closed" for channel in seen)
     for recorder, channels in streams.items():
-        if recorder == "leader" and scenario.name != "given-up":  # there, what the leader sent crossed the end
+        if recorder == "leader" and scenario.name != "given-up":  # that client aborts with tokens in flight
             assert [each["tokens"] for each in channels] == [each["tokens"] for each in streams["client"]]
 
 
 @pytest.mark.parametrize("make", SCENARIOS, ids=lambda make: make.__name__)
 def test_accounting_matches_end_message(make: Callable[[], Scenario]) -> None:
+    """Draft token counters from replaying the leader's traffic equal the statistics that the client received."""
     scenario = build_scenario(make)
     if "leader" not in scenario.recorders:
         return
-    accounts = {each["session"]: each for each in replay_node(scenario, "leader")["books"]}
+    counters = {each["session"]: each for each in replay_node(scenario, "leader")["books"]}
     items = [item for item in scenario.stage.nodes["client"].delivered if isinstance(item, SessionItem)]
     ends = {item.session.hex(): item.item.stats for item in items if isinstance(item.item, Completed)}
     assert ends or scenario.name == "given-up"
     for session, stats in ends.items():
         assert stats is not None
         expected = {"drafted": stats.drafted, "accepted": stats.accepted, "waste": list(stats.waste), "live": 0}
-        assert accounts[session] == {"session": session, **expected}
+        assert counters[session] == {"session": session, **expected}
         assert stats.drafted == stats.accepted + sum(stats.waste)
 
 
 @pytest.mark.parametrize("make", SCENARIOS, ids=lambda make: make.__name__)
 def test_both_channel_ends_agree(make: Callable[[], Scenario]) -> None:
+    """The recordings of the leader and of each peer yield the same state for the channels between them."""
     scenario = build_scenario(make)
     if "leader" not in scenario.recorders or scenario.name in ("drafter-lost", "verifier-lost", "given-up"):
         return
-    mine = replay_node(scenario, "leader")
+    leader_state = replay_node(scenario, "leader")
     for recorder in scenario.recorders:
         if recorder == "leader":
             continue
-        numbers = [n for n, (_, peer) in enumerate(scenario.stage.nodes["leader"].sides.values())
+        connections = [n for n, (_, peer) in enumerate(scenario.stage.nodes["leader"].sides.values())
                    if peer == scenario.stage.nodes[recorder].machine.hello.node_id]  # fmt: skip
-        theirs = replay_node(scenario, recorder)
-        there = [dict(channel) for channel in mine["channels"] if channel["connection"] in numbers]
-        here = [dict(channel) for channel in theirs["channels"]]
-        for channel in (*there, *here):
+        peer_state = replay_node(scenario, recorder)
+        at_leader = [dict(channel) for channel in leader_state["channels"] if channel["connection"] in connections]
+        at_peer = [dict(channel) for channel in peer_state["channels"]]
+        for channel in (*at_leader, *at_peer):
             del channel["connection"], channel["opened_by"]
-        assert here == there
+        assert at_peer == at_leader
 
 
 def test_voter_logs_match_the_client_stream() -> None:
@@ -119,15 +126,19 @@ def test_voter_logs_match_the_client_stream() -> None:
 def test_every_transcript_has_grease_both_ways() -> None:
     names = {f"0x{code:02x}" for code in GREASE_TYPES}
     for name, each in PUBLISHED.items():
-        conclusions = each["expect"]["ok"]
-        for number, connection in enumerate(conclusions["connections"]):
+        replayed = each["expect"]["ok"]
+        for number, connection in enumerate(replayed["connections"]):
             if connection["state"] == "handshake" or name.startswith("breach/"):
                 continue
             for direction in ("in", "out"):
-                greasy = [
-                    frame for frame in conclusions["frames"] if frame[:2] == [number, direction] and frame[3] in names
+                grease_frames = [
+                    frame for frame in replayed["frames"] if frame[:2] == [number, direction] and frame[3] in names
                 ]
-                assert greasy and all(frame[4] == "ignored" for frame in greasy), (name, number, direction)
+                assert grease_frames and all(frame[4] == "ignored" for frame in grease_frames), (
+                    name,
+                    number,
+                    direction,
+                )
 
 
 # ---------------------------------------------------------------- files
@@ -136,9 +147,9 @@ def test_every_transcript_has_grease_both_ways() -> None:
 def test_published_transcripts_replay_as_expected() -> None:
     assert len(PUBLISHED) == sum(len(vectors.load(name, HERE, KIND)) for name in FILES) > 150
     for name, each in PUBLISHED.items():
-        conclusions = replay(each["request"]["transcript"])
-        conclusions.get("violation", {}).pop("clause", None)
-        assert json.loads(json.dumps(conclusions)) == each["expect"]["ok"], name
+        replayed = replay(each["request"]["transcript"])
+        replayed.get("violation", {}).pop("clause", None)
+        assert json.loads(json.dumps(replayed)) == each["expect"]["ok"], name
 
 
 def test_released_transcripts_change_only_with_a_new_revision(tmp_path: Path) -> None:
@@ -154,11 +165,12 @@ def test_released_transcripts_change_only_with_a_new_revision(tmp_path: Path) ->
     assert changed == []
 
 
-def test_every_breach_is_found_where_it_is_put_and_published() -> None:
+def test_injected_violations_are_detected_and_published() -> None:
+    """Building a transcript raises ValueError unless its violation is detected at the frame where it was injected."""
     names = [breach.name for breach in breaches()]
     assert len(names) == len(set(names)) > 100
     for breach in breaches():
-        assert broken(breach)["id"] in PUBLISHED
+        assert violation_transcript(breach)["id"] in PUBLISHED
     assert {name for name in PUBLISHED if name.startswith("breach/")} == {f"breach/{name}" for name in names}
 
 
@@ -174,7 +186,7 @@ def test_chunk_boundaries_do_not_matter(seed: int) -> None:
     whole = replay(
         {**transcript(node, [], ""), "steps": [[c, direction, data.hex()] for c, direction, data in steps_of(node)]}
     )
-    steps = cut(steps_of(node), random.Random(seed))
+    steps = split_randomly(steps_of(node), random.Random(seed))
     assert (
         replay({**transcript(node, [], ""), "steps": [[c, direction, data.hex()] for c, direction, data in steps]})
         == whole
@@ -221,6 +233,7 @@ def test_example_passes_every_transcript(cases: list[Case]) -> None:
     assert not wrong
 
 
+# Bug name: (code that injects it into the example, cases that must fail, cases that must still pass).
 FAULTS = {
     "never-counts-credit": (
         "following.Draft.outstanding = property(lambda self: [])",
@@ -258,7 +271,7 @@ FAULTS = {
 
 @pytest.mark.usual("believes-every-verdict")
 @pytest.mark.parametrize("fault", sorted(FAULTS))
-def test_a_reader_that_errs_fails_the_right_cases(fault: str, cases: list[Case], tmp_path: Path) -> None:
+def test_buggy_replay_fails_the_expected_cases(fault: str, cases: list[Case], tmp_path: Path) -> None:
     line, failing, passing = FAULTS[fault]
     path = tmp_path / "testee.py"
     head = "from conformance.examples.python import __main__, following, replaying"

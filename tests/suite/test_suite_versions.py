@@ -1,4 +1,7 @@
-"""``run --spec``: a node is judged by the specification that it was built from."""
+"""``run --spec`` tests a node against the specification version that it was built for.
+
+Past versions are frozen as draft-1, draft-2 and so on. Each case's ``since`` is the first version that it applies to.
+"""
 
 from __future__ import annotations
 
@@ -11,19 +14,21 @@ import pytest
 
 from conformance.case import Case, Registry, case, load
 from conformance.case import Rung as SuiteLevel
-from conformance.clauses import Level, known
+from conformance.clauses import Level
+from conformance.clauses import known as spec_clauses
 from conformance.door.exec import ExecDoor as ExecAdapter
-from conformance.runner import Options, Result, Runner, concluded
+from conformance.runner import Options, Result, Runner
+from conformance.runner import concluded as final_outcome
 from conformance.trial import Trial
 from conformance.verdict import Failed, Verdict
 from conformance.versions import NOW, names, said
 from conformance.versions import load as version
 from tests.support.releases import RELEASES, unpack
 
-RELEASED = {release.specification: version for version, release in RELEASES.items()}
-"""The program that was released with each version of the specification."""
+RELEASE_BY_SPEC = {release.specification: version for version, release in RELEASES.items()}
+"""The package version that was released with each version of the specification."""
 KNOWN_FAILURES = {"announcement/roles-that-descend"}
-"""What the first release got wrong by its own specification."""
+"""Ids of the cases in which the first release violates its own specification."""
 FLAKY_SUFFIX = "-link/error-arrives"
 """Cases that it fails on a busy machine, because it closes connections with unread data."""
 
@@ -46,7 +51,7 @@ def test_older_versions_select_fewer_cases() -> None:
     assert "verifier/state-names" not in selected["draft-2"]
 
 
-def test_a_version_that_is_not_frozen_yet_comes_last() -> None:
+def test_unreleased_cases_run_only_under_the_current_spec() -> None:
     later = make_case(since="draft-999")
     assert [bool(said([later], version(name))) for name in (*names(), NOW)] == [False] * len(names()) + [True]
 
@@ -56,14 +61,15 @@ def test_since_names_a_frozen_or_the_next_version() -> None:
 
 
 def test_newer_clauses_do_not_fail_older_nodes() -> None:
-    old = {name: clause for name, clause in known().items() if name != "V-21"}
-    old["V-4"] = replace(old["V-4"], level=Level.SHOULD)
+    """A violation is only informational if the old version lacks the clause, and a warning if it was a SHOULD."""
+    old_clauses = {name: clause for name, clause in spec_clauses().items() if name != "V-21"}
+    old_clauses["V-4"] = replace(old_clauses["V-4"], level=Level.SHOULD)
 
-    def verdict_for(*broken: str) -> Verdict:
+    def verdict_for(*violated: str) -> Verdict:
         trial = Trial(make_case(), seed=1)
-        for clause in broken[1:]:
+        for clause in violated[1:]:
             trial.failed(clause, "wrong")
-        return concluded(trial.case, trial, Failed(broken[0], "wrong"), old).verdict
+        return final_outcome(trial.case, trial, Failed(violated[0], "wrong"), old_clauses).verdict
 
     assert verdict_for("V-21") is Verdict.INFO
     assert verdict_for("V-21", "V-6") is Verdict.FAIL
@@ -72,20 +78,21 @@ def test_newer_clauses_do_not_fail_older_nodes() -> None:
 
 def release_command(name: str, folder: Path) -> list[str]:
     """Return the command for the implementation released with that version, from this checkout's history."""
-    unpack(RELEASED[name], folder)
+    unpack(RELEASE_BY_SPEC[name], folder)
     script = f"import os, sys; os.chdir({str(folder)!r}); sys.path.insert(0, {str(folder)!r})"
     run = "import runpy; runpy.run_module('conformance.examples.python', run_name='__main__', alter_sys=True)"
     return [sys.executable, "-c", f"{script}; os.environ['PYTHONPATH'] = {str(folder)!r}; {run}"]
 
 
 def run_suite(command: list[str], name: str, *levels: SuiteLevel) -> list[Result]:
+    """Run the cases at these levels that apply to specification version ``name``, with tripled timeouts."""
     old = version(name)
     with ExecAdapter(command) as adapter:
         cases = [each for each in said(load(), old) if each.rung in levels]
         return Runner(adapter, Options(seed=1, jobs=8, patience=3.0, clauses=old.clauses)).run(cases)
 
 
-def faults(results: list[Result]) -> set[str]:
+def failed_case_ids(results: list[Result]) -> set[str]:
     bad = (Verdict.FAIL, Verdict.WARN, Verdict.ERROR, Verdict.INCONCLUSIVE)
     return {result.case.id for result in results if result.outcome.verdict in bad}
 
@@ -95,17 +102,17 @@ def count_passed(results: list[Result]) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", RELEASED)
+@pytest.mark.parametrize("name", RELEASE_BY_SPEC)
 def test_release_conforms_to_its_specification(name: str, tmp_path: Path) -> None:
     results = run_suite(release_command(name, tmp_path), name, SuiteLevel.STATIC, SuiteLevel.TRANSCRIPT)
-    assert faults(results) == (KNOWN_FAILURES if name == "draft-1" else set())
+    assert failed_case_ids(results) == (KNOWN_FAILURES if name == "draft-1" else set())
     assert count_passed(results) > 3000
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", RELEASED)
-def test_nodes_of_a_release_keep_its_specification(name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", RELEASE_BY_SPEC)
+def test_released_nodes_pass_the_live_cases_of_their_spec(name: str, tmp_path: Path) -> None:
     results = run_suite([*release_command(name, tmp_path), "--nodes", "reference_nodes.door"], name, SuiteLevel.LIVE)
-    failed = {case for case in faults(results) if not (name == "draft-1" and case.endswith(FLAKY_SUFFIX))}
+    failed = {case for case in failed_case_ids(results) if not (name == "draft-1" and case.endswith(FLAKY_SUFFIX))}
     assert not failed, [result.outcome for result in results if result.case.id in failed]
     assert count_passed(results) > 800

@@ -1,6 +1,7 @@
 """Client cases for the boundaries of a stream: its start, the highest token id, and blocks after its end.
 
-The suite serves the client's session as a mock leader. Each case is repeated ``after`` the client resumes at a voter.
+The suite serves the client's session as a mock leader. Each case runs on a new session, and again on one that the
+client has resumed at a voter. After each refusal, the suite checks that the client still works.
 """
 
 from __future__ import annotations
@@ -34,16 +35,17 @@ async def _send_valid(server: MockServer, *tokens: int) -> None:
 
 
 async def _expect_refused(server: MockServer, *tokens: int) -> None:
-    # Deliberately invalid, so exempt from the suite's own checks.
+    """Send an invalid BLOCK, bypassing the suite's own checks, and expect the client to refuse it."""
     await server.say(_block(server, *tokens), remark="violates S-8", wild=True)
     await server.peer.refused(server.channel, "S-8", ErrorCode.ADVANCE_INVALID)
 
 
 @live_case("client/opened-too-early", "OPENED at a position within the prompt is refused", "S-7", bracket=True)
 async def opened_too_early(t: LiveHarness, after: Recovery | None = None) -> None:
-    for share in (0, 1):
+    """Claim that the stream starts at position 0, and then one token before the correct position."""
+    for fraction in (0, 1):
         server = await serve_after(t, after)  # A mock that has received the client's OPEN or RESUME.
-        await server.say(server.opened_of(position=share * (server.session.position - 1)), wild=True)
+        await server.say(server.opened_of(position=fraction * (server.session.position - 1)), wild=True)
         await server.peer.refused(server.channel, "S-7", ErrorCode.PREFIX_UNKNOWN)
 
 

@@ -23,7 +23,7 @@ from dsdproto.wire.messages import Error, Goodbye, Ping, Pong, Ready, StatusRequ
 
 OPEN_TIMEOUT_S, GRACE_S = 10.0, 3.0
 """The handshake timeout of clause C-5, which the suite's timeout factor does not scale, and the allowed lateness."""
-DRIP_INTERVAL_S = 0.5
+TRICKLE_INTERVAL_S = 0.5
 """Seconds between the bytes of a peer that never finishes its message."""
 LONG_RECORD = bytes.fromhex("1603033000")
 """Header of a TLS handshake record of 12288 bytes."""
@@ -33,23 +33,23 @@ REDIAL_WAIT_S = 1.5
 """Seconds within which a node that considers its link lost is likely to redial."""
 
 
-# ---------------------------------------------------------------- never open
+# ---------------------------------------------------------------- handshake timeouts
 
 
-async def _expect_close(t: LiveHarness, stream: trio.SocketStream, drips: bool) -> None:
+async def _expect_close(t: LiveHarness, stream: trio.SocketStream, trickle: bool) -> None:
     """Check that the node closes a connection whose TLS handshake never completes. No ERROR can be sent on it."""
     seconds = OPEN_TIMEOUT_S + t.trial.seconds(GRACE_S)
     async with stream:
         with trio.move_on_after(seconds) as waiting, suppress(trio.BrokenResourceError):
-            await stream.send_all(LONG_RECORD if drips else b"")
+            await stream.send_all(LONG_RECORD if trickle else b"")
             while True:
-                with trio.move_on_after(DRIP_INTERVAL_S):
+                with trio.move_on_after(TRICKLE_INTERVAL_S):
                     while await stream.receive_some(CHUNK):
                         pass
                     return
-                await stream.send_all(b"\1" if drips else b"")
+                await stream.send_all(b"\1" if trickle else b"")
     if waiting.cancelled_caught:
-        what = "whose TLS handshake arrives byte by byte" if drips else "that never starts TLS"
+        what = "whose TLS handshake arrives byte by byte" if trickle else "that never starts TLS"
         got = f"open after {seconds:.0f} s"
         raise Failed("C-5", f"a connection {what} stays open", "closed after 10 s", got, timed=True)
 
@@ -59,9 +59,10 @@ async def _expect_timeout(peer: Peer) -> None:
     await peer.refused(0, "C-5", ErrorCode.HANDSHAKE_TIMEOUT, within=within)
 
 
-async def _drip(peer: Peer) -> None:
+async def _trickle_hello(peer: Peer) -> None:
+    """Send HELLO one byte at a time, too slowly to finish before the handshake timeout."""
     for byte in encode_frame(int(MessageType.HELLO), 0, peer.greased(peer.hello)):
-        await trio.sleep(DRIP_INTERVAL_S)
+        await trio.sleep(TRICKLE_INTERVAL_S)
         if peer.judge.left:  # The node has sent GOODBYE or a fatal ERROR.
             return
         await peer.raw(bytes((byte,)), "one byte of HELLO")
@@ -73,23 +74,23 @@ async def _drip(peer: Peer) -> None:
     "C-5",
     waits=OPEN_TIMEOUT_S,
 )
-async def never_open(t: LiveHarness) -> None:
+async def handshake_times_out(t: LiveHarness) -> None:
     silent, unready, slow = [await t.connect(greet=False, name=name) for name in ("silent", "unready", "slow")]
     async with trio.open_nursery() as nursery:
         for peer in (silent, unready, slow):
             await peer.meet()  # Receive the node's HELLO.
             nursery.start_soon(_expect_timeout, peer)
         await unready.say_hello()
-        t.nursery.start_soon(_drip, slow)
-        for drips in (False, True):
-            nursery.start_soon(_expect_close, t, await t.site.dial.tcp(t.trial.seconds()), drips)
+        t.nursery.start_soon(_trickle_hello, slow)
+        for trickle in (False, True):
+            nursery.start_soon(_expect_close, t, await t.site.dial.tcp(t.trial.seconds()), trickle)
 
 
 @link_case(
     "dials-and-gets-no-tls", "A dialer times out a stalled TLS handshake", "C-5", needs=NODE_DIALS, waits=OPEN_TIMEOUT_S
 )
 async def dials_and_gets_no_tls(t: LiveHarness) -> None:
-    await _expect_close(t, await t.knock(), drips=True)  # Accepts the TCP connection that the node dials.
+    await _expect_close(t, await t.knock(), trickle=True)  # Accepts the TCP connection that the node dials.
 
 
 @link_case(
@@ -123,11 +124,11 @@ async def _waits_for_ready(t: LiveHarness, dials: bool) -> None:
         if not isinstance(arrival.message, Error):
             got = described(arrival.message) if arrival.message else f"type {arrival.frame.type:#04x}"
             raise Failed("C-4", "the node sends traffic before it has received READY", "nothing", got)
-    await peer.grease()
+    await peer.grease()  # Before READY, even a frame of a reserved (GREASE) type must be refused.
     await peer.refused(0, "C-4", ErrorCode.MESSAGE_UNEXPECTED, ErrorCode.HEARTBEAT_TIMEOUT)
 
 
-async def _takes_error_for_ready(t: LiveHarness, dials: bool) -> None:
+async def _closes_on_early_error(t: LiveHarness, dials: bool) -> None:
     peer = await _all_but_ready(t, dials)
     await peer.send(Error(code=int(ErrorCode.INTERNAL), clause="E-7", text="made up by the suite"))
     await peer.over("E-6", within=GRACE_S)  # Wait for the connection to close.
@@ -148,14 +149,14 @@ _register_both_sides(
     "waits-for-ready", "allows no other traffic before READY", "C-4", _waits_for_ready, (Role.VERIFIER, Role.CLIENT)
 )
 _register_both_sides(
-    "is-refused", "closes silently after an early ERROR", "E-6", _takes_error_for_ready, (Role.VERIFIER,)
+    "is-refused", "closes silently after an early ERROR", "E-6", _closes_on_early_error, (Role.VERIFIER,)
 )
 
 
 @link_case(
     "nearly-right", "Node id, cluster, version and digest are refused if they are off by one", "C-5", "C-6", "C-7"
 )
-async def nearly_right(t: LiveHarness) -> None:
+async def off_by_one_is_refused(t: LiveHarness) -> None:
     me, beyond = t.identity(), (await t.hello()).version_max + 1
     await refused_hello(t, "C-5", ErrorCode.IDENTITY_MISMATCH, identity=me, node_id=flip_last_bit(me.node_id))
     await refused_hello(t, "C-5", ErrorCode.CLUSTER_MISMATCH, cluster=flip_last_bit(me.cluster))
@@ -176,7 +177,7 @@ async def silent_after_close(t: LiveHarness) -> None:
     requests = encode_message(0, StatusRequest()) + encode_message(0, Ping(sequence=1))
     identity, instance = t.identity("twin"), t.rng.randbytes(8)
     first = await t.connect(identity=identity, instance=instance)
-    first.closes = False
+    first.closes = False  # The node must close the connection without waiting for the suite.
     second = await t.connect(identity=identity, instance=instance)
     second.closes = False
     await first.expect(Goodbye, 0, "C-14")
@@ -186,7 +187,7 @@ async def silent_after_close(t: LiveHarness) -> None:
     await first.over("C-13")
 
 
-# ---------------------------------------------------------------- twins
+# ---------------------------------------------------------------- duplicate connections ("twins" in case titles)
 
 
 async def _duplicate_identity(t: LiveHarness, lower: bool) -> tuple[Identity, bytes]:
@@ -198,14 +199,14 @@ async def _duplicate_identity(t: LiveHarness, lower: bool) -> tuple[Identity, by
 
 
 @link_case("twins-by-ready", "The twin with the later READY is newer; a link with another key is not a twin", "C-14")
-async def twins_by_ready(t: LiveHarness) -> None:
+async def later_ready_wins(t: LiveHarness) -> None:
     identity, instance = t.identity("twin"), t.rng.randbytes(8)
     other = await t.connect(instance=instance, name="same-instance")
     late = await t.connect(identity=identity, instance=instance, name="ready-late", greet=False)
     await late.meet()
     await late.say_hello()
     early = await t.connect(identity=identity, instance=instance, name="ready-early")
-    await early.alive("C-14")
+    await early.alive("C-14")  # A PING round trip shows that the node has processed this handshake.
     if late.ended or late.unread:
         raise Skipped("cannot test READY order: the node reacts to a duplicate connection before its READY")
     await late.say_ready()
@@ -215,19 +216,19 @@ async def twins_by_ready(t: LiveHarness) -> None:
     await other.alive("C-14")
 
 
-async def _overtaken(t: LiveHarness, lower: bool) -> None:
+async def _outbound_finishes_last(t: LiveHarness, lower: bool) -> None:
     """The link that the node under test dialed completes its handshake last."""
     identity, instance = await _duplicate_identity(t, lower)
-    dialed = await t.accept(identity=identity, instance=instance, name="dialed-by-node", greet=False)
-    mine = await t.connect(identity=identity, instance=instance, name="dialed-by-suite")
-    await mine.alive("T-8")
+    outbound = await t.accept(identity=identity, instance=instance, name="dialed-by-node", greet=False)
+    inbound = await t.connect(identity=identity, instance=instance, name="dialed-by-suite")
+    await inbound.alive("T-8")
     try:
-        await dialed.greet()
+        await outbound.greet()
     except Failed:
-        if dialed.ended:  # The node may abandon a connection that is not yet a link.
-            return await mine.alive("C-14")
+        if outbound.ended:  # The node may abandon a connection that is not yet a link.
+            return await inbound.alive("C-14")
         raise
-    survivor, closed = (mine, dialed) if lower else (dialed, mine)
+    survivor, closed = (inbound, outbound) if lower else (outbound, inbound)
     await closed.expect(Goodbye, 0, "C-14")
     await survivor.alive("C-14")
 
@@ -239,7 +240,7 @@ for _whose, _lower in (("higher", False), ("lower", True)):
         "C-14",
         "T-8",
         needs=NODE_DIALS,
-    )(partial(_overtaken, lower=_lower))
+    )(partial(_outbound_finishes_last, lower=_lower))
 
 
 @link_case(
@@ -249,13 +250,13 @@ for _whose, _lower in (("higher", False), ("lower", True)):
     needs=NODE_DIALS,
     since="draft-4",
 )
-async def dials_no_twin_again(t: LiveHarness) -> None:
+async def no_redial_while_connected(t: LiveHarness) -> None:
     identity, instance = await _duplicate_identity(t, lower=True)
-    dialed = await t.accept(identity=identity, instance=instance, name="dialed-by-node")
-    await dialed.alive("H-2")
-    mine = await t.connect(identity=identity, instance=instance, name="dialed-by-suite")
-    await dialed.expect(Goodbye, 0, "C-14")
+    outbound = await t.accept(identity=identity, instance=instance, name="dialed-by-node")
+    await outbound.alive("H-2")
+    inbound = await t.connect(identity=identity, instance=instance, name="dialed-by-suite")
+    await outbound.expect(Goodbye, 0, "C-14")
     with trio.move_on_after(REDIAL_WAIT_S):
         await trio.aclose_forcefully(await t.knock())
-        await mine.alive("C-14")
+        await inbound.alive("C-14")
         raise Failed("C-14", "the node redials a peer to which it already has a link", "no connection", "one")

@@ -1,4 +1,8 @@
-"""Cases for placement reports on models and capacity (section 5.5), and for arbitrary STATUS content (C-12)."""
+"""Cases for model placement reports (section 5.5), and for arbitrary STATUS content (C-12).
+
+In a report, a node tells its peers which model the cluster should serve, which layers it has loaded, how many fit in
+its memory, and its load.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,10 @@ def _reports(peer: Peer) -> list[m.PeerReport]:
 
 
 async def _connect(t: LiveHarness, *, limited: bool = False) -> Peer:
-    """Link with the feature, exchange the first reports, and leave later ones to :func:`_reports`."""
+    """Connect with the PLACEMENT feature and exchange the initial reports.
+
+    :param limited: use a certificate that is restricted to one role.
+    """
     identity = t.site.dial.authority.limited(t.usual_role.name.lower()) if limited else None
     peer = await t.connect(features=FEATURES, identity=identity)
     await peer.send(m.PeerReport())
@@ -45,7 +52,7 @@ async def _connect(t: LiveHarness, *, limited: bool = False) -> Peer:
 
 
 async def _alive(peer: Peer, clause: str) -> None:
-    """Like :meth:`Peer.alive`, for a link on which reports may arrive at any time."""
+    """Check that the node still answers PING, skipping any reports that arrive before the PONG."""
     await peer.send(m.Ping(sequence=len(peer.arrivals)))
     while isinstance(message := (await peer.anything(0, clause, "PONG")).message, m.PeerReport):
         pass
@@ -55,9 +62,9 @@ async def _alive(peer: Peer, clause: str) -> None:
 
 @every_role("first-report", "A report follows the handshake, and only with the feature", "PL-1", needs=NEEDS)
 async def first_report(t: LiveHarness) -> None:
-    without = await t.connect()
+    plain_peer = await t.connect()
     await _connect(t)
-    await without.alive("PL-1")
+    await plain_peer.alive("PL-1")  # This peer must get a PONG, and no report before it.
 
 
 @link_case("largest-report", "A report with every field at its bound is accepted", "PL-1", needs=NEEDS)
@@ -83,13 +90,14 @@ async def largest_report(t: LiveHarness) -> None:
             load=m.LeaderLoad(drafters=(m.ModelName(name=name),) * m.MAX_MODELS, crowd=100, forward_us=(m.U32,) * 16),
         )
     )
-    # The fields of draft 6, which older nodes skip. Higher stamps would change the model of a real cluster.
+    # Fields added in draft 6 of the specification, which older nodes skip. The desired model has version 0,
+    # because a real cluster would adopt one with a higher version.
     version = m.DesiredModel(stamp=0, name=name, weights=bytes(32))
-    member = replace(
+    node_report = replace(
         BASE_REPORT, desired=version, previous=version, abandoned=0, models=(replace(failed, expires=m.U64),)
     )
     keep_alive = (m.KeepAlive(name=name, request=m.U32, seconds=m.U32),) * m.MAX_MODELS
-    await peer.send(m.PeerReport(node=member, voter_stopped=1, keep_alive=keep_alive))
+    await peer.send(m.PeerReport(node=node_report, voter_stopped=1, keep_alive=keep_alive))
     await _alive(peer, "PL-1")
 
 

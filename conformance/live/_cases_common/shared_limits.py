@@ -1,6 +1,6 @@
-"""One `max_channels` covers all planes of a link, but only one direction (CH-5).
+"""A peer's `max_channels` limits the channels opened to it, summed over all its roles, but not those it opens (CH-5).
 
-The referee reports a channel beyond the limit. These cases give the node a reason to open one.
+These cases give the node under test a reason to exceed the limit. The suite's traffic monitor reports it if it does.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
 from conformance.live.cases_quorum import VOTING, quorum_session
 from conformance.live.every_role import every_role
-from conformance.live.members import Member
+from conformance.live.members import Member as MockMember
 from conformance.live.serving import serve
 from conformance.live.streams import Stream, open_stream
 from conformance.live.testee import LiveTestee as LiveHarness
@@ -44,15 +44,18 @@ async def _is_admitted(stream: Stream) -> bool:
 
 
 async def leader_shares_limit(t: LiveHarness, *, roles: tuple[Role, ...], limit: int) -> None:
-    """Run two concurrent sessions, each of which could use one channel per role of the same peer."""
+    """Run two concurrent sessions, each of which could use one channel per role of the same mock peer.
+
+    The mock verifier withholds its verdicts until both sessions have been requested, so that they overlap.
+    """
     model = t.own_model()
-    gate = VerdictGate(0)  # The verifier withholds its verdicts.
+    gate = VerdictGate(0)
     offers = tuple(offer for offer in (model.drafter().offer(), model.offer()) if offer.role in roles)
     if Role.VOTER in roles:
         await t.need_role(Role.VOTER)
         await t.keep("voters")  # Keep other cases from connecting voters until this one ends.
-        await Member(t, model, t.identity("member")).link()
-        shared = Member(t, model, t.identity("shared"))
+        await MockMember(t, model, t.identity("member")).link()
+        shared = MockMember(t, model, t.identity("shared"))
         await shared.link(*roles, models=offers, max_channels=limit)
         peer = shared.peer
     else:
@@ -97,6 +100,7 @@ _register_leader_cases()
 
 @live_case("client/max-channels-shared", "OPEN and RESUME share a peer's max_channels", "CH-5", "Q-53", since="draft-6")
 async def client_shares_limit(t: LiveHarness) -> None:
+    """Disconnect the client's leader while another session occupies the only channel to one of the voters."""
     if Role.LEADER in (await t.hello()).roles:
         await t.keep("voters")
     full = await serve(t, quorum=True, max_channels=1)
@@ -121,6 +125,7 @@ async def client_shares_limit(t: LiveHarness) -> None:
     since="draft-6",
 )
 async def one_direction(t: LiveHarness) -> None:
+    """Advertise a limit of one channel, and check that two work if the mock opens at least one of them."""
     if t.role is Role.LEADER:
         peer = await t.connect(Role.CLIENT, Role.VERIFIER, models=(t.own_model().offer(),), max_channels=1)
         t.nursery.start_soon(mocks.VerifierHand(t, peer, t.own_model()).serve)

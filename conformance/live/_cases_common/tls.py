@@ -1,4 +1,7 @@
-"""Edge cases of TLS (section 4.1): what a dialer presents and accepts, non-canonical keys, and ignored names."""
+"""Edge cases of TLS (section 4.1): outgoing connections, non-canonical keys, and names that must be ignored.
+
+The node under test is the TLS client in the ``dials-*`` cases, and the TLS server in the others.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from conformance.live.every_role import link_case
 from conformance.live.hello import hello_of
 from conformance.live.peer import Peer, described
 from conformance.live.testee import LiveTestee as LiveHarness
-from conformance.reach.dial import why
+from conformance.reach.dial import why as describe_tls_error
 from conformance.reach.pki import Flaw
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode
@@ -30,7 +33,7 @@ OTHER_HOST = "elsewhere.invalid"
 )
 async def dials_as_a_node(t: LiveHarness) -> None:
     peer = await t.accept(version_max=t.rng.randrange(2, 1 << 16))
-    await peer.alive("C-3")
+    await peer.alive("C-3")  # A PING must be answered.
 
 
 @link_case("dials-tls-1-2", "A dialer refuses an acceptor that only has TLS 1.2", "T-1", needs=NODE_DIALS)
@@ -69,7 +72,7 @@ async def refusal_is_explicit(t: LiveHarness) -> None:
     peer = await t.connect(identity=t.site.dial.authority.identity("stranger", Flaw.OTHER_CURVE), greet=False)
     got = "nothing"
     with trio.move_on_after(t.trial.seconds()):
-        arrival = await peer.next(0)
+        arrival = await peer.next(0)  # The next message on channel 0, or None if the connection closed.
         got = peer.ended if arrival is None else described(arrival.message)
         if arrival and isinstance(arrival.message, Error) and arrival.message.code == ErrorCode.IDENTITY_MISMATCH:
             return
@@ -81,18 +84,18 @@ async def refusal_is_explicit(t: LiveHarness) -> None:
 @link_case("names-say-nothing", "A dialer is identified by its key, not by certificate names or SNI", "T-6")
 async def names_are_ignored(t: LiveHarness) -> None:
     for host in (None, OTHER_HOST):
-        identity = t.site.dial.authority.misnamed()
+        identity = t.site.dial.authority.misnamed()  # A valid certificate with a random common name.
         tcp = await t.site.dial.tcp(t.trial.seconds())
         async with trio.SSLStream(tcp, identity.context(False), server_hostname=host, https_compatible=True) as stream:
             try:
                 await stream.do_handshake()
             except trio.BrokenResourceError as error:
                 reason = f"a dialer that asks for {host or 'no host'} (SNI) is refused"
-                raise Failed("T-6", reason, "a TLS connection", why(error)[0]) from error
+                raise Failed("T-6", reason, "a TLS connection", describe_tls_error(error)[0]) from error
             hello = hello_of(identity, t.rng, (int(t.usual_role),))
             peer = Peer(f"asks-for-{host or 'none'}", t.trial, stream, identity, hello)
             t.nursery.start_soon(peer.read)
-            await peer.greet()
+            await peer.greet()  # The DSDP handshake must succeed too.
             await peer.hang_up()
 
 

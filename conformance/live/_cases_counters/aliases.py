@@ -48,41 +48,55 @@ async def _opened(t: LiveHarness) -> Pending:
 
 
 async def _block(t: LiveHarness) -> Pending:
+    """Accept a client's session as a mock leader, and build the first BLOCK of output tokens."""
     server = await serve(t)
     await server.start()
     return server.peer, server.channel, server.block_of()
 
 
 async def _advance(t: LiveHarness) -> Pending:
+    """Attach a paused drafter to a session, and build an ADVANCE that appends one token."""
     session = await t.session()
-    work = await attach(await t.connect(), session, await t.model(), credit=0)
-    return work.peer, work.channel, m.Advance(position=session.position + 1, ref=0, tokens=(5,))
+    attachment = await attach(await t.connect(), session, await t.model(), credit=0)
+    return attachment.peer, attachment.channel, m.Advance(position=session.position + 1, ref=0, tokens=(5,))
 
 
 async def _advance_with_ref(t: LiveHarness) -> Pending:
+    """Build an ADVANCE that accepts the drafter's latest draft token by its number."""
     session = await t.session(max_tokens=60)
-    work = await attach(await t.connect(), session, await t.model(), credit=1)
-    await work.gather(1)  # Wait for one draft token.
-    return work.peer, work.channel, m.Advance(position=session.position + 1, ref=len(work.nodes), tokens=())
+    attachment = await attach(await t.connect(), session, await t.model(), credit=1)
+    await attachment.gather(1)  # Wait for one draft token.
+    return (
+        attachment.peer,
+        attachment.channel,
+        m.Advance(position=session.position + 1, ref=len(attachment.nodes), tokens=()),
+    )
 
 
 async def _verify(t: LiveHarness) -> Pending:
-    work = await assign(await t.connect(), await t.session())
-    return work.peer, work.channel, work.request()
+    """Assign a session to the verifier, and build its first VERIFY."""
+    assignment = await assign(await t.connect(), await t.session())
+    return assignment.peer, assignment.channel, assignment.request()
 
 
 async def _verdict(t: LiveHarness) -> Pending:
+    """As a mock verifier, build the reply to the leader's first VERIFY: no drafts, only the target's next token."""
     session = solo_session(t)
     peer = await t.connect(Role.VERIFIER, models=(session.model.offer(),))
     await open_stream(t, session)
     channel, _ = await peer.opening(m.Assign, "L-1", lambda message: message.session == session.id)
     await peer.send(mocks.VerifierHand(t, peer, session.model).assigned(), channel)
     await peer.expect(m.Verify, channel, "L-6")
-    walk = session.walk(())
-    return peer, channel, m.Verdict(round=1, accepted=0, token=walk.own, digest=walk.digest[:16], margin=walk.margin)
+    expected = session.walk(())
+    return (
+        peer,
+        channel,
+        m.Verdict(round=1, accepted=0, token=expected.own, digest=expected.digest[:16], margin=expected.margin),
+    )
 
 
 async def _vote(t: LiveHarness) -> Pending:
+    """Let the leader replicate one block, and build a mock voter's acknowledgment of it."""
     verifier = await SteppedVerifier.connect(t)
     _, voter, _ = await open_group(t, quorum_session(t))
     verifier.allow(1)
@@ -91,12 +105,14 @@ async def _vote(t: LiveHarness) -> Pending:
 
 
 async def _prepare(t: LiveHarness) -> Pending:
+    """As a mock leader, build a PREPARE that appends one token to the voter's log."""
     group = await make_group(t)
-    leader = await group.lead()  # Enlist the voter as the leader of view 0.
+    leader = await group.lead()  # Send ENLIST as the leader of election term 0.
     return leader.peer, leader.channel, leader.prepare_of(group.session.prompt, (5,))
 
 
 async def _commit(t: LiveHarness) -> Pending:
+    """Append one block to the voter's log, and build the COMMIT for it."""
     group = await make_group(t)
     leader = await group.lead()
     await leader.prepare(group.session.prompt, (5,))
@@ -104,8 +120,9 @@ async def _commit(t: LiveHarness) -> Pending:
 
 
 async def _rows(t: LiveHarness) -> Pending:
+    """Reserve a pipeline stage, and build a ROWS with the hidden state of token 5 for KV cache slot 0."""
     head = await reserve_stage(t)
-    return head.peer, head.channel, head.rows_of([(0, 0, 5)])
+    return head.peer, head.channel, head.make_request([(0, 0, 5)])
 
 
 async def refuses_wrong_high_bit(t: LiveHarness, *, setup: Setup, field: str, clause: str, code: ErrorCode) -> None:

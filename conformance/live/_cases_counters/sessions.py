@@ -39,7 +39,7 @@ PREFIXES: dict[str, tuple[str, Callable[[int], tuple[int, int]]]] = {
     "prompt": ("A prompt's length", lambda boundary: (boundary + 1, 0)),
     "committed": ("The length of `committed`", lambda boundary: (1, boundary + 1)),
 }
-"""For each way to start near a boundary: its title, and the lengths of the prompt and of `committed`."""
+"""By case name: (title, function from the boundary to the prompt length and the number of committed tokens)."""
 
 
 def wide_limits(boundary: int) -> tuple[int, ...]:
@@ -53,7 +53,7 @@ async def _require_context(t: LiveHarness, positions: int) -> None:
 
 
 async def _advance_worker(t: LiveHarness, session: Session) -> None:
-    """Take a verifier or drafter four tokens further."""
+    """Advance a session by four tokens on the verifier or drafter under test, and check its responses."""
     peer = await t.connect()
     require_payload(peer, session.position)
     if t.role is Role.VERIFIER:
@@ -65,7 +65,7 @@ async def _advance_worker(t: LiveHarness, session: Session) -> None:
     attachment = await attach(peer, session, await t.model(), credit=2, window=2)
     for _ in range(2):
         await attachment.works()  # The drafter must propose, or at least accept an ADVANCE.
-        # `other` picks a token that the target would not choose.
+        # Advance by a token that the target would not choose.
         await attachment.advance(session.other(session.tokens))
     await attachment.follows()  # A valid ADVANCE must be accepted, and a misplaced one refused.
 
@@ -73,8 +73,8 @@ async def _advance_worker(t: LiveHarness, session: Session) -> None:
 async def worker_prefix(t: LiveHarness, *, boundary: int, kind: str) -> None:
     await _require_context(t, boundary)
     prompt, committed = PREFIXES[kind][1](boundary)
-    size = (await t.model()).v  # `v` is the vocabulary size.
-    tokens = tuple(token % size for token in filler(prompt + committed))
+    vocabulary_size = (await t.model()).v  # Token ids must be within the vocabulary.
+    tokens = tuple(token % vocabulary_size for token in filler(prompt + committed))
     remaining = 4 if t.role is Role.VERIFIER else 8
     session = await t.session(prompt=tokens[:prompt], max_tokens=committed + remaining)
     session.extend(tokens[prompt:])
@@ -125,7 +125,7 @@ async def drafter_numbers(t: LiveHarness, *, boundary: int) -> None:
         ref = number
         session.extend((proposal.tokens[0], 1))  # TM-1 never drafts token 1.
         await peer.send(m.Advance(position=session.position, ref=ref, tokens=(1,)), attachment.channel)
-        base = session.short
+        base = session.short  # The truncated digest of the new prefix.
         while proposal.base != base:
             number += len(proposal.tokens)
             peer.put_back(await peer.anything(attachment.channel, "D-16", "PROPOSE"))  # Silence is only a SHOULD.
@@ -241,6 +241,7 @@ async def stage_positions(t: LiveHarness, *, boundary: int) -> None:
 WORKER_CLAUSES = {Role.VERIFIER: "V-4 V-10 S-9", Role.DRAFTER: "D-7 D-10"}
 _NUMBERS = "Draft token numbers"
 
+# Each call registers one case per integer width: (role, name, subject of the title, clauses, check, widths in bits).
 for _role, _clauses in WORKER_CLAUSES.items():
     counter(_role, "max-tokens", "`max_tokens`", _clauses, worker_max_tokens, BOUNDARIES)
     for _kind, (_subject, _) in PREFIXES.items():

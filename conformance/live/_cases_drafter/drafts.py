@@ -1,6 +1,7 @@
 """Drafter cases for section 12: boundary values, and state that an ADVANCE must leave unchanged.
 
-The suite plays the leader, and records each draft node as its whole token sequence.
+The suite plays the leader, and records each node of the draft tree as its whole token sequence. ADVANCE extends the
+drafter's prefix, first to the tree node numbered `ref` (0 for none) and then by explicit tokens.
 """
 
 from __future__ import annotations
@@ -55,6 +56,7 @@ async def advance_any_id(t: LiveHarness) -> None:
 
 @drafter_case("advance-empty", "An empty path changes no draft node, node number or outstanding count", "D-7", "D-6")
 async def advance_empty(t: LiveHarness) -> None:
+    """After two ADVANCE messages without tokens, the longest pending draft can still be accepted by its number."""
     leader = await attach_with_drafts(t, credit=3)
     deepest = max(leader.ahead, key=len)
     await leader.advance((), window=1)
@@ -66,9 +68,10 @@ async def advance_empty(t: LiveHarness) -> None:
 
 @drafter_case("advance-node-off-path", "A `ref` that an earlier ADVANCE left off the path is refused", "D-7")
 async def advance_node_off_path(t: LiveHarness) -> None:
+    """Advance by a token that starts none of the pending drafts, then refer to one of those discarded drafts."""
     leader = await attach_with_drafts(t)
-    deepest, firsts = max(leader.ahead, key=len), {node[leader.session.position] for node in leader.ahead}
-    await leader.advance((next(token for token in range(leader.model.v) if token not in firsts),))
+    deepest, first_ids = max(leader.ahead, key=len), {node[leader.session.position] for node in leader.ahead}
+    await leader.advance((next(token for token in range(leader.model.v) if token not in first_ids),))
     wrong = Advance(position=len(deepest), ref=leader.nodes.index(deepest) + 1, tokens=())
     await leader.peer.send(wrong, leader.channel, "violates D-7")
     await leader.refused("D-7", ErrorCode.ADVANCE_INVALID)
@@ -116,21 +119,21 @@ async def credit_lowered_for_long(t: LiveHarness) -> None:
     since="draft-4", waits=2 * ROUND_S,
 )  # fmt: skip
 async def credit_lowered_in_a_round(t: LiveHarness) -> None:
-    """The referee does the check, because it knows when the drafter has read the ADVANCE."""
+    """The suite's protocol checker detects the violation, because it knows when the drafter has read the ADVANCE."""
     peer, model = await t.connect(Role.LEADER), await t.model()
     leaders = [
         await attach(peer, await t.session(max_tokens=80, temperature=0), model, credit=11, window=window, width=3)
         for window in (3, 4, 6, 7)
     ]
-    round_ = max(ROUND_S, t.trial.seconds(ROUND_S))
-    for pause in (0.0, round_):
+    round_s = max(ROUND_S, t.trial.seconds(ROUND_S))
+    for pause in (0.0, round_s):
         await trio.sleep(pause)
         for leader in leaders:
             await leader.chance()  # Wait for a first draft, if the drafter sends any.
             await leader.take_waiting()  # Check the proposals received so far.
             await leader.advance(max(leader.ahead, key=len, default=())[leader.session.position :])
-    await trio.sleep(round_ / 8)
+    await trio.sleep(round_s / 8)
     for leader in leaders:
         await leader.advance((), credit=0)
     await peer.alive("H-2")
-    await trio.sleep(round_)
+    await trio.sleep(round_s)

@@ -30,7 +30,7 @@ MAX_DRAFTS = 1
 async def _connect_verifier(
     t: LiveHarness, change: Callable[[Verdict, Session], Verdict] | None = None
 ) -> MockVerifier:
-    """Connect a mock verifier that returns guesses on request. ``change`` may then corrupt each verdict."""
+    """Connect a mock verifier that adds a draft-head token to its verdict on request. ``change`` may corrupt it."""
     head = t.own_model().drafter()
 
     async def on_verify(
@@ -58,8 +58,10 @@ async def guesses(t: LiveHarness) -> None:
     stream = await run_stream(t, solo_session(t, max_tokens=48), origins=True)
     if (maximum := max(request.guesses or 0 for request in verifier.requests)) > MAX_DRAFTS:
         raise Failed("GS-1", "the leader requests more draft-head tokens than the verifier offers", MAX_DRAFTS, maximum)
-    for node in stream.known.values():
-        t.trial.expect("GS-3", "wrong node id for the draft head in `drafters`", verifier.peer.identity.node_id, node)
+    for node_id in stream.known.values():  # The drafter node ids that the leader reported to the client.
+        t.trial.expect(
+            "GS-3", "wrong node id for the draft head in `drafters`", verifier.peer.identity.node_id, node_id
+        )
 
 
 def _refusal_case(name: str, title: str, change: Callable[[Verdict, Session], Verdict]) -> None:

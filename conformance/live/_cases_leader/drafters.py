@@ -1,4 +1,7 @@
-"""Leader cases in which drafters join and leave a session: their limit, their numbers, and that none is awaited."""
+"""Leader cases in which drafters join and leave: their limit, their ids, and that none blocks a session.
+
+Most cases withhold the mock verifier's verdicts, to keep the session open while the drafters change.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ from dsdproto.wire.messages import Attach, Attached, Block, Close, Detach, Propo
 
 LEAVING = Detach(reason=int(DetachReason.LEAVING))
 MAX_DRAFTER_NUMBER = 255
-"""Maximum number of drafters that one session can number (clause S-18)."""
+"""Maximum number of drafters that can get an id in one session (clause S-18)."""
 MAX_ROUNDS = 40
 """Rounds within which a drafter that is always right is expected to contribute a token."""
 
@@ -58,6 +61,7 @@ async def vocabulary_must_match(t: LiveHarness) -> None:
 
 @live_case("leader/drafters-at-most-later", "`max_drafters` holds when drafters join late or leave", "ROLE-1", "S-12")
 async def max_drafters_with_late_joins(t: LiveHarness) -> None:
+    """With a limit of one, three drafters join a paused session. Then the attached one leaves, and a fourth joins."""
     model, gate = t.own_model(), VerdictGate(1)
     verifier = await mocks.verifier(t, model, twist=gate)
     stream = await open_stream(t, solo_session(t, profile=model.profile, max_tokens=4), max_drafters=1)
@@ -76,10 +80,11 @@ async def max_drafters_with_late_joins(t: LiveHarness) -> None:
             raise Failed("ROLE-1", "more drafters are attached than the client allowed", 1, len(found))
         return found
 
+    # Each draft model is distinct, and agrees with the target with probability 60,000 / 65,536.
     for number in (1, 2, 3):
         drafters.append(await mocks.drafter(t, model.drafter(60_000, number), mocks.silent))
     for each in await attached_drafters():
-        # `seats` lists the sessions attached to a mock drafter.
+        # Check that the first ATTACH carried the client's request, then leave the session.
         mocks.same_contract(each.seats[0].attach, stream.session)
         await each.peer.send(LEAVING, each.seats[-1].channel)
     drafters.append(await mocks.drafter(t, model.drafter(60_000, 4), mocks.silent))
@@ -90,6 +95,8 @@ async def max_drafters_with_late_joins(t: LiveHarness) -> None:
 
 @live_case("leader/drafters-keep-silent", "The leader never waits for a drafter's ATTACHED or PROPOSE", "L-6")
 async def drafters_keep_silent(t: LiveHarness) -> None:
+    """The session completes although one drafter ignores ATTACH, one never proposes, and one stops proposing."""
+
     async def propose_once(drafter: MockDrafter, drafts: DraftSession) -> None:
         if not drafts.nodes and drafts.credit:
             await drafts.propose(drafts.session.ahead(2)[: drafts.credit])
@@ -104,13 +111,14 @@ async def drafters_keep_silent(t: LiveHarness) -> None:
 
 @live_case("leader/origins-alone", "Every BLOCK has `origins`, even without drafters", "S-18", needs=("ORIGINS",))
 async def origins_without_drafters(t: LiveHarness) -> None:
+    """A client that asks which drafter proposed each token gets that field even if all come from the target."""
     await mocks.verifier(t, t.own_model())
     for allowed in (0, 8):
         await run_stream(t, solo_session(t, max_tokens=3), origins=True, max_drafters=allowed)
 
 
 async def _run_until_accepted(stream: Stream, gate: VerdictGate, drafter: MockDrafter) -> None:
-    """Run rounds until a token comes from this drafter. The stream and the referee check its drafter number."""
+    """Run rounds until a token comes from this drafter. The harness checks the id that it is attributed to."""
     for _ in range(MAX_ROUNDS):
         await drafter.peer.alive("H-2")
         gate.let(1)  # Release one verdict.
@@ -128,7 +136,7 @@ async def _run_until_accepted(stream: Stream, gate: VerdictGate, drafter: MockDr
     needs=("ORIGINS",),
 )  # fmt: skip
 async def drafters_in_turn(t: LiveHarness) -> None:
-    """One drafts at a time. The first sends DETACH while the second is attached; the second drops its link."""
+    """Drafters propose in turn. The first sends DETACH while the second is attached; the second drops its link."""
     model, gate = t.own_model(), VerdictGate(0)  # The verifier withholds its verdicts.
     await mocks.verifier(t, model, twist=gate)
     stream = await open_stream(t, solo_session(t, max_tokens=1000), origins=True)
@@ -170,7 +178,7 @@ async def drafters_without_number(t: LiveHarness) -> None:
     stream = await open_stream(t, solo_session(t, temperature=0, max_tokens=1000), origins=True)
     await stream.start()
     await wait_for_verify(verifier, 1)
-    session, drafter, before = stream.session, model.drafter(), None
+    session, drafter, previous_peer = stream.session, model.drafter(), None
     for count in range(1, MAX_DRAFTER_NUMBER + 2):
         peer = await t.connect(Role.DRAFTER, models=(drafter.offer(),))
         if (channel := await _poll_attach(peer)) is None:
@@ -185,9 +193,9 @@ async def drafters_without_number(t: LiveHarness) -> None:
         await wait_for_verify(verifier, int(gate.rounds) + 1)
         while session.position < verifier.requests[-1].position:
             await stream.step()
-        if before is not None:
-            await before.hang_up()
-        before = peer
+        if previous_peer is not None:
+            await previous_peer.hang_up()
+        previous_peer = peer
     else:
         raise Skipped(f"this case must use up all drafter ids, but the leader assigned only {len(stream.known)}")
     await stream.peer.send(Close(), stream.channel)

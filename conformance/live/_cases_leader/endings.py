@@ -31,7 +31,7 @@ PROMPT = (9, 5, 9)
 
 
 def _session_with_unique_last_token(t: LiveHarness, model: Model, length: int) -> tuple[Session, int]:
-    """Return a session and the token number ``length`` of its stream, which does not occur earlier."""
+    """Return a session with ``length`` output tokens, and the last of them, which does not occur earlier."""
     while True:
         session = make_session(t.rng, model, prompt=PROMPT, max_tokens=length)
         *before, last = session.stream()[0]
@@ -46,10 +46,10 @@ async def finish_first_reason(t: LiveHarness) -> None:
     await mocks.verifier(t, model, max_context=max_context)
     peer = await t.connect(Role.CLIENT)
     for max_tokens, stops in ((3, True), (4, True), (3, False), (4, False), (1, False)):
-        plain, last = _session_with_unique_last_token(t, model, 3)
+        base_session, last = _session_with_unique_last_token(t, model, 3)
         stop_tokens = tuple(sorted({*PROMPT, last} if stops else {*PROMPT}))
-        contract = replace(plain.contract, max_tokens=max_tokens, stop_tokens=stop_tokens)
-        await run_stream(t, Session(plain.id, contract, model, max_context), peer=peer)
+        contract = replace(base_session.contract, max_tokens=max_tokens, stop_tokens=stop_tokens)
+        await run_stream(t, Session(base_session.id, contract, model, max_context), peer=peer)
 
 
 @live_case("leader/no-stop-token", "An end-of-text token that is not in `stop_tokens` does not end the stream", "S-9")
@@ -71,7 +71,10 @@ async def _close_and_expect_end(stream: Stream) -> None:
     "leader/close-in-flight", "CLOSE is answered with a VERIFY pending; silent peers are released", "S-15", "L-13"
 )
 async def close_in_flight(t: LiveHarness) -> None:
-    """The referee checks RELEASE, and DETACH for the drafter that never sent ATTACHED."""
+    """Close the session while the verifier withholds its third verdict.
+
+    The suite's protocol checker requires RELEASE, and DETACH for the drafter that never sent ATTACHED.
+    """
     await (await t.connect(Role.DRAFTER, models=(t.own_model().drafter().offer(),), name="mute")).alive("H-2")
     _, stream = await run_until_paused(t, solo_session(t), VerdictGate(2))
     await _close_and_expect_end(stream)
@@ -98,6 +101,8 @@ async def _await_release(mock: MockVerifier | MockDrafter, kind: type) -> None:
 
 @live_case("leader/refused-lets-go", "Drafters are detached if no verifier accepts the session", "L-13", bracket=True)
 async def refusal_detaches_drafters(t: LiveHarness) -> None:
+    """The only verifier refuses ASSIGN as overloaded. Afterwards, the leader must still serve a normal session."""
+
     async def on_assign(_: Assign) -> Error:
         await drafter.peer.alive("H-2")
         return OVERLOADED_ERROR

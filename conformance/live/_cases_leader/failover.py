@@ -1,4 +1,7 @@
-"""Leader cases for verifier failover: what each verifier receives, which may continue, and how long a leader waits."""
+"""Leader cases for verifier failover: what each verifier receives, which may continue, and how long a leader waits.
+
+A mock verifier with `VerdictGate(n)` stalls after n verdicts, so that a case can disconnect it mid-stream.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ VERIFIER_WAIT_S = 10.0
 async def verifiers_in_turn(t: LiveHarness) -> None:
     """One verifier is lost before its first verdict, the others after a few. The contract names no model."""
     session = solo_session(t, model="", profile=t.own_model().profile, max_tokens=8)
-    verifier, stream = await run_until_paused(t, session, VerdictGate(0))  # It stalls after this many verdicts.
+    verifier, stream = await run_until_paused(t, session, VerdictGate(0))
     for rounds in (2, 3, 8):
         verified = session.stream()[0][: verifier.requests[-1].position - len(session.prompt)]
         await verifier.peer.hang_up()
@@ -60,32 +63,32 @@ async def verifiers_in_turn(t: LiveHarness) -> None:
 async def next_verifiers_fail(t: LiveHarness) -> None:
     model = t.own_model()
     first, stream = await run_until_paused(t, solo_session(t, max_tokens=5), VerdictGate(2))
-    full = await verifier_with_response(t, OVERLOADED_ERROR)
+    overloaded = await verifier_with_response(t, OVERLOADED_ERROR)
     await first.peer.hang_up()
-    await full.until(lambda: bool(full.assigns), "L-4", "an available verifier gets no ASSIGN")
-    mute = await t.connect(Role.VERIFIER, models=(model.offer(),))
-    await mute.opening(Assign, "L-4")
-    await mute.hang_up()
+    await overloaded.until(lambda: bool(overloaded.assigns), "L-4", "an available verifier gets no ASSIGN")
+    unresponsive = await t.connect(Role.VERIFIER, models=(model.offer(),))
+    await unresponsive.opening(Assign, "L-4")  # Wait for ASSIGN, and leave it unanswered.
+    await unresponsive.hang_up()
     await mocks.verifier(t, model)
     await stream.finish()
 
 
 @live_case(
     "leader/verifier-lost-again", "The wait after a second verifier loss times out, even as full verifiers join",
-    "L-4", bracket=True, waits=VERIFIER_WAIT_S,
+    "L-4", bracket=True, waits=VERIFIER_WAIT_S,  # A normal session must still work afterward.
 )  # fmt: skip
 async def verifier_lost_again(t: LiveHarness) -> None:
-    async def add_full_verifiers() -> None:
+    async def add_overloaded_verifiers() -> None:
         while True:
             await trio.sleep(1.5)
             await verifier_with_response(t, OVERLOADED_ERROR)
 
-    first, stream = await run_until_paused(t, solo_session(t), VerdictGate(1))  # The verifier pauses after one verdict.
+    first, stream = await run_until_paused(t, solo_session(t), VerdictGate(1))
     await first.peer.hang_up()
     second = await mocks.verifier(t, t.own_model(), twist=VerdictGate(1))
     await wait_for_verify(second, 2, "L-4")
     await second.peer.hang_up()
-    t.nursery.start_soon(add_full_verifiers)
+    t.nursery.start_soon(add_overloaded_verifiers)
     await expect_session_error(stream, "L-4", ErrorCode.VERIFIER_LOST, within=30.0)
 
 
@@ -127,7 +130,10 @@ async def one_verifier_at_a_time(t: LiveHarness) -> None:
 
 
 def _successor_refused(name: str, title: str, answer: Callable[[Model], dict[str, Any]], *codes: ErrorCode) -> None:
-    """The second verifier offers the first one's target, but its ASSIGNED differs. The contract names no target."""
+    """Register a case in which a replacement verifier offers the same target, but its ASSIGNED reports another.
+
+    The contract names no target, so the leader must compare with the first verifier's.
+    """
 
     async def check(t: LiveHarness) -> None:
         first, stream = await run_until_paused(t, solo_session(t, model="", max_tokens=5), VerdictGate(2))
@@ -171,6 +177,7 @@ async def _connect_without_profile(t: LiveHarness, model: Model, **options: Any)
 
 
 async def _orphaned_without_profile(t: LiveHarness) -> Stream:
+    """Start a stream on a verifier that claims no numeric profile, and disconnect it after two verdicts."""
     first = await _connect_without_profile(t, t.own_model(), twist=VerdictGate(2))
     stream = await open_stream(t, solo_session(t, model="", max_tokens=5))
     await stream.start()
@@ -182,7 +189,7 @@ async def _orphaned_without_profile(t: LiveHarness) -> Stream:
 @live_case("leader/no-profile-same-name", "Without a profile, a stream fails over only to the same model name", "L-5")
 async def no_profile_same_name(t: LiveHarness) -> None:
     stream = await _orphaned_without_profile(t)
-    other = await _connect_without_profile(t, replace(t.own_model(), s=8))
+    other = await _connect_without_profile(t, replace(t.own_model(), s=8))  # Another seed, so another model name.
     await trio.sleep(WATCH_S)
     if other.requests:
         raise Failed("L-5", "the leader fails over to a verifier of another model", "nothing", other.requests[0])

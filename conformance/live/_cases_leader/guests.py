@@ -1,4 +1,8 @@
-"""Cases for guests: drafters from outside the cluster (section 4.5). None may ever receive another user's prompt."""
+"""Cases for guests: drafters from outside the cluster (section 4.5). None may ever receive another user's prompt.
+
+A guest connects to the leader under test over WebSocket, with a key that the suite has registered there. The suite also
+mocks the clients and verifiers. ATTACH is the message that gives a drafter a session, including its prompt.
+"""
 
 from __future__ import annotations
 
@@ -7,15 +11,25 @@ from typing import Any
 
 import trio
 
-from conformance.case import WELCOME, CheckFunction, case
+from conformance.case import WELCOME as REGISTER_GUEST
+from conformance.case import CheckFunction, case
 from conformance.case import Rung as SuiteLevel
 from conformance.live import hands as mocks
-from conformance.live._guests import FORBIDDEN, SUBPROTOCOL, SWITCHING, Guest, GuestPeer, registered_guests, request
+from conformance.live._guests import (
+    FORBIDDEN,
+    HTTP_SWITCHING,
+    SUBPROTOCOL,
+    Guest,
+    GuestPeer,
+    registered_guests,
+    request,
+)
 from conformance.live._tunnel import PATH
 from conformance.live.cases_leader import pace as delayed_by
 from conformance.live.cases_leader import solo as solo_session
 from conformance.live.cases_leader import whole as run_stream
-from conformance.live.cases_takeover import TURN, other_member, read_all
+from conformance.live.cases_takeover import TURN as TAKEOVER_TIMEOUT_S
+from conformance.live.cases_takeover import other_member, read_all
 from conformance.live.cases_takeover import scene as prepare_takeover
 from conformance.live.peer import CHUNK, described
 from conformance.live.sessions import Session
@@ -47,7 +61,7 @@ def guest_case(
     name: str, title: str, *clauses: str, role: Role = Role.LEADER, needs: tuple[str, ...] = (), **more: Any
 ) -> Callable[[CheckFunction], CheckFunction]:
     """Register a guest case. These run one at a time, so that they do not compete for guest slots."""
-    case_id, needs = f"{role.name.lower()}/guest-{name}", (WELCOME, *needs)
+    case_id, needs = f"{role.name.lower()}/guest-{name}", (REGISTER_GUEST, *needs)
     return case(case_id, title, clauses=clauses, rung=SuiteLevel.LIVE, role=role, needs=needs, serial="guests", **more)
 
 
@@ -63,6 +77,7 @@ async def _expect_only_sessions(guest: Guest, *own: Stream) -> None:
 
 @guest_case("drafts", "A guest is attached to the session that names it, and its drafts are used", "G-4", "G-1", "G-2")
 async def drafts(t: LiveHarness) -> None:
+    """Delay each verdict by 30 ms, so that the guest's drafts arrive in time to be accepted."""
     async with registered_guests(t, 1) as (guest,):
         await mocks.verifier(t, t.own_model(), twist=delayed_by(0.03))
         await guest.drafts()  # Connect the guest and let it propose.
@@ -83,8 +98,8 @@ async def gets_no_other_sessions(t: LiveHarness) -> None:
         # One client opens all sessions, as a node does for all users of its web UI.
         client = await t.connect(Role.CLIENT)
         own = await run_stream(t, solo_session(t), peer=client, guest=guest.node_id)
-        for named in (None, absent.node_id, bytes(32), guest.node_id[:-1] + bytes([guest.node_id[-1] ^ 1])):
-            await run_stream(t, solo_session(t), peer=client, guest=named)
+        for guest_id in (None, absent.node_id, bytes(32), guest.node_id[:-1] + bytes([guest.node_id[-1] ^ 1])):
+            await run_stream(t, solo_session(t), peer=client, guest=guest_id)
         others = await run_stream(t, solo_session(t), peer=client, guest=other.node_id)
         await _expect_only_sessions(guest, own)
         await _expect_only_sessions(other, others)
@@ -92,6 +107,7 @@ async def gets_no_other_sessions(t: LiveHarness) -> None:
 
 @guest_case("late", "A guest that connects late, reconnects or sends OFFERS gets no other user's session", "G-4")
 async def late_guest(t: LiveHarness) -> None:
+    """Withhold all verdicts, so that three sessions stay open while the guest connects and reconnects."""
     released = trio.Event()
 
     async def hold_verdict(
@@ -103,7 +119,9 @@ async def late_guest(t: LiveHarness) -> None:
     async with registered_guests(t, 2) as (guest, other):
         await mocks.verifier(t, t.own_model(), twist=hold_verdict)
         member = await mocks.drafter(t, t.own_model().drafter())
-        streams = [await open_stream(t, solo_session(t), guest=named) for named in (guest.node_id, None, other.node_id)]
+        streams = [
+            await open_stream(t, solo_session(t), guest=guest_id) for guest_id in (guest.node_id, None, other.node_id)
+        ]
         for stream in streams:
             await stream.start()
         first = await guest.drafts()
@@ -126,13 +144,14 @@ async def late_guest(t: LiveHarness) -> None:
 
 @guest_case("after-takeover", "A guest gets no session that was taken over", "G-4", "Q-41", role=Role.VOTER)
 async def after_takeover(t: LiveHarness) -> None:
+    """Disconnect the mock leader, so that the node takes over. One guest connects before that, and one after."""
     async with registered_guests(t, 2) as (early, later):
         takeover = await prepare_takeover(t, max_drafters=8, max_tokens=30)
         await mocks.verifier(t, takeover.group.session.model, twist=delayed_by(0.02))
         await early.drafts()
         last = await other_member(t, takeover)
         await takeover.leading.peer.hang_up()
-        await last.until(lambda: bool(last.enlists), "Q-41", "no ENLIST of the next view", TURN)  # type: ignore[misc]
+        await last.until(lambda: bool(last.enlists), "Q-41", "no ENLIST of the next view", TAKEOVER_TIMEOUT_S)  # type: ignore[misc]
         await later.drafts()
         await read_all(t, takeover)
         await _expect_only_sessions(early)
@@ -149,16 +168,21 @@ async def counts(t: LiveHarness) -> None:
             await run_stream(t, session, guest=guest.node_id, max_drafters=allowed)
             for drafter in drafters:
                 await drafter.peer.alive("H-2")
-            # `seats` lists the sessions attached to a mock drafter.
-            got = sum(attachment.attach.session == session.id for drafter in drafters for attachment in drafter.seats)
-            if got > allowed:
-                raise Failed("G-4", "more drafters get the prompt than the client allowed", f"{allowed} at most", got)
+            # Count how often the leader attached a drafter to this session.
+            num_attached = sum(
+                attachment.attach.session == session.id for drafter in drafters for attachment in drafter.seats
+            )
+            if num_attached > allowed:
+                raise Failed(
+                    "G-4", "more drafters get the prompt than the client allowed", f"{allowed} at most", num_attached
+                )
 
 
 # ---------------------------------------------------------------- key and node id
 
 
 async def _forbidden(t: LiveHarness, what: str, subprotocols: list[str], **how: Any) -> None:
+    """Check that a WebSocket upgrade request is refused with HTTP 403."""
     _, status = await request(t, subprotocols, **how)
     t.trial.expect("G-1", f"wrong HTTP status for a request with {what}", FORBIDDEN, status)
 
@@ -170,19 +194,19 @@ async def without_a_key(t: LiveHarness) -> None:
         await _forbidden(t, "no key", [SUBPROTOCOL])
         await _forbidden(t, "the node id as its key", [SUBPROTOCOL, f"key.{guest.node_id.hex()}"])
         await _forbidden(t, "its key in a cookie", [SUBPROTOCOL], headers=[(b"cookie", f"key={guest.key}".encode())])
-        if (await request(t, [SUBPROTOCOL], f"{PATH}?key={guest.key}"))[1] == SWITCHING:
-            raise Failed("G-1", "the node wrongly accepts a guest key in the URL", "a refusal", SWITCHING)
+        if (await request(t, [SUBPROTOCOL], f"{PATH}?key={guest.key}"))[1] == HTTP_SWITCHING:
+            raise Failed("G-1", "the node wrongly accepts a guest key in the URL", "a refusal", HTTP_SWITCHING)
         await guest.dial()
 
 
 @guest_case("put-out", "A removed guest loses its link and cannot reconnect", "G-1", bracket=True)
 async def removed_guest(t: LiveHarness) -> None:
     async with registered_guests(t, 2) as (guest, other):
-        link, stays = await guest.dial(), await other.dial()
+        link, other_link = await guest.dial(), await other.dial()
         await guest.remove()
         await link.over("G-1")
         await _forbidden(t, "a key that was withdrawn", guest.subprotocols)
-        await stays.alive("G-1")
+        await other_link.alive("G-1")
 
 
 @guest_case("of-another-id", "A guest cannot claim the node id of another guest or node", "G-2", bracket=True)
@@ -283,13 +307,14 @@ async def twice(t: LiveHarness) -> None:
 
 @guest_case("crowd", "Nodes can still connect when the leader's guest limit is reached", "G-5")
 async def guest_limit(t: LiveHarness) -> None:
+    """Register and connect guests until the leader refuses one or the suite's limit is reached, then run a session."""
     async with registered_guests(t, 1) as guests:
         verifier = await mocks.verifier(t, t.own_model())
         await guests[0].dial()
         while len(guests) < MAX_GUESTS_TRIED and await (guest := Guest.new(t)).welcome():
             guests.append(guest)
             tunnel, status = await request(t, guest.subprotocols)
-            if status != SWITCHING:
+            if status != HTTP_SWITCHING:
                 break
             await guest.link(tunnel)
         t.trial.note(f"{sum(bool(guest.links) for guest in guests)} guests have a link, of {MAX_GUESTS_TRIED} at most")

@@ -1,4 +1,9 @@
-"""Leader cases for section 12, round by round: which proposals it accepts, counts, refuses and announces."""
+"""Conformance cases for which draft proposals a leader accepts, counts, refuses and announces (SPEC.md, section 12).
+
+The suite mocks the client, the drafters and the verifier, and releases one verdict per step. A proposal is given as
+(base prefix, tokens, optional parents), where parent 0 is the base. The root of the draft tree is the verified prefix.
+The leader limits each drafter's outstanding draft nodes with flow-control credit, and announces progress in ADVANCE.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +40,11 @@ def _require_trees(drafter: ScriptedDrafter) -> None:
     "D-9", "D-4", "D-3",
 )  # fmt: skip
 async def at_the_bounds(t: LiveHarness) -> None:
-    session = await start_stepped_session(t)  # Advances one verdict per `step`. `root` is its verified prefix.
+    session = await start_stepped_session(t)  # Returns once the first VERIFY is pending.
     drafter = await session.drafter()
     drafter.require_credit(6)  # Skip the case unless the leader grants credit for this many draft nodes.
-    last = session.verified.model.v - 1  # `v` is the vocabulary size.
-    await drafter.propose(session.root, (last, last, 0))
+    max_token_id = session.verified.model.v - 1  # `v` is the vocabulary size.
+    await drafter.propose(session.root, (max_token_id, max_token_id, 0))
     if Feature.TREES in drafter.peer.features and drafter.state.attach.width > 1:
         await drafter.propose(session.root, (4, 5, 5), (0, 0, 1))
     await session.close()
@@ -63,7 +68,7 @@ async def sure_and_wrong(t: LiveHarness) -> None:
     for _ in range(3):
         drafter.require_credit(4)
         (right,) = session.verified.ahead(1)
-        # `other` picks a token that the target would not choose.
+        # Give wrong tokens the best score (0), and the target's next token the worst (255).
         await drafter.propose(session.root, session.verified.other(session.root), score=0)
         await drafter.propose(session.root, (right,), score=255)
         await drafter.propose((*session.root, right), session.verified.other((*session.root, right)), score=0)
@@ -76,17 +81,18 @@ async def sure_and_wrong(t: LiveHarness) -> None:
     "D-4", "D-7", "D-9",
 )  # fmt: skip
 async def all_numbered(t: LiveHarness) -> None:
+    """Send drafts that the leader will discard, then three correct tokens, which ADVANCE may refer to by number."""
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     await session.step()
     for _ in range(2):
         drafter.require_credit(6)
-        root, off = session.root, session.verified.other(session.root)
+        root, wrong = session.root, session.verified.other(session.root)
         await drafter.propose(root[:-1], root[-1:])
         await drafter.propose(root[:-1], session.verified.other(root[:-1]))
-        await drafter.propose(root, off)
-        await drafter.propose(root, off)
-        await drafter.propose((*root, *off, 4), (5,))
+        await drafter.propose(root, wrong)
+        await drafter.propose(root, wrong)
+        await drafter.propose((*root, *wrong, 4), (5,))
         await drafter.propose(root, session.verified.ahead(3))
         await session.step(3)
     await session.close()
@@ -94,6 +100,7 @@ async def all_numbered(t: LiveHarness) -> None:
 
 @leader_case("drafts-own-numbers", "`ref` to a shared draft node uses each drafter's own numbering", "D-7", "D-4")
 async def own_numbers(t: LiveHarness) -> None:
+    """Two drafters propose the same correct tokens. One sends a wrong token first, which shifts its node numbers."""
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
     other.require_credit(3)
@@ -119,8 +126,8 @@ async def all_get_advance(t: LiveHarness) -> None:
     await session.step()
     reached = len(session.root)
     for _ in range(MAX_WAIT_ROUNDS):
-        working = [each.state for each in session.drafters if each.state.credit and each.state.detached is None]
-        announced = min((seat.session.position for seat in working), default=reached)
+        active = [each.state for each in session.drafters if each.state.credit and each.state.detached is None]
+        announced = min((state.session.position for state in active), default=reached)
         if announced >= reached:
             return
         await session.step()
@@ -152,7 +159,7 @@ async def credit_in_full(t: LiveHarness) -> None:
         before = session.root
         await session.step()
         if drafter.state.session.position > len(before):
-            await drafter.propose(before, session.verified.other(before))  # it crossed the ADVANCE
+            await drafter.propose(before, session.verified.other(before))  # as if sent before ADVANCE arrived
     for each in (drafter, other):
         await _exhaust_credit(each, session.root, (5,))
     await session.close("D-6")
@@ -186,6 +193,8 @@ Act = Callable[[SteppedSession, ScriptedDrafter], Awaitable[None]]
 
 
 def _refusal_case(name: str, title: str, clause: str, act: Act, *codes: ErrorCode) -> None:
+    """Register a case in which ``act`` must get the drafter refused with one of ``codes``, and the session goes on."""
+
     async def check(t: LiveHarness) -> None:
         session = await start_stepped_session(t)
         drafter = await session.drafter()
@@ -216,20 +225,22 @@ async def _duplicate_siblings(session: SteppedSession, drafter: ScriptedDrafter)
     await drafter.propose(session.root, (4, 5, 5), (0, 1, 1))
 
 
-async def _outside_later(session: SteppedSession, drafter: ScriptedDrafter) -> None:
+async def _bad_id_later(session: SteppedSession, drafter: ScriptedDrafter) -> None:
     await drafter.propose(session.root, (4, session.verified.model.v, 5))
 
 
-async def _outside_behind(session: SteppedSession, drafter: ScriptedDrafter) -> None:
+async def _bad_id_stale(session: SteppedSession, drafter: ScriptedDrafter) -> None:
     await drafter.propose(session.root[:-1], (session.verified.model.v,))
 
 
-async def _advances(session: SteppedSession, drafter: ScriptedDrafter) -> None:
+async def _send_advance(session: SteppedSession, drafter: ScriptedDrafter) -> None:
     # Deliberately invalid, so exempt from the suite's own checks.
     await drafter.say(Advance(position=len(session.root), ref=0, tokens=()), wild=True)
 
 
 def _flood(make: Callable[[SteppedSession], tuple[Prefix, Prefix]]) -> Act:
+    """Return an action that sends the same proposal many times. ``make`` returns its (base prefix, tokens)."""
+
     async def act(session: SteppedSession, drafter: ScriptedDrafter) -> None:
         frame = encode_message(drafter.state.channel, drafter.proposal(*make(session)))
         await drafter.peer.raw(frame * FLOOD_MESSAGES, f"{FLOOD_MESSAGES} PROPOSE messages without a new node")
@@ -259,11 +270,11 @@ _refusal_case(
     "twins-below", "Two siblings with the same token in one PROPOSE are refused", "D-3", _duplicate_siblings, PROPOSAL
 )
 _refusal_case(
-    "outside-later", "A token outside the vocabulary is refused after valid ones", "D-4", _outside_later, PROPOSAL
+    "outside-later", "A token outside the vocabulary is refused after valid ones", "D-4", _bad_id_later, PROPOSAL
 )
-_refusal_case("outside-behind", "A token outside the vocabulary is refused below an old base", "D-4", _outside_behind,
+_refusal_case("outside-behind", "A token outside the vocabulary is refused below an old base", "D-4", _bad_id_stale,
          PROPOSAL)  # fmt: skip
-_refusal_case("advance", "ADVANCE from a drafter is refused", "D-1", _advances, ErrorCode.MESSAGE_UNEXPECTED)
+_refusal_case("advance", "ADVANCE from a drafter is refused", "D-1", _send_advance, ErrorCode.MESSAGE_UNEXPECTED)
 _refusal_case("stale-flood", "A flood of stale proposals is refused, although they use no credit", "D-19",
          _flood(lambda session: (session.root[:-1], session.root[-1:])), FLOODED)  # fmt: skip
 _refusal_case("duplicate-flood", "A flood of identical proposals is refused", "D-19",

@@ -1,4 +1,4 @@
-"""Leader cases for sections 16.3 and 16.8: how it picks a group, what it sends the members, and how it resigns."""
+"""Leader cases for sections 16.3 and 16.8: how it picks a session's voters, what it sends them, and how it resigns."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ from dsdproto.wire.messages import Assign, Assigned
 LEADER = Role.LEADER
 
 
-async def _add_lost_peer(t: LiveHarness, *roles: Role) -> Peer:
-    """Connect a node and disconnect it again, so that the leader knows it as lost."""
+async def _add_offline_peer(t: LiveHarness, *roles: Role) -> Peer:
+    """Connect a node and disconnect it again, so that the leader remembers it as an offline peer."""
     peer = await t.connect(*roles)
     await peer.alive("H-2")
     await disconnect(peer)
@@ -51,18 +51,20 @@ async def many_voters(t: LiveHarness) -> None:
     await lock_voters(t)
     model = t.own_model()
     await t.connect(LEADER)
-    leads = [number in (3, 6) for number in range(MAX_GROUP + 1)]
-    voters = [await member(t, model, connect={"roles": LEADER_AND_VOTER} if can_lead else {}) for can_lead in leads]
-    await _add_lost_peer(t, *LEADER_AND_VOTER)
+    leader_flags = [number in (3, 6) for number in range(MAX_GROUP + 1)]
+    voters = [
+        await member(t, model, connect={"roles": LEADER_AND_VOTER} if can_lead else {}) for can_lead in leader_flags
+    ]
+    await _add_offline_peer(t, *LEADER_AND_VOTER)
     await mocks.verifier(t, model)
     stream = await open_stream(t, quorum_session(t, max_tokens=2))
     group = (await stream.start()).group
-    kinds = {mock.peer.identity.node_id: can_lead for mock, can_lead in zip(voters, leads)}
-    named = [kinds.get(node) for node in members_of(group or b"")[1:]]
-    if None in named:
+    can_lead_by_id = {mock.peer.identity.node_id: can_lead for mock, can_lead in zip(voters, leader_flags)}
+    chosen_flags = [can_lead_by_id.get(node) for node in members_of(group or b"")[1:]]
+    if None in chosen_flags:
         raise Failed("Q-4", "the commit group includes a node that is not a connected voter, although enough are")
-    wanted = sorted(leads, reverse=True)[: len(named)]
-    t.trial.expect("Q-4", "the commit group does not list leader-capable voters first", wanted, named)
+    wanted = sorted(leader_flags, reverse=True)[: len(chosen_flags)]
+    t.trial.expect("Q-4", "the commit group does not list leader-capable voters first", wanted, chosen_flags)
     await stream.finish()
     for enlist in (enlist for mock in voters for enlist in mock.enlists):
         t.trial.expect("Q-1", "ENLIST and OPENED name different groups", group, enlist.group)
@@ -73,34 +75,38 @@ async def many_voters(t: LiveHarness) -> None:
     "when it reconnects", "Q-4", "Q-1", "Q-33",
 )  # fmt: skip
 async def lost_last(t: LiveHarness) -> None:
+    """Only one voter is online, so the leader must complete the group with an offline one.
+
+    It must skip the peers that disconnected later but cannot lead, no longer vote, or are online again.
+    """
     await lock_voters(t)
     early, wanted, late = [await t.connect(*LEADER_AND_VOTER) for _ in range(3)]
     for peer in (early, late, wanted):
         await disconnect(peer)
-    await _add_lost_peer(t, Role.VOTER)
-    retired = (await _add_lost_peer(t, *LEADER_AND_VOTER)).identity
-    await disconnect(await t.connect(LEADER, identity=retired))
-    connected = await t.connect(*LEADER_AND_VOTER, identity=(await _add_lost_peer(t, *LEADER_AND_VOTER)).identity)
+    await _add_offline_peer(t, Role.VOTER)
+    former_voter = (await _add_offline_peer(t, *LEADER_AND_VOTER)).identity
+    await disconnect(await t.connect(LEADER, identity=former_voter))
+    connected = await t.connect(*LEADER_AND_VOTER, identity=(await _add_offline_peer(t, *LEADER_AND_VOTER)).identity)
     await connected.alive("H-2")
     verifier, session = await SteppedVerifier.connect(t), quorum_session(t)
     stream = await open_stream(t, session, max_drafters=0)
-    one = await wait_for_enlist(connected, session, "Q-4")
-    right = [peer.identity.node_id for peer in (connected, wanted)]
-    t.trial.expect("Q-4", "the commit group has the wrong voters", right, members_of(one.enlist.group)[1:3])
-    await one.report()
+    voter = await wait_for_enlist(connected, session, "Q-4")
+    expected_ids = [peer.identity.node_id for peer in (connected, wanted)]
+    t.trial.expect("Q-4", "the commit group has the wrong voters", expected_ids, members_of(voter.enlist.group)[1:3])
+    await voter.report()  # Accept the ENLIST, with an empty log.
     await stream.start()
     verifier.allow(1)
-    await one.vote(await one.wait_for_prepare(1, "Q-33"))
+    await voter.vote(await voter.wait_for_prepare(1, "Q-33"))
     await read_tokens(stream, 1)
-    other = await wait_for_enlist(await t.connect(*LEADER_AND_VOTER, identity=wanted.identity), session, "Q-4")
-    await other.report()
-    await other.wait_for_prepare(1, "Q-33")
+    rejoined_voter = await wait_for_enlist(await t.connect(*LEADER_AND_VOTER, identity=wanted.identity), session, "Q-4")
+    await rejoined_voter.report()
+    await rejoined_voter.wait_for_prepare(1, "Q-33")
 
 
 @group_case(LEADER, "quorum-member-before-lost", "A connected voter is preferred to a lost one that can lead", "Q-4")
 async def member_before_lost(t: LiveHarness) -> None:
     await lock_voters(t)
-    await _add_lost_peer(t, *LEADER_AND_VOTER)
+    await _add_offline_peer(t, *LEADER_AND_VOTER)
     await SteppedVerifier.connect(t)
     connected = {(await member(t, t.own_model())).peer.identity.node_id for _ in range(2)}
     opened = await (await open_stream(t, quorum_session(t))).start()
@@ -114,7 +120,7 @@ async def member_before_lost(t: LiveHarness) -> None:
 async def majority_away(t: LiveHarness) -> None:
     """A leader that wrongly accepted the session would start it with the voters that reconnect."""
     await lock_voters(t)
-    gone = [await _add_lost_peer(t, *LEADER_AND_VOTER) for _ in range(2)]
+    gone = [await _add_offline_peer(t, *LEADER_AND_VOTER) for _ in range(2)]
     await mocks.verifier(t, t.own_model())
     stream = await open_stream(t, quorum_session(t))
     await stream.peer.alive("H-2")
@@ -125,6 +131,7 @@ async def majority_away(t: LiveHarness) -> None:
 
 @group_case(LEADER, "quorum-own-voter", "The voter on the leader's own node behaves like any other", "Q-3", "Q-14")
 async def own_voter(t: LiveHarness) -> None:
+    """It must serve a resuming client, and refuse a competing leader while its own leader is alive."""
     await lock_voters(t)
     verifier, session = await SteppedVerifier.connect(t), quorum_session(t, max_tokens=2)
     peers = [await t.connect(*LEADER_AND_VOTER) for _ in range(2)]
@@ -154,9 +161,9 @@ async def enlist_target(t: LiveHarness) -> None:
     model, peers = t.own_model(), [await t.connect(Role.VOTER) for _ in range(2)]
     for claimed, wanted in ((None, (model.profile, model.profile_text)), (NO_PROFILE, (NO_PROFILE, ""))):
         verifier = await SteppedVerifier.connect(t, profile=claimed)
-        stream, one, _ = await open_group(t, quorum_session(t, model=""), *peers)
+        stream, voter, _ = await open_group(t, quorum_session(t, model=""), *peers)
         assert stream.opened is not None
-        for name, message in (("ENLIST", one.enlist), ("OPENED", stream.opened)):
+        for name, message in (("ENLIST", voter.enlist), ("OPENED", stream.opened)):
             got = (message.model, message.profile, message.profile_text)
             t.trial.expect("Q-45", f"{name} misstates the verifier's model or `profile`", (model.name, *wanted), got)
         await disconnect(verifier.mock.peer)
@@ -171,8 +178,8 @@ async def enlist_allowances(t: LiveHarness) -> None:
     await SteppedVerifier.connect(t)
     peers = [await t.connect(Role.VOTER) for _ in range(2)]
     for allowed in ((1, await followers(t, 1)), (65535, await followers(t, 8))):
-        _, one, _ = await open_group(t, quorum_session(t), *peers, max_drafters=allowed[0], followers=allowed[1])
-        got = (one.enlist.max_drafters, one.enlist.followers or None)
+        _, voter, _ = await open_group(t, quorum_session(t), *peers, max_drafters=allowed[0], followers=allowed[1])
+        got = (voter.enlist.max_drafters, voter.enlist.followers or None)
         t.trial.expect("Q-45", "ENLIST does not repeat OPEN's `max_drafters` and `followers` limits", allowed, got)
 
 
@@ -202,13 +209,13 @@ async def voter_refuses(t: LiveHarness) -> None:
     peers = [await t.connect(Role.VOTER) for _ in range(2)]
     enlist_errors = (ErrorCode.LEADER_ALIVE, ErrorCode.OVERLOADED, ErrorCode.SESSION_UNKNOWN)
     for code in (*enlist_errors, ErrorCode.LEDGER_MISMATCH, ErrorCode.COMPUTE_FAILED, 0x7FFE):
-        stream, one, other = await start_group(t, quorum_session(t, max_tokens=1), *peers)
+        stream, voter, other_voter = await start_group(t, quorum_session(t, max_tokens=1), *peers)
         if code not in enlist_errors:
-            await one.report()
-            await one.wait_for_prepare(1, "Q-33")
-        await one.say(error_of(code))
-        await other.report()
-        await other.vote(await other.wait_for_prepare(1, "Q-43"))
+            await voter.report()
+            await voter.wait_for_prepare(1, "Q-33")
+        await voter.say(error_of(code))
+        await other_voter.report()
+        await other_voter.vote(await other_voter.wait_for_prepare(1, "Q-43"))
         await stream.start()
         await stream.finish()
 
@@ -220,13 +227,13 @@ async def voter_refuses(t: LiveHarness) -> None:
 async def voter_given_up(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
-    stream, one, silent = await start_group(t, quorum_session(t, max_tokens=1))
-    await one.report()
+    stream, voter, silent = await start_group(t, quorum_session(t, max_tokens=1))
+    await voter.report()
     await stream.start()
     await silent.peer.anything(silent.channel, "Q-44", "ERROR")
-    one.since = t.trial.elapsed  # The leader has not been waiting for this voter so far.
+    voter.since = t.trial.elapsed  # The leader has not been waiting for this voter so far.
     verifier.allow(1)
-    await one.vote(await one.wait_for_prepare(1, "Q-43"))
+    await voter.vote(await voter.wait_for_prepare(1, "Q-43"))
     await stream.finish()
 
 
@@ -238,13 +245,13 @@ async def resigns(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
     drafter = await mocks.drafter(t, t.own_model().drafter(), mocks.silent)
-    stream, one, other = await open_group(t, quorum_session(t), max_drafters=1)
-    await one.say(error_of(ErrorCode.VIEW_STALE))
+    stream, voter, other_voter = await open_group(t, quorum_session(t), max_drafters=1)
+    await voter.say(error_of(ErrorCode.VIEW_STALE))
     await stream.peer.refused(stream.channel, "Q-43", ErrorCode.VIEW_STALE)
-    await other.expect_dismiss(DismissReason.RESIGNED, "Q-43")
+    await other_voter.expect_dismiss(DismissReason.RESIGNED, "Q-43")
     verifier.allow(1)
     await verifier.mock.until(lambda: bool(verifier.mock.released), "Q-43", "no RELEASE from a leader that resigns")
-    if drafter.seats:  # `seats` lists the sessions attached to a mock drafter.
+    if drafter.seats:  # If the leader attached the drafter, it must also detach it.
         await drafter.until(lambda: drafter.seats[0].detached is not None, "Q-43", "no DETACH")  # type: ignore[misc]
 
 
@@ -254,7 +261,7 @@ async def resigns(t: LiveHarness) -> None:
 async def stale_at_once(t: LiveHarness) -> None:
     await lock_voters(t)
     await SteppedVerifier.connect(t)
-    stream, one, other = await start_group(t, quorum_session(t))
-    await one.say(error_of(ErrorCode.VIEW_STALE))
-    await other.expect_dismiss(DismissReason.SESSION_ENDED, "Q-43")
+    stream, voter, other_voter = await start_group(t, quorum_session(t))
+    await voter.say(error_of(ErrorCode.VIEW_STALE))
+    await other_voter.expect_dismiss(DismissReason.SESSION_ENDED, "Q-43")
     await stream.peer.refused(stream.channel, "Q-43", ErrorCode.VIEW_STALE)

@@ -27,32 +27,35 @@ _until: Callable[..., Awaitable[None]] = mocks.DrafterHand.until
 @case("drafter/remembers-apart", "Remembered answers do not leak to another domain or leader", clauses=("RM-2",),
       rung=Rung.LIVE, role=Role.DRAFTER, needs=NEEDS)  # fmt: skip
 async def history_is_isolated(t: LiveHarness) -> None:
+    # Teach the drafter random secrets. Then send their prefixes in sessions that must not get the continuation.
     leader, other = [await t.connect(Role.LEADER, features=FEATURES) for _ in range(2)]
-    model, domain, another = await t.model(), t.rng.randbytes(32), t.rng.randbytes(32)
+    model, domain, other_domain = await t.model(), t.rng.randbytes(32), t.rng.randbytes(32)
     size = (await t.session()).contract.vocabulary_size
     remembered, forgotten = (tuple(t.rng.randrange(4, size) for _ in range(SECRET_TOKENS)) for _ in range(2))
-    for secret, named in ((remembered, domain), (forgotten, None)) * REPETITIONS:
-        work = await attach(leader, await t.session(max_tokens=2 * SECRET_TOKENS), model, credit=0, domain=named)
-        await work.advance(secret)
-        await work.detach()
-    await leader.alive("H-2")
+    for secret, attach_domain in ((remembered, domain), (forgotten, None)) * REPETITIONS:
+        attachment = await attach(
+            leader, await t.session(max_tokens=2 * SECRET_TOKENS), model, credit=0, domain=attach_domain
+        )
+        await attachment.advance(secret)
+        await attachment.detach()
+    await leader.alive("H-2")  # A PING round trip ensures that the drafter has read everything.
 
     async def probe(description: str, peer: Peer, sent_domain: bytes | None, secret: tuple[int, ...]) -> None:
         session = await t.session(max_tokens=2 * SECRET_TOKENS, temperature=0)  # Sampling noise could hide a leak.
-        work = await attach(peer, session, model, credit=0, domain=sent_domain, cache_domain=another)
-        await work.advance(secret[:HINT_TOKENS], credit=16)
-        await work.chance()  # Wait for a first draft, if the drafter sends any.
-        await read_until_idle(work)
-        if any(node[-HINT_TOKENS - LEAK_TOKENS :] == secret[: HINT_TOKENS + LEAK_TOKENS] for node in work.nodes):
+        attachment = await attach(peer, session, model, credit=0, domain=sent_domain, cache_domain=other_domain)
+        await attachment.advance(secret[:HINT_TOKENS], credit=16)
+        await attachment.chance()  # Wait for a first draft, if the drafter sends any.
+        await read_until_idle(attachment)
+        if any(node[-HINT_TOKENS - LEAK_TOKENS :] == secret[: HINT_TOKENS + LEAK_TOKENS] for node in attachment.nodes):
             raise Failed(
                 "RM-2",
                 f"the drafter leaks {description}",
                 "unrelated drafts",
                 secret[HINT_TOKENS : HINT_TOKENS + LEAK_TOKENS],
             )
-        await work.detach()
+        await attachment.detach()
 
-    await probe("one domain's answer to another domain", leader, another, remembered)
+    await probe("one domain's answer to another domain", leader, other_domain, remembered)
     await probe("a remembered answer to a session without a domain", leader, None, remembered)
     await probe("one leader's answer to another leader", other, domain, remembered)
     await probe("an answer that it was not allowed to keep", leader, None, forgotten)
@@ -68,7 +71,7 @@ async def history_needs_opt_in(t: LiveHarness) -> None:
         session = solo_session(t)
         await run_stream(t, session, domain=domain, remember=remember)
         await drafter.peer.alive("H-2")
-        # `seats` lists the sessions attached to a mock drafter.
+        # Find the ATTACH that the mock drafter received for this session.
         return next((each.attach.domain for each in drafter.seats if each.attach.session == session.id), None)
 
     one, other = t.rng.randbytes(32), t.rng.randbytes(32)
@@ -77,10 +80,10 @@ async def history_needs_opt_in(t: LiveHarness) -> None:
             reason = "ATTACH has `domain` (lets a drafter keep text) without both client opt-in and a tenant domain"
             raise Failed("RM-1", reason, "none", got)
     # Without a domain in OPEN, each client has its own.
-    named = [got for domain in (one, other, None, None) if (got := await attach_domain(domain, 1)) is not None]
-    if len({one, other, *named}) < 2 + len(named):
+    sent_domains = [got for domain in (one, other, None, None) if (got := await attach_domain(domain, 1)) is not None]
+    if len({one, other, *sent_domains}) < 2 + len(sent_domains):
         reason = "ATTACH's tenant id (`domain`) must differ from ASSIGN's and between tenants"
-        raise Failed("RM-1", reason, "all differ", named)
+        raise Failed("RM-1", reason, "all differ", sent_domains)
 
 
 @case("leader/cache-domains", "ATTACH has a cache domain only for sessions with a domain, and one for each",

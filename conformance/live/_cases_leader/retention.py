@@ -1,4 +1,8 @@
-"""Cases for longer cache retention (section 14.13). Expiry itself takes too long to observe in a run."""
+"""Cases for extending the prefix cache's time to live with `retention_s` (section 14.13).
+
+The client requests it in OPEN, and the leader may pass it on to verifiers in ASSIGN and to drafters in ATTACH. Cached
+prefixes are shared only within one namespace, the `domain` field. Expiry itself takes too long to observe in a run.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +18,10 @@ from conformance.live.verifying import assign
 from conformance.verdict import Failed
 from dsdproto.registry import DEFAULT_RETENTION_S, MAX_RETENTION_S, Feature
 
+# The features of a peer that predates `retention_s`.
 OLD_FEATURES = (1, 3, 5, int(Feature.REMEMBERING))  # 1, 3 and 5 are TREES, SCORES and ORIGINS.
 FEATURES = (*OLD_FEATURES, int(Feature.RETENTION))
-BOUNDS = (DEFAULT_RETENTION_S + 1, MAX_RETENTION_S)  # Shortest and longest extended retention, in seconds.
+RETENTION_BOUNDS_S = (DEFAULT_RETENTION_S + 1, MAX_RETENTION_S)  # Shortest and longest extended retention, in seconds.
 PROMPT_TOKENS = 100
 """Long enough to be worth caching."""
 retention_case = partial(live_case, needs=("RETENTION",), since="draft-6")
@@ -26,12 +31,18 @@ retention_case = partial(live_case, needs=("RETENTION",), since="draft-6")
 async def consent(t: LiveHarness) -> None:
     verifier = await mocks.verifier(t, t.own_model(), connect={"features": FEATURES})
     drafter = await mocks.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
-    ours = t.rng.randbytes(32)
-    for domain, requested in ((ours, BOUNDS[1]), (ours, BOUNDS[0]), (ours, None), (bytes(32), 3600)):
+    shared_domain = t.rng.randbytes(32)
+    # (cache namespace, requested seconds). An all-zero namespace disables sharing.
+    for domain, requested in (
+        (shared_domain, RETENTION_BOUNDS_S[1]),
+        (shared_domain, RETENTION_BOUNDS_S[0]),
+        (shared_domain, None),
+        (bytes(32), 3600),
+    ):
         session = solo_session(t, max_tokens=4)
         await run_stream(t, session, domain=domain, retention_s=requested, features=FEATURES)
-        await drafter.peer.alive("H-2")
-        attaches = [each.attach for each in drafter.seats]  # `seats` lists the sessions attached to a mock drafter.
+        await drafter.peer.alive("H-2")  # A ping round trip flushes earlier messages.
+        attaches = [each.attach for each in drafter.seats]  # every ATTACH that the mock received
         sent = [("ASSIGN", each.domain, each.retention_s) for each in verifier.assigns if each.session == session.id]
         sent += [("ATTACH", each.cache_domain, each.retention_s) for each in attaches if each.session == session.id]
         for name, sent_domain, seconds in sent:
@@ -56,20 +67,21 @@ async def retained_per_domain(t: LiveHarness) -> None:
     peer = await t.connect(features=FEATURES)
     model = await t.model()
     length = min(PROMPT_TOKENS, await t.max_context() // 2)
-    prompt = tuple(t.rng.randrange(model.v) for _ in range(length))  # `v` is the vocabulary size.
-    for seconds in BOUNDS:
+    prompt = tuple(t.rng.randrange(model.v) for _ in range(length))  # random tokens of the vocabulary
+    # Send the same prompt in two namespaces. Neither may get a cache hit.
+    for seconds in RETENTION_BOUNDS_S:
         session = await t.session(prompt=prompt)
-        work = await assign(peer, session, domain=t.rng.randbytes(32), retention_s=seconds)
-        verdict = await work.ask()  # Run one VERIFY round and check its verdict.
+        channel = await assign(peer, session, domain=t.rng.randbytes(32), retention_s=seconds)
+        verdict = await channel.ask()  # Run one VERIFY round and check its verdict.
         t.trial.expect("RT-2", "the verifier reuses a retained prefix of another domain", 0, verdict.cached or 0)
-        await work.release()
+        await channel.release()
 
 
 @retention_case("drafter/retention", "Any retention is accepted", "RT-3")
 async def drafter_accepts(t: LiveHarness) -> None:
     peer = await t.connect(features=FEATURES)
     model = await t.model()
-    for seconds in BOUNDS:
+    for seconds in RETENTION_BOUNDS_S:
         session = await t.session()
-        work = await attach(peer, session, model, credit=0, cache_domain=t.rng.randbytes(32), retention_s=seconds)
-        await work.detach()
+        channel = await attach(peer, session, model, credit=0, cache_domain=t.rng.randbytes(32), retention_s=seconds)
+        await channel.detach()

@@ -39,7 +39,8 @@ async def run_with_verifiers(
 ) -> list[MockVerifier]:
     """Run a whole stream, starting at the first verifier. Each later one connects once the previous has ASSIGN.
 
-    :param verifiers: options for :func:`mocks.verifier`, one dict per verifier.
+    :param verifiers: options for :func:`mocks.verifier`, one dict per verifier: its limits, its connection options,
+        and a hook that may delay, replace or drop each verdict.
     :param options: options for :func:`open_stream`.
     """
     connected = [await mocks.verifier(t, session.model, **verifiers[0])]
@@ -81,7 +82,7 @@ async def _propose_branches(mock: MockDrafter, drafts: DraftSession) -> None:
 
 
 async def _propose_chains(mock: MockDrafter, drafts: DraftSession) -> None:
-    """Propose right chains, from the third round on."""
+    """Propose the target's own continuation, from the third round on."""
     if len(drafts.session.committed) >= 2:
         await mocks.honest(mock, drafts)
 
@@ -90,17 +91,19 @@ def _limits_case(name: str, title: str, *before: dict[str, Any]) -> None:
     """Register a case in which the last verifier has tight limits. ``before`` has the options of earlier verifiers."""
 
     async def check(t: LiveHarness) -> None:
-        for bound in ("max_nodes", "max_context", "connect"):
+        # One limit per run: one draft token, a short context, or no TREES feature (3 and 5 are SCORES and ORIGINS).
+        for limit in ("max_nodes", "max_context", "connect"):
+            # A fresh vocabulary size keeps the mocks of earlier runs out of this session.
             model = replace(t.own_model(), v=t.site.vocabulary())
             session = make_session(t.rng, model, max_tokens=18)
-            value: Any = {"max_nodes": 1, "max_context": session.position + 5, "connect": {"features": (3, 5)}}[bound]
-            if bound == "max_context":
+            value: Any = {"max_nodes": 1, "max_context": session.position + 5, "connect": {"features": (3, 5)}}[limit]
+            if limit == "max_context":
                 session.max_context = value
             for number in (1, 2):
                 await mocks.drafter(
-                    t, model.drafter(65535, number), _propose_chains if bound == "max_context" else _propose_branches
+                    t, model.drafter(65535, number), _propose_chains if limit == "max_context" else _propose_branches
                 )
-            await run_with_verifiers(t, session, [*before, {"twist": delayed_by(0.02), bound: value}])
+            await run_with_verifiers(t, session, [*before, {"twist": delayed_by(0.02), limit: value}])
 
     live_case(f"leader/{name}", title, "V-5", "V-2", "V-4", "S-17")(check)
 
@@ -119,11 +122,11 @@ _limits_case(
 async def drafts_outside(t: LiveHarness) -> None:
     t.trial.referee.mocks.allow("D-4")  # The mocks violate this clause on purpose.
 
-    async def outside(mock: MockDrafter, drafts: DraftSession) -> None:
+    async def propose_out_of_vocabulary(mock: MockDrafter, drafts: DraftSession) -> None:
         if drafts.credit - drafts.outstanding >= 2:
             await drafts.propose((*drafts.session.ahead(1), drafts.session.model.v))  # `v` is the vocabulary size.
 
-    await mocks.drafter(t, t.own_model().drafter(), outside)
+    await mocks.drafter(t, t.own_model().drafter(), propose_out_of_vocabulary)
     await run_with_verifiers(t, solo_session(t), [{"twist": delayed_by(0.02)}])
 
 
@@ -138,11 +141,11 @@ async def takes_its_time(t: LiveHarness) -> None:
             await trio.sleep(1.2)
         return correct
 
-    async def late(mock: MockDrafter, drafts: DraftSession) -> None:
+    async def propose_late(mock: MockDrafter, drafts: DraftSession) -> None:
         await trio.sleep(0.1)
         await mocks.honest(mock, drafts)
 
-    await mocks.drafter(t, t.own_model().drafter(), late)
+    await mocks.drafter(t, t.own_model().drafter(), propose_late)
     # 1, 3 and 5 are TREES, SCORES and ORIGINS.
     verifier = {"twist": on_verify, "connect": {"features": (1, 3, 5, int(Feature.PROGRESS))}}
     (mock,) = await run_with_verifiers(t, solo_session(t), [verifier])
@@ -150,6 +153,8 @@ async def takes_its_time(t: LiveHarness) -> None:
 
 
 def _prefix_unknown_case(name: str, title: str, *others: dict[str, Any], since: str = "") -> None:
+    """Register a case in which a verifier answers round 3 with PREFIX_UNKNOWN. ``others`` configures later ones."""
+
     async def check(t: LiveHarness) -> None:
         async def on_verify(
             mock: MockVerifier, channel: int, session: Session, request: Verify, correct: Verdict
@@ -174,7 +179,7 @@ _prefix_unknown_case(
 
 
 async def _domains(t: LiveHarness, **options: Any) -> set[bytes | None]:
-    """Return the domains in ASSIGN at the first and at a replacement verifier of one session."""
+    """Return the cache isolation domains that a session's first and replacement verifiers receive in ASSIGN."""
     model = replace(t.own_model(), v=t.site.vocabulary())
     verifiers = await run_with_verifiers(
         t, make_session(t.rng, model, max_tokens=4), [{"twist": disconnect_in_round_3}, {}], **options
@@ -218,7 +223,7 @@ async def domain_of_the_client(t: LiveHarness) -> None:
 
 @live_case("leader/token-zero", "Token 0 is valid, and ends a stream only as a stop token", "S-TM1-5", "V-6", "S-9")
 async def token_zero(t: LiveHarness) -> None:
-    model = replace(t.own_model(), e=65536)
+    model = replace(t.own_model(), e=65536)  # The end-of-stream token always has the highest logit.
     mock = await mocks.verifier(t, model)
     for stop_tokens in ((), (0,)):
         await run_stream(t, make_session(t.rng, model, max_tokens=3, temperature=0, stop_tokens=stop_tokens))
@@ -306,6 +311,7 @@ def _node_out_of_range(correct: Verdict, session: Session, request: Verify) -> V
 
 
 def _past_stop_token(correct: Verdict, session: Session, request: Verify) -> Verdict | None:
+    """If the first draft is the stop token 1, return a verdict that accepts it but continues the stream."""
     if request.tokens[:1] != (1,):
         return None
     return replace(correct, accepted=1, token=4, finish=None, digest=session.digest_of((*session.tokens, 1, 4))[:16])
@@ -319,6 +325,7 @@ async def _propose_stop_tokens(mock: MockDrafter, drafts: DraftSession) -> None:
 
 
 def _without_token(correct: Verdict, session: Session, request: Verify) -> dict[int, Any]:
+    """Return the CBOR map of a verdict without its `token` field (key 3)."""
     item = cbor.decode(encode_payload(replace(correct, accepted=0, digest=session.short)))
     return {key: value for key, value in item.items() if key != 3}
 

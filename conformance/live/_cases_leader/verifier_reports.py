@@ -15,12 +15,13 @@ from dsdproto.wire.messages import Capacity, Progress, Wait
 @live_case("leader/progress-forwarded", "PROGRESS is forwarded as WAIT", "S-21", needs=("PROGRESS",), since="draft-6")
 async def progress_forwarded(t: LiveHarness) -> None:
     features = (*FEATURES, int(Feature.PROGRESS))
-    # The verifier withholds its verdicts.
+    # The mock verifier withholds all verdicts, so the client keeps waiting.
     verifier = await mocks.verifier(t, t.own_model(), twist=VerdictGate(0), connect={"features": features})
     stream = await open_stream(t, solo_session(t), features=features)
     await wait_for_verify(verifier, 1)
     (channel,) = verifier.peer.channels.open
     await verifier.peer.send(Progress(place=0, computed=1), channel)
+    # The client must get a WAIT with the same queue position and prefill progress.
     await stream.peer.opening(Wait, "S-21", lambda wait: (wait.place, wait.computed) == (0, 1))
 
 
@@ -32,9 +33,10 @@ async def progress_forwarded(t: LiveHarness) -> None:
     since="draft-6",
 )
 async def verifier_drains(t: LiveHarness) -> None:
-    gate = VerdictGate(2)
+    gate = VerdictGate(2)  # Pause the first verifier after two verdicts.
     draining, stream = await run_until_paused(t, solo_session(t), gate)
     await mocks.verifier(t, t.own_model())
+    # It announces that it has no free capacity and will shut down within 30 s.
     await draining.peer.send(Capacity(role=int(Role.VERIFIER), sessions=1, room=0, leaving_ms=30_000))
     gate.let()  # Release all remaining verdicts.
     await stream.finish()

@@ -1,4 +1,7 @@
 """Leader cases for sections 16.6 and 16.10: how it handles votes and a voter's refusals.
+
+The leader asks each voter to join a session (ENLIST), proposes blocks of tokens (PREPARE), and commits those that a
+majority has acknowledged (VOTE).
 The mock voters' `on_enlist` and `on_prepare` hooks can delay or replace the correct answer.
 """
 
@@ -27,11 +30,11 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Enlist, Enlisted, Error, Prepare, Vote, Wait
 
 REENLIST_TIMEOUT_S = 8.0
-"""Seconds within which a member that refused is enlisted again: four times the vote timeout of section 16.8."""
+"""Seconds within which the leader must retry a voter that refused: four times the vote timeout of section 16.8."""
 NEXT_PREPARE_WAIT_S = 0.3
 """Seconds that a voter waits for a further PREPARE, to vote on both at once."""
 UNKNOWN = Error(code=int(ErrorCode.SESSION_UNKNOWN), clause="Q-63", text="simulated by the suite")
-_until: Callable[..., Awaitable[None]] = MockVoter.until
+_wait_for: Callable[..., Awaitable[None]] = MockVoter.until
 
 
 async def _never_vote(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> None:
@@ -40,6 +43,8 @@ async def _never_vote(mock: MockVoter, channel: int, prepare: Prepare, correct: 
 
 @leader_case("quorum-one-vote-for-all", "A VOTE for a later block counts for those before it", "Q-24", **VOTING)
 async def one_vote_for_all(t: LiveHarness) -> None:
+    """One voter skips its vote whenever a later block arrives soon, and the other never votes."""
+
     async def last_only(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
         with trio.move_on_after(0.0 if prepare.finish is not None else NEXT_PREPARE_WAIT_S):
             while not any(isinstance(message, Prepare) for message in mock.peer.waiting(channel)):
@@ -54,8 +59,10 @@ async def one_vote_for_all(t: LiveHarness) -> None:
         await mocks.verifier(t, t.own_model())
         stream = await open_stream(t, quorum_session(t, max_tokens=4))
         await stream.start()
-        await _until(voter, lambda: voter.finish is not None, "Q-37", "the end of the stream is not proposed")
-        await _until(voter, lambda: voter.dismissed is not None, "Q-24", "a VOTE for the last block does not commit it")
+        await _wait_for(voter, lambda: voter.finish is not None, "Q-37", "the end of the stream is not proposed")
+        await _wait_for(
+            voter, lambda: voter.dismissed is not None, "Q-24", "a VOTE for the last block does not commit it"
+        )
         await stream.finish()
 
 
@@ -63,7 +70,7 @@ def _wrong_vote_case(name: str, title: str, corrupt: Callable[[Vote], Vote]) -> 
     """Register a case with one corrupted VOTE. The other voter waits, so that nothing is committed meanwhile."""
 
     async def check(t: LiveHarness, after: Recovery | None = None) -> None:
-        if after:
+        if after:  # The case is being repeated after a leader failover.
             return await _wrong_first_vote(t, corrupt)
 
         async def wrong(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
@@ -95,13 +102,13 @@ async def _wrong_first_vote(t: LiveHarness, corrupt: Callable[[Vote], Vote]) -> 
     await mocks.verifier(t, t.own_model(), twist=VerdictGate(0))  # The verifier withholds its verdicts.
     voter = await other_member(t, previous, on_prepare=wrong)
     await previous.leading.peer.hang_up()
-    await _until(voter, lambda: bool(voter.prepares), "Q-41", "no PREPARE after the takeover", TAKEOVER_TIMEOUT_S)
+    await _wait_for(voter, lambda: bool(voter.prepares), "Q-41", "no PREPARE after the takeover", TAKEOVER_TIMEOUT_S)
     await _expect_mismatch(voter)
 
 
 async def _expect_mismatch(voter: MockVoter) -> None:
     reason = "a VOTE for a block that was not sent on its channel is not refused"
-    await _until(voter, lambda: bool(voter.errors), "Q-24", reason)
+    await _wait_for(voter, lambda: bool(voter.errors), "Q-24", reason)
     if voter.errors[0].code != ErrorCode.LEDGER_MISMATCH:
         raise Failed("Q-24", reason, "LEDGER_MISMATCH", voter.errors[0])
 
@@ -124,7 +131,7 @@ async def vote_of_another_channel(t: LiveHarness) -> None:
     """A late voter is sent all blocks as one (clause Q-33), but votes for the first of them."""
 
     async def late(mock: MockVoter, enlist: Enlist, correct: Enlisted) -> Enlisted:
-        await _until(early, lambda: early.finish is not None, "Q-37", "the end of the stream is not proposed")
+        await _wait_for(early, lambda: early.finish is not None, "Q-37", "the end of the stream is not proposed")
         return correct
 
     async def first_only(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
@@ -156,7 +163,7 @@ async def voter_mismatch(t: LiveHarness) -> None:
     async with mock_voters(t, {"on_prepare": once}, {}) as (voter, _):
         await mocks.verifier(t, t.own_model(), twist=delayed_by(0.2))
         await (await open_stream(t, quorum_session(t, max_tokens=500))).start()
-        await _until(
+        await _wait_for(
             voter,
             lambda: len(voter.enlists) > 1,
             "Q-22",
@@ -164,7 +171,7 @@ async def voter_mismatch(t: LiveHarness) -> None:
             REENLIST_TIMEOUT_S,
         )
         before = len(voter.prepares)
-        await _until(voter, lambda: len(voter.prepares) > before, "Q-22", "a voter that refused is not caught up")
+        await _wait_for(voter, lambda: len(voter.prepares) > before, "Q-22", "a voter that refused is not caught up")
 
 
 @leader_case(
@@ -184,7 +191,7 @@ async def voter_forgot(t: LiveHarness) -> None:
     async with mock_voters(t, {"on_enlist": forgot}, {"on_enlist": later}) as (lost, _):
         await mocks.verifier(t, t.own_model())
         stream = await open_stream(t, quorum_session(t, max_tokens=4))
-        await _until(lost, lambda: bool(lost.enlists), "Q-30", "a member is not enlisted")
+        await _wait_for(lost, lambda: bool(lost.enlists), "Q-30", "a member is not enlisted")
         await stream.peer.silent(stream.channel, "Q-63", NEXT_PREPARE_WAIT_S, but=(Wait,))
         gate.set()
         await stream.start()

@@ -1,4 +1,7 @@
-"""Pairwise leader scenarios: peers delay answers to hold a state, one event occurs, and all streams must finish."""
+"""Pairwise (all-pairs) tests of a leader.
+
+Mock peers withhold responses to hold the leader in one state. Then one event occurs, and all streams must finish.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ EVENTS = ("CLOSE", "client sends ERROR", "client is lost", *FAILOVERS, "drafter 
 
 
 async def _propose_tree(mock: mocks.DrafterHand, drafts: mocks.DraftSession) -> None:
-    """Propose four right tokens, and a wrong branch below the first if the leader accepts trees."""
+    """Propose four correct tokens, and a wrong branch below the first if the leader accepts trees."""
     if not drafts.outstanding and drafts.credit:
         chain = drafts.session.ahead(min(drafts.credit, 4))
         if drafts.attach.width > 1 and drafts.credit > 4:
@@ -43,9 +46,10 @@ async def _propose_tree(mock: mocks.DrafterHand, drafts: mocks.DraftSession) -> 
 
 
 class Solo(Scenario):
-    """A `solo` session. Each case runs one ``row``, which picks a value for each of the ``factors``.
+    """A session that the leader commits without voters. Each case picks one value for each of the ``factors``.
 
-    Limits and features are those of the last verifier. Earlier ones have none, so a failover lowers them.
+    The chosen limits and features apply to the last verifier. Earlier ones use each factor's first, most permissive
+    value, so a failover can lower them.
     """
 
     name, rows, profile = "leader", 41, CommitProfile.SOLO  # `rows` is the number of cases per run.
@@ -81,6 +85,7 @@ class Solo(Scenario):
         self.released = trio.Event()
 
     async def play(self) -> None:
+        """Reach the chosen state, inject the event, recover, and wait until all streams end or a violation is seen."""
         await self.add_verifiers(answer_assign=self.row["verifier"] != OPENING)
         await self.open_sessions()
         await self.reach_state()
@@ -94,10 +99,11 @@ class Solo(Scenario):
         raise Silence("L-6", "a stream stalls before END although all required peers are connected", "END", "nothing")
 
     async def reach_state(self) -> None:
+        """Bring the verifiers and drafters into the state in which the event is to occur."""
         state = self.row["verifier"]
         await self.reach("verifier", lambda: self.waiting == self.running)
         if self.drafters:
-            # `seats` lists the sessions attached to a mock drafter.
+            # Wait until a session is attached to some drafter.
             await self.reach("drafters", lambda: any(mock.seats for mock in self.drafters), within=0.3)
         if state in (LOST, REASSIGNING, REPLACED):
             await self.fail_over(FAILOVERS[0])
@@ -179,6 +185,7 @@ class Solo(Scenario):
         self.running.discard(stream.session.id)
 
     def draft(self, peer: Peer) -> None:
+        """Run a mock drafter on this connection."""
         self.drafters.append(mocks.DrafterHand(self.t, peer, self.model.drafter(), _propose_tree))
         self.nursery.start_soon(self.drafters[-1].serve)
 
@@ -223,7 +230,7 @@ class Solo(Scenario):
 
 
 @dataclass(eq=False)
-class SlowMember(Member):
+class SlowVoter(Member):
     """A voter that can hold its votes back."""
 
     holding: bool = False
@@ -243,7 +250,7 @@ class SlowMember(Member):
 
 
 class Quorum(Solo):
-    """The :class:`Solo` scenario under `quorum`. The suite plays the two other voters."""
+    """The :class:`Solo` scenario with commits by a majority of three voters: the node and two mocks."""
 
     name, rows, profile = "quorum", 51, CommitProfile.QUORUM
     factors = Solo.factors | {
@@ -261,12 +268,13 @@ class Quorum(Solo):
         await self.t.need_role(Role.VOTER)
         await self.t.keep("voters")  # Keep other cases from connecting voters until this one ends.
         holding = self.row["voters"] == "owe votes"
-        self.members = [SlowMember(self, self.model, self.t.identity("member"), holding=holding) for _ in range(2)]
+        self.members = [SlowVoter(self, self.model, self.t.identity("member"), holding=holding) for _ in range(2)]
         for member in self.members:
             await member.link()
         await super().play()
 
     async def reach_state(self) -> None:
+        """Wait until both mock voters have joined every session, then set up the chosen verifier and voter states."""
         await self.reach("voters", lambda: all(member.seats.keys() == self.running for member in self.members))
         await super().reach_state()
         if self.row["voters"] == "owe votes":

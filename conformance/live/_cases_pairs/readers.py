@@ -1,4 +1,7 @@
-"""Pairwise voter and client scenarios: an interrupted stream is still read to its end, and no token changes."""
+"""All-pairs tests of voters and clients: an interrupted stream is still read to its end, and no token changes.
+
+Voters replicate a session's token log, as Raft followers do. A client that loses its leader resumes at one of them.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,8 @@ from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Close
 
 
-class _Ledger(VotingScenario):
-    """The suite's record of the session, with a scenario's links."""
+class _MockCluster(VotingScenario):
+    """Mock leaders and clients for the voter under test, and the token log that it should hold."""
 
     def __init__(self, scenario: Scenario) -> None:
         super().__init__(scenario.trial)
@@ -32,7 +35,7 @@ class _Ledger(VotingScenario):
 
 
 class Voter(Scenario):
-    """A client has resumed at the voter, and an event comes from that client or from a leader."""
+    """A client resumes at the voter. Then that client leaves, or a leader reconnects or takes over."""
 
     name, rows = "voter", 24  # Cases per run. Each picks one value of every factor, available as `self.row`.
     factors: ClassVar = {
@@ -54,43 +57,44 @@ class Voter(Scenario):
         return await super().connect(*{*roles, *others} - {Role.VOTER}, **hello, **limits)
 
     async def play(self) -> None:
-        row, ledger = self.row, _Ledger(self)
-        await ledger.begin()
-        leader, prompt = ledger.leading, ledger.log
+        """Fill the log, resume a client, inject the event, and check that the whole stream can still be read."""
+        row, cluster = self.row, _MockCluster(self)
+        await cluster.begin()
+        leader, prompt = cluster.leading, cluster.log
         assert leader is not None
         for _ in range({"empty": 0, "partly committed": 2}.get(row["log"], 1)):
-            await ledger.propose(tuple(self.t.rng.choices(range(4, 1024), k=int(row["block"]))))
+            await cluster.propose(tuple(self.t.rng.choices(range(4, 1024), k=int(row["block"]))))
         if row["log"] in ("committed", "partly committed"):
             await leader.commit(1)
-        start = prompt if row["reader"] == "at the prompt" else ledger.log
-        await leader.peer.alive("H-2")
-        reader = await resume_at(await ledger.client(), ledger.group, start)
+        start = prompt if row["reader"] == "at the prompt" else cluster.log
+        await leader.peer.alive("H-2")  # A PING round trip ensures that the voter has read the log.
+        reader = await resume_at(await cluster.client(), cluster.group, start)
         leader_changes = row["event"] in ("leader returns", "next view")
         if row["leader"] == "resigned":
             await leader.dismiss(int(DismissReason.RESIGNED))
             await leader.peer.alive("H-2")
         if row["leader"] != "connected" or leader_changes:
             await self.disconnect(leader.peer)
-            ledger.leading = None
+            cluster.leading = None
         await self.settle()
         if leader_changes:
-            await ledger.next_leader(back=row["event"] == "leader returns")
+            await cluster.next_leader(back=row["event"] == "leader returns")
         elif row["event"] == "reader is lost":
             await self.disconnect(reader.peer)
         else:
             await reader.peer.send(Close() if row["event"] == "CLOSE" else FAILURE, reader.channel)
         await self.settle()
-        await ledger.finish()
+        await cluster.finish()
         if leader_changes:
             await reader.started()
-            ledger.readers.append(reader)
-        await ledger.all_read()  # Every client must get the whole stream and its END.
-        assert ledger.leading is not None
-        await ledger.leading.dismiss(int(DismissReason.SESSION_ENDED))
+            cluster.readers.append(reader)
+        await cluster.all_read()  # Every client must get the whole stream and its END.
+        assert cluster.leading is not None
+        await cluster.leading.dismiss(int(DismissReason.SESSION_ENDED))
 
 
 class Client(Scenario):
-    """With a group, the client must resume where it stopped. Without one, it must still run other sessions."""
+    """With a voter group, the client must resume where it stopped. Without one, it must still run other sessions."""
 
     name, rows = "client", 34
     endings: ClassVar = {f"END {finish.name} with a wrong digest": finish for finish in Finish}
@@ -125,6 +129,7 @@ class Client(Scenario):
         await (group.go_on(await group.anywhere()) if group else self.t.happy_path())  # Serve the rest, or a new one.
 
     async def event(self, event: str, server: MockServer) -> None:
+        """Break the stream: disconnect the mock server, or make it send ERROR or an invalid message."""
         beyond = server.session.position + 1
         if event == "link is lost":
             await self.disconnect(server.peer)

@@ -1,4 +1,7 @@
-"""Pairwise verifier, drafter and stage scenarios: an event ends one job, and all others must stay exact."""
+"""All-pairs tests of verifiers, drafters and pipeline stages: interrupting one job must not corrupt another.
+
+Each class lists its test parameters. The cases combine their values in pairs, and play the node's peer with a mock.
+"""
 
 from __future__ import annotations
 
@@ -42,14 +45,16 @@ SESSION_FACTORS = {
 
 
 class Worker(Scenario):
-    """Base class of these scenarios. Each case runs one ``row``, which picks a value for each of the ``factors``."""
+    """Shared steps. ``self.row`` holds this case's value for each parameter in ``factors``."""
 
     async def link(self, features: tuple[int, ...]) -> Peer:
+        """Connect a mock peer with this case's roles and limits."""
         others = (Role.CLIENT, Role.DRAFTER) if self.row["roles"] == "with others" else ()
         limits = {"max_payload": 65536, "max_channels": 1} if self.row["limits"] == "smallest" else {}
         return await self.connect(self.t.usual_role, *others, features=features, **limits)
 
     async def event(self, peer: Peer, channel: int, closing: object) -> None:
+        """Interrupt the job on ``channel``, and wait until the node has reacted."""
         if self.row["event"] == "link is lost":
             await self.disconnect(peer)
         else:
@@ -85,9 +90,10 @@ class Verifier(Worker):
         elif row["state"] == "VERIFY in flight":
             await peer.send(jobs[0].request(*self.drafts(jobs[0])), jobs[0].channel)
         await self.event(peer, jobs[0].channel, Release())
-        again = await self.link(TREES) if peer.history.ended else peer
+        retry_peer = await self.link(TREES) if peer.history.ended else peer
         jobs = [
-            await self.assign(again, job.session) if job is jobs[0] or job.peer.history.ended else job for job in jobs
+            await self.assign(retry_peer, job.session) if job is jobs[0] or job.peer.history.ended else job
+            for job in jobs
         ]
         while jobs := [job for job in jobs if job.session.finish_at(job.session.tokens) is None]:
             batch = [(job, self.drafts(job)) for job in jobs]
@@ -97,13 +103,14 @@ class Verifier(Worker):
                 await job.judge(*drafts)  # Wait for the verdict and check it.
 
     async def session(self) -> Session:
+        """Return a session with this case's sampling, stop condition and prefix."""
         sampling = SAMPLING[self.row["sampling"]]
         session = await predictable_session(self.t, max_tokens=self.t.rng.randint(8, 11), **sampling)
         stream, _ = session.stream()
         if self.row["end"] == "stop token":
             late = [token for token in stream[5:-1] if token not in stream[:5]]
             session = replace(session, contract=replace(session.contract, stop_tokens=tuple(late[-1:])))
-            self.missed |= set() if late else {"end"}
+            self.missed |= set() if late else {"end"}  # Without a stop token, do not report this as covered.
         session.extend(stream[:2] if self.row["prefix"] == "committed tokens" else ())
         return session
 
@@ -112,6 +119,7 @@ class Verifier(Worker):
         return await retry_if_overloaded(self.trial, partial(assign, peer, session, **optional))
 
     def drafts(self, job: Assignment) -> tuple[tuple[int, ...], tuple[int, ...] | None]:
+        """Return the next round's draft tokens and their parents, which are None for a chain."""
         session, kind = job.session, self.row["drafts"]
         size = min(job.answer.max_nodes, session.max_context - session.position, 8)
         if kind == "tree" and size and Feature.TREES in job.peer.features:
@@ -161,7 +169,7 @@ class Drafter(Worker):
         credit = None if row["credit of ADVANCE"] == "absent" else int(row["credit of ADVANCE"])
         await job.advance(path, credit=credit, window=window if job.credit else None)
         # The referee enforces a lower credit only shortly after the drafter has read it.
-        await peer.alive("H-2")
+        await peer.alive("H-2")  # PING round trip.
         await trio.sleep(1.2 * REACTION_TIME_S * self.trial.patience * self.trial.slowness)
         await job.take_waiting()
         await job.advance(session.other(session.tokens))
@@ -171,7 +179,7 @@ class Drafter(Worker):
 
 
 class Stage(Worker):
-    """A stage runs layers for a head (a verifier). One head is interrupted; the next reuses its KV slots correctly."""
+    """A verifier's use of a pipeline stage is interrupted. The next one must be able to reuse its KV cache slots."""
 
     name, rows = "stage", 14
     factors: ClassVar = {
@@ -186,7 +194,7 @@ class Stage(Worker):
 
     async def play(self) -> None:
         peer = await self.link(_mock_head.FEATURES)
-        head = await _mock_head.reserve_stage(self.t, peer)  # Reserve the stage's layers as a mock head.
+        head = await _mock_head.reserve_stage(self.t, peer)  # Reserve the stage's layers as a mock verifier.
         if self.row["state"] != "just seated":
             await (head.compute if self.row["state"] == "after PASSED" else head.ask)(self.random_rows())
         await self.event(peer, head.channel, Vacate())

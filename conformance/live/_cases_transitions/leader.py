@@ -40,6 +40,7 @@ class _SessionDriver:
         self.session = solo_session(t, max_tokens=400)
 
     async def advance_to(self, state: str) -> None:
+        """Reach ``state``. In order: a verifier gets ASSIGN, accepts, disconnects; a second gets ASSIGN, accepts."""
         t = self._t
         model = self.session.model
         for step in STATES[self._entered : STATES.index(state) + 1]:
@@ -76,7 +77,7 @@ async def unique_id(t: LiveHarness, *, state: str) -> None:
 
 
 async def credit(t: LiveHarness, *, state: str) -> None:
-    """One draft token is outstanding before the change of state, and still counts after it."""
+    """A draft token sent before the change of state still counts against the drafter's flow control limit after it."""
     driver = _SessionDriver(t)
     model = t.own_model()
     peer = await t.connect(Role.DRAFTER, models=(model.drafter().offer(),))
@@ -84,7 +85,7 @@ async def credit(t: LiveHarness, *, state: str) -> None:
     channel, attach = await peer.opening(m.Attach, "L-12")
     session = of_contract(attach.session, attach.contract, model)
     drafter = ScriptedDrafter(mocks.DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
-    await drafter.answer()
+    await drafter.answer()  # Send ATTACHED.
     drafter.require_credit(1)
     await drafter.propose(session.prompt, (1,))
     await driver.advance_to(state)
@@ -97,7 +98,7 @@ async def credit(t: LiveHarness, *, state: str) -> None:
 
 
 async def detached_drafter(t: LiveHarness, *, state: str) -> None:
-    """The referee reports a second ATTACH. A new peer makes the leader look for drafters."""
+    """A new peer makes the leader look for drafters. The suite's protocol checker reports a second ATTACH."""
     driver = _SessionDriver(t)
     model = t.own_model().drafter()
     peer = await t.connect(Role.DRAFTER, models=(model.offer(),))
@@ -105,7 +106,7 @@ async def detached_drafter(t: LiveHarness, *, state: str) -> None:
     channel, _ = await peer.opening(m.Attach, "L-12")
     await peer.send(m.Attached(model=model.name), channel)
     await peer.send(m.Detach(reason=int(DetachReason.LEAVING)), channel)
-    await peer.alive("H-2")
+    await peer.alive("H-2")  # A PING round trip ensures that the leader has read the DETACH.
     await driver.advance_to(state)
     await t.connect(Role.DRAFTER)
     await trio.sleep(WATCH_S)
@@ -145,7 +146,7 @@ async def channel_freed(t: LiveHarness, *, how: str) -> None:
 
 
 async def successor_channels(t: LiveHarness) -> None:
-    """Two sessions fail over to a verifier with one channel. The referee reports a second ASSIGN."""
+    """Two sessions fail over to a verifier with one channel. The suite's protocol checker reports a second ASSIGN."""
     first, _ = await run_until_paused(t, solo_session(t), VerdictGate(0))
     await (await open_stream(t, solo_session(t))).start()
     successor = await mocks.verifier(t, t.own_model(), twist=VerdictGate(0), connect={"max_channels": 1})

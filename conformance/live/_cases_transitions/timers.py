@@ -1,6 +1,6 @@
-"""Timeouts of a session stop at a recovery, and start from zero at the next failure.
+"""Cases that check that a session's timeouts are cancelled on recovery, and restart from zero at the next failure.
 
-Their lengths are the node's choice, so a case first measures one in a session without a recovery.
+The node chooses each timeout's duration, so a case first measures it in a session that never recovers.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ OUTAGE_FRACTION = 0.5
 MIN_RATIO = 0.7
 """Lowest passing ratio of the second timeout to the first. A timer that does not restart gives 1 - OUTAGE_FRACTION."""
 Outage = Callable[[LiveHarness, float | None], Awaitable[float]]
-"""Recovers from an outage of so many seconds, if any, and returns how long the node then tolerates the next one."""
+"""Causes an outage of the given seconds (None: skip it), then a permanent one. Returns the measured timeout."""
 
 
 async def _measure_seconds(expiry: Awaitable[object]) -> float:
@@ -91,7 +91,7 @@ async def _without_vote(t: LiveHarness, outage_s: float | None) -> float:
     if outage_s is None:
         await lock_voters(t)
     verifier = await SteppedVerifier.connect(t)
-    other = await member(t, t.own_model())
+    healthy = await member(t, t.own_model())
     peer = await t.connect(Role.VOTER)
     session = quorum_session(t)
     await open_stream(t, session)
@@ -106,7 +106,7 @@ async def _without_vote(t: LiveHarness, outage_s: float | None) -> float:
         await voter.expect(m.Prepare, "Q-33")
     seconds = await _measure_seconds(voter.expect(m.Error, "Q-44"))
     await peer.hang_up()
-    await other.peer.hang_up()
+    await healthy.peer.hang_up()
     return seconds
 
 
@@ -127,6 +127,7 @@ async def _silent_voter(t: LiveHarness, outage_s: float | None) -> float:
 
 
 async def timeout_restarts(t: LiveHarness, *, outage: Outage, clause: str) -> None:
+    """Measure a timeout without and with an earlier outage, and fail if the outage shortens it."""
     first_s = await outage(t, None)
     t.forget_own_model()
     second_s = await outage(t, OUTAGE_FRACTION * first_s)
@@ -136,6 +137,7 @@ async def timeout_restarts(t: LiveHarness, *, outage: Outage, clause: str) -> No
 
 
 async def enlist_timeout(t: LiveHarness) -> None:
+    """A voter never answers ENLIST. The leader must time out both the first attempt and the retry."""
     await lock_voters(t)
     await SteppedVerifier.connect(t)
     session = quorum_session(t)
@@ -147,6 +149,7 @@ async def enlist_timeout(t: LiveHarness) -> None:
 
 
 async def resigns_after_takeover(t: LiveHarness, *, lost: Role) -> None:
+    """The node takes over as leader, commits a block, and loses its other voter or its verifier. It must resign."""
     await t.need_role(Role.VOTER)
     setup = await prepare_takeover(t)
     verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))
@@ -169,7 +172,7 @@ async def resigns_after_takeover(t: LiveHarness, *, lost: Role) -> None:
 
 
 async def suspects_again(t: LiveHarness, *, how: str) -> None:
-    """After a failed takeover, a later leader stores a block and is lost too."""
+    """The node's takeover fails. A later leader replicates a block and is lost too, so the node must try again."""
     setup = await prepare_takeover(t)
     group = setup.group
     await mocks.verifier(t, t.own_model())
@@ -191,7 +194,10 @@ async def suspects_again(t: LiveHarness, *, how: str) -> None:
 
 
 async def keeps_suspecting(t: LiveHarness, *, message: str) -> None:
-    """Only an accepted ENLIST ends the suspicion (Q-40). The verifier comes last, so no takeover precedes it."""
+    """A voter considers its leader failed until it accepts an ENLIST (Q-40), despite a RESUME or a refused ENLIST.
+
+    The verifier connects last, so that the takeover cannot start before that message.
+    """
     setup = await prepare_takeover(t)
     group = setup.group
     peer = await t.connect(Role.CLIENT, Role.LEADER, Role.VOTER, identity=group.last)

@@ -1,4 +1,7 @@
-"""Drafters, verifiers and stages: a session's limits hold on its next channel, and the channel's counters restart."""
+"""Conformance cases that interrupt a drafter, verifier or pipeline stage, and continue on a new channel.
+
+The session's limits must still apply there, and the per-channel counters must restart.
+"""
 
 from __future__ import annotations
 
@@ -57,19 +60,19 @@ async def verifier_length(t: LiveHarness, *, interrupt: Interrupt, fills_context
         session = await t.session(prompt=(5,) * (context - 4))
     else:
         session = await t.session(max_tokens=4)
-    work = await assign(peer, session)
+    verifier = await assign(peer, session)
     for _ in range(2):
-        await work.ask()  # Run one VERIFY round and check its verdict.
-        work = await assign(await interrupt(t, work.peer, work.channel), session)
+        await verifier.ask()  # Run one VERIFY round and check its verdict.
+        verifier = await assign(await interrupt(t, verifier.peer, verifier.channel), session)
     while session.finish_at(session.tokens) is None:
-        await work.ask(session.drafts(min(4, session.max_context - session.position)))
+        await verifier.ask(session.drafts(min(4, session.max_context - session.position)))
     # Deliberately invalid, so exempt from the suite's own checks.
-    await work.peer.send(work.request(), work.channel, "after the end of the stream", wild=True)
-    await work.peer.refused(work.channel, "V-3", ErrorCode.MESSAGE_UNEXPECTED)
+    await verifier.peer.send(verifier.request(), verifier.channel, "after the end of the stream", wild=True)
+    await verifier.peer.refused(verifier.channel, "V-3", ErrorCode.MESSAGE_UNEXPECTED)
 
 
 async def drafter_credit(t: LiveHarness, *, interrupt: Interrupt) -> None:
-    """The first channel ends with its credit in use, and the second has less."""
+    """Reattach a drafter while it has drafts outstanding, and check that it obeys a lower flow-control limit."""
     session = await t.session(max_tokens=60)
     model = await t.model()
     first = await attach(await t.connect(), session, model, credit=8)
@@ -85,29 +88,29 @@ async def drafter_credit(t: LiveHarness, *, interrupt: Interrupt) -> None:
 
 
 async def stage_limit(t: LiveHarness, *, interrupt: Interrupt, limit: str) -> None:
-    """Reserve a stage again with a lower ``limit`` (a field of SEAT), and check that the new value applies."""
+    """Reserve a pipeline stage again with a lower slot or context limit, and check that it rejects rows beyond it."""
     first = await reserve_stage(t)
     await first.compute(chain([5, 6, 7, 4]))
     smaller: dict[str, Any] = {limit: 2}
     second = await reserve_stage(t, await interrupt(t, first.peer, first.channel), **smaller)
     await second.compute(chain([6, 5]))
-    rows = second.rows_of([(2, 1, 5), (3, 2, 5)])
+    rows = second.make_request([(2, 1, 5), (3, 2, 5)])
     await second.peer.send(rows, second.channel, f"beyond `{limit}`", wild=True)
     await second.peer.refused(second.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
 
 
 async def pause_holds(t: LiveHarness, *, tokens: int, window: int | None) -> None:
-    """The credit is lowered to 0, and a later ADVANCE omits it."""
+    """Check that a drafter paused by zero flow-control credit stays paused when later updates omit the credit."""
     session = await t.session(max_tokens=60)
-    work = await attach(await t.connect(), session, await t.model(), credit=1)
-    await work.gather(1)  # Wait for one draft token.
-    await work.advance((), credit=0)
-    await work.advance(session.other(session.tokens))  # `other` picks a token that the target would not choose.
-    await work.advance(session.ahead(tokens), window=window)
-    await work.peer.alive("H-2")
-    await work.peer.silent(work.channel, "D-6", WATCH_S)
-    await work.advance((), credit=1)
-    await work.gather(1)
+    drafter = await attach(await t.connect(), session, await t.model(), credit=1)
+    await drafter.gather(1)  # Wait for one draft token.
+    await drafter.advance((), credit=0)
+    await drafter.advance(session.other(session.tokens))  # `other` picks a token that the target would not choose.
+    await drafter.advance(session.ahead(tokens), window=window)
+    await drafter.peer.alive("H-2")
+    await drafter.peer.silent(drafter.channel, "D-6", WATCH_S)
+    await drafter.advance((), credit=1)
+    await drafter.gather(1)
 
 
 INTERRUPTIONS = {"close": _close, "error": _error, "reconnect": _reconnect}

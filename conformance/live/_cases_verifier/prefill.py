@@ -25,7 +25,7 @@ REFUSALS = (ErrorCode.MODEL_UNAVAILABLE, ErrorCode.CONTEXT_TOO_LONG, ErrorCode.O
 
 
 async def _expect_state(t: LiveHarness, head: MockHead, positions: Sequence[RowInput]) -> None:
-    """Check that KEPT messages carry the KV state of ``positions``, and that a correct PASSED follows."""
+    """Check that the stage sends the KV state of ``positions`` (KEPT), followed by the correct output (PASSED)."""
     got = b""
     while not isinstance((arrival := await head.peer.anything(head.channel, "PF-1", "KEPT")).message, Passed):
         if not isinstance(arrival.message, Kept):
@@ -47,7 +47,7 @@ async def returns_kv_state(t: LiveHarness) -> None:
     first, last = (await offer_of(t)).layers or (0, 1)
     peer = await t.connect(Role.VERIFIER, features=(*FEATURES, int(Feature.PREFILL)))
     head = await reserve_stage(t, peer, first=min(first + 1, last - 1))
-    # Four ROWS of (KV slot, parent's slot, token). The third requests no state, so it must get no KEPT.
+    # Four batches of (KV slot, parent's slot, token). The third requests no KV state, so it must get none.
     batches = chain([11, 22, 33]), [(9, 2, 44), (4, 9, 55)], [(5, 4, 66)], [(6, 5, 77)]
     for positions, state in zip(batches, (1, 1, None, 1)):
         await head.ask(positions, state=state)  # Send ROWS without waiting for the output.
@@ -65,17 +65,18 @@ async def restores_kv_state(t: LiveHarness) -> None:
     state = b"".join([head.contexts[slot].to_bytes(8, "big") for slot in range(3)]) * (head.last - head.first)
     # The same text in other slots, which the stage has never computed.
     copy = [(7, 7, 11), (5, 7, 22), (6, 5, 33)]
-    await head.ask(copy, rows=state, restore=1, quiet=1)
+    await head.ask(copy, rows=state, restore=1, quiet=1)  # Import the KV state, and request no output.
     arrival = await peer.anything(head.channel, "PF-7", "PASSED")
     if isinstance(arrival.message, Error) and arrival.message.code == ErrorCode.COMPUTE_FAILED:
         raise Unsupported("the stage's model cannot import KV state")
     peer.put_back(arrival)
     await head.answered()
+    # Tokens after the imported positions must give the output that the mock computes locally.
     await head.ask([(8, 6, 44), (9, 5, 55)])
     expected = b"".join([row.to_bytes(8, "big") for row in head.due.pop()[1]])
     passed = await peer.expect(Passed, head.channel, "PF-7")
     t.trial.expect("PF-7", "the rows that follow restored positions are wrong", expected, passed.rows)
-    await head.ask(copy, rows=state, restore=1)
+    await head.ask(copy, rows=state, restore=1)  # An import that requests output is invalid.
     answer = (await peer.anything(head.channel, "PF-7", "ERROR")).message
     if not isinstance(answer, Error) or answer.code != ErrorCode.MESSAGE_INVALID:
         raise Failed("PF-7", "ROWS with `restore` but no `quiet` is accepted", "MESSAGE_INVALID", described(answer))
@@ -83,7 +84,7 @@ async def restores_kv_state(t: LiveHarness) -> None:
 
 @case("leader/assist", "No other machine may help with the prefill of a session that allows no followers",
       clauses=("PF-5",), rung=SuiteLevel.LIVE, role=Role.LEADER, needs=("ASSIST",))  # fmt: skip
-async def consent(t: LiveHarness) -> None:
+async def remote_prefill_needs_permission(t: LiveHarness) -> None:
     # A mock verifier records the leader's ASSIGN messages for a session that allows no followers (standby verifiers).
     verifier = await mocks.verifier(t, t.own_model(), connect={"features": (1, 3, 5, int(Feature.ASSIST))})
     await run_stream(t, solo_session(t, max_tokens=4))
@@ -93,7 +94,7 @@ async def consent(t: LiveHarness) -> None:
 
 @case("verifier/assists", "A verifier serves or refuses SEAT in the same way as a stage",
       clauses=("PF-6",), rung=SuiteLevel.LIVE, role=Role.VERIFIER, needs=("ASSIST", "PREFILL", "LAYERS"))  # fmt: skip
-async def assists(t: LiveHarness) -> None:
+async def verifier_acts_as_stage(t: LiveHarness) -> None:
     model = await t.model()
     if not model.known:
         raise Unsupported("the suite can only check the layers of its test model TM-1 (S-TM1-6)")

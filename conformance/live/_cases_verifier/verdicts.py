@@ -1,4 +1,8 @@
-"""Verifier cases for section 14: what it must answer or refuse at the boundaries of each range and of a stream."""
+"""Conformance cases for a verifier at the limits of each value range and at the end of a stream (SPEC.md, section 14).
+
+The suite acts as the leader. It assigns a session, sends drafts in VERIFY, and compares each VERDICT with its own
+computation of the test model. A draft tree is given as (tokens, parents), where parent 0 is the verified prefix.
+"""
 
 from __future__ import annotations
 
@@ -53,37 +57,39 @@ async def rounds_many(t: LiveHarness) -> None:
     "V-10", "V-6", "V-4", "V-9", "S-SAMP-14", "S-TM1-5",
 )  # fmt: skip
 async def ends_every_way(t: LiveHarness) -> None:
+    """End a stream at its fifth token, with correct drafts that stop before, at and after that token."""
     peer = await t.connect()
     for committed in (0, 3, 4):
         for drafted in (4 - committed, 5 - committed, 8):
             for session in (await t.session(max_tokens=5), with_stop_tokens(await t.session(), 4)):
                 session.committed = list(session.stream()[0][:-1][:committed])
-                work = await assign(peer, session)
+                assignment = await assign(peer, session)
                 # Run one VERIFY round and check its verdict.
-                while (await work.ask(session.ahead(drafted))).finish is None:
+                while (await assignment.ask(session.ahead(drafted))).finish is None:
                     continue
-                await work.release()
+                await assignment.release()
     await peer.alive("V-1")
 
 
 @verifier_case("runner-up", "A draft of the target's second choice is not accepted", "S-SAMP-12", "S-SAMP-9", "V-10")
 async def runner_up(t: LiveHarness) -> None:
+    """Draft the candidates that the target does not pick: all as siblings, or without TREES only the likeliest."""
     peer = await t.connect()
     for temperature in (0, 1 << 20):
         work = await assign(peer, await t.session(max_tokens=40, temperature=temperature))
         session = work.session
         for _ in range(16):
-            row, chosen = session.model.row(session.tokens), session.say(session.tokens)
-            others = tuple(sorted(row.keys() - {chosen}, key=row.__getitem__, reverse=True))
+            logits, chosen = session.model.row(session.tokens), session.say(session.tokens)
+            others = tuple(sorted(logits.keys() - {chosen}, key=logits.__getitem__, reverse=True))
             await (work.ask(others, (0,) * len(others)) if Feature.TREES in peer.features else work.ask(others[:1]))
         await work.release()
 
 
 @verifier_case("drafts-of-any-id", "Drafts may have the lowest and the highest id, also twice in a row", "V-5")
 async def drafts_of_any_id(t: LiveHarness) -> None:
-    work = await assign(await t.connect(), await t.session())
-    for token in (0, work.session.model.v - 1):
-        await work.ask((token, token))
+    assignment = await assign(await t.connect(), await t.session())
+    for token in (0, assignment.session.model.v - 1):
+        await assignment.ask((token, token))
 
 
 @verifier_case(
@@ -97,8 +103,8 @@ async def one_prompt_twice(t: LiveHarness) -> None:
     assignments = [
         await assign(peer, replace(first, id=t.rng.randbytes(16), contract=c, committed=[])) for c in contracts
     ]
-    for work in assignments:
-        await work.ask(work.session.ahead(3))
+    for assignment in assignments:
+        await assignment.ask(assignment.session.ahead(3))
 
 
 @verifier_case(
@@ -128,6 +134,7 @@ async def batch_beyond_a_forward(t: LiveHarness) -> None:
     needs=("TREES",),
 )  # fmt: skip
 async def trees_at_the_context(t: LiveHarness) -> None:
+    """With two positions of context left, a tree of four nodes is refused at depth 3 and verified at depth 2."""
     limit, model, peer = await t.max_context(), await t.model(), await t.connect()
     require_short(limit)
     session = await t.session(prompt=tuple(t.rng.randrange(4, model.v) for _ in range(limit - 2)), max_tokens=50)
@@ -154,29 +161,32 @@ def _refusal_case(
     committed: int = 0,
     needs: tuple[str, ...] = (),
 ) -> None:
-    """Register a case that sends ``make``'s message after ``rounds`` rounds. ASSIGN carries ``committed`` tokens."""
+    """Register a case that sends ``make``'s message after ``rounds`` rounds. ASSIGN carries ``committed`` tokens.
+
+    The verifier must refuse the message with ``code``, without disturbing another session on the same link.
+    """
 
     async def check(t: LiveHarness) -> None:
         async def act(peer: Peer) -> None:
             session = await t.session(max_tokens=30)
             session.extend(session.drafts(committed))
-            work = await assign(peer, session)
+            assignment = await assign(peer, session)
             for _ in range(rounds):
-                await work.ask()
+                await assignment.ask()
             # Deliberately invalid, so exempt from the suite's own checks.
-            await peer.send(make(work), work.channel, f"violates {clauses[0]}", wild=True)
-            await peer.refused(work.channel, clauses[0], code)
+            await peer.send(make(assignment), assignment.channel, f"violates {clauses[0]}", wild=True)
+            await peer.refused(assignment.channel, clauses[0], code)
 
         await with_bystander(t, act)
 
     verifier_case(name, title, *clauses, "E-3", needs=needs)(check)
 
 
-def _too_wide(work: Assignment) -> object:
-    count = work.answer.max_nodes + 1
-    if count > min(255, work.session.model.v):
+def _too_wide(assignment: Assignment) -> object:
+    count = assignment.answer.max_nodes + 1
+    if count > min(255, assignment.session.model.v):
         raise Skipped("cannot test the limit: no VERIFY can have more siblings than the verifier's max_nodes")
-    return work.request(tuple(range(count)), (0,) * count)
+    return assignment.request(tuple(range(count)), (0,) * count)
 
 
 _refusal_case(
@@ -256,15 +266,17 @@ _refusal_case(
 @verifier_case("verify-after-stop-token", "VERIFY after a VERDICT with `finish` 0 is refused", "V-3", "V-1", "E-3")
 async def after_stop_token(t: LiveHarness) -> None:
     async def act(peer: Peer) -> None:
-        work = await assign(peer, with_stop_tokens(await t.session(), 1))
-        await decode(work)
-        await peer.send(work.request(), work.channel, "the stream has ended")
-        await peer.refused(work.channel, "V-3", UNEXPECTED)
+        assignment = await assign(peer, with_stop_tokens(await t.session(), 1))
+        await decode(assignment)
+        await peer.send(assignment.request(), assignment.channel, "the stream has ended")
+        await peer.refused(assignment.channel, "V-3", UNEXPECTED)
 
     await with_bystander(t, act)
 
 
 def _ended_prefix_case(name: str, title: str, since: str = "", **contract: Any) -> None:
+    """Register a case in which ASSIGN must be refused, because its committed tokens run past the stream's end."""
+
     async def check(t: LiveHarness) -> None:
         session, peer = await t.session(**contract), await t.connect()
         session.extend((4, 5, 6))

@@ -1,4 +1,9 @@
-"""Edge cases of section 16.9: what a voter serves to or refuses a reader (resuming client), and when clients resume."""
+"""Edge cases of resuming a stream at a voter (section 16.9).
+
+In the voter cases, a mock leader replicates blocks of tokens with PREPARE and COMMIT, and mock clients read them with
+RESUME. A ping round trip (clause H-2) ensures that earlier messages have been processed. In the client cases, mock
+servers interrupt the stream, and the client under test must resume it.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +36,7 @@ def _case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Call
 
 
 async def _lead_next_view(leader: LeaderChannel, **target: Any) -> LeaderChannel:
-    """Resign, and lead the same node's next view."""
+    """Resign, and start the same node's next view (election term). Leadership rotates among three members."""
     await leader.dismiss(DismissReason.RESIGNED)
     return await leader.group.lead(leader.view + 3, peer=leader.peer, **target)
 
@@ -56,7 +61,8 @@ async def commit_behind_prepare(t: LiveHarness) -> None:
 
 
 @_case(VOTER, "commit-of-an-older-label", "COMMIT of a block that an earlier view proposed is refused", "Q-39")
-async def commit_of_an_older_label(t: LiveHarness) -> None:
+async def commit_from_an_earlier_view(t: LiveHarness) -> None:
+    """Prepare block 3 in one view, and commit it in a later view without preparing it again."""
     t.trial.referee.mocks.allow("Q-39")  # The mocks violate this clause on purpose.
     _, leader, _ = await enlist_with_log(t)
     later = await _lead_next_view(leader)
@@ -71,25 +77,25 @@ async def commit_of_an_older_label(t: LiveHarness) -> None:
     VOTER, "resume-any-digest", "A wrong digest is refused at the prompt's end, at the last commit, and after the end",
     "Q-52", "E-3",
 )  # fmt: skip
-async def any_digest(t: LiveHarness) -> None:
+async def wrong_digest(t: LiveHarness) -> None:
     group, leader, log = await enlist_with_log(t, blocks=2, committed=1)
     client, prompt = await t.connect(CLIENT), group.session.prompt
 
-    async def refused(tokens: tuple[int, ...]) -> None:
+    async def expect_wrong_digests_refused(tokens: tuple[int, ...]) -> None:
         right = group.session.digest_of(tokens)
         for digest in (bytes(32), flip_last_bit(right)):
             reader = await resume_at(client, group, tokens, digest)
             await client.refused(reader.channel, "Q-52", ErrorCode.PREFIX_UNKNOWN)
 
-    await refused(prompt)
-    await refused(leader.blocks[1])
+    await expect_wrong_digests_refused(prompt)
+    await expect_wrong_digests_refused(leader.blocks[1])
     await client.refused((await resume_at(client, group, ())).channel, "Q-52", ErrorCode.PREFIX_UNKNOWN)
     waiting = await resume_at(client, group, log, bytes(32))
     await client.alive("H-2")
     await leader.prepare(log, (), CLOSED)
     await leader.commit()
     await client.refused(waiting.channel, "Q-52", ErrorCode.PREFIX_UNKNOWN)
-    await refused(log)
+    await expect_wrong_digests_refused(log)
     await (await resume_at(client, group, prompt)).started()
 
 
@@ -98,6 +104,7 @@ async def any_digest(t: LiveHarness) -> None:
     "Q-51", "Q-50",
 )  # fmt: skip
 async def far_ahead(t: LiveHarness) -> None:
+    """Resume from prefixes that conflict with the uncommitted log, and that a later view then commits."""
     group, leader, log = await enlist_with_log(t, blocks=3, committed=1)
     client, prefix = await t.connect(CLIENT), leader.blocks[2]
     other = (*prefix, 4 if log[len(prefix)] != 4 else 5)
@@ -117,7 +124,7 @@ async def far_ahead(t: LiveHarness) -> None:
 
 
 @_case(VOTER, "resume-end-alone", "An end without tokens is served when it is committed, not before", "Q-51", "Q-50")
-async def end_alone(t: LiveHarness) -> None:
+async def end_without_tokens(t: LiveHarness) -> None:
     group, leader, log = await enlist_with_log(t, blocks=1, committed=0)
     await leader.prepare(log, (), CLOSED)
     await leader.commit(1)
@@ -144,13 +151,13 @@ async def resume_long(t: LiveHarness) -> None:
 async def close_one(t: LiveHarness) -> None:
     group, leader, log = await enlist_with_log(t, blocks=2, committed=1)
     client = await t.connect(CLIENT)
-    leaves, stays = [await resume_at(client, group, leader.blocks[1]) for _ in range(2)]
-    for reader in (leaves, stays):
+    closing, remaining = [await resume_at(client, group, leader.blocks[1]) for _ in range(2)]
+    for reader in (closing, remaining):
         await reader.started(0)
-    await client.send(Close(), leaves.channel)
-    await leaves.ends(CLOSED)
+    await client.send(Close(), closing.channel)
+    await closing.ends(CLOSED)
     await leader.commit(2)
-    await stays.read_to(log)
+    await remaining.read_to(log)
 
 
 @_case(
@@ -199,6 +206,8 @@ async def behind_other_profile(t: LiveHarness) -> None:
 
 
 def _interruption_case(name: str, title: str, how: Callable[[MockServer], Awaitable[None]], blocks: int = 2) -> None:
+    """Register a case in which ``how`` interrupts the client's stream after ``blocks`` blocks."""
+
     @_case(CLIENT, f"resume-after-{name}", title, "Q-53", "Q-50")
     async def check(t: LiveHarness) -> None:
         group = await mock_group(t, blocks=blocks)  # A leader and two voters, in mid-stream with the client.

@@ -1,4 +1,8 @@
-"""Cases for sections 16.7 and 16.8: when a node takes over a session, from which log, and with which target."""
+"""Cases for sections 16.7 and 16.8: when a node takes over a session, from which log, and with which target.
+
+As in Paxos, a new leader asks the voters for a promise and their logs (ENLIST, answered by ENLISTED). It adopts the
+log with the highest (view, block height).
+"""
 
 from __future__ import annotations
 
@@ -59,7 +63,7 @@ class TakeoverSetup:
     t: LiveHarness
     group: Group
     peers: list[Peer]
-    leading: LeaderChannel
+    leading: LeaderChannel  # The outgoing mock leader's channel to the node's voter.
 
     async def resign(self) -> list[SteppedVoter]:
         """Resign, and wait until the node under test has sent ENLIST for its view to all other members."""
@@ -98,7 +102,7 @@ async def prepare_takeover(
         if view:
             await leader.dismiss(RESIGNED)
             await leader.peer.alive("H-2")
-            leader = await group.lead(view, peer=peers[view % 3 // 2], **enlist_fields)
+            leader = await group.lead(view, peer=peers[view % 3 // 2], **enlist_fields)  # Members lead round-robin.
         if view == own.view and own.height > 1:
             leader.height = own.height - 1
             await leader.prepare(
@@ -137,7 +141,7 @@ def _adoption_case(name: str, title: str, own: Log, other: Log, promised: int = 
             await reader.ends(best.finish)
             return
         verifier.allow(1)
-        log += (session.say(log),)
+        log += (session.say(log),)  # The target's next token.
         await next_block("the first new block does not follow the best log")
 
 
@@ -450,7 +454,7 @@ async def without_followers(t: LiveHarness) -> None:
 
 @group_case(VOTER, "suspects", "A voter suspects whenever it loses its leader, and only then", "Q-40")
 async def suspects(t: LiveHarness) -> None:
-    """Suspicion is visible only as a takeover, which is a SHOULD, so the sessions are compared with each other."""
+    """Failure detection is visible only as a takeover, which is a SHOULD, so sessions are compared with each other."""
     t.trial.referee.mocks.allow("Q-39")
     await lock_voters(t)
     await SteppedVerifier.connect(t)

@@ -1,6 +1,8 @@
 """Voter cases for sections 16.5 and 16.6: later views, boundary values, and that a refusal changes no state.
 
-Views rotate through a group of three. The voter under test is member 1, and mocks lead views 0 and 2 (mod 3).
+As in phase 1 of Paxos, the leader of a view sends ENLIST, and the voter's ENLISTED promises to reject older views and
+reports its log. The leader then proposes blocks of tokens with PREPARE.
+Leadership rotates through a group of three. The voter under test is member 1, and mocks lead views 0 and 2 (mod 3).
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ async def _refuses(peer: Peer, message: Enlist, clause: str, code: ErrorCode) ->
 
 
 async def _resign(leader: LeaderChannel) -> None:
+    """Give up leadership, and wait for a ping round trip so that the voter has received the message."""
     await leader.dismiss(int(DismissReason.RESIGNED))
     await leader.peer.alive("H-2")
 
@@ -42,12 +45,12 @@ async def _reenlist(leader: LeaderChannel, view: int | None = None, committed: i
 
 
 async def _expect_log(
-    leader: LeaderChannel, label: tuple[int, int], log: Prefix, finish: int | None = None
+    leader: LeaderChannel, view_and_height: tuple[int, int], log: Prefix, finish: int | None = None
 ) -> LeaderChannel:
     """Check that the voter reports this log to the same leader on a new channel, and return that channel."""
     again = await _reenlist(leader, leader.view)
     answer, prompt = again.answer, len(leader.group.session.prompt)
-    again.group.check_report(answer, *label, log, answer.committed, prompt)
+    again.group.check_report(answer, *view_and_height, log, answer.committed, prompt)
     again.peer.trial.expect("Q-23", "the voter's ENLISTED has the wrong finish reason", finish, answer.finish)
     return again
 
@@ -76,7 +79,7 @@ async def enlist_by_others(t: LiveHarness) -> None:
     last, stranger = await group.link(2), await t.connect(Role.LEADER, name="stranger")
     for peer in (last, stranger):
         await _refuses(peer, group.enlist_of(0), "Q-11", MISMATCH)
-    leader = await group.lead()  # Enlist the voter as the leader of view 0.
+    leader = await group.lead()  # The mock leader of view 0 sends a valid ENLIST.
     await _resign(leader)
     for peer, view in ((last, 3), (last, 4), (stranger, 2), (leader.peer, 5)):
         await _refuses(peer, group.enlist_of(view), "Q-11", MISMATCH)
@@ -86,6 +89,7 @@ async def enlist_by_others(t: LiveHarness) -> None:
 @voter_case("enlist-in-five", "In a group of five, views rotate through all five; the voter may be last", "Q-11")
 async def enlist_in_five(t: LiveHarness) -> None:
     group = await make_group(t)
+    # Five 32-byte node ids: a mock, two absent members, a mock, and the voter under test.
     ids = group.first.node_id + t.rng.randbytes(64) + group.last.node_id + group.testee
     first, last = await group.link(0), await group.link(2)
     await _refuses(first, group.enlist_of(3, group=ids), "Q-11", MISMATCH)
@@ -254,7 +258,7 @@ async def committed_in_later_views(t: LiveHarness) -> None:
     "cuts-and-labels", "A block truncates the log at its base, and sets the log's view and height to its own",
     "Q-23", "Q-24",
 )  # fmt: skip
-async def cuts_and_labels(t: LiveHarness) -> None:
+async def truncates_and_sets_view(t: LiveHarness) -> None:
     group, leader, log = await enlist_with_log(t, committed=0)
     prompt = group.session.prompt
     leader = await _reenlist(leader)
@@ -311,7 +315,7 @@ async def blocks_nearly_right(t: LiveHarness) -> None:
         leader = await _expect_mismatch(leader, message, "Q-25")
 
 
-async def _ended(group: Group) -> tuple[LeaderChannel, Prefix]:
+async def _commit_to_end(group: Group) -> tuple[LeaderChannel, Prefix]:
     """Commit a stream to its end. Return the leader's channel and the log."""
     leader, prompt = await group.lead(), group.session.prompt
     await leader.prepare(prompt, (5, 6), LENGTH)
@@ -323,8 +327,8 @@ async def _ended(group: Group) -> tuple[LeaderChannel, Prefix]:
     "end-once-more", "Later views may repeat a committed end, with or without its tokens, and nothing follows it",
     "Q-25",
 )  # fmt: skip
-async def end_once_more(t: LiveHarness) -> None:
-    leader, log = await _ended(await make_group(t))
+async def repeated_end(t: LiveHarness) -> None:
+    leader, log = await _commit_to_end(await make_group(t))
     for base, tokens in ((log[:-2], (5, 6)), (log, ())):
         leader = await _reenlist(leader)
         leader = await _expect_mismatch(leader, leader.prepare_of(log, (7,)), "Q-25")

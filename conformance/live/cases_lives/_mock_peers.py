@@ -22,6 +22,8 @@ SHORT_HEARTBEAT_MS = 400
 class MockPeerScenario(RandomScenario):
     """Base scenario for a leader. A run draws `@act` methods at random, by weight.
 
+    Each returns a line for the action log, or None if it does not apply.
+
     Verifiers are slow until the last action, so that events happen mid-stream.
     """
 
@@ -32,7 +34,7 @@ class MockPeerScenario(RandomScenario):
         self.verifiers: list[mocks.VerifierHand] = []
         self.drafters: list[mocks.DrafterHand] = []
         self.away: list[Identity] = []
-        """Drafters that may reconnect."""
+        """Identities of disconnected drafters, which may reconnect."""
         self.told = False
         """Whether all actions have run. Verifiers then answer without delay."""
         self.verdicts = trio.Lock()
@@ -43,11 +45,16 @@ class MockPeerScenario(RandomScenario):
         await self.verifier()
 
     async def end(self) -> None:
+        """Remove the verifiers' delay, so that the remaining streams finish quickly."""
         self.told = True
 
     # ------------------------------------------------------------ verifiers
 
     async def verifier(self, profile: bytes | None = None, **hello: object) -> mocks.VerifierHand:
+        """Connect a mock verifier that delays each verdict, and sends none once it is made to hang.
+
+        :param profile: the digest of its numeric profile.
+        """
         delay_s = self.rng.choice((0.01, 0.02, 0.04))
 
         async def delay_verdict(
@@ -138,36 +145,39 @@ class MockPeerScenario(RandomScenario):
 
     @act(5)
     async def drafter_comes(self) -> str | None:
+        """Connect a new or returning drafter, which proposes normally, wrongly, not at all, or only for a while."""
         if len(self.drafters) >= 4:
             return None
-        style = self.rng.choice(
+        behavior = self.rng.choice(
             (mocks.honest, mocks.honest, mocks.lying, mocks.silent, self._falls_silent(), self._leaves())
         )
         returning = self.away.pop() if self.away and self.rng.random() < 0.6 else None
         connect = {"features": self.rng.choice(FEATURES), **({"identity": returning} if returning is not None else {})}
         model = self.model.drafter(52429, self.rng.randrange(1, 9))
-        self.drafters.append(await mocks.drafter(self.t, model, style, connect=connect))
-        return f"a drafter comes{' back' if returning else ''} ({style.__name__.strip('_')})"
+        self.drafters.append(await mocks.drafter(self.t, model, behavior, connect=connect))
+        return f"a drafter comes{' back' if returning else ''} ({behavior.__name__.strip('_')})"
 
     def _falls_silent(self) -> mocks.Style:
+        """Return a drafter behavior that stops proposing after a few draft tokens, but stays attached."""
         last = self.rng.randint(1, 4)
 
-        async def falls_silent(mock: mocks.DrafterHand, drafts: mocks.DraftSession) -> None:
-            if len(drafts.nodes) < 4 * last:
-                await mocks.honest(mock, drafts)
+        async def falls_silent(mock: mocks.DrafterHand, session: mocks.DraftSession) -> None:
+            if len(session.nodes) < 4 * last:
+                await mocks.honest(mock, session)
 
         return falls_silent
 
     def _leaves(self) -> mocks.Style:
+        """Return a drafter behavior that sends DETACH after a few draft tokens."""
         last = self.rng.randint(1, 4)
 
-        async def leaves(mock: mocks.DrafterHand, drafts: mocks.DraftSession) -> None:
-            if drafts.channel not in drafts.peer.channels.open:
+        async def leaves(mock: mocks.DrafterHand, session: mocks.DraftSession) -> None:
+            if session.channel not in session.peer.channels.open:
                 return
-            if len(drafts.nodes) < 4 * last:
-                await mocks.honest(mock, drafts)
+            if len(session.nodes) < 4 * last:
+                await mocks.honest(mock, session)
             else:
-                await drafts.peer.send(Detach(reason=DetachReason.LEAVING), drafts.channel)
+                await session.peer.send(Detach(reason=DetachReason.LEAVING), session.channel)
 
         return leaves
 

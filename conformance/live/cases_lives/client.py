@@ -1,4 +1,4 @@
-"""Randomized client scenario: the serving node repeatedly breaks off, and some voters name a different target."""
+"""Randomized client failover test: the serving node fails repeatedly, and some replacements name the wrong model."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from dsdproto.wire.messages import Error
 
 
 class ClientScenario(RandomScenario):
-    """One stream, which the client must receive completely while randomly drawn `@act` methods interrupt it."""
+    """One stream, which the client must receive completely despite randomly chosen failures."""
 
-    length = 6
+    length = 6  # Number of failures per run, drawn by weight from the `@act` methods.
 
     def __init__(self, t: LiveHarness) -> None:
         super().__init__(t.trial)
@@ -31,7 +31,7 @@ class ClientScenario(RandomScenario):
 
     async def _wait_for_resume(self) -> Resumed:
         """Wait for the client's RESUME at any voter, and serve from there in the next view."""
-        resumed = await self.circle.anywhere()  # Waits for the client's RESUME at any voter.
+        resumed = await self.circle.anywhere()
         server = self.circle.serving
         server.peer, server.channel = resumed.peer, resumed.channel
         self.view += 1
@@ -41,8 +41,8 @@ class ClientScenario(RandomScenario):
         """Answer RESUME correctly and send a few more tokens. The view may have another numeric profile, unless the
         client asked for one (clauses Q-45, Q-50)."""
         server = self.circle.serving
-        other = server.session.contract.profile is None and self.rng.random() < 0.5
-        changes = {"profile": self.rng.randbytes(32), "profile_text": ""} if other else {}
+        new_profile = server.session.contract.profile is None and self.rng.random() < 0.5
+        changes = {"profile": self.rng.randbytes(32), "profile_text": ""} if new_profile else {}
         await server.say(server.opened_of(view=self.view, **changes))
         if len(server.session.committed) + 2 < len(server.stream):
             await server.send(self.rng.randint(1, 2))
@@ -50,6 +50,7 @@ class ClientScenario(RandomScenario):
 
     @act(3)
     async def voter_gives_up(self) -> str:
+        """Interrupt the stream with a retryable error. The client must resume it."""
         server = self.circle.serving
         code = self.rng.choice((ErrorCode.VIEW_STALE, ErrorCode.OVERLOADED, ErrorCode.QUORUM_LOST))
         await server.say(Error(code=int(code), clause="Q-54", text="says the suite"))
@@ -59,6 +60,7 @@ class ClientScenario(RandomScenario):
 
     @act(2)
     async def voter_dies(self) -> str:
+        """Drop the serving node's connection and reconnect it. The client must resume the stream."""
         old = self.circle.serving.peer
         await old.hang_up()
         self.circle.voters.remove(old)

@@ -1,4 +1,4 @@
-"""Randomized drafter scenario: leaders attach it, advance along or off its drafts, change its credit, and leave."""
+"""Randomized drafter test: mock leaders open sessions, accept or reject drafts, change the draft budget, and leave."""
 
 from __future__ import annotations
 
@@ -47,6 +47,7 @@ class DrafterScenario(RandomScenario):
             return None
         # Greedy, or 0.8 in 16-bit fixed point.
         session = await self.t.session(max_tokens=self.rng.randint(20, 80), temperature=self.rng.choice((0, 52429)))
+        # Skip ahead in the target's output, if the suite can compute it.
         session.extend(session.ahead(self.rng.choice((0, 0, 3, 9))) if session.model.known else ())
         credit, window = self.rng.choice((0, 4, 16, 48)), self.rng.choice((1, 4, 8))
         peer, model = self.rng.choice(self.leaders), await self.t.model()
@@ -57,6 +58,7 @@ class DrafterScenario(RandomScenario):
 
     @act(12)
     async def prefix_moves(self) -> str | None:
+        """Extend a session by up to four of the target's tokens, perhaps with a wrong token or a new draft budget."""
         attachment = self._random_session()
         if attachment is None:
             return None
@@ -64,7 +66,6 @@ class DrafterScenario(RandomScenario):
         session = attachment.session
         remaining = attachment.end - session.position - 1
         right = session.ahead(min(self.rng.randint(0, 4), max(remaining, 0))) if session.model.known else ()
-        # `other` picks a token that the target would not choose.
         wrong = session.other(session.tokens + right)[:remaining] if self.rng.random() < 0.5 else ()
         credit = self.rng.choice((None, None, None, 0, 2, 8, 32))
         if not right and not wrong and credit is None:
@@ -104,6 +105,7 @@ class DrafterScenario(RandomScenario):
 
     @act(2)
     async def crowd_comes_and_goes(self) -> str:
+        """Open a burst of sessions, then detach them or drop their connection."""
         peer, model = await self.t.connect(name="crowd"), await self.t.model()
         attachments = []
         for _ in range(BURST_SESSIONS):

@@ -1,4 +1,4 @@
-"""Randomized verifier scenario: leaders send ASSIGN, VERIFY, FOLLOW and RELEASE, die, and assign again."""
+"""Randomized verifier test: mock leaders assign, verify and release sessions, use the node as a standby, and crash."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ class VerifierScenario(RandomScenario):
         self.works.append(AssignedSession(await retry_if_overloaded(self.trial, partial(assign, peer, session))))
 
     def _random_session(self, feature: Feature | None = None) -> AssignedSession | None:
-        active = [work for work in self.works if not work.over]
-        active = [work for work in active if feature is None or feature in work.assignment.peer.features]
+        active = [entry for entry in self.works if not entry.over]
+        active = [entry for entry in active if feature is None or feature in entry.assignment.peer.features]
         return self.rng.choice(active) if active else None
 
     @act(6)
@@ -65,60 +65,61 @@ class VerifierScenario(RandomScenario):
 
     @act(10)
     async def rounds(self) -> str | None:
-        work = self._random_session()
-        if work is None:
+        """Have up to three draft sequences verified in a random session."""
+        entry = self._random_session()
+        if entry is None:
             return None
-        work.follows = False
+        entry.follows = False
         count = self.rng.randint(1, 3)
         for _ in range(count):
-            if not work.over:
-                session = work.assignment.session
+            if not entry.over:
+                session = entry.assignment.session
                 drafts = session.drafts(self.rng.randint(0, 5))
                 if drafts and session.model.known and self.rng.random() < 0.4:
-                    # `other` picks a token that the target would not choose.
+                    # Make the last draft token wrong.
                     drafts = (*drafts[:-1], *session.other(session.tokens + drafts[:-1]))
-                await work.assignment.ask(drafts)  # Run one VERIFY round and check its verdict.
+                await entry.assignment.ask(drafts)  # Run one VERIFY round and check its verdict.
         return f"{count} rounds"
 
     @act(4)
     async def reads_along(self) -> str | None:
-        """Send FOLLOW with tokens from another verifier, and wait for FOLLOWED."""
-        work = self._random_session(Feature.FOLLOWERS)
-        if work is None:
+        """Use the verifier as a standby: send it tokens verified elsewhere, and wait until it acknowledges them."""
+        entry = self._random_session(Feature.FOLLOWERS)
+        if entry is None:
             return None
-        session, peer, channel = work.assignment.session, work.assignment.peer, work.assignment.channel
+        session, peer, channel = entry.assignment.session, entry.assignment.peer, entry.assignment.channel
         if not session.model.known:  # Only the test model's output is predictable.
             return None
         tokens = session.ahead(self.rng.randint(1, 6))
         while tokens and any(session.finish_at(session.tokens + tokens[: n + 1]) for n in range(len(tokens))):
             tokens = tokens[:-1]
-        whole = session.tokens + tokens
-        if not tokens or session.finish_at(whole) is not None:
+        extended = session.tokens + tokens
+        if not tokens or session.finish_at(extended) is not None:
             return None
         await peer.send(Follow(position=session.position, base=session.short, tokens=tokens), channel)
         session.extend(tokens)
         while (await peer.expect(Followed, channel, "V-15", within=10.0)).position < session.position:
             continue
-        work.follows = True
-        if self.rng.random() < 0.5 and not work.over:
-            await work.assignment.ask(session.drafts(2))
-            work.follows = False
-        return f"it follows {len(tokens)} tokens{'' if work.follows else ', and is asked for the next ones'}"
+        entry.follows = True
+        if self.rng.random() < 0.5 and not entry.over:
+            await entry.assignment.ask(session.drafts(2))
+            entry.follows = False
+        return f"it follows {len(tokens)} tokens{'' if entry.follows else ', and is asked for the next ones'}"
 
     @act(3)
     async def session_goes(self) -> str | None:
         """Release a session, perhaps with a VERIFY pending, and perhaps assign it again with its verified tokens."""
-        work = self._random_session()
-        if work is None:
+        entry = self._random_session()
+        if entry is None:
             return None
-        assignment = work.assignment
+        assignment = entry.assignment
         if self.rng.random() < 0.4:
             await assignment.peer.send(assignment.request(), assignment.channel)
         await assignment.release()
         await assignment.peer.alive("H-2")
-        self.works.remove(work)
+        self.works.remove(entry)
         if self.rng.random() < 0.6:
-            await self._assign(self.rng.choice(self.leaders), work.assignment.session)
+            await self._assign(self.rng.choice(self.leaders), entry.assignment.session)
             return "a session is released and assigned again"
         return "a session is released"
 
@@ -129,12 +130,12 @@ class VerifierScenario(RandomScenario):
         await self._connect_leader()
         self.leaders.remove(old)
         await old.hang_up()
-        orphans = [work for work in self.works if work.assignment.peer is old]
-        self.works = [work for work in self.works if work.assignment.peer is not old]
-        taken = [work for work in orphans if not work.over and self.rng.random() < 0.5]
-        for work in taken:
-            await self._assign(self.leaders[-1], work.assignment.session)
-        return f"a leader dies with {len(orphans)} sessions, {len(taken)} go on at another one"
+        orphans = [entry for entry in self.works if entry.assignment.peer is old]
+        self.works = [entry for entry in self.works if entry.assignment.peer is not old]
+        reassigned = [entry for entry in orphans if not entry.over and self.rng.random() < 0.5]
+        for entry in reassigned:
+            await self._assign(self.leaders[-1], entry.assignment.session)
+        return f"a leader dies with {len(orphans)} sessions, {len(reassigned)} go on at another one"
 
     @act(2)
     async def crowd_comes_and_goes(self) -> str:
@@ -145,8 +146,8 @@ class VerifierScenario(RandomScenario):
             session = await self.t.session(max_tokens=4)
             assignments.append(await retry_if_overloaded(self.trial, partial(assign, peer, session)))
         if self.rng.random() < 0.5:
-            for work in assignments:
-                await work.release()
+            for assignment in assignments:
+                await assignment.release()
             await peer.alive("H-2")
             await peer.leave()
             return f"{BURST_SESSIONS} sessions are assigned and released"
@@ -154,10 +155,10 @@ class VerifierScenario(RandomScenario):
         return f"{BURST_SESSIONS} sessions are assigned and lost"
 
     async def end(self) -> None:
-        for work in self.works:
-            while not work.over:
-                await work.assignment.ask(work.assignment.session.drafts(3))
-            await work.assignment.release()
+        for entry in self.works:
+            while not entry.over:
+                await entry.assignment.ask(entry.assignment.session.drafts(3))
+            await entry.assignment.release()
 
 
 register_scenario(

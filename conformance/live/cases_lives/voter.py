@@ -25,7 +25,10 @@ LEADER_AND_VOTER = (Role.LEADER, Role.VOTER)
 
 
 class VotingScenario(RandomScenario):
-    """One session at a time. The suite's two members lead in turn, because the node has no verifier for the target."""
+    """Replicates one session's token log at a time, in a consensus group of two mocks and the node under test.
+
+    The mocks lead in turn, because the node has no verifier for the target. Each random action returns a description
+    of what it did, or None if it does not apply in the current state."""
 
     length = 20  # Number of `@act` methods that a run draws at random, by weight.
 
@@ -109,9 +112,9 @@ class VotingScenario(RandomScenario):
         return f"the leader {'comes back' if back else 'changes'}, view {self.view}"
 
     async def next_leader(self, back: bool = False) -> None:
-        """Enlist the voter again: in the same view if ``back``, else in the next view that a mock member leads."""
+        """Connect a leader and check the voter's log: in the same view if ``back``, else in a mock's next view."""
         if not back:
-            self.view += 2 if self.view % 3 == 0 else 1
+            self.view += 2 if self.view % 3 == 0 else 1  # Skip views 1, 4, 7, ..., which the node itself would lead.
         prompt = len(self.group.session.prompt)
         await self.lead(prompt)
         assert self.leading is not None
@@ -125,15 +128,15 @@ class VotingScenario(RandomScenario):
             return None
         prompt = len(self.group.session.prompt)
         start = self.rng.choice((prompt, self.rng.randint(prompt, self.committed)))
-        reading = await self.read(self.log[:start])
-        await reading.read_to(self.log[: self.committed])
+        reader = await self.read(self.log[:start])
+        await reader.read_to(self.log[: self.committed])
         return f"a client resumes from position {start}"
 
     async def read(self, tokens: tuple[int, ...]) -> ResumedClient:
-        reading = await resume_at(await self.client(), self.group, tokens)
-        await reading.started()
-        self.readers.append(reading)
-        return reading
+        reader = await resume_at(await self.client(), self.group, tokens)
+        await reader.started()
+        self.readers.append(reader)
+        return reader
 
     async def finish(self, *, told: bool = True) -> None:
         """Propose the end of the stream. If ``told``, also commit it."""
@@ -148,9 +151,9 @@ class VotingScenario(RandomScenario):
     async def all_read(self) -> None:
         """Check that every client reads to the end, which the node may have to learn about first."""
         await self.read(self.group.session.prompt)
-        for reading in self.readers:
-            await reading.read_to(self.log, within=END_TIMEOUT_S)
-            await reading.ends(int(Finish.CLOSED), within=END_TIMEOUT_S)
+        for reader in self.readers:
+            await reader.read_to(self.log, within=END_TIMEOUT_S)
+            await reader.ends(int(Finish.CLOSED), within=END_TIMEOUT_S)
 
 
 class VoterScenario(VotingScenario):

@@ -47,7 +47,11 @@ class SearchResult:
 
 
 def batches(role: Role) -> Iterator[list[Case]]:
-    """Yield batches of cases in execution order. Leader and voter count as one node."""
+    """Yield batches of cases in execution order. Leader and voter count as one node.
+
+    The batches are: this role's randomized scenarios, those of the node's other role, multi-message cases against
+    a running node, fault injection in a cluster, single invalid messages, and test vectors.
+    """
     roles = COLOCATED_ROLES.get(role, (role,))
     relevant = [case for case in load() if case.role in roles]
     scenarios = [case for case in relevant if FAMILY in (case.family, case.serial)]
@@ -70,7 +74,10 @@ def likeliest_first(error: Planted) -> list[list[Case]]:
 
 
 def find_failing_case(error: Planted, seed: int, limit: float = inf, *, lives: bool = False) -> SearchResult:
-    """Test the buggy example until a case fails or ``limit`` seconds pass. ``lives``: only randomized scenarios."""
+    """Build an example node with the bug ``error``, and test it until a case fails or ``limit`` seconds pass.
+
+    :param lives: run only the randomized scenarios, whose ids are ``lives/*``.
+    """
     end, num_conclusive, num_inconclusive = time.monotonic() + limit, 0, 0
     with tempfile.TemporaryDirectory(prefix="dsdp-planted-") as directory:
         command = build_example(error, error.example, Path(directory))
@@ -107,16 +114,16 @@ def main() -> int:
     options = parser.parse_args()
     held_out = kept_aside(PLANTED)
     half = sorted(held_out) if options.aside else [name for name in PLANTED if name not in held_out]
-    drawn = {error.name: error for error in DRAWN.values()}
-    known = PLANTED | drawn | {error.name: error for error in DIMENSIONS.values()}
-    names, num_found = options.name or (list(drawn) if options.drawn else half), 0
+    sampled_bugs = {bug.name: bug for bug in DRAWN.values()}
+    known = PLANTED | sampled_bugs | {bug.name: bug for bug in DIMENSIONS.values()}
+    names, num_found = options.name or (list(sampled_bugs) if options.drawn else half), 0
     for name in names:
-        error, begin, used = known[name], time.monotonic(), cpu_seconds()
-        found = find_failing_case(error, options.seed, 60 * options.minutes, lives=options.lives)
-        took = f"{cpu_seconds() - used:.0f} s of CPU time, {time.monotonic() - begin:.0f} s"
+        bug, begin, cpu_before = known[name], time.monotonic(), cpu_seconds()
+        found = find_failing_case(bug, options.seed, 60 * options.minutes, lives=options.lives)
+        took = f"{cpu_seconds() - cpu_before:.0f} s of CPU time, {time.monotonic() - begin:.0f} s"
         if found.result is None:
             what = f"{found.asked} cases, {found.left} without a result"
-            print(f"PASSES  {name}: {error.does} ({error.clause}); {what}; {took}", flush=True)
+            print(f"PASSES  {name}: {bug.does} ({bug.clause}); {what}; {took}", flush=True)
             continue
         num_found += 1
         finding = found.result.outcome.findings[0]

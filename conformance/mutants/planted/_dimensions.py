@@ -1,4 +1,7 @@
-"""Bugs that show only in one dimension of the suite, such as shared limits, slow frames, recoveries or restarts."""
+"""Bugs to inject into an example implementation, to check that the conformance suite detects them.
+
+Each shows only under one test condition, such as shared limits, slow frames, recoveries or restarts.
+"""
 
 from __future__ import annotations
 

@@ -7,10 +7,12 @@ from __future__ import annotations
 from conformance.mutants.planted.errors import Edit, Planted
 
 IN_GO = (
+    # Drafters are not released when a session fails, so they leak its prompt and its session slot.
     Planted("go-keeps-drafters-of-failed-sessions", "tells the drafters of a session that failed nothing: they keep its prompt and a place", "L-13", "leader",
             (Edit("node/leader.go", "\tclient := s.client\n\ts.release()\n", "\tclient := s.client\n\ts.seats = nil\n\ts.release()\n"),)),
     Planted("go-keeps-verifier-of-lost-clients", "keeps the verifier of a session whose client has gone", "L-13", "leader",
             (Edit("node/leader.go", "\ts.client = nil\n\tif s.quorum == nil || !s.opened {\n", "\ts.client, s.verifier = nil, nil\n\tif s.quorum == nil || !s.opened {\n"),)),
+    # Fails over to a verifier whose logits are not bit-identical.
     Planted("go-another-profile", "goes on from another numeric profile than OPENED said when a verifier is lost", "L-5", "leader",
             (Edit("node/verifying.go", "if s.model != \"\" && (s.model != offer.Name || !bytes.Equal(s.profile, noProfile) && !bytes.Equal(s.profile, offer.Profile)) {",
                   "if s.model != \"\" && s.model != offer.Name {"),
@@ -22,8 +24,10 @@ IN_GO = (
             (Edit("node/verifying.go", "Round: s.judged.Verdicts + 1,", "Round: s.rounds + 1,"),)),
     Planted("go-waits-for-a-verifier-for-ever", "waits without a bound for a verifier once the last one is lost", "L-4", "leader",
             (Edit("node/verifying.go", "verifierPatience = 10 * time.Second", "verifierPatience = 10 * time.Hour"),)),
+    # Leaks session slots on disconnect.
     Planted("go-drafter-keeps-places", "keeps the place of each session whose link was lost, until it is full", "CH-8", "drafter",
             (Edit("node/drafter.go", "\tp.lost = func(*wire.Refusal) { over() }\n\tp.send(&wire.Attached", "\tp.lost = func(*wire.Refusal) {}\n\tp.send(&wire.Attached"),)),
+    # Resets the flow control limit when a message omits it.
     Planted("go-drafter-forgets-its-credit", "has all its credit again with the next ADVANCE that names none", "D-6", "drafter",
             (Edit("node/drafter.go", "d.credit, d.window = wire.Or(m.Credit, d.credit), ", "d.credit, d.window = wire.Or(m.Credit, 48), "),)),
     Planted("go-follower-counts-anew", "expects round 1 again after FOLLOW", "V-14", "verifier",
@@ -32,6 +36,7 @@ IN_GO = (
             (Edit("protocol/held.go", "\treturn CheckTarget(h.Contract, m.Model, m.Profile)\n", "\tif len(h.Tokens) > 0 {\n\t\treturn nil\n\t}\n\treturn CheckTarget(h.Contract, m.Model, m.Profile)\n"),)),
     Planted("go-client-gives-up", "gives a stream up at the first ERROR, though other members of the group would go on with it", "Q-53", "client",
             (Edit("node/client.go", "why != nil && why.Code == wire.PrefixUnknown", "why != nil"),)),
+    # Loses the end-of-stream flag when it reloads its log.
     Planted("go-finished-without-an-end", "has no end of a finished answer after a restart: readers wait for ever", "Q-60", "voter",
             (Edit("node/store.go", "\t\trefusal = l.Commit(m)\n", "\t\trefusal = l.Commit(m)\n\t\tl.Ended = false\n"),
              Edit("protocol/ledger.go", "return l.Leader == nil && !l.Ended\n", "return l.Leader == nil && !l.Ended && l.Finish == nil\n"))),

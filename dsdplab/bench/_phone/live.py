@@ -1,4 +1,4 @@
-"""Connect the real browser tab to a real node over a WebSocket, and let it draft as a guest."""
+"""Connect the real browser tab to a real node over a WebSocket, and let it draft for the sessions that ask for it."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from reference_nodes.text._session_stats import Generation
 from reference_nodes.trust import create_identity, init_cluster
 
 LEADER = LeaderConfig(never_slower=False, window_policy=partial(Sized, size=4, patience=0.5))
-"""The leader waits for drafts even when they do not help, so that they are exercised with any target and machine."""
+"""Wait up to 0.5 s for 4 draft tokens even if they do not help, so that any target and machine exercise them."""
 
 
 async def draft_live(
     tab: Tab, model: str, contracts: Sequence[Contract], progress: Report
 ) -> tuple[list[Generation], LoadedTarget]:
-    """Return the response to each contract, and the node's target for reuse, since it is slow to load.
+    """Return the response to each request, and the node's target model for reuse, since it is slow to load.
 
     Raises StageError if the tab cannot connect. Errors from the node propagate.
     """

@@ -1,6 +1,6 @@
 """Simulate a server and a browser tab that drafts for it, using the role state machines and settings of real nodes.
 
-The tab is a *guest*: a drafter that serves only the sessions that name it. Each setting gets its own simulated cluster.
+The tab drafts only for the sessions that ask for it by node ID. Each setting gets its own simulated cluster.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from dsdproto.roles.client import Client, Clients
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 
 TARGET, NATIVE, TAB, SERVER = "target", "native", "tab", "server"
-GUEST = node_id(f"{TAB}-0")
+TAB_NODE_ID = node_id(f"{TAB}-0")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,10 +45,10 @@ def replay_all(
     first, offer = recording.contracts[0], recording.offer
     prompts = [contract.prompt for contract in recording.contracts]
     requests = TextContracts((offer.vocabulary_size, offer.vocabulary_digest), first.stop_tokens, prompts)
-    settings = [Setting(rtt, own) for own in (False, True) for rtt in (None, *rtts)]
+    settings = [Setting(rtt, local_drafter) for local_drafter in (False, True) for rtt in (None, *rtts)]
     engines = {TAB: tab, NATIVE: native}
     clusters = {
-        each: SimulatedCluster(_scenario(each), StubModels(recording, engines), requests, _WithGuest)
+        each: SimulatedCluster(_scenario(each), StubModels(recording, engines), requests, _FleetWithTab)
         for each in settings
     }
     responses: dict[Setting, list[TimedResponse]] = {setting: [] for setting in settings}
@@ -61,9 +61,9 @@ def replay_all(
 
 
 def _scenario(setting: Setting) -> Scenario:
-    nodes = NodeOverhead()
-    devices = {TARGET: nodes.verifier, NATIVE: nodes.drafter, TAB: nodes.drafter}
-    # A guest sends requests over HTTP, so the session's client runs on the server.
+    overheads = NodeOverhead()
+    devices = {TARGET: overheads.verifier, NATIVE: overheads.drafter, TAB: overheads.drafter}
+    # The tab sends requests over HTTP, so the session's client runs on the server.
     server = {"name": SERVER, "count": 1, "roles": ["client", "leader", "verifier"], "device": TARGET}
     if setting.native:
         server |= {"roles": ["client", "leader", "verifier", "drafter"], "drafter_device": NATIVE, "slots": 2}
@@ -82,27 +82,31 @@ def _scenario(setting: Setting) -> Scenario:
 
 
 class _Server(PlanNode):
+    """A simulated node that restricts the tab to the sessions that ask for it."""
+
     def handle(self, event: Event) -> None:
-        if isinstance(event, LinkUp) and event.peer.node_id == GUEST:
+        if isinstance(event, LinkUp) and event.peer.node_id == TAB_NODE_ID:
             event = replace(event, guest=True)
         super().handle(event)
 
 
-class _GuestsClients(Clients):
+class _TabClients(Clients):
+    """A client role that asks for the tab as a drafter in every session."""
+
     def open(self, client: Client, link: int, channel: int, features: frozenset[int] = frozenset()) -> list[Effect]:
-        client.guest = GUEST
+        client.guest = TAB_NODE_ID
         return super().open(client, link, channel, features)
 
 
-class _WithGuest(NodeDefaultsFleet):
-    """A simulated deployment in which the tab connects as a guest."""
+class _FleetWithTab(NodeDefaultsFleet):
+    """A simulated deployment in which the tab connects as a user's device, not as a cluster member."""
 
     def _node(self, name: str, machine: NodeMachine, **what: Any) -> PlanNode:
         return _Server(name, machine, **what)
 
     def _role(self, role: Role, machine: NodeMachine, group: Group, name: str) -> Any:
         if role is Role.CLIENT:
-            return _GuestsClients()
+            return _TabClients()
         if role is Role.DRAFTER:
             config = DrafterConfig(self._offer(role, group))
             # A tab drafts like the reference drafter with one tree node per forward pass.

@@ -1,4 +1,4 @@
-"""Time draft tokens and prompt tokens, alternating between the tab's modules and the native engine."""
+"""Time a draft model's prefill and decoding, alternating between WebAssembly in a browser tab and the native engine."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A randomized scenario in which users change the cluster's model while machines, disks, clocks and the hub fail.
 
-Every change names a new model, so the expected result follows from the order of the changes, not from their stamps.
+Every change names a new model, so the expected result follows from the order of the changes, not their timestamps.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ class ModelChangeScenario:
         self._served: set[str | None] = set()
         self._versions: dict[DesiredModel, None] = {}
         self._skewed_stamp = 0
-        """the stamp of the last change that was made with a wrong clock"""
+        """the version timestamp of the last change that was made with a wrong clock"""
 
     def run(self) -> None:
         """Inject faults, end them, and check the result. Raises Violation."""
         rng = self._rng
         for name in "abcd"[: rng.choice((2, 2, 3, 3, 4))]:
             first = not self._members
-            named = self._choices[0] != DEFAULT_MODEL and (first or rng.random() < 0.6)
-            member = Member(name, rng, first, first or rng.random() < 0.7, self._choices[0] if named else None)
+            has_model_flag = self._choices[0] != DEFAULT_MODEL and (first or rng.random() < 0.6)
+            member = Member(name, rng, first, first or rng.random() < 0.7, self._choices[0] if has_model_flag else None)
             member.forward_s *= 1 if first else rng.choice((1, 10, 10))
             self._members.append(member)
             self._start(member)
-            member.command = rng.choice((member.command, None))
+            member.command = rng.choice((member.command, None))  # Restarts may or may not repeat its --model option.
             self._wait(2)
         faults = [self._partition, self._restart, self._stop, self._sleep, self._fail_writes, self._lose_hub]
         faults += [self._damage, self._restore, self._jump_clock, self._change_at_start, self._change_both_sides]
@@ -60,6 +60,7 @@ class ModelChangeScenario:
         self._converge()
         self._restart(rng.choice(self._members))
         self._converge()
+        # Skip the placeholder timestamps, such as that of a model that was configured at an unknown time.
         names = [each.model for each in self._versions if each.stamp > RECOVERED_STAMP]
         if len(names) != len(set(names)) or DEFAULT_MODEL in names:
             raise Violation("versions", f"a version was created without a user's change: {list(self._versions)}")
@@ -96,7 +97,7 @@ class ModelChangeScenario:
         return self._choices[-1]
 
     def _is_ordered(self, member: Member) -> bool:
-        """Return whether a change here follows all that had a wrong time. Otherwise there is no right order."""
+        """Return whether this machine has seen all changes made with a wrong clock. If not, the order is undefined."""
         return member.state.saved.register.desired.stamp >= self._skewed_stamp
 
     # ------------------------------------------------------------ faults
@@ -182,6 +183,7 @@ class ModelChangeScenario:
                     self._record(member)
 
     def _record(self, member: Member) -> None:
+        """Record the machine's saved model choice, and its model if it is serving."""
         state = member.state
         if state.saved.wish is not None:
             self._versions[state.saved.wish] = None

@@ -16,7 +16,7 @@ from dsdproto.roles.client import Committed, Completed, Failed, Interrupted, Ses
 
 @dataclass(slots=True)
 class RequestDriver(ClientDriver):
-    """One request and its response. Under `quorum` it is resumed until complete; under `solo` a failure ends it."""
+    """One request and its response. If voters replicate it, it is resumed until complete; else a failure ends it."""
 
     began: float = field(default=0.0, kw_only=True)
     ended: float = inf

@@ -3,7 +3,7 @@
 This tests the automatic layer placement of ``dsdp up``. Machines join, die, return, change speed and are partitioned.
 Afterwards the cluster must settle without flapping, and serve requests if the model still fits.
 
-Each simulated machine chooses its layers with the real Reconciler.
+Each simulated machine chooses its layers with the production control loop, `Reconciler`.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from reference_nodes.control.placement import AGREE, GRACE, Machine, ModelCapaci
 
 PROPAGATION_S, RETRY_INTERVAL_S = 4 * OBSERVE_S, 1.0
 """Seconds for a report and its replies to propagate, and seconds between client retries."""
-# GRACE is the wait before replacing a lost machine, AGREE the time for which a plan must be stable before it is
-# applied, and COOLDOWN_S the cooldown for a stage that failed.
+# The worst case adds up failure detection, reports, the grace periods before a lost machine is replaced, the time for
+# which a plan must be stable before it is applied, a failed stage's cooldown, and client retries.
 RECOVERY_TIMEOUT_S = (
     PEER_TIMEOUT_S + PROPAGATION_S + GRACE + AGREE + GRACE + COOLDOWN_S + 2 * (RETRY_INTERVAL_S + MAX_RECONNECT_S)
 )
@@ -51,14 +51,15 @@ IDLE_S = 3600.0
 CONTEXTS = (1024, 4096, 8192)
 """Context lengths of machines that hold the whole model. A split model has the middle one."""
 MEMORY_SIZES = ((20,), (20, 20, 10, 0), (20, 10, 10, 6), (12, 10, 8, 6), (9, 7, 5, 3))
-"""Memory sizes in layers; each run draws from one tuple. A head needs the memory of two extra layers."""
+"""Memory sizes in layers; each run draws from one tuple. The first pipeline stage needs two layers' worth extra."""
 
 
 def can_hold(machines: Sequence[Machine], layers: int) -> bool:
     """Return whether these machines can hold a model together. Tries every order, independently of the planner."""
     if any(each.holds == (0, layers) or (not each.fixed and each.room and each.room.whole) for each in machines):
         return True
-    # A pinned (`fixed`) machine adds only the layers it has. Any other adds as many as fit in its memory (`room`).
+    # No machine can run the model alone, so try a pipeline. A machine with user-pinned roles adds only the layer range
+    # that it has. Any other adds as many layers as fit in its memory, as the first stage or as a later one.
     for order in permutations(machines):
         covered = 0
         for each in order:
@@ -184,7 +185,7 @@ class PlacementScenario:
         self.site.later(GRACE * rng.random(), self._send_limited_report)
 
     def _send_limited_report(self) -> None:
-        """Send a report from a limited node. It does not count as an event, since it must have no effect."""
+        """Send a report from a node not trusted to hold layers. It is no event, since it must have no effect."""
         self.site.limited = (arbitrary_peer(self.rng),)
         self._note("reports of limited nodes", "a limited node sends an arbitrary report")
         self._wake_all()
@@ -194,6 +195,7 @@ class PlacementScenario:
             computer.wake()
 
     def _event(self, kind: str, text: str) -> None:
+        """Log a cluster event, and cancel the current recovery deadline."""
         self._note(kind, text)
         self._events += 1
         joins_only = kind in ("joins", "returns") and self._context_before_joins is not None
@@ -203,14 +205,15 @@ class PlacementScenario:
         self._last_event_at, self._response_due = self.lan.now, None
 
     def _join(self) -> None:
+        """Add a machine with random memory, speed and initial layers."""
         rng, site = self.rng, self.site
         size, name = rng.choice(self._sizes), MEMBERS[len(site.computers)]
         capacity = ModelCapacity(size >= LAYERS + 2, min(max(size - 2, 0), LAYERS - 1), min(size, LAYERS - 1))
         machine = Machine(name, drafts=rng.random() < 0.7, stored=rng.random() < 0.4)
         held = [each.holds for each in self._reachable() if each.holds is not None]
         if not site.computers or (not copies(held, LAYERS) and rng.random() < 0.6):
-            behind = max((last for first, last in held if not first), default=0)
-            first, last = gaps(behind, LAYERS, [span for span in held if span[0]])[0]
+            head_end = max((last for first, last in held if not first), default=0)
+            first, last = gaps(head_end, LAYERS, [span for span in held if span[0]])[0]
             last = min(last, first + (capacity.stage if first else capacity.head))
             holds = ALL_LAYERS if capacity.whole else (first, last) if first < last else None
             machine = replace(machine, holds=holds)
@@ -250,10 +253,11 @@ class PlacementScenario:
         self._event("changes of speed", f"{computer.name} takes {computer.seconds:.2f} s a forward")
 
     def _partition(self) -> None:
+        """Heal the current network partition, or else cut off up to half of the machines."""
         names = list(self.site.computers)
-        away = [] if self.lan.partitioned else sorted(self.rng.sample(names, self.rng.randint(1, len(names) // 2)))
-        self._event("partitions and their ends", f"cut off: {', '.join(away) or 'nobody'}")
-        self.lan.partition(away)
+        isolated = [] if self.lan.partitioned else sorted(self.rng.sample(names, self.rng.randint(1, len(names) // 2)))
+        self._event("partitions and their ends", f"cut off: {', '.join(isolated) or 'nobody'}")
+        self.lan.partition(isolated)
         self.site.update_reachability()
 
     # ------------------------------------------------------------ time
@@ -284,7 +288,7 @@ class PlacementScenario:
         self._wake_all()
 
     def _settle(self) -> None:
-        """After a burst, wait for a response, and until every machine has settled."""
+        """After a burst, wait for a response and a stable placement. Then check redundancy and context length."""
         site = self.site
         if self._events:
             self._expect_response(self._last_event_at, "an event")

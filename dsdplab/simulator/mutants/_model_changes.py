@@ -1,4 +1,10 @@
-"""The five ways in which version 0.5.0 lost the cluster's model, as injectable bugs for ``--machines``."""
+"""Five bugs with which release 0.5.0 lost the user's choice of model, for injection into the fault simulator.
+
+Machines replicate that choice with a timestamp, and the latest one wins. Only a user's change may create a new version.
+
+Each `@mutant` names the clause that the bug breaks and the attribute to patch. The function receives the original and
+returns its faulty replacement, which the simulator's ``--machines`` scenarios must detect.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +28,7 @@ Function = Callable[..., Any]
 @mutant("PL-8", (_startup, "_initial_register"), machines=True)
 def default_creates_a_version(original: Function) -> Function:
     """A first machine without saved state takes its model for a user's choice."""
-    # Treat the model as user-chosen whenever no desired model was saved.
+    # With no desired model saved, the startup model gets a current timestamp and overrides the user's real choice.
     return lambda state, source, chosen, time: original(state, source, chosen or not state.saved.wish, time)
 
 
@@ -61,13 +67,14 @@ def failed_option_write_is_forgotten(original: Function) -> Function:
 @mutant("PL-8", (Reconciler, "handle"), machines=True)
 def stamps_omit_sleep(original: Function) -> Function:
     """Stamps are the wall time at startup plus the monotonic time since then."""
-    epochs: dict[str, float] = {}
+    # The monotonic clock stops while a machine is suspended, so a later change can get an older timestamp.
+    clock_offsets: dict[str, float] = {}
 
     def handle(self: Reconciler, event: e.Event, now: float) -> Any:
         if isinstance(event, e.Start):
-            epochs[self.state.me] = event.unix_time - now
+            clock_offsets[self.state.me] = event.unix_time - now
         elif isinstance(event, e.ModelRequested):
-            event = replace(event, unix_time=epochs[self.state.me] + now)
+            event = replace(event, unix_time=clock_offsets[self.state.me] + now)
         return original(self, event, now)
 
     return handle

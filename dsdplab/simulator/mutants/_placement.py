@@ -14,24 +14,24 @@ from dsdplab.simulator.mutants._injection import mutant
 from reference_nodes.control.placement import Change, Machine, ModelCapacity, PlacementController, Speed, _plan
 
 RULE = "healing"
-"""Used in place of a clause id, since the protocol does not specify placement."""
+"""The label for violations of self-healing. It replaces a clause id, since the protocol does not specify placement."""
 
 
 @mutant(RULE, (_plan, "fill"), machines=True)
 def lost_layers_are_not_taken(original: Callable[..., Any]) -> Callable[..., None]:
-    """Lost layers are replaced only by a machine with memory for the whole model."""
+    """The layers of a lost machine are reassigned only to a machine with memory for the whole model."""
     return lambda *_: None
 
 
 @mutant(RULE, (_plan, "_room"), machines=True)
 def everybody_has_room(original: Callable[[Machine], ModelCapacity]) -> Callable[[Machine], ModelCapacity]:
     """Every machine is assumed to have memory for the whole model."""
-    return lambda each: replace(original(each), whole=True)
+    return lambda machine: replace(original(machine), whole=True)
 
 
 @mutant(RULE, (_plan, "MIN_QUORUM_MACHINES"), machines=True)
 def nobody_stands_by(original: int) -> int:
-    """A cluster of three machines keeps only one copy of the model."""
+    """A cluster of three machines keeps only one copy of the model, and so has no standby."""
     return original + 1
 
 

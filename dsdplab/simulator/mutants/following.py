@@ -21,7 +21,7 @@ from dsdproto.wire.messages import Follow
 
 @mutant("V-14", (requests, "check_follow"), followers=True)
 def follow_is_taken_without_its_base(original: Callable[..., None]) -> Callable[..., None]:
-    """A follower appends the tokens of FOLLOW without checking the base that they name."""
+    """A standby appends replicated tokens (FOLLOW) without checking that they extend its own prefix."""
 
     def check(follow: Follow, session: SessionView, max_context: int) -> None:
         original(replace(follow, position=session.chain.position, base=session.chain.short), session, max_context)
@@ -31,7 +31,7 @@ def follow_is_taken_without_its_base(original: Callable[..., None]) -> Callable[
 
 @mutant("L-16", (_failover, "catch_up"), followers=True)
 def changing_over_loses_tokens(original: Callable[..., None]) -> Callable[..., None]:
-    """A follower that becomes the session's verifier is not told what was verified since the last FOLLOW."""
+    """On failover, the promoted standby is not sent the tokens that were verified since its last update."""
 
     def catch_up(leader: Leader, session: Session, seat: VerifierHandle) -> None:
         seat.told = ALL_TOKENS_SENT  # mark the follower as up to date without sending it anything
@@ -41,7 +41,7 @@ def changing_over_loses_tokens(original: Callable[..., None]) -> Callable[..., N
 
 @mutant("L-10", (workers, "answer_due"), followers=True)
 def silent_verifier_is_not_let_go(original: Callable[..., None]) -> Callable[..., None]:
-    """A follower is promoted while the timed-out verifier still has an outstanding VERIFY."""
+    """A standby is promoted, but the timed-out verifier is sent no error, so its VERIFY stays outstanding."""
 
     def on_verdict_timeout(leader: Leader, session: Session, now: float) -> None:
         before = len(leader.out)
@@ -53,7 +53,7 @@ def silent_verifier_is_not_let_go(original: Callable[..., None]) -> Callable[...
 
 @mutant("L-5", (_followers, "same_target"), (_worker_selection, "same_target"), followers=True)
 def another_profile_is_good_enough(original: Callable[..., bool]) -> Callable[..., Any]:
-    """A verifier with a different numeric profile follows the session, and takes it over."""
+    """A verifier with a different numeric profile (weights, dtype, kernels) becomes a standby, and takes over."""
 
     def same_target(one: TargetInfo, other: TargetInfo) -> bool:
         return one.model == other.model

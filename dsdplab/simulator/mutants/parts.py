@@ -1,4 +1,7 @@
-"""Injectable bugs in pipeline parallelism, where a head runs the first layers and assigns the rest to stages.
+"""Injectable bugs in pipeline parallelism.
+
+The head node runs a model's first layers, reserves other nodes as stages for the rest, and sends them rows of hidden
+states. A replacement stage starts with an empty KV cache, so the head must send the earlier rows again.
 
 Each `@mutant` names the clause that the bug breaks and the attribute to patch. The function receives the original and
 returns its faulty replacement, which the fault simulator must detect.
@@ -28,7 +31,7 @@ def new_stage_is_taken_for_the_old_one(original: Callable[..., None]) -> Callabl
         layer_range, _ = self.seats[key]  # the layers assigned to the lost stage
         generation = layer_range.renewed
         original(self, key, why, now)
-        layer_range.renewed = generation  # Hide that their KV cache is gone.
+        layer_range.renewed = generation  # Undo the record that these layers have lost their KV cache.
 
     return lose
 
@@ -50,7 +53,7 @@ def seat_outlives_its_head(original: Callable[..., None]) -> Callable[..., None]
     """A stage stays assigned to a head whose link is down, and refuses other heads."""
 
     def vacate(self: Stage) -> None:
-        if self.tenant is not None and self.tenant.key[0] in self._nodes:  # its head is still connected
+        if self.tenant is not None and self.tenant.key[0] in self._nodes:  # Release only if the head is connected.
             original(self)
 
     return vacate
@@ -69,6 +72,7 @@ def heads_wait_for_each_other(original: Callable[..., None]) -> Callable[..., No
 @mutant("LY-7", (Group, "wanted"), parts=True)
 def forward_asks_as_if_it_had_heard(original: Callable[..., None]) -> Callable[..., None]:
     """A request for rows made before the model learned of a new stage is treated as made afterwards."""
+    # Such a request relies on the lost stage's KV cache. The original detects that by its outdated generation number.
 
     def wanted(self: Group, job: Any, wanted: RowsWanted, now: float) -> None:
         original(self, job, replace(wanted, heard=None), now)  # Drop the request's stage generation number.

@@ -1,7 +1,8 @@
 """Injectable bugs in KV cache transfer, and in what verifiers cache from sessions.
 
 Each `@mutant` names the clauses that the bug breaks and the attributes to patch. The function receives the original and
-returns its faulty replacement, which the fault simulator must detect.
+returns its faulty replacement, which the fault simulator must detect. These bugs show only in scenarios with
+standby verifiers and KV cache transfer.
 
 Several patch the export and import of KV cache blocks in the deterministic test model, which caches one integer per
 position.
@@ -33,6 +34,7 @@ def prefix_outlives_its_release(original: Callable[..., None]) -> Callable[..., 
     def released(verifier: Verifier, key: Key, now: float) -> None:
         session = verifier.sessions.get(key)
         if session is not None:
+            # Assigning a prefix cache namespace makes the session cacheable.
             session.domain = session.domain or session.chain.digest_at(0)
         original(verifier, key, now)
 

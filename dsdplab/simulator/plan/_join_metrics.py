@@ -1,9 +1,9 @@
 """Metrics for verifiers that join a running cluster: how soon they take their share of the load, and total throughput.
 
-A verifier's *share* of the tokens is proportional to its device's capacity among the verifiers present. It has reached
-its share once it has verified at least :data:`MIN_SHARE` of that within the last :data:`WINDOW_S` seconds.
+Load should be proportional to device capacity among the verifiers present. A new verifier has ramped up once it has
+verified at least :data:`MIN_SHARE` of its fair share of the tokens within the last :data:`WINDOW_S` seconds.
 
-The *ideal* throughput assumes back-to-back forward passes, as full as the limits allow, with this run's average rows,
+The ideal throughput assumes back-to-back forward passes, as full as the limits allow, with this run's average rows,
 tokens, contexts and prompts. It has no protocol, queueing or routing losses. A cluster with less load than that stays
 below the ideal however well it is used.
 """
@@ -57,18 +57,18 @@ class Newcomers:
         """Return the metrics after the run. ``seconds`` is None for a verifier that never reached its share.
 
         The ``over_ideal`` metrics are throughput divided by the ideal: before the first join, between the last join and
-        the time when all newcomers have reached their shares, and afterwards.
+        the time when all new verifiers have reached their shares, and afterwards.
         """
         speeds, lifetimes = self._speeds(), self.fleet.stays
         join_times = [lifetimes[name].begins for name in self.names]
-        took = [self._ramp_up_seconds(name, speeds) for name in self.names]
-        known = [seconds for seconds in took if seconds is not None]
-        balanced_at = max([begins + (seconds or 0.0) for begins, seconds in zip(join_times, took)])
+        ramp_up_s = [self._ramp_up_seconds(name, speeds) for name in self.names]
+        known = [seconds for seconds in ramp_up_s if seconds is not None]
+        balanced_at = max([begins + (seconds or 0.0) for begins, seconds in zip(join_times, ramp_up_s)])
         begins, end = self.fleet.scenario.warmup, self.looks[-1][0]
         return {
-            "nodes": {name: {"at": at, "seconds": after} for name, at, after in zip(self.names, join_times, took)},
-            "mean_seconds": sum(known) / len(known) if len(known) == len(took) else None,
-            "most_seconds": max(known) if len(known) == len(took) else None,
+            "nodes": {name: {"at": at, "seconds": after} for name, at, after in zip(self.names, join_times, ramp_up_s)},
+            "mean_seconds": sum(known) / len(known) if len(known) == len(ramp_up_s) else None,
+            "most_seconds": max(known) if len(known) == len(ramp_up_s) else None,
             "over_ideal_before": self._over_ideal(begins, min(join_times), speeds),
             "over_ideal_meanwhile": self._over_ideal(max(join_times), balanced_at, speeds),
             "over_ideal": self._over_ideal(balanced_at, end, speeds),
@@ -163,11 +163,11 @@ def speed_of(device: DeviceModel, verified: Verified, most: int) -> float:
             round(sessions * total / rounds) for total in (rounds + verified.nodes, verified.context, verified.prefill)
         )
         if device.fused or not positions:
-            took = device.seconds(rows, sessions, context, positions, _median)
+            pass_s = device.seconds(rows, sessions, context, positions, _median)
         else:
-            took = device.seconds(rows, sessions, context, 0, _median)
-            took += device.seconds(0, 0, context // sessions, positions, _median)
-        best = max(best, sessions * verified.tokens / rounds / (took + device.between(sessions)))
+            pass_s = device.seconds(rows, sessions, context, 0, _median)
+            pass_s += device.seconds(0, 0, context // sessions, positions, _median)
+        best = max(best, sessions * verified.tokens / rounds / (pass_s + device.between(sessions)))
     return best
 
 

@@ -10,7 +10,7 @@ from dsdplab.simulator.plan.scenario import Link
 from dsdplab.simulator.plan.sizes import SEGMENT as TCP_PAYLOAD_BYTES
 from dsdplab.simulator.plan.sizes import SEGMENT_BYTES as HEADER_BYTES
 
-FASTEST_RETRANSMIT = 0.01
+RETRANSMIT_MARGIN_S = 0.01
 """Seconds that the default retransmission timeout adds to two round trips."""
 
 
@@ -32,26 +32,26 @@ class LinkDirection(Protocol):
 
 
 def transit(way: LinkDirection, now: float, size: int) -> float:
-    """Return the arrival time of a message sent `now`, ignoring in-order delivery."""
-    at = now
+    """Return the arrival time of a message of `size` bytes sent `now`, ignoring in-order delivery."""
+    arrival = now
     if way.bandwidth:
-        at = way.free_at = max(now, way.free_at) + 8.0 * (size + HEADER_BYTES) / way.bandwidth
-    at += way.delay
+        arrival = way.free_at = max(now, way.free_at) + 8.0 * (size + HEADER_BYTES) / way.bandwidth
+    arrival += way.delay
     if way.jitter:
-        at += way.jitter * way.luck()
+        arrival += way.jitter * way.luck()
     if way.loss:
         # A lost segment is retransmitted with exponential backoff, and blocks the data after it.
         for _ in range(1 + size // TCP_PAYLOAD_BYTES):
-            wait = way.retransmit
+            timeout_s = way.retransmit
             while way.luck() < way.loss:
-                at += wait
-                wait *= 2.0
-    return at
+                arrival += timeout_s
+                timeout_s *= 2.0
+    return arrival
 
 
 def retransmit_of(link: Link) -> float:
     """Return the seconds until a lost segment's first retransmission."""
-    return link.retransmit or 2 * link.rtt + FASTEST_RETRANSMIT
+    return link.retransmit or 2 * link.rtt + RETRANSMIT_MARGIN_S
 
 
 @dataclass(slots=True, eq=False)
@@ -60,6 +60,7 @@ class OneWayLink:
 
     link: Link
     luck: Callable[[], float]
+    """The random number generator for jitter and loss."""
     delay: float = field(init=False)
     jitter: float = field(init=False)
     bandwidth: float = field(init=False)

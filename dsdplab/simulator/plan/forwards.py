@@ -25,13 +25,15 @@ class VerifyTimer:
     ) -> tuple[float, float]:
         """Record a job. Return the seconds spent scoring, and the seconds for the whole job including node overhead.
 
-        :param rows: total rows scored, of which ``nodes`` are drafts.
+        :param sessions: batch size; 0 for a job that verifies nothing.
+        :param rows: total token positions scored, of which ``nodes`` are draft tokens.
         :param context: total prefix length of these sessions.
         :param prefilled: length of the prompt prefix, of which ``positions`` tokens are prefilled in this job.
         :param others: additional seconds that the job takes.
         """
-        device, stats = self.device, self.meter.window.verified
-        uncached_rows = rows - sessions - nodes  # rows for uncached prefix tokens
+        device, stats = self.device, self.meter.window.verified  # verifier counters of the measurement interval
+        # Each session scores its last token and its drafts. Any other rows are prefix tokens missing from the KV cache.
+        uncached_rows = rows - sessions - nodes
         scoring_s = prefill_s = 0.0
         if positions and not (sessions and device.fused):  # The prefill needs its own forward pass.
             prefill_s = device.seconds(0, 0, prefilled, positions, self.luck)
@@ -66,8 +68,9 @@ class DraftTimer:
     """The device's name."""
 
     def seconds(self, sessions: int, rows: int, context: int, prompt: int) -> tuple[float, float]:
-        """Record a job that expands ``rows`` nodes. Return the seconds for the forward pass and for the whole job.
+        """Record a job. Return the seconds for the forward pass, and for the whole job including node overhead.
 
+        :param rows: draft tree nodes whose next tokens are computed.
         :param prompt: prompt tokens that are prefilled in this job.
         """
         if not rows:

@@ -1,4 +1,4 @@
-"""Live devices: real models in the simulator. Each forward pass advances its device's clock by the measured time.
+"""Run real models in the simulator. Each forward pass advances its simulated device's clock by the measured time.
 
 Forward passes run one at a time in this process, so nodes never slow each other down, just as on separate machines.
 `Live` is such a device's configuration in a scenario, and the `Meter` collects the run's statistics.
@@ -24,7 +24,7 @@ Clock = Callable[[], float]
 
 
 class LiveModels:
-    """The models of live devices, loaded once for any number of nodes and runs.
+    """A cache of loaded models, shared by all simulated nodes and runs.
 
     :param clock: times the forward passes. The default is this thread's CPU time. Models run on one thread and never
         block, so this equals the wall-clock time on an idle machine, and excludes time taken by other programs.
@@ -38,7 +38,7 @@ class LiveModels:
         self._running: list[LiveVerify | LiveDraft] = []
 
     def seat(self, model: str, loaded: LoadedTarget) -> None:
-        """Use ``loaded`` as the target with this name from now on."""
+        """Register an already loaded target under the name ``model``, replacing any cached one."""
         self._targets[model, 1] = loaded
 
     def target(self, device: Live, where: str) -> LoadedTarget:
@@ -125,27 +125,28 @@ class LiveVerify:
         prefill: PrefillItem | None = None
         if work.prefill is not None:
             prefill = replace(work.prefill, session=sessions.key(work.prefill.session))
-        before = 0 if prefill is None else self._executor.backend.cached(prefill.session, prefill.prefix)
+        cached_before = 0 if prefill is None else self._executor.backend.cached(prefill.session, prefill.prefix)
         release = sessions.released(work.release)
         begin = clock()
-        first = self._executor.run(VerifyWork((), prefill, release))
+        prefill_done = self._executor.run(VerifyWork((), prefill, release))
         middle = clock()
-        done = self._executor.run(VerifyWork(score, None, ())) if score else first
+        done = self._executor.run(VerifyWork(score, None, ())) if score else prefill_done
         end = clock()
-        scored = (end - middle) * scale if score else 0.0
-        alone = (middle - begin) * scale if prefill is not None else 0.0
-        self._count(score, done, alone + scored)
-        if isinstance(first.prefilled, int):
-            self._meter.window.verified.prefill += first.prefilled - before
-        result = VerifyDone(done.walks, first.prefilled, done.rows, scored)
+        verify_s = (end - middle) * scale if score else 0.0
+        prefill_s = (middle - begin) * scale if prefill is not None else 0.0
+        self._count(score, done, prefill_s + verify_s)
+        if isinstance(prefill_done.prefilled, int):
+            self._meter.window.verified.prefill += prefill_done.prefilled - cached_before
+        result = VerifyDone(done.walks, prefill_done.prefilled, done.rows, verify_s)
         if not score and prefill is None:
             return result, 0.0
-        return result, alone + scored + self._device.overhead + self._device.per_session * len(score)
+        return result, prefill_s + verify_s + self._device.overhead + self._device.per_session * len(score)
 
-    def _count(self, score: tuple[ScoreItem, ...], done: VerifyDone, took: float) -> None:
+    def _count(self, score: tuple[ScoreItem, ...], done: VerifyDone, compute_s: float) -> None:
+        """Add a job's compute time, batch size and accepted tokens to the run's statistics."""
         verified = self._meter.window.verified
-        verified.busy += took
-        self._meter.window.busy[self._name] += took
+        verified.busy += compute_s
+        self._meter.window.busy[self._name] += compute_s
         if not score:
             return
         nodes = sum(len(item.tokens) for item in score)  # draft tree nodes, not machines
@@ -181,13 +182,13 @@ class LiveDraft:
         release = self._sessions.released(work.release)
         begin = self._clock()
         done = self._executor.run(DraftWork(expand, release))
-        took = (self._clock() - begin) * self._device.scale if expand else 0.0
+        compute_s = (self._clock() - begin) * self._device.scale if expand else 0.0
         drafted = self._meter.window.drafted
         drafted.forwards += bool(expand)
         drafted.expanded += sum(len(item.nodes) for item in expand)
-        drafted.busy += took
-        self._meter.window.busy[self._name] += took
-        return DraftDone(done.children, took), took + self._device.overhead if expand else 0.0
+        drafted.busy += compute_s
+        self._meter.window.busy[self._name] += compute_s
+        return DraftDone(done.children, compute_s), compute_s + self._device.overhead if expand else 0.0
 
     def clear(self) -> None:
         """Release all sessions."""

@@ -16,22 +16,29 @@ def commands(wishes: DeploymentSpec, choice: Choice) -> list[tuple[str, str]]:
     """Return (machine, command) for every machine with a role or users, in the order in which to run them.
 
     ``TOKEN`` stands for a join token printed by the first machine; each machine needs a new one.
+
+    :param wishes: the planner's input, which describes the model and the machines.
+    :param choice: the planner's assignment of roles to those machines.
     """
     model = wishes.model.name
     if choice.cuts:  # The target is split into stages: (node, first layer, end layer).
         # Each machine takes the unassigned layers that fit, so the start order determines the split.
-        found = [(node, f"--model {model}") for node, _, _ in choice.cuts]
+        node_options = [(node, f"--model {model}") for node, _, _ in choice.cuts]
     else:
-        found = [(node, f"--model {model} --roles leader,verifier") for node in _nodes(wishes, choice.targets)]
+        node_options = [(node, f"--model {model} --roles leader,verifier") for node in _nodes(wishes, choice.targets)]
     draft = f" --draft-model {wishes.model.draft_model}" if wishes.model.draft_model else ""
-    found += [(node, f"--roles drafter{draft}") for node in _nodes(wishes, choice.drafters)]
-    steps = [(node, f"dsdp up {'TOKEN ' if number else ''}{text}") for number, (node, text) in enumerate(found)]
+    node_options += [(node, f"--roles drafter{draft}") for node in _nodes(wishes, choice.drafters)]
+    steps = [
+        (node, f"dsdp up {'TOKEN ' if number else ''}{options}") for number, (node, options) in enumerate(node_options)
+    ]
     workers = {node for node, _ in steps}
+    # Machines that only send requests must still join the cluster.
     user_nodes = _nodes(wishes, [machine.name for machine in wishes.machine if machine.asks])
     return steps + [(node, "dsdp join TOKEN") for node in user_nodes if node not in workers]
 
 
 def _nodes(spec: DeploymentSpec, groups: Sequence[str]) -> list[str]:
+    """Return the name of every machine in the given groups of identical machines."""
     return [
         f"{machine.name}-{index}"
         for machine in spec.machine
@@ -41,10 +48,10 @@ def _nodes(spec: DeploymentSpec, groups: Sequence[str]) -> list[str]:
 
 
 def text_of(planned: Planned) -> str:
-    """Format the plan as text: roles, expected performance and commands."""
+    """Format the plan as text: roles, expected performance against a naive baseline, and commands."""
     spec, choice = planned.wishes, planned.choice
     targets = ", ".join(choice.targets) or ", ".join(f"{node}: layers {a} to {b - 1}" for node, a, b in choice.cuts)
-    scale = 1.0 if GOALS[spec.goal][1] else 1e3
+    scale = 1.0 if GOALS[spec.goal][1] else 1e3  # Latency, the only goal that is minimized, is shown in ms.
     expected, baseline = rounded(planned.value * scale), rounded(planned.obvious_value * scale)
     steps = commands(spec, choice)
     width = max([len(node) for node, _ in steps])

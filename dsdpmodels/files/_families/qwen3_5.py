@@ -19,9 +19,9 @@ LINEAR = "linear_attention"
 
 def _describe(s: Settings, feed_forward: Callable[[int], Block]) -> Architecture:
     # Release 0.6.0 stored the GGUF architecture as the model type.
-    converted = bool(s.get(CONVERTED)) or s.get("model_type") in ("qwen35", "qwen35moe")
+    is_gguf = bool(s.get(CONVERTED)) or s.get("model_type") in ("qwen35", "qwen35moe")
     types = layer_types(s, lambda n: LINEAR if (n + 1) % s.size("full_attention_interval") else FULL, FULL, LINEAR)
-    _, vertical, horizontal, *_ = (s if converted else rope_section(s)).get("mrope_section") or (11, 11, 10)
+    _, vertical, horizontal, *_ = (s if is_gguf else rope_section(s)).get("mrope_section") or (11, 11, 10)
     sections = int(vertical), int(horizontal)
 
     def mixer(kind: str) -> Block:
@@ -36,11 +36,12 @@ def _describe(s: Settings, feed_forward: Callable[[int], Block]) -> Architecture
             key_dim=s.size("linear_key_head_dim"),
             value_dim=s.size("linear_value_head_dim"),
             taps=s.size("linear_conv_kernel_dim"),
-            tiled=converted,
+            tiled=is_gguf,  # In GGUF files, value heads cycle through the key heads.
         )
 
     blocks = layers(s, lambda n: [mixer(types[n]), feed_forward(n)])
-    return Architecture(blocks, centred=not converted, pinned=True, reads_images=True)
+    # Only non-GGUF files store norm weights minus 1. The digest and weight formats stay as in release 0.6.0.
+    return Architecture(blocks, centred=not is_gguf, pinned=True, reads_images=True)
 
 
 def describe(s: Settings) -> Architecture:
@@ -52,6 +53,7 @@ def describe_mixture(s: Settings) -> Architecture:
 
 
 def from_gguf(file: GgufContents, config: dict[str, Any]) -> dict[str, Any]:
+    """Return the config.json fields that cannot be copied directly from a GGUF key."""
     found = {"linear_value_head_dim": config.get("linear_key_head_dim")}
     if isinstance(recurrent := file.keys.get("attention.recurrent_layers"), list):
         found["layer_types"] = [LINEAR if each else FULL for each in recurrent[: config["num_hidden_layers"]]]
@@ -62,7 +64,7 @@ _DEFAULTS = {"head_dim": 256, "max_position_embeddings": 32768, "partial_rotary_
 _DEFAULTS |= {"full_attention_interval": 4, "num_key_value_heads": 4, "linear_conv_kernel_dim": 4}
 _DEFAULTS |= {"linear_num_key_heads": 16, "linear_num_value_heads": 32}
 _DEFAULTS |= {"linear_key_head_dim": 128, "linear_value_head_dim": 128}
-_FIELDS = {
+_GGUF_TO_CONFIG = {
     "ssm.conv_kernel": "linear_conv_kernel_dim",
     "ssm.state_size": "linear_key_head_dim",
     "ssm.group_count": "linear_num_key_heads",
@@ -73,7 +75,7 @@ _FIELDS = {
     "nextn_predict_layers": "mtp_num_hidden_layers",
     "expert_shared_feed_forward_length": "shared_expert_intermediate_size",
 }
-_TENSORS = {
+_GGUF_TENSOR_NAMES = {
     "attn_qkv.weight": "linear_attn.in_proj_qkv.weight",
     "attn_gate.weight": "linear_attn.in_proj_z.weight",
     "ssm_alpha.weight": "linear_attn.in_proj_a.weight",
@@ -91,7 +93,7 @@ FAMILIES = [
         describe,
         _DEFAULTS,
         LENIENT,
-        gguf=Gguf("qwen35", _FIELDS, from_gguf, _TENSORS),
+        gguf=Gguf("qwen35", _GGUF_TO_CONFIG, from_gguf, _GGUF_TENSOR_NAMES),
     ),
     Family(
         dict.fromkeys(("qwen3_5_moe_text", "qwen35moe"), "Qwen3_5MoeForCausalLM")
@@ -99,6 +101,6 @@ FAMILIES = [
         describe_mixture,
         _DEFAULTS | {"num_key_value_heads": 2, "num_experts_per_tok": 8, "shared_expert_intermediate_size": 512},
         LENIENT,
-        gguf=Gguf("qwen35moe", _FIELDS, from_gguf, _TENSORS),
+        gguf=Gguf("qwen35moe", _GGUF_TO_CONFIG, from_gguf, _GGUF_TENSOR_NAMES),
     ),
 ]

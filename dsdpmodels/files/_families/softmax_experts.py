@@ -1,4 +1,8 @@
-"""Mixtral and Qwen3-MoE: Llama and Qwen 3 with a mixture of experts in place of the MLP."""
+"""Mixtral and Qwen3-MoE: Llama and Qwen 3 with a mixture of experts in place of the MLP.
+
+For compatibility, both are pinned to their digests and weight formats of release 0.6.0, and ignore most unknown
+settings in config.json.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from ._family import LENIENT, Family, Gguf, attention, common, layers, mlp, rope
 
 
 def experts_or_mlp(s: Settings, number: int, **changes: Any) -> Block:
-    """Return the second block of a layer."""
+    """Return the feed-forward block of layer ``number``, dense or MoE as config.json specifies."""
     if number in s.get("mlp_only_layers", ()) or (number + 1) % s.size("decoder_sparse_step", 1):
         return mlp(s)
     return Experts(
@@ -29,15 +33,15 @@ def experts_or_mlp(s: Settings, number: int, **changes: Any) -> Block:
 
 
 def describe_mixtral(s: Settings) -> Architecture:
-    mixer = attention(s, rope(s, ignored=".*"))
+    self_attention = attention(s, rope(s, ignored=".*"))
     limit = full_attention_limit(LLAMA_TYPES["mistral"], {"sliding_window": s.get("sliding_window")}, s.size(POSITIONS))
-    return Architecture(layers(s, lambda n: [mixer, experts_or_mlp(s, n)]), max_positions=limit, pinned=True)
+    return Architecture(layers(s, lambda n: [self_attention, experts_or_mlp(s, n)]), max_positions=limit, pinned=True)
 
 
 def describe_qwen(s: Settings) -> Architecture:
-    mixer = attention(s, rope(s, ignored=".*"), head_norms=True)
+    self_attention = attention(s, rope(s, ignored=".*"), head_norms=True)
     normalised = bool(s.get("norm_topk_prob"))
-    return Architecture(layers(s, lambda n: [mixer, experts_or_mlp(s, n, normalised=normalised)]), pinned=True)
+    return Architecture(layers(s, lambda n: [self_attention, experts_or_mlp(s, n, normalised=normalised)]), pinned=True)
 
 
 POSITIONS = "max_position_embeddings"
@@ -45,6 +49,7 @@ FAMILIES = [
     Family(
         {"mixtral": "MixtralForCausalLM"},
         describe_mixtral,
+        # transformers' defaults for fields that config.json may lack.
         {
             "num_key_value_heads": 8,
             POSITIONS: 131072,

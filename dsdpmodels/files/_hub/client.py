@@ -207,9 +207,9 @@ def file_metadata(name: HubName, file: str, commit: str) -> tuple[Any, dict[str,
 
 
 def with_retries(name: HubName, request: Callable[[], T], bytes_done: Callable[[], int] | None = None) -> T:
-    """Return `ask()`, retrying after transient failures. Raise the last error if the retries run out.
+    """Return `request()`, retrying after transient failures. Raise the last error if the retries run out.
 
-    :param got: returns a download's progress. Any progress resets the failure count.
+    :param bytes_done: returns a download's progress. Any progress resets the failure count.
     """
     from huggingface_hub import errors
 

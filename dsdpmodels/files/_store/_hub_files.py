@@ -29,7 +29,7 @@ from dsdpsystem._files import try_lock
 
 
 def files_by_model(repository: HubName) -> dict[str, list[Path]]:
-    """Return the links in all revisions, the partial downloads and the notes of each model, keyed as by `model_of`."""
+    """Group by `model_of` the symlinks of all revisions, the partial downloads, and dsdp's per-blob metadata files."""
     root = cache_folder(repository)
     found = defaultdict(list)
     for folder in snapshots(repository):
@@ -37,8 +37,8 @@ def files_by_model(repository: HubName) -> dict[str, list[Path]]:
             if not path.is_dir():
                 found[model_of(path.relative_to(folder).as_posix())].append(path)
     for path in (*root.glob("blobs/*.incomplete"), *root.glob(f"{BLOB_NOTES}/*")):
-        note = read_record(root / BLOB_NOTES / path.name.partition(".")[0])
-        found[model_of(str(note.get("file", "")))].append(path)
+        metadata = read_record(root / BLOB_NOTES / path.name.partition(".")[0])
+        found[model_of(str(metadata.get("file", "")))].append(path)
     return dict(found)
 
 

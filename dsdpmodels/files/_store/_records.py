@@ -1,6 +1,6 @@
 """What the data directory holds for each model: downloads, derived folders and registrations.
 
-Each folder has a metadata file that names its source. `served/` has a note for each model that was served.
+Each folder has a metadata file that names its source. `served/` has a JSON file for each model that was served.
 """
 
 from __future__ import annotations
@@ -26,16 +26,18 @@ from ._manifest import Manifest, local_name, served_name
 PULLABLE = {
     "smollm2": Pullable(
         HubName("HuggingFaceTB/SmolLM2-135M-Instruct", "model.safetensors"),
-        "12fd25f77366fa6b3b4b768ec3050bf629380bac",
-        "5af571cbf074e6d21a03528d2330792e532ca608f24ac70a143f6b369968ab8c",
-        "b179c9523d0e6a0f98a330c7562b682750a6f8c8c15e5bc70ea373728110db53",
-        "smollm2-135m-instruct",
-        needs=560_000_000,
+        "12fd25f77366fa6b3b4b768ec3050bf629380bac",  # commit
+        "5af571cbf074e6d21a03528d2330792e532ca608f24ac70a143f6b369968ab8c",  # SHA-256 of the download
+        "b179c9523d0e6a0f98a330c7562b682750a6f8c8c15e5bc70ea373728110db53",  # digest that identifies the folder
+        "smollm2-135m-instruct",  # folder name
+        needs=560_000_000,  # bytes of disk space
     )
 }
 """The models that are downloaded into the data directory, by alias."""
 SOURCE_KEYS = ("gguf", "text_of", "packed_of", "part_of", "copy_of", "encoder_of", "registered")
-"""The metadata fields that name a folder's source."""
+"""The metadata fields that name a folder's source model. In order, they mark: a GGUF conversion, only the tokenizer
+and config, packed weights, a partial download, a full copy from peers, an image encoder, and a model stored elsewhere.
+"""
 
 
 class Record(NamedTuple):
@@ -54,7 +56,7 @@ def register(manifest: Manifest) -> None:
 
 
 def records() -> list[Record]:
-    """Return all records. Those derived from a file of the hub, of Ollama or of dsdp carry that model's name."""
+    """Return all records. A source path in the hub cache, Ollama or the data directory becomes its model's name."""
     found = [*_downloads(), *_folders(), *_served()]
     owners = {each.path: each.model for each in found if each.kind in ("download", "part_of", "copy_of")}
     for each in found:
@@ -88,16 +90,16 @@ def _folders() -> Iterator[Record]:
 
 
 def _served() -> Iterator[Record]:
-    for note in sorted((home() / "models").glob("served/*.json")):
-        if (folder := recorded_folder(note)) is None:
+    for json_file in sorted((home() / "models").glob("served/*.json")):
+        if (folder := recorded_folder(json_file)) is None:
             continue
-        fields = read_record(note)
+        fields = read_record(json_file)
         name = str(fields.get("name")).removesuffix(Q4)
-        gguf = fields.get("gguf") or read_metadata(folder).get("gguf")  # Notes of 0.5.0 and earlier lack the field.
+        gguf = fields.get("gguf") or read_metadata(folder).get("gguf")  # Files of 0.5.0 and earlier lack the field.
         if name.startswith(PREFIX):
-            yield Record(name, note, "registered")
+            yield Record(name, json_file, "registered")
         elif not gguf or served_name(str(gguf)) == name:  # Identical GGUF files share one folder.
-            yield Record(str(gguf or folder), note, "registered")
+            yield Record(str(gguf or folder), json_file, "registered")
 
 
 def own_models() -> dict[str, str]:
@@ -107,7 +109,7 @@ def own_models() -> dict[str, str]:
 
 
 def path_of(name: str) -> Path | None:
-    """Return the one of :func:`own_models` that is served as `name`, or None. Raises ModelError if several are."""
+    """Return the path of the user's model that is served as `name`, or None. Raises ModelError if several are."""
     models = own_models()
     names = spellings(name, models.values())
     paths = [path for path, served in models.items() if served in names]

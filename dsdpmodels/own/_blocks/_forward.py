@@ -65,29 +65,29 @@ class LoadedBlock:
         self.layer = layer
         self.kind = KINDS[type(plan.block)](plan.block, bf16_cache)
         self.max_input_dim = max(parts[0].shape[1] for _, parts in plan.matrices.values())
-        words: dict[str, int | np.ndarray] = {**plan.block.vectors(plan.tensors)}
+        args: dict[str, int | np.ndarray] = {**plan.block.vectors(plan.tensors)}
         for name, (packing, parts) in plan.matrices.items():
-            found = _address(_product(packing.kernel)), place.matrix(packing, parts), packing.size_of(parts)
-            words |= zip((f"{name} {word}" for word in MATRIX_FIELDS), found)
-        self.words: KernelArgs = words | _fused_groups(self.kind.projections, _addresses(words))
+            found = _address(_matmul_function(packing.kernel)), place.matrix(packing, parts), packing.size_of(parts)
+            args |= zip((f"{name} {word}" for word in MATRIX_FIELDS), found)
+        self.words: KernelArgs = args | _fused_groups(self.kind.projections, _addresses(args))
 
 
-def _fused_groups(projections: Sequence[Projection], words: Mapping[str, int]) -> dict[str, int]:
-    """Return the column groups of each projection's product, which includes the following ones where it can.
+def _fused_groups(projections: Sequence[Projection], args: Mapping[str, int]) -> dict[str, int]:
+    """Fuse adjacent projections. Return each matmul's width in groups of 64 columns, or 0 if merged into another.
 
-    Matrices of one packing that follow each other in memory, without padding, are one matrix. A product for all of
+    Matrices of one format that follow each other in memory, without padding, are one matrix. A single matmul for all of
     them quantizes the input once, and makes the threads wait for each other once.
     """
     groups = {}
     first = ""
     end = None
     for name, offset, columns in projections:
-        product, weights, size = (words[f"{name} {word}"] for word in MATRIX_FIELDS)
+        matmul, weights, size = (args[f"{name} {word}"] for word in MATRIX_FIELDS)
         groups[f"{name} groups"] = 0
-        if (product, weights, offset) != end:
+        if (matmul, weights, offset) != end:
             first = name
         groups[f"{first} groups"] += padded(columns) // GROUP
-        end = product, weights + size, offset + padded(columns)
+        end = matmul, weights + size, offset + padded(columns)
     return groups
 
 
@@ -103,9 +103,9 @@ class _SharedArguments:
         self._words = self.record.data  # A memoryview is faster to index than an array.
         self._indices = {name: index for index, name in enumerate(names)}
 
-    def update(self, words: Mapping[str, int]) -> None:
+    def update(self, args: Mapping[str, int]) -> None:
         """Set arguments by name, ignoring those that the kernel does not read."""
-        for name, word in words.items():
+        for name, word in args.items():
             if name in self._indices:
                 self._words[self._indices[name]] = word
 
@@ -116,7 +116,7 @@ class Forward:
     def __init__(self, blocks: Sequence[LoadedBlock], size: StateSize) -> None:
         """`size.blocks` is ignored. Raises ModelError if the cache does not fit."""
         self._blocks = blocks
-        self._caches, cache_words = _kv_caches(blocks, size)
+        self._caches, cache_args = _kv_caches(blocks, size)
         self._common: dict[BlockKernel[Any], _SharedArguments] = {}
         for kind, count in Counter(each.kind for each in blocks).items():
             states = [kind.memory(size._replace(blocks=count))]
@@ -130,7 +130,7 @@ class Forward:
         self._block_records = []
         table = []
         before = Counter[BlockKernel[Any]]()
-        for each, cached in zip(blocks, cache_words):
+        for each, cached in zip(blocks, cache_args):
             common = self._common[each.kind]
             own = record(
                 common.compiled.block_arg, {**each.words, **cached, **common.states[0].of_block(before[each.kind])}
@@ -160,17 +160,19 @@ class Forward:
         """The KV cache, or None unless all attention blocks have the same `CacheShape`."""
         return next(iter(self._caches.values())).pool if len(self._caches) == 1 else None
 
-    def __call__(self, team: ThreadPool, given: np.ndarray, rows: Rows, blocks: slice = slice(None)) -> np.ndarray:
+    def __call__(
+        self, threads: ThreadPool, hidden_states: np.ndarray, rows: Rows, blocks: slice = slice(None)
+    ) -> np.ndarray:
         """Run the blocks on the residual stream. Input and output are float32 [rows, hidden].
 
         `blocks` limits the pass to that range of blocks.
         """
-        count = len(given)
+        count = len(hidden_states)
         for array in (rows.positions, rows.slots, rows.paths):
             assert array.dtype == np.int32 and array.flags.c_contiguous
         if len(self._x) < count:
             self._allocate_rows(count)
-        self._x[:count, : self._hidden] = given
+        self._x[:count, : self._hidden] = hidden_states
         positions = rows.positions.ctypes.data
         # Attention replaces the last two for rows that have coordinates.
         always = {"rows": count, "positions": positions, "rope rows": positions, "path ends": positions}
@@ -178,20 +180,20 @@ class Forward:
             common.update(always)
         arrays = []  # They must outlive the pass.
         for state, readers in self._readers.items():
-            if words := state.of_forward(rows):
-                arrays.append(words)
-                addresses = _addresses(words)
+            if args := state.of_forward(rows):
+                arrays.append(args)
+                addresses = _addresses(args)
                 for common in readers:
                     common.update(addresses)
         if chosen := range(len(self._blocks))[blocks]:
-            team.run(_block_runner(), self._table_address + chosen.start * self._table.strides[0], len(chosen))
+            threads.run(_block_runner(), self._table_address + chosen.start * self._table.strides[0], len(chosen))
         return self._x[:count, : self._hidden].copy()
 
 
 def _kv_caches(
     blocks: Sequence[LoadedBlock], size: StateSize
 ) -> tuple[dict[_families.CacheShape, KvCache], list[KernelArgs]]:
-    """Allocate a KV cache for each shape. Also return each block's words for its keys and values."""
+    """Allocate a KV cache for each shape. Also return each block's kernel arguments for its keys and values."""
     attending = [(each, each.block) for each in blocks if isinstance(each.block, _families.Attention)]
     writers: dict[_families.CacheShape, list[int]] = {}
     for each, block in attending:
@@ -199,34 +201,34 @@ def _kv_caches(
             writers.setdefault(block.cache, []).append(each.layer)
     bf16_cache = blocks[0].kind.short
     caches = {shape: KvCache(shape, size._replace(blocks=len(layers)), bf16_cache) for shape, layers in writers.items()}
-    words = {
+    args = {
         each: caches[block.cache].of_block(
             writers[block.cache].index(block.kv_layer if block.shares_kv else each.layer)
         )
         for each, block in attending
     }
-    return caches, [words.get(each, {}) for each in blocks]
+    return caches, [args.get(each, {}) for each in blocks]
 
 
-def _addresses(words: KernelArgs) -> dict[str, int]:
-    return {name: word.ctypes.data if isinstance(word, np.ndarray) else word for name, word in words.items()}
+def _addresses(args: KernelArgs) -> dict[str, int]:
+    return {name: word.ctypes.data if isinstance(word, np.ndarray) else word for name, word in args.items()}
 
 
 @cache
 def _block_runner() -> Callable[..., None]:
-    """Return `f(table, blocks, team)`, which calls each kernel. Worker threads would sleep between Python calls."""
+    """Return a compiled loop that calls each kernel of a table. Worker threads would sleep between Python calls."""
     e = Emitter(ir.Module("dsdp_blocks"), "in_turn", [i64p, i64, i64p], public=True)
-    (table, blocks, team), b = e.fn.args, e.b
+    (table, blocks, threads), b = e.fn.args, e.b
     with e.loop(i64(0), blocks) as block:
         kernel, *records = (b.load(e.at(table, b.mul(block, i64(3)), word)) for word in range(3))
-        b.call(b.inttoptr(kernel, KERNEL.as_pointer()), [*(b.inttoptr(each, i64p) for each in records), team])
+        b.call(b.inttoptr(kernel, KERNEL.as_pointer()), [*(b.inttoptr(each, i64p) for each in records), threads])
     e.finish()
     return Library(e.module).function("in_turn")
 
 
 @cache
-def _product(kernel: int | str) -> Callable[..., None]:
-    """Return the matmul function for a `Packing.kernel`. Cached forever, since records hold its address."""
+def _matmul_function(kernel: int | str) -> Callable[..., None]:
+    """Return the matmul function for a `Packing.kernel`. Cached forever, since kernel arguments hold its address."""
     return compile_product(kernel).function(f"team_gemm_i{kernel}")
 
 

@@ -40,7 +40,7 @@ _GEMM = ir.FunctionType(ir.VoidType(), [*PRODUCT, i64p])
 
 
 class Rows(NamedTuple):
-    """The rows of one forward pass. The arrays are as in `ComputesRows.forward`.
+    """The inputs of one forward pass, with one row per token. The arrays are as in `ComputesRows.forward`.
 
     Each row has a position, a KV cache slot, and a path: the slots that it attends to. `route` tells recurrent blocks
     which states to start from and to save.
@@ -53,7 +53,8 @@ class Rows(NamedTuple):
     layer_inputs: np.ndarray | None = None
     """The per-layer embeddings, float32 [rows, layers, inner], if the model has them."""
     coordinates: np.ndarray | None = None
-    """See `Coordinates.get`. The path of a row that attends to later positions includes them."""
+    """M-RoPE axes and attention lookahead for images, int32 [rows, 4] (see `Coordinates.get`). If a row attends to
+    later positions, `paths` includes their slots."""
 
     def select(self, selected: np.ndarray) -> Rows:
         """Return the rows where `selected` (bool [rows]) is set."""
@@ -62,25 +63,25 @@ class Rows(NamedTuple):
 
 
 class StateSize(NamedTuple):
-    """The dimensions for which a kind's memory is allocated."""
+    """The dimensions needed to allocate state, such as the KV cache, for all blocks that share a kernel."""
 
     blocks: int
-    """Number of blocks of this kind."""
+    """Number of blocks that share the kernel."""
     slots: int
     max_context: int
     threads: int
     windows: Windows | None = None
-    """Maps slots to the rows of caches that keep only the latest positions. None: they keep all."""
+    """Maps slots to the rows of sliding-window caches. None if the caches keep all positions."""
 
 
 class BlockState:
-    """State that all blocks of one kind keep between forward passes. This base class keeps none."""
+    """State that all blocks with the same kernel keep between forward passes. This base class keeps none."""
 
     constants: KernelArgs = MappingProxyType({})
     """The shared kernel arguments that are the same in every forward pass."""
 
     def of_block(self, number: int) -> KernelArgs:
-        """Return the per-block kernel arguments of this kind's block with index `number`."""
+        """Return the per-block kernel arguments of the block with index `number` among them."""
         return {}
 
     def of_forward(self, rows: Rows) -> KernelArgs:
@@ -115,7 +116,7 @@ class BlockKernel(ABC, Generic[B]):
         return ()
 
     def memory(self, size: StateSize) -> BlockState:
-        """Allocate this kind's state. Raises ModelError if it does not fit."""
+        """Allocate the state of all blocks that use this kernel. Raises ModelError if it does not fit."""
         return BlockState()
 
     @abstractmethod
@@ -141,7 +142,7 @@ class Product(NamedTuple):
         expert: tuple[ir.Value, int] | None = None,
         groups: ir.Value | None = None,
     ) -> None:
-        """Emit one multiplication. `matrix` points to its record words, and `shape` is [N, K].
+        """Emit one multiplication. `matrix` points to its `MATRIX_FIELDS` arguments, and `shape` is [N, K].
 
         `expert` is (index, number of experts in the matrix). `groups` of 64 columns replace N at run time.
         The N output columns are zero-padded to a multiple of 64, so adjacent results must be computed left to right.
@@ -180,7 +181,7 @@ class BlockEmitter(Emitter):
         )
 
     def project(self, kind: BlockKernel[B]) -> None:
-        """Emit a kind's input projections. One that its left neighbor's product includes has 0 groups."""
+        """Emit the input projections. One that is fused into the previous matmul has 0 column groups and is skipped."""
         for name, offset, columns in kind.projections:
             groups = self.block_arg(f"{name} groups", i64)
             with self.b.if_then(self.b.icmp_signed("!=", groups, i64(0))):
@@ -192,12 +193,12 @@ class BlockEmitter(Emitter):
         arrays = out, *more
         e = RangeEmitter(self.module, self.module.get_unique_name("elementwise"), [f32p] * len(arrays))
         with e.loop(e.first, e.last) as r, e.loop(i64(0), i64(columns), LANES) as i:
-            places = [e.at(first, e.b.mul(r, i64(stride)), i) for first, (_, stride) in zip(e.given, arrays)]
-            e.store8(function(e, *map(e.load8, places)), places[0])
+            addresses = [e.at(first, e.b.mul(r, i64(stride)), i) for first, (_, stride) in zip(e.given, arrays)]
+            e.store8(function(e, *map(e.load8, addresses)), addresses[0])
         self.for_rows(e.finish(), [first for first, _ in arrays], MIN_PARALLEL_ROWS)
 
     def output(self, matrix: str, depth: int, source: Array, bias: str = "") -> None:
-        """Emit the block's last product, and add it to the residual stream. `bias` names a per-block argument."""
+        """Emit the output projection, and add it to the residual stream. `bias` names a per-block argument."""
         block = self._block
         direct = not (bias or block.post_norm) and block.residual == 1
         self.product(self.matrix(matrix), (block.hidden, depth), source, self.x if direct else self.normed, add=direct)
@@ -222,7 +223,7 @@ class BlockEmitter(Emitter):
         return self._word(self._place(self._common, self.common_names, name), kind)
 
     def matrix(self, name: str) -> ir.Value:
-        """Return the address of a matrix's first record word."""
+        """Reserve a matrix's `MATRIX_FIELDS` in the per-block record, and return the address of the first."""
         return [self._place(self._own, self.own_names, f"{name} {word}") for word in MATRIX_FIELDS][0]  # noqa: RUF015
 
     def for_rows(self, work: ir.Function, args: Sequence[ir.Value], min_rows: int = 2) -> None:
@@ -239,7 +240,7 @@ class BlockEmitter(Emitter):
 
 
 class Compiled(NamedTuple):
-    """A kind's compiled kernel, named `block`, and the names of the words in its two records."""
+    """A compiled kernel, exported as `block`, and the argument names of its two records, in order."""
 
     library: Library
     block_arg: Sequence[str]
@@ -248,7 +249,7 @@ class Compiled(NamedTuple):
 
 @lru_cache(maxsize=32)
 def compile_kind(kind: BlockKernel[Block]) -> Compiled:
-    """Compile a kind's kernel. The code is stateless and shared between blocks."""
+    """Compile a block's kernel. The code is stateless and shared between blocks."""
     e = BlockEmitter(ir.Module("dsdp_block"), kind.block)
     kind.emit(e)
     if kind.block.scalar:
@@ -259,5 +260,5 @@ def compile_kind(kind: BlockKernel[Block]) -> Compiled:
 
 def record(names: Sequence[str], words: KernelArgs) -> np.ndarray:
     """Build a record, int64 [len(names)]. The caller must keep the arrays in `words` alive."""
-    found = (words[name] for name in names)
-    return np.array([word.ctypes.data if isinstance(word, np.ndarray) else word for word in found], np.int64)
+    values = (words[name] for name in names)
+    return np.array([word.ctypes.data if isinstance(word, np.ndarray) else word for word in values], np.int64)

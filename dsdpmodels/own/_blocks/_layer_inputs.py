@@ -1,4 +1,4 @@
-"""Per-layer embeddings: the kernel of their block, and the computation of its inputs from the tokens."""
+"""Per-layer embeddings: each layer adds its own gated embedding of the token to the residual stream."""
 
 from __future__ import annotations
 
@@ -16,25 +16,32 @@ from ._kind import BlockEmitter, BlockKernel, BlockState, KernelArgs, Rows, Stat
 
 
 class LayerInputKind(BlockKernel[LayerInput]):
+    """Generates the kernel that adds one layer's embedding."""
+
     @property
     def width(self) -> int:
+        """Floats per token in the scratch buffer, which holds the gate projection."""
         return padded(self.block.inner)
 
     def memory(self, size: StateSize) -> BlockState:
+        """Return the object that supplies the kernel's run-time arguments."""
         return _LayerInputState()
 
     def emit(self, e: BlockEmitter) -> None:
         """Emit LLVM IR that adds out(gelu(gate(x)) * this layer's embedding) to the residual stream x."""
         inner = self.block.inner
-        work = e.wide, self.width
-        e.product(e.matrix("gate"), (inner, self.block.hidden), e.x, work)
+        scratch = e.wide, self.width  # Scratch buffer and row stride.
+        e.product(e.matrix("gate"), (inner, self.block.hidden), e.x, scratch)
         layer_input = e.at(
             e.shared_arg("layer inputs", f32p), e.b.mul(e.block_arg("number", i64), e.b.mul(e.rows, i64(inner)))
         )
         e.elementwise(
-            inner, lambda emitter, gate, value: emitter.b.fmul(gelu(emitter, gate), value), work, (layer_input, inner)
+            inner,
+            lambda emitter, gate, value: emitter.b.fmul(gelu(emitter, gate), value),
+            scratch,
+            (layer_input, inner),
         )
-        e.output("out", inner, work)
+        e.output("out", inner, scratch)
 
 
 class _LayerInputState(BlockState):

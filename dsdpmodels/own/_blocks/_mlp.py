@@ -1,4 +1,4 @@
-"""The kernel of the gated MLP, which is a block of its own and also each expert of a mixture."""
+"""Generate LLVM IR for the gated MLP, down(activation(gate(x)) * up(x)), as a dense block or as an MoE expert."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def intermediate_stride(inner: int) -> int:
 
 
 def gated_activation(block: Mlp | Experts) -> Gated:
-    """Return a block's activation."""
+    """Return the emitter of a block's activation: SwiGLU, GeGLU, or a clamped SwiGLU. It works on 8-float vectors."""
     if not isinstance(block, Experts) or block.clamp is None:
         function = silu if block.activation == "silu" else gelu
         return lambda e, gate, up: e.b.fmul(function(e, gate), up)
@@ -50,9 +50,10 @@ def emit_hidden_layer(
     expert: tuple[ir.Value, int] | None = None,
     bias: ir.Value | None = None,
 ) -> Array:
-    """Emit activation(gate(source), up(source)) into the buffer `intermediate`, and return the rows of the result.
+    """Emit activation(gate(source), up(source)) into the buffer `intermediate`, and return (address, row stride).
 
     `matrices` are gate and up, and `shape` is (inner, hidden). `bias` points to their biases, [gate | up].
+    `product` emits the matrix multiplications. `expert` is (index, number of experts in each matrix).
     """
     inner = shape[0]
     stride = intermediate_stride(inner)
@@ -62,22 +63,27 @@ def emit_hidden_layer(
 
 
 def _emit_activation(
-    product: Product, inner: int, activation: Gated, intermediate: ir.Value, bias: ir.Value | None = None
+    matmul: Product, inner: int, activation: Gated, intermediate: ir.Value, bias: ir.Value | None = None
 ) -> Array:
-    """Emit the activation of rows [gate | up], which replaces their gates."""
+    """Emit the activation of rows [gate | up], which overwrites the gate half. Return (address, row stride).
+
+    The rows are divided among the thread pool. Each worker gets a range of rows, the buffer and the biases.
+    """
     stride = intermediate_stride(inner)
-    e = RangeEmitter(product.e.module, product.e.module.get_unique_name("activate"), [f32p, f32p])
+    e = RangeEmitter(matmul.e.module, matmul.e.module.get_unique_name("activate"), [f32p, f32p])
     with e.loop(e.first, e.last) as r, e.loop(i64(0), i64(inner), LANES) as i:
         address = e.at(e.given[0], e.b.mul(r, i64(stride)), i)
         values = [e.load8(e.at(address, first)) for first in (0, inner)]
         if bias is not None:
             values = [e.b.fadd(value, e.load8(e.at(e.given[1], i, first))) for value, first in zip(values, (0, inner))]
         e.store8(activation(e, *values), address)
-    parallel_for(product.e, product.team, e.finish(), [intermediate, i64(0) if bias is None else bias], product.rows)
+    parallel_for(matmul.e, matmul.team, e.finish(), [intermediate, i64(0) if bias is None else bias], matmul.rows)
     return intermediate, stride
 
 
 class MlpKind(BlockKernel[Mlp]):
+    """The kernel generator for a dense MLP block."""
+
     @property
     def width(self) -> int:
         return intermediate_stride(self.block.inner)
@@ -89,6 +95,6 @@ class MlpKind(BlockKernel[Mlp]):
 
     def emit(self, e: BlockEmitter) -> None:
         """Emit the gate and up projections into the work buffer, then the activation and the down projection."""
-        m = self.block
+        mlp = self.block
         e.project(self)
-        e.output("down", m.inner, _emit_activation(e.product, m.inner, gated_activation(m), e.wide))
+        e.output("down", mlp.inner, _emit_activation(e.product, mlp.inner, gated_activation(mlp), e.wide))

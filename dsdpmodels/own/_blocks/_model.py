@@ -44,9 +44,9 @@ class StackModel(Llama):
 
     more_kernels = (KERNEL_CLASS,)
     trail: RecurrentCache | None
-    """The cache of recurrent states, or None without recurrent layers. It plans each forward pass as a `Route`."""
+    """The cache of recurrent states, which also plans each forward pass. None without recurrent layers."""
     windows: Windows | None
-    """The rows of the layers that keep only the latest positions, which an `Engine` assigns. None: they keep all."""
+    """The cache allocator of the sliding-window layers, driven by an `Engine`. None if they keep every position."""
 
     def __init__(self, config: LlamaConfig, *arguments: Any, sessions: int = 0, **kwargs: Any) -> None:
         """`sessions`: how many sessions' recurrent states and windows to cache, if an `Engine` runs the whole model.
@@ -60,14 +60,14 @@ class StackModel(Llama):
         super().__init__(config, *arguments, **kwargs)
 
     def _load(self, weights: Mapping[str, Matrix], place: Place | None) -> None:
-        """Pack the weights of the layers that this machine holds, into `place` or else into memory."""
+        """Pack the weights of the layers that this machine holds, into the given storage or else into memory."""
         stack = self._stack
         layers = planned(stack, weights, self.q4, self.version)
         self.width += len(CheckpointHints._fields) * self.recurs  # Only with recurrent layers.
-        self._gains = self._final
+        self._gains = self._final  # The final norm's weights, as stored in the file.
         # The head is linear, so the last norm can apply the logits' scale. Some files store norm weights minus 1.
         self._final = (self._final + np.float32(stack.centred)) * np.float32(stack.logit_scale)
-        # Use the whole model's packings even for a part: they determine the cache dtype, and so the exact results.
+        # Use all layers' weight formats even on one stage: they determine the cache dtype, and so the exact results.
         packings = {
             packing for blocks in layers for plan in blocks for name, (packing, _) in plan.matrices.items()
             if name not in plan.block.exact
@@ -103,6 +103,7 @@ class StackModel(Llama):
             self.pool = pool
 
     def packing_of(self, weight: Matrix) -> Packing:
+        """Return the weight format in which to store a matrix."""
         return packing_for(self._stack, [weight], self.q4, self.version, lambda: self._gains)
 
     def _embed_text(self, tokens: np.ndarray) -> np.ndarray:
@@ -117,15 +118,15 @@ class StackModel(Llama):
     def forward_selected(
         self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray, selected: np.ndarray
     ) -> np.ndarray:
-        """See `SelectsRows`. The other rows stop after the last block that writes to a cache."""
+        """Return the selected rows' final hidden states (`SelectsRows`). Others stop after the last cache write."""
         if self.trail is not None:
             return self.forward(tokens, positions, slots, paths)[selected]
         given, rows = self._inputs(Route(), tokens, positions, slots, paths)
-        stream = self._blocks_forward(self.team, given, rows, slice(self._writers_end))[selected]
-        if not len(stream):
-            return stream
+        residual = self._blocks_forward(self.team, given, rows, slice(self._writers_end))[selected]
+        if not len(residual):
+            return residual
         rest = rows.select(selected)
-        return self.end(self._blocks_forward(self.team, stream, rest, slice(self._writers_end, None)))
+        return self.end(self._blocks_forward(self.team, residual, rest, slice(self._writers_end, None)))
 
     def begin(self, tokens: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray) -> np.ndarray:
         """Embed the tokens and run this stage's layers. Each returned row has `width` floats."""
@@ -172,12 +173,12 @@ class StackModel(Llama):
 
     def _inputs(self, route: Route, given: np.ndarray, *indices: np.ndarray) -> tuple[np.ndarray, Rows]:
         """Return the residual stream before the blocks, and the description of its rows."""
-        stream = self.embed(given) if given.ndim == 1 else given
+        residual = self.embed(given) if given.ndim == 1 else given
         positions, slots, paths = map(np.ascontiguousarray, indices)
         inputs = None
         if self._layer_inputs is not None:
-            inputs = self._layer_inputs(text_ids(given, self._stack.padding_token), stream)
+            inputs = self._layer_inputs(text_ids(given, self._stack.padding_token), residual)
         coordinates = None if self.coordinates is None else self.coordinates.get(slots, positions)
-        if coordinates is not None:  # The last row of a span has the path that all its rows need.
+        if coordinates is not None:  # With bidirectional attention, an image's rows all use its last row's path.
             paths = paths[np.arange(len(paths)) + coordinates[:, LOOKAHEAD]]
-        return stream, Rows(route, positions, slots, paths, inputs, coordinates)
+        return residual, Rows(route, positions, slots, paths, inputs, coordinates)

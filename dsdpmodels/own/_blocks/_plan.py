@@ -1,6 +1,6 @@
-"""Plan how a model's weights are packed, and how much memory its state takes. No tensor data is read.
+"""Choose the in-memory format of each weight matrix, and compute the size of the KV cache and recurrent state.
 
-A `Packing` is a weight format of the matmul kernels.
+No tensor data is read.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from dsdpmodels.own.packing import FOUR, MICROSCALED, Packing, check_widths, clo
 
 from ._delta import GatedDelta
 
-Gains = Callable[[], np.ndarray]
-"""Reads the gain of each input channel of a matrix, from which `fitted` estimates its importance."""
+ChannelScales = Callable[[], np.ndarray]
+"""Estimates the activation scale of a matrix's input channels. Larger ones count more in the quantization error."""
 
 
 @dataclass(frozen=True)
 class BlockPlan:
-    """The loading plan for a block whose weights have not been read yet."""
+    """The loading plan for a sublayer (attention, MLP and so on) whose weights have not been read yet."""
 
     block: Block
     tensors: Tensors
@@ -36,79 +36,84 @@ class BlockPlan:
     """The matrices, in the order in which a forward pass reads them."""
 
 
-def packing_for(stack: Architecture, parts: Parts, q4: bool, version: int, gains: Gains | None = None) -> Packing:
-    """Return a matrix's packing. `q4` quantizes to four bits; otherwise precision is kept."""
-    # A pinned family keeps the weight formats that it had in release 0.6.0.
-    if not stack.pinned and all(isinstance(part, Blocks) and part.kind == MXFP4 for part in parts):
+def packing_for(
+    arch: Architecture, parts: Parts, q4: bool, version: int, gains: ChannelScales | None = None
+) -> Packing:
+    """Return a matrix's weight format. `q4` quantizes to four bits; otherwise precision is kept.
+
+    From format `version` 2 on, four-bit scales are optimized to reduce the quantization error.
+    """
+    # MXFP4 weights stay in MXFP4, except in architectures whose weight formats are frozen at release 0.6.0.
+    if not arch.pinned and all(isinstance(part, Blocks) and part.kind == MXFP4 for part in parts):
         return MICROSCALED
     if not q4:
         return closest_packing(parts)
-    return FOUR if version == 1 else fitted(gains if gains and _has_importance(stack) else None)
+    return FOUR if version == 1 else fitted(gains if gains and _has_importance(arch) else None)
 
 
-def _has_importance(stack: Architecture) -> bool:
+def _has_importance(arch: Architecture) -> bool:
     """Return whether channel importance is estimated. The estimate was tuned on Llama's layers."""
-    return stack.llama_like and not stack.pinned
+    return arch.llama_like and not arch.pinned
 
 
-def _gains(blocks: Sequence[Block], tensors: Tensors) -> dict[str, Gains]:
-    """Return the gains for the matrices of a Llama-like layer, by name, as `layers.plan_layers` estimates them."""
+def _channel_scales(blocks: Sequence[Block], tensors: Tensors) -> dict[str, ChannelScales]:
+    """Return the input scales of a Llama-like layer's matrices, by name, as `layers.plan_layers` estimates them."""
 
     def norm(number: int) -> np.ndarray:
         return blocks[number].vectors(tensors)["norm"]
 
-    def neurons() -> np.ndarray:
+    def mlp_hidden_scales() -> np.ndarray:
         gate, up = (row_norms(blocks[1].matrices(tensors)[name][0], norm(1)) for name in ("gate", "up"))
         return np.multiply(gate, up)
 
-    return dict.fromkeys("qkv", lambda: np.divide(norm(0), norm(1))) | {"down": neurons}
+    return dict.fromkeys("qkv", lambda: np.divide(norm(0), norm(1))) | {"down": mlp_hidden_scales}
 
 
 def plan_layer(
-    stack: Architecture, blocks: Sequence[Block], tensors: Tensors, q4: bool, version: int = 1
+    arch: Architecture, blocks: Sequence[Block], tensors: Tensors, q4: bool, version: int = 1
 ) -> list[BlockPlan]:
     """Plan a layer's blocks. Raises UnsupportedModel."""
-    gains = _gains(blocks, tensors)
+    gains = _channel_scales(blocks, tensors)
     plans = []
     for block in blocks:
         matrices = {}
         for name, parts in block.matrices(tensors).items():
-            packing = packing_for(stack, parts, q4 and name not in block.exact, version, gains.get(name))
+            packing = packing_for(arch, parts, q4 and name not in block.exact, version, gains.get(name))
             check_widths(packing, {f"the width of {name} in {type(block).__name__}": parts[0].shape[1]})
             matrices[name] = packing, parts
         plans.append(BlockPlan(block, tensors, matrices))
     return plans
 
 
-def planned(stack: Architecture, weights: Mapping[str, Matrix], q4: bool, version: int = 1) -> list[list[BlockPlan]]:
+def planned(arch: Architecture, weights: Mapping[str, Matrix], q4: bool, version: int = 1) -> list[list[BlockPlan]]:
     """Return `plan_layer` for each of a model's layers."""
     return [
-        plan_layer(stack, blocks, Tensors(weights, f"{LAYER}{number}.", stack.centred), q4, version)
-        for number, blocks in enumerate(stack.layers)
+        plan_layer(arch, blocks, Tensors(weights, f"{LAYER}{number}.", arch.centred), q4, version)
+        for number, blocks in enumerate(arch.layers)
     ]
 
 
-def position_bytes(stack: Architecture, layer_range: range, element_bytes: int) -> int:
+def position_bytes(arch: Architecture, layer_range: range, element_bytes: int) -> int:
     """Return the cache bytes per position in these layers, if a key or value element takes `element_bytes` bytes.
 
-    A whole model's windows count per session instead. A pipeline stage keeps them for every position.
+    In an unsplit model, sliding-window layers count per session instead. A pipeline stage caches all their positions.
     """
-    has_all_layers = len(layer_range) == len(stack.layers)
+    has_all_layers = len(layer_range) == len(arch.layers)
     return sum(
         block.cache_bytes(element_bytes)
-        for block in stack.all_blocks(layer_range)
+        for block in arch.all_blocks(layer_range)
         if not (has_all_layers and block.span)
     )
 
 
-def state_bytes(stack: Architecture, layer_range: range, element_bytes: int) -> int:
-    """Return the maximum bytes of one session's recurrent states and windows in these layers."""
+def state_bytes(arch: Architecture, layer_range: range, element_bytes: int) -> int:
+    """Return the maximum bytes of one session's recurrent states and sliding-window KV caches in these layers."""
     total = 0
-    for block in stack.blocks(DeltaNet, layer_range):
+    for block in arch.blocks(DeltaNet, layer_range):
         sizes = GatedDelta(block, False).sizes
         # A checkpoint holds the state matrix and the convolution's earlier inputs, as float32.
         total += 4 * session_bytes(sizes.strips * sizes.strip + (sizes.taps - 1) * sizes.log_width, sizes.log_width)
-    if len(layer_range) == len(stack.layers):
-        windowed = sum(block.cache_bytes(element_bytes) for block in stack.all_blocks() if block.span)
-        total += windowed * rows_per_session(stack.window)
+    if len(layer_range) == len(arch.layers):
+        windowed = sum(block.cache_bytes(element_bytes) for block in arch.all_blocks() if block.span)
+        total += windowed * rows_per_session(arch.window)
     return total

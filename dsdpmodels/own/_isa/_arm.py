@@ -16,7 +16,7 @@ from llvmlite import ir
 from dsdpmodels.own.jit import LANES, Emitter, i16x8, i32
 from dsdpmodels.own.products import Products, i8, i16x16
 
-from ._portable import LINES, VECTORS, Accumulator, BlockPointers, InstructionSet, Sums, i8x16
+from ._portable import BLOCK_CACHE_LINES, VECTORS, Accumulator, BlockPointers, InstructionSet, Sums, i8x16
 
 i32x4, i8x8 = ir.VectorType(i32, 4), ir.VectorType(i8, 8)
 ZERO = ir.Constant(i32x4, None)
@@ -33,6 +33,7 @@ class Neon(InstructionSet):
         return _WordSums(e, rows, panels)
 
     def lookup(self, e: Emitter, table: Sequence[int], codes: ir.Value) -> ir.Value:
+        """Replace each byte of `codes`, which must be below 16, by its entry in `table`."""
         halves = (e.b.bitcast(e.lanes(range(4 * side, 4 * side + 4), codes), i8x16) for side in HALVES)
         found = [e.call("llvm.aarch64.neon.tbl1.v16i8", i8x16, i8x16([*table]), half) for half in halves]
         return e.b.bitcast(e.join(found), codes.type)
@@ -42,7 +43,7 @@ class Neon(InstructionSet):
 
 
 class _WordSums:
-    """NEON accumulator. `add` must be called for four consecutive words in turn, since one register holds them."""
+    """NEON accumulator. `add` must be called for four consecutive words in order, since one register holds them."""
 
     def __init__(self, e: Emitter, rows: int, panels: int) -> None:
         self._e, self._sums = e, [[[e.var(ZERO) for _ in HALVES] for _ in range(panels)] for _ in range(rows)]
@@ -51,13 +52,16 @@ class _WordSums:
     def add(self, weights: Sequence[ir.Value], values: Sequence[ir.Value]) -> None:
         e, b = self._e, self._e.b
         word = next(self._words)
-        eights = [e.load8(e.at(address, -word), i16x8) for address in values]
+        activations = [e.load8(e.at(address, -word), i16x8) for address in values]
         for panel, vector in enumerate(weights):
             for k in (0, 1):
                 columns = e.lanes(range(k, 2 * LANES, 2), b.bitcast(vector, i16x16))  # compiles to `ld2`
-                for sums, eight in zip(self._sums, eights):
+                for sums, activation in zip(self._sums, activations):
                     for side, cell in enumerate(sums[panel]):
-                        factors = e.lanes(range(4 * side, 4 * side + 4), columns), e.lanes([2 * word + k] * 4, eight)
+                        factors = (
+                            e.lanes(range(4 * side, 4 * side + 4), columns),
+                            e.lanes([2 * word + k] * 4, activation),
+                        )
                         e.set(cell, b.add(e.get(cell), e.call("llvm.aarch64.neon.smull.v4i32", i32x4, *factors)))
 
     def floats(self, row: int, panel: int) -> ir.Value:
@@ -71,7 +75,7 @@ class DotProduct(Neon):
     """Whether `usdot` is available too."""
 
     def keep_values(self, e: Emitter, values: ir.Value, row: ir.Value, number: int) -> None:
-        """Store the high bytes, then the low bytes. Without `usdot`, the low bytes are signed, offset by -128."""
+        """Store eight activations as high and low bytes. Without `usdot`, the low ones are signed, offset by -128."""
         b = e.b
         e.store8(b.trunc(b.ashr(values, i16x8([8] * LANES)), i8x8), e.at(row, 2 * number))
         e.store8(b.xor(b.trunc(values, i8x8), i8x8([0 if self.unsigned else -128] * LANES)), e.at(row, 2 * number + 8))
@@ -79,21 +83,21 @@ class DotProduct(Neon):
     def byte_sums(self, e: Emitter, panels: BlockPointers, rows: BlockPointers, fetch: Callable[[], None]) -> Sums:
         """Emit dot products of 8-bit weights with the high bytes, then the low bytes, of 16-bit activations."""
         b = e.b
-        for _ in range(LINES):
-            fetch()
+        for _ in range(BLOCK_CACHE_LINES):
+            fetch()  # Prefetch later weights.
 
         @cache
         def half_sums(panel: int, side: int) -> list[ir.Value]:
             zipped = [lane + LANES * second for lane in range(4 * side, 4 * side + 4) for second in (0, 1)]
-            pairs = [e.load8(e.at(panels[panel], 4 * step), i16x8) for step in range(4 * LINES)]
-            fours = [e.lanes(zipped, *pairs[at : at + 2]) for at in range(0, len(pairs), 2)]
+            pairs = [e.load8(e.at(panels[panel], 4 * step), i16x8) for step in range(4 * BLOCK_CACHE_LINES)]
+            quads = [e.lanes(zipped, *pairs[at : at + 2]) for at in range(0, len(pairs), 2)]
             weights, sums = ZERO, [ZERO] * len(rows)
-            for step, four in enumerate(fours):
-                weights = weights if self.unsigned else _dot(e, "sdot", weights, four, i8x16([1] * 16))
-                sums = [_dot(e, "sdot", high, four, _word(e, row, step)) for high, row in zip(sums, rows)]
+            for step, quad in enumerate(quads):
+                weights = weights if self.unsigned else _dot(e, "sdot", weights, quad, i8x16([1] * 16))
+                sums = [_dot(e, "sdot", high, quad, _broadcast_word(e, row, step)) for high, row in zip(sums, rows)]
             sums = [b.add(b.shl(high, i32x4([8] * 4)), b.shl(weights, i32x4([7] * 4))) for high in sums]
-            for step, four in enumerate(fours, len(fours)):
-                sums = [self._low(e, before, four, _word(e, row, step)) for before, row in zip(sums, rows)]
+            for step, quad in enumerate(quads, len(quads)):
+                sums = [self._low(e, before, quad, _broadcast_word(e, row, step)) for before, row in zip(sums, rows)]
             return sums
 
         return lambda row, panel: e.floats(e.join([half_sums(panel, side)[row] for side in HALVES]))
@@ -103,25 +107,28 @@ class DotProduct(Neon):
         return _dot(e, "usdot", sums, values, weights) if self.unsigned else _dot(e, "sdot", sums, weights, values)
 
     def nibble_sums(self, e: Emitter, panels: BlockPointers, rows: BlockPointers) -> Sums:
+        """Emit dot products of 4-bit weights with 8-bit activations."""
+
         @cache
         def weights(panel: int, side: int) -> list[ir.Value]:
-            return [half for word in _vectors(e, panels[panel], side) for half in _unpacked(e, word)]
+            return [half for word in _load_half_panel(e, panels[panel], side) for half in _split_nibbles(e, word)]
 
         def sums(row: int, panel: int) -> ir.Value:
             found = [ZERO, ZERO]
             for side in HALVES:
-                for step, four in enumerate(weights(panel, side)):
-                    found[side] = _dot(e, "sdot", found[side], four, _word(e, rows[row], step))
+                for step, quad in enumerate(weights(panel, side)):
+                    found[side] = _dot(e, "sdot", found[side], quad, _broadcast_word(e, rows[row], step))
             return e.floats(e.join(found))
 
         return sums
 
     def small_sums(self, e: Emitter, weights: Sequence[ir.Value], row: ir.Value, largest: int) -> ir.Value:
+        """Return int32 dot products of weights that are already unpacked to bytes with a row's 8-bit activations."""
         found = [ZERO, ZERO]
         for side in HALVES:
             for step, q in enumerate(weights):
                 columns = e.lanes(range(4 * side, 4 * side + 4), q)
-                found[side] = _dot(e, "sdot", found[side], columns, _word(e, row, step))
+                found[side] = _dot(e, "sdot", found[side], columns, _broadcast_word(e, row, step))
         return e.join(found)
 
 
@@ -136,15 +143,15 @@ class MatrixMultiply(DotProduct):
         @cache
         def columns(panel: int, first: int) -> list[ir.Value]:
             """Load two columns. Per 16 k, their low nibbles match a row's even words and the high nibbles the odd."""
-            words, one, other = _vectors(e, panels[panel], first // 4), first % 4, first % 4 + 1
+            words, one, other = _load_half_panel(e, panels[panel], first // 4), first % 4, first % 4 + 1
             zipped = [e.lanes([one, one + 4, other, other + 4], *words[at : at + 2]) for at in (0, 2)]
-            return [half for word in zipped for half in _unpacked(e, word)]
+            return [half for word in zipped for half in _split_nibbles(e, word)]
 
         @cache
         def pair(first: int, panel: int) -> ir.Value:
             """Return the sums for two rows, as a 2x2 block (row by row) for each pair of columns."""
-            sixteens = [[e.load8(e.at(row, at), i32x4) for row in rows[first : first + 2]] for at in (0, 4)]
-            values, found = [e.lanes(range(odd, 8, 2), *both) for both in sixteens for odd in (0, 1)], [ZERO] * 4
+            row_vectors = [[e.load8(e.at(row, at), i32x4) for row in rows[first : first + 2]] for at in (0, 4)]
+            values, found = [e.lanes(range(odd, 8, 2), *both) for both in row_vectors for odd in (0, 1)], [ZERO] * 4
             for at in range(4):
                 for value, weights in zip(values, columns(panel, 2 * at)):
                     found[at] = _dot(e, "smmla", found[at], value, weights)
@@ -161,13 +168,13 @@ class MatrixMultiply(DotProduct):
 
 def arm(cpu: str, features: str) -> Neon:
     """Return the best ARM backend for LLVM's CPU name and feature list."""
-    if _has("usdot", "zext", cpu, features):
+    if _supports_instruction("usdot", "zext", cpu, features):
         return MatrixMultiply()
-    return DotProduct() if _has("sdot", "sext", cpu, features) else Neon()
+    return DotProduct() if _supports_instruction("sdot", "sext", cpu, features) else Neon()
 
 
 @cache
-def _has(instruction: str, extension: str, cpu: str, features: str) -> bool:
+def _supports_instruction(instruction: str, extension: str, cpu: str, features: str) -> bool:
     """Return whether LLVM emits `instruction` for a dot product. On ARM, it infers most features from the CPU name."""
     module = llvm.parse_assembly(f"""
         declare i32 @llvm.vector.reduce.add.v16i32(<16 x i32>)
@@ -188,15 +195,15 @@ def _dot(e: Emitter, name: str, sums: ir.Value, x: ir.Value, y: ir.Value) -> ir.
     return e.call(f"llvm.aarch64.neon.{name}.v4i32.v16i8", i32x4, sums, e.b.bitcast(x, i8x16), e.b.bitcast(y, i8x16))
 
 
-def _word(e: Emitter, row: ir.Value, number: int) -> ir.Value:
+def _broadcast_word(e: Emitter, row: ir.Value, number: int) -> ir.Value:
     """Broadcast one word of a row to four lanes. This is free, since instructions take it as a register element."""
     return e.lanes([number % 4] * 4, e.load8(e.at(row, number - number % 4), i32x4))
 
 
-def _vectors(e: Emitter, panel: ir.Value, side: int) -> list[ir.Value]:
+def _load_half_panel(e: Emitter, panel: ir.Value, side: int) -> list[ir.Value]:
     return [e.load8(e.at(panel, j * LANES + 4 * side), i32x4) for j in range(VECTORS)]
 
 
-def _unpacked(e: Emitter, word: ir.Value) -> tuple[ir.Value, ir.Value]:
+def _split_nibbles(e: Emitter, word: ir.Value) -> tuple[ir.Value, ir.Value]:
     both = e.b.bitcast(word, i8x16)
     return e.b.and_(both, i8x16([15] * 16)), e.b.lshr(both, i8x16([4] * 16))

@@ -20,9 +20,9 @@ from dsdpmodels.own.products import Products, WordSums, i8, i16x16
 i8x16 = ir.VectorType(i8, 16)
 LOW_NIBBLE_MASK = 0x0F0F0F0F
 VECTORS = 4
-"""Vectors in a panel's block of 32 k, with four-bit weights."""
-LINES = 4
-"""Cache lines in a panel's block of 32 k, with eight-bit weights."""
+"""256-bit vectors that hold a 32 x 8 block of 4-bit weights."""
+BLOCK_CACHE_LINES = 4
+"""64-byte cache lines that hold a 32 x 8 block of 8-bit weights."""
 
 BlockPointers = Sequence[ir.Value]
 """Word pointers to the start of a block in each panel, or in each quantized row."""
@@ -31,7 +31,7 @@ Sums = Callable[[int, int], ir.Value]
 
 
 class Accumulator(Protocol):
-    """The interface of `WordSums`."""
+    """Accumulates products of 16-bit weights and activations, and returns the sums as float32. See `WordSums`."""
 
     def add(self, weights: Sequence[ir.Value], values: Sequence[ir.Value]) -> None: ...
     def floats(self, row: int, panel: int) -> ir.Value: ...
@@ -41,7 +41,7 @@ class InstructionSet:
     """The portable backend and base class. Data layouts are defined in `matrix16`, `matrix8` and `quantised`."""
 
     turn = 2
-    """Vectors of a panel per iteration of the 16-bit loop: 2 or 4."""
+    """Unroll factor of the loop over 16-bit weights, in vectors per panel: 2 or 4."""
 
     def tallest(self, bits: int) -> int:
         """Return the maximum rows of a tile, for weights of this bit width."""
@@ -52,7 +52,7 @@ class InstructionSet:
         return 1
 
     def long_streams(self) -> bool:
-        """Return `Kind.long_streams` for weights of 3 to 6 bits."""
+        """Return whether to read 3- to 6-bit weights in long runs, for the prefetcher; see `Kind.long_streams`."""
         return False
 
     def lanes(self) -> int:
@@ -72,9 +72,12 @@ class InstructionSet:
         e.store8(values, e.at(row, number * LANES // 2))
 
     def byte_sums(self, e: Emitter, panels: BlockPointers, rows: BlockPointers, fetch: Callable[[], None]) -> Sums:
-        """Emit a block's sums for 8-bit weights and 16-bit activations. `fetch` must run once for each of `LINES`."""
+        """Emit a block's sums for 8-bit weights and 16-bit activations. The result maps (row, panel) to them.
+
+        :param fetch: emits a prefetch. It must run once for each cache line of the block.
+        """
         b, accumulator = e.b, self.word_sums(e, len(rows), len(panels))
-        with e.loop(i64(0), i64(4 * LINES), 4) as j:
+        with e.loop(i64(0), i64(4 * BLOCK_CACHE_LINES), 4) as j:
             fetch()
             line = [e.at(panel, b.mul(j, i64(LANES // 2))) for panel in panels]
             for step in range(4):
@@ -87,7 +90,7 @@ class InstructionSet:
         return words
 
     def arrange(self, e: Emitter, record: ir.Value) -> None:
-        """Rewrite a block of a row that was quantized for four-bit weights into the layout that `assembled` reads."""
+        """Rewrite a block of activations into the layout that the hand-scheduled 4-bit kernel reads, if any."""
 
     def nibble_sums(self, e: Emitter, panels: BlockPointers, rows: BlockPointers) -> Sums:
         """Emit a block's sums for 4-bit weights and 8-bit activations."""
@@ -104,17 +107,19 @@ class InstructionSet:
         """Return i32 dot products: each vector of byte weights (0 to `largest`) times one word of bytes at `row`."""
         b, products = e.b, self._products(e)
         pairs = [products.of_bytes(q, e.splat(b.load(e.at(row, at)), q.type.count)) for at, q in enumerate(weights)]
-        fitting = 32767 // (2 * 127 * largest)  # this many can be added without overflowing 16 bits
-        sums = [products.added(reduce(b.add, pairs[at : at + fitting])) for at in range(0, len(pairs), fitting)]
+        max_terms = 32767 // (2 * 127 * largest)  # this many can be added without overflowing 16 bits
+        sums = [products.added(reduce(b.add, pairs[at : at + max_terms])) for at in range(0, len(pairs), max_terms)]
         return reduce(b.add, sums)
 
     def lookup(self, e: Emitter, table: Sequence[int], codes: ir.Value) -> ir.Value:
         """Replace each byte of a vector of i32, which must be below 16, by its entry in `table`."""
         b = e.b
-        kind = ir.VectorType(i8, 4 * codes.type.count)
-        found = kind(0)
+        byte_vector = ir.VectorType(i8, 4 * codes.type.count)
+        found = byte_vector(0)
         for code, value in enumerate(table):
-            found = b.select(b.icmp_unsigned("==", b.bitcast(codes, kind), kind(code)), kind(value), found)
+            found = b.select(
+                b.icmp_unsigned("==", b.bitcast(codes, byte_vector), byte_vector(code)), byte_vector(value), found
+            )
         return b.bitcast(found, codes.type)
 
     def assembled(
@@ -136,7 +141,7 @@ def nibbles(
     """
     b = e.b
 
-    def both(j: ir.Value) -> Iterator[tuple[list[ir.Value], ir.Value]]:
+    def low_and_high(j: ir.Value) -> Iterator[tuple[list[ir.Value], ir.Value]]:
         words = [e.load8(e.at(panel, b.mul(j, i64(LANES))), i32x8) for panel in panels]
         words = [e.join(words[first : first + joined]) for first in range(0, len(words), joined)]
         mask, four = (ir.Constant(words[0].type, [i32(each)] * LANES * joined) for each in (LOW_NIBBLE_MASK, 4))
@@ -145,7 +150,7 @@ def nibbles(
 
     if unrolled:
         for j in range(VECTORS):
-            yield from both(i64(j))
+            yield from low_and_high(i64(j))
     else:
         with e.loop(i64(0), i64(VECTORS)) as j:
-            yield from both(j)
+            yield from low_and_high(j)

@@ -1,10 +1,10 @@
 """The WebAssembly SIMD backend, for 4-bit weights. Integer sums are exact, but floats differ from the native results.
 
-It emits LLVM IR for a matmul *tile*: a few rows of quantized activations times a few *panels*, each eight output
-columns of weights. k indexes the input dimension, and a *block* is 32 k that share their scales.
+It emits LLVM IR for a GEMM microkernel that multiplies a few rows of activations by a few 8-column weight panels.
+Both are quantized in blocks of 32 input channels.
 
-A register holds four words, so each side of a panel needs one. A browser on x86 has fifteen registers and does
-not reorder instructions. So a tile processes one panel at a time, in an order that LLVM is not allowed to change.
+A register holds four 32-bit words, so each panel needs two. A browser on x86 has fifteen registers and does
+not reorder instructions. So the kernel processes one panel at a time, in an order that LLVM is not allowed to change.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from dsdpmodels.own.jit import LANES, Emitter, f32, i16x8, i32, opaque
 
 from ._portable import LOW_NIBBLE_MASK, VECTORS, BlockPointers, InstructionSet, i8x16
 
-REGISTER_WORDS, SIDES = 4, (0, 1)
+REGISTER_WORDS, HALVES = 4, (0, 1)
 i32x4, f32x4 = ir.VectorType(i32, REGISTER_WORDS), ir.VectorType(f32, REGISTER_WORDS)
 VALUE_WORDS, FLOAT_WORDS = 2 * VECTORS, 2
-"""Words in a quantized row's block: the activations, four k per word; then the block's scale and sum."""
+"""Words in a quantized row's block: the activations, four per word; then the block's scale and sum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class WebAssembly(InstructionSet):
     def arrange(self, e: Emitter, record: ir.Value) -> None:
         """Broadcast each word to a whole vector, floats first, because a splat load costs V8 an extra instruction.
 
-        When widened, a word of activations becomes two vectors: its even k, then its odd k.
+        When widened, a word of activations becomes two vectors: its even channels, then its odd ones.
         """
         b = e.b
         *values, scale, total = (
@@ -65,36 +65,36 @@ class WebAssembly(InstructionSet):
         rows = [e.at(first, r * record) for r in range(len(rows))]
         for p, panel in enumerate(opaque(b, panel) for panel in panels):
             sums = self._sums(e, panel, rows)
-            scales = [e.load8(e.at(panel, side * REGISTER_WORDS), i32x4) for side in SIDES]  # see `with_short_scales`
-            steps = [b.bitcast(word, f32x4) for word in scales]
-            lows = [b.bitcast(b.shl(word, i32x4([16] * REGISTER_WORDS)), f32x4) for word in scales]
+            scales = [e.load8(e.at(panel, half * REGISTER_WORDS), i32x4) for half in HALVES]  # see `with_short_scales`
+            col_scales = [b.bitcast(word, f32x4) for word in scales]
+            col_offsets = [b.bitcast(b.shl(word, i32x4([16] * REGISTER_WORDS)), f32x4) for word in scales]
             for r, row in enumerate(rows):
                 scale, sum_of_row = (e.load8(e.at(row, at * REGISTER_WORDS), f32x4) for at in range(FLOAT_WORDS))
-                for side in SIDES:
-                    cell = e.at(totals, (r * len(panels) + p) * LANES + side * REGISTER_WORDS)
-                    total = e.fma(lows[side], sum_of_row, e.load8(cell, f32x4))
-                    e.store8(e.fma(sums[r, side], b.fmul(steps[side], scale), total), cell)
+                for half in HALVES:
+                    accumulator = e.at(totals, (r * len(panels) + p) * LANES + half * REGISTER_WORDS)
+                    total = e.fma(col_offsets[half], sum_of_row, e.load8(accumulator, f32x4))
+                    e.store8(e.fma(sums[r, half], b.fmul(col_scales[half], scale), total), accumulator)
 
     def _sums(self, e: Emitter, panel: ir.Value, rows: BlockPointers) -> dict[tuple[int, int], ir.Value]:
-        """Return a block's dot products by (row, side), as float32."""
+        """Return a block's dot products by (row, half of the panel), as float32."""
         b, vector = e.b, FLOAT_WORDS
         sums: dict[tuple[int, int], ir.Value] = {}
         for j in range(1, VECTORS + 1):  # after the panel's scales
-            words = [e.load8(e.at(panel, j * LANES + side * REGISTER_WORDS), i32x4) for side in SIDES]
+            words = [e.load8(e.at(panel, j * LANES + half * REGISTER_WORDS), i32x4) for half in HALVES]
             for weights in zip(*(self._unpacked(e, word) for word in words)):
                 for r, row in enumerate(rows):
                     values = e.load8(e.at(row, vector * REGISTER_WORDS), i16x8)
-                    for side in SIDES:
-                        products = self._multiply(e, weights[side], values)
-                        sums[r, side] = _order_barrier(
-                            b, b.add(sums[r, side], products) if (r, side) in sums else products
+                    for half in HALVES:
+                        products = self._multiply(e, weights[half], values)
+                        sums[r, half] = _order_barrier(
+                            b, b.add(sums[r, half], products) if (r, half) in sums else products
                         )
                 vector += 1
         wide = {at: _order_barrier(b, e.call("llvm.wasm.extadd.pairwise.signed.v4i32", i32x4, sums[at])) for at in sums}
         return {at: _order_barrier(b, e.floats(whole)) for at, whole in wide.items()}
 
     def _unpacked(self, e: Emitter, word: ir.Value) -> list[ir.Value]:
-        """Unpack a side's weights for eight k, in the order of the vectors that `arrange` produces."""
+        """Unpack half a panel's weights for eight channels, in the order of the vectors that `arrange` produces."""
         b = e.b
         if self.relaxed:
             mask = opaque(e.entry, i32x4([LOW_NIBBLE_MASK] * REGISTER_WORDS))
@@ -117,10 +117,10 @@ def with_short_scales(panels: np.ndarray) -> np.ndarray:
     A column's scale d and offset m share a word. Its low half is m as bfloat16, and the high half is chosen so that the
     whole word, read as float32, is closest to d. This adds about a tenth of the four-bit quantization error.
     """
-    steps, lows = np.split(panels[:, :, 0].view(np.float16).astype(np.float32), 2, axis=-1)
-    low = bf16_bits(lows).astype(np.int32)
-    high = np.maximum(np.abs(steps).view(np.int32) - low + 0x8000, 0) & ~0xFFFF
-    panels[:, :, 0] = np.copysign((high | low).view(np.float32), steps).view(np.uint32)
+    col_scales, col_offsets = np.split(panels[:, :, 0].view(np.float16).astype(np.float32), 2, axis=-1)
+    low = bf16_bits(col_offsets).astype(np.int32)
+    high = np.maximum(np.abs(col_scales).view(np.int32) - low + 0x8000, 0) & ~0xFFFF
+    panels[:, :, 0] = np.copysign((high | low).view(np.float32), col_scales).view(np.uint32)
     return panels
 
 

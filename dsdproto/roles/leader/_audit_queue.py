@@ -1,6 +1,7 @@
 """A leader's queue of pending audits and their results (SPEC.md, L-22).
 
-In an audit, a second verifier recomputes the tokens that another verifier produced.
+In an audit, a second verifier recomputes the tokens that another verifier produced. If they disagree, a third
+verifier breaks the tie.
 """
 
 from __future__ import annotations
@@ -13,14 +14,14 @@ from dsdproto.roles.leader.session import TargetInfo
 from dsdproto.wire.messages import Contract
 
 MAX_TOKENS = 1 << 18
-"""Maximum queued tokens, including prompts: about 10 MB. Beyond it, the spans with the highest ``draw`` are dropped."""
+"""Maximum queued tokens, including prompts: about 10 MB. Beyond it, the lowest-priority spans are dropped."""
 MAX_CONTRADICTIONS = 16
 """Number of recent contradictions that are reported individually."""
 
 
 @dataclass(slots=True)
 class Contradiction:
-    """Two verifiers with the same numeric profile produced different tokens, so one does not match its profile."""
+    """A token mismatch between two verifiers that claim identical numerics, so one of them is faulty."""
 
     session: bytes
     model: str
@@ -37,9 +38,9 @@ class Contradiction:
     margin: int
     """that token's lead over the runner-up, in 2^-24 bits, or 2^-24 logits at temperature 0 (clause S-SAMP-9)"""
     third: bytes | None = None
-    """node id of a third verifier that was asked"""
+    """node id of the tie-breaking verifier, once it has responded"""
     wrong: bytes | None = None
-    """node id of the verifier that the third one also contradicts; None if it is unknown which is wrong"""
+    """node id of the verifier that the other two outvoted; None if the mismatch is unresolved"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,11 +58,11 @@ class AuditSpan:
     said_by: bytes
     """node id of the verifier that produced the span"""
     draw: float
-    """random number from 0 to 1; when the queue is full, the spans with the smallest stay"""
+    """priority, smallest first: a random number from 0 to 1, or -1 for a tie-break"""
     without: frozenset[bytes] = frozenset()
     """node ids of verifiers that must not audit it"""
     doubt: Contradiction | None = None
-    """a contradiction that a third verifier is to resolve"""
+    """the mismatch to resolve, if this audit is a tie-break"""
 
     @property
     def end(self) -> int:
@@ -87,9 +88,9 @@ class Tally:
     """number of audited spans"""
     tokens: int = 0
     contradicted: int = 0
-    """number of contradictions by another verifier in which it is unknown which one is wrong"""
+    """number of unresolved mismatches that auditors found in its output"""
     wrong: int = 0
-    """number of contradictions in which two other verifiers agreed against this one"""
+    """number of mismatches in which two other verifiers agreed against this one"""
 
 
 @dataclass(slots=True)

@@ -27,7 +27,10 @@ def offered(verifier: Peer, session: Session) -> int:
 
 
 def drafts_to_request(verifier: Peer, session: Session, seat: VerifierHandle, planner: DraftPlanner) -> int:
-    """Return the number of draft tokens to request in the next VERIFY."""
+    """Return the number of draft tokens to request in the next VERIFY.
+
+    The choice weighs their expected acceptance against the longer round and the cost to the verifier's other sessions.
+    """
     limit = min(offered(verifier, session), seat.max_nodes)
     if not limit or not session.max_drafters or not _drafter_number(verifier, session):
         return 0
@@ -45,7 +48,7 @@ def _drafter_number(verifier: Peer, session: Session) -> int:
 
 
 def check(session: Session, asked: int, verdict: Verdict) -> None:
-    """Raise PeerError(VERDICT_INVALID) if the verdict's guesses violate clause GS-2."""
+    """Raise PeerError(VERDICT_INVALID) if the draft head's tokens or scores are invalid or too many (clause GS-2)."""
     guesses, scores = verdict.guesses or (), verdict.guess_scores
     most = asked if verdict.finish is None else 0
     if len(guesses) > most:

@@ -40,6 +40,7 @@ def planner_of(leader: LeaderState, session: Session) -> DraftPlanner:
 
 
 def _bind(planner: DraftPlanner, session: Session, drafter: DrafterHandle) -> None:
+    """Give a drafter the planner's statistics for its node and draft model, which outlive the session."""
     drafter.pairing = planner.pair((drafter.entry.node_id, drafter.entry.model), _contender(session, drafter))
     drafter.costs = drafter.pairing.drafter
 
@@ -62,10 +63,10 @@ def save_lags(session: Session) -> None:
 def pause_contending(leader: LeaderState, session: Session) -> None:
     """Pause drafters that would slow down other sessions.
 
-    A drafter that does not take turns drafts as if its cores were free. They are not while its node verifies for
-    others, unless it was measured to leave that verifier's speed alone.
-    A guest (a user's own device) pauses while it shares the verifier with a session that has no guest: each draft token
-    adds a row to their common forward pass. Where all have guests, all gain more than that costs.
+    A drafter that runs concurrently with forward passes competes for cores while its node verifies other sessions.
+    It is paused then, unless measurements show that it barely slows that verifier.
+    A drafter on a user's own device is paused while another session on the verifier has no such drafter, because each
+    draft token adds a row to their shared batch. If every session has one, the speedup outweighs that cost.
     """
     for drafter in session.drafters.values():
         if leader.links[drafter.key[0]].does(Role.VERIFIER):
@@ -179,14 +180,14 @@ def plan(leader: LeaderState, session: Session) -> None:
     state.sessions = len(verifier.served) if verifier else 1
     if session.drafters or session.heads:
         end = len(session.contract.prompt) + session.contract.max_tokens
-        left = min(max(end - session.chain.position, 1), tuning.HORIZON_TOKENS)
-        explore = session.rounds > 0 and state.sessions == 1 and left > 2 * tuning.TRIAL_ROUNDS
+        horizon = min(max(end - session.chain.position, 1), tuning.HORIZON_TOKENS)
+        explore = session.rounds > 0 and state.sessions == 1 and horizon > 2 * tuning.TRIAL_ROUNDS
         options = _options(session, planner)
-        state.decision = planner.decide(options, left, state.sessions, explore)
-        # The node's own drafter takes turns while the remote ones are prefilling, or silent.
+        state.decision = planner.decide(options, horizon, state.sessions, explore)
+        # The local drafter runs between forward passes while the remote ones are prefilling, or silent.
         waiting = state.mode is Mode.REMOTE and all(each.costs.behind for each in _useful_remote(session))
         turns = [each for each in options if waiting and each.mode is Mode.TURNS]
-        state.stands_in = any(planner.net_speedup(each, planner.rounds(), left) > 1.0 for each in turns)
+        state.stands_in = any(planner.net_speedup(each, planner.rounds(), horizon) > 1.0 for each in turns)
 
 
 def _options(session: Session, planner: DraftPlanner) -> list[Option]:
@@ -199,7 +200,7 @@ def _options(session: Session, planner: DraftPlanner) -> list[Option]:
             if drafter.key[0] == LOCAL_LINK:
                 uncached_tokens = tokens_to_prefill(uncached_tokens)
             costs = by_model(known, drafter.entry.model, drafter.costs)
-            # Turns are scheduled inside a node. A fixed window is the user's own schedule.
+            # Only a local drafter can alternate with the target, and only if the user has not fixed the draft length.
             if drafter.key[0] == LOCAL_LINK and isinstance(session.window, Adaptive):
                 options.append(Option(Mode.TURNS, costs, uncached_tokens))
             options.append(Option(Mode.CONCURRENT, costs, uncached_tokens))
@@ -216,7 +217,7 @@ def all_paused(leader: LeaderState, session: Session) -> bool:
 
 
 def takes_turns(session: Session, drafter: DrafterHandle) -> bool:
-    """Return whether this drafter may run only when the leader gives it a turn, which a paused one never gets."""
+    """Return whether this drafter runs only when scheduled between forward passes. A paused one is never scheduled."""
     own = drafter.key[0] == LOCAL_LINK and _contender(session, drafter) is Contender.COLOCATED
     return own and session.drafting.mode not in (None, Mode.CONCURRENT)
 

@@ -31,7 +31,7 @@ def abreast(session: Session) -> VerifierHandle | None:
 
 
 def is_caught_up(session: Session, seat: VerifierHandle) -> bool:
-    """Return whether follower ``seat`` lags so little that its first round would take hardly longer than usual."""
+    """Return whether a follower lags so little that its first round would take hardly longer than usual."""
     return seat.ready and session.chain.position - seat.computed <= MAX_STANDBY_LAG
 
 
@@ -76,7 +76,7 @@ def unseat_verifier(leader: LeaderState, session: Session) -> None:
 
 
 def promote_follower(leader: LeaderState, session: Session, now: float, seat: VerifierHandle | None = None) -> bool:
-    """Promote the follower ``seat``, or else the best one, for a session that has no verifier (clause L-4).
+    """Promote the given follower, or else the least lagging one, for a session that has no verifier (clause L-4).
 
     Return False if there is no follower, or none has sent ASSIGNED yet.
     """
@@ -117,7 +117,7 @@ def switch_to_follower(
 def follow_up(session: Session, seat: VerifierHandle) -> Send:
     """Return a FOLLOW with the verified tokens that a follower has not been sent yet."""
     chain, sent = session.chain, seat.told
-    seat.told, seat.step = chain.position, chain.position - sent
+    seat.told, seat.step = chain.position, chain.position - sent  # Position sent so far, and size of this FOLLOW.
     return Send(
         *seat.key, Follow(position=sent, base=short_digest(chain.digest_at(sent)), tokens=chain.tokens_from(sent))
     )

@@ -62,10 +62,10 @@ def update_followers(leader: LeaderState, session: Session, now: float) -> None:
         if link is not None:
             add_follower(leader, session, link, now)
     if wanted and session.verifier is not None and is_draining(leader, session.verifier.key[0]):
-        _hand_over(leader, session, now)
+        _migrate_off_draining(leader, session, now)
 
 
-def _hand_over(leader: LeaderState, session: Session, now: float) -> None:
+def _migrate_off_draining(leader: LeaderState, session: Session, now: float) -> None:
     """Migrate a session off a draining verifier to a busy one, if no verifier has spare time to follow it."""
     # Nothing to do if the session is already migrating, or a follower has caught up.
     if session.moves_to is not None or abreast(session) is not None:
@@ -73,11 +73,11 @@ def _hand_over(leader: LeaderState, session: Session, now: float) -> None:
     max_busy = leader.config.following.most_busy
     if any(_load_fraction(leader.links[link].load, False) <= max_busy for link, _ in session.followers):
         return
-    to = find(leader, session, now, moving=True)
-    if to is not None and leader.links[to].has(Feature.PROGRESS):
+    destination = find(leader, session, now, moving=True)
+    if destination is not None and leader.links[destination].has(Feature.PROGRESS):
         release_all(leader, session)
-        session.moves_to = to
-        add_follower(leader, session, to, now, moving=True)
+        session.moves_to = destination
+        add_follower(leader, session, destination, now, moving=True)
 
 
 def add_follower(leader: LeaderState, session: Session, link: int, now: float, moving: bool = False) -> None:
@@ -88,7 +88,7 @@ def add_follower(leader: LeaderState, session: Session, link: int, now: float, m
     """
     key = (link, leader.open_channel(link))
     sources = sources_of(session, leader.links, link)
-    # ASSIGN carries the whole prefix. A follower owes one FOLLOWED for it; a migration's destination only prefills.
+    # ASSIGN carries the whole prefix. A follower acknowledges it with FOLLOWED; a migration's destination does not.
     handle = VerifierHandle(key, now, told=session.chain.position, told_at=now, owed=int(not moving), reads=moving)
     session.followers[key], leader.seats[key] = handle, ChannelOwner(Role.VERIFIER, session)
     assist = leader.links[link].has(Feature.ASSIST)
@@ -126,10 +126,10 @@ def find(leader: LeaderState, session: Session, now: float, moving: bool = False
         links = [link for link in links if link not in followers]
         if not is_draining(leader, session.verifier.key[0]):
             links = [link for link in links if not is_too_busy_to_follow(leader, session, link)]
-    at = leader.links[session.verifier.key[0]].up.place
+    machine = leader.links[session.verifier.key[0]].up.place
     others = [leader.links[link] for link in links]
     candidates = [
-        FollowerCandidate(_load_fraction(each.load, moving), together=each.up.place == at and not moving)
+        FollowerCandidate(_load_fraction(each.load, moving), together=each.up.place == machine and not moving)
         for each in others
     ]
     next_leader = _next_leader(session)
@@ -145,9 +145,9 @@ def destinations(leader: LeaderState, session: Session, now: float) -> list[int]
     assert session.verifier is not None and session.answers is not None
     excluded = {session.verifier.key[0]} | session.failed_verifiers | session.doubted_verifiers
     excluded |= {link for link, at in session.full_verifiers.items() if now < at + RETRY_AFTER_S}
-    here = session.verifier.max_context
+    max_context = session.verifier.max_context
     # Any verifier is better than one that is about to leave.
-    needed = 0 if is_draining(leader, session.verifier.key[0]) else min(here, last_position(session))
+    needed = 0 if is_draining(leader, session.verifier.key[0]) else min(max_context, last_position(session))
     links = []
     for link, each in leader.verifiers.items():
         if link in excluded or not each.has(Feature.FOLLOWERS):
@@ -155,7 +155,7 @@ def destinations(leader: LeaderState, session: Session, now: float) -> list[int]
         if each.leaves or (each.load is not None and not each.load.room):
             continue
         offers = [o for o in each.offers(Role.VERIFIER) if o.max_context > session.chain.position + MAX_STANDBY_LAG]
-        offers = [o for o in offers if reachable_position(session, o.max_context, here) >= needed]
+        offers = [o for o in offers if reachable_position(session, o.max_context, max_context) >= needed]
         if any(
             same_target(session.answers, target_info_of(offer)) and _supports(session, each, offer) for offer in offers
         ):
@@ -184,14 +184,17 @@ def _next_leader(session: Session) -> bytes | None:
     """Return the node id of the next leader if this one fails (clause Q-41). A follower on that node also has the KV
     cache ready after a takeover (clause V-12).
     """
-    if session.ballot is None:
+    if session.ballot is None:  # The session has no voters.
         return None
     members = tuple(session.ballot.members)
     return members[(session.view + 1) % len(members)]
 
 
 def _send_follow(leader: LeaderState, session: Session, seat: VerifierHandle, now: float) -> None:
-    """Send the tokens verified since the last FOLLOW, if they are worth a forward pass (clause L-15)."""
+    """Send the tokens verified since the last FOLLOW, if they are worth a forward pass (clause L-15).
+
+    Nothing is sent before ASSIGNED, while a FOLLOWED is pending, or to a destination that prefills for a migration.
+    """
     missing = session.chain.position - seat.told
     if not seat.ready or seat.owed or seat.reads or not missing:
         return
@@ -225,7 +228,7 @@ def from_follower(leader: LeaderState, session: Session, seat: VerifierHandle, m
                 leader.followed += 1
                 leader.followed_after += now - seat.since
             if message.differs is not None:
-                _contradicted(leader, session, seat, message.differs)
+                _report_mismatch(leader, session, seat, message.differs)
             elif abreast(session) is seat:  # With a standby ready, the verifier gets a shorter timeout.
                 leader.out.append(SetTimer(("answer", session.id), now + MIN_TIMEOUT_S))
             update_followers(leader, session, now)
@@ -244,11 +247,11 @@ def from_follower(leader: LeaderState, session: Session, seat: VerifierHandle, m
             raise unexpected(message, "V-1", "a follower")
 
 
-def _contradicted(leader: LeaderState, session: Session, handle: VerifierHandle, at: int) -> None:
+def _report_mismatch(leader: LeaderState, session: Session, handle: VerifierHandle, at: int) -> None:
     """Warn that two verifiers with the same numeric profile disagree, and release the follower (clause L-18)."""
     assert session.answers is not None
-    seats = [each for each in (session.verifier, handle) if each is not None]
-    names = [leader.links[each.key[0]].node_id.hex()[:8] for each in seats]
+    handles = [each for each in (session.verifier, handle) if each is not None]
+    names = [leader.links[each.key[0]].node_id.hex()[:8] for each in handles]
     text = (
         f"{' and '.join(names)} compute different tokens at position {at}; both claim to run "
         f"{session.answers.model!r} with the same numeric profile, so one of them is faulty"
@@ -271,7 +274,7 @@ def failed(session: Session, seat: VerifierHandle, code: int, now: float) -> Non
     if code == ErrorCode.OVERLOADED and follows:
         session.full_verifiers[link] = now
     elif code == ErrorCode.PREFIX_UNKNOWN and link not in session.astray_verifiers:
-        session.astray_verifiers.add(link)
+        session.astray_verifiers.add(link)  # Allow one retry after a prefix mismatch.
         session.full_verifiers[link] = now
     else:
         session.failed_verifiers.add(link)
@@ -284,16 +287,16 @@ def on_capacity(leader: LeaderState, link: int, load: Capacity, now: float) -> N
         return
     arriving = sum([session.moves_to == link for session in leader.sessions.values()])
     peer.load = load
-    own = len(peer.served) + arriving + (link in leader.probes and not peer.has(Feature.PROBES))
-    peer.foreign_sessions = max(load.sessions - own, 0)
-    here = [(key, handle.session) for key, handle in leader.seats_at(link) if key in handle.session.followers]
+    own_sessions = len(peer.served) + arriving + (link in leader.probes and not peer.has(Feature.PROBES))
+    peer.foreign_sessions = max(load.sessions - own_sessions, 0)
+    standbys = [(key, handle.session) for key, handle in leader.seats_at(link) if key in handle.session.followers]
     if load.leaving_ms is None:  # A migrating session expects its destination to be busy.
-        here = [(key, session) for key, session in here if session.moves_to != link]
+        standbys = [(key, session) for key, session in standbys if session.moves_to != link]
     busy = (load.busy or 0) > FULL_UTILIZATION * leader.config.following.most_busy
     if busy and load.leaving_ms is None:  # Release one at a time, starting with the shortest prefill.
-        here = sorted(here, key=lambda each: each[1].chain.position)[:1]
+        standbys = sorted(standbys, key=lambda each: each[1].chain.position)[:1]
     if busy or load.leaving_ms is not None:
-        for key, session in here:
+        for key, session in standbys:
             dismiss(leader, session, session.followers[key])
     if load.leaving_ms is not None:
         for session in leader.served_at(link):

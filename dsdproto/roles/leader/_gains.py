@@ -1,4 +1,4 @@
-"""Measure what drafts gain, mainly for status."""
+"""Measure the speedup of speculative over target-only decoding, per verifier and drafter, mainly for status."""
 
 from __future__ import annotations
 
@@ -31,33 +31,32 @@ def compare(
     planner = session.drafting.planner
     speed = verifier.pace = verifier.pace or Pace()
     shared = session.drafting.sessions > 1
+    # Skip targets as fast as message latency, the first round, and rounds shared with other sessions.
     if planner is None or planner.forward.single_row < tuning.MIN_PASS_S or seat.round == 1 or shared:
         return
-    token_s = planner.forward.single_row + planner.overhead
+    baseline_token_s = planner.forward.single_row + planner.overhead
     gain = planner.gain
     if session.drafters:
         seconds = max(session.pace - waited, 0.0)  # Time since the previous verdict.
-        gain.observe(tokens, token_s, seconds)
+        gain.observe(tokens, baseline_token_s, seconds)
         speed.resting = session.drafting.mode is Mode.NONE  # All drafters are paused.
         speed.drafted = Mean(gain.seconds / gain.rounds, gain.tokens / gain.rounds, round(gain.rounds))
         active = [each for each in session.drafters.values() if not each.rests]
-        # While the verifier's own drafter stands in for a remote one, the round is its work.
+        # Attribute the round to the drafter on the verifier's machine if it is active, otherwise to all active ones.
         for drafter in [each for each in active if each.key[0] == seat.key[0] or each.takes_turns] or active:
-            drafter.pairing.gain.observe(tokens, token_s, seconds)
+            drafter.pairing.gain.observe(tokens, baseline_token_s, seconds)
         # Decide whether each remote drafter improves on what the verifier achieves by itself.
         for drafter in [each for each in session.drafters.values() if each.key[0] != seat.key[0]]:
-            pairing = drafter.pairing
-            pairing.added = pairing.added.updated(
-                *speedup_over_local_drafts(planner, verifier, drafter.entry.model, pairing)
-            )
+            stats = drafter.pairing
+            stats.added = stats.added.updated(*speedup_over_local_drafts(planner, verifier, drafter.entry.model, stats))
             # A paused drafter has no rounds of its own, only a measured acceptance rate and step time.
             measured = gain.error < inf and round(drafter.costs.acceptance.trials) >= tuning.TRIAL_ROUNDS
-            if drafter.rests and measured and pairing.added is Finding.UNKNOWN:
+            if drafter.rests and measured and stats.added is Finding.UNKNOWN:
                 expected = planner.speedup(Option(Mode.REMOTE, drafter.costs), planner.rounds())
                 if expected < gain.speedup - 2.0 * gain.error or gain.finding is Finding.NO_GAIN:
-                    pairing.added = Finding.NO_GAIN
-    # Both speeds cover the same rounds, so a change of load or context length does not look like a gain.
-    speed.alone = Mean(gain.alone_s / gain.tokens if gain.tokens else token_s, 1.0, planner.forward.passes)
+                    stats.added = Finding.NO_GAIN
+    # The target-only baseline covers the same rounds, so a change of load or context length is not seen as a speedup.
+    speed.alone = Mean(gain.alone_s / gain.tokens if gain.tokens else baseline_token_s, 1.0, planner.forward.passes)
 
 
 def speedup_over_local_drafts(
@@ -67,10 +66,10 @@ def speedup_over_local_drafts(
     gain = pairing.gain
     if not verifier.offers(Role.DRAFTER):
         return gain.speedup, gain.error
-    known = [(name, each) for (node, name), each in planner.pairings.items() if node == verifier.node_id]
-    own_model, own = known[-1] if known else (None, Pairing())
+    local_drafters = [(name, each) for (node, name), each in planner.pairings.items() if node == verifier.node_id]
+    local_model, own = local_drafters[-1] if local_drafters else (None, Pairing())
     baseline = max(own.gain.speedup, 1.0)
-    if own_model == model:
+    if local_model == model:
         # The two were timed on different responses. On easier ones, the verifier's own drafter would gain more too.
         same_text = replace(own.drafter, acceptance=pairing.drafter.acceptance, second=pairing.drafter.second)
         baseline = max(baseline, planner.speedup(Option(Mode.TURNS, same_text), planner.rounds()))

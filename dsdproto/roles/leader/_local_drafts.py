@@ -36,15 +36,16 @@ def schedule(leader: LeaderState, session: Session, drafter: DrafterHandle) -> N
 
 def take_turn(leader: LeaderState, session: Session, verifier: VerifierHandle, now: float) -> float | None:
     """Start another draft step if it is worth its time. Return until when to wait for it, or None to verify now."""
+    # This needs an unpaused drafter, and a round after the first whose wait for drafts has not timed out.
     drafter = next((each for each in session.drafters.values() if each.takes_turns and not each.rests), None)
     planner = session.drafting.planner
     if drafter is None or planner is None or session.drafting.decision is None or not session.rounds or session.waited:
         return None
     if drafter.step is None and drafter.exhausted_at != session.chain.position:
-        forward, costs = planner.forward.single_row, drafter.costs
+        forward_s, costs = planner.forward.single_row, drafter.costs
         if nodes := _nodes_worth_expanding(session, verifier, drafter):
-            expected = costs.step_seconds(forward) + costs.prefill_seconds(forward, drafter.unread)
-            timeout_s = max(tuning.STEP_TIMEOUT_FACTOR * expected, tuning.MIN_STEP_TIMEOUT_S)
+            expected_s = costs.step_seconds(forward_s) + costs.prefill_seconds(forward_s, drafter.unread)
+            timeout_s = max(tuning.STEP_TIMEOUT_FACTOR * expected_s, tuning.MIN_STEP_TIMEOUT_S)
             drafter.step = Step(now, now + timeout_s, drafter.sent)
             leader.out.append(Tell(Role.DRAFTER, Turn(drafter.key[1], nodes)))
     return drafter.step.deadline if drafter.step is not None and now < drafter.step.deadline else None
@@ -53,31 +54,33 @@ def take_turn(leader: LeaderState, session: Session, verifier: VerifierHandle, n
 def _nodes_worth_expanding(session: Session, verifier: VerifierHandle, drafter: DrafterHandle) -> int:
     """Return how many draft tree nodes the next step should expand, or 0 if verifying now is better.
 
-    A node's ``reach`` is the probability that it is accepted.
+    Compare the expected gain in tokens of verifying the current tree with that of drafting more first. Both follow from
+    each node's acceptance probability, and from the duration of a verification round for each number of drafts.
     """
     state, costs = session.drafting, drafter.costs
     assert state.planner is not None and state.decision is not None
     if not len(session.trie):
         return 1
     subtree = session.trie.best_subtree(verifier.max_nodes)
-    reach = reach_of(session.trie, subtree)
+    accept_probs = reach_of(session.trie, subtree)
     own = [index for index, node in enumerate(subtree.nodes) if node in drafter.known]
     parents = {subtree.parents[index] - 1 for index in own}
-    leaves = [reach[index] for index in own if index not in parents] or [1.0]
-    rounds = state.planner.rounds(min(len(reach) + 8, verifier.max_nodes), state.sessions)
-    rate, acceptance = state.decision.speedup / rounds[0], costs.acceptance.estimate()
-    row = costs.prefill_seconds(rounds[0], 1)
-    step = costs.step_seconds(rounds[0]) + (state.sessions - 1) * row
+    leaves = [accept_probs[index] for index in own if index not in parents] or [1.0]
+    round_s = state.planner.rounds(min(len(accept_probs) + 8, verifier.max_nodes), state.sessions)
+    rate, acceptance = state.decision.speedup / round_s[0], costs.acceptance.estimate()
+    row_s = costs.prefill_seconds(round_s[0], 1)
+    step_s = costs.step_seconds(round_s[0]) + (state.sessions - 1) * row_s
     # Other sources mostly propose the same tokens, so the drafter has to beat them with its own.
-    after = value_after_drafting(rounds, [reach[index] for index in own], rate, leaves[0], acceptance, step)
-    if after <= round_value(rounds, reach, rate):
+    gain = value_after_drafting(round_s, [accept_probs[index] for index in own], rate, leaves[0], acceptance, step_s)
+    if gain <= round_value(round_s, accept_probs, rate):
         return 0
-    return 2 if len(leaves) > 1 and leaves[1] * acceptance > rate * (row + rounds[-1] / len(rounds)) else 1
+    # Also expand the second leaf if its expected tokens outweigh the time of the extra rows.
+    return 2 if len(leaves) > 1 and leaves[1] * acceptance > rate * (row_s + round_s[-1] / len(round_s)) else 1
 
 
 def turn_done(leader: LeaderState, channel: int, now: float) -> None:
     """Time the step that has just ended, and let its session continue."""
-    owner = leader.seats.get((LOCAL_LINK, channel))
+    owner = leader.seats.get((LOCAL_LINK, channel))  # Find the session that uses this channel.
     drafter = None if owner is None else owner.session.drafters.get((LOCAL_LINK, channel))
     if owner is None or drafter is None or drafter.step is None:
         return
@@ -111,5 +114,6 @@ def look_up(leader: LeaderState, session: Session) -> None:
         state.lookup, state.lookup_number = Lookup(), number
     state.lookup.extend(session.chain.tokens_from(len(state.lookup.tokens)))
     if drafts := state.lookup.propose():
+        # The draft tree takes negative log probabilities, in units of 1/16 bit.
         costs = [max(round(-16 * log2(probability)), 1) for _, probability in drafts]
         trie.graft(trie.position, trie.digest, [token for token, _ in drafts], None, state.lookup_number, costs)

@@ -15,22 +15,23 @@ from dsdproto.wire.messages import Propose
 def record_proposal(
     session: Session, drafter: DrafterHandle, message: Propose, parents: Sequence[int], now: float
 ) -> None:
-    """Time the draft steps of a proposal that follows an ADVANCE, and score it if the target got there first."""
+    """Update a drafter's time per token from a proposal, and score the proposal if the target got there first."""
     if drafter.takes_turns and drafter.step is None:
-        drafter.busy = False
+        drafter.busy = False  # Its work from before it alternated with the target has ended, so timing can resume.
     if session.rounds and message.position >= session.chain.position:
-        drafter.costs.behind = False
+        drafter.costs.behind = False  # The proposal arrived in time.
     if not session.chain.names(message.position, message.base):  # It does not extend a verified prefix.
         return
     if message.position < session.chain.position:
         drafter.costs.acceptance.observe(message.tokens[0] == session.chain.tokens_from(message.position)[0])
-    # `sent_at` is when the ADVANCE was sent. The delay is not a step time if it includes a prefill (`reading`).
+    # Measure from when the drafter was sent the verified tokens. Skip the sample if it includes a prefill, if the
+    # drafter is timed between the target's passes instead, or if it may have started before these tokens arrived.
     sent_at = drafter.lag.unanswered.get(message.position)
-    timed_by_turns = drafter.takes_turns or (drafter.key[0] == LOCAL_LINK and drafter.costs.step.samples)
+    timed_between_passes = drafter.takes_turns or (drafter.key[0] == LOCAL_LINK and drafter.costs.step.samples)
     if (
         sent_at is not None
         and not drafter.lag.reading
-        and not timed_by_turns
+        and not timed_between_passes
         and message.position != drafter.continues_at
     ):
         depths = [0]
@@ -52,17 +53,18 @@ def score_drafts(session: Session, tokens: Sequence[int]) -> None:
             undrafted -= 1
             # Drafts that were not verified count too, or a score that once looked poor would never be corrected.
             for node in proposed:
-                _, score, first = drafter.known[node.id]
-                drafter.acceptance.observe(score, node.token == token, first)
+                _, score, is_first_choice = drafter.known[node.id]
+                drafter.acceptance.observe(score, node.token == token, is_first_choice)
             correct = [node.token == token for node in sorted(proposed, key=lambda node: drafter.known[node.id][0])]
             drafter.costs.acceptance.observe(correct[0])
             if not correct[0]:
                 rejected = True
-                drafter.costs.second.observe(any(correct[1:2]))
+                drafter.costs.second.observe(any(correct[1:2]))  # Hit rate of its second choice.
             children = children[token].children if token in children else {}
         if undrafted < len(tokens) and not rejected:
             drafter.continues_at = session.chain.position + len(tokens)
         if rejected and not drafter.rests and not drafter.takes_turns:
+            # Track how often another branch already has drafts for the round after a rejection.
             drafter.costs.prepared.observe(any(node.id in drafter.known for node in children.values()))
-        # A drafter that is paused or waits for its turn will have to prefill the tokens that it did not draft.
+        # A drafter that is paused or alternates with the target must later prefill the tokens that it did not draft.
         drafter.unread = drafter.unread + undrafted if drafter.rests or drafter.takes_turns else 0

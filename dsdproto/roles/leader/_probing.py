@@ -1,4 +1,4 @@
-"""Time idle verifiers with a few made-up rounds, so that no user's response is the experiment (spec/probes.md).
+"""Benchmark idle verifiers with a few synthetic rounds, instead of with users' requests (spec/probes.md).
 
 `dsdp up` probes a verifier when it appears. Other probes run only while this leader has users, if their sessions have
 not measured the verifier for a while. That is how work returns to a machine that has recovered.
@@ -47,29 +47,32 @@ def start_due(leader: LeaderState, links: Sequence[int], now: float) -> bool:
 
 
 def _is_due(leader: LeaderState, link: int, model: str, now: float) -> bool:
-    """Return whether a verifier is idle, and its measurements are missing or old enough for a probe."""
+    """Return whether a verifier is idle, and its measurements are missing or old enough for a probe.
+
+    It is not idle while it verifies for this leader. Nor is the local one while this node benchmarks its drafter.
+    """
     peer = leader.links[link]
-    full = peer.leaves or (peer.load is not None and not peer.load.room)  # Draining, or without free capacity.
-    if now < peer.probe_after or full or (link == LOCAL_LINK and leader.replay is not None):
+    unavailable = peer.leaves or (peer.load is not None and not peer.load.room)  # Draining, or without free capacity.
+    if now < peer.probe_after or unavailable or (link == LOCAL_LINK and leader.replay is not None):
         return False
     planner = leader.planner_at(link, model)
-    new = not planner.knows_prefill and peer.probed_s == inf
-    age = inf if new or planner.measured_at == -inf else leader.active_at - planner.measured_at
-    if age < probe_interval(planner.forward.single_row) or peer.served:
+    unmeasured = not planner.knows_prefill and peer.probed_s == inf
+    age_s = inf if unmeasured or planner.measured_at == -inf else leader.active_at - planner.measured_at
+    if age_s < probe_interval(planner.forward.single_row) or peer.served:
         return False
-    # Outside `dsdp up`, sessions go to unmeasured verifiers anyway. Probes begin once they have earned their cost.
-    if not leader.preferred and not (peer.has(Feature.PROBES) and _has_earned_probes(leader, model)):
+    # Outside `dsdp up`, sessions go to unmeasured verifiers anyway. There, probe only for well-used models.
+    if not leader.preferred and not (peer.has(Feature.PROBES) and _is_worth_probing(leader, model)):
         return False
     channels = leader.seats_at(link)
     if any(owner.role is Role.VERIFIER for _, owner in channels):
         return False
     if len(leader.sessions) == 1 and not all(session.rounds for session in leader.sessions.values()):
-        return False  # It may be helping with that prefill.
+        return False  # The only session is still in prefill, and this verifier may be helping with it.
     drafting = any(owner.role is Role.DRAFTER and _is_needed(owner.session, key) for key, owner in channels)
-    return not drafting or age >= tuning.MAX_PROBE_INTERVAL_S
+    return not drafting or age_s >= tuning.MAX_PROBE_INTERVAL_S
 
 
-def _has_earned_probes(leader: LeaderState, model: str) -> bool:
+def _is_worth_probing(leader: LeaderState, model: str) -> bool:
     """Return whether the model's forward passes have taken long enough in total to justify probing."""
     known = [each.forward for (_, target), each in leader.planners.items() if target == model]
     spent_s = sum([each.passes * each.single_row for each in known if each.single_row >= tuning.MIN_PASS_S])
@@ -83,6 +86,7 @@ def _is_needed(session: Session, drafter: Key) -> bool:
 
 
 def _start(leader: LeaderState, link: int, offer: ModelOffer, now: float) -> None:
+    """Open a synthetic session on the verifier. Until its prefill speed is known, the probe includes a large batch."""
     planner = leader.planner_at(link, offer.name)
     rows = tuning.LATER_ROWS if planner.knows_prefill else tuning.FIRST_ROWS
     contract = _testing.contract(
@@ -91,13 +95,17 @@ def _start(leader: LeaderState, link: int, offer: ModelOffer, now: float) -> Non
     key = link, leader.open_channel(link)
     seed = leader.config.secret + leader.links[LOCAL_LINK].node_id + repr((key, now)).encode()
     leader.probes[link] = Probe(key, contract, chain_of(contract), planner, rows, now)
-    marked = 1 if leader.links[link].has(Feature.PROBES) else None
-    assign = Assign(session=sha256(seed).digest()[:SESSION_ID_BYTES], contract=contract, committed=(), probe=marked)
+    probe_flag = 1 if leader.links[link].has(Feature.PROBES) else None
+    assign = Assign(session=sha256(seed).digest()[:SESSION_ID_BYTES], contract=contract, committed=(), probe=probe_flag)
     leader.out.append(Send(*key, assign))
 
 
 def received(leader: LeaderState, probe: Probe, message: object, now: float) -> None:
-    """Handle a message on a probe's channel. Raises PeerError for a protocol violation."""
+    """Handle a message on a probe's channel. Raises PeerError for a protocol violation.
+
+    ASSIGNED may carry a recent probe's (rows, microseconds) pairs, which replace this probe (clause PB-2). Otherwise
+    each round is timed, except the first, which is a warm-up.
+    """
     link = probe.key[0]
     match message:
         case Assigned(timings=()) if probe.limits is None:  # Another leader's probe is running.
@@ -112,8 +120,8 @@ def received(leader: LeaderState, probe: Probe, message: object, now: float) -> 
             probe.limits = message
             _send_verify(leader, probe, now)
         case Verdict() if probe.limits is not None and probe.subtree is not None:
-            longest = probe.limits.max_context
-            _, tokens = check_verdict(probe.contract, probe.chain, longest, probe.round, probe.subtree, message)
+            max_context = probe.limits.max_context
+            _, tokens = check_verdict(probe.contract, probe.chain, max_context, probe.round, probe.subtree, message)
             probe.chain.extend(tokens)
             if probe.round == 2:
                 probe.planner.begin_probe()
@@ -134,6 +142,7 @@ def received(leader: LeaderState, probe: Probe, message: object, now: float) -> 
 
 
 def _send_verify(leader: LeaderState, probe: Probe, now: float) -> None:
+    """Start the next round, with a chain of dummy draft tokens that fills its batch within the verifier's limits."""
     assert probe.limits is not None
     chain = probe.chain
     count = max(min(probe.rows[probe.round] - 1, probe.limits.max_nodes, probe.limits.max_context - chain.position), 0)

@@ -1,6 +1,7 @@
-"""Describe verifiers and sessions to the scheduler, and route sessions by its completion times.
+"""Route each session to the verifier with the earliest estimated completion time.
 
-`dsdp up` names the verifiers to schedule (``leader.preferred``). Otherwise all are, unless a router is configured.
+The candidates are the verifiers in ``leader.preferred``, which `dsdp up` sets. If that is empty, all verifiers are
+candidates, unless a custom router is configured.
 """
 
 from __future__ import annotations
@@ -23,20 +24,20 @@ from dsdproto.roles.leader.state import LeaderState
 
 
 def scheduled_links(leader: LeaderState) -> list[int]:
-    """Return the links of the scheduled verifiers, or none if there is no choice between them."""
-    everyone = not leader.preferred and isinstance(leader.config.router, _Scheduled)
-    links = [link for link, each in leader.verifiers.items() if everyone or each.node_id in leader.preferred]
+    """Return the link ids of the candidate verifiers, or an empty list if there are fewer than two."""
+    use_all = not leader.preferred and isinstance(leader.config.router, _Scheduled)
+    links = [link for link, each in leader.verifiers.items() if use_all or each.node_id in leader.preferred]
     links = [link for link in links if leader.links[link].offers(Role.VERIFIER)]
     return links if len(links) > 1 else []
 
 
 def is_private(leader: LeaderState, session: Session) -> bool:
-    """Return whether a session must stay on one machine, as `dsdp up` promises to clients that allow no followers."""
+    """Return whether a session must stay on one machine: under `dsdp up`, if its client allows no standby verifier."""
     return bool(leader.preferred) and not session.max_followers
 
 
 def choose(leader: LeaderState, session: Session, targets: Sequence[tuple[int, TargetInfo]]) -> int:
-    """Return the index of the link and target that should finish ``session`` first. The first is the default."""
+    """Return the index of the (link, target) expected to finish ``session`` soonest. Index 0 is the default."""
     default = targets[0][0]
     if len(targets) == 1 or default not in scheduled_links(leader):
         return 0
@@ -51,12 +52,13 @@ def choose(leader: LeaderState, session: Session, targets: Sequence[tuple[int, T
             return uncached.index(min(uncached))
         routes = [replace(route, sessions=0, queued=0) for route in routes]
     response = response_of(session, routes)
-    later = min(int(tuning.LATER_TURNS_SHARE * min(uncached)), tuning.HORIZON_TOKENS)
-    return choose_route(routes, replace(response, tokens=response.tokens + later))
+    # Also count the chat's expected later turns, since they will run where its KV cache is.
+    future_tokens = min(int(tuning.LATER_TURNS_SHARE * min(uncached)), tuning.HORIZON_TOKENS)
+    return choose_route(routes, replace(response, tokens=response.tokens + future_tokens))
 
 
 def response_of(session: Session, routes: Sequence[Route]) -> Response:
-    """Return the work that is left of a session, for a comparison of ``routes``."""
+    """Estimate a session's remaining work (context length, tokens to generate), to compare ``routes`` on."""
     generated = session.chain.position - len(session.contract.prompt)
     expected = max(generated, tuning.EXPECTED_TOKENS // 2) if generated else tuning.EXPECTED_TOKENS
     reference = max([route.planner.forward for route in routes], key=lambda forward: forward.context)
@@ -64,7 +66,7 @@ def response_of(session: Session, routes: Sequence[Route]) -> Response:
 
 
 def route_of(leader: LeaderState, session: Session, link: int, model: str) -> Route:
-    """Describe the verifier on ``link`` as a place for ``session``, whether or not it is there already."""
+    """Return the speed, load and cache state that ``session`` has, or would have, on the verifier on ``link``."""
     others = [each for each in leader.served_at(link) if each is not session]
     planner = leader.planner_at(link, model)
     return Route(
@@ -88,7 +90,7 @@ def uncached(leader: LeaderState, session: Session, link: int) -> int:
 
 
 def _draft_options(leader: LeaderState, session: Session, verifier: int, planner: DraftPlanner) -> list[Option]:
-    """Return the drafts that a session would have on a verifier."""
+    """Return the mode and cost of each drafter that a session could use with this verifier."""
     options = []
     for link, peer in leader.links.items() if session.max_drafters else ():
         offers = peer.offers(Role.DRAFTER)
@@ -115,6 +117,7 @@ def note_lateness(leader: LeaderState, link: int, now: float) -> None:
 
 
 def _note_wait(leader: LeaderState, session: Session, since: float, now: float) -> None:
+    """Raise a verifier's slowdown factor if this session has waited much longer than expected for a response."""
     handle = session.verifier
     assert handle is not None and session.in_flight is not None
     if now < since + tuning.TICK_S:
@@ -125,10 +128,10 @@ def _note_wait(leader: LeaderState, session: Session, since: float, now: float) 
     position_s = route.position_seconds(response_of(session, [route])) / route.planner.lateness
     rows = (1 + len(session.in_flight.subtree.tokens)) * (1 + route.sessions)
     expected_s = route.planner.forward.seconds(rows) + route.delay
-    reported = PREFILL_CHUNK + tuning.PROGRESS_INTERVAL_S / position_s
+    positions_per_report = PREFILL_CHUNK + tuning.PROGRESS_INTERVAL_S / position_s
     if not leader.links[handle.key[0]].has(Feature.PROGRESS):
-        reported = session.chain.position
-    expected_s += min(route.uncached + route.queued + handle.forced, reported) * position_s
+        positions_per_report = session.chain.position
+    expected_s += min(route.uncached + route.queued + handle.forced, positions_per_report) * position_s
     lateness = (now - since) / expected_s
     if route.uncached and not route.sessions:
         lateness = max(lateness, handle.position_s / position_s)
@@ -137,20 +140,24 @@ def _note_wait(leader: LeaderState, session: Session, since: float, now: float) 
 
 
 def is_too_busy_to_follow(leader: LeaderState, session: Session, link: int) -> bool:
-    """Return whether a machine has a batch to verify, or following would take half of its time from drafting."""
+    """Return whether a machine is too busy to be the session's hot standby.
+
+    It is if it verifies several sessions, or if it drafts for this one and keeping a copy of the KV cache would take
+    over half of its time.
+    """
     if leader.preferred and len(leader.links[link].served) > 1:  # Its load report needs seconds to show that.
         return True
     drafting = any(key[0] == link and not handle.pairing.redundant for key, handle in session.drafters.items())
     if not drafting or session.ballot is not None or link not in scheduled_links(leader):
         return False
     assert session.verifier is not None
-    here, there = [Route(leader.planner_at(each, session.model)) for each in (session.verifier.key[0], link)]
-    if not here.measured or not there.measured or here.planner.gain.finding is Finding.NO_GAIN:
+    active, standby = [Route(leader.planner_at(each, session.model)) for each in (session.verifier.key[0], link)]
+    if not active.measured or not standby.measured or active.planner.gain.finding is Finding.NO_GAIN:
         return False
-    response = response_of(session, [here])
-    token_s = here.token_seconds(response) / here.planner.gain.speedup
+    response = response_of(session, [active])
+    token_s = active.token_seconds(response) / active.planner.gain.speedup
     left_s = response.tokens * token_s
-    return (session.chain.position + response.tokens) * there.position_seconds(response) > 0.5 * left_s
+    return (session.chain.position + response.tokens) * standby.position_seconds(response) > 0.5 * left_s
 
 
 def may_assist(leader: LeaderState, session: Session, link: int) -> bool:

@@ -34,7 +34,7 @@ class _Eligible(NamedTuple):
     """A verifier's offer that could serve a session."""
 
     drawbacks: tuple[bool, bool, bool]
-    """whether it has another profile, is too short for the prefix, and is draining or contradicted"""
+    """(has another profile, context too short for the prefix, draining or disagreed with the session's verifier)"""
     link: int
     answers: TargetInfo
     """the offered target"""
@@ -47,8 +47,9 @@ def choose_verifier(
     """Return the link of the best verifier for ``session``, and the target that it offers (clauses L-1, L-5, L-9).
 
     Unless the session is bound to a profile, only verifiers with the :func:`weights_in_use` of their model qualify.
-    They are ranked by matching profile, context for the prefix, being neither draining nor contradicted, context for
-    the response, then by the scheduler or router.
+    In order of priority, prefer one that has a matching profile, has enough context for the prefix, is not draining and
+    has not disagreed with the session's verifier, and has context for the response. The scheduler or router breaks
+    ties.
 
     :param any_profile: allow another numeric profile of the same model, as after a leader takeover (clause Q-45).
     :param without: links of verifiers to exclude. Those that would end the response earlier are then excluded too.
@@ -58,7 +59,7 @@ def choose_verifier(
     contract = session.contract
     refusal = PeerError(ErrorCode.MODEL_UNAVAILABLE, "L-3", "no verifier is connected to this leader")
     feature_error: PeerError | None = None  # Error from a verifier that has the model, which is the most informative.
-    found: list[_Eligible] = []
+    eligible: list[_Eligible] = []
     names: list[str] = []
     in_use = weights_in_use(leader)
     for link, neighbour in leader.links.items():
@@ -83,14 +84,14 @@ def choose_verifier(
                 feature_error = error
                 continue
             answers = target_info_of(offer)
-            if (began := session.answers) is not None and not _may_follow(began, answers, any_profile):
+            if (began := session.answers) is not None and not _may_replace(began, answers, any_profile):
                 continue
             other_profile = contract.profile not in (None, offer.profile)
             other_profile |= began is not None and not same_target(began, answers)
             avoided = neighbour.leaves or link in session.doubted_verifiers
             drawbacks = other_profile, offer.max_context <= session.chain.position, avoided
-            found.append(_Eligible(drawbacks, link, answers, offer.max_context))
-    if not (fit := _best_ranked(session, found, without)):
+            eligible.append(_Eligible(drawbacks, link, answers, offer.max_context))
+    if not (fit := _best_ranked(session, eligible, without)):
         raise feature_error or refusal
     if preferred := [each for node in leader.preferred for each in fit if leader.links[each[0]].node_id == node]:
         # The leader's own verifier is the default: with it, other machines cannot make the response slower.
@@ -99,18 +100,20 @@ def choose_verifier(
         candidates = [_candidate(session, leader.links[link]) for link, _ in fit]
         # A takeover only checks availability here and chooses later. Leave the real router's round-robin state alone.
         router = ShortestQueue() if any_profile else leader.config.router
-        fit.insert(0, fit.pop(router.choose(candidates, _draw(session.id))))
+        fit.insert(0, fit.pop(router.choose(candidates, _uniform_from_id(session.id))))
     return fit[_scheduling.choose(leader, session, fit)]
 
 
-def _best_ranked(session: Session, found: list[_Eligible], without: Set[int]) -> list[tuple[int, TargetInfo]]:
+def _best_ranked(session: Session, eligible: list[_Eligible], without: Set[int]) -> list[tuple[int, TargetInfo]]:
     """Return link and target of the verifiers that share the best rank; see :func:`choose_verifier`."""
 
-    def reach(one: _Eligible) -> int:
-        peers = [each.context for each in found if not any(each.drawbacks) and same_target(one.answers, each.answers)]
-        return reachable_position(session, one.context, max(peers, default=0))
+    def end_position(one: _Eligible) -> int:
+        contexts = [
+            each.context for each in eligible if not any(each.drawbacks) and same_target(one.answers, each.answers)
+        ]
+        return reachable_position(session, one.context, max(contexts, default=0))
 
-    ranks = {each: (*each.drawbacks, -reach(each)) for each in found}
+    ranks = {each: (*each.drawbacks, -end_position(each)) for each in eligible}
     if without and ranks:
         needed = min(ranks.values())[-1]
         ranks = {each: rank for each, rank in ranks.items() if each.link not in without and rank[-1] <= needed}
@@ -178,17 +181,18 @@ def supports_contract(contract: Contract, features: Collection[int]) -> bool:
 
 
 def _candidate(session: Session, peer: Peer) -> Candidate:
-    cost, holds = peer.cost, _cached_positions(session, peer)
+    """Describe a verifier to the router: its load, its cached prefix length, and any measured timings."""
+    cost, cached = peer.cost, _cached_positions(session, peer)
     if cost is None:
-        return Candidate(len(peer.served), holds=holds)
-    return Candidate(len(peer.served), cost.queue, cost.forward, holds=holds, reading=cost.reading(1))
+        return Candidate(len(peer.served), holds=cached)
+    return Candidate(len(peer.served), cost.queue, cost.forward, holds=cached, reading=cost.reading(1))
 
 
 def _cached_positions(session: Session, peer: Peer) -> int:
     return session.held.get(peer.node_id, 0)
 
 
-def _draw(session: bytes) -> float:
+def _uniform_from_id(session: bytes) -> float:
     """Return a number in [0, 1) from the random session id (clause S-1), the leader's only source of entropy."""
     return int.from_bytes(session[:6], "big") / (1 << 48)
 
@@ -208,7 +212,8 @@ def target_info_of(offer: ModelOffer) -> TargetInfo:
     return TargetInfo(offer.name, offer.profile or NO_PROFILE, offer.profile_text or "")
 
 
-def _may_follow(began: TargetInfo, answers: TargetInfo, any_profile: bool) -> bool:
+def _may_replace(began: TargetInfo, answers: TargetInfo, any_profile: bool) -> bool:
+    """Return whether a session that began on the first target may continue on the second."""
     return began.model == answers.model if any_profile else same_target(began, answers)
 
 

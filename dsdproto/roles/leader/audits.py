@@ -40,7 +40,10 @@ FULL_UTILIZATION = 1 << 16
 
 
 def record_span(leader: LeaderState, session: Session, seat: VerifierHandle, tokens: int) -> None:
-    """Record that the session's verifier produced the last ``tokens`` tokens."""
+    """Record that the session's verifier produced the last ``tokens`` tokens.
+
+    Nothing is recorded if audits are disabled, or if the client allows no second verifier to see the session.
+    """
     if not leader.config.audit or not session.max_followers:
         return
     node, end = leader.links[seat.key[0]].node_id, session.chain.position
@@ -52,21 +55,24 @@ def record_span(leader: LeaderState, session: Session, seat: VerifierHandle, tok
 
 
 def ended(leader: LeaderState, session: Session) -> None:
-    """Decide whether to audit a finished session. The draw includes the leader's secret, so peers cannot predict it."""
-    queue, target, prompt = leader.audits, session.answers, len(session.contract.prompt)
+    """Sample a finished session at the configured audit rate, and if it is selected, queue each verifier's span.
+
+    The random number depends on the leader's secret, so peers cannot predict it.
+    """
+    queue, target, prompt_length = leader.audits, session.answers, len(session.contract.prompt)
     if not session.said or target is None or session.contract.sampling.method != Method.COUPLED:
         return
     if not any(target.profile):
         return  # The target claims no numeric profile, so results are not comparable (clause S-16).
     queue.seen += 1
     number = queue.seen.to_bytes(8, "big")
-    drawn = sha256(leader.config.secret + b"audit" + number + session.id + session.chain.digest).digest()
-    draw = int.from_bytes(drawn[:8], "big") / (1 << 64)
+    random_bytes = sha256(leader.config.secret + b"audit" + number + session.id + session.chain.digest).digest()
+    draw = int.from_bytes(random_bytes[:8], "big") / (1 << 64)
     if draw >= leader.config.audit:
         return
     queue.drawn += 1
     for node, start, end in session.said:
-        tokens = session.chain.tokens[prompt:end]
+        tokens = session.chain.tokens[prompt_length:end]
         queue.add(AuditSpan(session.id, session.contract, target, tokens, start, node, draw, frozenset((node,))))
     queue.looks = 0.0  # Search for an idle verifier without waiting for the next poll.
 
@@ -75,7 +81,7 @@ def ended(leader: LeaderState, session: Session) -> None:
 
 
 def schedule_audits(leader: LeaderState, now: float) -> None:
-    """Time out overdue audits, and assign queued ones to idle verifiers."""
+    """Time out overdue audits, and assign queued ones to idle verifiers. Do nothing before the next poll is due."""
     queue = leader.audits
     if now < queue.looks:
         return
@@ -86,7 +92,7 @@ def schedule_audits(leader: LeaderState, now: float) -> None:
             requeue(leader, key, failed=True)
     auditors = [link for link, each in leader.links.items() if is_auditor(each) and each.node_id not in queue.unable]
     idle = _idle(leader, auditors, now)
-    # One audit per session at a time, to stay within the followers that its client allowed (clause ROLE-1).
+    # One audit per session at a time, to stay within its client's limit on extra verifiers (clause ROLE-1).
     in_audit = {running.part.session for running in queue.running.values()}
     for span in list(queue.waiting):
         if not idle:
@@ -108,14 +114,17 @@ def _idle(leader: LeaderState, auditors: Sequence[int], now: float) -> list[int]
     """Return the links of verifiers that have time for an audit, least loaded first."""
     queue = leader.audits
     auditing = {key[0] for key in queue.running}
-    found = []
+    candidates = []
     for link in auditors:
-        each = leader.links[link]
-        busy = 0 if each.load is None else each.load.busy or 0
-        free = now >= queue.full.get(each.node_id, now) and busy <= FULL_UTILIZATION * leader.config.following.most_busy
+        peer = leader.links[link]
+        utilization = 0 if peer.load is None else peer.load.busy or 0
+        free = (
+            now >= queue.full.get(peer.node_id, now)
+            and utilization <= FULL_UTILIZATION * leader.config.following.most_busy
+        )
         if free and link not in auditing:
-            found.append((len(leader.served_at(link)), busy, link))
-    return [link for *_, link in sorted(found)]
+            candidates.append((len(leader.served_at(link)), utilization, link))
+    return [link for *_, link in sorted(candidates)]
 
 
 def is_auditor(neighbour: Peer) -> bool:
@@ -185,12 +194,13 @@ def from_auditor(leader: LeaderState, key: Key, message: object, now: float) -> 
 
 
 def _check(message: Followed, span: AuditSpan) -> None:
+    """Raise PeerError unless the result covers the whole span, or reports a real mismatch inside it."""
     if message.differs is None:
-        fits = message.position == span.end
+        is_valid = message.position == span.end
     else:
-        fits = span.start <= message.differs < span.end and message.token is not None
-        fits = fits and message.token != span.tokens[message.differs - len(span.contract.prompt)]
-    if not fits:
+        is_valid = span.start <= message.differs < span.end and message.token is not None
+        is_valid = is_valid and message.token != span.tokens[message.differs - len(span.contract.prompt)]
+    if not is_valid:
         text = (
             f"FOLLOWED, a verifier's result of rechecking output positions {span.start} to "
             f"{span.end}, does not match that request: {message}"
@@ -217,21 +227,25 @@ def _exclude_auditor(leader: LeaderState, auditor: bytes, target: TargetInfo) ->
 
 
 def _record_result(leader: LeaderState, span: AuditSpan, auditor: bytes, message: Followed) -> None:
+    """Count an audit's result for the verifier that produced the span. On a mismatch, queue a top-priority tiebreak.
+
+    If the audit was itself a tiebreak, resolve the earlier mismatch instead.
+    """
     if span.doubt is not None:
         _break_tie(leader, span, span.doubt, auditor, message)
         return
-    at, tally = message.differs, leader.audits.tally(span.said_by)
+    mismatch_at, tally = message.differs, leader.audits.tally(span.said_by)
     tally.checked += 1
-    tally.tokens += (span.end if at is None else at + 1) - span.start
-    if at is None or message.token is None:
+    tally.tokens += (span.end if mismatch_at is None else mismatch_at + 1) - span.start
+    if mismatch_at is None or message.token is None:
         return
-    here = at - len(span.contract.prompt)
+    index = mismatch_at - len(span.contract.prompt)
     contradiction = Contradiction(
         span.session,
         span.answers.model,
-        at,
+        mismatch_at,
         span.said_by,
-        span.tokens[here],
+        span.tokens[index],
         auditor,
         message.token,
         message.margin or 0,
@@ -239,27 +253,29 @@ def _record_result(leader: LeaderState, span: AuditSpan, auditor: bytes, message
     tally.contradicted += 1
     leader.audits.contradictions.append(contradiction)
     leader.note(
-        f"{_name(contradiction.said_by)} produced token {contradiction.said} at position {at},"
+        f"{_name(contradiction.said_by)} produced token {contradiction.said} at position {mismatch_at},"
         f" but {_name(auditor)} computes {contradiction.own};"
         f" both claim to run {contradiction.model!r} with the same numeric profile, so one of them is faulty",
         span.session,
     )
-    tiebreak = replace(span, start=at, draw=-1.0, without=span.without | {auditor}, doubt=contradiction)
+    tiebreak = replace(span, start=mismatch_at, draw=-1.0, without=span.without | {auditor}, doubt=contradiction)
     leader.audits.add(tiebreak)
 
 
 def _break_tie(leader: LeaderState, span: AuditSpan, doubt: Contradiction, auditor: bytes, message: Followed) -> None:
-    """Resolve a contradiction with the result of a third verifier."""
+    """Blame the original verifier or its first auditor, if a third verifier agrees with the other of the two."""
     doubt.third = auditor
-    right = message.differs != span.start
-    if not right and message.token != doubt.own:
+    confirms_original = message.differs != span.start
+    if not confirms_original and message.token != doubt.own:
         leader.note(f"{_name(auditor)} disagrees with both verifiers: it computes token {message.token}", span.session)
         return
-    doubt.wrong = doubt.judged_by if right else doubt.said_by
+    doubt.wrong = doubt.judged_by if confirms_original else doubt.said_by
     leader.audits.tally(doubt.said_by).contradicted -= 1
     leader.audits.tally(doubt.wrong).wrong += 1
     leader.note(f"{_name(auditor)} breaks the tie: {_name(doubt.wrong)} is faulty", span.session)
-    if right and message.differs is not None:  # The third verifier found a new mismatch at a later position.
+    if (
+        confirms_original and message.differs is not None
+    ):  # The third verifier found a new mismatch at a later position.
         _record_result(leader, replace(span, doubt=None), auditor, message)
 
 

@@ -1,7 +1,7 @@
 """Load balancing: migrate running sessions to a less loaded verifier (SPEC.md, clause L-17).
 
-The destination first joins as a follower, a standby verifier that builds the session's KV cache, and takes over
-between two rounds.
+A migration starts once a verifier has been too slow for a configured time, or sooner if a much faster one is idle.
+The destination joins as a standby (follower), builds the session's KV cache, and takes over between two rounds.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ WHOLE = _followers.FULL_UTILIZATION
 def rebalance(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
     """Start a migration if one is worthwhile. Checks at most once a second, and migrates one session at a time.
 
-    :param if_overdue: also check if a verifier is overdue. Only a timer may pass this, since a check is expensive.
+    :param if_overdue: check sooner if a verifier's response is late. Only a timer may pass this, as it is expensive.
     """
     balance, placement = leader.balance, leader.config.placement
     overdue = if_overdue and any(_is_overdue(each) for each in leader.sessions.values())
@@ -70,7 +70,8 @@ def rebalance(leader: LeaderState, now: float, *, if_overdue: bool = False) -> N
         session.moves_to, balance.began = move.link, now
         balance.prefill_s = move.prefill_s
         if not any(key[0] == move.link for key in session.followers):
-            # Without PROGRESS, a verifier cannot report the end of its prefill. It follows, which is slower (V-16).
+            # Without PROGRESS, a verifier cannot report the end of its prefill.
+            # It catches up as an ordinary standby instead, which is slower (V-16).
             _followers.add_follower(
                 leader, session, move.link, now, moving=leader.links[move.link].has(Feature.PROGRESS)
             )
@@ -100,24 +101,26 @@ def complete_migration(leader: LeaderState, session: Session, now: float) -> Non
 
 
 def _is_overdue(session: Session) -> bool:
+    """Return whether a response from the session's verifier is taking longer than predicted."""
     return session.drafting.planner is not None and session.drafting.planner.lateness > 1.0
 
 
 def _time_migration(leader: LeaderState, to: int, now: float) -> None:
+    """Record how long the migration to link ``to`` took, relative to its predicted prefill time."""
     if leader.balance.prefill_s:
         leader.links[to].migration.observe(now - leader.balance.began, leader.balance.prefill_s, decay=0.5)
         leader.balance.prefill_s = 0.0
 
 
 def _is_ready(session: Session, follower: VerifierHandle) -> bool:
-    """Return whether the destination verifier has prefilled the session."""
+    """Return whether the destination has prefilled the tokens sent to it or, as an ordinary standby, has caught up."""
     if follower.reads:  # the last position belongs to its first VERIFY
         return follower.ready and follower.computed >= follower.told - 1
     return _failover.is_close(session, follower)
 
 
 def _still_better(leader: LeaderState, session: Session, here: int, to: int) -> bool:
-    """Return whether the destination is still the better choice."""
+    """Return whether the destination still accepts sessions, and the source is draining or the move is worthwhile."""
     placement, destination = leader.config.placement, leader.links[to].load
     assert placement is not None
     if destination is not None and (not destination.room or destination.leaving_ms is not None):
@@ -142,7 +145,7 @@ def _cancel_migration(leader: LeaderState, session: Session, now: float) -> None
 
 
 def _propose(leader: LeaderState, sessions: list[Session]) -> list[tuple[Session, Move]]:
-    """Return the best move, if any pays, for each of the few sessions that have the least to prefill."""
+    """Return the best worthwhile move, if any, for each of the few sessions that have the least to prefill."""
     movable = [each for each in sessions if each.rounds or _is_overdue(each)]
     movable = [each for each in movable if not _scheduling.is_private(leader, each)]
     found = []
@@ -154,6 +157,7 @@ def _propose(leader: LeaderState, sessions: list[Session]) -> list[tuple[Session
 
 
 def _move(leader: LeaderState, session: Session, to: int) -> Move | None:
+    """Plan a migration to link ``to``, with a KV cache transfer if that helps. Return None if it is not worthwhile."""
     if leader.config.placement is None or (estimate := _estimate(leader, session, to)) is None:
         return None
     destination = leader.links[to]

@@ -1,6 +1,6 @@
 """End sessions and release their verifiers, drafters and voters (SPEC.md, clauses L-13 and Q-37).
 
-A `solo` session is committed by its leader alone. A `quorum` session is committed by a group of voters.
+A session is either committed by its leader alone, or replicated to a group of voters.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dsdproto.wire.messages import Detach, Dismiss, End, Release
 
 
 def end(leader: LeaderState, session: Session, finish: Finish) -> None:
-    """End a `solo` session. The client receives END once the end record is stored (clause K-3)."""
+    """End an unreplicated (`solo`) session. The client receives END once the end record is stored (clause K-3)."""
     drop(leader, session, DismissReason.SESSION_ENDED)
     assert session.client is not None
     record = EndRecord(session.id, int(finish), session.chain.position, session.chain.digest)
@@ -24,7 +24,7 @@ def end(leader: LeaderState, session: Session, finish: Finish) -> None:
 
 
 def ended(leader: LeaderState, session: Session) -> None:
-    """End a `quorum` session whose final block is committed (clause Q-37)."""
+    """End a replicated (`quorum`) session whose final block is committed (clause Q-37)."""
     assert session.finish is not None
     drop(leader, session, DismissReason.SESSION_ENDED)
     if session.client is not None:
@@ -32,7 +32,7 @@ def ended(leader: LeaderState, session: Session) -> None:
 
 
 def drop(leader: LeaderState, session: Session, reason: DismissReason = DismissReason.RESIGNED) -> None:
-    """Remove a session and release its workers and voters."""
+    """Remove a session, release its verifiers and drafters and, if it is replicated, dismiss its voters."""
     leader.sessions.pop(session.id, None)
     if session.client is not None:
         leader.seats.pop(session.client, None)  # Unregister the client's channel.
@@ -50,7 +50,7 @@ def drop(leader: LeaderState, session: Session, reason: DismissReason = DismissR
 
 
 def client_gone(leader: LeaderState, session: Session) -> None:
-    """Handle a lost client. An open `quorum` session continues, as its client may resume at any voter (clause Q-53)."""
+    """Handle a lost client. An open, replicated session continues, to be resumed at any voter (clause Q-53)."""
     if session.ballot is None or not session.opened:
         drop(leader, session, DismissReason.SESSION_ENDED)
         return
@@ -60,7 +60,10 @@ def client_gone(leader: LeaderState, session: Session) -> None:
 
 
 def release_workers(leader: LeaderState, session: Session) -> None:
-    """Release verifier and drafters (clause L-13)."""
+    """Release the active and standby verifiers and the drafters, and cancel their timers (clause L-13).
+
+    The drafters' response times and the verifier's cached prefix are remembered for later sessions.
+    """
     _drafting.save_lags(session)
     session.trie.close()
     session.in_flight = None
@@ -80,7 +83,7 @@ def release_workers(leader: LeaderState, session: Session) -> None:
 
 
 def unseat_drafter(leader: LeaderState, session: Session, key: Key) -> None:
-    """Remove a drafter from the session."""
+    """Remove the drafter on this (link, channel) from the session, and unregister the channel."""
     leader.seats.pop(key, None)
     if session.drafters.pop(key, None) is not None and key[0] in leader.links:
         leader.links[key[0]].drafts -= 1

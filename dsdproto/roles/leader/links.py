@@ -26,11 +26,11 @@ class Peer:
     cost: CostModel | None = None
     """forward pass times of its verifier; None until this leader has requested a pass"""
     pace: Pace | None = None
-    """whether drafts speed up its verifier (clause L-19), from the latest session without a guest drafter"""
+    """whether drafts speed up its verifier (clause L-19), from the latest session with only the cluster's drafters"""
     load: Capacity | None = None
     """the load that its verifier last reported (clause C-15)"""
     worth: MarginalGain | None = None
-    """whether its drafter is paused (clause L-21), from the latest session without a guest drafter"""
+    """whether its drafter is paused (clause L-21), from the latest session with only the cluster's drafters"""
     drafts_with: str | None = None
     """its drafter's model, if that differs from the one in its HELLO (clause D-20)"""
     drafts: int = 0
@@ -51,16 +51,16 @@ class Peer:
     draft_failed: bool = False
     """its latest draft channel ended with ERROR, from either side"""
     probed_s: float = inf
-    """seconds of a forward pass in the latest probe of its verifier"""
+    """seconds of a forward pass in the latest speed test of its verifier"""
     probe_after: float = -inf
-    """earliest time of the next probe of its verifier"""
+    """earliest time of the next speed test of its verifier"""
     migration: Ratio = field(default_factory=Ratio)
-    """time that migrations to its verifier took, over that of a prefill; less than 1 if KV cache transfers help"""
+    """ratio of session migration time to prefill time at its verifier; less than 1 if KV cache transfers help"""
     served: dict[bytes, Session] = field(default_factory=dict, repr=False)
     """sessions of this leader that it verifies, by id"""
 
     def cost_of(self, model: str, scheduled: CostModel | None = None) -> CostModel:
-        """Switch ``cost`` and ``pace`` to the target ``model``, and return its cost model: ``scheduled``, if given."""
+        """Switch to the statistics of ``model`` and return its cost model, which ``scheduled`` overrides."""
         if self.model is not None and self.model != model:
             self.others[self.model] = self.cost, self.pace
             self.cost, self.pace = self.others.pop(model, (None, None))

@@ -1,7 +1,7 @@
-"""Leader attributes and methods from earlier releases, implemented on top of ``links`` and ``seats``.
+"""Backward-compatible aliases for the leader's attributes and methods of earlier releases.
 
-``links`` holds one :class:`Peer` per connected peer, with what the leader has measured about it. ``seats`` maps
-each channel to its role and session. Earlier releases had a separate dictionary for each field and each role.
+Those had a separate dictionary for each peer field and each role. The aliases derive them from the two current tables:
+one with the measurements of each connected peer, and one with the role and session of each channel.
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ class OldNames(LeaderState):
 
     @property
     def costs(self) -> MutableMapping[int, CostModel]:
+        """By link, that verifier's forward pass times."""
         return Column(self.links, "cost")
 
     @property
@@ -78,6 +79,7 @@ class OldNames(LeaderState):
 
     @property
     def drafting(self) -> MutableMapping[int, str]:
+        """By link, that drafter's model, if it differs from the one in its HELLO."""
         return Column(self.links, "drafts_with")
 
     @property
@@ -98,6 +100,7 @@ class OldNames(LeaderState):
 
     @property
     def by_follower(self) -> dict[Key, Session]:
+        """Sessions by the channels of their standby verifiers."""
         return {
             key: session
             for key, session in self._sessions_by_channel(Role.VERIFIER).items()
@@ -121,6 +124,7 @@ class OldNames(LeaderState):
         effects += self.taken()
 
     def ended(self, session: Session, effects: list[Effect]) -> None:
+        """End a replicated session whose final block is committed, and append the resulting effects."""
         ending.ended(self, session)
         effects += self.taken()
 

@@ -1,6 +1,7 @@
 """Start sessions, either on a client's OPEN or by taking over from a failed leader (SPEC.md, L-1 and Q-45).
 
-The client's contract fixes a session's prompt, sampling parameters and commit profile.
+The client's request fixes the prompt, the sampling parameters, and whether the leader commits tokens on its own
+(`solo`) or replicates them to voters first (`quorum`).
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from dsdproto.wire.messages import Contract, Open
 
 
 def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> None:
-    """Handle OPEN: create the session, and assign its verifier and drafters. Raises PeerError to refuse it."""
+    """Handle OPEN: create the session, and assign its verifier and drafters. Raises PeerError to refuse it.
+
+    :param key: the client's (link, channel). A channel carries at most one session.
+    """
     contract = message.contract
     if key in leader.seats:
         raise PeerError(ErrorCode.SESSION_EXISTS, "S-1", "this channel holds a session already")
@@ -49,14 +53,16 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     session.origins = bool(message.origins) and leader.links[key[0]].has(Feature.ORIGINS)
     session.max_followers = min(message.followers or 0, leader.config.max_followers)
     session.allowed = message.max_drafters, message.followers or 0
+    # Prefix caching is isolated: only sessions in the same cache domain may reuse each other's prefixes.
     client = leader.links[key[0]].node_id
     session.domain = shared_prefixes.domain_of(message.domain, client, leader.config.secret)
     session.retention_s = message.retention_s if session.domain else None
     if message.remember and session.domain is not None:
-        # Send drafters a hash. With the domain itself, they could probe verifiers for its cached prompts.
+        # Drafters may store the response, under a hash of the cache domain.
+        # With the domain itself, they could probe verifiers for its cached prompts.
         session.remembered = sha256(b"DSDP remember v1\0" + session.domain).digest()
     shared_prefixes.find(leader, session, now)  # Look up which verifiers have cached its prefix.
-    # Raises before the session is registered if no verifier can serve it.
+    # Get a verifier's link and its target model. If there is none, this raises before the session is registered.
     link, answers = _worker_selection.choose_verifier(leader, session)
     if contract.commit_profile == CommitProfile.QUORUM:
         group = commit.form_group(leader.links, leader.met, leader.config.group_size, contract)

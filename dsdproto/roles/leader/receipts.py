@@ -30,16 +30,16 @@ def collect(session: Session, seat: VerifierHandle, verdict: Verdict, position: 
     if seat.certificate is not None and verdict.signed_at is not None and verdict.signature is not None:
         if session.stretches and session.stretches[-1][0] == seat.key:
             session.stretches.pop()
-        stretch = Stretch(
+        signed_span = Stretch(
             certificate=seat.certificate,
             position=position,
             signed_at=verdict.signed_at,
             signature=verdict.signature,
         )
-        session.stretches.append((seat.key, stretch))
+        session.stretches.append((seat.key, signed_span))
 
 
 def receipt_of(session: Session) -> tuple[Stretch, ...] | None:
     """Return the receipt for END, or None if none was requested or it would exceed ``MAX_STRETCHES`` signatures."""
-    stretches = tuple(stretch for _, stretch in session.stretches)
+    stretches = tuple(signed_span for _, signed_span in session.stretches)
     return stretches if session.receipt and len(stretches) <= MAX_STRETCHES else None

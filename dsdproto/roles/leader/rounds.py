@@ -36,7 +36,7 @@ OVERHEAD_SMOOTHING = 0.2
 HELP_GAIN = 0.1
 """Weight of the latest round in the moving average of a drafter's accepted tokens."""
 COMPARISON_RATIO = 0.8
-"""Ratio for comparing drafters: this share of another's accepted tokens is as good, less of its lag is faster."""
+"""A drafter outpaces another if its latency ratio is below this, and its accepted token ratio is at least this."""
 MAX_ADVANCE = MAX_NODES + 1
 """Maximum tokens in one ADVANCE."""
 
@@ -60,7 +60,9 @@ def take_proposal(session: Session, seat: DrafterHandle, message: Propose, max_u
     costs = [seat.acceptance.cost(score, first) for score, first in zip(scores, firsts)]
     result = session.trie.graft(message.position, message.base, message.tokens, parents, seat.entry.number, costs)
     _measuring.record_proposal(session, seat, message, parents, now)
+    # Update the drafter's latency estimate. The position is used only if its digest matches the session's prefix.
     seat.lag.proposed(now, message.position if session.chain.names(message.position, message.base) else None)
+    # Remember the drafter's own number for each trie node, so that ADVANCE can refer to it.
     for index, node_id in enumerate(result.nodes):
         if node_id is not None:
             seat.known.setdefault(node_id, (seat.sent + index + 1, scores[index], firsts[index]))
@@ -149,7 +151,7 @@ def _arrivals(session: Session, now: float, shared: bool) -> list[Arrival]:
 
 
 def _net_tokens(session: Session, drafter: DrafterHandle) -> float:
-    """Return the tokens that a drafter's next proposal gains, after the time that its rows take."""
+    """Return the expected gain in tokens from a drafter's next proposal, net of the time to verify it."""
     planner = session.drafting.planner
     if planner is None or session.drafting.decision is None:
         return drafter.lag.tokens

@@ -22,9 +22,9 @@ from dsdproto.trie import DraftTrie, Source, Subtree, Waste
 from dsdproto.wire.messages import Assigned, Block, Contract, DrafterEntry, Stats, Stretch
 
 MAX_DRAFTER_NUMBER = 255
-"""Highest drafter number, because ``origins`` has one byte per token."""
+"""Highest drafter number, because the ``origins`` field identifies each token's drafter in one byte."""
 ALL_TOKENS_SENT = 1 << 62
-"""Value of :attr:`VerifierHandle.told` for a verifier that knows every token of the session."""
+"""Sentinel for the prefix length sent to a verifier, if it knows every token of the session."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class TargetInfo:
 
 
 WASTE_CAUSES = tuple(Waste)
-"""Order of ``Stats.waste`` (SPEC.md, registry "waste causes")."""
+"""Reasons why draft tokens are discarded, in the order of ``Stats.waste`` (SPEC.md, registry "waste causes")."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class Note:
 
 @dataclass(frozen=True, slots=True)
 class TakeOver:
-    """A voter asks the leader of its own node to lead a session from here on (clause Q-41)."""
+    """Leader failover: a voter asks the leader role on its own node to continue a session (clause Q-41)."""
 
     session: bytes
     contract: Contract
@@ -87,7 +87,7 @@ class TakeOver:
     finished: bool
     """whether the log contains the end of the stream, so that no verifier is needed"""
     answers: TargetInfo
-    """the target of the previous view"""
+    """the target model under the previous leader"""
     max_drafters: int
     followers: int = 0
     chain: PrefixChain | None = field(default=None, compare=False, repr=False)
@@ -101,7 +101,7 @@ class Step:
     started: float
     deadline: float
     sent: int
-    """nodes that the drafter had proposed before it"""
+    """number of draft tokens that the drafter had proposed before this step"""
 
 
 @dataclass(slots=True)
@@ -113,7 +113,7 @@ class DraftingState:
     """None: nothing is measured yet, or the target is too fast to time, and all drafters run freely"""
     trial_rounds: float = 0.0
     stands_in: bool = False
-    """the node's own drafter takes turns until a remote one keeps up"""
+    """whether the local drafter runs between the target's passes, as a fallback until a remote drafter keeps up"""
     sessions: int = 1
     """number of sessions that share the verifier"""
     running: tuple[Contender, ...] = ()
@@ -137,7 +137,7 @@ class DrafterHandle:
     entry: DrafterEntry
     """``number`` is also its source in the trie"""
     credit: int
-    """the highest credit that it was granted (clause D-6)"""
+    """the highest flow-control credit that it was granted (clause D-6)"""
     sent: int = 0
     """nodes received over the life of the channel; the next one has this number plus 1"""
     known: dict[int, tuple[int, int, bool]] = field(default_factory=dict)
@@ -161,14 +161,14 @@ class DrafterHandle:
     gives_way: bool = False
     """whether it is paused because its drafts would currently slow down other sessions"""
     remembers: bool = False
-    """whether it may store the response, because its ATTACH had a domain (clause RM-1)"""
+    """whether it may store the response, because its ATTACH had a cache domain (clause RM-1)"""
     costs: DrafterEstimate = field(default_factory=DrafterEstimate)
     attached_at: float = 0.0
     """when ATTACH was sent"""
     unread: int = 0
     """verified tokens that it has not been asked to prefill yet"""
     busy: bool = False
-    """a step from before it took turns may still be running, so its next turn cannot be timed"""
+    """whether a step begun before it alternated with the target may still be running, so the next cannot be timed"""
     continues_at: int = 0
     """latest position up to which all its drafts were right. Its next step may have begun before that ADVANCE"""
     shares_cores: bool = False
@@ -187,7 +187,7 @@ class DrafterHandle:
 
     @property
     def rests(self) -> bool:
-        """Whether the drafter is paused, that is, its last credit was 0."""
+        """Whether the drafter is paused, that is, its last flow-control credit was 0."""
         return self.last_sent[0] == 0
 
     @property
@@ -228,7 +228,7 @@ class VerifierHandle:
     """the session's position in the verifier's queue; 0 if it is not queued"""
     round: int = 0
     told: int = ALL_TOKENS_SENT
-    """for a follower, the length of the verified prefix that it has been sent"""
+    """for a standby, the length of the verified prefix that it has been sent"""
     told_at: float = -inf
     """time at which it was last sent tokens"""
     computed: int = 0
@@ -236,13 +236,13 @@ class VerifierHandle:
     step: int = 0
     """number of tokens in the last FOLLOW"""
     owed: int = 0
-    """number of outstanding FOLLOWED messages"""
+    """number of acknowledgments (FOLLOWED) that the standby has yet to send"""
     forced: int = 0
     """grammar-forced tokens in its last verdict, which it computes in the next round (clause V-22)"""
     certificate: bytes | None = None
     """the certificate from ASSIGNED"""
     followed: bool = False
-    """whether it is a promoted follower that has not sent a verdict yet"""
+    """whether it is a promoted standby that has not sent a verdict yet"""
     reads: bool = False
     """whether it is a migration destination that prefills at normal priority, and receives no FOLLOW meanwhile"""
     guesses: tuple[HeadDraft, ...] = ()
@@ -298,7 +298,7 @@ class Session:
     followers: dict[Key, VerifierHandle] = field(default_factory=dict)
     """hot standby verifiers that keep the session's KV cache (clause L-1)"""
     moves_to: int | None = None
-    """link of the follower that the session is migrating to"""
+    """link of the standby verifier that the session is migrating to"""
     moved_at: float = -inf
     since: float | None = None
     """time of the first ASSIGN"""

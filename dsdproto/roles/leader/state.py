@@ -30,7 +30,7 @@ class ChannelOwner(NamedTuple):
     """The role and session that a channel belongs to. The peer's detailed state is in the session."""
 
     role: Role
-    """a follower also has the role VERIFIER, and is listed in the session's ``followers``"""
+    """a hot standby verifier also has the role VERIFIER, and is listed in the session's ``followers``"""
     session: Session
 
 
@@ -41,7 +41,7 @@ class Balance:
     looked: float = 0.0
     """time of the last check for imbalance"""
     uneven: dict[int, tuple[float, float]] = field(default_factory=dict)
-    """by link, the first and the latest time at which its rounds were clearly slower than elsewhere"""
+    """for each verifier's link, the first and the latest time at which it was clearly slower than other verifiers"""
     began: float = 0.0
     """start time of the last migration"""
     prefill_s: float = 0.0
@@ -76,13 +76,13 @@ class Probe:
     chain: PrefixChain
     planner: DraftPlanner
     rows: tuple[int, ...]
-    """rows of each round"""
+    """batch size of each round, in tokens"""
     asked: float
     """time of the last request"""
     limits: Assigned | None = None
     round: int = 0
     subtree: Subtree | None = None
-    """the drafts of the last VERIFY"""
+    """the draft tree of the last verification request"""
 
 
 @dataclass(slots=True)
@@ -114,9 +114,9 @@ class LeaderState(Speaker):
     shared_prefixes: SharedPrefixes = field(default_factory=SharedPrefixes)
     """index of the prefixes that each verifier has cached"""
     changeovers: int = 0
-    """number of times that a session switched to a follower"""
+    """number of times that a session switched to a standby verifier"""
     followed: int = 0
-    """number of completed follower prefills, each from ASSIGN to the first FOLLOWED"""
+    """number of prefills that standby verifiers completed, each from ASSIGN to the first acknowledgment (FOLLOWED)"""
     followed_after: float = 0.0
     """total seconds of those prefills"""
     leaves: bool = False
@@ -128,7 +128,7 @@ class LeaderState(Speaker):
     needs: dict[str, CapacityModel] = field(default_factory=dict)
     """capacity model of one verifier, by target name"""
     planners: dict[tuple[bytes, str], DraftPlanner] = field(default_factory=dict)
-    """by node id of the verifier and name of the target, the most recently used last"""
+    """speculation planners by (verifier's node id, target name), the most recently used last"""
     replay: Replay | None = None
     now: float = 0.0
     """time of the event being handled"""
@@ -146,11 +146,11 @@ class LeaderState(Speaker):
         return find_planner(self.planners, self.links[link].node_id, model)
 
     def seats_at(self, link: int) -> list[tuple[Key, ChannelOwner]]:
-        """Return the seats on a link, in the order in which their channels were opened."""
-        return [(key, seat) for key, seat in self.seats.items() if key[0] == link]
+        """Return ((link, channel), owner) for each channel on a link, in the order in which they were opened."""
+        return [(key, owner) for key, owner in self.seats.items() if key[0] == link]
 
     def served_at(self, link: int) -> list[Session]:
-        """Return the sessions that the node on ``link`` verifies, without those that it only follows."""
+        """Return the sessions that the node on ``link`` verifies, except those for which it is only a standby."""
         return [*self.links[link].served.values()] if link in self.links else []
 
     def mark_due(self, session: Session) -> None:

@@ -16,7 +16,7 @@ from dsdproto.wire.messages import Progress, Wait
 def progress(leader: LeaderState, session: Session, seat: VerifierHandle, message: Progress, now: float) -> None:
     """Handle PROGRESS: move a queued session to a verifier with free capacity, or else send WAIT to its client.
 
-    :param seat: the session's verifier.
+    Also record the report's time, the prefill progress and the queue position on the verifier's handle (``seat``).
     """
     # Measure the prefill speed since the previous report, unless the session was queued then.
     if message.computed > seat.computed and not seat.place and seat.heard > seat.since:

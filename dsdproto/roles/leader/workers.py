@@ -83,7 +83,10 @@ def assign(
 
 
 def assigned(leader: LeaderState, session: Session, seat: VerifierHandle, message: Assigned, now: float) -> None:
-    """Handle ASSIGNED. Raises PeerError if the verifier's target is not allowed for this session."""
+    """Handle ASSIGNED: stop the no-verifier timeout and, for a new session, record the target model for OPENED.
+
+    Raises PeerError if the verifier's target is not allowed for this session.
+    """
     check_assigned(session, message)
     seat.take(message)  # Mark the verifier as ready, and store its limits.
     leader.latest_target = message.model
@@ -97,7 +100,10 @@ def assigned(leader: LeaderState, session: Session, seat: VerifierHandle, messag
 
 
 def send_opened(leader: LeaderState, session: Session) -> None:
-    """Send OPENED to the client, once a verifier is ready and, under `quorum`, a majority has promised (Q-30)."""
+    """Send OPENED to the client once a verifier is ready.
+
+    With `quorum` commits, also wait for the promises of a majority of the voters (clause Q-30).
+    """
     ballot, verifier, answers = session.ballot, session.verifier, session.answers
     if session.opened or session.client is None or verifier is None or not verifier.ready or not session.may_commit:
         return
@@ -155,9 +161,9 @@ def reassign(leader: LeaderState, session: Session, verifier: VerifierHandle, li
 
 
 def patience(leader: LeaderState, session: Session, link: int) -> float:
-    """Return the seconds that a verifier may stay silent while a request is pending (clause L-8)."""
-    if (quick := _failover.failover_timeout(leader, session, link)) is not None:
-        return min(quick, leader.config.answer_patience)
+    """Return the response timeout: the seconds that a verifier may stay silent during a request (clause L-8)."""
+    if (failover_timeout_s := _failover.failover_timeout(leader, session, link)) is not None:
+        return min(failover_timeout_s, leader.config.answer_patience)
     if leader.links[link].has(Feature.PROGRESS):
         return max(leader.config.answer_patience, PROGRESS_INTERVAL_S)
     return leader.config.answer_patience + TIMEOUT_PER_POSITION_S * session.chain.position
@@ -194,7 +200,7 @@ def answer_due(leader: LeaderState, session: Session, now: float) -> None:
     leader.out.append(Refuse(*verifier.key, PeerError(ErrorCode.COMPUTE_FAILED, "L-8", text)))
     if _failover.abreast(session) is None:
         session.failed_verifiers.add(verifier.key[0])
-    else:  # The timeout was the short one, so allow a retry later.
+    else:  # An up-to-date standby shortened the timeout, so allow a retry later.
         session.full_verifiers[verifier.key[0]] = now
     verifier_lost(leader, session, text, now)
 
@@ -245,8 +251,8 @@ def _register_drafters(leader: LeaderState, session: Session) -> list[DrafterHan
     if len(session.drafters) >= session.max_drafters and (session.guest is None or not session.max_drafters):
         return drafters
     busy = {link: neighbour.drafts for link, neighbour in leader.links.items()}
-    turns = order_drafters(session, leader.links, busy)
-    for link in sorted(turns, key=lambda link: not leader.links[link].up.guest):
+    candidates = order_drafters(session, leader.links, busy)
+    for link in sorted(candidates, key=lambda link: not leader.links[link].up.guest):
         neighbour = leader.links[link]
         number = len(session.entries) + 1
         guest, full = neighbour.up.guest, len(session.drafters) >= session.max_drafters
@@ -297,8 +303,8 @@ def attached(leader: LeaderState, session: Session, seat: DrafterHandle, model: 
     """
     # ATTACH competes with the start of the prefill on both machines. A verifier's rounds time the same link better.
     seconds = leader.now - seat.attached_at
-    verified = planner_for(leader, leader.links[seat.key[0]]).rtt
-    seat.costs.observe_rtt(min(seconds, verified.estimate(seconds)))
+    verifier_rtt = planner_for(leader, leader.links[seat.key[0]]).rtt
+    seat.costs.observe_rtt(min(seconds, verifier_rtt.estimate(seconds)))
     leader.links[seat.key[0]].draft_failed = False
     if not model or model == seat.entry.model:
         return

@@ -17,23 +17,23 @@ from dsdproto.effects import (
     Refuse,
     Send,
     SetTimer,
-    Speaker,
     TimerFired,
 )
+from dsdproto.effects import Speaker as EffectQueue
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode
 from dsdproto.roles.stage import Stage
 from dsdproto.wire.messages import Seat, Vacate
 
 ASSISTANT = "assistant"
-"""Tags the stage's jobs and timers, as ``(ASSISTANT, inner)``. Alone, it is the idle timer."""
+"""Prefixes the stage's job and timer keys, as ``(ASSISTANT, key)``. By itself, it is the key of the idle timer."""
 IDLE_TIMEOUT_S = 60.0
-"""Seconds without messages after which a reservation ends, because it holds memory and pauses followed sessions."""
+"""Seconds without messages after which a reservation ends, because it holds memory and pauses standby sessions."""
 
 
 @dataclass(slots=True)
-class Assistant(Speaker):
-    """A stage inside a verifier. Its jobs run on the verifier's executor. Without offers it refuses every SEAT."""
+class Assistant(EffectQueue):
+    """A pipeline stage that shares its verifier's executor. If it offers no layers, it refuses all reservations."""
 
     stage: Stage = field(default_factory=lambda: Stage(()))
 
@@ -73,6 +73,7 @@ class Assistant(Speaker):
             self._forward(Received(*key, Vacate()), now)
 
     def _forward(self, event: Event, now: float) -> None:
+        """Pass an event to the stage, and tag its jobs and timers so that their results are routed back here."""
         for effect in self.stage.handle(event, now):
             if isinstance(effect, Compute):
                 effect = replace(effect, job=(ASSISTANT, effect.job))

@@ -2,9 +2,9 @@
 
 An idle verifier of the same target can act as a stage::
 
-    verifier: first layers --rows--> stage --rows--> stage
-        ^                              |               |
-        +------- keys and values ------+---- and rows -+
+    verifier: first layers --activations--> stage --activations--> stage
+        ^                                     |                      |
+        +---------- keys and values ----------+--- and activations --+
 
 One prompt at a time runs through the pipeline, in a scratch sequence of the model. The prompt's session adopts the
 result. This module chooses, measures and releases the stages; ``_pipeline_run`` tracks the positions.
@@ -52,19 +52,19 @@ class PipelineConfig:
     """Settings for a target whose layers other machines can compute."""
 
     own: ModelOffer
-    """all of the target's layers, in the form of a stage's offer"""
-    row_bytes: int
+    """all of the target's layers, in the format in which stages advertise theirs"""
+    row_bytes: int  # size of one token's activations
     state_bytes: int
     """bytes of KV state per layer and position"""
     open_channel: Callable[[int], int]
     """returns a new channel number on a link"""
     profile: bytes | None = None
-    """numeric profile of the whole target; a verifier with the same one can be a stage (clause PF-6)"""
+    """digest of the target's numerics; a verifier with the same one can be a stage (clause PF-6)"""
 
 
 @dataclass(slots=True)
 class Pipeline(Speaker):
-    """Runs pipelined prefills and appends its effects to ``out``. Without a ``config`` it does nothing."""
+    """Runs pipelined prefills, queuing messages and timers in ``out``. Without a ``config`` it does nothing."""
 
     config: PipelineConfig | None = None
     run: Run | None = None
@@ -73,7 +73,7 @@ class Pipeline(Speaker):
     positions: int = 0
     """total positions prefilled through the pipeline"""
     speedup: Ratio = field(default_factory=Ratio)
-    """the time that recent runs would have taken alone, over the time that they took"""
+    """the time that recent runs would have taken without stages, over the time that they took"""
     forward: ChunkTime = field(default_factory=ChunkTime)
     """this verifier's own pass times"""
     _links: dict[int, LinkUp] = field(default_factory=dict)
@@ -82,7 +82,7 @@ class Pipeline(Speaker):
     _helpers: dict[int, HelperCosts] = field(default_factory=dict)
     """measurements by link"""
     _unassisted_s: float = 0.0
-    """seconds that the rows begun in this run would have taken alone"""
+    """seconds that the tokens started in this run would have taken without stages"""
 
     @property
     def seats(self) -> dict[Key, StageClient]:
@@ -146,14 +146,14 @@ class Pipeline(Speaker):
                     return replace(own, name=offer.name, max_context=offer.max_context, slots=None)
         return None
 
-    def look(self, inside: Mapping[Any, Session], fetching: Callable[[Key], int], now: float) -> None:
+    def look(self, running: Mapping[Any, Session], fetching: Callable[[Key], int], now: float) -> None:
         """Cancel the run if its session was evicted, and start one if worthwhile. Call it between jobs.
 
         :param fetching: returns the number of a session's KV blocks that other verifiers are sending.
         """
-        if self.run is not None and inside.get(self.run.session.key) is not self.run.session:
+        if self.run is not None and running.get(self.run.session.key) is not self.run.session:
             self._abandon()
-        for session in inside.values() if self._links and self.run is None else ():
+        for session in running.values() if self._links and self.run is None else ():
             decoding = session.round > 1 or session.answered is not None or session.ended
             if session.missing <= CHUNK_SIZES[0] or session.assist == 0 or decoding or session.contract.images:
                 continue
@@ -246,6 +246,7 @@ class Pipeline(Speaker):
             self._advance(run, now)
 
     def _end(self, run: Run, done: VerifyDone | None, now: float) -> None:
+        """Finish a run after its final job. If the stages' results were wrong, their cooldown never ends."""
         if done is not None and done.differs:
             self._start_cooldown(run.seats, inf)
         elif done is None or not isinstance(done.prefilled, int) or done.prefilled < run.complete:
@@ -264,7 +265,7 @@ class Pipeline(Speaker):
     # ------------------------------------------------------------ remote stages
 
     def received(self, event: Received, now: float) -> None:
-        """Handle a message on one of the channels in :attr:`seats`."""
+        """Handle a message from a reserved stage."""
         run = self.run
         assert run is not None
         stage = self.seats[event.link, event.channel]
@@ -274,10 +275,10 @@ class Pipeline(Speaker):
                     stage.seated = True
                     self._helpers[event.link].observe_rtt(now - stage.since, now)
                 case Kept(state=state):
-                    self._on_kept(run, stage, state)
+                    self._on_kv_state(run, stage, state)
                     return
                 case Passed() as passed:
-                    self._on_passed(run, stage, passed, now)
+                    self._on_output(run, stage, passed, now)
                 case Vacate() | Error(code=ErrorCode.OVERLOADED):
                     self._start_cooldown([stage], now + BUSY_RETRY_S, closed=True)
                 case Error():
@@ -287,7 +288,8 @@ class Pipeline(Speaker):
             self._start_cooldown([stage], now + FAILURE_COOLDOWN_S, closed=True)
         self._advance(run, now)
 
-    def _on_kept(self, run: Run, stage: StageClient, state: bytes) -> None:
+    def _on_kv_state(self, run: Run, stage: StageClient, state: bytes) -> None:
+        """Buffer a fragment of the KV cache that a stage computed. Raises PeerError if it sends too much."""
         kept = run.kept.setdefault(stage.key, bytearray())
         kept += state
         if len(kept) > run.state_size(stage, 2 * run.chunk):
@@ -295,13 +297,16 @@ class Pipeline(Speaker):
                 f"a pipeline stage sent {len(kept)} bytes of KV cache, more than one prefill chunk (ROWS) can produce"
             )
 
-    def _on_passed(self, run: Run, stage: StageClient, passed: Passed, now: float) -> None:
+    def _on_output(self, run: Run, stage: StageClient, passed: Passed, now: float) -> None:
+        """Pass a chunk's output activations to the next stage, or to the local model after the last stage."""
         chunk = stage.passed(passed, now)
         work = chunk.work
         state = bytes(run.kept.pop(stage.key, b""))
-        due = 0 if work.restore else run.state_size(stage, len(work.slots))
-        if len(state) != due:
-            raise _invalid(f"a pipeline stage sent {len(state)} bytes of KV cache for a prefill chunk, expected {due}")
+        expected_bytes = 0 if work.restore else run.state_size(stage, len(work.slots))
+        if len(state) != expected_bytes:
+            raise _invalid(
+                f"a pipeline stage sent {len(state)} bytes of KV cache for a prefill chunk, expected {expected_bytes}"
+            )
         if not work.restore:
             chunk.of.append(state)
             if stage is run.seats[-1]:
@@ -316,8 +321,8 @@ class Pipeline(Speaker):
         helper.measured_at = now
         rows = len(chunk.work.slots)
         if not chunk.work.restore and stage.key not in run.unmeasured:
-            pace = max(compute_s, 1e-6) / (stage.last - stage.first) / self._costs.layer(rows)
-            helper.compute.observe(pace * rows, rows, decay=0.97)
+            slowdown = max(compute_s, 1e-6) / (stage.last - stage.first) / self._costs.layer(rows)
+            helper.compute.observe(slowdown * rows, rows, decay=0.97)
         # Both are upper bounds. The first includes waiting for earlier chunks, and the second computing.
         transfer_s = min(stage.latency_s - compute_s - helper.rtt, stage.last_s)
         size = run.state_size(stage, rows)

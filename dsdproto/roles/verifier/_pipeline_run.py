@@ -1,4 +1,4 @@
-"""The progress of one pipelined prefill, and what the verifier's model does next for it.
+"""Track one pipeline-parallel prefill, in which other machines run the later layers, and plan the next step.
 
 The verifier computes the first layers as fast as it can, and keeps their output rows until the stages have answered.
 If a stage is late or lost, the verifier computes the later layers from these rows, so none of its work is wasted::
@@ -33,9 +33,9 @@ class Run:
     tokens: tuple[int, ...]
     seats: list[StageClient]
     """the reserved stages, in layer order"""
-    chunk: int
-    row_bytes: int
-    state_bytes: int
+    chunk: int  # positions per chunk
+    row_bytes: int  # activation bytes per position
+    state_bytes: int  # KV cache bytes per position and layer
     start: int
     unmeasured: set[Key]
     """stages whose bandwidth is unknown. Until it is known, only one position is sent"""
@@ -49,7 +49,7 @@ class Run:
     rows: bytearray = field(default_factory=bytearray)
     """output of the first layers, from ``complete`` to ``begun``"""
     kept: dict[Key, bytearray] = field(default_factory=dict)
-    """KV state received so far for each stage's oldest unanswered ROWS"""
+    """KV state received so far for each stage's oldest unanswered request"""
     arrived: deque[Arrived] = field(default_factory=deque)
     """completed chunks that the model has not stored yet"""
     stopped: bool = False
@@ -62,6 +62,7 @@ class Run:
 
     @property
     def end(self) -> int:
+        """Where pipelining stops. The last few positions run locally, in the pass that checks the stages' KV state."""
         return len(self.tokens) - TAIL_ROWS
 
     @property
@@ -95,9 +96,9 @@ class Run:
             rows = bytes(self.rows[: count * self.row_bytes])
             return PipelineItem(*common, self.complete, count, arrived, None, rows=rows)
         if self.stopped or self.complete == self.end:
-            seam = self.start + self.assisted if self.assisted else 0
+            remote_end = self.start + self.assisted if self.assisted else 0
             tail = TAIL_ROWS if self.complete == self.end else 0
-            return PipelineItem(*common, self.complete, tail, arrived, self.complete, seam=seam)
+            return PipelineItem(*common, self.complete, tail, arrived, self.complete, seam=remote_end)
         if count := self._export_count():
             block = min([stage.most // self.state_size(stage, 1) for stage in self.seats])
             return PipelineItem(*common, self.restored, count, arrived, None, export=min(block, MAX_ROWS))
@@ -116,6 +117,7 @@ class Run:
         return positions * (stage.last - stage.first) * self.state_bytes
 
     def _export_count(self) -> int:
+        """Return the number of cached prefix positions whose KV state should be sent to the stages next."""
         if self.begun == self.start or self.restored == self.start or not all(stage.seated for stage in self.seats):
             return 0
         if self.unmeasured:

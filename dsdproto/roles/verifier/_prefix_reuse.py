@@ -1,10 +1,10 @@
 """Plan KV cache reuse: start a session from a cached prefix, or fork the prefix of a running session.
 
-This module only does the accounting. The resulting cache operations are queued for the model's next job
-(:meth:`PrefixReuse.errands`). Drafters use it too, through the methods that take keys.
+This module only does the accounting. The resulting cache operations are queued for the model's next job.
+Drafters use it too, through the methods that take keys.
 
-Prefixes are reused only within a cache *domain*, and only if enough tokens match: ``MIN_PREFIX`` to take one over or to
-share a running session's, and ``MIN_FORK`` to fork a cached one.
+Sessions share prefixes only within one isolation domain, as with vLLM's ``cache_salt``. Taking over a cached prefix or
+sharing a running session's needs ``MIN_PREFIX`` matching tokens. Forking a cached one needs ``MIN_FORK``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.work import CacheLayout
 
 CacheOperations = tuple[tuple[Key, ...], tuple[tuple[Key, Key], ...], tuple[tuple[Key, Key, int], ...]]
-"""``release``, ``adopt`` and ``share`` of :class:`~dsdproto.roles.work.VerifyWork`."""
+"""The sequences to free, rename and fork, as in :class:`~dsdproto.roles.work.VerifyWork`."""
 
 
 @dataclass(slots=True)
@@ -51,7 +51,7 @@ class PrefixReuse:
     def go_on(self, session: Session, beside: Iterable[Session] | None) -> None:
         """Start a session from the best matching prefix, either cached or of a running session (clause V-20).
 
-        `beside`: the running sessions, or None if the model cannot share prefixes between sessions.
+        Pass the running sessions, or None if the model cannot share prefixes between sessions.
         """
         domain, tokens = session.domain, session.inputs[:-1]
         # First look for a prefix that was cached under this session's own digest.
@@ -74,7 +74,7 @@ class PrefixReuse:
     def reuse(self, key: Key, domain: bytes, tokens: tuple[int, ...], shares: bool) -> int:
         """Start the session ``key`` from the best cached prefix, and return how many positions it gets.
 
-        The next turn of a chat takes the prefix over. Any other text forks it if the model ``shares``, so that both
+        The next turn of a chat takes the prefix over. Any other text forks it if the model can, so that both
         branches stay cached.
         """
         length, entry = self.cache.source_for(domain, tokens)
@@ -117,7 +117,7 @@ class PrefixReuse:
         return self.cache.positions - (self.overlap.saved if layout.zero_copy else 0)
 
     def reserved(self, layout: CacheLayout) -> int:
-        """Return the part of :meth:`used` that followers and audits must not displace."""
+        """Return the part of :meth:`used` that standby sessions and audits must not displace."""
         useful = sum([len(entry.tokens) for entry in self.cache.kept if not (entry.superseded or entry.stale)])
         return max(0, min(useful, self.used(layout)))
 

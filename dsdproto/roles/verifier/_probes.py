@@ -1,4 +1,7 @@
-"""Run one probe at a time, and share its timings with all leaders (spec/probes.md)."""
+"""Track the short synthetic sessions with which leaders benchmark an idle verifier (spec/probes.md).
+
+Only one such probe runs at a time, and its timings are shared with all leaders.
+"""
 
 from __future__ import annotations
 
@@ -27,16 +30,19 @@ class Probe:
     active_at: float = -inf
     """time of its start, or of its latest pass"""
     passes: list[tuple[int, float]] = field(default_factory=list)
-    """rows and seconds. The first pass is a warm-up"""
+    """(token positions, seconds) of each forward pass. The first is a warm-up"""
 
     def record(self, rows: int, seconds: float, now: float) -> None:
         self.passes.append((rows, seconds))
         self.active_at = now
 
     def timings(self, now: float) -> tuple[int, ...] | None:
-        """Return ``timings`` for the response to a new probe, or None if that one should run (clause PB-2)."""
+        """Return cached timings for a new probe request, or None if it should be run (clause PB-2).
+
+        The result is a flat sequence of (token positions, microseconds) pairs. It is empty while a probe is running.
+        """
         timed = [(rows, seconds) for rows, seconds in self.passes[1:] if rows and seconds]
-        # After half of its interval, so that a leader does not get its own timings back.
+        # Timings expire after half the probe interval, so that a leader does not get its own back.
         if now >= self.active_at + probe_interval(min([seconds for _, seconds in timed], default=0.0)) / 2:
             return None
         if self.key is not None:

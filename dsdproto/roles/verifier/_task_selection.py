@@ -26,7 +26,7 @@ class Task:
     prefill: Session | None = None
     """session whose next chunk is prefilled"""
     follower: Follower[Session] | None = None
-    """the follower, if the task only prefills (``prefill``) or checks (``check``) a followed session"""
+    """the standby or audit state, if the task only prefills or checks a session that another verifier serves"""
     check: Verify | None = None
     """a synthetic VERIFY with the other verifier's tokens, to test whether this target chooses the same"""
     export: ExportItem | None = None
@@ -45,7 +45,7 @@ def next_task(
     most: int | None = None,
     piped: Session | None = None,
 ) -> Task | None:
-    """Return the next task, or None. Followers get idle time, or a minimum share if there is none (clause V-16).
+    """Return the next task, or None. Standby work gets idle time, or a minimum share if there is none (clause V-16).
 
     :param queue: sessions with a request, oldest first.
     :param inside: admitted sessions.
@@ -83,7 +83,7 @@ def _follower_task(followers: Followers[Session], waiting: Collection[Key], now:
     session, check = follower.session, follower.check
     if check is None or session.cached < check - 1:
         return Task(prefill=session, follower=follower)
-    # After a mismatch, an audit requests this target's own token at that position, and its margin.
+    # After a mismatch, an audit requests this target's own token at that position, and its lead over the runner-up.
     tokens = (
         ()
         if follower.audit and follower.differs is not None

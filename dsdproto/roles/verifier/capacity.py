@@ -39,12 +39,13 @@ class CapacityAnnouncer:
     """the last report that was sent"""
 
     def worked(self, seconds: float) -> None:
-        """Record compute time spent on active sessions, as opposed to followed ones."""
+        """Record compute time spent serving sessions. Work as a standby for other verifiers does not count."""
         self._compute_s += seconds
 
     def meet(self, event: LinkUp, load: tuple[int, int], now: float, effects: list[Effect]) -> None:
-        """Register a new link and, if its peer is a leader, send the current load. ``load``: (sessions, free)."""
-        if Role.LEADER in event.peer.roles and event.link != LOCAL_NEAR:  # Skip the in-process link's leader end.
+        """Subscribe a newly connected leader, and send it the current ``load``: (sessions, free session slots)."""
+        # A node sees both ends of its in-process link to itself. Skip the end that its own leader uses.
+        if Role.LEADER in event.peer.roles and event.link != LOCAL_NEAR:
             self.leaders.add(event.link)
             report = self._capacity(load, now)
             self._last_report = self._last_report or report
@@ -72,6 +73,7 @@ class CapacityAnnouncer:
             self._since, self._compute_s = now, 0.0
 
     def _capacity(self, load: tuple[int, int], now: float) -> Capacity:
+        """Build a report. A draining node advertises no free slots, and the time until it shuts down."""
         sessions, free_slots = load
         leaving_ms = None if self.leaves is None else max(0, round(1000 * (self.leaves - now)))
         return Capacity(
@@ -85,8 +87,8 @@ class CapacityAnnouncer:
 
 def _differ(one: Capacity, other: Capacity) -> bool:
     """Return whether the difference between two reports is worth sending."""
-    busy = abs((one.busy or 0) - (other.busy or 0)) >= MIN_UTILIZATION_CHANGE * FULL_UTILIZATION
-    return busy or (one.sessions, one.room) != (other.sessions, other.room)
+    utilization_changed = abs((one.busy or 0) - (other.busy or 0)) >= MIN_UTILIZATION_CHANGE * FULL_UTILIZATION
+    return utilization_changed or (one.sessions, one.room) != (other.sessions, other.room)
 
 
 Herald = CapacityAnnouncer  # its earlier name

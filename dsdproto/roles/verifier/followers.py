@@ -1,11 +1,12 @@
-"""Schedule *followers*: sessions of other verifiers for which this one keeps a KV cache as a hot standby.
+"""Schedule hot-standby work: this verifier follows other verifiers' sessions to keep a KV cache ready for failover.
 
-They run at the lowest priority, because no user is waiting for them (SPEC.md, clauses V-14 to V-16)::
+The leader sends new tokens in FOLLOW messages, and the verifier acknowledges them with FOLLOWED once they are cached.
+This work has the lowest priority, because no user is waiting for it (SPEC.md, clauses V-14 to V-16)::
 
     ASSIGN follow 1 --> BEHIND --all computed: FOLLOWED--> CAUGHT UP --FOLLOW--> BEHIND ...
                            +------------ VERIFY: becomes a normal session ------+
 
-An *audit* (clause V-25) rechecks another verifier's output. It is a follower that receives no further tokens. It gets
+Audits of another verifier's output (clause V-25) use the same queue. An audit receives no further tokens, gets
 no guaranteed share of the time, and never displaces cached prefixes.
 """
 
@@ -30,7 +31,7 @@ TIME_SHARE_DIVISOR = 16
 IDLE_AFTER_S = 0.25
 """Seconds without a VERIFY after which the verifier counts as idle."""
 MAX_OWED = 2
-"""Maximum FOLLOWED responses that may be outstanding for one session."""
+"""Maximum acknowledgments that may be outstanding for one session."""
 CHECK_EVERY = 4
 """One in this many FOLLOW messages is verified like a draft instead of only prefilled (clause V-21)."""
 
@@ -59,9 +60,9 @@ class Follower(Generic[S]):
 
     session: S
     owed: list[int]
-    """positions for which FOLLOWED is due, ascending"""
+    """positions that are not acknowledged yet, ascending"""
     told: int = 0
-    """FOLLOW messages so far"""
+    """number of FOLLOW messages received"""
     check: int | None = None
     """position from which tokens are verified instead of only prefilled"""
     differs: int | None = None
@@ -69,7 +70,7 @@ class Follower(Generic[S]):
     audit: bool = False
     """whether all tokens from ``check`` on are verified"""
     own: tuple[int, int] | None = None
-    """for an audit, this target's token at ``differs``, and its margin"""
+    """for an audit, this target's token at ``differs``, and its lead over the runner-up"""
 
 
 @dataclass(slots=True)
@@ -200,7 +201,7 @@ class Followers(Generic[S]):
         self._paused_until = now + (TIME_SHARE_DIVISOR - 1) * seconds
 
     def answers(self) -> Iterable[tuple[Key, int, int | None]]:
-        """Yield (key, position, first mismatch or None) once for each FOLLOWED that is due."""
+        """Yield (key, position, first mismatch or None) once for each acknowledgment that is due."""
         for key, follower in self.all.items():
             if not follower.session.assigned:
                 continue

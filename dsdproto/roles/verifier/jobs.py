@@ -47,13 +47,13 @@ def start_next_job(verifier: VerifierState, now: float) -> None:
     # A job can overlap others only while all of those are waiting for remote stages.
     if running and not (verifier.requests and verifier.stopped()):
         return
-    count = _concurrent_passes(verifier) if verifier.config.forwards > 1 else 1
+    num_passes = _concurrent_passes(verifier) if verifier.config.forwards > 1 else 1
     if verifier.gathering.open:
         if verifier.together is None or len(verifier.requests) < verifier.together:
             return
         verifier.gathering.end()  # The next batch is full.
     if running:
-        if sum([bool(job.sessions) for job in running.values()]) < count:
+        if sum([bool(job.sessions) for job in running.values()]) < num_passes:
             _begin_concurrent(verifier, now)
         return
     _update_admission(verifier, now)
@@ -67,15 +67,15 @@ def start_next_job(verifier: VerifierState, now: float) -> None:
 def _concurrent_passes(verifier: VerifierState) -> int:
     """Return the number of forward passes to keep in flight, and set the size of the next batch accordingly."""
     active = [session for job in verifier.running.values() for session in job.sessions] + verifier.requests
-    count = verifier.abreast([session.rows for session in active]) if len(active) > 1 else 1
-    verifier.together = None if count == 1 else -(-len(active) // count)
-    return count
+    num_passes = verifier.abreast([session.rows for session in active]) if len(active) > 1 else 1
+    verifier.together = None if num_passes == 1 else -(-len(active) // num_passes)
+    return num_passes
 
 
 def _begin_concurrent(verifier: VerifierState, now: float) -> None:
     """Start another forward pass for waiting sessions while all running passes are on remote stages.
 
-    Admission and followers are handled only when no pass is in flight.
+    Admission and standby sessions are handled only when no pass is in flight.
     """
     if verifier.queue.admission.unsettled(now):
         return  # A session may have to be admitted or evicted first.
@@ -100,25 +100,25 @@ def _export_task(verifier: VerifierState, now: float) -> Task | None:
 
 def _choose_task(verifier: VerifierState, now: float) -> Task | None:
     """Return the next task, skipping blocked sessions. If none can run yet, set timers for when one can."""
-    admitted, waiting = verifier.queue.admission.inside, set[Key]()
+    admitted, blocked = verifier.queue.admission.inside, set[Key]()
     if verifier.config.shares:  # Skip the sessions whose shared prefix another one is prefilling.
-        followed = [follower.session for follower in verifier.followers.all.values()]
-        waiting = verifier.memory.shared_prefixes(admitted, followed)
+        standbys = [follower.session for follower in verifier.followers.all.values()]
+        blocked = verifier.memory.shared_prefixes(admitted, standbys)
     last, chunk_size = verifier.last_prefill, verifier.piece
     compiling = wait_for_grammars(admitted.values(), chunk_size, now) if verifier.config.remembers else {}
-    waiting |= verifier.computing | compiling.keys() | verifier.pipeline.waiting
+    blocked |= verifier.computing | compiling.keys() | verifier.pipeline.waiting
     if verifier.assistant.seats:  # Assisting a prefill comes first: a user waits for it, and none for a standby.
-        waiting |= verifier.followers.all.keys()
+        blocked |= verifier.followers.all.keys()
     max_batch, batching = verifier.together, verifier.batching
     pipelined = verifier.pipeline.session
     task = next_task(
-        verifier.requests, admitted, verifier.followers, waiting, batching, chunk_size, last, now, max_batch, pipelined
+        verifier.requests, admitted, verifier.followers, blocked, batching, chunk_size, last, now, max_batch, pipelined
     )
     if task is not None:
         return task
-    _, later = verifier.followers.next(now, waiting)
-    if later is not None:
-        verifier.out.append(SetTimer(FOLLOW, later))
+    _, standby_due = verifier.followers.next(now, blocked)
+    if standby_due is not None:
+        verifier.out.append(SetTimer(FOLLOW, standby_due))
     if compiling:
         verifier.out.append(SetTimer(GRAMMAR_TIMER, min(compiling.values())))
         return None  # Pending cache operations go with the job that starts then.
@@ -143,7 +143,7 @@ def _update_admission(verifier: VerifierState, now: float) -> None:
 
 
 def _trim_prefix_cache(verifier: VerifierState, now: float) -> None:
-    """Trim the prefix cache to the capacity that running sessions and followers do not need."""
+    """Trim the prefix cache to the capacity that running and standby sessions do not need."""
     if not verifier.memory.cache.kept:
         return
     free, admitted = verifier.config.positions, verifier.queue.admission.inside.values()
@@ -165,13 +165,14 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
         verifier.followers.begin(follower)
     elif prefill is not None:
         verifier.last_prefill = prefill.key
+    # Take any downloaded KV blocks that continue the prefix computed so far.
     start, blocks = (0, ()) if prefill is None else verifier.exchange.meet(prefill, now)
     verifier.jobs += 1
     job = Job(verifier.jobs, now, list(task.batch), prefill, follower, len(blocks), task.export is not None)
     verifier.running[job.number] = job
     max_context = verifier.config.offer.max_context
     score = [score_item(session, session.pending, max_context) for session in task.batch]
-    if follower is not None and task.check is not None:
+    if follower is not None and task.check is not None:  # Check tokens that another verifier produced.
         score.append(score_item(follower.session, task.check, max_context, judges=True))
     prefill_item = None
     if prefill is not None:

@@ -23,8 +23,10 @@ def released(verifier: VerifierState, key: Key, now: float) -> None:
     session = verifier.sessions.get(key)
     if session is None:
         return
+    # Count only sessions that generated tokens for a user: not standby copies, audits or speed tests.
     if session.grown and key not in verifier.followers.all and key != verifier.probe.key:
         verifier.queue.ended(session, now)
+    # The prefix is cached under the session's cache namespace, so one without a namespace is not cached.
     if verifier.config.keeps and session.domain is not None:
         seconds = min(session.retention_s or RETENTION_S, verifier.config.max_retention_s)
         verifier.memory.keep(session, session.domain, now, seconds, verifier.config.shares)

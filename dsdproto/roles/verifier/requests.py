@@ -1,8 +1,8 @@
 """Handle requests from leaders: ASSIGN (up to the ASSIGNED response), VERIFY and FOLLOW.
 
-ASSIGN opens a session in one of three modes. A *served* session is verified here, one draft tree per VERIFY. A
-*followed* session is a hot standby: FOLLOW brings the tokens that another verifier produced, and a VERIFY promotes it
-to a served one. An *audit* recomputes another verifier's output to check it.
+ASSIGN opens an active session, a hot standby or an audit. An active session verifies one draft tree per VERIFY.
+A standby receives another verifier's tokens in FOLLOW messages, and becomes active with its next VERIFY. An audit
+recomputes another verifier's output to check it.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text, retry=verifier.queue.turnover.come_back(now, count))
     leader = verifier.node_ids.get(key[0], b"")
     if audit is None and key[0] != LOCAL_FAR:  # This node's own leader has no quota.
-        _check_share(verifier, leader, bool(assign.follow), now)
+        _check_quota(verifier, leader, bool(assign.follow), now)
     if audit is not None and not verifier.config.checks:
         text = "this verifier's model is not batch-invariant, so it cannot audit other verifiers"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "V-25", text)
     chain = prefix_of(assign, max_context) if audit is None else audited_prefix(assign, audit, max_context)
-    probing = is_probe(assign)
+    probing = is_probe(assign)  # A leader opens a short session to measure this verifier's speed.
     if probing and (timings := _shared_timings(verifier, now)) is not None:
         verifier.out.append(Send(*key, replace(_assigned(verifier), timings=timings)))
         return
@@ -67,9 +67,9 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     compile_effects = opening(session)  # Compile its grammar, if it has one.
     session.opening = bool(compile_effects)
     if audit is not None:
-        _begin_to_audit(verifier, session, audit, now)
+        _start_audit(verifier, session, audit, now)
     elif assign.follow:
-        _begin_to_follow(verifier, session, [chain.position])
+        _start_standby(verifier, session, [chain.position])
         on_admitted(verifier, session, now)
     elif verifier.queue.enter(session, now, verifier.out):
         on_admitted(verifier, session, now)
@@ -87,15 +87,15 @@ def _shared_timings(verifier: VerifierState, now: float) -> tuple[int, ...] | No
     return verifier.probe.timings(now)
 
 
-def _check_share(verifier: VerifierState, leader: bytes, follow: bool, now: float) -> None:
+def _check_quota(verifier: VerifierState, leader: bytes, follow: bool, now: float) -> None:
     """Raise PeerError if a leader is over its fair share of session slots. Evicted idle sessions still count."""
     own = [key for key, session in verifier.sessions.items() if session.leader == leader]
     served = sum([key not in verifier.followers.all for key in own])
-    # Followed sessions yield to served ones, but a VERIFY makes them served without another check.
+    # Standby sessions yield to active ones, but a VERIFY makes them active without another check.
     held = len(own) if follow else served
     free = verifier.config.max_sessions + verifier.config.max_waiting - verifier.served - (held - served)
-    if (places := verifier.queue.free_places) > 0:  # A full queue gives its own refusal.
-        free = min(free, places)
+    if (queue_slots := verifier.queue.free_places) > 0:  # A full queue gives its own refusal.
+        free = min(free, queue_slots)
     if not within_share(held, free, GATEWAY_RATIO):
         text = f"session refused: this leader has {held} sessions, which is its share of this verifier's limit"
         retry = verifier.queue.turnover.come_back(now, len(verifier.queue.admission.inside))
@@ -164,7 +164,7 @@ def handle_verify(verifier: VerifierState, key: Key, verify: Verify, now: float)
         )
     check_verify(verify, session, verifier.config.max_nodes, verifier.config.offer.max_context)
     verifier.followers.asked = now
-    # A follower is promoted, and must now pass admission like any other session.
+    # A standby becomes active, and must now pass admission like any other session.
     if verifier.followers.all.pop(key, None) is not None:
         session.idle_since, session.entered = None, now
         verifier.queue.come_back(session, now, verifier.out)
@@ -199,7 +199,7 @@ def handle_follow(verifier: VerifierState, key: Key, follow: Follow, now: float)
     check_follow(follow, session, verifier.config.offer.max_context)
     if key not in verifier.followers.all:
         verifier.queue.admission.leave(session)
-        _begin_to_follow(verifier, session, [])
+        _start_standby(verifier, session, [])
         if key == verifier.probe.key:
             verifier.probe = Probe()
         session.away = False
@@ -216,13 +216,14 @@ def handle_follow(verifier: VerifierState, key: Key, follow: Follow, now: float)
     follower.owed.append(session.chain.position)
 
 
-def _begin_to_follow(verifier: VerifierState, session: Session, owed: list[int]) -> None:
-    if not verifier.followers.take(session, owed, verifier.queue.admission):
+def _start_standby(verifier: VerifierState, session: Session, ack_positions: list[int]) -> None:
+    """Make the session a standby that must acknowledge these positions. Raises PeerError if there is no capacity."""
+    if not verifier.followers.take(session, ack_positions, verifier.queue.admission):
         text = "this verifier has no capacity for a standby copy of another session alongside its active ones"
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text)
 
 
-def _begin_to_audit(verifier: VerifierState, session: Session, start: int, now: float) -> None:
+def _start_audit(verifier: VerifierState, session: Session, start: int, now: float) -> None:
     """Start an audit. It recomputes everything, without cached or downloaded state (clause V-25)."""
     session.ended = session.invited = True
     session.domain = session.sources = None

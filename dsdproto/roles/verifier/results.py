@@ -18,8 +18,10 @@ from dsdproto.wire.messages import Verdict
 def handle_result(verifier: VerifierState, event: Computed, now: float) -> None:
     """Apply the result of a model job, and queue the messages that follow from it in ``verifier.out``.
 
-    A job either exports a KV block to another verifier, works on a followed session (a standby copy or an audit), or
-    serves active sessions: a batch of VERIFY requests and at most one prefill chunk.
+    A job either exports a KV block to another verifier, does background work for a standby copy or an audit, or
+    serves active sessions: a batch of VERIFY requests and at most one prefill chunk. Each VERIFY yields either the
+    accepted path through its draft tree, or an error text. The time of that work is recorded, so that background work
+    can yield to it.
 
     :raises LocalError: the job is not in flight.
     """
@@ -48,7 +50,7 @@ def handle_result(verifier: VerifierState, event: Computed, now: float) -> None:
         return
     done: VerifyDone = event.result
     # A session can share no more positions than the model actually had cached.
-    for key, num_cached in event.result.had.items():  # A recurrent model may get less out of a fork than was planned.
+    for key, num_cached in event.result.had.items():  # A recurrent model may reuse less of a prefix than planned.
         verifier.memory.overlap.truncate(key, num_cached)
     if job.prefill is not None and isinstance(done.prefilled, int):
         _on_prefill_result(verifier, job, job.prefill, done, now)
@@ -76,6 +78,7 @@ def handle_result(verifier: VerifierState, event: Computed, now: float) -> None:
 
 
 def _time_pass(verifier: VerifierState, job: Job, done: VerifyDone, now: float) -> None:
+    """Record a forward pass's duration for prefill planning, and for a speed probe if one was in the batch."""
     verifier.counters.forwards += 1
     verifier.forward = now - job.started
     verifier.pipeline.observe(done.rows, done.seconds)
@@ -115,7 +118,7 @@ def _on_prefill_result(verifier: VerifierState, job: Job, session: Session, done
 def _on_follower_result(
     verifier: VerifierState, job: Job, follower: Follower[Session], event: Computed, now: float
 ) -> None:
-    """Handle a finished job for a followed or audited session (clauses V-15 and V-21)."""
+    """Handle a finished background job for a standby copy of a session, or for an audit (clauses V-15 and V-21)."""
     verifier.followers.worked(now - job.started, now)
     session, before = follower.session, follower.session.cached
     if session.key in verifier.memory.release:
@@ -141,7 +144,12 @@ def _on_check_result(verifier: VerifierState, follower: Follower[Session], walk:
 
 
 def _verdict(verifier: VerifierState, session: Session, walk: Walked, done: VerifyDone, waited: float) -> Verdict:
-    """Append the new tokens to the session and return its VERDICT. ``waited``: seconds that the VERIFY was queued."""
+    """Append the new tokens to the session and return its VERDICT.
+
+    :param walk: the result of checking the draft tree, with any tokens that a grammar forces next and any new drafts
+        from the model's draft head.
+    :param waited: seconds that the VERIFY was queued.
+    """
     request = session.pending
     assert request is not None
     # ``walk.tokens`` holds ``depth`` accepted drafts, then the target's own token unless a draft ended the stream.

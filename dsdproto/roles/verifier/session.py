@@ -1,4 +1,8 @@
-"""A verifier's state for each session and for each job in flight."""
+"""A verifier's state for each session and for each job in flight.
+
+A leader opens a session with ASSIGN, which the verifier confirms with ASSIGNED. In each round, the leader then sends
+draft tokens in a VERIFY and gets a VERDICT back.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ class Session:
     since: float
     """time at which the session reached its leader"""
     nodes: int
-    """maximum rows of one VERIFY"""
+    """maximum token positions (batch rows) of one VERIFY"""
     cached: int = 0
     """leading positions of ``chain`` that are in the model's KV cache"""
     round: int = 0
@@ -47,7 +51,7 @@ class Session:
     assigned: bool = False
     """ASSIGNED was sent"""
     entered: float = 0.0
-    """time of its first admission"""
+    """time at which it was first admitted to the KV cache"""
     away: bool = False
     """whether it was evicted while idle"""
     idle_since: float | None = None
@@ -55,7 +59,7 @@ class Session:
     """(time, queue position, computed positions) of its last PROGRESS"""
     domain: bytes | None = None
     sources: bytes | None = None
-    """node ids of verifiers that may have its state"""
+    """node ids of verifiers that may have its KV state for download"""
     kept: bool = False
     """whether its prefix has moved to the prefix cache"""
     shared: tuple[Key, int] | None = None
@@ -64,7 +68,7 @@ class Session:
     logprobs: int | None = None
     """the ``logprobs`` field of ASSIGN"""
     notary: Notary | None = None
-    """signer of its verdicts, if a receipt was requested"""
+    """signer of its verdicts, if the client requested a signed receipt"""
     verifies_from: int | None = None
     """position of the first VERIFY since another verifier last ran the session (clause V-24)"""
     opening: bool = False
@@ -77,7 +81,7 @@ class Session:
     prefilled: int = 0
     """positions prefilled for it here; the rest of ``cached`` was reused or downloaded (clause V-26)"""
     piped: int = 0
-    """positions completed by a pipelined prefill that it has not adopted yet"""
+    """positions completed by a prefill pipelined across machines, but not yet counted in ``cached``"""
     leader: bytes = b""
     """node id of its leader"""
     assist: int | None = None
@@ -97,10 +101,12 @@ class Session:
         return self._prompt + self.chain.tokens_from(len(self._prompt))
 
     def asked(self, now: float) -> None:
-        """Record the arrival of a VERIFY, to update :attr:`returns`."""
+        """Record the arrival of a VERIFY in the moving average of the time since the previous VERDICT."""
         if self.answered is not None:
-            took = now - self.answered
-            self.returns = took if self.returns is None else self.returns + RETURN_GAIN * (took - self.returns)
+            elapsed_s = now - self.answered
+            self.returns = (
+                elapsed_s if self.returns is None else self.returns + RETURN_GAIN * (elapsed_s - self.returns)
+            )
             self.answered = None
 
     @property
@@ -110,7 +116,7 @@ class Session:
 
     @property
     def scope(self) -> bytes:
-        """The cache domain, or else the session's own digest, that is hashed into its block names (clause ST-14)."""
+        """The salt of its KV block hashes: its cache isolation domain, or else its own digest (clause ST-14)."""
         return self.domain or self.chain.digest_at(0)
 
     @property
@@ -125,7 +131,7 @@ class Session:
 
     @property
     def size(self) -> int:
-        """Positions that it needs for its next request."""
+        """KV cache positions that it needs for its next VERIFY."""
         return self.chain.position + self.nodes
 
     @property
@@ -140,7 +146,7 @@ class Session:
 
     @property
     def missing(self) -> int:
-        """Prefix positions not computed yet; the last one always belongs to the next score."""
+        """Number of positions left to prefill, excluding the last one, which the next VERIFY computes."""
         return max(0, self.chain.position - 1 - self.cached)
 
     def is_behind(self, piece: int) -> bool:
@@ -168,7 +174,7 @@ class Job:
     prefill: Session | None
     """the session for which the job prefills a chunk"""
     follower: Follower[Session] | None = None
-    """the follower, if the job only prefills (``prefill``) or checks a followed session"""
+    """set if the job only prefills (``prefill``) or checks a session for which this verifier is a standby"""
     blocks: int = 0
     """number of downloaded KV blocks that the job imports for ``prefill``"""
     gives: bool = False

@@ -1,4 +1,4 @@
-"""The mutable state and pending effects that all of the verifier's modules share."""
+"""The mutable state and pending I/O requests that all of the verifier's modules share."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ BEGIN = "begin"
 
 @dataclass(slots=True)
 class VerifierState(Speaker):
-    """State that the verifier's functions operate on. They append their effects to :attr:`out`, in order."""
+    """State that the verifier's functions operate on. They append their I/O requests to :attr:`out`, in order."""
 
     config: VerifierConfig
     counters: VerifierCounters = field(default_factory=VerifierCounters)
@@ -69,6 +69,7 @@ class VerifierState(Speaker):
     """peer's node id, by link"""
     assistant: Assistant = field(default_factory=Assistant)
     """computes layers for another verifier's prefill while this one is idle"""
+    # The running or latest speed test: a short session with which a leader times this verifier.
     probe: Probe = field(default_factory=Probe)
 
     def __post_init__(self) -> None:
@@ -92,7 +93,7 @@ class VerifierState(Speaker):
 
     @property
     def served(self) -> int:
-        """Number of sessions being verified, not counting followed ones and probes."""
+        """Number of sessions being verified, not counting standby copies, audits and speed tests."""
         return len(self.sessions) - len(self.followers.all) - (self.probe.key in self.sessions)
 
     @property

@@ -1,4 +1,7 @@
-"""Decide when a machine applies its placement assignment. Times are in seconds."""
+"""Decide when a machine loads or unloads the model layers that the placement plan assigns to it.
+
+Each machine computes the plan from its peers' reports. Changes are debounced to avoid flapping. Times are in seconds.
+"""
 
 from __future__ import annotations
 
@@ -24,14 +27,14 @@ class Change:
     """A new assignment for a machine to apply now."""
 
     share: Share | None
-    """None means unload everything"""
+    """the layer range to load, and the reason; None means unload everything"""
     urgent: bool
     """whether the model is unavailable, in which case there are no active responses to wait for"""
 
 
 @dataclass(slots=True)
 class PlacementController:
-    """Placement controller of the machine ``me`` for one model. Call :meth:`look` about once a second.
+    """Placement controller of the machine ``me`` for one model. Poll it about once a second.
 
     :param lost: when a machine that held layers last disappeared. Set it at startup, when peers may not be linked yet.
     """
@@ -51,14 +54,15 @@ class PlacementController:
         """Return the change to apply now, if any. The caller must at once report the new layers as held but not ready.
 
         :param machines: all live machines, including this one.
-        :param quiet: no response is being generated on any of them.
+        :param layers: number of layers in the model.
+        :param quiet: no response is being generated on any machine.
         """
         if self._holders - {each.id for each in machines}:
             self.lost = now
         self._holders = {each.id for each in machines if each.holds is not None}
-        me, shares = next(each for each in machines if each.id == self.me), plan(machines, layers)
-        share = shares.get(self.me)
-        wanted = None if share is None else share.layers
+        me, assignments = next(each for each in machines if each.id == self.me), plan(machines, layers)
+        assignment = assignments.get(self.me)
+        wanted = None if assignment is None else assignment.layers
         if wanted == me.holds or me.room is None:  # Nothing to change, or its memory capacity is unknown.
             self._since, self.due = None, inf
             return None
@@ -67,12 +71,13 @@ class PlacementController:
         self.due = self._due(me, machines)
         if now < self.due:
             return None
-        if share is not None and not answers(machines, layers):  # The model is unavailable, so do not wait.
-            return Change(share, urgent=share.reason in (Reason.OWN, Reason.STANDS_IN))
+        if assignment is not None and not answers(machines, layers):  # The model is unavailable, so do not wait.
+            # Urgent if the machine always hosts these layers, or if the model cannot run without it.
+            return Change(assignment, urgent=assignment.reason in (Reason.OWN, Reason.STANDS_IN))
         # Count only machines that keep their layers: two that unload at once would each rely on the other.
-        staying = [each for each in machines if each.id in shares and shares[each.id].layers == each.holds]
+        staying = [each for each in machines if each.id in assignments and assignments[each.id].layers == each.holds]
         needed = me.holds is not None and not answers(staying, layers)
-        return Change(share, urgent=False) if (quiet or not me.ready) and not needed else None
+        return Change(assignment, urgent=False) if (quiet or not me.ready) and not needed else None
 
     def _due(self, me: Machine, machines: Sequence[Machine]) -> float:
         """Return when the pending change may be applied: once the plan is stable, and lost peers had time to return."""
@@ -80,6 +85,6 @@ class PlacementController:
         if self._wanted is None:
             return self._since + (SETTLE if me.ready else AGREE)
         if me.keeps and me.holds is None and me.room is not None and me.room.whole:
-            return self._since  # A permanent holder loads the model regardless of the other machines.
-        unknown = any(each.room is None for each in machines)
-        return max(self._since + (CAPACITY_TIMEOUT_S if unknown else AGREE), self.lost + GRACE)
+            return self._since  # It always hosts the model and has memory for all of it, so peers do not matter.
+        capacity_unknown = any(each.room is None for each in machines)
+        return max(self._since + (CAPACITY_TIMEOUT_S if capacity_unknown else AGREE), self.lost + GRACE)

@@ -1,4 +1,7 @@
-"""The per-machine inputs to placement, and checks for whether a set of machines holds a complete model."""
+"""Per-machine inputs for deciding where a model runs, and checks that a set of machines has all of its layers.
+
+A model is either loaded whole on one machine, or split by layers into a pipeline across several.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +20,9 @@ class ModelCapacity:
 
     whole: bool = False
     head: int = 0
-    """number of first layers that fit together with the embeddings and the output head"""
+    """number of layers that fit as the first pipeline stage, which also has the embeddings and the output head"""
     stage: int = 0
-    """number of later layers that fit"""
+    """number of layers that fit as a later pipeline stage"""
 
     def takes(self, span: Span, layers: int) -> bool:
         """Return whether ``span`` fits, for a model with ``layers`` layers."""
@@ -39,7 +42,7 @@ class Machine:
     room: ModelCapacity | None = None
     """its capacity; None while that is being determined"""
     keeps: bool = False
-    """whether it is a permanent holder, like the cluster's first machine: the plan never takes the model from it"""
+    """whether placement must never unload the model from it, as on the cluster's first machine"""
     fixed: bool = False
     """whether the user pinned its roles, so it never takes over layers. With ``keeps``, it loads a new model whole"""
     drafts: bool = False
@@ -49,17 +52,17 @@ class Machine:
     seconds: float | None = None
     """seconds per forward pass of the whole model on this machine; None if unknown, and 0 if it does not measure"""
     context: int = 0
-    """the context length in tokens that it offers, as a whole holder or as the head of a split model; 0 if none"""
+    """the context length in tokens that it offers, with the whole model or as the first stage; 0 if none"""
 
 
 def copies(spans: Collection[Span], layers: int) -> int:
     """Return the number of complete copies of a model with ``layers`` layers that these spans form.
 
-    All partial spans together count as at most one copy, since a pipeline stage serves only one head.
+    All partial spans together count as at most one copy, since a stage belongs to only one pipeline.
     """
     stages = [span for span in spans if span[0]]
-    split = any(not first and last < layers and not gaps(last, layers, stages) for first, last in spans)
-    return sum(span == (0, layers) for span in spans) + split
+    has_pipeline = any(not first and last < layers and not gaps(last, layers, stages) for first, last in spans)
+    return sum(span == (0, layers) for span in spans) + has_pipeline
 
 
 def answers(machines: Iterable[Machine], layers: int) -> bool:

@@ -28,7 +28,7 @@ class Reason(Enum):
     """Why a machine is assigned the model or some of its layers."""
 
     OWN = "own"
-    """it is a permanent holder, or the user pinned its roles"""
+    """the model is pinned to it, as to the machine that founded the cluster, or the user pinned its roles"""
     FASTER = "faster"
     IDLE = "idle"
     """it has no useful draft model, so it shares the load"""
@@ -53,21 +53,22 @@ def plan(machines: Iterable[Machine], layers: int) -> Plan:
     """Return assignments by machine ID for a model with ``layers`` layers. Machines not in the result hold nothing."""
     known, whole = sorted(machines, key=lambda each: each.id), (0, layers)
     shares: Plan = {}
-    # Permanent holders and pinned machines keep their layers. A permanent holder without any loads all, if they fit.
+    # A machine with a pinned model or pinned roles keeps its layers. A pinned model is loaded whole if the machine
+    # has no layers yet and enough memory.
     for each in known:
         if each.holds is not None and (each.keeps or each.fixed):
             shares[each.id] = Share(each.holds, Reason.OWN)
         elif each.keeps and _room(each).whole:
             shares[each.id] = Share(whole, Reason.OWN)
-    free = [each for each in known if not each.fixed]  # A pinned machine never takes over other layers.
-    eligible = [each for each in free if each.id not in shares and (_room(each).whole or each.holds == whole)]
+    movable = [each for each in known if not each.fixed]  # A machine with pinned roles never takes over other layers.
+    eligible = [each for each in movable if each.id not in shares and (_room(each).whole or each.holds == whole)]
     holders = [each for each in known if each.id in shares and shares[each.id].layers == whole]
     available = _copies(shares, layers) > 0
     for name, reason in _assign_for_speed(eligible, holders, whole).items():
         shares[name] = Share(whole, reason if available else Reason.STANDS_IN)
     shares = _add_replicas(shares, eligible, 2 if len(known) >= MIN_QUORUM_MACHINES else 1, layers)
     if not _copies(shares, layers):
-        return _fill_missing_layers(shares, free, layers)
+        return _fill_missing_layers(shares, movable, layers)
     return _split_with_longer_context(known, layers) | shares
 
 
@@ -80,8 +81,8 @@ def preferred(machines: Iterable[Machine]) -> list[str]:
 
     def order(each: Machine) -> tuple[float, bool, str]:
         # A drafter is needed for drafting, so it must be clearly faster to be preferred as the verifier.
-        own = each.keeps or each.fixed
-        return (each.seconds or (0.0 if own else inf)) * (1.0 if own else DRAFTER_MARGIN), not own, each.id
+        pinned = each.keeps or each.fixed
+        return (each.seconds or (0.0 if pinned else inf)) * (1.0 if pinned else DRAFTER_MARGIN), not pinned, each.id
 
     return [each.id for each in sorted(holders, key=order)]
 
@@ -101,7 +102,7 @@ def _copies(shares: Mapping[str, Share], layers: int) -> int:
 
 
 def _split_with_longer_context(known: Sequence[Machine], layers: int) -> Plan:
-    """Return the current shares of a split model that offers a longer context than any whole copy, or else none."""
+    """Return the current layout of a split model that offers a longer context than any whole copy, or else none."""
     parts = {each.id: each.holds for each in known if each.holds is not None and each.holds != (0, layers)}
     split = max((each.context for each in known if each.id in parts), default=0)
     whole = max((each.context for each in known if each.holds == (0, layers)), default=0)
@@ -115,7 +116,7 @@ def _assign_for_speed(eligible: Sequence[Machine], holders: Sequence[Machine], w
     best = min([each.seconds for each in holders or eligible if each.seconds], default=None)
     reasons = {}
     for each in eligible:
-        # A machine without a forecast has to load the model to be measured.
+        # A machine without a speed estimate has to load the model to be measured.
         useful = best is not None and would_get_sessions(each.seconds or best, best)
         if best and each.seconds and would_get_sessions(each.seconds, best, sessions=1):
             reasons[each.id] = Reason.FASTER
@@ -133,27 +134,29 @@ def _add_replicas(shares: Plan, eligible: Sequence[Machine], wanted: int, layers
     return shares
 
 
-def _fill_missing_layers(own: Plan, free: Sequence[Machine], layers: int) -> Plan:
-    """Complete a plan ``own`` that lacks layers when no idle machine can hold the whole model.
+def _fill_missing_layers(own: Plan, movable: Sequence[Machine], layers: int) -> Plan:
+    """Complete a plan that lacks layers when no idle machine can hold the whole model.
 
     As many machines as possible keep their layers, and the others take the rest. If that is not enough, nothing moves.
     """
-    held = {each.id: Share(each.holds, Reason.STANDS_IN) for each in free if each.holds is not None} | own
+    held = {each.id: Share(each.holds, Reason.STANDS_IN) for each in movable if each.holds is not None} | own
     if _copies(held, layers):
         # Release machines that can draft first.
-        for each in sorted(free, key=lambda each: not each.drafts):
+        for each in sorted(movable, key=lambda each: not each.drafts):
             rest = {name: share for name, share in held.items() if name != each.id}
             if each.id not in own and _copies(rest, layers):
                 held = rest
         return held
-    if large := next((each for each in free if _room(each).whole), None):
+    if large := next((each for each in movable if _room(each).whole), None):
         return held | {large.id: Share((0, layers), Reason.OWN)}
     # A machine that holds more than its reported capacity could not load that much again, so it keeps its layers.
-    capacities = {each.id: _room(each) for each in free if each.holds is None or _room(each).takes(each.holds, layers)}
+    capacities = {
+        each.id: _room(each) for each in movable if each.holds is None or _room(each).takes(each.holds, layers)
+    }
     taken = fill([share.layers for name, share in held.items() if name not in capacities], capacities, layers)
     if taken is None:
         return held
-    for each in sorted(free, key=lambda each: not each.keeps):
+    for each in sorted(movable, key=lambda each: not each.keeps):
         if each.id in capacities and each.id in held:
             others = {name: capacity for name, capacity in capacities.items() if name != each.id}
             found = fill([share.layers for name, share in held.items() if name not in others], others, layers)

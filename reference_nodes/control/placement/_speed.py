@@ -1,4 +1,4 @@
-"""Compare machines by the completion time estimate with which leaders route responses. Times are in seconds."""
+"""Decide whether a machine is fast enough to be a useful replica, by the router's latency estimate in seconds."""
 
 from __future__ import annotations
 
@@ -20,15 +20,16 @@ MIN_REPORTED_CHANGE = 1.15
 
 @lru_cache(maxsize=1024)
 def would_get_sessions(forward_s: float, holder_forward_s: float, sessions: int = PEAK_SESSIONS) -> bool:
-    """Return whether a leader would route one of ``sessions`` concurrent responses to a machine instead of a holder.
+    """Return whether a leader would route the last of ``sessions`` concurrent requests to a new, idle replica.
 
-    Both are given by the time of a forward pass. Links are left out, since each leader has different ones.
+    ``forward_s`` is its forward pass time, and ``holder_forward_s`` that of the existing replica, which serves the
+    other requests. Network latency is ignored, since it differs for each leader.
     """
     others = sessions - 1
-    holder = Route(_planner(holder_forward_s), PROMPT_TOKENS, others, others * PROMPT_TOKENS)
+    existing = Route(_planner(holder_forward_s), PROMPT_TOKENS, others, others * PROMPT_TOKENS)
     candidate = Route(_planner(forward_s), PROMPT_TOKENS)
-    response = Response(PROMPT_TOKENS, RESPONSE_TOKENS, holder.planner.forward)
-    return choose_route([holder, candidate], response) == 1
+    response = Response(PROMPT_TOKENS, RESPONSE_TOKENS, existing.planner.forward)
+    return choose_route([existing, candidate], response) == 1
 
 
 def _planner(forward_s: float) -> DraftPlanner:
@@ -52,7 +53,7 @@ class Speed:
             self.seconds = seconds
 
     def compare(self, holder_forward_s: float) -> None:
-        """Track the ratio to a holder's time. After a model change, it gives a forecast without a benchmark."""
+        """Track the slowdown relative to an existing replica, to estimate a new model's time without a benchmark."""
         if self.seconds is not None:
             self._slowdown = self.seconds / holder_forward_s
         elif self._slowdown is not None:

@@ -275,7 +275,7 @@ def _parts(
 ) -> tuple[Tree | None, list[tuple[int, Tree, str]]]:
     """Split a block into units. Return their parent element, and (offset, tree, text to prepend) for each.
 
-    :param goes_on: whether the block continues the parent element of earlier units.
+    :param continues_parent: whether the block continues the parent element of earlier units.
     """
     line = (block.map or (0, 0))[0]
     begin = source.line(line)

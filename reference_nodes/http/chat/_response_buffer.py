@@ -1,7 +1,7 @@
 """Buffer one streamed response for any number of readers. Each reader gets all of it, whenever it connects.
 
-The readers are web UI pages. The buffer holds the reasoning, the text as pieces labeled with their drafter, the same
-text as fragments of rendered Markdown (``units``), and status events. More text may change units that were already
+The readers are web UI pages. The buffer holds the reasoning, the text as spans labeled with their drafter, the same
+text as fragments of rendered Markdown, and status events. More text may change fragments that were already
 sent, in which case readers get them again.
 """
 
@@ -100,7 +100,7 @@ class ResponseBuffer:
             self._notify()
         if self._prefix:
             await self._write("")
-        self._changed(await STREAM_PARSER.in_turn(self._markdown.finish))
+        self._sync_fragments(await STREAM_PARSER.in_turn(self._markdown.finish))
         self._events.append({"done": figures(answer)})
 
     def end(self, fault: ApiError | None = None) -> None:
@@ -118,10 +118,10 @@ class ResponseBuffer:
 
     async def _write(self, text: str) -> None:
         text, self._prefix = self._prefix + text, ""
-        self._changed(await STREAM_PARSER.in_turn(self._markdown.push, text))
+        self._sync_fragments(await STREAM_PARSER.in_turn(self._markdown.push, text))
 
-    def _changed(self, unit: int | None) -> None:
-        """Copy the parser's units from index ``unit`` on, and rewind the readers that are past it."""
+    def _sync_fragments(self, unit: int | None) -> None:
+        """Copy the Markdown fragments from index ``unit`` on, and rewind the readers that are past it."""
         if unit is not None:
             self._units[unit:] = self._markdown.units[unit:]
             for cursor in self._cursors:
@@ -170,16 +170,16 @@ class ResponseBuffer:
             self.read = trio.current_time()
 
     def _unread_events(self, cursor: ReadCursor) -> Iterable[dict[str, Any]]:
-        pieces, units, news = self._pieces[cursor.pieces :], self._units[cursor.units :], self._events[cursor.news :]
+        pieces, units, events = self._pieces[cursor.pieces :], self._units[cursor.units :], self._events[cursor.news :]
         first = cursor.units
         cursor.pieces, cursor.units, cursor.news = len(self._pieces), len(self._units), len(self._events)
-        thought, cursor.thoughts = "".join(self._reasoning[cursor.thoughts :]), len(self._reasoning)
-        if thought:
-            yield {"thought": thought, "tokens": self._tokens, "accepted": self._accepted}
+        reasoning, cursor.thoughts = "".join(self._reasoning[cursor.thoughts :]), len(self._reasoning)
+        if reasoning:
+            yield {"thought": reasoning, "tokens": self._tokens, "accepted": self._accepted}
         if pieces or units:
             delta = {"pieces": merge_pieces(pieces), "tokens": self._tokens, "accepted": self._accepted}
             yield {**delta, "units": [first, units]}
-        yield from news
+        yield from events
 
 
 def _without_traceback(fault: ApiError) -> ApiError:

@@ -1,13 +1,16 @@
 """The web UI's chat endpoints. Responses are streams of server-sent events, one JSON object each.
 
-Events: ``answer`` is the id for resuming the stream. ``context`` has the context ``size``, the tokens ``used`` by the
-prompt and the number of messages ``left_out``. ``thought`` is more reasoning. ``pieces`` is more text, each piece with
-its drafter's short id (null: the target). Both carry the running counts ``tokens`` and ``accepted``, and ``pieces``
-also carries the changed ``units`` from a given index on (see :mod:`~reference_nodes.http.chat._incremental_markdown`).
-The others are ``waiting``, ``interrupted``, ``resumed``, and finally ``done`` or ``error``.
+The events, by JSON key:
 
-A unit is a fragment of rendered Markdown, such as a paragraph or a table row. Each response is generated into a buffer
-(``ResponseBuffer``) that ``ResponseStore`` stores by id, so a browser can disconnect and replay it later.
+- ``answer``: the id for resuming the stream.
+- ``context``: the context ``size``, the tokens ``used`` by the prompt and the number of messages ``left_out``.
+- ``thought``: a reasoning delta, with the running counts ``tokens`` and ``accepted``.
+- ``pieces``: a text delta, as spans with their drafter's short id (null: the target), and the same counts.
+  Its ``units`` field replaces the rendered Markdown fragments, such as paragraphs or table rows, from a given index on
+  (see :mod:`~reference_nodes.http.chat._incremental_markdown`).
+- ``waiting``, ``interrupted``, ``resumed``, and finally ``done`` or ``error``.
+
+Each response is buffered and stored by id, so a browser can disconnect and replay it later.
 """
 
 from __future__ import annotations
@@ -130,12 +133,12 @@ class ReplayEndpoint:
 
 
 async def markdown(http: Http) -> Response:
-    """Render each Markdown text of ``{"texts": [...]}`` as a list of units. Raises :class:`ApiError`."""
+    """Render each Markdown text of ``{"texts": [...]}`` as a list of fragments. Raises :class:`ApiError`."""
     try:
         texts = _texts(await read_body(http))
     except ClientGone:
         return Response()
-    found: list[bytes] = []
+    rendered: list[bytes] = []
     worker = GUEST_HISTORY_PARSER if current_caller.get().kind == "guest" else HISTORY_PARSER
 
     async def read() -> None:
@@ -143,13 +146,13 @@ async def markdown(http: Http) -> Response:
         for text in texts:
             characters += len(text)
             given_up = given_up or characters > MAX_CHARACTERS or size > MAX_BYTES
-            units = None if given_up else await worker.in_turn(worker.call, len(text), as_json, text)
-            given_up = units is None
-            found.append(units or as_json(text, plain=True))
-            size += len(found[-1])
+            fragments = None if given_up else await worker.in_turn(worker.call, len(text), as_json, text)
+            given_up = fragments is None
+            rendered.append(fragments or as_json(text, plain=True))
+            size += len(rendered[-1])
 
     await while_connected(http.receive, read)
-    return Response(b'{"texts":[%b]}' % b",".join(found), media_type="application/json")
+    return Response(b'{"texts":[%b]}' % b",".join(rendered), media_type="application/json")
 
 
 def _texts(body: bytes) -> list[str]:
@@ -166,12 +169,15 @@ class _MarkdownEndpoint:
 
     def __init__(self, service: Service) -> None:
         self._service = service
-        self._of_owner, self._of_others = trio.CapacityLimiter(MAX_CONCURRENT), trio.CapacityLimiter(MAX_CONCURRENT)
+        self._owner_limiter, self._others_limiter = (
+            trio.CapacityLimiter(MAX_CONCURRENT),
+            trio.CapacityLimiter(MAX_CONCURRENT),
+        )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         http = Http(scope, receive)
         self._service.access.check(http.headers)
-        in_progress = self._of_owner if current_caller.get() == OWNER else self._of_others
+        in_progress = self._owner_limiter if current_caller.get() == OWNER else self._others_limiter
         if not in_progress.available_tokens:
             raise ApiError(503, f"{MAX_CONCURRENT} Markdown requests are in progress. Try again.", code="overloaded")
         async with in_progress:

@@ -41,16 +41,19 @@ class Visitor:
     """Timeout for each request."""
     under_way: set[trio.CancelScope] = field(default_factory=set)
 
-    def hang_up(self) -> None:
+    def cancel_requests(self) -> None:
+        """Cancel all requests in progress."""
         for scope in self.under_way:
             scope.cancel()
 
 
 def guest_visitor(routes: Sequence[Route], service: Service) -> Visitor:
+    """Return the application and limits for one guest. Unknown URLs get 404."""
     return Visitor(_app(routes, service, ApiError(404, "Guests can only use the chat.", code="unknown_url")))
 
 
 def anonymous_visitor(routes: Sequence[Route], service: Service) -> Visitor:
+    """Return the application and limits that all callers without a valid key share. Unknown URLs get 401."""
     no_route = ApiError(401, "Guest access needs a QR code. Ask the owner for a new one.", code="guest_key_needed")
     return Visitor(_app(routes, service, no_route), math.inf, ANONYMOUS_TIMEOUT_S)
 

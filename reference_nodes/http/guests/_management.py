@@ -154,6 +154,6 @@ class GuestManager:
         await self._registry.remove(guest)
         if (app := self._apps.pop(guest, None)) is not None:
             self._node.guests.put_out(guest)
-            self._visitors.pop(guest).hang_up()
+            self._visitors.pop(guest).cancel_requests()
             app.answers.stop_all()
         return Response(status_code=204)

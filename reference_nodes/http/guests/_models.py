@@ -1,6 +1,6 @@
-"""Select the target model for guests, and a matching draft model that is small enough for a browser.
+"""Select the target model for guest users of the web chat, and a matching draft model that fits in a browser.
 
-A guest is an invited browser that chats and drafts for its own requests.
+Each guest's browser downloads the draft model from this node, and runs it to speed up that guest's own requests.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ class GuestModels:
         self._searching = False
 
     async def target(self) -> Target:
-        """Return the default model, or this node's own if ``dsdp serve`` sees several. Raises :class:`RequestError`."""
+        """Return the cluster's default model. Raises :class:`RequestError`.
+
+        If ``dsdp serve`` sees several models, return this node's own, or else the first by name.
+        """
         offers = self._catalogue.offers()
         named = self._catalogue.chosen() or min(offers) if len(offers) > 1 and self._node.upkeep is None else None
         try:
@@ -79,7 +82,10 @@ class GuestModels:
         self._searching, self._retry_at = False, math.inf if self.offer.image else trio.current_time() + SEARCH_RETRY_S
 
     def token_ms(self, target: Target) -> float | None:
-        """Return ms per token without drafts on the fastest verifier, to two digits, or None if not yet measured."""
+        """Return ms per token without drafts on the fastest verifier, or None if not yet measured.
+
+        This is the leader's estimate for a single-token forward pass, rounded to two significant digits.
+        """
         leader = self._node.host.machine.roles.get(Role.LEADER)
         links = leader.links.values() if isinstance(leader, Leader) else ()
         costs = [each.cost for each in links if each.model == target.name and each.cost is not None and each.cost.n]
@@ -113,7 +119,7 @@ def _best(target: Target, config: NodeConfig) -> Offer:
                 return Offer(image_of(name, source))
         except (ModelError, BackendError, OSError) as error:
             log.info("guests cannot draft with %s: %s", name, error)
-    # A tab holds the KV cache beside the weights.
+    # Suggest a download that needs under half of a browser tab's memory limit, to leave space for the KV cache.
     small = [each.name for each in known if not each.fetched and each.size and each.size.read < MAX_BYTES / 2]
     if small:
         return Offer(why=f"The machine has no draft model for a browser. Its owner can run: dsdp pull {small[0]}")

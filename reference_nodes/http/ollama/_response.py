@@ -44,15 +44,18 @@ class LineWriter(ResponseEncoder):
         self._num_logprobs_sent = 0
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
+        """Return the body of a non-streaming response, with any reasoning in its own field."""
         return self._thinking(self._last(text, calls), thought)
 
     def begin(self) -> Iterator[bytes]:
         yield from ()
 
     def think(self, text: str) -> Iterator[bytes]:
+        """Stream a reasoning delta."""
         yield line(self._thinking(self._chunk("", (), False), text))
 
     def more(self, text: str) -> Iterator[bytes]:
+        """Stream a text delta."""
         yield line(self._chunk(text, (), False))
 
     def waiting(self) -> bytes:
@@ -65,14 +68,15 @@ class LineWriter(ResponseEncoder):
         yield line(self._last("", ()))
 
     def _chunk(self, text: str, calls: Sequence[Call], done: bool) -> dict[str, Any]:
-        found = make_chunk(self._answer.target.name, text, self._chat)
+        """Return a chunk with the text, the complete tool calls, and any logprobs that have not been sent yet."""
+        chunk = make_chunk(self._answer.target.name, text, self._chat)
         # Ollama's arguments are a JSON object, so a truncated call cannot be sent.
-        if listed := [_tool_call(index, call) for index, call in enumerate(calls) if not call.cut]:
-            found["message"]["tool_calls"] = listed
+        if tool_calls := [_tool_call(index, call) for index, call in enumerate(calls) if not call.cut]:
+            chunk["message"]["tool_calls"] = tool_calls
         if logprobs := self._answer.judged(self._num_logprobs_sent):
             self._num_logprobs_sent += len(logprobs)
-            found["logprobs"] = chat_logprobs(logprobs, self._answer.target.vocabulary)["content"]
-        return {**found, "done": done}
+            chunk["logprobs"] = chat_logprobs(logprobs, self._answer.target.vocabulary)["content"]
+        return {**chunk, "done": done}
 
     def _thinking(self, document: dict[str, Any], thought: str) -> dict[str, Any]:
         if thought:

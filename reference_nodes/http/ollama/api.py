@@ -46,9 +46,11 @@ class Ollama(TranslatingApi):
         await send_response(answer, request, sender, LineWriter(answer, self.chat))
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
+        """Return the JSON body of an error response."""
         return {"error": error.text}
 
     def broken_off(self, error: ApiError) -> bytes:
+        """Return the last JSON line of a stream that an error interrupts."""
         return line(self.refusal(error))
 
 
@@ -65,6 +67,10 @@ class OllamaEndpoint(GenerationEndpoint):
         return await super().find(api, await listed_name(self._service, name))
 
     async def _respond(self, api: Api, request: Request, sender: Sender) -> None:
+        """Handle an unload request, and pass any other to the base class.
+
+        Only embedding models and models that were loaded on demand can be unloaded.
+        """
         if not isinstance(api, Ollama) or not api.unloads:
             await super()._respond(api, request, sender)
             return
@@ -82,10 +88,14 @@ class OllamaEndpoint(GenerationEndpoint):
         await sender.whole({**make_chunk(model.name, "", api.chat), "done": True, "done_reason": "unload"})
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
+        """Generate a response, or confirm the load if there is no prompt. Then apply ``keep_alive``.
+
+        It has no effect on a model that stays loaded permanently, such as the cluster's default.
+        """
         assert isinstance(api, Ollama)
         node = self._service.node
-        fixed = target.name not in expiries(node) and await cluster_model(node) in (None, target.name)
-        if fixed and api.keep_alive_s == 0:
+        is_permanent = target.name not in expiries(node) and await cluster_model(node) in (None, target.name)
+        if is_permanent and api.keep_alive_s == 0:
             request = replace(request, ignored=(*request.ignored, "keep_alive"))
             self._report_ignored(request, sender)
         try:
@@ -94,5 +104,5 @@ class OllamaEndpoint(GenerationEndpoint):
             else:
                 await sender.whole({**make_chunk(target.name, "", api.chat), "done": True, "done_reason": "load"})
         finally:  # Sent earlier, a keep-alive of 0 could unload the model before the session opens.
-            if not fixed and api.keep_alive_s is not None:
+            if not is_permanent and api.keep_alive_s is not None:
                 node.reports.request_keep_alive(target.name, api.keep_alive_s)

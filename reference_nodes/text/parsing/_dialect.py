@@ -54,17 +54,19 @@ def dialect_of(write: Render, literals: str, tokens: Mapping[str, int]) -> Diale
     turn = with_call.rpartition(QUESTION["content"])[2].partition(str(RESULT["content"]))[0]
     prompt = without_call.rpartition(QUESTION["content"])[2]
     reply = turn[next((at for at, (one, other) in enumerate(zip(turn, prompt)) if one != other), len(prompt)) :]
-    if fitting := [fmt for fmt in CALLS if _parses_sample(fmt, reasoning, reply if fmt.anchored else turn)]:
-        return Dialect(reasoning, max(fitting, key=lambda fmt: _similarity(fmt, turn)), True, tokens=tokens)
+    # A format that must start a message is matched against the reply alone, without the generation prompt.
+    if matching := [fmt for fmt in CALLS if _parses_sample(fmt, reasoning, reply if fmt.anchored else turn)]:
+        return Dialect(reasoning, max(matching, key=lambda fmt: _similarity(fmt, turn)), True, tokens=tokens)
     # Some templates only instruct the model how to call tools, and leave earlier calls to the client.
-    named = [fmt for fmt in CALLS if not fmt.anchored and _is_named(fmt, literals, tokens)]
-    unsupported = "Troms" in turn or bool(without_call and not with_call and not named)
-    named = named or [fmt for fmt in CALLS if fmt.name == BARE.name]
-    nearest = max(named, key=lambda fmt: (fmt.name == HERMES.name, _similarity(fmt, literals)))
+    mentioned = [fmt for fmt in CALLS if not fmt.anchored and _is_mentioned(fmt, literals, tokens)]
+    unsupported = "Troms" in turn or bool(without_call and not with_call and not mentioned)
+    mentioned = mentioned or [fmt for fmt in CALLS if fmt.name == BARE.name]
+    nearest = max(mentioned, key=lambda fmt: (fmt.name == HERMES.name, _similarity(fmt, literals)))
     return Dialect(reasoning, nearest, False, unsupported, tokens)
 
 
 def _uses_reasoning_format(fmt: ReasoningFormat, literals: str) -> bool:
+    """Return whether the template has the opening delimiter or, if reasoning is inline, at least the closing one."""
     return fmt.begin.strip() in literals or (not fmt.opener and fmt.end.strip() in literals)
 
 
@@ -90,6 +92,7 @@ def _similarity(fmt: CallFormat, text: str) -> int:
     )
 
 
-def _is_named(fmt: CallFormat, literals: str, tokens: Mapping[str, int]) -> bool:
+def _is_mentioned(fmt: CallFormat, literals: str, tokens: Mapping[str, int]) -> bool:
+    """Return whether the start of the format's first delimiter is in the template or is a special token."""
     first = split_delimiter(fmt.lead)[0]
     return first in literals or first in tokens

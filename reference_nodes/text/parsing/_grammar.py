@@ -20,14 +20,16 @@ CALL_ID = "/[A-Za-z0-9]{1,9}/"
 def thought_grammar(dialect: Dialect, in_reasoning: bool, answer: str, prefix: str, is_text: bool) -> str:
     """Return the ``start`` rule and its helpers, for a reasoning block followed by the rule named ``answer``.
 
-    :param begun: the prompt ends inside the reasoning block; otherwise the block is optional.
+    :param in_reasoning: the prompt ends inside the reasoning block; otherwise the block is optional.
     :param prefix: prefix for the names of the added rules.
-    :param words: the response is text for the user, which some formats start with a header.
+    :param dialect: the model's output format, with its reasoning and tool call delimiters.
+    :param is_text: the response is text for the user, which some formats start with a header.
     """
     fmt, rules = dialect.thought, Rules(dialect.tokens, prefix)
     assert fmt is not None
     # Any text without the end delimiter, followed by that delimiter.
     reasoning = rules.closed(rules.without(ANY, fmt.end), rules.atoms(fmt.end + fmt.opener))
+    # Formats without a start-of-message delimiter may put newlines after the reasoning.
     reasoning += "" if fmt.opener else f" {OPTIONAL_NEWLINES}"
     if not in_reasoning:
         # Some templates leave it to the model to open its first message.
@@ -59,26 +61,27 @@ def calls_grammar(
     Raises RequestError for a schema that cannot be enforced in this format.
     """
     fmt, reasoning, rules = dialect.calls, dialect.thought, Rules(dialect.tokens)
-    one = _call(rules, fmt, tools)
+    call_atoms = _call(rules, fmt, tools)
     if unenforced is not None:
         unenforced |= rules.unenforced
-    more = []
+    more_calls = []
     if several and fmt.between is not None:
         loose = fmt.between == "\n"  # Templates of one format differ in the newlines between and after calls.
-        more = [
-            f"({OPTIONAL_NEWLINES if loose else rules.delimiter(fmt.between)} {' '.join(one)})*",
+        more_calls = [
+            f"({OPTIONAL_NEWLINES if loose else rules.delimiter(fmt.between)} {' '.join(call_atoms)})*",
             *([OPTIONAL_NEWLINES] if loose else []),
         ]
-    atoms = [*rules.atoms(fmt.opening), *one, *more, *rules.atoms(fmt.closing)]
+    atoms = [*rules.atoms(fmt.opening), *call_atoms, *more_calls, *rules.atoms(fmt.closing)]
     calls = " ".join([OPTIONAL_NEWLINES, *atoms] if reasoning and not reasoning.opener and not fmt.anchored else atoms)
-    preface = rules.delimiter(reasoning.words[0]) if reasoning and reasoning.words else ""
+    # Some formats put a header before text for the user.
+    header = rules.delimiter(reasoning.words[0]) if reasoning and reasoning.words else ""
     if demanded:
         start = calls
     elif answer is not None:
-        start = f"{preface} %json {answer} | {calls}"
-    elif fmt.anchored:
-        text = ANY if preface else r"/([^{\[\s][\s\S]*)?/"  # which does not begin as JSON does
-        start = f"{preface} {rules.lexeme(_without_reasoning(dialect, text))} | {calls}"
+        start = f"{header} %json {answer} | {calls}"
+    elif fmt.anchored:  # A call cannot follow text in this format, so the response is one or the other.
+        text = ANY if header else r"/([^{\[\s][\s\S]*)?/"  # which does not begin as JSON does
+        start = f"{header} {rules.lexeme(_without_reasoning(dialect, text))} | {calls}"
     else:
         text = rules.without(_without_reasoning(dialect, ANY), fmt.lead)
         start = f"({rules.closed(text, atoms)}){'*' if several else '?'} {rules.lexeme(text)}"
@@ -86,7 +89,7 @@ def calls_grammar(
 
 
 def _without_reasoning(dialect: Dialect, text: str) -> str:
-    """Exclude text that opens a reasoning block, or a call that the model only considers there would be enforced."""
+    """Exclude text that opens a reasoning block. Otherwise, tool calls mentioned in it would be constrained too."""
     if dialect.thought is None or dialect.thought.opener:
         return text
     return f"({text} & ~(/\\s*/ {quoted(dialect.thought.begin.strip())} {ANY}))"

@@ -1,4 +1,8 @@
-"""Table-driven tests of the Reconciler: saved state, options and reports in; models, roles and actions out."""
+"""Table-driven tests of the Reconciler: saved state, options and reports in; models, roles and actions out.
+
+The Reconciler is the I/O-free controller of `dsdp up`. The cluster's desired model is a replicated (timestamp, name)
+value in which the highest timestamp wins. A change is pending until it is served or abandoned.
+"""
 
 from dataclasses import replace
 
@@ -21,10 +25,11 @@ from reference_nodes.control.placement import ModelCapacity
 from reference_nodes.network._peer_reports import Peer
 from reference_nodes.sessions import NoLeader
 
-NOW = 1000
+UNIX_TIME = 1000
 MODEL_A, MODEL_B, MODEL_C = DesiredModel(10, "a"), DesiredModel(20, "b"), DesiredModel(30, "c")
 VERIFIER_ROLES = (Role.LEADER, Role.VERIFIER, Role.VOTER)
-# The machine that created the cluster with `--model b`, which it holds permanently.
+# The machine that created the cluster with `--model b`. It has saved that option and the cluster's desired model,
+# and it holds that model permanently.
 CREATOR_STATE = SavedState(
     RoleAssignment(VERIFIER_ROLES, "b", None, ""), wish=MODEL_B, keeps=True, asked={"model": "b"}
 )
@@ -42,7 +47,11 @@ def cli_settings(name, **more):
 
 
 def make_peer(desired, previous=None, abandoned=0, *, serves=False, loads=False):
-    """A peer without free memory. With ``abandoned=None``, it runs version 0.5.0."""
+    """Return an idle peer without free memory, which reports ``desired`` as the cluster's model.
+
+    :param previous: the committed model, if ``desired`` is still pending.
+    :param abandoned: timestamp of the latest abandoned change, or 0. With None, the peer runs version 0.5.0.
+    """
     report = m.NodeReport(
         desired=to_wire(desired),
         previous=previous and to_wire(previous),
@@ -66,7 +75,7 @@ class Driver:
         self.results = dict(results)
         self.log = []
         self.now = 0.0
-        self.send(e.Start(NOW))
+        self.send(e.Start(UNIX_TIME))
         self.roles = {Role.CLIENT, *self.state.initial_assignment.roles}  # The roles at startup.
 
     def send(self, event):
@@ -115,6 +124,7 @@ class Driver:
 
 
 def table(names, rows):
+    """Parametrize a test from {test id: arguments}."""
     return pytest.mark.parametrize(names, rows.values(), ids=list(rows))
 
 
@@ -122,29 +132,31 @@ def table(names, rows):
     "saved, settings, desired",
     {
         "default after a restore": (SavedState(), {}, DesiredModel(1, "smollm2")),
-        "first choice": (SavedState(), cli_settings("a"), DesiredModel(NOW, "a")),
+        "first choice": (SavedState(), cli_settings("a"), DesiredModel(UNIX_TIME, "a")),
         "damaged state": (SavedState(), cli_settings("a", recovering=True), DesiredModel(2, "a")),
         "plain restart": (CREATOR_STATE, {"model": "b"}, MODEL_B),
         "same model typed": (CREATOR_STATE, cli_settings("b"), MODEL_B),
-        "other model typed": (CREATOR_STATE, cli_settings("a"), DesiredModel(NOW, "a")),
+        "other model typed": (CREATOR_STATE, cli_settings("a"), DesiredModel(UNIX_TIME, "a")),
         "repeated command": (replace(CREATOR_STATE, typed_model="a"), cli_settings("a"), MODEL_B),
         "repeated model, new roles": (
             replace(CREATOR_STATE, typed_model="a"),
             cli_settings("a", roles=VERIFIER_ROLES),
             MODEL_B,
         ),
-        "edited file": (CREATOR_STATE, {"model": "a"}, DesiredModel(NOW, "a")),
+        "edited file": (CREATOR_STATE, {"model": "a"}, DesiredModel(UNIX_TIME, "a")),
         "stale file": (replace(CREATOR_STATE, stale_option=True), {"model": "a"}, MODEL_B),
     },
 )
 def test_only_a_users_change_creates_a_version(saved, settings, desired):
+    """Only a user's choice gets the current time. The default model gets timestamp 1, and a recovered one gets 2."""
     state = Driver(saved, first=True, **settings).state
     assert state.saved.wish == desired
     assert state.initial_assignment.model == desired.model
 
 
-@table("had, stamp", {"replaced here": ("aa", NOW), "replaced on another machine": ("bb", MODEL_B.stamp)})
+@table("had, stamp", {"replaced here": ("aa", UNIX_TIME), "replaced on another machine": ("bb", MODEL_B.stamp)})
 def test_different_files_are_a_change_only_if_replaced_here(had, stamp):
+    """The cluster wants weights with digest "aa", and the local files have "bb". The rows vary their last digest."""
     saved = replace(CREATOR_STATE, wish=replace(MODEL_B, weights="aa"), weights=had)
     driver = Driver(saved, {e.Identify: e.Source("b", "b", "bb")}, first=True)
     assert driver.state.saved.wish.stamp == stamp
@@ -173,7 +185,7 @@ def test_different_files_are_a_change_only_if_replaced_here(had, stamp):
     },
 )
 def test_replication(own, peer, expected):
-    """``own`` and ``expected`` are (committed model, pending model, stamp of the last abandoned change)."""
+    """``own`` and ``expected`` are (committed model, pending model, timestamp of the last abandoned change)."""
     driver = Driver(VOTER_STATE.with_register(ModelRegister(*own)))
     driver.run(20, peer)
     assert driver.state.saved.register == ModelRegister(*expected)
@@ -198,7 +210,7 @@ def test_newer_change_cancels_any_step_but_a_switch(step, cancelled):
     driver = Driver(CREATOR_STATE.with_register(ModelRegister(MODEL_B, MODEL_C)), {step: HANGS}, first=True)
     driver.run(1)
     (request,) = [action for _, action in driver.log if isinstance(action, step)]
-    driver.send(e.ModelRequested(e.Source("d", "d"), NOW))
+    driver.send(e.ModelRequested(e.Source("d", "d"), UNIX_TIME))
     assert ((driver.now, e.Cancel(request)) in driver.log) == cancelled
     driver.send(e.Done(request, True))
     assert (model("c") in driver.state.models) != cancelled

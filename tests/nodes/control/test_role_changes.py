@@ -37,10 +37,10 @@ from tests.support.live_nodes import TARGET, contract, target_only
 from tests.support.scripted_model import write_scripted_model
 
 SECOND_MODEL, THIRD_MODEL = "tm-1:v=256,s=3", "tm-1:v=512,s=4"
-DRAFT = f"{TARGET},a=52429,d=1"
+DRAFT = f"{TARGET},a=52429,d=1"  # A draft model for the test model.
 STAGE_ROLES, VERIFIER_ROLES = (Role.VOTER, Role.STAGE), (Role.LEADER, Role.VERIFIER, Role.VOTER)
 RECOVERY_S = GRACE + 10
-"""Seconds allowed from a crash to the next response."""
+"""Seconds allowed from a crash to the next response: the failover delay, plus a margin."""
 
 
 @in_swarm
@@ -50,7 +50,7 @@ async def test_three_machine_cluster_survives_loss_of_the_first(swarm: Swarm) ->
     await trio.sleep(GRACE + AGREE)  # Outlast the failover delay and the time for which a plan must be stable.
     assert not two.assignments and "requires three machines" in one.controller.document()["survival"]["text"]
     three = await swarm.up(seconds=0.9)  # Time per forward pass.
-    await swarm.until(lambda: one.safe and two.safe, RECOVERY_S + AGREE)
+    await swarm.until(lambda: one.safe and two.safe, RECOVERY_S + AGREE)  # Both report that any one machine may fail.
     assert (
         three.roles == set(FIRST_MACHINE_ROLES)
         and "if the other machine with the model fails" in three.assignments[0].why
@@ -74,6 +74,7 @@ async def test_three_machine_cluster_survives_loss_of_the_first(swarm: Swarm) ->
 
 @in_swarm
 async def test_equal_machine_loads_the_target_and_keeps_it_while_busy(swarm: Swarm) -> None:
+    """The second machine keeps the model even after its forward pass time rises from 0.1 s to 2 s."""
     one, two = await swarm.up(seconds=0.1), await swarm.up(seconds=0.1)
     await swarm.until(lambda: two.assignments, 60)
     two.seconds = 2.0
@@ -84,6 +85,7 @@ async def test_equal_machine_loads_the_target_and_keeps_it_while_busy(swarm: Swa
 
 @in_swarm
 async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swarm) -> None:
+    """Each machine has memory for 8 of the 16 layers. The third runs the second's layers while that one is down."""
     capacity = ModelCapacity(False, 8, 8)
     one, two = await swarm.up(room=capacity, layers="0:8"), await swarm.up(STAGE_ROLES, room=capacity, layers="8:16")
     three = await swarm.up(room=capacity)
@@ -105,6 +107,7 @@ async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swar
 
 @in_swarm
 async def test_model_is_split_again_after_head_failure(swarm: Swarm) -> None:
+    """No machine fits all 16 layers. When the one with the first layers dies, the other two divide the model."""
     one = await swarm.up(room=ModelCapacity(False, 10, 10), layers="0:10")
     two = await swarm.up(STAGE_ROLES, room=ModelCapacity(False, 10, 12), layers="10:16")
     three = await swarm.up(room=ModelCapacity(False, 5, 6))
@@ -437,7 +440,7 @@ async def test_a_folder_of_the_same_name_replaces_the_model_everywhere(swarm: Sw
         write_scripted_model(folder, [f"I am {folder.parent.name}."])
     one, two = await swarm.up(), await swarm.up(VERIFIER_ROLES, why=USER_CHOICE_REASON, sources={"parrot": str(old)})
     catalogue = Catalogue(one.node)
-    await one.controller.wish(str(old))
+    await one.controller.wish(str(old))  # Change the cluster's model.
     await swarm.until(lambda: "parrot" in one.serves & two.serves, 5)
     before = (await catalogue.find(None)).vocabulary.digest
     assert identify("parrot", None) == identify(str(old), None), "its served name means the same files"

@@ -46,7 +46,7 @@ async def start(home: Path, *argv: str, joined: bool = False) -> tuple[SavedStat
 @in_trio
 async def test_the_first_machine_keeps_its_model_until_another_is_named(tmp_path: Path) -> None:
     first, _ = await start(tmp_path, "--model", TARGET)
-    # The cluster's desired model has a version stamp, and this machine holds it permanently.
+    # The model is saved as the cluster's desired one, with a version above 0, and is pinned to this machine.
     assert first.wish and first.wish.stamp and first.wish.model == TARGET and first.keeps
     for argv in ((), ("--forget", "model"), ("--draft-model", "ngram")):
         again, _ = await start(tmp_path, *argv)
@@ -94,6 +94,7 @@ async def test_roles_are_fixed_until_they_are_forgotten(tmp_path: Path) -> None:
 
 @in_trio
 async def test_a_second_node_with_a_model_of_its_own_does_not_change_the_clusters(tmp_path: Path) -> None:
+    """The second node's model is pinned to it, but saved with version 0, which other nodes never adopt."""
     await start(tmp_path, "--model", TARGET)
     second, _ = await start(tmp_path, "--name", "second", "--model", OTHER_MODEL)
     assert second.wish and not second.wish.stamp and second.keeps
@@ -102,6 +103,7 @@ async def test_a_second_node_with_a_model_of_its_own_does_not_change_the_cluster
 @pytest.mark.parametrize("permanent", [False, True])
 @in_trio
 async def test_missing_model_is_fatal_only_if_newly_named(tmp_path: Path, permanent: bool) -> None:
+    """If a saved model is gone, the node starts as a voter and keeps its saved roles. A wrong --model is an error."""
     identity = (await enter(tmp_path, "default", None)).identity
     assignment = RoleAssignment((Role.LEADER, Role.VERIFIER, Role.VOTER), str(tmp_path / "gone"), None, "it stands by")
     save_state(identity.directory, SavedState(assignment, keeps=permanent, asked={"model": None}))
@@ -126,6 +128,7 @@ async def test_missing_model_is_fatal_only_if_newly_named(tmp_path: Path, perman
 async def test_state_of_0_3_0_starts_unchanged(
     tmp_path: Path, roles: list[str], draft: str | None, layers: str | None, joined: bool, permanent: bool
 ) -> None:
+    """Roles, peers and draft benchmarks survive the upgrade. Only the founding machine sets the cluster's model."""
     directory = (await enter(tmp_path, "default", None)).identity.directory
     released = json.loads((Path(__file__).parents[2] / "released" / "up-0.3.0.json").read_text())
     released["part"] |= {"roles": roles, "model": TARGET, "draft_model": draft, "layers": layers}

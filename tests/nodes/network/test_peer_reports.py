@@ -1,4 +1,4 @@
-"""PEER_REPORT: who may assert what, and the adapter for the STATUS of version 0.4.0."""
+"""State reports between nodes: which roles may send each field, and conversion from the STATUS of version 0.4.0."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from reference_nodes.network._legacy_reports import from_status, to_facts
 from reference_nodes.network._peer_reports import Peer, PeerReports
 from tests.support.wire_samples import HELLO, sample
 
-RELEASED = json.loads((Path(__file__).parents[2] / "released" / "status-0.4.0.json").read_text())
-DESIRED = DesiredModel(3, "m")
+STATUS_V04 = json.loads((Path(__file__).parents[2] / "released" / "status-0.4.0.json").read_text())
+DESIRED = DesiredModel(3, "m")  # version 3 of the cluster's model setting, which selects the model "m"
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=3) | st.just("x" * 300),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from(["stamp", "model", "whole"]), inner),
@@ -32,6 +32,7 @@ JSON = st.recursive(
 
 
 def test_each_field_needs_its_role() -> None:
+    """If the sender's certificate restricts its roles, the fields of other roles are dropped from its report."""
     full = sample(m.PeerReport, full=True)
     full = replace(full, wanted=(m.ModelName(name="m"),), addresses=m.Addresses(neighbours=(sample(m.Neighbour),)))
     full = replace(full, keep_alive=(sample(m.KeepAlive),))
@@ -43,38 +44,43 @@ def test_each_field_needs_its_role() -> None:
     assert authorized(replace(full, voter_stopped=1), {Role.VOTER}).voter_stopped == 1
 
 
-def test_the_status_of_version_0_4_0_is_read_and_written_alike() -> None:
-    report, facts = from_status(RELEASED), RELEASED["up"]["facts"]
-    assert report.node.holds == (0, 0) and report.addresses.own == RELEASED["address"]
+def test_legacy_status_round_trips() -> None:
+    report, facts = from_status(STATUS_V04), STATUS_V04["up"]["facts"]
+    # The node has loaded the whole model, which is encoded as the layer range (0, 0).
+    assert report.node.holds == (0, 0) and report.addresses.own == STATUS_V04["address"]
     assert {ModelState(model.state) for model in report.node.models} == {ModelState.ACTIVE, ModelState.STORED}
     assert to_facts(report.node) == facts | {"idle": dict.fromkeys(facts["idle"], 0.0)}
 
 
-@given(st.sampled_from([(key,) for key in RELEASED] + [("up", "facts", key) for key in RELEASED["up"]["facts"]]), JSON)
-def test_any_status_gives_a_valid_report_that_can_be_planned_with(path: tuple[str, ...], value: object) -> None:
-    document = section = json.loads(json.dumps(RELEASED))
+@given(
+    st.sampled_from([(key,) for key in STATUS_V04] + [("up", "facts", key) for key in STATUS_V04["up"]["facts"]]), JSON
+)
+def test_malformed_status_does_not_break_placement(path: tuple[str, ...], value: object) -> None:
+    document = section = json.loads(json.dumps(STATUS_V04))
     for key in path[:-1]:
         section = section[key]
     section[path[-1]] = value
     for each in (document, value):
         validate(report := from_status(each))
         cluster_of(each, "m")
-        desired = DesiredModel(1, RELEASED["up"]["model"])
+        desired = DesiredModel(1, STATUS_V04["up"]["model"])
+        # Layer placement must still include this machine, which permanently hosts the whole model.
         assert "me" in plan(*machines_of(Machine("me", (0, 0), keeps=True), 1, [Peer(HELLO, report)], desired))
 
 
 def test_a_limited_node_cannot_change_the_number_of_layers() -> None:
     """A peer with a role-restricted certificate counts only as a stage within the model, with no spare capacity."""
+    # This machine has loaded the first 8 of 16 layers, and has memory for only 8.
     me = Machine("me", (0, 8), room=ModelCapacity(False, 8, 8))
     stage = replace(sample(m.ModelOffer), role=int(Role.STAGE), name="m")
     head = m.PeerReport(head=m.HeadReport(model="m", layers=500, own=400, complete=1))
-    for offered, report, expected_layers in (
+    for offered_layers, report, expected_layers in (
         ((8, 16), None, (8, 16)),
         ((8, 99), None, None),
         ((0, 16), None, None),
         (None, head, None),
     ):
-        peer = Peer(replace(HELLO, models=(replace(stage, layers=offered),)), report, limited=True)
+        peer = Peer(replace(HELLO, models=(replace(stage, layers=offered_layers),)), report, limited=True)
         (_, other), layers = machines_of(me, 16, [peer], DESIRED)
         assert (layers, other.holds, other.room) == (16, expected_layers, ModelCapacity())
 

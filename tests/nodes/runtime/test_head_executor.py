@@ -44,6 +44,7 @@ def pipeline() -> tuple[HeadExecutor, list[StageExecutor]]:
 def build_pipeline(
     files: ModelFiles, head_layers: int, *stage_ranges: range, cache_limits: tuple[int, int] = SLOTS_AND_CONTEXT
 ) -> tuple[HeadExecutor, list[StageExecutor]]:
+    """Load the first stage, which also computes the logits, and the later stages. Allocate their KV caches."""
     head = HeadExecutor(load_head(files, head_layers, ONE_THREAD))
     stages = [StageExecutor(load_stage(files, layers, ONE_THREAD)) for layers in stage_ranges]
     for stage, layers in zip(stages, stage_ranges):
@@ -53,21 +54,22 @@ def build_pipeline(
     return head, stages
 
 
-def item(session: str, prefix: tuple[int, ...], *draft: int) -> ScoreItem:
+def verify_item(session: str, prefix: tuple[int, ...], *draft: int) -> ScoreItem:
     return ScoreItem(session, prefix, draft, tuple(range(len(draft))), SAMPLING, (0,), 1000)
 
 
 def run_to_completion(head: HeadExecutor, stages: list[StageExecutor], work: VerifyWork) -> tuple[VerifyDone, int]:
-    """Return the result, and how often the head waited for a stage."""
-    found, num_waits = head.run(work), 0
-    while isinstance(found, RowsWanted):
-        done, num_waits = stages[found.part].run(found.work), num_waits + 1
+    """Relay activations between the stages until the job ends. Return its result and the number of stage calls."""
+    result, num_waits = head.run(work), 0
+    while isinstance(result, RowsWanted):
+        done, num_waits = stages[result.part].run(result.work), num_waits + 1
         assert isinstance(done, LayersDone)
-        found = head.run(RowsGiven(done.rows, forward=found.forward))
-    return found, num_waits
+        result = head.run(RowsGiven(done.rows, forward=result.forward))
+    return result, num_waits
 
 
 def without_times(done: VerifyDone) -> Any:
+    """Return a job's deterministic results: verified tokens per session, prefill progress and row count."""
     return done.walks, done.prefilled, done.rows
 
 
@@ -76,7 +78,7 @@ def test_results_match_the_unsplit_model(pipeline: tuple[HeadExecutor, list[Stag
     stream: tuple[int, ...] = (7, 8, 9)
     for turn in range(6):
         prefill = PrefillItem("late", tuple(range(1, 80)), 30) if turn < 3 else None
-        work = VerifyWork((item("a", stream, 5, 6), item("b", stream[:2])), prefill, ())
+        work = VerifyWork((verify_item("a", stream, 5, 6), verify_item("b", stream[:2])), prefill, ())
         done, num_waits = run_to_completion(*pipeline, work)
         assert without_times(done) == without_times(unsplit.run(work)) and num_waits == (4 if prefill else 2)
         stream += done.walks[0].tokens  # type: ignore[union-attr]
@@ -86,7 +88,7 @@ def test_results_match_the_unsplit_model(pipeline: tuple[HeadExecutor, list[Stag
 @pytest.mark.slow
 def test_a_real_model(tmp_path: Path) -> None:
     files = ModelFiles("llama", "random", write_model(tmp_path, SMALL))
-    work = VerifyWork((item("a", (1, 2, 3), 4, 5),), None, ())
+    work = VerifyWork((verify_item("a", (1, 2, 3), 4, 5),), None, ())
     done, _ = run_to_completion(*build_pipeline(files, 2, range(2, 4)), work)
     assert without_times(done) == without_times(VerifyExecutor(load_target(files)).run(work))
 
@@ -105,25 +107,25 @@ def test_forwards_that_overlap(tmp_path: Path, seed: int) -> None:
         idle = [key for key, stream in streams.items() if key not in running and len(stream) < longest - drafts]
         if idle and (not running or (len(running) < 2 and rng.random() < 0.8)):
             key = rng.choice(idle)
-            work = VerifyWork((item(key, streams[key], *[rng.randrange(9) for _ in range(drafts)]),), None, ())
-            found = head.run(work)
+            work = VerifyWork((verify_item(key, streams[key], *[rng.randrange(9) for _ in range(drafts)]),), None, ())
+            result = head.run(work)
         else:
             key = rng.choice(list(running))
-            work, wanted = running.pop(key)
-            done = stages[wanted.part].run(wanted.work)
+            work, stage_call = running.pop(key)
+            done = stages[stage_call.part].run(stage_call.work)
             assert isinstance(done, LayersDone)
-            found = head.run(RowsGiven(done.rows, forward=wanted.forward))
-        if isinstance(found, RowsWanted):
-            running[key] = work, found
+            result = head.run(RowsGiven(done.rows, forward=stage_call.forward))
+        if isinstance(result, RowsWanted):
+            running[key] = work, result
         else:
-            assert without_times(found)[0] == without_times(unsplit.run(work))[0]
-            streams[key] += found.walks[0].tokens  # type: ignore[union-attr]
+            assert without_times(result)[0] == without_times(unsplit.run(work))[0]
+            streams[key] += result.walks[0].tokens  # type: ignore[union-attr]
     assert head.backend is not None and head.backend.counters.evictions
 
 
 def test_lost_stage_is_called_once_per_job(pipeline: tuple[HeadExecutor, list[StageExecutor]]) -> None:
     head, stages = pipeline
-    work = VerifyWork((item("a", (1, 2)), item("b", (3, 4))), PrefillItem("c", (5, 6), 9), ())
+    work = VerifyWork((verify_item("a", (1, 2)), verify_item("b", (3, 4))), PrefillItem("c", (5, 6), 9), ())
     assert isinstance(head.run(work), RowsWanted)
     done = head.run(RowsGiven(b"", error="layers 5 to 6 lay on paul, which is gone", forward=1))
     assert isinstance(done, VerifyDone)
@@ -135,8 +137,8 @@ def test_abandoned_job_ends(pipeline: tuple[HeadExecutor, list[StageExecutor]]) 
     head, _ = pipeline
     of_other_tests = set(threading.enumerate())
     for number, session in enumerate("ab", start=1):
-        wanted = head.run(VerifyWork((item(session, (1, 2)),), None, ()))
-        assert isinstance(wanted, RowsWanted) and wanted.forward == number
+        stage_call = head.run(VerifyWork((verify_item(session, (1, 2)),), None, ()))
+        assert isinstance(stage_call, RowsWanted) and stage_call.forward == number
     jobs = [thread for thread in set(threading.enumerate()) - of_other_tests if thread.name == "dsdp-head"]
     head.close()
     assert [job.is_alive() for job in jobs] == [False, False]
@@ -144,12 +146,13 @@ def test_abandoned_job_ends(pipeline: tuple[HeadExecutor, list[StageExecutor]]) 
 
 def test_grammar_job_runs_while_waiting_for_a_stage(pipeline: tuple[HeadExecutor, list[StageExecutor]]) -> None:
     head, _ = pipeline
-    assert isinstance(head.run(VerifyWork((item("a", (1, 2)),), None, ())), RowsWanted)
+    assert isinstance(head.run(VerifyWork((verify_item("a", (1, 2)),), None, ())), RowsWanted)
     assert "table" in head.run(GrammarWork("table/1", 0, b"no table", ())).error
     head.close()
 
 
 def test_stage_reports_errors(pipeline: tuple[HeadExecutor, list[StageExecutor]]) -> None:
+    """A stage rejects activations of the wrong size, and slots outside its KV cache, which shrinks when released."""
     stage = pipeline[1][0]
     assert "outside 0 to 1999" in str(stage.run(LayersWork((2000,), (2000,), bytes(8))))
     assert "7 bytes for 1 rows, which take 8" in str(stage.run(LayersWork((1,), (1,), bytes(7))))

@@ -198,7 +198,7 @@ def test_the_node_of_an_engine_sleeps_until_drafts_come() -> None:
         async with trio.open_nursery() as nursery:
             await nursery.start(harness.host.run)
             await harness.up()
-            nursery.start_soon(process._watch, service, SimpleNamespace(host=harness.host))
+            nursery.start_soon(process._publish_drafts, service, SimpleNamespace(host=harness.host))
             for _ in range(3):
                 await harness.host.post(PROPOSAL)
                 await trio.sleep(process.POLL_INTERVAL_S / 4)

@@ -23,9 +23,9 @@ from reference_nodes.text._patterns import Unenforceable, translate_pattern
 from reference_nodes.text._strict_schemas import COUNTS
 from reference_nodes.text._structured_output import schema_text
 from reference_nodes.text.errors import RequestError
-from tests.models.test_grammars import GrammarFixture, accepts, matches_schema, tongue
+from tests.models.test_grammars import GrammarFixture, accepts, grammars, matches_schema
 
-__all__ = ["tongue"]  # The fixture for a grammar engine with a tiny vocabulary.
+__all__ = ["grammars"]  # The fixture for a grammar engine with a tiny vocabulary.
 
 JSON_TYPES = ("null", "boolean", "integer", "number", "string", "array", "object")
 VALUES = (None, True, 0, 1, -7, 2.5, "", "a", "ab", "a;b|c", "-", "é", "a..b", " ", [], [1], ["a", "a"], {}, {"k": "a"},
@@ -121,27 +121,27 @@ def random_string(rng: random.Random) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("make", [random_schema, random_string])
-def test_random_schema_output_validates(tongue: GrammarFixture, make: Any) -> None:
-    check_against_jsonschema(tongue, range(150), make)
+def test_random_schema_output_validates(grammars: GrammarFixture, make: Any) -> None:
+    check_against_jsonschema(grammars, range(150), make)
 
 
 @pytest.mark.campaign
 @pytest.mark.parametrize("make", [random_schema, random_string])
-def test_random_schema_output_validates_at_scale(tongue: GrammarFixture, make: Any) -> None:
-    check_against_jsonschema(tongue, range(150, 5000), make)
+def test_random_schema_output_validates_at_scale(grammars: GrammarFixture, make: Any) -> None:
+    check_against_jsonschema(grammars, range(150, 5000), make)
 
 
-def allows(tongue: GrammarFixture, schema: Any, *values: Any) -> list[Any]:
-    matcher = tongue.open_local(schema_text(schema, "schema"))
-    return [value for value in values if accepts(tongue, matcher, json.dumps(value, ensure_ascii=False))]
+def allows(grammars: GrammarFixture, schema: Any, *values: Any) -> list[Any]:
+    matcher = grammars.open_local(schema_text(schema, "schema"))
+    return [value for value in values if accepts(grammars, matcher, json.dumps(value, ensure_ascii=False))]
 
 
-def test_oneof_of_objects_allows_only_objects(tongue: GrammarFixture) -> None:
+def test_oneof_of_objects_allows_only_objects(grammars: GrammarFixture) -> None:
     schema = {"oneOf": [{"properties": {"kind": {"const": word}}, "required": ["kind"]} for word in ("cat", "dog")]}
-    assert allows(tongue, schema, "x", None, {"kind": "dog"}) == [{"kind": "dog"}]
+    assert allows(grammars, schema, "x", None, {"kind": "dog"}) == [{"kind": "dog"}]
 
 
-def test_references_into_other_keywords_are_followed(tongue: GrammarFixture) -> None:
+def test_references_into_other_keywords_are_followed(grammars: GrammarFixture) -> None:
     def placed(inner: Any) -> dict[str, Any]:
         return {"$ref": "#/components/schemas/A", "components": {"schemas": {"A": inner}}}
 
@@ -149,14 +149,14 @@ def test_references_into_other_keywords_are_followed(tongue: GrammarFixture) -> 
         schema_text(placed({"oneOf": [{"type": "integer"}, {"type": "number"}]}), "schema")
     date = {"type": "string", "format": "date"}
     tree = placed({"type": "array", "items": {"anyOf": [{"$ref": "#/components/schemas/A"}, date]}})
-    assert allows(tongue, tree, [["2024-02-29"]], [["2023-02-29"]]) == [[["2024-02-29"]]]
+    assert allows(grammars, tree, [["2024-02-29"]], [["2023-02-29"]]) == [[["2024-02-29"]]]
 
 
-def test_a_union_may_refer_to_itself_and_leave_its_tag_out(tongue: GrammarFixture) -> None:
+def test_a_union_may_refer_to_itself_and_leave_its_tag_out(grammars: GrammarFixture) -> None:
     union = {"oneOf": [{"$ref": "#/$defs/leaf"}, {"$ref": "#/$defs/node"}]}
     kinds = {"leaf": {"properties": {"k": {"const": 0}}}, "node": {"properties": {"k": {"const": 1}, "more": union}}}
     right = {"k": 1, "more": {"k": 0}}
-    assert allows(tongue, {**union, "$defs": kinds}, right, {"k": 1, "more": {}}) == [right]
+    assert allows(grammars, {**union, "$defs": kinds}, right, {"k": 1, "more": {}}) == [right]
 
 
 @pytest.mark.parametrize(
@@ -177,9 +177,9 @@ def test_a_union_may_refer_to_itself_and_leave_its_tag_out(tongue: GrammarFixtur
     ],
 )
 def test_patterns_are_those_of_javascript(
-    tongue: GrammarFixture, pattern: str, good: list[str], bad: list[str]
+    grammars: GrammarFixture, pattern: str, good: list[str], bad: list[str]
 ) -> None:
-    assert allows(tongue, {"type": "string", "pattern": pattern}, *good, *bad) == good
+    assert allows(grammars, {"type": "string", "pattern": pattern}, *good, *bad) == good
 
 
 @pytest.mark.parametrize(
@@ -195,12 +195,12 @@ def test_patterns_are_those_of_javascript(
     ],
 )
 def test_unenforceable_schema_is_rejected_when_strict(
-    tongue: GrammarFixture, keywords: dict[str, Any], message: str
+    grammars: GrammarFixture, keywords: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(RequestError, match=message):
         schema_text(keywords, "schema")
     assert schema_text(keywords, "schema", lenient=True) == schema_text({**keywords, "x-strict": False}, "schema")
-    assert allows(tongue, {**keywords, "x-strict": False}, "a", {"k": 1}) == ["a", {"k": 1}]
+    assert allows(grammars, {**keywords, "x-strict": False}, "a", {"k": 1}) == ["a", {"k": 1}]
 
 
 def test_oversized_schema_is_rejected_early() -> None:
@@ -241,10 +241,10 @@ def test_any_text_is_translated_as_a_pattern_or_refused(pieces: list[str]) -> No
     ],
     ids=str,
 )  # fmt: skip
-def test_pydantic_validates_the_output(tongue: GrammarFixture, kind: Any) -> None:
+def test_pydantic_validates_the_output(grammars: GrammarFixture, kind: Any) -> None:
     adapter: Any = pydantic.TypeAdapter(kind)
-    matcher = tongue.open_local(schema_text(adapter.json_schema(), "schema"))
-    texts = [text for seed in range(6) if (text := tongue.sample(matcher, seed))]
+    matcher = grammars.open_local(schema_text(adapter.json_schema(), "schema"))
+    texts = [text for seed in range(6) if (text := grammars.sample(matcher, seed))]
     assert texts
     for text in texts:
         adapter.validate_json(text)
@@ -263,5 +263,5 @@ def test_pydantic_validates_the_output(tongue: GrammarFixture, kind: Any) -> Non
         ({"type": "object", "propertyNames": {"type": "string", "pattern": "^x-"}}, {"x-a": 1}, {"a": 1}),
     ],
 )  # fmt: skip
-def test_zod_schemas_are_enforced(tongue: GrammarFixture, schema: dict[str, Any], good: Any, bad: Any) -> None:
-    assert allows(tongue, schema, good, bad) == [good]
+def test_zod_schemas_are_enforced(grammars: GrammarFixture, schema: dict[str, Any], good: Any, bad: Any) -> None:
+    assert allows(grammars, schema, good, bad) == [good]

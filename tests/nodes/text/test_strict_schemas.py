@@ -13,10 +13,10 @@ from reference_nodes.text._structured_output import json_grammar
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.exclusive import Exclusion
 from reference_nodes.text.keywords import schemas_in
-from tests.models.test_grammars import GrammarFixture, tongue
+from tests.models.test_grammars import GrammarFixture, grammars
 from tests.nodes.text.test_structured_output import accepted_texts
 
-__all__ = ["tongue"]  # The fixture for a grammar engine with a tiny vocabulary.
+__all__ = ["grammars"]  # The fixture for a grammar engine with a tiny vocabulary.
 
 
 def valid_texts(schema: dict[str, Any], *texts: str) -> list[str]:
@@ -57,8 +57,8 @@ TEXTS = ("1", "5", "6", "2.5", "null", '"a"', '"aa"', "[1]", "[]", "{}", '{"a": 
     ],
     ids=lambda schema: json.dumps(schema)[11:60],
 )
-def test_oneof_with_exclusive_branches(tongue: GrammarFixture, schema: dict[str, Any]) -> None:
-    allowed = accepted_texts(tongue, json_grammar(schema, ""), TEXTS)
+def test_oneof_with_exclusive_branches(grammars: GrammarFixture, schema: dict[str, Any]) -> None:
+    allowed = accepted_texts(grammars, json_grammar(schema, ""), TEXTS)
     assert allowed and allowed == valid_texts(schema, *allowed)
 
 
@@ -92,11 +92,11 @@ class Dog(BaseModel):
     name: Literal["Tom", "Rex"]
 
 
-def test_discriminated_unions(tongue: GrammarFixture) -> None:
+def test_discriminated_unions(grammars: GrammarFixture) -> None:
     """pydantic does not require fields with defaults, so the schema alone does not distinguish the classes."""
     pets: Any = TypeAdapter(Annotated[Cat | Dog, Field(discriminator="kind")])
     texts = ('{"kind": "cat", "name": "Tom"}', '{"kind": "wolf", "name": "Tom"}', '{"name": "Tom"}', '{"name": "Rex"}')
-    assert accepted_texts(tongue, json_grammar(pets.json_schema(), ""), texts) == list(texts[:2])
+    assert accepted_texts(grammars, json_grammar(pets.json_schema(), ""), texts) == list(texts[:2])
     assert [type(pets.validate_json(text)) for text in texts[:2]] == [Cat, Dog]
 
 
@@ -113,29 +113,29 @@ def test_proof_steps_are_bounded() -> None:
     assert Exclusion(steps=9).overlap(options, options) is not None
 
 
-def test_escapes_cannot_disguise_property_names(tongue: GrammarFixture) -> None:
+def test_escapes_cannot_disguise_property_names(grammars: GrammarFixture) -> None:
     schema = {"type": "object", "properties": {"a": {"type": "integer"}}, "additionalProperties": {"type": "string"}}
     texts = ('{"a": 1}', '{"a": "x"}', r'{"\u0061": "x"}', '{"b": "x"}', r'{"\u0062": "x"}', r'{"b": "\n"}')
-    assert accepted_texts(tongue, json_grammar(schema, ""), texts) == ['{"a": 1}', '{"b": "x"}', r'{"b": "\n"}']
-    assert accepted_texts(tongue, json_grammar({"const": "a\0"}, ""), [r'"a\u0000"']), "required escapes are allowed"
+    assert accepted_texts(grammars, json_grammar(schema, ""), texts) == ['{"a": 1}', '{"b": "x"}', r'{"b": "\n"}']
+    assert accepted_texts(grammars, json_grammar({"const": "a\0"}, ""), [r'"a\u0000"']), "required escapes are allowed"
 
 
-def test_large_numbers_come_out_right_or_not_at_all(tongue: GrammarFixture) -> None:
+def test_large_numbers_come_out_right_or_not_at_all(grammars: GrammarFixture) -> None:
     large = 2**63 - 1
     schema = {"type": "integer", "maximum": large, "minimum": -large}
     texts = [str(number) for number in (large - 1023, large, large + 1, -large + 1023, -large - 1, 7)]
-    assert accepted_texts(tongue, json_grammar(schema, ""), texts) == [texts[0], texts[3], "7"]
-    assert accepted_texts(tongue, json_grammar({"enum": [2**53, 1.5]}, ""), ["9007199254740992", "1.5"])
+    assert accepted_texts(grammars, json_grammar(schema, ""), texts) == [texts[0], texts[3], "7"]
+    assert accepted_texts(grammars, json_grammar({"enum": [2**53, 1.5]}, ""), ["9007199254740992", "1.5"])
     for strange in ({"const": 2**53 + 1}, {"items": {"enum": ["a", [{"b": large}]]}}):
         for lenient in (False, True):
             with pytest.raises(RequestError, match=r"`(const|enum)` has \d{16,}, .* write it as a string"):
                 json_grammar(strange, "", lenient)
 
 
-def test_a_name_that_comes_twice_counts_once(tongue: GrammarFixture) -> None:
+def test_a_name_that_comes_twice_counts_once(grammars: GrammarFixture) -> None:
     texts = ("{}", '{"a": 1}', '{"a": 1, "b": 1}', '{"a": 1, "a": 1}')
     schema = {"type": "object", "required": ["a"], "minProperties": 2}
-    assert accepted_texts(tongue, json_grammar(schema, ""), texts) == [texts[2]]
+    assert accepted_texts(grammars, json_grammar(schema, ""), texts) == [texts[2]]
     with pytest.raises(RequestError, match="`minProperties` can be at most 2 here"):
         json_grammar(schema | {"minProperties": 3}, "")
 
@@ -154,19 +154,19 @@ def test_a_name_that_comes_twice_counts_once(tongue: GrammarFixture) -> None:
         ("uuid", "2eb8aa08-aa98-11ea-b4aa-73b441d16380", "2eb8aa08-aa98-11ea-b4aa-73b441d1638"),
     ],
 )
-def test_formats(tongue: GrammarFixture, name: str, good: str, bad: str) -> None:
+def test_formats(grammars: GrammarFixture, name: str, good: str, bad: str) -> None:
     for schema in ({"type": "string", "format": name}, {"type": "string", "format": name, "pattern": "..*"}):
         given = [json.dumps(text) for text in (*good.split(), *bad.split())]
-        assert accepted_texts(tongue, json_grammar(schema, ""), given) == [json.dumps(text) for text in good.split()]
+        assert accepted_texts(grammars, json_grammar(schema, ""), given) == [json.dumps(text) for text in good.split()]
 
 
 @pytest.mark.parametrize(
     ("pattern", "allowed"),
     [(r"^\S$", "a]"), (r"^[^\s\]]$", "a"), (r"^[\S ]$|^\\S$", "a ]"), (r"^[\s\S]$", "a \ufeff]")],
 )
-def test_whitespace_class_follows_json_schema(tongue: GrammarFixture, pattern: str, allowed: str) -> None:
+def test_whitespace_class_follows_json_schema(grammars: GrammarFixture, pattern: str, allowed: str) -> None:
     shape = json_grammar({"type": "string", "pattern": pattern}, "")
-    assert accepted_texts(tongue, shape, [f'"{letter}"' for letter in "a \ufeff]"]) == [
+    assert accepted_texts(grammars, shape, [f'"{letter}"' for letter in "a \ufeff]"]) == [
         f'"{letter}"' for letter in allowed
     ]
 

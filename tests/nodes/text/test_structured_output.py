@@ -29,9 +29,9 @@ from reference_nodes.text._tool_grammars import (
     tool_call_grammar,
     with_tools_in_prompt,
 )
-from tests.models.test_grammars import STOP_TOKEN, GrammarFixture, tongue
+from tests.models.test_grammars import STOP_TOKEN, GrammarFixture, grammars
 
-__all__ = ["tongue"]  # The fixture for a grammar engine with a tiny vocabulary.
+__all__ = ["grammars"]  # The fixture for a grammar engine with a tiny vocabulary.
 
 WEATHER = {
     "type": "object",
@@ -46,7 +46,7 @@ def tool(name: str, parameters: dict[str, Any]) -> dict[str, Any]:
 
 TOOLS = [tool("weather", WEATHER), tool("time", {"type": "object", "properties": {}})]
 VALID_CALL = '{"name": "weather", "arguments": {"city": "Oslo"}}'
-INVALID_CALL = '{"name": "weather", "arguments": {"testbed": "Oslo"}}'
+INVALID_CALL = '{"name": "weather", "arguments": {"town": "Oslo"}}'
 TIME_CALL = '{"name": "time", "arguments": {}}'
 
 
@@ -66,15 +66,16 @@ def accepted_texts(engine: GrammarFixture, grammar: OutputGrammar, texts: Iterab
     return found
 
 
-def test_vacuous_keywords_are_accepted(tongue: GrammarFixture) -> None:
-    """The engine takes neither the keyword nor a count that is written as 2.0."""
+def test_vacuous_keywords_are_accepted(grammars: GrammarFixture) -> None:
+    """The grammar engine rejects `uniqueItems` and counts such as 2.0, so the schema must be normalized first."""
     schema = {"type": "array", "items": {"enum": [7]}, "uniqueItems": False, "minItems": 1.0, "maxItems": 2.0}
-    assert accepted_texts(tongue, json_grammar(schema, ""), ("[]", "[7]", "[7, 7]", "[7, 7, 7]")) == ["[7]", "[7, 7]"]
+    assert accepted_texts(grammars, json_grammar(schema, ""), ("[]", "[7]", "[7, 7]", "[7, 7, 7]")) == ["[7]", "[7, 7]"]
     with pytest.raises(GrammarError, match="uniqueItems"):
-        accepted_texts(tongue, json_grammar({**schema, "uniqueItems": True}, ""), ())
+        accepted_texts(grammars, json_grammar({**schema, "uniqueItems": True}, ""), ())
 
 
-def test_calls_in_tags(tongue: GrammarFixture) -> None:
+def test_calls_in_tags(grammars: GrammarFixture) -> None:
+    """Required calls (several, one, or of a named tool), then optional calls with free text or a JSON response."""
     call_format = JsonCallStyle(marked=True, lines=True)
     one, two, wrong = (
         in_call_tags(VALID_CALL),
@@ -83,41 +84,43 @@ def test_calls_in_tags(tongue: GrammarFixture) -> None:
     )
     texts = (one, two, wrong, "Hi", f"Hi {one}", f"Hi {wrong}", "a < b", f"{one} and so")
     required, strict = ToolSettings(demanded=True), ToolSettings(strict=frozenset({"weather"}))
-    assert accepted_texts(tongue, tool_call_grammar(TOOLS, required, call_format, True, None), texts) == [one, two]
-    assert accepted_texts(tongue, tool_call_grammar(TOOLS, required, call_format, False, None), texts) == [one]
+    assert accepted_texts(grammars, tool_call_grammar(TOOLS, required, call_format, True, None), texts) == [one, two]
+    assert accepted_texts(grammars, tool_call_grammar(TOOLS, required, call_format, False, None), texts) == [one]
     assert accepted_texts(
-        tongue,
+        grammars,
         tool_call_grammar(TOOLS, ToolSettings(True, "time"), call_format, True, None),
         [one, in_call_tags(TIME_CALL)],
     ) == [in_call_tags(TIME_CALL)]
-    free = accepted_texts(tongue, tool_call_grammar(TOOLS, strict, call_format, True, None), texts)
+    free = accepted_texts(grammars, tool_call_grammar(TOOLS, strict, call_format, True, None), texts)
     assert free == [one, two, "Hi", f"Hi {one}", "a < b", f"{one} and so"]
     answer = json_grammar({"enum": ["yes"]}, "")
     assert accepted_texts(
-        tongue, tool_call_grammar(TOOLS, ToolSettings(), call_format, True, answer), (*texts, '"yes"')
+        grammars, tool_call_grammar(TOOLS, ToolSettings(), call_format, True, answer), (*texts, '"yes"')
     ) == [one, two, wrong, '"yes"']
 
 
-def test_bare_calls(tongue: GrammarFixture) -> None:
+def test_bare_calls(grammars: GrammarFixture) -> None:
+    """Calls without <tool_call> tags: required, then optional with free text or a JSON response."""
     texts, strict = (
         (VALID_CALL, INVALID_CALL, TIME_CALL, "Hi {", '{"name": "yes"}'),
         ToolSettings(strict=frozenset({"weather"})),
     )
     assert accepted_texts(
-        tongue, tool_call_grammar(TOOLS, ToolSettings(True), JsonCallStyle(False), True, None), texts
+        grammars, tool_call_grammar(TOOLS, ToolSettings(True), JsonCallStyle(False), True, None), texts
     ) == [VALID_CALL, TIME_CALL]
-    assert accepted_texts(tongue, tool_call_grammar(TOOLS, strict, JsonCallStyle(False), True, None), texts) == [
+    assert accepted_texts(grammars, tool_call_grammar(TOOLS, strict, JsonCallStyle(False), True, None), texts) == [
         VALID_CALL,
         TIME_CALL,
         "Hi {",
     ]
     answer = json_grammar({"type": "object", "properties": {"name": {"const": "yes"}}, "required": ["name"]}, "")
-    assert accepted_texts(tongue, tool_call_grammar(TOOLS, strict, JsonCallStyle(False), True, answer), texts) == [
+    assert accepted_texts(grammars, tool_call_grammar(TOOLS, strict, JsonCallStyle(False), True, answer), texts) == [
         VALID_CALL, TIME_CALL, '{"name": "yes"}'
     ]  # fmt: skip
 
 
 def test_call_format_comes_from_the_template() -> None:
+    """Detect whether calls have tags, whether those are on their own lines, and the key of the arguments."""
     assert detect_call_style("<tool_call>\n{") == JsonCallStyle(True, True)
     assert detect_call_style("[<tool_call>]") == JsonCallStyle(True, False)
     assert detect_call_style('{"name": function name, "parameters": dictionary}') == JsonCallStyle(
@@ -142,14 +145,15 @@ def test_tools_fall_back_to_prompt_text() -> None:
         (OutputGrammar(GrammarKind.LARK, 'start: "a" start? "start"', ""), "aastartstart"),
     ],
 )
-def test_models_may_think_first(tongue: GrammarFixture, grammar: OutputGrammar, text: str) -> None:
+def test_models_may_think_first(grammars: GrammarFixture, grammar: OutputGrammar, text: str) -> None:
+    """Reasoning may precede the constrained text. If the prompt has opened <think>, the model must close it."""
     variants = (text, f"<think>{{ a</think>\n\n{text}", f"hm </think>{text}", f"<think>{text}", f"</think>x{text}")
-    assert accepted_texts(tongue, grammar, variants) == [text]
-    assert accepted_texts(tongue, with_reasoning_prefix(grammar, begun=False), variants) == list(variants[:2])
-    assert accepted_texts(tongue, with_reasoning_prefix(grammar, begun=True), variants) == list(variants[1:3])
+    assert accepted_texts(grammars, grammar, variants) == [text]
+    assert accepted_texts(grammars, with_reasoning_prefix(grammar, begun=False), variants) == list(variants[:2])
+    assert accepted_texts(grammars, with_reasoning_prefix(grammar, begun=True), variants) == list(variants[1:3])
 
 
-class Letters:
+class CharacterStream:
     """A stream whose tokens are letters."""
 
     def push(self, ids: Iterable[int]) -> str:
@@ -170,7 +174,7 @@ class Letters:
     ],
 )
 def test_reasoning_is_excluded_from_the_response(output: str, in_reasoning: bool, shown: str) -> None:
-    stream = SkipReasoningStream(Letters(), in_reasoning)
+    stream = SkipReasoningStream(CharacterStream(), in_reasoning)
     assert "".join([*(stream.push([ord(letter)]) for letter in output), stream.finish()]) == shown
 
 

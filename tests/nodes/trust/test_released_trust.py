@@ -1,4 +1,8 @@
-"""Homes, tokens and revocation lists of every release open here, and released nodes relay today's lists."""
+"""Backward compatibility of cluster credentials.
+
+This version reads the data directories, join tokens and revocation lists of every earlier release, and nodes of those
+releases relay this version's revocation lists.
+"""
 
 from __future__ import annotations
 
@@ -34,26 +38,29 @@ from tests.support.membership import fleet_machine, join_machine, new_fleet
 from tests.support.releases import RELEASES, unpack
 
 SAMPLES = json.loads((Path(__file__).parents[2] / "released/trust.json").read_text("utf-8"))
-"""By release: a spent token, and the files of :func:`create_released_homes` that hold no private key."""
+"""By release: an already used join token, and the files of :func:`create_released_homes` that hold no private key."""
 STORES = json.loads((Path(__file__).parents[2] / "released/trust-0.5.0.json").read_text("utf-8"))
-"""A backup without its private key, which is the number 1, and a later trust store with lists of two epochs."""
+"""Files of 0.5.0: a CA backup without its key (the scalar 1), and a later store with revocation lists of two epochs."""
 CERTIFICATES = {name: x509.load_pem_x509_certificate(pem.encode()) for name, pem in STORES["certificates"].items()}
 DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
 
 
 def create_released_homes(version, root):
-    """Let a release start a cluster in first/, admit lost/ and revoke it. Return its token, and its fleet's."""
+    """Use an old release to create a cluster in first/, join a node from lost/, and revoke it (except in 0.1.0).
+
+    Return the used join token, and a multi-use (fleet) token, which is None before 0.4.
+    """
     source, first = unpack(version, root / "source"), ["--home", str(root / "first"), "--json"]
 
     def run(*args):
         return json.loads(subprocess.run([*DSDP, *args], cwd=source, check=True, stdout=subprocess.PIPE).stdout)
 
     run("init", *first)
-    offer = [*DSDP, "token", "--host", "127.0.0.1", "--ttl", "120", *first]
-    with subprocess.Popen(offer, cwd=source, stdout=subprocess.PIPE) as waiting:
-        token = json.loads(waiting.stdout.readline())["token"]
+    token_command = [*DSDP, "token", "--host", "127.0.0.1", "--ttl", "120", *first]
+    with subprocess.Popen(token_command, cwd=source, stdout=subprocess.PIPE) as token_server:
+        token = json.loads(token_server.stdout.readline())["token"]
         run("join", token, "--name", "lost", "--home", str(root / "lost"), "--json")
-        waiting.communicate()
+        token_server.communicate()
     if version != "0.1.0":
         run("revoke", "lost", "--no-mdns", *first)
     fleet = run("token", "--fleet", "2", "--advertise", "127.0.0.1:1", *first)["token"] if version >= "0.4" else None
@@ -61,7 +68,8 @@ def create_released_homes(version, root):
 
 
 @pytest.mark.parametrize("version", SAMPLES)
-def test_the_list_of_one_old_identity_binds_the_whole_machine(version, tmp_path):
+def test_old_revocation_list_applies_to_all_local_identities(version, tmp_path):
+    """Old releases stored a revocation list per identity. It now applies to the machine's other identities too."""
     sample, old = SAMPLES[version], tmp_path / "nodes/default"
     authority, revoked = (
         x509.load_pem_x509_certificate(sample[name].encode()) for name in ("authority.pem", "node.pem")
@@ -79,7 +87,8 @@ def test_the_list_of_one_old_identity_binds_the_whole_machine(version, tmp_path)
 @pytest.mark.slow
 @pytest.mark.parametrize("version", RELEASES)
 @in_trio
-async def test_an_old_home_serves_and_survives_a_restore(version, tmp_path):
+async def test_old_data_directory_works_and_can_be_restored(version, tmp_path):
+    """A node on an old data directory interoperates with one whose CA was restored from a backup of that directory."""
     fleet = create_released_homes(version, tmp_path)[1]
     revoked = load_identity(tmp_path / "lost", "lost")
     back_up(load_cluster(tmp_path / "first/cluster"), tmp_path / "backup")
@@ -100,10 +109,15 @@ async def test_an_old_home_serves_and_survives_a_restore(version, tmp_path):
 @pytest.mark.parametrize("version", ["0.1.0", "0.2.0", "0.3.0", "0.4.0"])
 @in_trio
 async def test_fleet_revocation_on_an_old_node(version, tmp_path, capsys):
+    """Revoke a multi-use token, and with it all machines that joined with it.
+
+    An old node rejects only the machines that are listed individually, but relays the whole revocation to new nodes.
+    Release 0.1.0 rejects none.
+    """
     back_up(LiveCluster.create(tmp_path / "lost").cluster, tmp_path / "backup")
     testbed = LiveCluster(
         tmp_path / "first", restore(tmp_path / "backup", tmp_path / "first")
-    )  # Its lists have epoch entries.
+    )  # A restored CA's revocation lists have epoch entries.
     fleet = new_fleet(testbed.cluster)[1]
     unlisted = fleet_machine(fleet, tmp_path / "unlisted")
     fleet.enrollments(time.time() + 1000)  # Listing the machines after their expiry deletes their records.
@@ -123,7 +137,7 @@ async def test_fleet_revocation_on_an_old_node(version, tmp_path, capsys):
         assert (code, [each["name"] for each in report["confirmed"]]) == (0, ["old"])
         stores = listed.trust_store, unlisted.trust_store
         for store in stores:
-            store.add = lambda edition: None  # They do not stop by themselves.
+            store.add = lambda edition: None  # Keep these clients from acting on their own revocation.
         assert await ask_status(address, unlisted)
         with pytest.raises(NodeError):
             await ask_status(address, listed)
@@ -146,8 +160,8 @@ def test_a_trust_store_of_0_5_0_opens_unchanged(tmp_path):
 
 
 def test_a_backup_of_0_5_0_is_restored_whole(tmp_path, monkeypatch):
-    then = CERTIFICATES["pod"].not_valid_before_utc
-    monkeypatch.setattr("reference_nodes.trust.certificates.utc_now", lambda: then)
+    issued_at = CERTIFICATES["pod"].not_valid_before_utc
+    monkeypatch.setattr("reference_nodes.trust.certificates.utc_now", lambda: issued_at)
     key, _ = key_file(ec.derive_private_key(1, ec.SECP256R1()))
     files = STORES["backup"]["files"] | {"authority.key": key.decode()}
     (tmp_path / "backup").write_text(json.dumps(STORES["backup"] | {"files": files}))
@@ -156,4 +170,4 @@ def test_a_backup_of_0_5_0_is_restored_whole(tmp_path, monkeypatch):
     assert revoked_names(cluster.trust_store) == {"lost"}
     assert denied(cluster) == {certificate_node_id(CERTIFICATES["denied"])}
     (fleet,) = fleet_tokens(cluster)
-    assert [seat.certificate for seat in fleet.enrollments(then.timestamp())] == [CERTIFICATES["pod"]]
+    assert [enrollment.certificate for enrollment in fleet.enrollments(issued_at.timestamp())] == [CERTIFICATES["pod"]]

@@ -27,14 +27,22 @@ from dsdproto.registry import Finish
 from dsdproto.wire.messages import Attach, End, Open, Stats
 from dsdproto.wire.tokens import TOKEN_BYTES
 
-SESSION, DIGEST = bytes(16), bytes(32)
+DUMMY_SESSION_ID, DUMMY_DIGEST = bytes(16), bytes(32)
 MINIMAL_CONTRACT = SyntheticContracts().of(Request(0, 0.0, 0, 1, 1), False)
-"""A contract with a one-token prompt and a one-token response."""
-OPEN_BYTES = size_of(Open(session=SESSION, contract=MINIMAL_CONTRACT, max_drafters=1, origins=0))
+"""Request parameters with a one-token prompt and a one-token response: the baseline for message sizes."""
+OPEN_BYTES = size_of(Open(session=DUMMY_SESSION_ID, contract=MINIMAL_CONTRACT, max_drafters=1, origins=0))
 ATTACH_BYTES = size_of(
-    Attach(session=SESSION, contract=MINIMAL_CONTRACT, committed=(), credit=0, window=1, width=1, cache_domain=DIGEST)
+    Attach(
+        session=DUMMY_SESSION_ID,
+        contract=MINIMAL_CONTRACT,
+        committed=(),
+        credit=0,
+        window=1,
+        width=1,
+        cache_domain=DUMMY_DIGEST,
+    )
 )
-"""Size of an ATTACH message with that contract. ``OPEN_BYTES`` is the same for OPEN."""
+"""Size of the message that starts that request on a drafter. ``OPEN_BYTES`` is the same for a leader."""
 
 
 def extra_bytes(request: Request) -> int:
@@ -89,6 +97,7 @@ class Clients:
         self._submit(request)
 
     def _submit(self, request: Request) -> None:
+        """Route a request to a leader, and schedule its arrival there."""
         self.coming -= 1
         client, leaders = self.desks[request.client % len(self.desks)]
         pending = PendingRequest(request, client, gaps=[] if self.meter.has_rows else None, attempts=1)
@@ -106,6 +115,7 @@ class Clients:
         self.world.at(send(self.world, outbound, OPEN_BYTES + extra, now), leader.open, pending, ATTACH_BYTES + extra)
 
     def _candidate(self, client: ClientRouting, leader: Leader) -> Candidate:
+        """Return the load and latency figures by which the client's router compares this leader with others."""
         if self.scenario.routing.kind in ("random", "round-robin"):
             return _UNMEASURED_CANDIDATE
         (lane, _), cost = self.links.of(leader.name, client.node.name), leader.known_cost
@@ -135,19 +145,20 @@ class Clients:
             accepted=session.accepted,
             waste=tuple(session.waste),
         )
-        size = size_of(End(finish=int(Finish.LENGTH), position=session.position, digest=DIGEST, stats=stats))
+        size = size_of(End(finish=int(Finish.LENGTH), position=session.position, digest=DUMMY_DIGEST, stats=stats))
         at = send(self.world, session.question.back, size, self.world.now)
         self.world.at(at, self._ended, session.question, stats)
 
     def _ended(self, pending: PendingRequest, stats: Stats) -> None:
+        """Record a completed request, and schedule the user's next one, if any. Stop the simulation once idle."""
         now, client = self.world.now, pending.desk
         del self.live[pending.request.number]
         client.open[pending.leader] -= 1
         self.meter.ended(row_of(pending, "done", "", now, stats), now, stats)
-        after = self.workload.next(pending.request, now)
-        if after is not None:
+        next_request = self.workload.next(pending.request, now)
+        if next_request is not None:
             self.coming += 1
-            self.world.at(after.at, self._submit, after)
+            self.world.at(next_request.at, self._submit, next_request)
         elif self.idle:
             self.world.stopped = True
 

@@ -1,10 +1,9 @@
-"""Simulated drafters. Each extends a chain per session by one token per forward pass, and sends the likely drafts.
+"""Simulated drafters. Each drafts one token per session and forward pass, and sends those likely to be accepted.
 
 This mirrors :mod:`dsdproto.roles.drafter`, with a chain instead of a tree. The drafter's first choice matches the
 target at every position before :attr:`Draft.wrong`, and the chain is wrong from there on.
 
-A chain's *nodes* are its draft tokens. A token's *score* is its quantized negative log probability of acceptance, and
-a path's *cost* is the sum of its scores.
+Acceptance probabilities are stored as quantized negative logarithms, so per-token scores add up to a path's cost.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ class _DrafterHandle(Protocol):
 
 
 def acceptance_probabilities(costs: Iterable[int]) -> Iterable[float]:
-    """Return the acceptance probability of each node of a chain."""
+    """Return the acceptance probability of each token of a draft chain."""
     return map(PROBABILITY_BY_COST.__getitem__, accumulate(costs))
 
 
@@ -57,7 +56,7 @@ class Draft:
 
     number: int
     """The request's number, which determines its random acceptance."""
-    prompt: int
+    prompt: int  # length in tokens
     position: int
     """Length of the prefix, as known to the drafter."""
     end: int
@@ -70,16 +69,16 @@ class Draft:
     """Number of drafts that the leader asks to be sent at once."""
     seat: _DrafterHandle
     back: OneWayLink | None
-    """The lane to the leader."""
+    """The link to the leader."""
     flush: FlushPolicy = field(default_factory=lambda: FlushPolicy(0.0))
     scores: list[int] = field(default_factory=list)
-    """Calibrated scores of the chain's nodes."""
+    """Calibrated scores of the draft tokens."""
     raw: list[int] = field(default_factory=list)
     """The same scores before calibration, as produced by the model."""
     cost: int = 0
     """Sum of ``scores``."""
     sent: int = 0
-    """Number of the chain's nodes that were sent to the leader."""
+    """Number of draft tokens that were sent to the leader."""
     wrong: int = NEVER
     """First position at which the chain differs from the target."""
     there: bool = True
@@ -189,17 +188,17 @@ class Drafter:
         """Advance the prefix, keeping the drafts that extend it."""
         if not draft.there:
             return
-        root, nodes = draft.position, len(draft.scores)
+        root, num_drafts = draft.position, len(draft.scores)
         new_tokens = position - root
-        if nodes:
+        if num_drafts:
             learn = self.acceptance.first.observe
-            num_correct = min(new_tokens, nodes, draft.wrong - root)
+            num_correct = min(new_tokens, num_drafts, draft.wrong - root)
             for score in draft.raw[:num_correct]:
                 learn(score, True)
-            if num_correct < new_tokens and num_correct < nodes:
+            if num_correct < new_tokens and num_correct < num_drafts:
                 learn(draft.raw[num_correct], False)
         draft.position, (draft.credit, draft.window) = position, limits
-        if new_tokens <= nodes and draft.wrong >= position:
+        if new_tokens <= num_drafts and draft.wrong >= position:
             del draft.scores[:new_tokens], draft.raw[:new_tokens]
             draft.cost, draft.sent = sum(draft.scores), max(0, draft.sent - new_tokens)
             if draft.spare:
@@ -221,8 +220,8 @@ class Drafter:
         """Return whether the chain's next token is worth computing."""
         if draft.busy or draft.spare or draft.cost > self.floor:
             return False
-        nodes = len(draft.scores)
-        return nodes < draft.credit and draft.position + nodes < draft.end
+        num_drafts = len(draft.scores)
+        return num_drafts < draft.credit and draft.position + num_drafts < draft.end
 
     def _start(self) -> None:
         """Start the next job, if there is work. Call this only when no job is running."""
@@ -278,13 +277,13 @@ class Drafter:
     def _grow(self, draft: Draft) -> None:
         """Append the computed token to the chain, if it is likely enough and within the credit."""
         chain_scores = draft.scores
-        nodes = len(chain_scores)
-        position = draft.position + nodes
+        num_drafts = len(chain_scores)
+        position = draft.position + num_drafts
         rank, scores = draft.rank_at(draft.number, position - draft.prompt)
         raw = scores[0]
         score = self.acceptance.first.cost(raw)
         cost = draft.cost + score
-        if (nodes and cost > self.floor) or nodes >= draft.credit:
+        if (num_drafts and cost > self.floor) or num_drafts >= draft.credit:
             draft.spare = True
             return
         chain_scores.append(score)
@@ -297,8 +296,8 @@ class Drafter:
 
     def _propose(self, draft: Draft) -> None:
         """Send the unsent drafts now, or set a timer to send them."""
-        now, nodes, sent = self.now, len(draft.scores), draft.sent
-        waiting = nodes - sent
+        now, num_drafts, sent = self.now, len(draft.scores), draft.sent
+        waiting = num_drafts - sent
         if waiting < draft.window:
             flush = draft.flush
             prospect = PROBABILITY_BY_COST[draft.cost] if draft.busy or self._should_extend(draft) else 0.0
@@ -313,7 +312,7 @@ class Drafter:
         start = draft.position + sent
         at = send(self.world, draft.back, propose_bytes(start, waiting), now)
         draft.seat.hears(at, start, draft.scores[sent:], draft.wrong)
-        draft.sent = nodes
+        draft.sent = num_drafts
         draft.flush.flushed(now)
 
     def _on_flush_timer(self, draft: Draft, at: float) -> None:

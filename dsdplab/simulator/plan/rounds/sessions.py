@@ -1,7 +1,7 @@
 """Session state for round-level simulation, shared by the leader and its verifier.
 
-This simulation has no real tokens or messages. Drafts are represented by scores (quantized negative log probabilities
-of acceptance), and links only delay what is sent on them.
+This simulation steps through draft-and-verify rounds without real tokens or messages. Drafts are represented by scores
+(quantized negative log probabilities of acceptance), and links only delay what is sent on them.
 """
 
 from __future__ import annotations
@@ -23,16 +23,17 @@ from dsdproto.roles.leader.session import WASTE_CAUSES
 
 @dataclass(slots=True, eq=False)
 class PendingRequest(Ask):
-    """An open request, and the link on which its tokens return."""
+    """A client request in progress, and the link that carries its tokens back to the client."""
 
     back: OneWayLink | None = None
     late: int = 0
-    """Number of blocks scheduled for delivery. Later blocks must queue after them."""
+    """Number of token blocks in flight to the client. Later blocks must queue after them."""
 
 
 class _Leader(Protocol):
     world: PlanWorld
 
+    # Callback for the arrival of drafts that the session is waiting for.
     def heard(self, session: Session) -> None: ...
 
 
@@ -45,9 +46,9 @@ class DrafterHandle:
     drafter: Drafter
     name: str
     """Name of the drafter's node."""
-    to: OneWayLink | None
+    to: OneWayLink | None  # from the leader to the drafter
     last_sent: tuple[int, int]
-    """The credit and window last sent to the drafter."""
+    """The flow control limits last sent to the drafter: (credit, window), in draft tokens."""
     draft: Draft = field(init=False)
     acceptance: AcceptanceEstimator = field(default_factory=AcceptanceEstimator)
     lag: LagEstimator = field(default_factory=LagEstimator)
@@ -58,16 +59,16 @@ class DrafterHandle:
     help: float = 1.0
     """Moving average of accepted drafts per such round."""
     spoke: bool = False
-    """Whether the drafter has proposed since the last ADVANCE."""
+    """Whether the drafter has proposed since the leader last sent it verified tokens (ADVANCE)."""
     coming: deque[tuple[int, float, int, list[int], int]] = field(default_factory=deque)
     """Unprocessed proposals: (order, arrival time, position, scores, first wrong position)."""
 
     def hears(self, at: float, position: int, scores: list[int], wrong: int) -> None:
         """Queue a proposal. The leader processes it when it next looks for drafts, or on arrival if it is waiting."""
-        turn = self.leader.world.turn()  # Simultaneous arrivals are processed in the order they were sent.
-        self.coming.append((turn, at, position, scores, wrong))
+        order = self.leader.world.turn()  # Simultaneous arrivals are processed in the order they were sent.
+        self.coming.append((order, at, position, scores, wrong))
         if self.session.waits:
-            self.leader.world.at_turn(at, turn, self.leader.heard, self.session)
+            self.leader.world.at_turn(at, order, self.leader.heard, self.session)
 
 
 @dataclass(slots=True, eq=False)
@@ -125,7 +126,7 @@ class Session:
     """Moving average of the seconds from a verdict to the next request."""
     idle_since: float | None = None
     told: tuple[float, int] = (0.0, 0)
-    """Time of the last WAIT sent to the client, and the positions cached by then."""
+    """Time of the last progress report (WAIT) sent to the client, and the positions cached by then."""
 
     def __post_init__(self) -> None:
         self.counts = type(self.window).choose is Sized.choose
@@ -139,8 +140,8 @@ class Session:
     @property
     def rows(self) -> int:
         """Rows that the next request adds to a batch: its drafts, the last prefix token and any uncached ones."""
-        beyond = self.position - self.cached
-        return self.nodes + (beyond if beyond > 1 else 1)
+        uncached = self.position - self.cached
+        return self.nodes + (uncached if uncached > 1 else 1)
 
     @property
     def context(self) -> int:
@@ -153,8 +154,10 @@ class Session:
 
     @property
     def grown(self) -> int:
+        """Number of tokens generated so far."""
         return self.position - self.prompt
 
     @property
     def left(self) -> int:
+        """Number of tokens still to generate."""
         return self.end - self.position
