@@ -1,6 +1,6 @@
 """Scale and tile a picture as transformers' processors do.
 
-llama.cpp pads and rounds differently, and has no row budget per image. With this module, both engines get the same
+llama.cpp pads and rounds differently, and has no token limit per image. With this module, both engines get the same
 pixels, and give the same prompt.
 """
 
@@ -16,6 +16,7 @@ from ._base import Detail
 from ._config import GEMMA4, QWEN, SMOLVLM, Geometry
 
 AUTO_ROWS = 256
+"""Default limit on the tokens of a Qwen image. Each token covers a square of `geometry.cell` pixels per side."""
 
 
 def layout(picture: Image, geometry: Geometry, detail: Detail) -> list[str | Image]:
@@ -27,8 +28,8 @@ def layout(picture: Image, geometry: Geometry, detail: Detail) -> list[str | Ima
     if family == QWEN:
         size = _qwen_size(*picture.size, geometry, MAX_IMAGE_ROWS if detail == "high" else AUTO_ROWS)
     elif family == GEMMA4:
-        max_rows = min(geometry.max_rows, MAX_IMAGE_ROWS if detail == "high" else Geometry.max_rows)
-        size = _gemma4_size(*picture.size, geometry.cell, max_rows)
+        max_tokens = min(geometry.max_rows, MAX_IMAGE_ROWS if detail == "high" else Geometry.max_rows)
+        size = _gemma4_size(*picture.size, geometry.cell, max_tokens)
     elif family == SMOLVLM:
         tile = geometry.tile
         picture = picture.resize(_fit(*picture.size, geometry.longest_edge, 2), geometry.resample)
@@ -53,9 +54,9 @@ def _fit(width: int, height: int, longest: int, multiple: int) -> tuple[int, int
     return (longest, shorter) if width >= height else (shorter, longest)
 
 
-def _qwen_size(width: int, height: int, geometry: Geometry, max_rows: int) -> tuple[int, int]:
+def _qwen_size(width: int, height: int, geometry: Geometry, max_tokens: int) -> tuple[int, int]:
     cell = geometry.cell
-    max_pixels = min(geometry.max_pixels, max_rows * cell**2)
+    max_pixels = min(geometry.max_pixels, max_tokens * cell**2)
     min_pixels = min(geometry.min_pixels, max_pixels)
     columns, rows = (round(side / cell) for side in (width, height))
     if columns * rows * cell**2 > max_pixels:
@@ -67,7 +68,7 @@ def _qwen_size(width: int, height: int, geometry: Geometry, max_rows: int) -> tu
     return columns * cell, rows * cell
 
 
-def _gemma4_size(width: int, height: int, cell: int, max_rows: int) -> tuple[int, int]:
-    scale = sqrt(max_rows * cell**2 / (width * height))
-    columns, rows = (min(max_rows, max(1, floor(scale * side / cell))) for side in (width, height))
+def _gemma4_size(width: int, height: int, cell: int, max_tokens: int) -> tuple[int, int]:
+    scale = sqrt(max_tokens * cell**2 / (width * height))
+    columns, rows = (min(max_tokens, max(1, floor(scale * side / cell))) for side in (width, height))
     return columns * cell, rows * cell

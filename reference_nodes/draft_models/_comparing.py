@@ -26,7 +26,7 @@ def remote_planner(forward_us: Sequence[int], round_s: float) -> DraftPlanner:
     for rows, microseconds in enumerate(forward_us, start=1):
         if microseconds:
             planner.forward.observe(rows, microseconds / 1e6)
-    planner.forward.expect_new_level(10.0)
+    planner.forward.expect_new_level(10.0)  # Keep the curve's shape, and take its scale from the next sample.
     planner.forward.observe(TYPICAL_ROWS, round_s)
     return planner
 
@@ -36,8 +36,9 @@ def speedups(
 ) -> dict[str, float]:
     """Return the speedup of the ``current`` model, which has these ``costs``, and estimates for the other candidates.
 
-    Step time is scaled by the bytes that a model reads, and the miss rate by its expected one. The result is empty
-    until enough has been measured.
+    Each estimate scales the current model's measurements: its step time by the ratio of weight bytes, and its
+    rejection rate by the ratio of expected rejection rates.
+    The result is empty until enough has been measured.
     """
     if costs.acceptance.trials < MIN_TRIALS or not costs.step.samples:
         return {}

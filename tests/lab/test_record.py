@@ -14,7 +14,7 @@ from dsdplab.profile.record import (
     summary,
     write_records,
 )
-from dsdplab.simulator.tables import alone
+from dsdplab.simulator.tables import alone as target_only
 from dsdpmodels.base import BackendError
 from dsdproto.testmodel import TestModel
 from reference_nodes.cli.main import main
@@ -23,7 +23,7 @@ from reference_nodes.runtime.offers import load_drafter, load_verifier
 from reference_nodes.text._default_prompts import DEFAULT_PROMPTS
 from reference_nodes.text.vocabulary import Vocabulary
 
-TARGET = "tm-1:v=512,s=7"
+TARGET = "tm-1:v=512,s=7"  # The synthetic test model, with a vocabulary of 512 and seed 7.
 
 
 def drafter(agreement):
@@ -60,7 +60,7 @@ def test_a_record_is_of_the_target_s_own_stream():
 
     record, contract = make_record(temperature=0.8, tokens=30)
     model = TestModel.parse(drafter(52429))
-    stream = alone(
+    stream = target_only(
         contract.__class__(**{name: getattr(contract, name) for name in contract.__slots__} | {"stop_tokens": ()}),
         TestModel.parse(TARGET),
     )

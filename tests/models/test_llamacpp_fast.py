@@ -45,6 +45,7 @@ def gguf(tmp_path: Path) -> Path:
 
 
 def test_a_fast_target_repacks_skips_the_probe_and_claims_no_profile(gguf: Path, monkeypatch) -> None:
+    """It skips the startup check for batch invariance, and so does not advertise bit-exact logits."""
     exact = load_verifier(str(gguf), compute=EXACT)
     lib = library.load_library()
     load = lib.llama_model_load_from_file

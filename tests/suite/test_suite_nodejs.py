@@ -55,6 +55,7 @@ def test_level_3(part: slice, tmp_path: Path) -> None:
         # A sample's share of extension cases changes with each new case, so check each required one instead.
         results = json.loads((tmp_path / "report.json").read_text())["cases"]
         core = [case for case in cases if case.document in ("core", "quorum")]
+        # Upper-case requirements are optional protocol features.
         required = {case.id for case in core if not any(need.isupper() for need in case.needs)}
         assert {result["verdict"] for result in results if result["id"] in required} == {"PASS"}
     assert found["WARN"] <= 1  # it ignores that a verifier is draining (L-17)

@@ -1,7 +1,7 @@
 """Client cases for the boundaries of a stream: its start, the highest token id, and blocks after its end.
 
 The suite serves the client's session as a mock leader. Each case runs on a new session, and again on one that the
-client has resumed at a voter. After each refusal, the suite checks that the client still works.
+client has resumed at a voter. With ``bracket=True``, the suite then checks that the client still works.
 """
 
 from __future__ import annotations
