@@ -85,10 +85,12 @@ def test_reference_nodes_pass_level_3(part: slice) -> None:
         assert counts[Verdict.PASS] > 900, counts
         # Leaders request audits only if configured to (clause L-22).
         audit_fields = {("Followed", "token"), ("Followed", "margin")}
+        # A mock verifier may send this only in response to a probe (clause PB-1), and no leader has to send one.
+        probe_fields = {("Assigned", "timings")}
         # The test model has no draft head here, so VERIFY cannot request its drafts.
         # The variant "verifier-guessing" covers them.
         others = {("Verify", "guesses"), ("Renewed", "certificate"), ("Passed", "compute_us")}
-        uncovered = never_sent(results) - {*audit_fields, *others, *JOIN_FIELDS}
+        uncovered = never_sent(results) - {*audit_fields, *probe_fields, *others, *JOIN_FIELDS}
         assert not uncovered, "no case sends these fields"
 
 
