@@ -60,7 +60,7 @@ def test_logits_match_batch_invariant_attention(name: str, tmp_path: Path, monke
 
 
 class OpCounter(TorchDispatchMode):
-    """Counts operations by name, and the elements of the largest tensor derived from the cache."""
+    """Counts operations by name, and the elements that they copy out of the cache."""
 
     def __init__(self, cache: Any) -> None:
         super().__init__()

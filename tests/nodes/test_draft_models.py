@@ -85,8 +85,8 @@ def test_size_from_config() -> None:
 )
 def test_size_from_name(name: str, billions: float, bits: float) -> None:
     found = size_of(name)
-    assert (0, 0) if found is None else (found.parameters / 1e9, found.bits) == (billions, bits)
-    assert (found is None) == (billions == 0)
+    parsed = (0, 0) if found is None else (found.parameters / 1e9, found.bits)
+    assert parsed == (billions, bits)
 
 
 def test_families_by_name_or_by_vocabulary() -> None:
