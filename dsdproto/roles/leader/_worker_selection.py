@@ -48,8 +48,7 @@ def choose_verifier(
 
     Unless the session is bound to a profile, only verifiers with the :func:`weights_in_use` of their model qualify.
     In order of priority, prefer one that has a matching profile, has enough context for the prefix, is not draining and
-    has not disagreed with the session's verifier, and has context for the response. The scheduler or router breaks
-    ties.
+    has not disagreed with the session's verifier, and fits the response. The scheduler or router breaks ties.
 
     :param any_profile: allow another numeric profile of the same model, as after a leader takeover (clause Q-45).
     :param without: links of verifiers to exclude. Those that would end the response earlier are then excluded too.
