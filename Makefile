@@ -27,7 +27,7 @@ help: ## list the targets
 demo: $(VENV)/.nodes ## a cluster on this machine: run a model with and without drafts (ARGS="--prompt ...")
 	@$(BIN)/dsdp demo $(ARGS)
 
-test: $(VENV)/.tests ## the tests, in 9 to 13 minutes on two cores (ARGS="tests/nodes/cli/test_cli.py")
+test: $(VENV)/.tests ## the tests, in 9 to 15 minutes on two cores (ARGS="tests/nodes/cli/test_cli.py")
 	$(PYTEST) $(ARGS)
 
 core: $(VENV)/.core ## the tests of the protocol's core alone, in under two minutes, without PyTorch and models
