@@ -32,6 +32,7 @@ RELEASES = {
     "0.4.0": Release("e7ed5099", "draft-4"),
     "0.5.0": Release("d672b82e", "draft-5"),
     "0.6.0": Release("7046a852", "draft-6"),
+    "0.7.0": Release("397330a4", "draft-7"),
 }
 
 
