@@ -60,17 +60,21 @@ def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
     try:
         choice, (position, session) = choose(files, compute), checked_engine(files, compute).state_bytes(files)
         state = {"bytes_per_position": position, "bytes_per_session": session}
-        if choice.engine == OWN and files.kind == "llama":
-            found["lacks"] = _missing_features(files)
+        if files.kind != "draft":
+            found["lacks"] = missing_features(files, choice.engine)
         return found | {"engine": choice.engine, "why": choice.why, "on_gpu": choice.on_gpu} | state
     except (BackendError, ModelError) as error:
         return found | {"engine": None, "why": str(error)}
 
 
-def _missing_features(files: ModelFiles) -> dict[str, str]:
-    """Return the cluster features that a model lacks in the built-in engine, each with the cause."""
+def missing_features(files: ModelFiles, engine: str) -> dict[str, str]:
+    """Return the cluster features that a model lacks in an engine, each with the cause. Reads no weights."""
+    if engine != OWN:
+        return dict.fromkeys(("shared prefill", "KV transfer", "disk cache"), f"no KV cache export in {engine}")
+    if files.kind != "llama":
+        return {}
     stack = read_config(files.directory).stack
     if stack is None:
         return {}
-    causes = {"splitting": stack.why_no_split} | dict.fromkeys(("shared prefill", "KV transfer"), stack.why_no_transfer)
+    causes = {"splitting": stack.why_no_split, "shared prefill": stack.why_no_transfer}
     return {feature: cause for feature, cause in causes.items() if cause}

@@ -256,7 +256,11 @@ class KeepsPrefixes(Protocol):
     """A target or drafter that can hand the KV cache of one session to another."""
 
     def rename(self, key: Hashable, new: Hashable) -> None:
-        """A request of `new` reuses what its path has in common with the state of `key`, as it would its own."""
+        """A request of `new` reuses what its path has in common with the state of `key`, as it would its own.
+
+        The bundled targets take a third argument, `length`, and free all positions from there on. With `key` equal to
+        `new`, they only do that.
+        """
 
 
 @runtime_checkable
@@ -392,6 +396,47 @@ class StateBackend(Protocol):
         Raises BadRequest, ContextFull, CacheFull; StateDiffers where the comparison fails.
         """
         ...
+
+
+MAX_KEPT_CHECKPOINTS = 4
+"""The most positions in a call of :meth:`HasCheckpoints.keep_checkpoints`."""
+
+
+@runtime_checkable
+class HasCheckpoints(Protocol):
+    """A `StateBackend` that may have windows, convolutions or recurrent layers, whose state is not in its blocks.
+
+    Right after a call that computed them, a session's latest block boundary and its kept positions can be exported.
+    """
+
+    checkpoint_bytes: int
+    """size of every checkpoint; 0: the blocks are sufficient"""
+
+    def export_checkpoint(self, key: Hashable, prefix: Sequence[int]) -> bytes:
+        """Return those layers' state before the last position of `prefix`, which has whole blocks. Changes nothing.
+
+        Raises BadRequest if it is not cached, or if `prefix` ends inside an image whose rows attend to each other.
+        """
+        ...
+
+    def adopt(
+        self, key: Hashable, prefix: Sequence[int], start: int, blocks: Sequence[bytes], checkpoint: bytes = b""
+    ) -> int:
+        """Like :meth:`StateBackend.adopt`, with the last block's checkpoint. It imports everything or nothing."""
+        ...
+
+    def keep_checkpoints(self, key: Hashable, positions: Sequence[int]) -> None:
+        """Name the prefix lengths at which conversations branch, so that their checkpoints are evicted last.
+
+        They replace earlier ones, and stay with the cache when it is renamed or shared. Raises BadRequest unless they
+        are at most four ascending multiples of 64.
+        """
+        ...
+
+
+def checkpoint_bytes_of(backend: object) -> int:
+    """See :class:`HasCheckpoints`; 0 for a backend without checkpoints."""
+    return backend.checkpoint_bytes if isinstance(backend, HasCheckpoints) else 0
 
 
 def state_form(backend: object) -> tuple[str, int] | None:

@@ -93,10 +93,10 @@ class _Contexts:
     def release(self, key: Hashable) -> None:
         self._known.pop(key, None)
 
-    def rename(self, key: Hashable, new: Hashable) -> None:
+    def rename(self, key: Hashable, new: Hashable, length: int | None = None) -> None:
         known = self._known.pop(key, None)
         if known is not None:
-            self._known[new] = known
+            self._known[new] = (known[0][:length], known[1][:length])
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
         tokens, contexts = self._known.get(source, ([], []))
@@ -152,9 +152,9 @@ class Tm1Target:
         self._check_held()
         return self._contexts.cached(key, prefix)
 
-    def rename(self, key: Hashable, new: Hashable) -> None:
-        """What is computed of one session belongs to another from now on."""
-        self._contexts.rename(key, new)
+    def rename(self, key: Hashable, new: Hashable, length: int | None = None) -> None:
+        """What is computed of one session, up to `length` positions, belongs to another from now on."""
+        self._contexts.rename(key, new, length)
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
         """Begin session `key` with what is computed of `source`, at most `length` positions."""

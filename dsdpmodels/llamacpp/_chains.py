@@ -72,6 +72,13 @@ class ChainEngine(Engine):
         resumable = session.marks.resumable_length(matching)  # the longest prefix that a rollback can restore
         return matching if matching - resumable < self._forward.least else resumable  # below the minimum batch size
 
+    def rename(self, key: Hashable, new: Hashable, length: int | None = None) -> None:
+        """Like `Engine.rename`, but truncate only if that frees memory, because a rollback uses up the snapshots."""
+        session = self._sessions.get(key)
+        if session and length is not None and not self._sessions.is_oversized(session, length + self._forward.least):
+            length = None
+        super().rename(key, new, length)
+
     def _rewind(self, session: Session[Context], length: int) -> None:
         _roll_back(session, length)
 

@@ -95,9 +95,16 @@ class Engine:
         """Release a session's cache."""
         self._sessions.drop(key)
 
-    def rename(self, key: Hashable, new: Hashable) -> None:
-        """Transfer the cache of session `key` to session `new`."""
+    def rename(self, key: Hashable, new: Hashable, length: int | None = None) -> None:
+        """Transfer the cache of session `key` to session `new`, and free all positions from `length` on."""
         self._sessions.rename(key, new)
+        session = self._sessions.get(new)
+        if session is None or length is None or length >= len(session.chain):
+            return
+        with suppress(BackendError), self._guarded(new):  # After a failure, the next request prefills again.
+            self._rewind(session, length)
+            session.logits = {at: row for at, row in session.logits.items() if at < len(session.chain)}
+            self._sessions.shrink(session, length + self._forward.least)
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
         """Start a session with a copy of the first `length` positions of another, if that fits and saves time."""

@@ -97,6 +97,16 @@ class Sessions(Generic[C]):
         if session is not None:
             self._live[new] = session
 
+    def is_oversized(self, session: Session[C], need: int) -> bool:
+        """Return whether a new session of `need` positions would get a smaller cache."""
+        return self._size(object(), need, INITIAL_CELLS) < session.context.positions
+
+    def shrink(self, session: Session[C], need: int) -> None:
+        """Move a truncated session to such a cache."""
+        if self.is_oversized(session, need):
+            session.context = self._copy_cache(session, self._size(object(), need, INITIAL_CELLS))
+            session.marks.mark_compacted(len(session.chain))
+
     def fork(self, key: Hashable, source: Hashable, need: int, rewind: Callable[[Session[C]], None]) -> None:
         """Make `key` a copy of `source` with capacity for `need` positions. `rewind` truncates the copy to fit.
 

@@ -84,9 +84,9 @@ class LlamaCppTarget:
                 context.read(request.prefix)  # Let the draft head process its backlog of hidden states.
         return [TreeRows(logits, self.vocab_size) for logits in found]
 
-    def rename(self, key: Hashable, new: Hashable) -> None:
-        """Transfer the cache of session `key` to session `new`."""
-        self._engine.rename(key, new)
+    def rename(self, key: Hashable, new: Hashable, length: int | None = None) -> None:
+        """Transfer the cache of session `key` to session `new`, and free all positions from `length` on."""
+        self._engine.rename(key, new, length)
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
         """See `SharesPrefixes`. Call `cached` to learn how much was copied."""

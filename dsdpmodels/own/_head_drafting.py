@@ -1,6 +1,7 @@
 """Draft tokens with a target's built-in draft head: catch up its KV cache, then chain predictions.
 
-The head uses the same KV cache slot numbers as the target.
+The head uses the same KV cache slot numbers as the target. Imported positions lack the hidden states that it reads, so
+it skips them, and sees a shorter sequence.
 """
 
 from __future__ import annotations
@@ -40,24 +41,37 @@ class DraftHeadRunner:
     def prefill(self, key: Hashable, prefix: Sequence[int]) -> None:
         """Prefill the head on the positions that the target has computed, so that its first draft is fast."""
         path = self._engine.path(key, prefix)  # The session's cache slots, by position.
-        self._compute(prefix, path, self._take_pending(path))
+        visible = self._visible(path)
+        self._compute(prefix, path, visible, self._take_pending(path[visible]))
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
         """Return up to `count` draft tokens after `prefix`. `choose` picks each from its logits, or None to stop."""
         engine, known = self._engine, len(prefix) - 1
         count, computed = min(count, MAX_GUESSES, engine.model.max_context - len(prefix)), engine.path(key, prefix[:-1])
-        if count < 1 or not 0 < len(computed) == known:
+        if count < 1 or not 0 < len(computed) == known or not engine.has_hidden(computed[-1:])[0]:
             return []
         # The target has no slots yet for the last token and the drafts, so the head uses its extra slots.
         path = np.concatenate([computed, engine.capacity + np.arange(count, dtype=np.int32)])
-        hidden, drafts = self._compute(prefix, path, np.append(self._take_pending(computed), known)), list[int]()
+        visible = self._visible(computed)
+        last = len(visible)
+        pending = np.append(self._take_pending(computed[visible]), last)
+        visible = np.append(visible, np.arange(known, len(path)))
+        hidden = self._compute(prefix, path, visible, pending)
+        path = path[visible]
+        drafts: list[int] = []
         while (token := choose(self._logits(hidden)[0], drafts)) is not None:
             drafts.append(token)
             if len(drafts) == count:
                 break
-            at = np.array([known + len(drafts)], np.int32)
+            at = np.array([last + len(drafts)], np.int32)
             hidden = self._head.forward(np.array([token]), hidden, at, path[at], path[None])
         return drafts
+
+    def _visible(self, path: np.ndarray) -> np.ndarray:
+        """Return the positions of a path that have a hidden state, and follow one that has."""
+        present = self._engine.has_hidden(path)
+        present[1:] &= present[:-1]
+        return np.flatnonzero(present)
 
     def _take_pending(self, path: np.ndarray) -> np.ndarray:
         """Return the positions of a path that the head has not processed, and mark them as processed."""
@@ -65,14 +79,15 @@ class DraftHeadRunner:
         self._engine.unread[path[positions]] = False
         return positions
 
-    def _compute(self, text: Sequence[int], path: np.ndarray, positions: np.ndarray) -> np.ndarray:
-        """Run the head at `positions` on the target's hidden states. Returns the last output, [1, hidden]."""
+    def _compute(self, text: Sequence[int], path: np.ndarray, visible: np.ndarray, pending: np.ndarray) -> np.ndarray:
+        """Run the head at the positions `visible[pending]`. Returns the last output, [1, hidden]."""
         hidden = np.empty(0, np.float32)
-        for start in range(0, len(positions), self._engine.max_rows):
-            at = positions[start : start + self._engine.max_rows].astype(np.int32)
-            previous_hidden = self._engine.hidden_in(path[np.maximum(at - 1, 0)]) * (at > 0)[:, None]
-            tokens = np.array([text[position] for position in at.tolist()])
-            hidden = self._head.forward(
-                tokens, previous_hidden, at, path[at], np.tile(path[: at[-1] + 1], (len(at), 1))
-            )
+        slots = path[visible]
+        for start in range(0, len(pending), self._engine.max_rows):
+            at = pending[start : start + self._engine.max_rows].astype(np.int32)
+            positions = visible[at]
+            previous_hidden = self._engine.hidden_in(path[np.maximum(positions - 1, 0)]) * (positions > 0)[:, None]
+            tokens = np.array([text[position] for position in positions.tolist()])
+            paths = np.tile(slots[: at[-1] + 1], (len(at), 1))
+            hidden = self._head.forward(tokens, previous_hidden, at, slots[at], paths)
         return hidden[-1:]

@@ -65,6 +65,8 @@ class Checkpoint:
     serial: int = 0
     """Sequence number among all periodic checkpoints."""
     states: dict[Hashable, Any] = field(default_factory=dict)
+    last_step: Step | None = None
+    """If set, `states` are those before this step, which is replayed on use (see `ExportableCache`)."""
 
 
 class Step(NamedTuple):
@@ -123,6 +125,8 @@ class RecurrentCache:
     - `PERIODIC`: at fixed intervals, which bounds the recomputation for any other position.
     """
 
+    _limits = CHECKPOINT_LIMITS
+
     def __init__(self, sessions: int) -> None:
         """Size the cache for `sessions` sessions, each of which takes :func:`session_bytes`."""
         self.sessions = sessions
@@ -152,6 +156,18 @@ class RecurrentCache:
             length += 1
         return length
 
+    def assign(self, slots: Sequence[int], inputs: np.ndarray) -> None:
+        """Record the model's input for new positions, so that they can be recomputed."""
+        self.forget(slots)  # these slots held positions of other sequences
+        self._inputs |= {slot: inputs[row : row + 1].copy() for row, slot in enumerate(slots)}
+
+    def restore(self, path: np.ndarray, states: dict[Hashable, Any]) -> None:
+        """Add the states after `path`, which were computed elsewhere."""
+        slot = int(path[-1])
+        self._store_and_evict(
+            {slot: Checkpoint(len(path), states=states)}, {BRANCH: {}, LATEST: {slot: path}, PERIODIC: {}}
+        )
+
     def forward(
         self, compute: Compute, inputs: np.ndarray, positions: np.ndarray, slots: np.ndarray, paths: np.ndarray
     ) -> np.ndarray:
@@ -161,14 +177,10 @@ class RecurrentCache:
         """
         hints, self.advice = self.advice, None
         new_slots = slots.tolist()
-        self._forget(new_slots)  # these slots held positions of other sequences
-        self._inputs |= {slot: inputs[row : row + 1].copy() for row, slot in enumerate(new_slots)}
+        self.assign(new_slots, inputs)
         row_paths = [path[: position + 1] for path, position in zip(paths, positions)]
-        latest, branches = ({}, {}) if hints is None else _paths_to_checkpoint(row_paths, hints)
-        periodic = {
-            slot: row_path for slot, row_path in zip(new_slots, row_paths) if len(row_path) % CHECKPOINT_INTERVAL == 0
-        }
-        wanted = latest | branches | periodic
+        by_kind = self._wanted(row_paths, hints)
+        wanted = by_kind[LATEST] | by_kind[BRANCH] | by_kind[PERIODIC]
         before = _by_last_slot([row_path[:-1] for row_path in row_paths]) | wanted
         earlier = sorted((path for slot, path in before.items() if slot not in new_slots), key=len)
         known = self.checkpoints
@@ -176,13 +188,21 @@ class RecurrentCache:
             self._catch_up(compute, path, known)
         route = self._route(row_paths, earlier, known)
         route.checkpoints = {slot: Checkpoint(len(path)) for slot, path in wanted.items() if slot not in route.starts}
-        self._store_and_evict(route.starts | route.checkpoints, {BRANCH: branches, LATEST: latest, PERIODIC: periodic})
+        self._store_and_evict(route.starts | route.checkpoints, by_kind)
         del known  # otherwise evicted checkpoints would stay in memory alongside the new ones
         try:
             return self._run(compute, route, inputs, positions, slots, paths)
         finally:
             for slot in list(self.input_log)[: max(0, len(self.input_log) - LOG_ROWS * self.sessions)]:
                 del self.input_log[slot]
+
+    def _wanted(
+        self, row_paths: Sequence[np.ndarray], hints: CheckpointHints | None
+    ) -> dict[str, dict[int, np.ndarray]]:
+        """Return the paths after which a pass saves checkpoints, by kind and final slot."""
+        latest, branches = ({}, {}) if hints is None else _paths_to_checkpoint(row_paths, hints)
+        periodic = _by_last_slot([path for path in row_paths if len(path) % CHECKPOINT_INTERVAL == 0])
+        return {BRANCH: branches, LATEST: latest, PERIODIC: periodic}
 
     def _catch_up(self, compute: Compute, path: np.ndarray, known: dict[int, Checkpoint]) -> None:
         """If the log ends before `path`, recompute the missing rows and add a checkpoint at its end to `known`.
@@ -226,7 +246,7 @@ class RecurrentCache:
         try:
             found = compute(route, *rows)
         except BaseException:
-            self._forget([*route.checkpoints])  # some layers have not filled them
+            self.forget([*route.checkpoints])  # some layers have not filled them
             raise
         self.input_log |= {step.slot: step.taken for step in route.steps if step.row is not None}
         return found
@@ -251,16 +271,20 @@ class RecurrentCache:
                         kinds[PERIODIC][slot] = checkpoint
                 kinds[PREVIOUS] |= {slot: kinds[LATEST].pop(slot) for slot in left}
         kinds[PERIODIC] = dict(sorted(kinds[PERIODIC].items(), key=lambda each: -self._eviction_priority(each[1])))
-        for kind, count in CHECKPOINT_LIMITS.items():
-            for slot in list(kinds[kind])[: -count * self.sessions]:
-                del kinds[kind][slot]
+        for kind, count in self._limits.items():
+            self._evict(kind, count * self.sessions)
+
+    def _evict(self, kind: str, limit: int) -> None:
+        for slot in list(self._kinds[kind])[:-limit]:
+            del self._kinds[kind][slot]
 
     def _eviction_priority(self, checkpoint: Checkpoint) -> float:
         """Periodic checkpoint k lives in proportion to the largest power of two in k."""
         number = checkpoint.length // CHECKPOINT_INTERVAL
         return (self._num_periodic - checkpoint.serial) / (number & -number)
 
-    def _forget(self, slots: Sequence[int]) -> None:
+    def forget(self, slots: Sequence[int]) -> None:
+        """Drop the checkpoints and logged steps of these slots."""
         for slot in slots:
             self.input_log.pop(slot, None)
             for group in self._kinds.values():

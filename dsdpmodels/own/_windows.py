@@ -22,8 +22,8 @@ PASS_ROWS = 256
 
 
 def rows_per_session(window: int) -> int:
-    """Return the rows for a session's latest window, the window at the end of its prompt, and one pass."""
-    return 2 * (window + MARGIN) + PASS_ROWS
+    """Return the rows for a session's latest window, those after its prompt and system prompt, and one pass."""
+    return 3 * window + 2 * MARGIN + PASS_ROWS
 
 
 class Windows:
@@ -32,7 +32,7 @@ class Windows:
     def __init__(self, window: int, slots: int, sessions: int) -> None:
         self.window = window
         self.sessions = sessions
-        self.max_span = rows_per_session(window) - window
+        self.max_span = rows_per_session(window) - 2 * window
         """The most rows of one pass that always fit beside the windows that it needs."""
         self.size = 1 + min(slots, sessions * rows_per_session(window))
         """The number of rows. Row 0 holds zeros, and stands for every evicted slot."""
@@ -73,12 +73,26 @@ class Windows:
     def _worth_keeping(self, sessions: Sequence[SessionCache]) -> Iterator[np.ndarray]:
         """Yield windows by priority: those at the sessions' ends, then those where other prompts may diverge."""
         length = self.window + MARGIN
-        for cache in sessions:
+        for cache in sessions[: self.sessions]:
+            yield cache.chain[-length:]
+        for cache in sessions[: self.sessions]:
+            yield from self._at_checkpoints(cache)
+        for cache in sessions[self.sessions :]:
             yield cache.chain[-length:]
         for cache in sessions:
+            yield from self._at_checkpoints(cache)
             for position in reversed(cache.partings):  # Likely branch points.
                 end = position + MARGIN // 2
                 yield cache.chain[max(0, end - length) : max(0, end)]
+
+    def _at_checkpoints(self, cache: SessionCache) -> Iterator[np.ndarray]:
+        """Yield the complete windows at a session's checkpoints: the new ones, the first, and then the latest."""
+        paths = cache.checkpoint_paths()
+        new = [path for path in paths if len(path) > cache.extended_from]
+        for path in (*new, *paths[:1], *paths[:0:-1]):
+            window = path[-self.window :]
+            if len(path) > cache.extended_from or not self.evicted[window].any():
+                yield window
 
     def _evict(self, limit: int, needed: Iterable[np.ndarray], wanted: Iterable[np.ndarray]) -> None:
         """Keep `needed` and as many whole groups of `wanted` as fit in `limit` rows, and free all other rows."""

@@ -9,8 +9,9 @@ and a cache that ends inside it resumes at its start.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import cast
 
 import numpy as np
 
@@ -19,7 +20,10 @@ from dsdpmodels.parts._coordinates import Coordinates
 from dsdproto._images import ImageToken
 from dsdproto.registry import MAX_IMAGE_ROWS, STATE_BLOCK
 
-from ._image_tokens import as_token, check_spans, rest_of_span, rows_after, whole_spans
+from ._exportable_cache import ExportableCache
+from ._image_tokens import as_token, check_spans, detach_rows, rest_of_span, rows_after, whole_spans
+from ._layer_caches import Entry, SlotCache, join_arrays
+from ._state_layout import StateLayout
 from ._trail import Advice, Recurs
 from ._windows import Windows
 from .kv import Node, SessionCache, Slots
@@ -108,6 +112,7 @@ class Engine:
         self.counters = Counters()
         self._slots = Slots(model.slots)
         self._trail = model.trail if isinstance(model, Recurs) else None
+        self._exportable = self._trail if isinstance(self._trail, ExportableCache) else None
         self._windows: Windows | None = getattr(model, "windows", None)
         self._states = self._trail or self._windows
         self.image_hidden = image_hidden_of(model)
@@ -183,14 +188,27 @@ class Engine:
         """float32 [len(slots), hidden], a copy, of slots whose hidden states were wanted."""
         return self._hidden[slots]
 
+    def has_hidden(self, slots: np.ndarray) -> np.ndarray:
+        """bool [len(slots)]: which slots have a hidden state. Most imported ones do not."""
+        return ~self._blank[slots]
+
     def release(self, key: Hashable) -> None:
         """Forget a session."""
         cache = self._sessions.pop(key, None)
         if cache is not None:
             cache.clear()
 
-    def rename(self, key: Hashable, new: Hashable) -> None:
-        """What is computed of one session belongs to another from now on."""
+    def keep_checkpoints(self, key: Hashable, positions: Sequence[int]) -> None:
+        """See `HasCheckpoints`."""
+        if self._states is not None:
+            self._touch(key).checkpoints = tuple(positions)
+
+    def rename(self, key: Hashable, new: Hashable, length: int | None = None) -> None:
+        """What is computed of one session, up to `length` positions, belongs to another from now on."""
+        if length is not None and key in self._sessions:
+            self._sessions[key].truncate(length)
+        if key == new:
+            return
         cache = self._sessions.pop(key, None)
         self.release(new)
         if cache is not None:
@@ -290,56 +308,96 @@ class Engine:
 
         Raises BadRequest where they are not computed.
         """
-        cache = self._sessions.get(key)
-        if cache is None or not cache.holds(prefix) or self._blank[cache.chain[len(prefix) - 1]]:
+        slots = self._exported_path(key, prefix)[-STATE_BLOCK:]
+        return slots, self._hidden[slots[-1]]
+
+    def _exported_path(self, key: Hashable, prefix: Sequence[int]) -> np.ndarray:
+        path = self.path(key, prefix)
+        if len(path) < max(len(prefix), STATE_BLOCK) or self._blank[path[-1]]:
             raise BadRequest(
                 f"cannot export the KV cache: positions up to {len(prefix)} are not computed for this session"
             )
-        slots = cache.chain[len(prefix) - STATE_BLOCK : len(prefix)]
-        return slots, self._hidden[slots[-1]]
+        return path
+
+    @property
+    def _layout(self) -> StateLayout:
+        return cast(MovesState, self.model).state_layout
+
+    def _check_boundary(self, prefix: Sequence[int], length: int) -> None:
+        if length % STATE_BLOCK:
+            raise BadRequest(f"a checkpoint must be at a multiple of {STATE_BLOCK} positions, not at {length}")
+        if self._bidirectional and whole_spans(prefix, length) != length:
+            raise BadRequest(f"there is no checkpoint at position {length}, which is inside an image")
+
+    def export_checkpoint(self, key: Hashable, prefix: Sequence[int]) -> bytes:
+        """See `HasCheckpoints`."""
+        self._check_boundary(prefix, len(prefix))
+        path = self._exported_path(key, prefix)
+        layout = self._layout
+        states: Entry | None = {} if self._exportable is None else self._exportable.states_before_last(path)
+        if states is None or (self._windows is not None and self._windows.evicted[layout.window_of(path[:-1])].any()):
+            raise BadRequest(f"cannot export the checkpoint at position {len(prefix)}: it is not cached")
+        return join_arrays(array for cache in layout.caches for array in layout.save(cache, path[:-1], states))
 
     def adopt(
-        self, key: Hashable, prefix: Sequence[int], start: int, states: Sequence[np.ndarray], hidden: np.ndarray
+        self,
+        key: Hashable,
+        prefix: Sequence[int],
+        start: int,
+        states: Sequence[Iterable[np.ndarray]],
+        hidden: np.ndarray,
+        checkpoint: bytes = b"",
     ) -> int:
         """Put positions that were computed elsewhere behind what is computed of `prefix`; returns how many are.
 
-        :param states: a block each, from position `start` on; see `MovesState`.
+        :param states: a block each, from position `start` on: [2, heads, 64, dim] for each full-attention layer.
         :param hidden: float32 [blocks, hidden]: of the last position of each.
+        :param checkpoint: that of the last block, if the model has checkpoints.
 
         Raises StateDiffers where the last position has another state or hidden state when it is computed here.
         """
-        model, end = self.model, start + STATE_BLOCK * len(states)
-        assert isinstance(model, MovesState)
+        end = start + STATE_BLOCK * len(states)
         self._check(prefix, (), (), 0)
         self._check_length(len(self._completed(prefix)))
-        cache = self._touch(key)
-        have = cache.follow(prefix)
-        if start > have or end > len(prefix):
+        have = self.cached(key, prefix) if checkpoint else len(self.path(key, prefix))
+        if not 0 <= start <= have or end > len(prefix):
             raise BadRequest(
                 f"cannot import KV cache positions {start} to {end}: the prefix has {len(prefix)} tokens, {have} cached"
             )
         if end <= have:
             return have
-        cache.keep_only(())
-        self._reserve(len(self._completed(prefix[:end])) - have + 1, {key})
+        if checkpoint:
+            self._check_boundary(prefix, end)
+        cache = self._touch(key)
+        cache.follow(prefix)
+        cache.cut(have)  # Only new slots are written, so wrong state cannot reach a session that shares the others.
+        self._reserve(len(self._completed(prefix[:end])) - have, {key})
         slots = self._allocate(cache, prefix[have:end])
         cache.borrowed = True
-        for number, state in enumerate(states):
-            first = start + STATE_BLOCK * number
-            skipped = max(0, have - first)
-            if skipped < STATE_BLOCK:
-                model.put_state(slots[first + skipped - have : first + STATE_BLOCK - have], state[..., skipped:, :])
-        if not self._hidden.size:
-            self._hidden = np.empty((model.slots, hidden.shape[1]), np.float32)
-        self._blank[slots] = True
-        ends = cache.chain[start + STATE_BLOCK - 1 : end : STATE_BLOCK]
-        self._hidden[ends], self._blank[ends] = hidden, False
-        if not self._same_seam(cache, end - 1):
+        try:
+            for first, state, last_hidden in zip(range(start, end, STATE_BLOCK), states, hidden):
+                if len(new := cache.chain[max(first, have) : first + STATE_BLOCK]):
+                    for layer, array in zip(self._layout.full, state):
+                        layer.write(new, array[..., -len(new) :, :])
+                    self._store(new[-1:], last_hidden[None])
+            if checkpoint and len(slots) > 1:
+                self._load_checkpoint(cache, slots[:-1], checkpoint)
+            self._check_seam(cache, end - 1, self._layout.full)
+        except BaseException:
+            self._forget(slots)
             cache.cut(have)
-            raise StateDiffers(
-                f"the imported KV cache of position {end - 1} differs from the one computed here, so it is rejected"
-            )
+            raise
+        cache.partings = (end, len(prefix) - BEFORE_END)
         return end
+
+    def _load_checkpoint(self, cache: SessionCache, slots: np.ndarray, checkpoint: bytes) -> None:
+        """Restore the state before the chain's last position. `slots` are the imported ones up to there."""
+        path = cache.chain[:-1]
+        self._assign_windows(self._layout.window_of(slots), [self._layout.window_of(path)])
+        states = self._layout.load(checkpoint, slots)
+        if self._trail is not None:
+            self._trail.assign(slots.tolist(), detach_rows(np.array(cache.tokens[-1 - len(slots) : -1])))
+            self._trail.restore(path, states)
 
     def open_rows(self, key: Hashable, prefix: Sequence[int], start: int) -> tuple[np.ndarray, np.ndarray]:
         """Give a session that has `start` positions slots for the rest of `prefix`, which the caller computes. Nobody
@@ -383,28 +441,36 @@ class Engine:
             return
         check_tree([*cache.tokens, *tail], (), (), self.vocab_size, length)
         self._check_length(length + len(tail))
-        self._reserve(1 + len(tail), {key})
-        if not self._same_seam(cache, seam - 1, tail):
-            raise StateDiffers(
-                f"the imported KV cache of position {seam - 1} differs from the one computed here, so it is rejected"
-            )
+        self._reserve(len(tail), {key})
+        self._check_seam(cache, seam - 1, self._layout.slotted, tail)
 
-    def _same_seam(self, cache: SessionCache, position: int, tail: Sequence[int] = ()) -> bool:
-        """Compute a position again, beside the one that came, and compare all bits (clause ST-10). Append `tail`."""
-        model = self.model
-        tokens = self._completed([cache.tokens[position]])
-        spares = [self._slots.take() for _ in tokens]
-        assert isinstance(model, MovesState)
+    def _check_seam(
+        self, cache: SessionCache, position: int, layers: Sequence[SlotCache], tail: Sequence[int] = ()
+    ) -> None:
+        """Compute an imported position again, in its slot, and append `tail`.
+
+        Raises StateDiffers if any bit of its hidden state or of its state in `layers` changes (clause ST-10).
+        """
+        token, *rest_of_image = self._completed([cache.tokens[position]])
+        path = cache.chain[: position + 1]
+
+        def state() -> bytes:
+            return join_arrays([*(layer.read(path[-1:]) for layer in layers), self._hidden[path[-1]]])
+
+        imported = state()
+        spares = [self._slots.take() for _ in rest_of_image]
         try:
             plan = _Plan()
-            for row, token in enumerate(tokens):
-                plan.add(token, spares[row], cache.chain[:position], spares[: row + 1], cache)
+            plan.add(token, int(path[-1]), path, [], cache)
+            for row, token in enumerate(rest_of_image):
+                plan.add(token, spares[row], path, spares[: row + 1], cache)
             self._extend(cache, tail, plan)
             self._compute(plan, wanted=True)
-            here = np.array(spares[:1], np.int32)
-            there = cache.chain[position : position + 1]
-            same = model.state(here).tobytes() == model.state(there).tobytes()
-            return same and self._hidden[here].tobytes() == self._hidden[there].tobytes()
+            if state() != imported:
+                raise StateDiffers(
+                    f"the imported KV cache of position {position} differs from the one computed here, "
+                    "so it is rejected"
+                )
         finally:
             for spare in spares:
                 self._slots.give(spare)
@@ -470,7 +536,29 @@ class Engine:
         plan = _Plan()
         self._extend(cache, tokens, plan)
         self._assign_coordinates(plan)
-        return np.array(plan.slots, np.int32)
+        slots = np.array(plan.slots, np.int32)
+        self._forget(slots)
+        self._blank[slots] = True
+        return slots
+
+    def _forget(self, slots: np.ndarray) -> None:
+        """Drop the windows and recurrent states that these slots have from an earlier use."""
+        if self._windows is not None:
+            self._windows.forget(slots)
+        if self._exportable is not None:
+            self._exportable.forget(slots.tolist())
+
+    def _assign_windows(self, slots: np.ndarray, needed: Iterable[np.ndarray]) -> None:
+        if self._windows is not None:
+            self._windows.assign(slots, needed, [*reversed(self._sessions.values())])
+
+    def _pin_checkpoints(self, caches: Iterable[SessionCache]) -> None:
+        """Keep the checkpoints of these sessions exportable, and the latest block boundary of all recent ones."""
+        if self._exportable is not None:
+            recent = [*self._sessions.values()][-self._exportable.sessions :]
+            branches = [path for cache in dict.fromkeys(caches) for path in cache.checkpoint_paths()]
+            boundaries = [cache.chain[: len(cache.tokens) // STATE_BLOCK * STATE_BLOCK] for cache in recent]
+            self._exportable.pin(branches, boundaries)
 
     def _assign_coordinates(self, plan: _Plan) -> None:
         if self._coordinates is not None:
@@ -478,6 +566,7 @@ class Engine:
 
     def _extend(self, cache: SessionCache, tokens: Sequence[int], plan: _Plan) -> None:
         start = len(cache.tokens)
+        cache.extended_from = start
         slots = [cache.extend(as_token(token)) for token in tokens]
         chain = cache.chain
         for i, (token, slot) in enumerate(zip(tokens, slots)):
@@ -526,11 +615,13 @@ class Engine:
             self._hidden = np.empty((self.model.slots, hidden.shape[1]), hidden.dtype)
         self._hidden[slots] = hidden
         self._blank[slots] = False
+        self.unread[slots] = True
 
     def _compute(self, plan: _Plan, wanted: bool) -> None:
         """`wanted`: somebody is about to ask for the hidden states."""
-        if self._windows is not None:
-            self._windows.forget(np.array(plan.slots, np.int32))
+        if self._states is not None:
+            self._forget(np.array(plan.slots, np.int32))
+            self._pin_checkpoints(plan.caches)
         self._assign_coordinates(plan)
         for part in plan.passes(self.max_rows, self._bidirectional):
             positions = np.array(plan.positions[part], np.int32)
@@ -544,8 +635,7 @@ class Engine:
             if self._trail is not None:
                 self._trail.advice = plan.advice(part)
             if self._windows is not None:
-                needed = plan.windows(part.start, self._windows.window)
-                self._windows.assign(slots, needed, [*reversed(self._sessions.values())])
+                self._assign_windows(slots, plan.windows(part.start, self._windows.window))
             if not wanted and self._takes is not None:
                 self._takes.take(tokens, positions, slots, paths)
                 self._blank[slots] = True
@@ -555,6 +645,5 @@ class Engine:
                 self._store(slots[selected], self._selects.forward_selected(tokens, positions, slots, paths, selected))
             else:
                 self._store(slots, self.model.forward(tokens, positions, slots, paths))
-            self.unread[slots] = True
             self.counters.forwards += 1
             self.counters.rows += len(positions)

@@ -47,6 +47,10 @@ class SessionCache:
         """positions at which other texts are likely to part from this one; empty until its session asks for anything"""
         self.inherited: tuple[int, ...] = ()
         """the `partings` of the session that it was forked or taken over from"""
+        self.checkpoints: tuple[int, ...] = ()
+        """branch points that the caller named; unlike the estimated `partings`, they outlive the session"""
+        self.extended_from = 0
+        """the chain's length before the latest call added to it"""
 
     @property
     def chain(self) -> np.ndarray:
@@ -57,6 +61,10 @@ class SessionCache:
     def size(self) -> int:
         """Slots in use."""
         return len(self.tokens) + sum(1 for _ in self.root.subtree()) - 1
+
+    def checkpoint_paths(self) -> list[np.ndarray]:
+        """Return the chain up to each of the `checkpoints` that it has reached."""
+        return [self._chain[:length] for length in self.checkpoints if length <= len(self.tokens)]
 
     def match(self, prefix: Sequence[int]) -> int:
         """How many leading positions of `prefix` are computed, along the chain and then down the tree."""
@@ -143,6 +151,7 @@ class SessionCache:
         """Another cache that begins with the first `length` positions of this one's chain, in the same slots."""
         other = SessionCache(self._slots)
         other.borrowed, other.inherited = self.borrowed, self.partings
+        other.checkpoints = tuple(at for at in self.checkpoints if at <= length)
         for token, slot in zip(self.tokens[:length], self.chain[:length].tolist()):
             self._slots.share(slot)
             other._append(token, slot)
@@ -167,6 +176,18 @@ class SessionCache:
         if length < len(self.tokens):
             self._roll_back(length)
             self.keep_only(())
+
+    def truncate(self, length: int) -> None:
+        """Free every position from `length` on. Earlier drafts stay, since any of them may have been accepted."""
+        if length <= len(self.tokens):
+            self.cut(length)
+            return
+        level = [self.root]
+        for _ in range(min(length, self.size) - len(self.tokens)):
+            level = [child for node in level for child in node.children.values()]
+        for node in level:
+            self._free(node.children.values())
+            node.children.clear()
 
     def drop(self, marked: np.ndarray) -> None:
         """Give back every node below the root whose slot is `marked` (bool [slots]), with all below it."""

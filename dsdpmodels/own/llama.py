@@ -19,9 +19,10 @@ from dsdpmodels.cores import usual_threads
 from dsdpmodels.files.gguf_blocks import Matrix, floats
 from dsdpmodels.files.hf_files import LlamaConfig, rope_tables
 from dsdpmodels.parts._coordinates import Coordinates
-from dsdproto.state.names import kv_layout
 
 from ._image_tokens import embed_with_images
+from ._layer_caches import KvLayer
+from ._state_layout import StateLayout
 from .jit import Library, aligned
 from .kernels import compile_forward, compile_product
 from .layers import EMBEDDING, FINAL, Layers, head_of, head_packing, tensor, version_in_effect
@@ -133,6 +134,8 @@ class Llama:
         self.part, self.slots = part or self._held, slots
         self.max_context = min(max_context, self.config.max_positions)
         self._table, self.pool = self._layers.make_room(slots, self.part)
+        caches = [KvLayer(layer, False, None, self.pool, index) for index, layer in enumerate(self.part)]
+        self.state_layout = StateLayout(caches, self.config.hidden)
         self._shape = replace(self._layers.shape, layers=len(self.part))
         library = self._library()
         self._forward = library.function("team_forward")
@@ -206,9 +209,8 @@ class Llama:
 
     @property
     def layout(self) -> tuple[str, int]:
-        """The KV cache layout and its bytes per block (clause ST-15); empty if it cannot be transferred."""
-        c = self.config
-        return ("", 0) if self.why_no_transfer else kv_layout(c.layers, c.kv_heads, c.head_dim, c.hidden, self.short)
+        """The KV cache layout and its bytes per block (clause ST-15)."""
+        return self.state_layout.text(self.config.layers, self.short), self.state_layout.block_bytes
 
     def state(self, slots: np.ndarray) -> np.ndarray:
         """Keys and values in some slots: float32 [layers, 2, heads, len(slots), dim], a copy."""

@@ -28,6 +28,8 @@ class Pool:
         """`cell` is the element dtype. Raises ModelError if `slots` exceeds what 32-bit indices can address."""
         self.block = BLOCK
         """Rows between one head's entries and the next head's."""
+        self.heads = heads
+        self.dim = dim
         planes = layers * 2 * heads + 1  # odd, so that a head's pages map to different sets of the CPU cache
         if slots > (limit := MAX_ROWS // planes // BLOCK * BLOCK):
             raise ModelError(f"a cache of {slots} positions is too large; the built-in engine supports {limit} here")
@@ -43,6 +45,27 @@ class Pool:
         """Return the start addresses of a layer's keys and values."""
         keys, values = self._cells[0, layer]
         return keys.ctypes.data, values.ctypes.data
+
+    def read_layer(self, layer: int, slots: np.ndarray) -> np.ndarray:
+        """Return one layer's keys and values in `slots`, possibly as a view: [2, heads, len(slots), dim]."""
+        if (view := self._view(layer, slots)) is not None:
+            return view
+        return np.moveaxis(self._cells[slots // self.block, layer, :, :, slots % self.block], 0, 2)
+
+    def write_layer(self, layer: int, slots: np.ndarray, state: np.ndarray) -> None:
+        """Write one layer's keys and values, [2, heads, len(slots), dim], to `slots`."""
+        if (view := self._view(layer, slots)) is not None:
+            view[...] = state
+        else:
+            self._cells[slots // self.block, layer, :, :, slots % self.block] = np.moveaxis(state, 2, 0)
+
+    def _view(self, layer: int, slots: np.ndarray) -> np.ndarray | None:
+        """Return a view if the slots are adjacent in memory, as those of a page usually are."""
+        block, first = divmod(int(slots[0]), self.block) if len(slots) else (0, 0)
+        if first + len(slots) > self.block or (slots[1:] - slots[:-1] != 1).any():
+            return None
+        view: np.ndarray = self._cells[block, layer, :, :, first : first + len(slots)]
+        return view
 
     def state(self, slots: np.ndarray, first: int = 0) -> np.ndarray:
         """Copy the keys and values in `slots` from layer `first` on: [layers, 2, heads, len(slots), dim]."""

@@ -6,6 +6,8 @@ from typing import Protocol, runtime_checkable
 
 import numpy as np
 
+from ._state_layout import StateLayout
+
 
 class ComputesRows(Protocol):
     """A model with a KV cache of `slots` entries. Each row that it computes lists the slots of its prefix.
@@ -25,6 +27,8 @@ class ComputesRows(Protocol):
 @runtime_checkable
 class MovesState(ComputesRows, Protocol):
     """A model whose keys and values can be read and written from outside."""
+
+    state_layout: StateLayout
 
     def state(self, slots: np.ndarray) -> np.ndarray:
         """Return a copy of the keys and values in `slots`: float32 [layers, 2, heads, len(slots), dim]."""

@@ -162,9 +162,9 @@ class TreeTarget:
         row[ids] = logits
         return row
 
-    def rename(self, key: Hashable, new: Hashable) -> None:
-        """Transfer the KV cache of session `key` to session `new`."""
-        self._engine.rename(key, new)
+    def rename(self, key: Hashable, new: Hashable, length: int | None = None) -> None:
+        """Transfer the KV cache of session `key` to session `new`, and free all positions from `length` on."""
+        self._engine.rename(key, new, length)
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
         """Start session `key` with up to `length` cached positions shared from session `source`."""

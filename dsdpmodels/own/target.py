@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import copy
-import math
 from collections.abc import Hashable, Sequence
 
 import numpy as np
 
-from dsdpmodels.base import BadRequest, NumericProfile
+from dsdpmodels.base import MAX_KEPT_CHECKPOINTS, BadRequest, NumericProfile
 from dsdpmodels.parts import Held
 from dsdproto.registry import STATE_BLOCK
 
 from ._guessing import ComputesGuesses
+from ._layer_caches import join_arrays
 from ._mxfp4 import KERNEL as MXFP4
 from ._sampler import CompiledSampler
 from .kernels import KERNEL_CLASSES
@@ -63,28 +63,42 @@ class LlamaTarget(TreeTarget):
         # Recurrent layers, windows and draft heads need to know where the whole prompt ends.
         self.batches_prefill = self.max_sessions is None and draft_head is None
         self.layout, self.block_bytes = model.layout
-        c = model.config
-        self._shape = (c.layers, 2, c.kv_heads, STATE_BLOCK, c.head_dim)
+        self.checkpoint_bytes = model.state_layout.checkpoint_bytes if self.layout else 0
 
     def export(self, key: Hashable, prefix: Sequence[int], start: int) -> bytes:
         """The block of positions `start` to `start` + 63 of `prefix` (see `StateBackend`)."""
         slots, hidden = self._engine.export(key, prefix[: start + STATE_BLOCK])
-        model = self._engine.model
-        assert isinstance(model, Llama)
-        state = model.state(slots).astype(model.pool.cell, copy=False)
-        return state.tobytes() + hidden.astype("<f4", copy=False).tobytes()
+        return join_arrays([*(layer.read(slots) for layer in self._model.state_layout.full), hidden])
 
-    def adopt(self, key: Hashable, prefix: Sequence[int], start: int, blocks: Sequence[bytes]) -> int:
-        """Go on from blocks that were computed elsewhere (see `StateBackend`)."""
+    def export_checkpoint(self, key: Hashable, prefix: Sequence[int]) -> bytes:
+        """See `HasCheckpoints`."""
+        return self._engine.export_checkpoint(key, prefix)
+
+    def keep_checkpoints(self, key: Hashable, positions: Sequence[int]) -> None:
+        """See `HasCheckpoints`."""
+        valid = sorted({at for at in positions if at >= 0 and at % STATE_BLOCK == 0})
+        if [*positions] != valid[:MAX_KEPT_CHECKPOINTS]:
+            raise BadRequest(
+                f"checkpoints must be at most {MAX_KEPT_CHECKPOINTS} ascending multiples of {STATE_BLOCK}, "
+                f"got {[*positions]}"
+            )
+        self._engine.keep_checkpoints(key, positions)
+
+    def adopt(
+        self, key: Hashable, prefix: Sequence[int], start: int, blocks: Sequence[bytes], checkpoint: bytes = b""
+    ) -> int:
+        """Go on from blocks that were computed elsewhere (see `StateBackend` and `HasCheckpoints`)."""
+        if len(checkpoint) != self.checkpoint_bytes:
+            raise BadRequest(
+                f"the last block needs a checkpoint of {self.checkpoint_bytes} bytes, got {len(checkpoint)}"
+            )
         if any(len(block) != self.block_bytes for block in blocks):
             raise BadRequest(
                 f"KV cache blocks must have {self.block_bytes} bytes each, got {[len(block) for block in blocks]}"
             )
-        size = math.prod(self._shape)
-        cell = self._model.pool.cell
-        states = [np.frombuffer(block, cell, size).reshape(self._shape) for block in blocks]
-        hidden = [np.frombuffer(block, "<f4", offset=size * cell.itemsize) for block in blocks]
-        return self._engine.adopt(key, prefix, start, states, np.stack(hidden))
+        parsed = [*map(self._model.state_layout.parse_block, blocks)]
+        hidden = np.array([hidden for _, hidden in parsed])
+        return self._engine.adopt(key, prefix, start, [state for state, _ in parsed], hidden, checkpoint)
 
     def all_layers(self) -> tuple[Held, int, int] | None:
         """See `TakesHelp`."""

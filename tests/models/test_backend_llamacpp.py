@@ -156,6 +156,17 @@ def test_session_forks_from_another(folder: Path) -> None:
     assert target.counters.rows == rows + 10 + 60 and adopted.row(0).tobytes() == alone.row(0).tobytes()
 
 
+def test_rename_with_a_length_shrinks_the_cache(folder: Path) -> None:
+    target = target_of(write(folder, "llama", "Q4_K"))
+    prompt = tokens(600)
+    target.prefill("long", prompt, 600)
+    free = target.free_slots
+    target.rename("long", "long", 300)
+    assert target.cached("long", prompt) == 300 and target.free_slots > free
+    (kept,), (alone,) = (target.score([TreeRequest(key, prompt[:310])]) for key in ("long", "alone"))
+    assert kept.row(0).tobytes() == alone.row(0).tobytes()
+
+
 def test_a_tree_of_any_size(folder: Path) -> None:
     """More leaves than sequences, more rows than a forward."""
     target, prompt = target_of(write(folder, "qwen3", "F16")), tokens(9)

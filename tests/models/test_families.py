@@ -186,15 +186,16 @@ def test_layers_without_rope_share_the_transferable_cache(tiny):
     ("name", "lacks"),
     [
         ("smollm3", []),
-        ("gpt-oss", ["shared prefill", "KV transfer"]),
-        ("gemma-4-e2b", ["splitting", "shared prefill", "KV transfer"]),
+        ("gpt-oss", ["shared prefill"]),
+        ("gemma-4-e2b", ["splitting", "shared prefill"]),
     ],
 )
 def test_models_command_lists_missing_features(tiny, name, lacks):
     files = tiny[name].folder
     about = _model_info.about(files, Compute())
     assert [*about["lacks"]] == lacks and ", ".join(lacks) in text_of(about)
-    assert (state_form(target_of(files)) is None) == ("KV transfer" in lacks)
+    assert (target_of(files).all_layers() is None) == ("shared prefill" in lacks)
+    assert "disk cache" in text_of(about | {"lacks": _model_info.missing_features(files, "llama.cpp")})
     if "splitting" in lacks:
         with pytest.raises(ModelError, match="per-layer embeddings"):
             load_stage(files, range(2, 4))

@@ -296,3 +296,25 @@ def test_bidirectional_layers_of_gemma_gguf(tiny, tmp_path, name, sliding, full)
     assert config.reads_images
     found = {(bool(block.window), block.bidirectional) for block in config.stack.blocks(Attention)}
     assert found == {(True, sliding), (False, full)}
+
+
+@pytest.mark.usual("gemma-3")
+@pytest.mark.parametrize("name", [name for name in CASES if name != "smolvlm" and not name.endswith("-full")])
+def test_checkpoints_inside_and_after_an_image(tiny, name):
+    source = target_of(tiny(name).folder)
+    target = target_of(tiny(name).folder)
+    prompt = [*range(29), *image(9, 11), *range(70)]
+    source.keep_checkpoints("s", [64, 128, 192])
+    expected = last_logits(source, prompt)
+    for end in (64, 128, 192):
+        blocks = [source.export("s", prompt, start) for start in range(0, end, 64)]
+        if end == 64 and source._engine._bidirectional:
+            with pytest.raises(BadRequest):
+                source.export_checkpoint("s", prompt[:end])
+            with pytest.raises(BadRequest):
+                target.adopt("s", prompt, 0, blocks, bytes(target.checkpoint_bytes))
+            continue
+        target.adopt("s", prompt, 0, blocks, source.export_checkpoint("s", prompt[:end]))
+        assert target.cached("s", prompt) == end
+        assert np.array_equal(last_logits(target, prompt), expected)
+        target.release("s")

@@ -255,6 +255,18 @@ def test_second_turn_prefills_only_new_tokens(mamba: ChainTarget, kept: int | No
     mamba.release("second")
 
 
+def test_rename_with_a_length_shrinks_the_cache(mamba: ChainTarget) -> None:
+    prompt = tokens(600)
+    prefill(mamba, "long", prompt, chunk=32)
+    free = mamba.free_slots
+    mamba.rename("long", "long", 300)
+    assert 0 < mamba.cached("long", prompt) <= 300 and mamba.free_slots > free
+    (kept,), (alone,) = (mamba.score([TreeRequest(key, prompt[:310])]) for key in ("long", "alone"))
+    assert kept.row(0).tobytes() == alone.row(0).tobytes()
+    mamba.release("long")
+    mamba.release("alone")
+
+
 def test_checkpoint_is_saved_where_prompts_diverge(mamba: ChainTarget) -> None:
     system, rows = tokens(CHECKPOINT_INTERVAL + 150), []
     for question in range(3):

@@ -10,6 +10,7 @@ import numpy as np
 from llvmlite import ir
 
 from dsdpmodels.files._families import ShortConv
+from dsdpmodels.own._layer_caches import ConvLayer
 from dsdpmodels.own._thread_pool import RangeEmitter
 from dsdpmodels.own.jit import LANES, f32p, i32p, i64
 from dsdpmodels.own.panels import MIN_PARALLEL_ROWS, padded
@@ -79,6 +80,9 @@ class _Inputs(BlockState):
 
     def of_block(self, number: int) -> KernelArgs:
         return {"inputs": self._inputs[number]}
+
+    def layer_cache(self, number: int, layer: int) -> ConvLayer:
+        return ConvLayer(layer, True, self._windows, self._inputs[number])
 
     def of_forward(self, rows: Rows) -> KernelArgs:
         """Return the cache rows in each token's filter window, int32 [tokens, filter length]."""

@@ -75,12 +75,14 @@ class GatedDelta(BlockKernel[DeltaNet]):
         return padded(self.sizes.log_width + self.block.values) + GROUP
 
     def memory(self, size: StateSize) -> BlockState:
-        return States(self.sizes, size)
+        return States(self.block, self.sizes, size)
 
     def emit(self, e: BlockEmitter) -> None:
         """Emit the input projections, logging, convolution, recurrence, gated norm and output projection."""
-        for name, (first, count) in self._columns.items():
-            e.product(e.matrix(name), (count, self.block.hidden), e.normed, (e.at(e.wide, first), self.width))
+        has_rows = e.b.icmp_signed("!=", e.rows, i64(0))  # A pass without rows only replays logged steps.
+        with e.b.if_then(has_rows):
+            for name, (first, count) in self._columns.items():
+                e.product(e.matrix(name), (count, self.block.hidden), e.normed, (e.at(e.wide, first), self.width))
         count, args = (
             e.shared_arg("steps"),
             [e.shared_arg("table"), e.block_arg("number", i64), e.wide, e.shared_arg("prepared")],
@@ -94,8 +96,9 @@ class GatedDelta(BlockKernel[DeltaNet]):
             count,
         )
         parallel_for(e, e.team, self._scan(e.module), [*args, count], i64(self.sizes.strips))
-        e.for_rows(self._finish(e.module), [e.wide, e.block_arg("head norm")])
-        e.output("out", self.block.values, (e.wide, self.width))
+        with e.b.if_then(has_rows):
+            e.for_rows(self._finish(e.module), [e.wide, e.block_arg("head norm")])
+            e.output("out", self.block.values, (e.wide, self.width))
 
     def _load_step_field(self, e: RangeEmitter, step: ir.Value, word: int) -> ir.Value:
         """Load a word of a step from the step table, which is the first argument of `e`."""

@@ -16,6 +16,8 @@ import numpy as np
 from llvmlite import ir
 
 from dsdpmodels.files import _families
+from dsdpmodels.own._layer_caches import LayerCache
+from dsdpmodels.own._recurrent_cache import Route
 from dsdpmodels.own._thread_pool import ThreadPool
 from dsdpmodels.own.jit import Emitter, Library, aligned, i64, i64p
 from dsdpmodels.own.kernels import compile_product
@@ -116,7 +118,7 @@ class Forward:
     def __init__(self, blocks: Sequence[LoadedBlock], size: StateSize) -> None:
         """`size.blocks` is ignored. Raises ModelError if the cache does not fit."""
         self._blocks = blocks
-        self._caches, cache_args = _kv_caches(blocks, size)
+        self._caches, cache_args, self.layer_caches = _kv_caches(blocks, size)
         self._common: dict[BlockKernel[Any], _SharedArguments] = {}
         for kind, count in Counter(each.kind for each in blocks).items():
             states = [kind.memory(size._replace(blocks=count))]
@@ -138,7 +140,10 @@ class Forward:
             self._block_records.append(own)
             kernel = _address(common.compiled.library.function("block"))
             table.append([kernel, own.ctypes.data, common.record.ctypes.data])
+            if layer_cache := common.states[0].layer_cache(before[each.kind], each.layer):
+                self.layer_caches.append(layer_cache)
             before[each.kind] += 1
+        self.layer_caches.sort(key=lambda each: each.layer)
         self._table = np.array(table, np.int64)
         self._table_address = self._table.ctypes.data
         self._hidden = blocks[0].block.hidden
@@ -189,11 +194,24 @@ class Forward:
             threads.run(_block_runner(), self._table_address + chosen.start * self._table.strides[0], len(chosen))
         return self._x[:count, : self._hidden].copy()
 
+    def replay(self, threads: ThreadPool, route: Route, blocks: slice = slice(None)) -> None:
+        """Fill the route's checkpoints for the recurrent blocks in a range, from logged inputs and without matmuls."""
+        chosen = [n for n in range(len(self._blocks))[blocks] if isinstance(self._blocks[n].kind, GatedDelta)]
+        if not chosen:
+            return
+        common = self._common[self._blocks[chosen[0]].kind]
+        logged = Route([step._replace(row=None) for step in route.steps], route.starts, route.checkpoints)
+        empty = np.empty(0, np.int32)
+        args = common.states[0].of_forward(Rows(logged, empty, empty, empty))
+        common.update(_addresses(args) | {"rows": 0})
+        table = self._table[chosen]
+        threads.run(_block_runner(), table.ctypes.data, len(table))
+
 
 def _kv_caches(
     blocks: Sequence[LoadedBlock], size: StateSize
-) -> tuple[dict[_families.CacheShape, KvCache], list[KernelArgs]]:
-    """Allocate a KV cache for each shape. Also return each block's kernel arguments for its keys and values."""
+) -> tuple[dict[_families.CacheShape, KvCache], list[KernelArgs], list[LayerCache]]:
+    """Allocate a KV cache for each shape. Also return each block's kernel arguments, and each layer's cache."""
     attending = [(each, each.block) for each in blocks if isinstance(each.block, _families.Attention)]
     writers: dict[_families.CacheShape, list[int]] = {}
     for each, block in attending:
@@ -207,7 +225,8 @@ def _kv_caches(
         )
         for each, block in attending
     }
-    return caches, [args.get(each, {}) for each in blocks]
+    layer_caches = (caches[shape].layer_cache(*each) for shape, layers in writers.items() for each in enumerate(layers))
+    return caches, [args.get(each, {}) for each in blocks], [*layer_caches]
 
 
 def _addresses(args: KernelArgs) -> dict[str, int]:

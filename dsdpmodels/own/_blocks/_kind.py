@@ -20,6 +20,7 @@ import numpy as np
 from llvmlite import ir
 
 from dsdpmodels.files._families import Block
+from dsdpmodels.own._layer_caches import LayerCache
 from dsdpmodels.own._recurrent_cache import Route
 from dsdpmodels.own._steps import norm_rows
 from dsdpmodels.own._thread_pool import RangeEmitter, parallel_for
@@ -87,6 +88,10 @@ class BlockState:
     def of_forward(self, rows: Rows) -> KernelArgs:
         """Return the shared kernel arguments for a forward pass."""
         return {}
+
+    def layer_cache(self, number: int, layer: int) -> LayerCache | None:
+        """Return the cached state of the block with index `number`, which is in `layer`, or None if it has none."""
+        return None
 
 
 class Projection(NamedTuple):

@@ -17,8 +17,10 @@ from dsdpmodels.files._gguf.blocks import Matrix
 from dsdpmodels.files._tensors import Tensors
 from dsdpmodels.files.hf_files import LlamaConfig
 from dsdpmodels.memory import MAX_CONTEXTS
+from dsdpmodels.own._exportable_cache import ExportableCache
 from dsdpmodels.own._image_tokens import detach_rows, text_ids
 from dsdpmodels.own._recurrent_cache import CheckpointHints, RecurrentCache, Route
+from dsdpmodels.own._state_layout import StateLayout
 from dsdpmodels.own._windows import Windows
 from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.llama import Llama
@@ -87,7 +89,6 @@ class StackModel(Llama):
         self.part, self.slots = part or self._held, slots
         self.max_context = min(max_context, self.config.max_positions)
         contexts = min(max(1, slots // self.max_context), MAX_CONTEXTS)
-        self.trail = RecurrentCache(self._sessions or contexts) if self.recurs else None
         mrope = any(block.rope_sections for block in self._stack.blocks(Attention))
         bidirectional = any(block.bidirectional for block in self._stack.blocks(Attention))
         self.coordinates = Coordinates(slots, mrope, bidirectional) if mrope or bidirectional else None
@@ -101,6 +102,17 @@ class StackModel(Llama):
         self._blocks_forward = Forward(blocks, StateSize(0, slots, self.max_context, self.threads, self.windows))
         if (pool := self._blocks_forward.pool) is not None:
             self.pool = pool
+        self.state_layout = StateLayout(self._blocks_forward.layer_caches, self.config.hidden, window)
+        self.trail = None
+        if self.recurs and self._sessions:
+            self.trail = ExportableCache(self._sessions, partial(self._blocks_forward.replay, self.team))
+        elif self.recurs:
+            self.trail = RecurrentCache(contexts)
+
+    @property
+    def layout(self) -> tuple[str, int]:
+        """As in `Llama`, but empty if checkpoints are needed and no sessions' states are tracked."""
+        return ("", 0) if self.state_layout.checkpoint_bytes and not self._sessions else super().layout
 
     def packing_of(self, weight: Matrix) -> Packing:
         """Return the weight format in which to store a matrix."""

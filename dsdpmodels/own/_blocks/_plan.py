@@ -14,6 +14,7 @@ from dsdpmodels.files._families import Architecture, Block, DeltaNet
 from dsdpmodels.files._gguf.blocks import Blocks, Matrix
 from dsdpmodels.files._gguf.weight_types import MXFP4
 from dsdpmodels.files._tensors import Parts, Tensors
+from dsdpmodels.own._exportable_cache import exportable_session_bytes
 from dsdpmodels.own._recurrent_cache import session_bytes
 from dsdpmodels.own._scale_search import row_norms
 from dsdpmodels.own._windows import rows_per_session
@@ -109,10 +110,11 @@ def position_bytes(arch: Architecture, layer_range: range, element_bytes: int) -
 def state_bytes(arch: Architecture, layer_range: range, element_bytes: int) -> int:
     """Return the maximum bytes of one session's recurrent states and sliding-window KV caches in these layers."""
     total = 0
+    bytes_of = exportable_session_bytes if len(layer_range) == len(arch.layers) else session_bytes
     for block in arch.blocks(DeltaNet, layer_range):
         sizes = GatedDelta(block, False).sizes
         # A checkpoint holds the state matrix and the convolution's earlier inputs, as float32.
-        total += 4 * session_bytes(sizes.strips * sizes.strip + (sizes.taps - 1) * sizes.log_width, sizes.log_width)
+        total += 4 * bytes_of(sizes.strips * sizes.strip + (sizes.taps - 1) * sizes.log_width, sizes.log_width)
     if len(layer_range) == len(arch.layers):
         windowed = sum(block.cache_bytes(element_bytes) for block in arch.all_blocks() if block.span)
         total += windowed * rows_per_session(arch.window)

@@ -14,14 +14,14 @@ from typing import NamedTuple
 
 import numpy as np
 
+from dsdpmodels.files._families import DeltaNet
+from dsdpmodels.own._layer_caches import ALL_BLOCKS, RecurrentLayer
 from dsdpmodels.own.jit import aligned
 
 from ._kind import BlockState, KernelArgs, Rows, StateSize
 
 BEFORE, AFTER, ROW, WINDOW = 0, 3, 6, 7
 """Columns of the step table: input state, output state, batch row or -1, and the convolution inputs' addresses."""
-ALL_BLOCKS = "all blocks"
-"""The single key under which checkpoints and the log store all layers together, instead of one entry per layer."""
 
 
 class Sizes(NamedTuple):
@@ -52,7 +52,9 @@ class States(BlockState):
     input log.
     """
 
-    def __init__(self, sizes: Sizes, size: StateSize) -> None:
+    def __init__(self, block: DeltaNet, sizes: Sizes, size: StateSize) -> None:
+        self._block = block
+        self._shape = size.blocks, sizes.strips, sizes.strip
         self._sizes, self._blocks, self._threads = sizes, size.blocks, size.threads
         self._zeros = np.zeros(max(sizes.strip, size.blocks * sizes.log_width), np.float32)
         self._empty: tuple[StateAddress, Window] = (
@@ -65,6 +67,9 @@ class States(BlockState):
 
     def of_block(self, number: int) -> KernelArgs:
         return {"number": number}
+
+    def layer_cache(self, number: int, layer: int) -> RecurrentLayer:
+        return RecurrentLayer(layer, self._block, number, self._shape, self._sizes.log_width)
 
     def of_forward(self, rows: Rows) -> KernelArgs:
         """Return the kernel's arguments for one pass: the step table, its length, and a buffer for prepared steps."""
@@ -101,8 +106,7 @@ class States(BlockState):
         return StateAddress(state.ctypes.data, self._sizes.strip, 0)
 
     def _new_checkpoint(self) -> np.ndarray:
-        shape = self._blocks, self._sizes.strips, self._sizes.strip
-        buffer = self._spare.pop() if self._spare else aligned(shape, np.float32)
+        buffer = self._spare.pop() if self._spare else aligned(self._shape, np.float32)
         state = buffer.view()
         weakref.finalize(state, self._spare.append, buffer).atexit = False
         return state
