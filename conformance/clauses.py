@@ -43,6 +43,8 @@ _SECTIONS = {
     "weights": "5.6",
     "probes": "14.14",
     "images": "11.10",
+    "disk": "14.15",
+    "checkpoints": "14.16",
     ADVICE: "15.4 17.7",
 }
 """The sections with clauses of each document in spec/; a test compares this with the files."""

@@ -34,6 +34,7 @@ from dsdproto.node import CLOSERS, OPENERS
 from dsdproto.registry import ErrorCode
 from dsdproto.roles.head import Head
 from dsdproto.roles.verifier import Verifier
+from dsdproto.state._disk import DiskWork
 from dsdproto.wire.messages import Assign, Capacity, ModelOffer, Seat, Vacate
 
 
@@ -171,7 +172,7 @@ class Verifiers:
                 case SetTimer() | CancelTimer() | AfterSent():
                     effect = replace(effect, key=tag(effect.key))
                 case Compute(job, work):
-                    effect = replace(effect, job=tag(job), work=tag(work))
+                    effect = replace(effect, job=tag(job), work=work if isinstance(work, DiskWork) else tag(work))
                 case Show(models):
                     self.offers[number] = models
                     effect = self._announce()

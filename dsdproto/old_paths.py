@@ -20,7 +20,7 @@ MOVED |= {f"dsdproto.roles.verifier_{name}": f"dsdproto.roles.verifier.{name}" f
 MOVED |= {
     "dsdproto.policy.fronts": "dsdproto.policy.shared_prefixes",
     "dsdproto.roles.leader_fronts": "dsdproto.roles.leader.shared_prefixes",
-    "dsdproto.roles.verifier_shelf": "dsdproto.roles.verifier.cache",
+    "dsdproto.roles.verifier_shelf": "dsdproto.roles.verifier._prefix_cache.entries",
     "dsdproto.roles.verifier_state": "dsdproto.roles.verifier.exchange",
     "dsdproto.roles.leader_seats": "dsdproto.roles.leader.choosing",
 }
@@ -43,8 +43,9 @@ MOVED |= {
     "dsdproto.roles.leader.following": "dsdproto.roles.leader._followers",
     "dsdproto.roles.part": "dsdproto.roles._pipeline_state",
     "dsdproto.roles.stage_seat": "dsdproto.roles._stage_client",
-    "dsdproto.roles.verifier.exchange": "dsdproto.roles.verifier._kv_transfer",
-    "dsdproto.roles.verifier.memory": "dsdproto.roles.verifier._prefix_reuse",
+    "dsdproto.roles.verifier.cache": "dsdproto.roles.verifier._prefix_cache.entries",
+    "dsdproto.roles.verifier.exchange": "dsdproto.roles.verifier._prefix_cache.downloads",
+    "dsdproto.roles.verifier.memory": "dsdproto.roles.verifier._prefix_cache.memory",
     "dsdproto.roles.verifier.reading": "dsdproto.roles.verifier._prefill_tail",
     "dsdproto.roles.verifier.room": "dsdproto.roles.verifier._admission",
     "dsdproto.roles.verifier.turns": "dsdproto.roles.verifier._task_selection",
@@ -190,7 +191,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "READ": "PREFILL_DONE",
         "SOONEST": "MIN_PROGRESS_INTERVAL_S",
     },
-    "dsdproto.roles.verifier._kv_transfer": {
+    "dsdproto.roles.verifier._prefix_cache.downloads": {
         "Computing": "TransferSession",
         "LATE": "TIMEOUT_TIMER",
         "SAVED": "MAX_BUDGET_S",
@@ -205,8 +206,8 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "OPENS_WITHIN": "GRAMMAR_WAIT_S",
         "next_piece": "next_chunk",
     },
-    "dsdproto.roles.verifier._prefix_reuse": {"Errands": "CacheOperations", "Memory": "PrefixReuse"},
-    "dsdproto.roles.verifier.cache": {
+    "dsdproto.roles.verifier._prefix_cache.memory": {"Errands": "CacheOperations", "Memory": "PrefixReuse"},
+    "dsdproto.roles.verifier._prefix_cache.entries": {
         "FEW": "MIN_FORK",
         "KEPT_SECONDS": "RETENTION_S",
         "LEAST": "MIN_PREFIX",

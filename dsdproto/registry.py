@@ -51,6 +51,8 @@ MAX_GUESSES = 15
 """Tokens that a verifier's own draft head guesses behind one verdict."""
 DEFAULT_RETENTION_S = 600
 """Seconds for which an ended session's prefix may stay cached (clause V-20)."""
+MAX_BRANCHES = 4
+"""Branch points that a client may name in one prompt (clause CP-3)."""
 MAX_RETENTION_S = 86_400
 """The longest retention that a client may ask for instead (clause RT-2)."""
 MAX_FORCED = MAX_VERDICT - 1
@@ -249,6 +251,10 @@ class Feature(IntEnum):
     """Leaders share the passes that time an idle verifier: ``probe`` of ASSIGN, ``timings`` of ASSIGNED."""
     IMAGES = 47
     """Contracts may carry ``images``: IMAGE_REQUEST, IMAGE_DATA, and ``coordinates`` of ROWS."""
+    DISK = 49
+    """Clients may let verifiers store their prefix on disk: ``disk`` of OPEN and ASSIGN."""
+    CHECKPOINTS = 51
+    """State of windows and recurrent layers: ``branches`` of OPEN and ASSIGN, ``checkpoint`` of FETCH."""
 
 
 class ModelState(IntEnum):

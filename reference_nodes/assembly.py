@@ -15,6 +15,7 @@ from dsdpmodels.base import (
     TargetBackend,
     cache_layout_of,
     capacity_of,
+    checkpoint_bytes_of,
     keeps_prefixes,
     prefix_cache_of,
     promises_bits,
@@ -248,6 +249,7 @@ def _verifying(
         state=state,
         notary=notary,
         cache_layout=cache_layout_of(backend),
+        disk=config.identity is not None and config.disk_cache != 0,
     )
 
 
@@ -278,7 +280,7 @@ def form_of(target: LoadedTarget) -> Form | None:
     form, profile = state_form(target.backend), target.offer.profile
     if form is None or profile is None or not promises_bits(target.offer.profile_text or ""):
         return None
-    return Form(profile, *form)
+    return Form(profile, *form, checkpoint_bytes_of(target.backend))
 
 
 def restore_votes(config: NodeConfig, machine: NodeMachine, say: Say) -> SqliteJournal:

@@ -149,6 +149,8 @@ async def open_session(
     guest: bytes | None = None,
     remember: bool = False,
     retention_s: float | None = None,
+    disk: bool | None = None,
+    branches: Sequence[int] = (),
 ) -> AsyncIterator[Session]:
     """Open a session through ``node``, which must have the client role. Leaving the block early closes the session.
 
@@ -176,6 +178,10 @@ async def open_session(
         opens one of those can find out what it said (clause RM-1).
     :param retention_s: seconds for which verifiers and drafters may cache the text in memory, if that is over the
         default of ten minutes. It is capped at a day and by each node's ``max_retention_s`` (clause RT-2).
+    :param disk: whether verifiers may store the prefix on disk, encrypted (clause DK-1). None: as the node's
+        ``allows_disk`` says. A guest's prefix is never stored.
+    :param branches: lengths of the prompt's prefixes that later prompts are likely to share, such as the system prompt.
+        Models with windows or recurrent layers keep a checkpoint at the first and the last (clause CP-3).
 
     Raises :class:`NoLeader`, and LocalError for a contract that the protocol does not allow.
     """
@@ -193,6 +199,11 @@ async def open_session(
         domain = node.identity.secret("dsdp domain")
     client = _client(contract, max_drafters, origins, domain, followers)
     client.logprobs, client.receipt, client.guest, client.remember = logprobs, receipt, guest, remember
+    if guest is None:
+        retention_s = max(retention_s or 0, node.config.retention_s)
+        client.disk = node.config.allows_disk if disk is None else disk
+    inside = sorted(at for at in branches if 0 < at < len(contract.prompt))
+    client.branches = tuple(sorted({*inside[:1], *inside[-1:]}))
     retention_s = min(retention_s or 0, node.config.max_retention_s, MAX_RETENTION_S)
     client.retention_s = int(retention_s) if retention_s >= DEFAULT_RETENTION_S + 1 else None
     session = Session(client, elsewhere=quorum, reopened=cut_for > 0 and not quorum)
@@ -275,7 +286,7 @@ async def _outlast_cuts(
             fresh = _client(contract, old.max_drafters, old.origins, old.domain, old.followers)
             fresh.logprobs, fresh.receipt, fresh.guest = old.logprobs, old.receipt, old.guest
             fresh.remember = old.remember
-            fresh.retention_s = old.retention_s
+            fresh.retention_s, fresh.disk, fresh.branches = old.retention_s, old.disk, old.branches
             node.book.sessions[fresh.session] = node.book.sessions.pop(old.session)
             session.go_on(fresh)
             try:
@@ -297,7 +308,7 @@ async def _open_elsewhere(node: Node, session: Session, patience: float) -> None
         del node.book.sessions[old.session]
         fresh = _client(old.contract, old.max_drafters, old.origins, old.domain, old.followers)
         fresh.guest, fresh.remember = old.guest, old.remember
-        fresh.retention_s = old.retention_s
+        fresh.retention_s, fresh.disk, fresh.branches = old.retention_s, old.disk, old.branches
         session.client, session.unheard = fresh, None
         node.book.sessions[session.id] = session
         await _open_at(node, session, link)

@@ -108,6 +108,12 @@ class NodeConfig:
     itself; "all", the others too, as if one person had asked them; empty: none"""
     max_retention_s: float = MAX_RETENTION_S
     """upper limit on the seconds for which it caches a prefix, and on the retention that its own sessions ask for"""
+    disk_cache: int | None = 0
+    """bytes of prefixes that its verifier may store in its identity's data directory; None: by the free space"""
+    retention_s: float = 0
+    """seconds of cache retention that its owner's sessions ask for at least"""
+    allows_disk: bool = False
+    """whether its owner's sessions let verifiers store their prefix on disk (clause DK-1)"""
 
     @property
     def heartbeat(self) -> int:

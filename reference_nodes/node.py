@@ -31,6 +31,8 @@ from dsdproto.identity import node_id_text
 from dsdproto.registry import ALPN_WEIGHTS, Role
 from dsdproto.roles.engine_seat import EngineSeats
 from dsdproto.wire.messages import Hello, PeerReport
+from reference_nodes._disk_cache.files import FOLDER
+from reference_nodes._disk_cache.store import DiskStore
 from reference_nodes._voting import VOTER_STOPPED, VoterSupervisor
 from reference_nodes.assembly import hello_of, load_models, machine_of, sink_of
 from reference_nodes.config import ConfigError, NodeConfig, config_of, parse_address
@@ -107,6 +109,7 @@ async def open_node(
         node.nursery.start_soon(node.peers.tell_change)
 
     host = Host(machine_of(config, hello, loaded, notary), executors, deliver=sink_of(book, show))
+    host.disk = _disk_store(config)
     node = Node(config, hello, host, book)
     node.loaded, node.notary = loaded, notary
     del executors  # A model that the node drops later must not live on in here.
@@ -204,6 +207,17 @@ def _first(group: BaseExceptionGroup) -> BaseException:
 
 
 # ---------------------------------------------------------------- parts
+
+
+def _disk_store(config: NodeConfig) -> DiskStore | None:
+    """Return the node's disk cache. If that is off, a node that could verify still deletes what it stored earlier."""
+    if config.identity is None:
+        return None
+    directory = config.identity.directory
+    root = directory.parent.parent / FOLDER / directory.name
+    if config.disk_cache == 0 and not ((config.upkept or Role.VERIFIER in config.roles) and os.path.isdir(root)):
+        return None
+    return DiskStore(root, config.disk_cache if config.max_retention_s else 0, config.max_retention_s)
 
 
 def _entrance(transport: TlsTransport, node: Node) -> Accept:

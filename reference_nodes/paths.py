@@ -8,6 +8,7 @@
         trust/<cluster>/   the revocation lists that all identities of that cluster obey
         former/            what `dsdp leave` has archived
         models/            weights that `dsdp pull` fetched
+        prefix-cache/      encrypted KV cache blocks, by node and model
 """
 
 from __future__ import annotations

@@ -153,6 +153,8 @@ def status_document(node: Node) -> dict[str, Any]:
     for verifier in verifiers:
         if isinstance(verifier, Head):
             document["group"] = _group(verifier.group)
+    if node.host.disk is not None and node.config.disk_cache != 0:
+        document["disk_cache"] = dataclasses.asdict(node.host.disk.stats)
     stage = machines.get(Role.STAGE)
     if isinstance(stage, Stage):
         document["stage"] = _stage(stage)

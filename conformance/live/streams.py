@@ -161,6 +161,8 @@ async def open_stream(
     guest: bytes | None = None,
     remember: int | None = None,
     retention_s: int | None = None,
+    disk: int | None = None,
+    branches: tuple[int, ...] | None = None,
     peer: Peer | None = None,
     **hello: Any,
 ) -> Stream:
@@ -178,5 +180,7 @@ async def open_stream(
         guest=guest,
         remember=remember,
         retention_s=retention_s,
+        disk=disk,
+        branches=branches,
     )
     return Stream(peer, await peer.open(message), session, origins, logprobs=logprobs)

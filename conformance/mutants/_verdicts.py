@@ -13,8 +13,9 @@ from conformance.mutants.patching import Patch, Unchecked
 CHECKS, REQUESTS, RESULTS = (f"dsdproto.roles.verifier.{name}" for name in ("checks", "requests", "results"))
 VERIFIER, LEAVING, VERIFIER_SESSION = (f"dsdproto.roles.verifier.{name}" for name in ("machine", "leaving", "session"))
 PREFIX_REUSE, CACHE, TASK_SELECTION = (
-    f"dsdproto.roles.verifier.{name}" for name in ("_prefix_reuse", "cache", "_task_selection")
+    f"dsdproto.roles.verifier.{name}" for name in ("_prefix_cache.memory", "_prefix_cache.entries", "_task_selection")
 )
+TIERS = "dsdproto.roles.verifier._prefix_cache.tiers"
 LEADER, ROUNDS, WORKERS = (f"dsdproto.roles.leader.{name}" for name in ("machine", "rounds", "workers"))
 SELECTION, DOMAINS = "dsdproto.roles.leader._worker_selection", "dsdproto.roles.leader.shared_prefixes"
 VERDICT, SESSION, WALK = "dsdproto.roles.verdict_check", "dsdproto.session", "dsdproto.sampling.walk"
@@ -196,8 +197,8 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("holds-the-refused", "does not free the capacity of a session that it ended with ERROR", "V-12", "verifier/room-after-refusal", LEAVING, "    drop(verifier, key)\n    verifier.out.append(Refuse", "    verifier.out.append(Refuse"),
     mutant("holds-the-lost", "does not free the capacity of sessions whose link is lost", "V-12", "verifier/room-comes-back", VERIFIER, "leaving.link_lost(self, key, now)", "pass"),
     mutant("keeps-after-an-error", "keeps the prefix of a session that ended with ERROR", "V-12", "verifier/forgotten", VERIFIER, ON_ERROR, "            case Error():\n                leaving.released(self, key, now)\n                leaving.drop(self, key)\n"),
-    mutant("keeps-without-a-domain", "keeps the prefix of a released session that has no domain", "V-12", "verifier/forgotten", LEAVING, "config.keeps and session.domain is not None:", "config.keeps:", Patch(LEAVING, "session, session.domain, now", "session, session.scope, now")),
-    mutant("keeps-the-lost-for-all", "continues from the prefix of a lost link for another contract", "V-12", "verifier/forgotten-with-the-link", LEAVING, "session.chain.digest_at(0), now", "b'', now", Patch(PREFIX_REUSE, "take(session.chain.digest_at(0), tokens)", "take(b'', tokens)")),
+    mutant("keeps-without-a-domain", "keeps the prefix of a released session that has no domain", "V-12", "verifier/forgotten", TIERS, "config.keeps and session.domain is not None:", "config.keeps:", Patch(TIERS, "session, session.domain, now", "session, session.scope, now")),
+    mutant("keeps-the-lost-for-all", "continues from the prefix of a lost link for another contract", "V-12", "verifier/forgotten-with-the-link", TIERS, "session.chain.digest_at(0), now", "b'', now", Patch(PREFIX_REUSE, "take(session.chain.digest_at(0), tokens)", "take(b'', tokens)")),
     mutant("keeps-the-lost-for-long", "keeps the prefix of a lost link for ten minutes", "V-12", "verifier/forgotten-with-the-link", CACHE, "RETURN_SECONDS = 10.0", "RETURN_SECONDS = 600.0"),
     # V-20.1: only sessions with the same cache salt (`domain`) share cached prefixes
     mutant("shares-what-is-left", "continues from a released session of another domain", "V-20", "verifier/domains-apart", CACHE, " if left.domain == domain]", " if left.domain[:16] == domain[:16]]"),

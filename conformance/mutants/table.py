@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from conformance.mutants import (
     _bytes,
+    _disk,
     _drafts,
     _entrance,
     _guesses,
@@ -64,6 +65,7 @@ PARTS = (
     _prefill,
     _remembering,
     _probes,
+    _disk,
     _images,
     _retention,
     _weights,

@@ -15,8 +15,8 @@ from typing import NamedTuple
 from dsdproto.effects import Key
 from dsdproto.policy._draft_context import positions_to_skip_when_idle
 from dsdproto.roles._draft_session import DraftSession
-from dsdproto.roles.verifier._prefix_reuse import PrefixReuse
-from dsdproto.roles.verifier.cache import MIN_PREFIX, CachedPrefix, common
+from dsdproto.roles.verifier._prefix_cache.entries import MIN_PREFIX, CachedPrefix, common
+from dsdproto.roles.verifier._prefix_cache.memory import PrefixReuse
 from dsdproto.roles.work import CacheLayout, DraftWork, ExpandItem
 
 CATCH_UP_TOKENS = 16

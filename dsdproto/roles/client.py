@@ -165,6 +165,10 @@ class Client:
     """drafters may keep the answer for later sessions of its domain (clause RM-1)"""
     retention_s: int | None = None
     """seconds for which the prefix may stay cached, 601 to 86,400; None: ten minutes (clause RT-2)"""
+    disk: bool = False
+    """verifiers may store the prefix on disk (clause DK-1)"""
+    branches: tuple[int, ...] = ()
+    """up to four lengths of the prompt's prefixes that later prompts are likely to share (clause CP-3)"""
 
     def __post_init__(self) -> None:
         self.chain = chain_of(self.contract)
@@ -195,6 +199,8 @@ class Client:
             guest=self.guest,
             remember=int(self.remember) or None,
             retention_s=self.retention_s if Feature.RETENTION in features else None,
+            disk=1 if self.disk and Feature.DISK in features else None,
+            branches=self.branches if self.branches and Feature.CHECKPOINTS in features else None,
         )
         return [Send(link, channel, message)]
 

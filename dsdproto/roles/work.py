@@ -110,6 +110,10 @@ class PrefillItem:
     """computed elsewhere, from position ``start`` on: to be taken over instead of computing (clause ST-10)"""
     pipeline: PipelineItem | None = None
     """to be done instead"""
+    checkpoint: bytes = b""
+    """of the last of ``blocks``, if the model has checkpoints (clause CP-1)"""
+    branches: tuple[int, ...] = ()
+    """block boundaries at which the model should keep a checkpoint, ascending"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +124,8 @@ class ExportItem:
     prefix: tuple[int, ...]
     digest: bool = False
     """its digest is wanted as well"""
+    checkpoint: bool = False
+    """export the block's checkpoint instead (clause CP-1)"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +162,8 @@ class VerifyWork:
     share: tuple[tuple[Hashable, Hashable, int], ...] = ()
     """(session, another that begins alike, how many positions they have in common), after those"""
     export: ExportItem | None = None
+    lengths: tuple[tuple[Hashable, int], ...] = ()
+    """(session, the most positions that it may still hold), after the forks"""
 
 
 @dataclass(frozen=True, slots=True)

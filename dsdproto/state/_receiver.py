@@ -38,10 +38,12 @@ class FetchState:
     """(index, digest) of the outstanding blocks, in arrival order; None until HELD arrives"""
     _data: bytearray = field(default_factory=bytearray)
     _hash: hashlib._Hash = field(default_factory=hashlib.sha256)
+    checkpoint: bool = False
+    """whether it requests one checkpoint of ``size`` bytes instead of the blocks (clause CP-2)"""
 
     def ask(self) -> Fetch:
         """Return the FETCH that opens the channel."""
-        return Fetch(names=b"".join(self.names), until=self.until)
+        return Fetch(names=b"".join(self.names), until=self.until, checkpoint=int(self.checkpoint) or None)
 
     def held(self, message: Held) -> None:
         """Record which blocks the sender has. Raises PeerError unless there is a digest for each name."""
@@ -52,6 +54,8 @@ class FetchState:
             )
         digests = [message.digests[at : at + DIGEST_BYTES] for at in range(0, len(message.digests), DIGEST_BYTES)]
         self.due = [(number, digest) for number, digest in zip(self.numbers, digests) if digest != ABSENT]
+        if self.checkpoint and len(self.due) > 1:
+            raise PeerError(ErrorCode.STATE_INVALID, "CP-2", f"got {len(self.due)} checkpoints, but asked for one")
 
     def part(self, message: Part) -> list[tuple[int, bytes]]:
         """Consume a PART, and return the index and content of each block that it completes.
@@ -125,6 +129,11 @@ class KvReceiver:
     def wants(self) -> int:
         """Number of blocks that are buffered or may still arrive."""
         return min(self.most, len(self.names) - self.front)
+
+    @property
+    def complete(self) -> bool:
+        """Whether every block that is not computed has arrived."""
+        return all(number in self.blocks for number in range(self.front, len(self.names)))
 
     def next(self) -> FetchState | None:
         """Return the next batch, last blocks first, or None if nothing is missing or the buffer is fully booked."""

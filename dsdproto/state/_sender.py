@@ -28,9 +28,14 @@ MAX_QUEUED_BYTES = 1 << 18
 READ_AHEAD_BLOCKS = 2
 """Blocks that a transfer holds in memory while sending: the current one and the next."""
 MAX_BUFFERED_BYTES = 16 << 20
-"""Maximum bytes of blocks that a transfer buffers between computing their digests and sending them."""
+"""Maximum bytes of blocks that a transfer buffers between computing their digests and sending them. One always fits."""
 IDLE_TIMEOUT_S = 10.0
 """Seconds without a message from the receiver after which a transfer ends."""
+
+
+def split_names(names: bytes) -> tuple[bytes, ...]:
+    """Return the block names of a FETCH."""
+    return tuple([names[at : at + DIGEST_BYTES] for at in range(0, len(names), DIGEST_BYTES)])
 
 
 @dataclass(slots=True)
@@ -52,6 +57,8 @@ class Transfer:
     """blocks queued for sending; the first may be partly sent"""
     _buffered: dict[int, bytes] = field(default_factory=dict)
     """buffered blocks, by index in ``names``"""
+    checkpoint: bool = False
+    """whether the first available checkpoint is sent instead of the blocks (clause CP-2)"""
 
     @property
     def announced(self) -> bool:
@@ -84,9 +91,12 @@ class Transfer:
 
         :param data: the block itself, which may be buffered to avoid a second export.
         """
-        if digest and data and sum(map(len, self._buffered.values())) + len(data) <= MAX_BUFFERED_BYTES:
+        buffered = sum(map(len, self._buffered.values()))
+        if digest and data and (not buffered or buffered + len(data) <= MAX_BUFFERED_BYTES):
             self._buffered[len(self.digests)] = data
         self.digests.append(digest or ABSENT)
+        if digest and self.checkpoint:
+            self.digests += [ABSENT] * (len(self.names) - len(self.digests))
         return Held(digests=b"".join(self.digests)) if self.announced else None
 
     def block(self, data: bytes) -> None:
@@ -120,9 +130,8 @@ class KvSender:
             raise PeerError(
                 ErrorCode.OVERLOADED, "ST-5", f"the limit of {MAX_TRANSFERS} concurrent state transfers is reached"
             )
-        names = message.names
-        split = tuple([names[at : at + DIGEST_BYTES] for at in range(0, len(names), DIGEST_BYTES)])
-        self.transfers[key] = Transfer(split, message.until, now)
+        names = split_names(message.names)
+        self.transfers[key] = Transfer(names, message.until, now, checkpoint=bool(message.checkpoint))
 
     def grant(self, key: Key, message: Grant, now: float) -> None:
         """Raise a transfer's flow control limit. Raises PeerError if the new limit is lower."""

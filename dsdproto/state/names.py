@@ -29,6 +29,8 @@ class KvFormat:
     layout: str
     """description that identifies the function from prefix to exported bytes"""
     block_bytes: int
+    checkpoint_bytes: int = 0
+    """size of the state of windows and recurrent layers; 0 if the model has none (clause CP-1)"""
 
 
 def root_name(form: KvFormat, scope: bytes) -> bytes:

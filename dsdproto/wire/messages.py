@@ -19,6 +19,7 @@ from dsdproto.registry import (
     DIGEST_BYTES,
     IMAGE_CHUNK_BYTES,
     MAX_BLOCKS,
+    MAX_BRANCHES,
     MAX_FILE_BYTES,
     MAX_FOLLOWERS,
     MAX_FORCED,
@@ -450,6 +451,10 @@ class Open:
     """1: drafters may keep the answer, to draft from for later sessions of its domain (clause RM-1)"""
     retention_s: int | None = uint(19, min=DEFAULT_RETENTION_S + 1, max=MAX_RETENTION_S, default=None)
     """seconds for which the prefix may stay cached; absent: ten minutes (clause RT-2)"""
+    disk: int | None = uint(21, max=1, default=None)
+    """1: verifiers may store the session's state on disk (clause DK-1)"""
+    branches: tuple[int, ...] | None = uints(23, max=U32, min_items=1, max_items=MAX_BRANCHES, default=None)
+    """lengths of the prompt's prefixes that later prompts are likely to share (clause CP-3)"""
 
 
 @message(MessageType.RESUME, plane="session", senders=(Role.CLIENT,), opens=True)
@@ -642,6 +647,10 @@ class Assign:
     """at most that of OPEN (clause RT-1)"""
     probe: int | None = uint(27, max=1, default=None)
     """1: the leader only wants to time the verifier (clause PB-1)"""
+    disk: int | None = uint(29, max=1, default=None)
+    """as in OPEN"""
+    branches: tuple[int, ...] | None = uints(31, max=U32, min_items=1, max_items=MAX_BRANCHES, default=None)
+    """as in OPEN"""
 
 
 @message(MessageType.ASSIGNED, plane="verify", senders=(Role.VERIFIER,))
@@ -842,6 +851,8 @@ class Fetch:
     """32 bytes each, in the order in which they are wanted"""
     until: int = uint(2, max=U64)
     """bytes that may be sent; 0: digests alone are wanted"""
+    checkpoint: int | None = uint(3, max=1, default=None)
+    """1: requests the first checkpoint that the holder has, instead of the blocks (clause CP-2)"""
 
 
 @message(MessageType.HELD, plane="state", senders=(Role.VERIFIER,))

@@ -225,6 +225,7 @@ class Overview:
             yield self._drafts(machine, heads + _offered(document, "drafter"), share)
         if "voter" in machine.roles and machine.roles <= {"voter", "client"}:
             yield "replicates responses in progress"
+        yield from _disk_cache(document["disk_cache"])
         if doing := document["up"]["doing"].text:
             yield f"is {doing}"
         if document["leader"]["leaving"] or document["verifier"]["leaving"]:
@@ -317,6 +318,15 @@ class Overview:
         # Two pipelines may share one stage, which is then a single point of failure.
         split = any("stage" in each.roles for each in self._machines)
         return "" if split else "With --commit quorum, a response survives the failure of any one machine."
+
+
+def _disk_cache(cache: StatusView) -> Iterator[str]:
+    """Yield phrases about a machine's disk cache, once it has been used."""
+    size, hits, tokens = (cache[name].number for name in ("bytes", "hits", "hit_tokens"))
+    if size or tokens:
+        yield f"caches {size / 1e6:,.0f} MB of prompts on disk (hits: {hits:.0f}, tokens read: {tokens:,.0f})"
+    if error := cache["error"].text:
+        yield f"cannot write to its disk cache: {error}"
 
 
 def _own_speed(machine: _Machine, pace: StatusView) -> Iterator[str]:

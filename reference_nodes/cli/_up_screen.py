@@ -69,6 +69,8 @@ def print_ready(
     command = f"dsdp up{name_option} --model {better.name}" if better else None
     if warning := determinism_warning(node):
         rows = rows | {"promise": warning}
+    if node.config.allows_disk:
+        rows = rows | {"cache": "long prompts stay on disk, encrypted; to disable: --disk-cache off"}
     if args.json:
         more = {} if server is None else {"page": ui_url}
         more |= {} if advice is None else {"expect": advice.expect, "better": command}

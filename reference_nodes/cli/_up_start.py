@@ -20,6 +20,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
 from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes.cli._advertise import advertised
+from reference_nodes.cli._cache_option import cache_settings
 from reference_nodes.cli._engine_report import engine_rows
 from reference_nodes.cli._enrolling import token_in_environment
 from reference_nodes.cli._supervisor import supervise
@@ -251,5 +252,5 @@ async def _network(args: argparse.Namespace, membership: Membership, settings: U
         advertised=advertised(args.advertise, args.port),
         token=args.token or token_in_environment(),
         remember=getattr(args, "remember", None) or "",
-        max_retention_s=getattr(args, "max_cache_retention", NodeConfig.max_retention_s),
+        **cache_settings(args, managed=True),
     )

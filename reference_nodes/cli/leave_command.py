@@ -31,6 +31,7 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdproto.identity import node_id_text
+    from reference_nodes._disk_cache.files import clear
     from reference_nodes._local.pid_file import process_of
     from reference_nodes.paths import CLIENT_NAME, cluster_dir
     from reference_nodes.trust import NoIdentity, TrustError, load_cluster
@@ -61,6 +62,7 @@ def run(args: argparse.Namespace) -> int:
     # The check also copies an older version's list into the trust store, which stays in case the machine returns.
     valid = [each for each in identities if not each.trust_store.is_revoked(each.certificate)]
     clusters = sorted({identity.cluster_id.hex() for identity in identities})
+    clear(home)  # No node of these identities will delete the cached prompts when they expire.
     folder = archive(home, clusters[0][:8] if clusters else "unknown", directories)
     if args.json:
         left = {"clusters": clusters, "identities": names, "authority": has_authority}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -94,10 +95,16 @@ def run(args: argparse.Namespace) -> int:
 
 
 def remove(model: str, as_json: bool) -> None:
-    """Delete a model's files and report the space freed. Raises ModelError."""
+    """Delete a model's files and cached prompts, and report the space freed. Raises ModelError and OSError."""
     from dsdpmodels import _model_info
+    from dsdpmodels.disk import home
+    from dsdpmodels.files._names import spellings
+    from reference_nodes._disk_cache.files import clear
+    from reference_nodes.cli._loaded import names_of
 
+    names = names_of(model)
     gone = _model_info.remove(model)
+    gone = replace(gone, size=gone.size + clear(home(), lambda name: bool(spellings(name, names))))
     freed = {"removed": gone.name, "bytes": gone.size}
     size = size_text(gone.size) if gone.size >= 500_000 else f"{gone.size:,} bytes"
     action = f"unregistered {gone.name} and kept its own files" if gone.external else f"removed {gone.name}"

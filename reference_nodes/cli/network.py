@@ -10,6 +10,7 @@ import trio
 from dsdproto.registry import Role
 from reference_nodes.cli.options import UsageError, client_name, home_of
 from reference_nodes.config import asking_config as asking_config
+from reference_nodes.control._cache_consent import with_owner_caching
 from reference_nodes.network._browsing import asking_places as asking_places
 from reference_nodes.network._browsing import multicast_fault as multicast_fault
 from reference_nodes.network.discovery import Found, MulticastUnavailable, announce, browse, open_multicast
@@ -86,4 +87,5 @@ async def client_config(args: argparse.Namespace, identity: NodeIdentity | None 
     Raises the errors of :func:`reference_nodes.trust.load_identity`.
     """
     identity = identity or load_identity(home_of(args), client_name(args))
-    return await asking_config(identity, args.peer, args.interface, not args.no_mdns)
+    config, fault = await asking_config(identity, args.peer, args.interface, not args.no_mdns)
+    return with_owner_caching(config), fault

@@ -260,8 +260,8 @@ def add_cache_retention(parser: Any) -> None:
         type=count(0, MAX_RETENTION_S + 1),
         default=MAX_RETENTION_S,
         metavar="SECONDS",
-        help="longest time that this machine caches a finished request's text in memory; clients get 600 unless they "
-        "ask for more, as the web UI and `dsdp chat` do (default: %(default)s)",
+        help="longest time that this machine caches a finished request's text, in memory or on disk "
+        "(default: %(default)s)",
     )
 
 

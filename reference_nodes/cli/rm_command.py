@@ -24,7 +24,7 @@ def add(parsers: Any) -> None:
         "rm",
         run,
         COMMANDS["rm"],
-        "Delete a model's downloaded and converted files from this machine, including its 4-bit version. Your own "
+        "Delete a model's downloaded files, its 4-bit version and its cached prompts from this machine. Your own "
         "files are never deleted. Hugging Face models are deleted from the cache that other programs share. Unlike "
         "`ollama rm`, this refuses to delete a model that a node on this machine is using.",
         "dsdp rm Qwen/Qwen3-0.6B\ndsdp rm Qwen/Qwen3-0.6B:q4      only the 4-bit version",

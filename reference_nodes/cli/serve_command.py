@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dsdproto.registry import MAX_GROUP, Role
+from reference_nodes.cli._cache_option import add_disk_cache, cache_settings
 from reference_nodes.cli._context import context_text
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
@@ -96,6 +97,7 @@ def add(parsers: Any) -> None:
     engine = parser.add_argument_group("engine and memory")
     add_compute(engine)
     add_cache_retention(engine)
+    add_disk_cache(engine, "off")
     add_room(engine)
     limits = parser.add_argument_group("session limits")
     limits.add_argument(
@@ -380,7 +382,7 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
         max_wait=args.max_wait,
         max_drafted=args.max_sessions or NodeConfig.max_drafted,
         remember=getattr(args, "remember", None) or "",
-        max_retention_s=getattr(args, "max_cache_retention", NodeConfig.max_retention_s),
+        **cache_settings(args),
     )
 
     def ready(node: Node, side: HttpSide | None) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.cli._advertise import add_advertise
+from reference_nodes.cli._cache_option import add_disk_cache
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
     UsageError,
@@ -115,6 +116,7 @@ def add(parsers: Any) -> None:
     add_compute(engine)
     add_room(engine)
     add_cache_retention(engine)
+    add_disk_cache(engine, "auto")
     service = parser.add_argument_group("services and scripts")
     service.add_argument(
         "--unattended",

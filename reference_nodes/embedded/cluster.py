@@ -15,6 +15,7 @@ from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.parameters import SamplingParameters
 from reference_nodes._lifecycle.renewal import is_invalid, recover
 from reference_nodes.config import asking_config
+from reference_nodes.control._cache_consent import with_owner_caching
 from reference_nodes.embedded._messages import ImageSource, with_images
 from reference_nodes.embedded.answer import Answer
 from reference_nodes.embedded.mailbox import in_thread
@@ -223,6 +224,7 @@ class Cluster:
             await recover(self._home, self._name, self._peers, self._interfaces, self._mdns)
         identity = load_identity(self._home, self._name)
         config, _ = await asking_config(identity, self._peers, self._interfaces, self._mdns)
+        config = with_owner_caching(config)
         return config
 
 

@@ -15,7 +15,7 @@ TERM = re.compile(f"({NUMBER})({'|'.join(UNIT_SECONDS)}|$)")
 DURATION = re.compile(f"[+-]?(?:{TERM.pattern})+")
 MAX_DURATION_CHARACTERS = 64
 DEFAULT_POLICIES = ("in_memory", "in-memory")
-"""OpenAI's names for the default retention."""
+"""OpenAI's names for the default retention. A client that spells it out does not consent to the disk."""
 
 
 def parse_duration(value: object) -> float | None:
@@ -41,7 +41,9 @@ def with_retention(request: Request, field: str, value: object) -> Request:
     """Raise the request's retention to ``value``. An invalid one is reported as ignored: it cannot affect the text."""
     if value is None:
         return request
-    seconds = 0 if value in DEFAULT_POLICIES else parse_retention(value)
+    if value in DEFAULT_POLICIES:
+        return replace(request, retention_s=request.retention_s or 0, memory_only=True)
+    seconds = parse_retention(value)
     if seconds is not None:
         return replace(request, retention_s=max(seconds, request.retention_s or 0))
     return request if field in request.ignored else replace(request, ignored=(*request.ignored, field))

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import logging
 import time
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import replace
 from hashlib import sha256
-from typing import overload
+from typing import Any, cast, overload
 
 import numpy as np
 
@@ -17,6 +18,7 @@ from dsdpmodels.base import (
     BackendError,
     BatchesPrefill,
     Guesses,
+    HasCheckpoints,
     MaskedRows,
     Rows,
     StateBackend,
@@ -70,6 +72,9 @@ class VerifyExecutor:
         self.grammars = {engine.name: engine for engine in (*grammars, TableEngine(backend.vocab_size))}
         self._samplers = Samplers(backend)
         self._adjusters: dict[Hashable, Adjuster] = {}
+        # A backend that was written for 0.7.0 cannot truncate. It frees those positions with the sequence.
+        rename: Any = getattr(backend, "rename", None)
+        self._rename: Any = rename if rename and "length" in inspect.signature(rename).parameters else None
         stage = backend.as_stage() if isinstance(backend, Assists) else None
         self.stage = None if stage is None else StageExecutor(stage)
         """computes some of the target's layers for another verifier's prefill (clause PF-6)"""
@@ -89,6 +94,10 @@ class VerifyExecutor:
         if isinstance(work, SeatWork | LayersWork | VacateWork):
             return self._run_as_stage(work)
         update_cache(self.backend, work)
+        for key, length in work.lengths if self._rename else ():
+            self._rename(key, key, length)
+        if work.prefill is not None and work.prefill.branches:
+            self._keep_checkpoints(work.prefill)
         for key in (*work.release, *(old for old, _ in work.adopt)):
             self._forget(key)
         cached: dict[Hashable, int] = {}
@@ -157,6 +166,12 @@ class VerifyExecutor:
                 return f"the KV cache of this prompt takes {needed} bytes, more than half of the {free} that are free"
         return self.stage.run(work)
 
+    def _keep_checkpoints(self, item: PrefillItem) -> None:
+        assert isinstance(self.backend, HasCheckpoints)
+        self.backend.keep_checkpoints(item.session, item.branches)
+        if item.pipeline is not None:
+            self.backend.keep_checkpoints(item.pipeline.key, item.branches)
+
     def _forget(self, key: Hashable) -> None:
         self._samplers.forget(key)
         self._adjusters.pop(key, None)
@@ -208,6 +223,9 @@ class VerifyExecutor:
         """Import KV blocks. On any backend error they are discarded, and computed later (clause ST-1)."""
         assert isinstance(self.backend, StateBackend)
         try:
+            if item.checkpoint:
+                model = cast(HasCheckpoints, self.backend)
+                return model.adopt(item.session, item.prefix, item.start, item.blocks, item.checkpoint), False
             return self.backend.adopt(item.session, item.prefix, item.start, item.blocks), False
         except BackendError as error:
             log.warning("discarding %d received KV cache blocks, which cannot be imported: %s", len(item.blocks), error)
@@ -216,7 +234,10 @@ class VerifyExecutor:
     def _export(self, item: ExportItem) -> tuple[bytes, bytes] | None:
         assert isinstance(self.backend, StateBackend)
         try:
-            block = self.backend.export(item.session, item.prefix, len(item.prefix) - STATE_BLOCK)
+            if item.checkpoint:
+                block = cast(HasCheckpoints, self.backend).export_checkpoint(item.session, item.prefix)
+            else:
+                block = self.backend.export(item.session, item.prefix, len(item.prefix) - STATE_BLOCK)
         except BackendError:
             return None
         return block, sha256(block).digest() if item.digest else b""

@@ -46,6 +46,8 @@ from dsdproto.effects import (
 from dsdproto.errors import DsdpError, PeerError
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
+from dsdproto.state._disk import DiskWork
+from reference_nodes._disk_cache.store import DiskStore
 from reference_nodes.runtime._job_runner import JobRunner, run_job
 from reference_nodes.runtime._journal_writer import JournalWriter
 from reference_nodes.runtime.actor import BURST, MAILBOX, Actor
@@ -127,6 +129,9 @@ class Host:
         self._gathered: list[Port] | None = None
         """ports with something to send, while a burst is handled outside the core task"""
         self._jobs = JobRunner(self._job_ended)
+        self.disk: DiskStore | None = None
+        """the prefix cache's files. They have their own thread, so that a slow disk delays no model"""
+        self._disk_jobs = JobRunner(self._job_ended)
         self._writer = JournalWriter(self._journal_of, self._store_ended, self._journal_failed)
         self._supervised: dict[Role, trio.Event] = {}
         """roles whose journal may fail without ending the host; the event is set when it does"""
@@ -223,6 +228,8 @@ class Host:
         """The core task with its helpers. Ends only by cancellation or with :class:`HostFailed`."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
+            if self.disk is not None:
+                nursery.start_soon(self.disk.maintain)
             try:
                 self._perform(self.machine.start(trio.current_time()))
                 task_status.started()
@@ -231,6 +238,7 @@ class Host:
                 self._fail(error)
             finally:
                 self._jobs.abandon()
+                self._disk_jobs.abandon()
                 self._writer.discard()
                 # Whoever closes the journal after us must not do so under the writer's hands.
                 with trio.CancelScope(shield=True):
@@ -359,7 +367,9 @@ class Host:
     def _compute(self, effect: Compute) -> None:
         role, _ = effect.job
         executor = self.executors.get(role)
-        if executor is None:
+        if self.disk is not None and isinstance(effect.work, DiskWork):
+            self._disk_jobs.submit(self.disk, effect)
+        elif executor is None:
             self._actor.put_own(Computed(effect.job, error=f"this node has no executor for {role.name.lower()} work"))
         elif executor.inline:
             self._actor.put_own(run_job(executor, effect))

@@ -71,7 +71,7 @@ async def encode_images(node: Node, target: Target, request: Request) -> Request
         raise RequestError(text, param=files[-1].name, code=UNSUPPORTED)
     domain = cache_domain(node, request.cache_salt, request.guest)
     asked_s = DEFAULT_RETENTION_S if request.guest else max(request.retention_s or 0, DEFAULT_RETENTION_S)
-    retention_s = min(asked_s, node.config.max_retention_s)
+    retention_s = min(max(asked_s, 0 if request.guest else node.config.retention_s), node.config.max_retention_s)
     images: list[PromptImage] = []
     for file in reversed(files):
         try:

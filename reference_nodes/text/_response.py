@@ -23,6 +23,7 @@ from dsdproto.wire.messages import Contract, Stats
 from reference_nodes.client import CUT_PATIENCE, make_contract, open_session
 from reference_nodes.running import Node
 from reference_nodes.sessions import Session
+from reference_nodes.text._branches import branch_points
 from reference_nodes.text._budget import ReasoningBudget
 from reference_nodes.text._budget_session import BudgetSession
 from reference_nodes.text._chat_sampling import chat_sampling
@@ -231,8 +232,10 @@ async def open_answer(
     make = partial(_contract, target, request, unenforced)
     short = size <= SHORT_CHARACTERS and not constrained
     contract, answering, left_out = make() if short else await run_in_pool(pool_for(size, constrained), make)
+    find = partial(branch_points, target, request, contract.prompt, left_out)
+    branches = find() if size <= SHORT_CHARACTERS else await run_in_pool(pool_for(size, False), find)
     async with AsyncExitStack() as stack:
-        session = await stack.enter_async_context(_open(node, target, request, leader, contract))
+        session = await stack.enter_async_context(_open(node, target, request, leader, contract, branches))
         if answering is not None:
             # The budget also holds for a plain completion, whose reasoning stays in its text.
             parsed = request if request.thoughts == "begun" else replace(request, thoughts="apart")
@@ -246,7 +249,7 @@ async def open_answer(
 
 
 def _open(
-    node: Node, target: Target, request: Request, leader: bytes | None, contract: Contract
+    node: Node, target: Target, request: Request, leader: bytes | None, contract: Contract, branches: Sequence[int] = ()
 ) -> AbstractAsyncContextManager[Session]:
     return open_session(
         node,
@@ -263,6 +266,8 @@ def _open(
         guest=request.guest,
         remember=_is_remembered(node.config.remember, request),
         retention_s=request.retention_s if request.guest is None else None,
+        disk=False if request.memory_only else None,
+        branches=branches,
     )
 
 

@@ -112,6 +112,8 @@ class Request:
     """Whether the API sends each tool call in one piece, even in a stream."""
     retention_s: int | None = None
     """Seconds for which the text should stay in the prefix cache, if that is over the default of ten minutes."""
+    memory_only: bool = field(default=False, kw_only=True)
+    """Whether to keep the text out of disk caches, even if the node allows them."""
     prefix: ResponsePrefix | None = None
     """A partial response to ``messages``. The output continues it, and does not repeat it."""
     chat_defaults: bool = False

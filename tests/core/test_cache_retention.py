@@ -8,8 +8,8 @@ from dsdplab.simulator.world import ALL_FEATURES
 from dsdproto.policy.shared_prefixes import SharedPrefixes
 from dsdproto.registry import STATE_BLOCK, Feature, Role
 from dsdproto.roles.client import Client
-from dsdproto.roles.verifier._prefix_reuse import PrefixReuse
-from dsdproto.roles.verifier.cache import PrefixCache
+from dsdproto.roles.verifier._prefix_cache.entries import PrefixCache
+from dsdproto.roles.verifier._prefix_cache.memory import PrefixReuse
 from dsdproto.roles.work import CacheLayout
 from tests.support.simulated_cluster import Cluster, contract
 

@@ -14,7 +14,8 @@ from dsdproto.policy.admission import IDLE_TIMEOUT_S
 from dsdproto.policy.shared_prefixes import RETENTION_S, SharedPrefixes
 from dsdproto.registry import STATE_BLOCK, DetachReason, ErrorCode, Feature, Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
-from dsdproto.roles.verifier import Verifier, VerifierConfig, cache
+from dsdproto.roles.verifier import Verifier, VerifierConfig
+from dsdproto.roles.verifier._prefix_cache import entries as cache
 from dsdproto.wire.messages import Assign, Attach, Detach, Fetch
 from tests.support.simulated_cluster import contract, hello, offer
 

@@ -16,7 +16,7 @@ from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.verifier import Verifier, VerifierConfig
-from dsdproto.roles.verifier._kv_transfer import Exchange
+from dsdproto.roles.verifier._prefix_cache.downloads import Exchange
 from dsdproto.roles.work import VerifyDone
 from dsdproto.session import chain_of
 from dsdproto.state import _receiver

@@ -5,8 +5,8 @@ import random
 import pytest
 
 from dsdproto.registry import Role
-from dsdproto.roles.verifier._prefix_reuse import PrefixReuse
-from dsdproto.roles.verifier.cache import RETENTION_S
+from dsdproto.roles.verifier._prefix_cache.entries import RETENTION_S
+from dsdproto.roles.verifier._prefix_cache.memory import PrefixReuse
 from dsdproto.roles.work import CacheLayout
 from tests.support.simulated_cluster import Cluster, contract
 
@@ -69,6 +69,7 @@ def test_accounting_equals_the_slots_that_the_model_holds(seed):
         cached, limit = memory.reuse(key, b"d", text, shares=True), rng.choice([300, 2000, 2000])
         if rng.random() < 0.6:
             memory.trim(limit - len(text), 1, layout, 0.0)
+            lengths = memory.lengths
             releases, renames, forks = memory.errands()
             for each in releases:
                 model_slots.pop(each, None)
@@ -76,11 +77,12 @@ def test_accounting_equals_the_slots_that_the_model_holds(seed):
                 model_slots[new] = model_slots.pop(old)
             for source, new, length in forks:
                 model_slots[new] = model_slots[source][:length]
+            for each, length in lengths.items():
+                model_slots[each] = model_slots[each][:length]
             texts = {entry.key: entry.tokens for entry in memory.cache.kept} | {key: text}
-            model_slots[key] = model_slots.get(key, [])[:cached] + [
+            model_slots[key] = model_slots.get(key, []) + [
                 (key, at, text[at]) for at in range(cached, len(text))
             ]
-            model_slots = {each: slots[: len(texts[each])] for each, slots in model_slots.items()}
             assert {each: tuple(slot[2] for slot in slots) for each, slots in model_slots.items()} == texts
             assert (
                 len({slot for slots in model_slots.values() for slot in slots})
@@ -90,3 +92,20 @@ def test_accounting_equals_the_slots_that_the_model_holds(seed):
             cached = len(text)
         if rng.random() < 0.1 or not memory.cache.keep(key, b"d", text[:cached], 0.0):
             memory.forget(key, {})
+
+
+@pytest.mark.parametrize(
+    ("stored", "age_s", "evicted"), [(0, 600, "chat"), (0, 80000, "agent"), (9984, 600, "agent")]
+)
+def test_eviction_weighs_the_cost_of_a_prefix_against_its_age(stored, age_s, evicted):
+    cache = PrefixReuse().cache
+    cache.keep("agent", b"d", (7,) * 10000, 0.0, 86400, stored=stored)
+    cache.keep("chat", b"d", CHAT_A, age_s)
+    assert cache.evict() == evicted
+
+
+def test_blocks_that_another_prefix_has_cost_nothing():
+    system = (7,) * 4096
+    cache = cache_with(chat=CHAT_A, one=system + (1,) * 20, two=system + (2,) * 20).cache
+    assert [cache.evict() for _ in range(3)] == ["one", "chat", "two"]
+    assert not cache._index

@@ -17,7 +17,7 @@ from dsdproto.roles.client import Failed, SessionItem, Waiting
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.leader.shared_prefixes import domain_of
 from dsdproto.roles.verifier import Verifier
-from dsdproto.roles.verifier.cache import RETENTION_S, PrefixCache, common
+from dsdproto.roles.verifier._prefix_cache.entries import RETENTION_S, PrefixCache, common
 from dsdproto.wire.messages import Assign, Verify
 from reference_nodes.runtime.executors import VerifyExecutor
 from tests.support.simulated_cluster import TARGET, Cluster, contract

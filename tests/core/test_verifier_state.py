@@ -9,7 +9,7 @@ from dsdproto.effects import Compute, Computed, LinkUp, Received, Send, SetTimer
 from dsdproto.prefix import short_digest
 from dsdproto.registry import Role
 from dsdproto.roles.verifier import Verifier, VerifierConfig
-from dsdproto.roles.verifier.cache import RETENTION_S
+from dsdproto.roles.verifier._prefix_cache.entries import RETENTION_S
 from dsdproto.roles.work import VerifyDone, VerifyWork, Walked
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Assign, Assigned, Release, Verify
@@ -57,6 +57,8 @@ class VerifierHarness:
         for source, new, length in work.share:
             assert self.cached_lengths[source] >= length, "the shared prefix is longer than its source"
             self.cached_lengths[new] = length
+        for key, length in work.lengths:
+            self.cached_lengths[key] = min(self.cached_lengths[key], length)
         prefilled = None
         if work.prefill is not None:
             prefilled = min(
@@ -77,11 +79,14 @@ class VerifierHarness:
 
 steps = st.lists(st.tuples(st.sampled_from(["assign", "verify", "release", "compute"]), st.integers(0, 5)), max_size=60)
 RELEASED_IN_PREFILL = [("assign", 2), ("compute", 0), ("compute", 0), ("release", 0)]
+ADOPTS_A_LONGER_PREFIX = [("assign", 5), ("compute", 0), ("assign", 3), ("compute", 0), ("compute", 0), ("assign", 1)]
+ADOPTS_A_LONGER_PREFIX += [("assign", 3), ("release", 4), ("compute", 0), ("release", 4)]
 
 
 @given(steps, st.sampled_from([300, 700, 5000]))
 @example([*RELEASED_IN_PREFILL, ("assign", 0), ("assign", 0)], 300)
 @example([*RELEASED_IN_PREFILL, ("assign", 5), ("release", 0), ("assign", 3), ("assign", 3)], 300)
+@example(ADOPTS_A_LONGER_PREFIX, 300)
 @settings(max_examples=200, deadline=None)
 def test_model_holds_no_untracked_state(steps: list[tuple[str, int]], positions: int) -> None:
     harness, live, channel = VerifierHarness(positions), {}, 0
@@ -121,4 +126,4 @@ def test_model_holds_no_untracked_state(steps: list[tuple[str, int]], positions:
     while harness.job is not None:
         harness.compute()
     assert not harness.cached_lengths and not harness.verifier.sessions and not harness.verifier.memory.cache.kept
-    assert not harness.verifier.memory.allocated
+    assert not harness.verifier.memory.lengths

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdproto.registry import Role
-from dsdproto.roles.verifier.cache import PrefixCache
+from dsdproto.roles.verifier._prefix_cache.entries import PrefixCache
 from reference_nodes.client import open_session
 from reference_nodes.http._retention import parse_retention
 from reference_nodes.node import open_node

@@ -30,7 +30,7 @@ from dsdplab.simulator.plan.run import run
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_draft, load_target
 from dsdpmodels.tm1 import tm1_target
-from dsdproto.roles.verifier.cache import common
+from dsdproto.roles.verifier._prefix_cache.entries import common
 from dsdproto.roles.work import VerifyWork
 from reference_nodes.cli.main import main
 from reference_nodes.cli.options import Prompt

@@ -26,7 +26,7 @@ from dsdproto.policy._draft_context import (
 from dsdproto.registry import DEFAULT_RETENTION_S, Role
 from dsdproto.roles._draft_cache import CATCH_UP_TOKENS
 from dsdproto.roles.drafter import CATCH_UP, IDLE_DELAY_S
-from dsdproto.roles.verifier.cache import common
+from dsdproto.roles.verifier._prefix_cache.entries import common
 from dsdproto.roles.work import DraftWork, ExpandItem
 from dsdproto.sampling import SamplingParameters
 from reference_nodes.client import make_contract, open_session

@@ -13,7 +13,7 @@ from dsdpmodels.tm1 import Tm1Target
 from dsdproto.registry import STATE_BLOCK, Role
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.verifier import Verifier
-from dsdproto.roles.verifier._kv_transfer import Exchange
+from dsdproto.roles.verifier._prefix_cache.downloads import Exchange
 from reference_nodes._lifecycle.draining import count_verified_sessions, leave
 from reference_nodes.client import end_session, open_session
 from reference_nodes.node import Node, open_node

@@ -97,7 +97,7 @@ dsdproto: madeup
 dsdproto.policy: abreast following gathering pace pieces placement splitting worth
 dsdproto.roles: engine_seat group judging part stage_seat
 dsdproto.roles.leader: audit_book changing_over choosing following
-dsdproto.roles.verifier: exchange memory reading room turns
+dsdproto.roles.verifier: cache exchange memory reading room turns
 dsdproto.state: holder taker
 reference_nodes: _voting leaving locks notices plain process_file redrafting renewal revocation textfiles
 reference_nodes.cli: answer_text question

@@ -10,8 +10,7 @@ position.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from typing import Any
 
 from dsdplab.simulator.mutants._injection import mutant
@@ -22,7 +21,9 @@ from dsdpmodels.tm1 import Tm1Target as DeterministicTarget
 from dsdproto.effects import Key
 from dsdproto.registry import DIGEST_BYTES, STATE_BLOCK
 from dsdproto.roles.verifier import Verifier, leaving
-from dsdproto.roles.verifier._kv_transfer import Prefix
+from dsdproto.roles.verifier._prefix_cache.tiers import Tiers
+from dsdproto.roles.verifier._prefix_cache.uploads import Prefix
+from dsdproto.roles.verifier.session import Session
 from dsdproto.state._receiver import FetchState
 from dsdproto.wire.messages import Held
 
@@ -51,15 +52,16 @@ def what_was_replaced_is_not_rolled_back(original: Callable[..., int]) -> Callab
     return cached
 
 
-@mutant("ST-2", (Verifier, "_prefixes"), (DeterministicTarget, "export"), followers=True)
+@mutant("ST-2", (Tiers, "prefixes"), (DeterministicTarget, "export"), followers=True)
 def last_block_is_given_before_it_is_full(original: Callable[..., Any]) -> Callable[..., Any]:
     """A partly computed block is sent to other verifiers, with its last positions blank."""
-    if original.__name__ == "_prefixes":
+    if original.__name__ == "prefixes":
 
-        def prefixes(self: Verifier) -> Iterator[Prefix]:
-            for prefix in original(self):
-                session = self.sessions.get(prefix.key)
-                yield prefix if session is None else replace(prefix, tokens=session.chain.tokens)
+        def prefixes(self: Tiers, request: object, sessions: Collection[Session]) -> Iterator[Prefix]:
+            yield from original(self, request, ())
+            for session in sessions:
+                if session.cached >= STATE_BLOCK:
+                    yield Prefix(session.key, session.scope, session.chain.tokens)
 
         return prefixes
 

@@ -29,7 +29,7 @@ from dsdproto.roles.leader._failover import (
 )
 from dsdproto.roles.leader._scheduling import is_too_busy_to_follow
 from dsdproto.roles.leader._worker_selection import (
-    build_assign,
+    assign_for,
     check_assigned,
     check_features,
     same_target,
@@ -91,9 +91,7 @@ def add_follower(leader: LeaderState, session: Session, link: int, now: float, m
     # ASSIGN carries the whole prefix. A follower acknowledges it with FOLLOWED; a migration's destination does not.
     handle = VerifierHandle(key, now, told=session.chain.position, told_at=now, owed=int(not moving), reads=moving)
     session.followers[key], leader.seats[key] = handle, ChannelOwner(Role.VERIFIER, session)
-    assist = leader.links[link].has(Feature.ASSIST)
-    retention_s = session.retention_for(leader.links[link].up.features)
-    leader.out.append(Send(*key, build_assign(session, now, None if moving else 1, sources, assist, retention_s)))
+    leader.out.append(Send(*key, assign_for(leader.links[link], session, now, None if moving else 1, sources)))
 
 
 def _desired_count(leader: LeaderState, session: Session) -> int:

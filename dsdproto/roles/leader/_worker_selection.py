@@ -6,6 +6,7 @@ A target is identified by its model name and numeric profile, a digest of everyt
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Set
+from dataclasses import replace
 from typing import NamedTuple
 
 from dsdproto._images import check_images
@@ -240,9 +241,15 @@ def sources_of(session: Session, links: Mapping[int, Peer], link: int) -> bytes 
 def _prefix_holders(session: Session, links: Mapping[int, Peer], link: int) -> list[bytes]:
     """Return the node ids of verifiers that have cached clearly more of the session's prefix than the one on ``link``,
     longest first. They computed it for other sessions in the same cache domain (clause V-20).
+
+    Those that may have it on disk follow. The leader cannot know, since it may have restarted.
     """
     receiver, enough = links[link], _cached_positions(session, links[link]) + MIN_FETCH_GAIN
-    known = [each for each in links.values() if _cached_positions(session, each) >= enough and each.has(Feature.STATE)]
+    on_disk = session.disk and session.chain.position > enough
+    known = [each for each in links.values() if each.has(Feature.STATE) and each.node_id != receiver.node_id]
+    known = [
+        each for each in known if _cached_positions(session, each) >= enough or (on_disk and each.has(Feature.DISK))
+    ]
     known = [each for each in known if _profiles(each) & _profiles(receiver)]
     return [each.node_id for each in sorted(known, key=lambda each: -_cached_positions(session, each))]
 
@@ -274,6 +281,18 @@ def build_assign(
         receipt=int(session.receipt) or None,
         assist=int(session.max_followers > 0) if assist else None,
         retention_s=retention_s,
+    )
+
+
+def assign_for(
+    peer: Peer, session: Session, now: float, follow: int | None = None, sources: bytes | None = None
+) -> Assign:
+    """Build an ASSIGN with the fields of all extensions that ``peer`` supports (clause C-10)."""
+    retention_s = session.retention_for(peer.up.features)
+    return replace(
+        build_assign(session, now, follow, sources, peer.has(Feature.ASSIST), retention_s),
+        disk=1 if session.disk and peer.has(Feature.DISK) else None,
+        branches=session.branches if peer.has(Feature.CHECKPOINTS) else None,
     )
 
 

@@ -57,6 +57,8 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     client = leader.links[key[0]].node_id
     session.domain = shared_prefixes.domain_of(message.domain, client, leader.config.secret)
     session.retention_s = message.retention_s if session.domain else None
+    session.disk = bool(message.disk and session.domain)
+    session.branches = message.branches
     if message.remember and session.domain is not None:
         # Drafters may store the response, under a hash of the cache domain.
         # With the domain itself, they could probe verifiers for its cached prompts.

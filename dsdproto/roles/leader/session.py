@@ -370,6 +370,10 @@ class Session:
     drafting: DraftingState = field(default_factory=DraftingState)
     retention_s: int | None = None
     """the ``retention_s`` field of OPEN, if the session has a cache domain"""
+    disk: bool = False
+    """whether verifiers may store its prefix on disk (clause DK-1)"""
+    branches: tuple[int, ...] | None = None
+    """the ``branches`` field of OPEN"""
 
     def retention_for(self, features: frozenset[int]) -> int | None:
         """Return the ``retention_s`` to send on a link with these features (clauses RT-1, RT-3)."""

@@ -21,7 +21,7 @@ from dsdproto.roles.leader._drafting import record_contributions as record_contr
 from dsdproto.roles.leader._gains import compare as compare  # Version 0.3.0 had all "as" names here.
 from dsdproto.roles.leader._gains import planner_for
 from dsdproto.roles.leader._worker_selection import (
-    build_assign,
+    assign_for,
     check_assigned,
     choose_verifier,
     drafter_offer,
@@ -76,9 +76,7 @@ def assign(
     # Start the response timeout.
     leader.out.append(SetTimer(("answer", session.id), now + patience(leader, session, link)))
     session.since = now if session.since is None else session.since
-    assist = leader.links[link].has(Feature.ASSIST)
-    retention_s = session.retention_for(leader.links[link].up.features)
-    leader.out.append(Send(*key, build_assign(session, now, sources=sources, assist=assist, retention_s=retention_s)))
+    leader.out.append(Send(*key, assign_for(leader.links[link], session, now, sources=sources)))
     shared_prefixes.record_prefix(leader, session, now)
 
 

@@ -16,9 +16,8 @@ not depend on the verifier, and can be read on their own.
 ``_task_selection`` choosing the model's next task, without side effects
 ``_prefill_tail``   extra tokens to include in the last prefill chunk
 ``_admission``      the admission queue for sessions that wait for KV cache capacity
-``_prefix_reuse``   prefix reuse between sessions; ``cache`` holds the prefixes of ended sessions
+``_prefix_cache``   prefixes in memory, on disk and at other verifiers
 ``followers``       sessions for which this verifier is a hot standby
-``_kv_transfer``    KV cache transfers to and from other verifiers
 ``grammars``        compiling a session's grammar
 ``capacity``        reporting the load to leaders
 =================== ===============================================================================================

@@ -12,7 +12,7 @@ from typing import cast
 from dsdproto.effects import Key
 from dsdproto.policy.batching import Batching, next_prefill
 from dsdproto.roles.verifier.followers import FOLLOWER_CHUNK_SIZE, Follower, Followers
-from dsdproto.roles.verifier.session import Session
+from dsdproto.roles.verifier.session import CacheJob, Session
 from dsdproto.roles.work import ExportItem
 from dsdproto.wire.messages import Verify
 
@@ -30,7 +30,9 @@ class Task:
     check: Verify | None = None
     """a synthetic VERIFY with the other verifier's tokens, to test whether this target chooses the same"""
     export: ExportItem | None = None
-    """KV block to export for another verifier"""
+    """KV block to export"""
+    cache: CacheJob | None = None
+    """set if the task only works for the prefix cache"""
 
 
 def next_task(

@@ -54,6 +54,8 @@ class VerifierConfig:
     cache_layout: CacheLayout = field(default_factory=CacheLayout)
     max_retention_s: float = MAX_RETENTION_S
     """upper limit on the seconds for which a prefix stays cached, whatever its client asked for (clause RT-2)"""
+    disk: bool = False
+    """whether the node can store the state of consenting sessions (clause DK-2); that also needs ``state``"""
 
 
 @dataclass(slots=True)

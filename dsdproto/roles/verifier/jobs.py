@@ -1,7 +1,7 @@
 """Continuous batching: when the model finishes a job, build the next one from all sessions that are waiting.
 
-A job scores a batch of VERIFY requests and prefills at most one chunk of a prompt. It may instead export a KV block to
-another verifier, or update a standby copy of another verifier's session. A short delay before a job lets more requests
+A job scores a batch of VERIFY requests and prefills at most one chunk of a prompt. It may instead work for the prefix
+cache, or update a standby copy of another verifier's session. A short delay before a job lets more requests
 join its batch.
 """
 
@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from dataclasses import replace
+from functools import partial
 
-from dsdproto.effects import Compute, Key, SetTimer
+from dsdproto.effects import Compute, SetTimer
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode
 from dsdproto.roles.verifier._pipeline_run import PIPELINE
@@ -19,7 +20,7 @@ from dsdproto.roles.verifier._task_selection import Task, next_task
 from dsdproto.roles.verifier.followers import FOLLOW, FOLLOWER_CHUNK_SIZE, IDLE_AFTER_S
 from dsdproto.roles.verifier.leaving import refuse, release_kv_state
 from dsdproto.roles.verifier.requests import on_admitted
-from dsdproto.roles.verifier.session import Job, score_item
+from dsdproto.roles.verifier.session import CacheJob, Job, Session, score_item
 from dsdproto.roles.verifier.state import BEGIN, FORGET, VerifierState
 from dsdproto.roles.work import PrefillItem, VerifyWork
 
@@ -57,9 +58,15 @@ def start_next_job(verifier: VerifierState, now: float) -> None:
             _begin_concurrent(verifier, now)
         return
     _update_admission(verifier, now)
+    tiers = verifier.tiers
+    _fork_shared_prefixes(verifier)
+    tiers.advance(now)
     # Start or cancel a pipelined prefill for the admitted sessions.
-    verifier.pipeline.look(verifier.queue.admission.inside, verifier.exchange.wants, now)
-    task = _export_task(verifier, now) or _choose_task(verifier, now)
+    verifier.pipeline.look(verifier.queue.admission.inside, tiers.expects, now)
+    locate = partial(_locate, verifier)
+    is_busy = bool(verifier.requests) or now < verifier.followers.asked + IDLE_AFTER_S
+    task = _cache_task(tiers.next_job(locate, is_busy, now)) or _choose_task(verifier, now)
+    task = task or _cache_task(tiers.next_save(locate))
     if task is not None:
         _submit(verifier, task, now)
 
@@ -80,6 +87,7 @@ def _begin_concurrent(verifier: VerifierState, now: float) -> None:
     if verifier.queue.admission.unsettled(now):
         return  # A session may have to be admitted or evicted first.
     _trim_prefix_cache(verifier, now)
+    _fork_shared_prefixes(verifier)
     task = _choose_task(verifier, now)
     if task is None or not task.batch or verifier.memory.concerns(verifier.computing):
         return  # There is nothing to score, or a pending cache operation would modify a session in flight.
@@ -89,21 +97,31 @@ def _begin_concurrent(verifier: VerifierState, now: float) -> None:
     _submit(verifier, task, now)
 
 
-def _export_task(verifier: VerifierState, now: float) -> Task | None:
-    """Return a task that exports a KV block for an upload, if one is needed and its time budget allows."""
-    if not verifier.exchange.holder.transfers:
-        return None
-    is_busy = bool(verifier.requests) or now < verifier.followers.asked + IDLE_AFTER_S
-    wanted = verifier.exchange.next_export(now, is_busy)
-    return None if wanted is None else Task(export=wanted)
+def _cache_task(job: CacheJob | None) -> Task | None:
+    return None if job is None else Task(export=job.export, cache=job)
+
+
+def _locate(verifier: VerifierState, session: Session) -> tuple[Hashable, int]:
+    """Return the key under which the model has most of a session's state, and its number of positions."""
+    run = verifier.pipeline.run
+    if run is not None and run.session is session:
+        complete = run.complete - sum([chunk.count for chunk in run.arrived])
+        if complete > session.cached:
+            return PIPELINE, complete
+    return session.key, session.cached
+
+
+def _fork_shared_prefixes(verifier: VerifierState) -> None:
+    if verifier.config.shares:
+        standbys = [follower.session for follower in verifier.followers.all.values()]
+        verifier.memory.shared_prefixes(verifier.queue.admission.inside, standbys)
 
 
 def _choose_task(verifier: VerifierState, now: float) -> Task | None:
     """Return the next task, skipping blocked sessions. If none can run yet, set timers for when one can."""
-    admitted, blocked = verifier.queue.admission.inside, set[Key]()
-    if verifier.config.shares:  # Skip the sessions whose shared prefix another one is prefilling.
-        standbys = [follower.session for follower in verifier.followers.all.values()]
-        blocked = verifier.memory.shared_prefixes(admitted, standbys)
+    admitted = verifier.queue.admission.inside
+    # Skip the sessions whose shared prefix another one is prefilling, or the disk is reading.
+    blocked = {key for key, session in verifier.sessions.items() if session.shared} | verifier.tiers.blocked(now)
     last, chunk_size = verifier.last_prefill, verifier.piece
     compiling = wait_for_grammars(admitted.values(), chunk_size, now) if verifier.config.remembers else {}
     blocked |= verifier.computing | compiling.keys() | verifier.pipeline.waiting
@@ -160,7 +178,6 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
     for session in task.batch:
         verifier.requests.remove(session)
         session.in_job = True
-        verifier.memory.allocated[session.key] = session.chain.position
     if follower is not None:
         verifier.followers.begin(follower)
     elif prefill is not None:
@@ -169,23 +186,28 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
     start, blocks = (0, ()) if prefill is None else verifier.exchange.meet(prefill, now)
     verifier.jobs += 1
     job = Job(verifier.jobs, now, list(task.batch), prefill, follower, len(blocks), task.export is not None)
+    job.cache = task.cache
     verifier.running[job.number] = job
     max_context = verifier.config.offer.max_context
     score = [score_item(session, session.pending, max_context) for session in task.batch]
     if follower is not None and task.check is not None:  # Check tokens that another verifier produced.
         score.append(score_item(follower.session, task.check, max_context, judges=True))
-    prefill_item = None
+    prefill_item = None if task.cache is None else task.cache.restore
     if prefill is not None:
         if follower is None:
-            tokens, budget = next_chunk(prefill, verifier.piece, verifier.config)
+            chunk_size = verifier.tiers.chunk_size(prefill, verifier.piece, now)
+            tokens, budget = next_chunk(prefill, chunk_size, verifier.config)
         else:
             end = -1 if follower.check is None else follower.check - 1
             tokens, budget = prefill.inputs[:end], min(verifier.piece, FOLLOWER_CHUNK_SIZE)
         job.pipeline = verifier.pipeline.item(prefill, verifier.piece)
         if job.pipeline is not None:
             tokens = job.pipeline.tokens
-        prefill_item = PrefillItem(prefill.key, tokens, budget, start, tuple(blocks), job.pipeline)
-        verifier.memory.allocated[prefill.key] = min(prefill.cached + budget, len(tokens))
+        checkpoint = verifier.exchange.checkpoint(prefill.key) if blocks else b""
+        prefill_item = PrefillItem(
+            prefill.key, tokens, budget, start, tuple(blocks), job.pipeline, checkpoint, prefill.branches
+        )
+    lengths = tuple(verifier.memory.lengths.items())
     release, adopt, share = verifier.memory.errands()  # Take the pending KV cache operations.
     forgotten: tuple[Hashable, ...] = (PIPELINE,) if verifier.pipeline.abandoned else ()
     verifier.pipeline.abandoned = False
@@ -196,5 +218,6 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
         adopt=adopt,
         share=share,
         export=task.export,
+        lengths=lengths,
     )
     verifier.out.append(Compute(verifier.jobs, work))

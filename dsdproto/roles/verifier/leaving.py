@@ -4,17 +4,13 @@ from __future__ import annotations
 
 from dsdproto.effects import Key, Refuse
 from dsdproto.errors import PeerError
-from dsdproto.roles.verifier.cache import RETENTION_S, RETURN_SECONDS
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.verifier.state import VerifierState
 
 
 def link_lost(verifier: VerifierState, key: Key, now: float) -> None:
     """Drop a session whose link failed, but cache its prefix briefly in case a leader resumes it (clause V-12)."""
-    session = verifier.sessions[key]
-    if verifier.config.keeps:  # Prefix caching is enabled.
-        seconds = min(RETURN_SECONDS, verifier.config.max_retention_s)
-        verifier.memory.keep(session, session.chain.digest_at(0), now, seconds)
+    verifier.tiers.link_lost(verifier.sessions[key], now)
     drop(verifier, key)
 
 
@@ -26,10 +22,7 @@ def released(verifier: VerifierState, key: Key, now: float) -> None:
     # Count only sessions that generated tokens for a user: not standby copies, audits or speed tests.
     if session.grown and key not in verifier.followers.all and key != verifier.probe.key:
         verifier.queue.ended(session, now)
-    # The prefix is cached under the session's cache namespace, so one without a namespace is not cached.
-    if verifier.config.keeps and session.domain is not None:
-        seconds = min(session.retention_s or RETENTION_S, verifier.config.max_retention_s)
-        verifier.memory.keep(session, session.domain, now, seconds, verifier.config.shares)
+    verifier.tiers.released(session, now)
 
 
 def drop(verifier: VerifierState, key: Key) -> None:
@@ -42,12 +35,10 @@ def drop(verifier: VerifierState, key: Key) -> None:
     verifier.gathering.came(key)  # Stop delaying the next batch for this session.
     verifier.queue.admission.leave(session)
     verifier.followers.all.pop(key, None)
-    verifier.exchange.drop(key)  # Cancel its KV cache download.
     session.pending = None
     if session in verifier.requests:
         verifier.requests.remove(session)
-    if not session.kept:
-        verifier.memory.forget(key, verifier.sessions)
+    verifier.tiers.drop(session, verifier.sessions)
 
 
 def refuse(verifier: VerifierState, key: Key, error: PeerError) -> None:
@@ -59,4 +50,4 @@ def refuse(verifier: VerifierState, key: Key, error: PeerError) -> None:
 def release_kv_state(verifier: VerifierState, session: Session) -> None:
     """Release the KV state of an evicted session."""
     session.cached, session.shared = 0, None
-    verifier.memory.forget(session.key, verifier.sessions)
+    verifier.tiers.drop(session, verifier.sessions)

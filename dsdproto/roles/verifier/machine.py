@@ -23,17 +23,16 @@ A session that this verifier only *follows*, as a hot standby, is computed when 
 Sessions that do not fit into the KV cache are queued, before ASSIGNED or mid-stream
 (:mod:`dsdproto.roles.verifier._admission`). Only admitted sessions are computed.
 
-A session's KV state can be downloaded from another verifier (:mod:`dsdproto.roles.verifier._kv_transfer`). Stages and
+A session's KV state can come from memory, disk or a peer (:mod:`dsdproto.roles.verifier._prefix_cache`). Stages and
 idle verifiers help to prefill prompts (:mod:`dsdproto.roles.verifier._pipeline`), and this verifier does the same for
 others (:mod:`dsdproto.roles.verifier._assistant`).
 
-Those features are components of :class:`VerifierState`: ``followers``, ``queue``, ``exchange``, ``pipeline`` and
+Those features are components of :class:`VerifierState`: ``followers``, ``queue``, ``tiers``, ``pipeline`` and
 ``assistant``. ``announcer`` reports the load to leaders. This module routes each event to the component that owns it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 
 from dsdproto.effects import (
@@ -50,11 +49,12 @@ from dsdproto.effects import (
     Unreached,
 )
 from dsdproto.errors import PeerError
-from dsdproto.registry import STATE_BLOCK, ErrorCode, Scope
+from dsdproto.registry import ErrorCode, Scope
 from dsdproto.roles.verifier import jobs, leaving, requests, results
 from dsdproto.roles.verifier._admission import PREFILL_DONE, AdmissionQueue
-from dsdproto.roles.verifier._kv_transfer import SENT_TIMER, TIMEOUT_TIMER, Prefix
 from dsdproto.roles.verifier._pipeline_run import PIPELINE
+from dsdproto.roles.verifier._prefix_cache.disk import DISK
+from dsdproto.roles.verifier._prefix_cache.uploads import SENT_TIMER, TIMEOUT_TIMER
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.grammars import GRAMMAR
 from dsdproto.roles.verifier.session import Session
@@ -80,7 +80,7 @@ class Verifier(VerifierState):
         """Process one event and return its effects. ``now`` is in seconds. A peer's misbehavior never raises."""
         match event:
             case Received() if event.link in self.exchange.links:
-                self.exchange.received(event, self._prefixes(), now)  # part of a KV cache transfer
+                self.exchange.received(event, self.tiers.prefixes(event.message, self.sessions.values()), now)
             case Received() if self.pipeline.run is not None and (event.link, event.channel) in self.pipeline.seats:
                 self.pipeline.received(event, now)  # from a stage of this verifier's pipelined prefill
             case _ if self.assistant.owns(event):
@@ -101,6 +101,8 @@ class Verifier(VerifierState):
                 self.announcer.leaders.discard(event.link)
                 self.pipeline.down(event.link)
                 self.assistant.handle(event, self.busy, now)
+            case Computed(job=tag) | TimerFired(key=tag) if tag == DISK and self.tiers.disk is not None:
+                self.tiers.disk.handle(event, now)
             case Computed(job=(kind, key)) if kind == GRAMMAR:
                 requests.on_grammar_compiled(self, key, event, now)
             case Computed():
@@ -138,13 +140,13 @@ class Verifier(VerifierState):
         if self.assistant.out:
             self.out += self.assistant.taken()
         jobs.start_next_job(self, now)
+        self.tiers.advance(now)  # The disk also works while the model is busy.
         for key, position, differs in self.followers.answers():
             token, margin = self.followers.all[key].own or (None, None)
             self.out.append(Send(*key, Followed(position=position, differs=differs, token=token, margin=margin)))
         if now >= self.announcer.looks:  # The next load report may be sent.
             self.announcer.tell(self._load(), now, self.out)
-        if self.exchange.out:
-            self.out += self.exchange.taken()
+        self.out += self.tiers.taken()
         if self.pipeline.out:
             self.out += self.pipeline.taken()
         return self.taken()
@@ -154,14 +156,6 @@ class Verifier(VerifierState):
         self.announcer.leaves = now + within
         self.announcer.tell(self._load(), now, self.out, at_once=True)
         return self.taken()
-
-    def _prefixes(self) -> Iterator[Prefix]:
-        """Yield all prefixes that the model has computed, for serving KV state downloads (clause ST-9)."""
-        for session in self.sessions.values():
-            if session.cached >= STATE_BLOCK:
-                yield Prefix(session.key, session.scope, session.inputs[: session.cached])
-        for left in self.memory.cache.kept:
-            yield Prefix(left.key, left.domain, left.tokens)
 
     # Overridden by the verifier of a split model (dsdproto.roles.head).
 

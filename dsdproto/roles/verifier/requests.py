@@ -64,6 +64,8 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     session.notary = verifier.config.notary if assign.receipt else None
     session.leader, session.assist = leader, assign.assist
     session.retention_s = assign.retention_s
+    session.disk = bool(assign.disk and assign.domain)
+    session.hints = assign.branches or ()
     compile_effects = opening(session)  # Compile its grammar, if it has one.
     session.opening = bool(compile_effects)
     if audit is not None:
@@ -117,7 +119,7 @@ def on_grammar_compiled(verifier: VerifierState, key: Key, event: Computed, now:
 
 def on_admitted(verifier: VerifierState, session: Session, now: float) -> None:
     """Set up a session that was just admitted or readmitted, reusing a cached prefix if possible."""
-    verifier.memory.go_on(session, verifier.queue.admission.inside.values() if verifier.config.shares else None)
+    verifier.tiers.start(session, verifier.queue.admission.inside.values(), now)
     session.invited = True
     _accept(verifier, session, now)
 
@@ -129,8 +131,6 @@ def _accept(verifier: VerifierState, session: Session, now: float) -> None:
     session.assigned = True
     if session.key not in verifier.followers.all:
         verifier.followers.served = now
-    if session.sources is not None:
-        verifier.exchange.begin(session, session.sources, now, session.inputs)
     certificate = None if session.notary is None else session.notary.certificate
     assigned = replace(_assigned(verifier), computed=session.cached or None, certificate=certificate)
     verifier.out.append(Send(*session.key, assigned))

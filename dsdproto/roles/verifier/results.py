@@ -7,7 +7,7 @@ from dsdproto.errors import LocalError, PeerError
 from dsdproto.registry import ErrorCode
 from dsdproto.roles.verifier.followers import Follower
 from dsdproto.roles.verifier.leaving import refuse
-from dsdproto.roles.verifier.session import Job, Session, signed
+from dsdproto.roles.verifier.session import CacheJob, Job, Session, signed
 from dsdproto.roles.verifier.state import VerifierState
 from dsdproto.roles.work import Stuck, VerifyDone, Walked
 from dsdproto.session import finish_of, parents_of, path_to
@@ -18,7 +18,7 @@ from dsdproto.wire.messages import Verdict
 def handle_result(verifier: VerifierState, event: Computed, now: float) -> None:
     """Apply the result of a model job, and queue the messages that follow from it in ``verifier.out``.
 
-    A job either exports a KV block to another verifier, does background work for a standby copy or an audit, or
+    A job either works for the prefix cache, does background work for a standby copy or an audit, or
     serves active sessions: a batch of VERIFY requests and at most one prefill chunk. Each VERIFY yields either the
     accepted path through its draft tree, or an error text. The time of that work is recorded, so that background work
     can yield to it.
@@ -29,10 +29,10 @@ def handle_result(verifier: VerifierState, event: Computed, now: float) -> None:
     if job is None:
         raise LocalError(f"got a result for unknown compute job {event.job}; jobs in flight: {list(verifier.running)}")
     begun, verifier.ended = max(job.started, verifier.ended), now  # Count the overlap of concurrent jobs once.
-    if job.gives:
-        # The job only exported a KV block: pass it to the upload that requested it.
-        verifier.exchange.exported(event.result and event.result.exported, now - job.started)
+    if job.cache is not None:
+        _on_cache_result(verifier, job.cache, event, now)
         return
+    verifier.tiers.observe(_computed_positions(job, event.result), now - begun)
     if job.pipeline is not None:
         _on_pipeline_result(verifier, job, event.result, now)
     if job.follower is None:
@@ -77,6 +77,28 @@ def handle_result(verifier: VerifierState, event: Computed, now: float) -> None:
             session.answered = None if session.ended else now
 
 
+def _on_cache_result(verifier: VerifierState, job: CacheJob, event: Computed, now: float) -> None:
+    done: VerifyDone | None = event.result
+    job.on_done(done, now)
+    if (session := job.session) is None:
+        return
+    if done is None or not isinstance(done.prefilled, int):
+        _fail(verifier, session, str(event.error if done is None else done.prefilled))
+    elif verifier.queue.admission.inside.get(session.key) is session:
+        verifier.queue.has_read(session, now, verifier.out)
+
+
+def _computed_positions(job: Job, done: VerifyDone | None) -> int:
+    """Return the number of positions that a job sent through the model."""
+    if done is None or job.blocks:
+        return 0
+    if job.pipeline is not None:
+        return 0 if job.pipeline.export else job.pipeline.count
+    if job.prefill is None or not isinstance(done.prefilled, int):
+        return done.rows
+    return done.rows - done.batched_prefill + done.prefilled - done.had.get(job.prefill.key, job.prefill.cached)
+
+
 def _time_pass(verifier: VerifierState, job: Job, done: VerifyDone, now: float) -> None:
     """Record a forward pass's duration for prefill planning, and for a speed probe if one was in the batch."""
     verifier.counters.forwards += 1
@@ -111,8 +133,8 @@ def _on_prefill_result(verifier: VerifierState, job: Job, session: Session, done
                 verifier.pipeline.observe(done.prefilled - done.had.get(session.key, before), now - job.started)
         # Count the positions computed here, so that the first verdict can report the rest as cached (clause V-26).
         session.prefilled += max(0, min(done.prefilled, session.chain.position) - done.had.get(session.key, before))
-    # Stop a KV download that the computed prefix has made unnecessary.
-    verifier.exchange.computed(session)
+    # Stop a KV download that the computed prefix has made unnecessary, or start its next window.
+    verifier.exchange.computed(session, now)
 
 
 def _on_follower_result(

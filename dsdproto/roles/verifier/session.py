@@ -6,17 +6,20 @@ draft tokens in a VERIFY and gets a VERDICT back.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 
 from dsdproto._images import with_images
 from dsdproto.effects import Key
 from dsdproto.identity import stretch_payload
 from dsdproto.prefix import PrefixChain
+from dsdproto.registry import STATE_BLOCK
 from dsdproto.roles.signing import Notary
 from dsdproto.roles.verifier.followers import Follower
-from dsdproto.roles.work import PipelineItem, ScoreItem
+from dsdproto.roles.work import ExportItem, PipelineItem, PrefillItem, ScoreItem, VerifyDone
 from dsdproto.sampling.grammar import GrammarMatcher
 from dsdproto.session import parents_of
+from dsdproto.state.names import KvFormat, names_from, root_name
 from dsdproto.wire.messages import Contract, Verify
 from dsdproto.wire.parameters import Parameters
 
@@ -91,6 +94,22 @@ class Session:
     retention_s: int | None = None
     """the ``retention_s`` field of ASSIGN"""
     _prompt: tuple[int, ...] = ()
+    disk: bool = False
+    """whether its state may be stored on disk (clause DK-2)"""
+    stored: int = 0
+    """leading positions that the disk has"""
+    hints: tuple[int, ...] = ()
+    """the ``branches`` field of ASSIGN"""
+    branches: tuple[int, ...] = ()
+    """block boundaries at which the model should keep a checkpoint, ascending"""
+    _names: list[bytes] = field(default_factory=list, repr=False)
+
+    def block_names(self, form: KvFormat) -> Sequence[bytes]:
+        """Return the names of the full blocks of :attr:`inputs` (clause ST-14). Each is computed once."""
+        named = STATE_BLOCK * len(self._names)
+        if named + STATE_BLOCK <= self.chain.position:
+            self._names += names_from(self._names[-1] if named else root_name(form, self.scope), self.inputs[named:])
+        return self._names
 
     @property
     def inputs(self) -> tuple[int, ...]:
@@ -163,6 +182,17 @@ class Session:
         return self.missing + 1 + (len(self.pending.tokens) if self.pending else 0)
 
 
+@dataclass(frozen=True, slots=True)
+class CacheJob:
+    """Work for the prefix cache: an import into ``session``, or an export."""
+
+    on_done: Callable[[VerifyDone | None, float], None]
+    """takes the result, or None if the job failed, and the time"""
+    session: Session | None = None
+    restore: PrefillItem | None = None
+    export: ExportItem | None = None
+
+
 @dataclass(slots=True)
 class Job:
     """A job that the model is running."""
@@ -178,9 +208,11 @@ class Job:
     blocks: int = 0
     """number of downloaded KV blocks that the job imports for ``prefill``"""
     gives: bool = False
-    """whether the job only exports KV state for another verifier"""
+    """whether the job only exports KV state"""
     pipeline: PipelineItem | None = None
     """the job's local share of ``prefill``, if that is pipelined across stages"""
+    cache: CacheJob | None = None
+    """set if the job only works for the prefix cache"""
 
 
 def score_item(session: Session, request: Verify | None, max_context: int, judges: bool = False) -> ScoreItem:

@@ -12,9 +12,10 @@ from dsdproto.policy.admission import Admission
 from dsdproto.policy.batching import Batching
 from dsdproto.roles.verifier._admission import AdmissionQueue
 from dsdproto.roles.verifier._assistant import Assistant
-from dsdproto.roles.verifier._kv_transfer import Exchange
 from dsdproto.roles.verifier._pipeline import Pipeline
-from dsdproto.roles.verifier._prefix_reuse import PrefixReuse
+from dsdproto.roles.verifier._prefix_cache.downloads import Exchange
+from dsdproto.roles.verifier._prefix_cache.memory import PrefixReuse
+from dsdproto.roles.verifier._prefix_cache.tiers import Tiers
 from dsdproto.roles.verifier._probes import Probe
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.config import VerifierConfig, VerifierCounters
@@ -71,11 +72,14 @@ class VerifierState(Speaker):
     """computes layers for another verifier's prefill while this one is idle"""
     # The running or latest speed test: a short session with which a leader times this verifier.
     probe: Probe = field(default_factory=Probe)
+    tiers: Tiers = field(init=False)
+    """the prefix cache, of which ``memory`` and ``exchange`` are tiers"""
 
     def __post_init__(self) -> None:
         config = self.config
         self.batching = config.batching(config.max_rows)
         self.exchange = Exchange(config.state, config.transferring)
+        self.tiers = Tiers(config, self.memory, self.exchange)
         admission: Admission[Session] = Admission(config.max_sessions, config.positions)
         self.queue = AdmissionQueue(admission, config.max_waiting, config.max_wait)
 

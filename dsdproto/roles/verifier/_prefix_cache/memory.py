@@ -1,4 +1,4 @@
-"""Plan KV cache reuse: start a session from a cached prefix, or fork the prefix of a running session.
+"""The memory tier: start a session from a cached prefix, or fork the prefix of a running session.
 
 This module only does the accounting. The resulting cache operations are queued for the model's next job.
 Drafters use it too, through the methods that take keys.
@@ -13,8 +13,8 @@ from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from dsdproto.effects import Key
-from dsdproto.roles.verifier._overlap import Overlap
-from dsdproto.roles.verifier.cache import MIN_FORK, MIN_PREFIX, PrefixCache, common
+from dsdproto.roles.verifier._prefix_cache.entries import MIN_FORK, MIN_PREFIX, PrefixCache, common
+from dsdproto.roles.verifier._prefix_cache.overlap import Overlap
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.work import CacheLayout
 
@@ -40,8 +40,9 @@ class PrefixReuse:
     """positions that forked sequences share, so that they are counted once"""
     _timer: float | None = None
     """the last result of :meth:`new_expiry`"""
-    allocated: dict[Key, int] = field(default_factory=dict)
-    """positions that a verifier's model holds per sequence, once the jobs in flight have finished"""
+    lengths: dict[Key, int] = field(default_factory=dict)
+    """sequences to truncate to the length that is accounted for. That needs no job of its own, since only a job can
+    use the memory"""
 
     @property
     def shelf(self) -> PrefixCache:
@@ -104,13 +105,8 @@ class PrefixReuse:
             self.adopt.append((old, key))
         self.share = [(key if a == old else a, key if b == old else b, count) for a, b, count in self.share]
         self.overlap.rename(old, key, length)
-        if old in self.allocated:
-            self.allocated[key] = self.allocated.pop(old)
-
-    @property
-    def _surplus(self) -> int:
-        """Positions held beyond the cached tokens. A job can outlast its session, and a rename truncates nothing."""
-        return sum([max(self.allocated.get(entry.key, 0) - len(entry.tokens), 0) for entry in self.cache.kept])
+        self.lengths.pop(old, None)
+        self.lengths[key] = length
 
     def used(self, layout: CacheLayout) -> int:
         """Positions that cached prefixes add to the sum of the running sessions' lengths."""
@@ -130,10 +126,7 @@ class PrefixReuse:
             self._evict(key)
         while self.cache.kept:
             too_many = layout.max_sequences is not None and running + len(self.cache.kept) > layout.max_sequences
-            available = None if free is None else free - self._surplus
-            if not too_many and (
-                available is None or self.cache.positions <= available or self.used(layout) <= available
-            ):
+            if not too_many and (free is None or self.cache.positions <= free or self.used(layout) <= free):
                 break
             self._evict(self.cache.evict(too_many))
 
@@ -144,7 +137,8 @@ class PrefixReuse:
             self.forget(key, {})
         else:
             self.share.remove(fork)
-            self._rename(*fork)
+            _, new, length = fork
+            self._rename(key, new, min(length, self.lengths.get(new, length)))
 
     def new_expiry(self) -> float | None:
         """Return the next expiry time if it has changed since the last call. The caller sets a timer for it."""
@@ -174,8 +168,10 @@ class PrefixReuse:
         `shares`, see :meth:`PrefixCache.keep`.
         """
         computed, prompt = session.inputs[: session.cached], len(session.contract.prompt)
-        session.kept = self.cache.keep(session.key, name, computed, now, seconds, shares, prompt, session.leader)
-        self.allocated.setdefault(session.key, len(computed))
+        session.kept = self.cache.keep(
+            session.key, name, computed, now, seconds, shares, prompt, session.leader, session.stored
+        )
+        self.lengths[session.key] = len(computed)  # A job in flight may compute more.
         return session.kept
 
     def doubt(self, key: Key, sessions: Mapping[Key, Session]) -> None:
@@ -186,7 +182,7 @@ class PrefixReuse:
     def forget(self, key: Key, sessions: Mapping[Key, Session]) -> None:
         """Queue the release of a KV cache. If a rename to ``key`` is pending, release the old key instead."""
         self.overlap.truncate(key, 0)
-        self.allocated.pop(key, None)
+        self.lengths.pop(key, None)
         self._cancel_forks(key, sessions)
         for rename in self.adopt:
             if rename[1] == key:
@@ -201,7 +197,7 @@ class PrefixReuse:
         self.share = [each for each in self.share if key not in each[:2]]
         for orphan in orphans:
             self.cache.drop(orphan)
-            self.allocated.pop(orphan, None)
+            self.lengths.pop(orphan, None)
             self.overlap.truncate(orphan, 0)
             self._cancel_forks(orphan, sessions)
             if orphan in sessions:
@@ -215,10 +211,14 @@ class PrefixReuse:
     def concerns(self, sessions: Collection[Key]) -> bool:
         """Return whether a pending cache operation modifies one of ``sessions``."""
         changed = {*self.release, *[key for pair in self.adopt for key in pair], *[new for _, new, _ in self.share]}
-        return not changed.isdisjoint(sessions)
+        return any(key in changed or key in self.lengths for key in sessions)
 
     def errands(self) -> CacheOperations:
-        """Return and clear the pending cache operations, which the model must apply before any other work."""
+        """Return and clear the pending cache operations, which the model must apply before any other work.
+
+        This also clears :attr:`lengths`.
+        """
+        self.lengths = {}
         found = tuple(self.release), tuple(self.adopt), tuple(self.share)
         self.release, self.adopt, self.share = [], [], []
         return found

@@ -1,0 +1,276 @@
+"""The owner of a verifier's prefix cache.
+
+A new session takes the longest prefix from memory, extends it from disk, and then asks peers while it computes the
+rest. State from disk and peers enters the model in the same way, with the boundary check of clause ST-10.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+
+from dsdproto._scheduler.estimates import Ratio
+from dsdproto.effects import Effect, Key
+from dsdproto.policy._prefill_chunking import MIN_CHUNK
+from dsdproto.registry import STATE_BLOCK
+from dsdproto.roles.verifier._prefix_cache.disk import DiskQueue
+from dsdproto.roles.verifier._prefix_cache.downloads import Exchange
+from dsdproto.roles.verifier._prefix_cache.entries import RETENTION_S, RETURN_SECONDS, TEMPLATE_TAIL
+from dsdproto.roles.verifier._prefix_cache.memory import PrefixReuse
+from dsdproto.roles.verifier._prefix_cache.saving import Save
+from dsdproto.roles.verifier._prefix_cache.uploads import Prefix
+from dsdproto.roles.verifier.config import VerifierConfig
+from dsdproto.roles.verifier.session import CacheJob, Session
+from dsdproto.roles.work import ExportItem, PrefillItem, VerifyDone
+from dsdproto.state._disk import Discard, Found, Get, Read
+from dsdproto.state._sender import split_names
+from dsdproto.wire.messages import Fetch
+
+MAX_QUEUED_BYTES = 32 << 20
+"""Bytes in the write queue above which no block is exported. Blocks can wait in the model."""
+MAX_QUEUED_CHECKPOINTS = 2
+"""Checkpoints that may be queued on top of that. They cannot wait, because the model soon drops them."""
+EXPORTS_PER_PASS = 2
+"""Blocks that are exported for the disk between two forward passes, which is more than a pass computes."""
+
+Locate = Callable[[Session], tuple[Hashable, int]]
+"""Returns the key under which the model has a session's state, and its number of positions."""
+
+
+@dataclass(slots=True, eq=False)
+class _Lookup:
+    """A session on its way through the tiers."""
+
+    session: Session
+    confirmed: bool
+    """whether ``session.cached`` is exact. A model with checkpoints may resume before the end of a match in memory"""
+    on_disk: bool
+    """whether the disk may have more of the prefix"""
+    asked_peers: bool = False
+    start: int = 0
+    """index of the first block of the latest read"""
+    found: Found | None = None
+    """what that read returned, until the model has imported it"""
+
+
+@dataclass(slots=True)
+class Tiers:
+    """Coordinates the tiers. The verifier calls :meth:`advance` after each event, and runs its :meth:`next_job`."""
+
+    config: VerifierConfig
+    memory: PrefixReuse
+    peers: Exchange
+    disk: DiskQueue | None = None
+    _lookups: dict[Key, _Lookup] = field(default_factory=dict)
+    _saves: dict[Key, Save] = field(default_factory=dict)
+    _position_s: Ratio = field(default_factory=Ratio)
+    _exports: int = 0
+    """blocks exported for the disk since the last forward pass"""
+
+    def __post_init__(self) -> None:
+        form = self.memory.cache.form = self.config.state
+        if form is not None and self.config.disk:
+            self.disk = DiskQueue(self.config.offer.name, form)
+
+    @property
+    def _has_checkpoints(self) -> bool:
+        return self.config.state is not None and self.config.state.checkpoint_bytes > 0
+
+    def _window(self, disk: DiskQueue) -> int:
+        return max(1, self.config.transferring.most_bytes // disk.form.block_bytes)
+
+    def _retention_s(self, session: Session) -> float:
+        return min(session.retention_s or RETENTION_S, self.config.max_retention_s)
+
+    # ------------------------------------------------------------ sessions
+
+    def start(self, session: Session, running: Iterable[Session], now: float) -> None:
+        """Begin the lookup for a session that was just admitted or readmitted."""
+        self.memory.go_on(session, running if self.config.shares else None)
+        if self._has_checkpoints:
+            prompt = len(session.contract.prompt)
+            hints = sorted([at for at in session.hints if STATE_BLOCK <= at < prompt])
+            session.branches = _boundaries([*hints[:1], *hints[-1:], prompt - TEMPLATE_TAIL])
+        self._begin_save(session, now)
+        lookup = _Lookup(session, not (self._has_checkpoints and session.covered), session.key in self._saves)
+        if lookup.on_disk or not lookup.confirmed:
+            self._lookups[session.key] = lookup
+        else:
+            self._ask_peers(lookup, now)
+
+    def _begin_save(self, session: Session, now: float) -> None:
+        if self.disk is not None and session.disk and (seconds := self._retention_s(session)):
+            self._saves[session.key] = Save(session, self.disk, now + seconds, self._window(self.disk))
+
+    def released(self, session: Session, now: float) -> None:
+        """Keep the prefix of a session that ended normally, for its cache domain (clause V-20)."""
+        if self.config.keeps and session.domain is not None:
+            self.memory.keep(session, session.domain, now, self._retention_s(session), self.config.shares)
+            self._begin_save(session, now)  # On disk too, the retention counts from now.
+
+    def link_lost(self, session: Session, now: float) -> None:
+        """Keep the prefix briefly, in case a leader resumes the session (clause V-12)."""
+        if self.config.keeps:
+            seconds = min(RETURN_SECONDS, self.config.max_retention_s)
+            self.memory.keep(session, session.chain.digest_at(0), now, seconds)
+
+    def drop(self, session: Session, sessions: Mapping[Key, Session]) -> None:
+        """End the lookup of a removed or evicted session, and free its state unless that was kept."""
+        self._lookups.pop(session.key, None)
+        self.peers.drop(session.key)
+        if not session.kept:
+            self._saves.pop(session.key, None)
+            self.memory.forget(session.key, sessions)
+
+    def blocked(self, now: float) -> set[Key]:
+        """Return the sessions that should not be computed yet."""
+        late = self.disk is not None and self.disk.is_late(now)
+        return {key for key, lookup in self._lookups.items() if not (late and lookup.confirmed)}
+
+    def expects(self, key: Key) -> bool:
+        """Return whether the disk or a peer may still supply state for a session."""
+        return key in self._lookups or self.peers.wants(key) > 0
+
+    def chunk_size(self, session: Session, size: int, now: float) -> int:
+        """Return a prefill chunk size of at most ``size``. A pass cannot be interrupted when a peer's state arrives."""
+        return min(size, MIN_CHUNK) if session.disk and self.peers.is_imminent(session, now) else size
+
+    def observe(self, positions: int, seconds: float) -> None:
+        """Record a forward pass, to estimate what a prefix costs."""
+        self._exports = 0
+        if positions >= MIN_CHUNK:
+            self._position_s.observe(seconds / positions)
+
+    def prefixes(self, request: object, sessions: Iterable[Session]) -> Iterator[Prefix]:
+        """Yield the prefixes in memory that may have the blocks of a peer's FETCH (clause ST-9)."""
+        form = self.config.state
+        if form is None or not isinstance(request, Fetch):
+            return
+        for session in sessions:
+            names = session.block_names(form)[: session.cached // STATE_BLOCK]
+            yield Prefix(session.key, session.scope, session.inputs[: session.cached], names)
+        for entry in self.memory.cache.holding(split_names(request.names)):
+            yield Prefix(entry.key, entry.domain, entry.tokens, entry.names)
+
+    # ------------------------------------------------------------ lookups
+
+    def advance(self, now: float) -> None:
+        """Move lookups to their next tier, and give the disk its next operation: reads first, writes last."""
+        for lookup in [*self._lookups.values()]:
+            if lookup.confirmed and lookup.found is None and lookup.session.shared is None:
+                self._continue(lookup, now)
+        disk = self.disk
+        if disk is None:
+            return
+        self.peers.has_disk = not disk.is_late(now)
+        if disk.idle and (wanted := self.peers.next_read()) is not None:
+            disk.start(Get(wanted[1]), partial(self.peers.supply, *wanted), now)
+        for key, save in self._saves.items():
+            if key not in self._lookups:  # A lookup may yet delete damaged blocks.
+                save.renew(now)
+        disk.advance(now)
+
+    def _continue(self, lookup: _Lookup, now: float) -> None:
+        session, disk = lookup.session, self.disk
+        # The last position belongs to the next VERIFY.
+        end = (session.chain.position - 1) // STATE_BLOCK
+        if disk is None or not lookup.on_disk or disk.is_stalled(now) or end * STATE_BLOCK - session.cached < MIN_CHUNK:
+            del self._lookups[session.key]
+            self._ask_peers(lookup, now)
+        elif disk.is_late(now):
+            self._ask_peers(lookup, now)
+        elif disk.idle and not any(each.found for each in self._lookups.values()):  # One buffer serves all sessions.
+            lookup.start = session.cached // STATE_BLOCK
+            names = tuple(session.block_names(disk.form)[lookup.start : end])
+            disk.start(Read(names, self._window(disk)), partial(self._was_read, lookup), now)
+
+    def _ask_peers(self, lookup: _Lookup, now: float) -> None:
+        session = lookup.session
+        if session.sources is not None and not lookup.asked_peers:
+            lookup.asked_peers = True
+            self.peers.begin(session, session.sources, now, session.inputs)
+
+    def _was_read(self, lookup: _Lookup, found: Found | None) -> None:
+        found = found or Found()
+        lookup.on_disk = 0 < len(found.blocks) < found.matched
+        if found.blocks:
+            lookup.found = found
+        elif found.matched and self._has_checkpoints:
+            # An earlier prompt branches off here, although nobody predicted it.
+            session = lookup.session
+            session.branches = _boundaries([*session.branches, (lookup.start + found.matched) * STATE_BLOCK])
+
+    # ------------------------------------------------------------ the model's jobs
+
+    def next_job(self, locate: Locate, busy: bool, now: float) -> CacheJob | None:
+        """Return a job that goes before the next forward pass. ``busy``: sessions are active."""
+        for lookup in self._lookups.values():
+            if lookup.found is not None or not (lookup.confirmed or lookup.session.shared):
+                return self._import_job(lookup)
+        if self.peers.holder.transfers and (export := self.peers.next_export(now, busy)) is not None:
+            return CacheJob(partial(self._uploaded, now), export=export)
+        return self.next_save(locate, self._exports < EXPORTS_PER_PASS)
+
+    def _import_job(self, lookup: _Lookup) -> CacheJob:
+        """Return a job that imports what was read, if anything, and reports how much the model has then."""
+        session, found = lookup.session, lookup.found or Found()
+        # The prefill may have advanced during a late read.
+        start = max(lookup.start, session.cached // STATE_BLOCK)
+        blocks = found.blocks[start - lookup.start :]
+        item = PrefillItem(
+            session.key, session.inputs[:-1], 0, start * STATE_BLOCK, blocks, None, found.checkpoint, session.branches
+        )
+        return CacheJob(partial(self._imported, lookup), session, item)
+
+    def _imported(self, lookup: _Lookup, done: VerifyDone | None, now: float) -> None:
+        session, found = lookup.session, lookup.found
+        if self._lookups.get(session.key) is not lookup or done is None or not isinstance(done.prefilled, int):
+            return
+        lookup.found = None
+        lookup.confirmed = True
+        before = done.had.get(session.key, session.cached)
+        session.cached = done.prefilled
+        self.memory.overlap.truncate(session.key, before)
+        if found is None or self.disk is None:
+            return
+        lookup.on_disk &= session.cached > before
+        if done.differs:
+            self.disk.enqueue(Discard(tuple(session.block_names(self.disk.form)[lookup.start :])))
+        self.peers.computed(session, now)
+
+    def _uploaded(self, started: float, done: VerifyDone | None, now: float) -> None:
+        self.peers.exported(None if done is None else done.exported, now - started)
+
+    def next_save(self, locate: Locate, blocks: bool = True) -> CacheJob | None:
+        """Return a job that exports a checkpoint for the disk or, with ``blocks``, a block."""
+        if self.disk is None or not self._saves:
+            return None
+        position_s = self._position_s.estimate(0.0)
+        free = MAX_QUEUED_BYTES - self.disk.queued_bytes
+        if free + MAX_QUEUED_CHECKPOINTS * self.disk.form.checkpoint_bytes <= 0:
+            return None
+        blocks &= free > 0
+        for key, save in [*self._saves.items()]:
+            if save.is_worthwhile(position_s):
+                place = locate(save.session)
+                export = save.next_checkpoint(*place, position_s) or (save.next_block(*place) if blocks else None)
+                if export is not None:
+                    self._exports += not export.checkpoint
+                    return CacheJob(partial(_saved, save, export), export=export)
+            if save.failed or (blocks and save.session.kept and not save.waiting):
+                del self._saves[key]
+        return None
+
+    def taken(self) -> list[Effect]:
+        """Return and clear the effects of all tiers."""
+        return self.peers.taken() + ([] if self.disk is None else self.disk.taken())
+
+
+def _saved(save: Save, export: ExportItem, done: VerifyDone | None, now: float) -> None:
+    save.exported(export, done.exported[0] if done and done.exported else None, now)
+
+
+def _boundaries(positions: Iterable[int]) -> tuple[int, ...]:
+    """Return the last block boundary at or before each position, ascending."""
+    return tuple(sorted({at - at % STATE_BLOCK for at in positions if at >= STATE_BLOCK}))
