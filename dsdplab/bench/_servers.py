@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 import trio
 
+from dsdplab.bench._agent_chat import Chat, first_turn, tool_turns
 from dsdplab.bench._machine_load import sample_load
 from dsdplab.bench.http_client import ChatConnection, NoAnswer, TimedResponse
 from reference_nodes.cli.output import say, table
@@ -26,7 +27,7 @@ from reference_nodes.errors import UsageError
 
 SETTLE_S = 1.5
 """Pause before each turn, because a server may keep computing briefly after a response."""
-REQUEST_TIMEOUT_S = 600.0
+REQUEST_TIMEOUT_S = 1800.0
 TEMPERATURE = 0.8
 NUM_USERS = 4
 DOCUMENTS = ("execmodel", "formatstrings")
@@ -80,11 +81,14 @@ class Runner:
 
     async def ask(self, *turns: Content, temperature: float = 0.0) -> TimedResponse:
         """Send a chat whose turns alternate between user and assistant. Raises NoAnswer."""
-        name = self.server.name
         roles = ("user", "assistant")
         messages = [{"role": roles[index % 2], "content": text} for index, text in enumerate(turns)]
         if self.system is not None:
             messages.insert(0, {"role": "system", "content": self.system})
+        return await self._send(messages, temperature)
+
+    async def _send(self, messages: Chat, temperature: float = 0.0) -> TimedResponse:
+        name = self.server.name
         with trio.move_on_after(REQUEST_TIMEOUT_S):
             async with ChatConnection(self.server.url) as connection:
                 response = await connection.ask(
@@ -121,6 +125,12 @@ class Runner:
         question = f"{tag}{text}\n\n{DOCUMENT_QUESTION}"
         reply = await self.single("document", question)
         await self.single("follow-up", question, reply, FOLLOW_UP)
+
+    async def agent(self, tag: str) -> None:
+        chat = first_turn(f"{tag}{self.system}\n" if self.system else tag)
+        for workload, turn in [("agent", chat), *[("tool result", each) for each in tool_turns(chat)]]:
+            response = await self._send(turn)
+            self._record(workload, scaled_seconds(response, self.max_tokens), [response])
 
     async def users(self, tag: str, prompts: Sequence[str]) -> None:
         responses = []
@@ -173,6 +183,7 @@ async def compare_servers(
         "chat": [partial(Runner.chat, text=text) for text in prompts] * repeat,
         "sampled": [partial(Runner.sampled, text=text) for text in prompts] * repeat,
         "document": [partial(Runner.document, topic=topic) for topic in islice(cycle(DOCUMENTS), repeat)],
+        "agent": [Runner.agent] * repeat,
         "users": [partial(Runner.users, prompts=prompts)] * repeat,
     }
     load = await sample_load()

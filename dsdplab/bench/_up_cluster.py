@@ -79,10 +79,11 @@ def _up(folder: Path, processors: Sequence[int], command: list[str]) -> Abstract
 
 @asynccontextmanager
 async def start_machine(folder: Path, processors: Sequence[int], command: list[str]) -> AsyncIterator[Started]:
-    """Run a command on some CPUs, with the new data directory ``folder``, which shares this user's models."""
-    folder.mkdir(parents=True)
+    """Run a command on some CPUs, with the data directory ``folder``, which shares this user's models."""
+    folder.mkdir(parents=True, exist_ok=True)
     models_dir(home()).mkdir(parents=True, exist_ok=True)
-    models_dir(folder).symlink_to(models_dir(home()), target_is_directory=True)
+    if not models_dir(folder).exists():
+        models_dir(folder).symlink_to(models_dir(home()), target_is_directory=True)
     environment = os.environ | {"DSDP_HOME": str(folder), "OMP_NUM_THREADS": str(len(processors))}
     environment.pop("DSDP_TOKEN", None)  # It would make the node join the user's real cluster.
     log = folder.with_suffix(".log")

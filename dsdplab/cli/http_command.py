@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +36,11 @@ def add(kinds: Any) -> None:
         help="a running OpenAI-compatible server, as [NAME=]http://HOST:PORT[#MODEL]; the first is the baseline",
     )
     parser.add_argument(
-        "--workload", action="append", choices=WORKLOADS, help="with URLs: run only this; repeatable (default: all)"
+        "--workload",
+        action="append",
+        choices=(*WORKLOADS, "agent"),
+        help="with URLs: run only this; repeatable (default: all but agent). Without URLs, agent measures the disk "
+        "cache of --model, with 2 x --repeat pairs of cold responses",
     )
     parser.add_argument("--system", metavar="TEXT", help="with URLs: a system message, such as /no_think")
     parser.add_argument("--model", "-m", default="smollm2", metavar="MODEL", help="target model (default: %(default)s)")
@@ -82,6 +87,8 @@ def run(args: argparse.Namespace) -> int:
     prompts = read_prompts(args.prompts) if args.prompts else list(USUAL)
     if args.servers:
         return _compare(args, [prompt.text for prompt in prompts])
+    if args.workload == ["agent"] and args.system is None:
+        return _disk_tier(args)
     if args.workload or args.system is not None:
         raise UsageError("--workload and --system require the URLs of running servers")
     ensure_model(args.model)
@@ -91,12 +98,28 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
+def _disk_tier(args: argparse.Namespace) -> int:
+    from dsdplab.bench._disk_tier import bench_disk_tier, disk_tier_text
+    from reference_nodes.cli.demo_command import ensure_model, log_directory
+
+    _refuse(args, [*LOCAL_OPTIONS[1:], "prompts"], "the agent workload; omit it")
+    ensure_model(args.model)
+    with log_directory(None) as logs:
+        report = run_trio(bench_disk_tier, args.model, args.max_tokens, 2 * args.repeat, logs)
+    print_report(args, report, disk_tier_text)
+    return 0
+
+
+def _refuse(args: argparse.Namespace, options: Sequence[str], reason: str) -> None:
+    for name in options:
+        if getattr(args, name) != args.parser.get_default(name):
+            raise UsageError(f"--{name.replace('_', '-')} does not apply to {reason}")
+
+
 def _compare(args: argparse.Namespace, prompts: list[str]) -> int:
     from dsdplab.bench._servers import compare_servers, parse_server, servers_text
 
-    for name in LOCAL_OPTIONS:
-        if getattr(args, name) != args.parser.get_default(name):
-            raise UsageError(f"--{name.replace('_', '-')} does not apply to running servers; omit it or the URLs")
+    _refuse(args, LOCAL_OPTIONS, "running servers; omit it or the URLs")
     servers = [parse_server(text) for text in args.servers]
     workloads = args.workload or WORKLOADS
     report = run_trio(compare_servers, servers, workloads, prompts, args.max_tokens, args.repeat, args.system)
