@@ -147,3 +147,11 @@ def test_a_pool_takes_memory_as_it_is_used() -> None:
     assert np.array_equal(pool.state(slots[5:70]), state[:, :, :, 5:70])
     with pytest.raises(ModelError, match="supports 11126784"):
         Pool(12, 8, 64, slots=1 << 24, cell=np.float32)
+
+
+def test_a_matrix_that_has_decayed_is_packed_as_zeros() -> None:
+    """Six layers of Granite 3.3 8B have query and key weights of this size."""
+    weight = np.random.default_rng(0).uniform(-2.2e-14, 2.2e-14, (8, 64)).astype(np.float32)
+    for importance in (None, np.ones(64, np.float32)):
+        scales = quantised.pack_together([weight], 64, importance=importance)[:, :, 4]
+        assert not scales.copy().view(np.float16).any()
