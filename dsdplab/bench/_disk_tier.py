@@ -31,6 +31,7 @@ from reference_nodes.control._probing import first_draft
 from reference_nodes.errors import UsageError
 
 TASK = "Describe in detail when an object is finalized."
+WARM_UP = [{"role": "user", "content": WARM_UP_PROMPT}]
 PAIR_CHARACTERS = 1400
 """The cost is measured on prompts just long enough to be stored, since a machine's speed drifts over a long one."""
 COLD, MEMORY, RESTART, UNLOAD, PEER = "cold", "from memory", "after a restart", "after an unload", "from a peer's disk"
@@ -51,8 +52,8 @@ class _Bench:
 
     @asynccontextmanager
     async def machine(self, number: int, processors: Sequence[int], *options: str) -> AsyncIterator[Started]:
-        command = [*self.hosts[number].prefix, "env", "HF_HUB_OFFLINE=1", *DSDP, "up", *options, "--json"]
-        async with start_machine(self.folder / str(number), processors, [*command, "--model", self.model]) as started:
+        command = [*self.hosts[number].prefix, "env", "HF_HUB_OFFLINE=1", *DSDP, "up", "--model", self.model]
+        async with start_machine(self.folder / str(number), processors, [*command, *options, "--json"]) as started:
             await wait_for_event(*started, "ready")
             yield started
 
@@ -111,16 +112,18 @@ async def bench_disk_tier(model: str, max_tokens: int, pairs: int, folder: Path)
         bench = _Bench(model, max_tokens, folder, (one, two))
         try:
             async with bench.machine(0, cores()):
-                await bench.ask([{"role": "user", "content": WARM_UP_PROMPT}])
+                await bench.ask(WARM_UP)
                 await bench.measure(COLD, first_turn(""))
                 for number, chat in enumerate(tool_turns(first_turn("")), 1):
                     await bench.measure(f"tool result {number}", chat)
                 await bench.measure(MEMORY, again, prompt_cache_retention="in_memory")
             async with bench.machine(0, cores()):
                 await bench.measure(RESTART, again)
-                await bench.command("stop", model)
-                await bench.measure(UNLOAD, again)
                 cost = await bench.cost(pairs)
+            async with bench.machine(0, cores(), "--model", "tm-1"):  # The default model cannot be unloaded.
+                await bench.ask(WARM_UP, model=model)
+                await bench.command("stop", model)
+                await bench.measure(UNLOAD, again, model=model)
             await bench.from_peer(again)
         finally:
             for number in range(2):

@@ -263,3 +263,10 @@ def test_receiver_handles_arbitrary_parts(parts: list[tuple[int, bytes]]) -> Non
             assert error.code is ErrorCode.STATE_INVALID
             return
         assert all(block == bytes([number]) * 100 for number, block in found)
+
+
+def test_second_checkpoint_is_refused() -> None:
+    fetch = FetchState((b"a" * 32, b"b" * 32), (1, 0), 10, checkpoint=True)
+    with pytest.raises(PeerError) as refusal:
+        fetch.held(Held(digests=b"d" * 64))
+    assert refusal.value.clause == "CP-2"

@@ -9,6 +9,9 @@ from dsdpmodels.engines import LoadRequest
 from dsdpmodels.files._context import max_context_of
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import Text, vocabulary
+from dsdpmodels.tm1 import Tm1Target
+from dsdproto.roles.verifier._prefix_cache import saving
+from dsdproto.testmodel import TestModel
 from tests.support.families import Scripted
 
 TOOLS = {"Read": ("file_path", "{}"), "read": ("filePath", "{}"), "exec_command": ("cmd", "cat {}")}
@@ -21,6 +24,18 @@ class FileReader(Scripted):
         context = min(request.max_context, max_context_of(folder) or 0)
         super().__init__(request.files.name, vocabulary(folder)[0], context)
         self._text = Text(folder)
+        # The test model supplies a KV cache. It costs almost nothing, and must be stored all the same.
+        saving.MIN_COMPUTE_S = 0
+        self._state = Tm1Target(TestModel.parse(f"tm-1:v={self.vocab_size},s=1"))
+        for name in ("cached", "prefill", "rename", "share", "export", "adopt", "layout", "block_bytes"):
+            setattr(self, name, getattr(self._state, name))
+
+    def score(self, requests):
+        for request in requests:
+            if request.key not in self._answers:
+                print(f"prompt of {len(request.prefix)} tokens", flush=True)
+            self.prefill(request.key, request.prefix, len(request.prefix))
+        return super().score(requests)
 
     def answer(self, prompt: Sequence[int]) -> Sequence[int]:
         reply = self._reply_to(self._text.decode(prompt))

@@ -64,14 +64,28 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
         run("ip", "-n", lan.namespace("a"), "link", "delete", "eth0")
         machines = Machines(lan, folder, stack)
         machines.environment["a"]["PYTHONPATH"] = os.pathsep.join(map(str, (folder, ROOT)))
-        up = machines.type("a", f"dsdp up --model {folder / MODEL} --engine script")
-        up.wait_for_output(r"context +32,768 tokens")
-        up.wait_for_output(r"127\.0\.0\.1:7180/v1")
+        machines.environment["a"]["AGENT_MODEL"] = str(folder / MODEL)
         yield machines
 
 
+def run_with_a_new_node(machine: Machines, line: str) -> tuple[str, int, int]:
+    """Return an agent's output, the tokens of its longest prompt, and the tokens that came from disk."""
+    up = machine.type("a", f"dsdp up --model {machine.environment['a']['AGENT_MODEL']} --engine script")
+    try:
+        up.wait_for_output(r"context +32,768 tokens")
+        up.wait_for_output(r"127\.0\.0\.1:7180/v1")
+        output = machine.shell("a", line, {}).wait_for_exit()
+        status = machine.type("a", "dsdp status --json").wait_for_exit()
+    finally:
+        log = up.interrupt()
+    longest = max(map(int, re.findall(r"prompt of (\d+) tokens", log)))
+    return output, longest, int(re.findall(r'"hit_tokens": (\d+)', status)[0])
+
+
 @pytest.mark.parametrize("agent", COMMANDS)
-def test_an_agent_carries_out_a_tool_call(machine: Machines, tmp_path: Path, agent: str) -> None:
+def test_an_agent_calls_a_tool_and_reuses_its_prompt_after_a_restart(
+    machine: Machines, tmp_path: Path, agent: str
+) -> None:
     home, project = tmp_path / "home", tmp_path / "project"
     for path, text in CONFIG_FILES.items():
         (home / path).parent.mkdir(parents=True)
@@ -80,6 +94,9 @@ def test_an_agent_carries_out_a_tool_call(machine: Machines, tmp_path: Path, age
     (project / "note.txt").write_text("The password is marzipan.\n")
     path = os.pathsep.join([str(Path(sys.prefix, "node_modules", ".bin")), os.environ["PATH"]])
     clean_env = shlex.join(["env", "-i", f"HOME={home}", f"PATH={path}"])
-    line = f"cd {project} && {clean_env} {COMMANDS[agent]} 'What is in {project}/note.txt ?'"
-    output = machine.shell("a", line, {}).wait_for_exit()
-    assert "I found MARZIPAN." in output and "think>" not in output and "<tool_call>" not in output, output
+    for greeting in ("", "Hello again. "):
+        line = f"cd {project} && {clean_env} {COMMANDS[agent]} '{greeting}What is in {project}/note.txt ?'"
+        output, prompt_tokens, from_disk = run_with_a_new_node(machine, line)
+        assert "I found MARZIPAN." in output and "think>" not in output and "<tool_call>" not in output, output
+        print(f"{agent}: {from_disk} of {prompt_tokens} tokens came from disk")
+        assert (from_disk > prompt_tokens / 2) == bool(greeting)

@@ -2,6 +2,7 @@
 
 import json
 import socket
+from functools import partial
 
 import pytest
 
@@ -91,3 +92,10 @@ def test_reasoning_counts_as_output():
 def test_invalid_events_are_errors(event):
     with pytest.raises(NoAnswer):
         read_event(b"data: " + event)
+
+
+def test_agent_turns_extend_one_chat(urls, monkeypatch, capsys):
+    monkeypatch.setattr(_servers, "first_turn", partial(_servers.first_turn, characters=100))
+    assert main(["bench", "http", urls[0], "--workload", "agent", "--repeat", "1", "--max-tokens", "4", "--json"]) == 0
+    rows = json.loads(capsys.readouterr().out)["results"]
+    assert [(row["workload"], row["requests"]) for row in rows] == [("agent", 1), ("tool result", 2)]

@@ -25,6 +25,7 @@ from tests.models import stacks
 from tests.models.block_families import FILES
 from tests.models.popular_gguf import popular_gguf
 from tests.models.test_split_model import LocalPipeline
+from tests.support.cache_tiers import Machine, Network
 from tests.support.vision_models import CASES, HIDDEN, PLACEHOLDER, TinyVision
 
 SLOTS = 2048
@@ -318,3 +319,17 @@ def test_checkpoints_inside_and_after_an_image(tiny, name):
         assert target.cached("s", prompt) == end
         assert np.array_equal(last_logits(target, prompt), expected)
         target.release("s")
+
+
+@pytest.mark.usual("gemma-3")
+@pytest.mark.parametrize("name", [name for name in CASES if not name.endswith("-full")])
+def test_prompt_with_an_image_is_restored_from_disk(tiny, name, tmp_path):
+    network = Network()
+    prompt = [*range(29), *[5] * 99, *[7, 8, 9] * 50]
+    verdicts = []
+    for seed in (0, 0, 1):
+        record = make_image(29, 9, 11, image(9, 11, seed)[0].image.data)
+        verdicts.append(Machine(network, tmp_path / "one", target_of(tiny(name).folder)).ask(prompt, images=(record,)))
+    cold, restored, other = verdicts
+    assert (cold.cached, restored.cached, other.cached) == (None, 256, None)
+    assert (restored.token, restored.margin) == (cold.token, cold.margin)

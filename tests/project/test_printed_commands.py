@@ -27,6 +27,7 @@ RUN_BY = {
     "dsdp": VERBATIM_TEST,
     "dsdp demo": "tests/nodes/cli/test_demo.py::test_the_demo_finds_its_nodes_and_gives_the_same_text",
     "dsdp bench": LAB_TEST,
+    "dsdp cache": "tests/nodes/cli/test_disk_cache.py::test_commands_delete_the_cache",
     "dsdp chat": "tests/nodes/cli/test_chat.py::test_a_conversation_is_remembered",
     "dsdp check": "tests/nodes/test_receipts.py::test_command_verifies_a_session_receipt",
     "dsdp models": "tests/nodes/cli/test_models_command.py::test_list_explain_remove",

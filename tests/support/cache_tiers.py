@@ -97,7 +97,7 @@ class Machine:
             "retention_s": 86400,
             "sources": source and source.hello.node_id,
         } | fields
-        asked = replace(contract(tuple(prompt)), images=images)
+        asked = replace(contract(tuple(prompt)), model="m", images=images)
         self.handle(fx.Received(*key, Assign(session=bytes(16), contract=asked, committed=(), **fields)))
         return key
 
