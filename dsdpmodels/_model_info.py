@@ -74,7 +74,4 @@ def missing_features(files: ModelFiles, engine: str) -> dict[str, str]:
     if files.kind != "llama":
         return {}
     stack = read_config(files.directory).stack
-    if stack is None:
-        return {}
-    causes = {"splitting": stack.why_no_split, "shared prefill": stack.why_no_transfer}
-    return {feature: cause for feature, cause in causes.items() if cause}
+    return dict.fromkeys(("splitting", "shared prefill"), stack.why_no_split) if stack and stack.why_no_split else {}

@@ -153,6 +153,15 @@ class RecurrentLayer(LayerCache):
         block = self.block
         return FLOAT.itemsize * (block.key_dim * block.values + (block.taps - 1) * block.channels)
 
+    def read_steps(self, steps: Iterable[Entry]) -> np.ndarray:
+        """Return this layer's inputs in logged steps, [positions, log_width]."""
+        return np.stack([step[ALL_BLOCKS][self.index] for step in steps])
+
+    def write_steps(self, steps: Iterable[Entry], data: bytes | memoryview) -> None:
+        """Fill them with the bytes of `read_steps`."""
+        for step, inputs in zip(steps, np.frombuffer(data, FLOAT).reshape(-1, self.log_width)):
+            step[ALL_BLOCKS][self.index] = inputs
+
     def save(self, states: Entry) -> list[np.ndarray]:
         """Return views of the matrix, by head, key and value, and of the convolution's earlier inputs."""
         matrices, steps = states[ALL_BLOCKS]

@@ -19,6 +19,8 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 
+from dsdpmodels.base import BadRequest
+
 START = -1
 """Pseudo-slot for the state before the first position."""
 BRANCH, LATEST, PREVIOUS, PERIODIC = "staying", "following", "passed", "spaced"
@@ -211,6 +213,8 @@ class RecurrentCache:
         """
         gaps = (at for at in range(_nearest(known, path), len(path)) if path[at] not in self.input_log)
         first = next(gaps, len(path))
+        if any(slot not in self._inputs for slot in path[first:].tolist()):
+            raise BadRequest(f"there is no recurrent state for position {len(path)}: it depends on a restored prefix")
         for start in range(first, len(path), RECOMPUTE_ROWS):
             end = min(start + RECOMPUTE_ROWS, len(path))
             slots, positions = path[start:end], np.arange(start, end, dtype=np.int32)

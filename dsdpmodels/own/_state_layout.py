@@ -11,6 +11,7 @@ from string import ascii_letters
 import numpy as np
 
 from dsdproto.registry import STATE_BLOCK
+from dsdproto.state._layer_sizes import LayerSizes
 from dsdproto.state.names import kv_layout
 
 from ._layer_caches import FLOAT, Entry, KvLayer, LayerCache, RecurrentLayer, SlotCache, split_bytes
@@ -28,11 +29,13 @@ class StateLayout:
         self._hidden = hidden
         self._window = window
         self.slotted = [cache for cache in caches if isinstance(cache, SlotCache)]
-        self.recurrent = [cache for cache in caches if isinstance(cache, RecurrentLayer)]
         self.full = [cache for cache in self.slotted if not cache.windowed]
         self._block_sizes = [STATE_BLOCK * cache.position_bytes for cache in self.full] + [FLOAT.itemsize * hidden]
         self.block_bytes = sum(self._block_sizes)
-        self.checkpoint_bytes = sum(map(self.checkpoint_size, caches))
+        checkpoints = tuple(map(self.checkpoint_size, caches))
+        self.checkpoint_bytes = sum(checkpoints)
+        self.sizes = LayerSizes(tuple(cache.position_bytes for cache in caches), checkpoints)
+        """By cache. A model that can be split has one in each layer."""
 
     def text(self, layers: int, bfloat16: bool) -> str:
         """Return the layout's text for a model of `layers` layers."""
@@ -78,7 +81,7 @@ class StateLayout:
         """Write a checkpoint's windows to `slots`, the last ones of its path, and return its recurrent states."""
         states: Entry = {}
         slots = self.window_of(slots)
-        for cache, part in zip(self.caches, split_bytes(checkpoint, map(self.checkpoint_size, self.caches))):
+        for cache, part in zip(self.caches, split_bytes(checkpoint, self.sizes.checkpoint)):
             if isinstance(cache, RecurrentLayer):
                 cache.load(states, part)
             elif isinstance(cache, SlotCache) and cache.windowed and len(slots):

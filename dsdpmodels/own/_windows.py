@@ -73,6 +73,7 @@ class Windows:
     def _worth_keeping(self, sessions: Sequence[SessionCache]) -> Iterator[np.ndarray]:
         """Yield windows by priority: those at the sessions' ends, then those where other prompts may diverge."""
         length = self.window + MARGIN
+        yield from (cache.chain[-length - cache.pending :] for cache in sessions if cache.pending)
         for cache in sessions[: self.sessions]:
             yield cache.chain[-length:]
         for cache in sessions[: self.sessions]:

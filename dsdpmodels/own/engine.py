@@ -399,6 +399,53 @@ class Engine:
             self._trail.assign(slots.tolist(), detach_rows(np.array(cache.tokens[-1 - len(slots) : -1])))
             self._trail.restore(path, states)
 
+    def begin_prompt(self, key: Hashable, tokens: Sequence[int], start: int) -> Entry:
+        """Prepare a session that has `start` positions of a prompt for `open_rows`.
+
+        Returns the recurrent states after them, if any. Raises BadRequest.
+        """
+        path = self.pending_path(key, start, 0)
+        self._follow(self._sessions[key], tokens)
+        states = self._exportable.states_after(path) if self._exportable and start else {}
+        if states is None:
+            raise BadRequest(f"the recurrent state at position {start} is no longer cached")
+        return states
+
+    def pending_path(self, key: Hashable, start: int, count: int) -> np.ndarray:
+        """Return the slots of a session's `start` complete positions and of `count` open ones. Raises BadRequest."""
+        cache = self._touch(key)
+        complete = len(cache.tokens) - cache.pending
+        if start != complete or count > cache.pending:
+            raise BadRequest(
+                f"cannot continue with {count} rows at position {start}: "
+                f"{complete} positions are complete, and {cache.pending} are begun"
+            )
+        self._open_window(cache)
+        return cache.chain[: start + count]
+
+    def _open_window(self, cache: SessionCache) -> np.ndarray:
+        """Return the slots of the open rows and of the window before them. Raises BadRequest if any was evicted."""
+        if self._windows is None:
+            return cache.chain[:0]
+        slots = cache.chain[-self._windows.window - cache.pending :]
+        if self._windows.evicted[slots].any():
+            raise BadRequest("other sessions have evicted the sliding window of this prefill")
+        return slots
+
+    def advise(self, key: Hashable, positions: range, committed: int) -> None:
+        """Choose the recurrent checkpoints of a pass that the caller runs. The latest is at length `committed`."""
+        assert self._trail is not None
+        cache = self._sessions[key]
+        cache.pending -= len(positions)  # The latest block boundary may be among these rows.
+        self._pin_checkpoints([cache])
+        cache.pending += len(positions)
+        self._trail.advice = Advice(np.full(len(positions), committed), np.isin(positions, cache.partings))
+
+    def check_received(self, key: Hashable, length: int) -> None:
+        """Recompute the last of a session's `length` complete positions. Raises BadRequest, StateDiffers."""
+        self.pending_path(key, length, 0)
+        self._check_seam(self._sessions[key], length - 1, self._layout.slotted)
+
     def open_rows(self, key: Hashable, prefix: Sequence[int], start: int) -> tuple[np.ndarray, np.ndarray]:
         """Give a session that has `start` positions slots for the rest of `prefix`, which the caller computes. Nobody
         else may use the session until `close_rows` has all of them.
@@ -413,14 +460,16 @@ class Engine:
                 f"new rows must start where the KV cache ends, at position {len(cache.tokens)}, not at {start}"
             )
         self._reserve(len(prefix) - start, {key})
+        window = self._open_window(cache)
         slots = self._allocate(cache, prefix[start:])
+        cache.pending += len(slots)
+        self._assign_windows(slots, [window])
         return slots, np.tile(cache.chain, (len(slots), 1))
 
     def close_rows(self, key: Hashable, start: int, hidden: np.ndarray) -> np.ndarray:
         """Note the hidden states of such rows, float32 [rows, hidden]. Returns their slots. Raises BadRequest."""
-        slots = self._touch(key).chain[start : start + len(hidden)]
-        if len(slots) < len(hidden):
-            raise BadRequest(f"cannot finish the forward pass: positions from {start} on are not cached")
+        slots = self.pending_path(key, start, len(hidden))[start:]
+        self._sessions[key].pending -= len(slots)
         self._store(slots, hidden)
         return slots
 
@@ -429,12 +478,12 @@ class Engine:
         before `seam` again (None: `length`; 0: none). Raises BadRequest, StateDiffers.
         """
         cache = self._touch(key)
-        if len(cache.tokens) < length:
+        if (complete := len(cache.tokens) - cache.pending) < length:
             raise BadRequest(
-                "the session's KV cache is too short: "
-                f"{length} positions are expected, but {len(cache.tokens)} are cached"
+                f"the session's KV cache is too short: {length} positions are expected, but {complete} are cached"
             )
         cache.cut(length)
+        self._open_window(cache)
         seam = length if seam is None else seam
         if not seam:
             self.prefill(key, [*cache.tokens, *tail], len(tail))
@@ -557,7 +606,8 @@ class Engine:
         if self._exportable is not None:
             recent = [*self._sessions.values()][-self._exportable.sessions :]
             branches = [path for cache in dict.fromkeys(caches) for path in cache.checkpoint_paths()]
-            boundaries = [cache.chain[: len(cache.tokens) // STATE_BLOCK * STATE_BLOCK] for cache in recent]
+            blocks = [(len(cache.tokens) - cache.pending) // STATE_BLOCK for cache in recent]
+            boundaries = [cache.chain[: count * STATE_BLOCK] for cache, count in zip(recent, blocks)]
             self._exportable.pin(branches, boundaries)
 
     def _assign_coordinates(self, plan: _Plan) -> None:

@@ -51,6 +51,8 @@ class SessionCache:
         """branch points that the caller named; unlike the estimated `partings`, they outlive the session"""
         self.extended_from = 0
         """the chain's length before the latest call added to it"""
+        self.pending = 0
+        """positions at the chain's end whose later layers a shared prefill has yet to compute"""
 
     @property
     def chain(self) -> np.ndarray:
@@ -172,6 +174,7 @@ class SessionCache:
 
     def cut(self, length: int) -> None:
         """Give back every position from `length` on, and all drafts."""
+        self.pending = max(0, self.pending - max(0, len(self.tokens) - length))
         self.keep_only(())
         if length < len(self.tokens):
             self._roll_back(length)

@@ -145,6 +145,10 @@ class Llama:
         self._scores = aligned((queries, self.max_context + 8), np.float32)
         self._allocate_rows(1)
 
+    def detach(self) -> None:
+        """Give a shallow copy of a model a minimal cache of its own, so that it can serve as a stage."""
+        self.make_room(1, 1)
+
     def _allocate_rows(self, rows: int) -> None:
         """Allocate the activations, and look up the addresses that are the same in every forward pass."""
         width = padded(self.config.hidden)
@@ -183,8 +187,8 @@ class Llama:
 
     @property
     def why_no_transfer(self) -> str:
-        """Why its KV cache cannot be sent to another machine, or "" if it can."""
-        return self.config.stack.why_no_transfer if self.config.stack else ""
+        """Why stages cannot compute a part of its KV cache, or "" if they can."""
+        return self.config.stack.why_no_split if self.config.stack else ""
 
     def embed(self, tokens: np.ndarray) -> np.ndarray:
         """Return the residual stream before the first layer, float32 [rows, hidden]."""

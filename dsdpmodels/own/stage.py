@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
-from math import prod
 
 import numpy as np
 from llvmlite import ir
@@ -17,6 +16,9 @@ from dsdpmodels.base import BadRequest
 from dsdpmodels.parts import StageInfo
 from dsdpmodels.parts._slots import SlotTable
 
+from ._layer_caches import RecurrentLayer, SlotCache, join_arrays
+from ._prefix_restore import PrefixReceiver
+from ._recurrent_cache import RecurrentCache
 from .jit import Emitter, Library, i32p, i64
 from .llama import Llama
 
@@ -58,11 +60,17 @@ class LlamaStage:
         """`held` describes this stage's layers to other machines."""
         self._model, self.held = model, held
         self._slot_table = SlotTable(model.slots, model.max_context)
+        self._receiver = PrefixReceiver(model.state_layout, model.max_context)
 
     def make_room(self, slots: int, max_context: int, part: range | None = None) -> None:
         """Replace the KV cache with an empty one of `slots` positions, for the layers in `part` (None: all)."""
         self._model.make_room(slots, max_context, part)
         self._slot_table = SlotTable(slots, self._model.max_context)
+        self._receiver = PrefixReceiver(self._model.state_layout, self._model.max_context)
+
+    @property
+    def _recurrent(self) -> RecurrentCache | None:
+        return getattr(self._model, "trail", None)
 
     def compute(self, slots: Sequence[int], parents: Sequence[int], rows: bytes, coordinates: bytes = b"") -> bytes:
         """Run the layers on float32 `rows`, and return their output rows. Raises BadRequest or ContextFull."""
@@ -85,20 +93,25 @@ class LlamaStage:
         return model.through(hidden, positions, slot_ids, paths).astype("<f4", copy=False).tobytes()
 
     def state(self, slots: Sequence[int]) -> bytes:
-        """Export the keys and values in `slots`, layer by layer."""
-        if reason := self._model.why_no_transfer:
-            raise BadRequest(f"the model has {reason}, whose state cannot be exported")
-        pool = self._model.pool
-        return pool.state(np.array(slots)).astype(pool.cell, copy=False).tobytes()
+        """Export the state of the latest rows, in `slots`, layer by layer (clause PF-2). Raises BadRequest."""
+        log = {} if self._recurrent is None else self._recurrent.input_log
+        arrays = []
+        for cache in self._model.state_layout.caches:
+            if isinstance(cache, SlotCache):
+                arrays.append(cache.read(np.array(slots)))
+            elif isinstance(cache, RecurrentLayer):
+                if any(slot not in log for slot in slots):
+                    raise BadRequest(f"recurrent layers can export only the last {len(log)} rows; send smaller chunks")
+                arrays.append(cache.read_steps(log[slot] for slot in slots))
+        return join_arrays(arrays)
 
     def restore(self, slots: Sequence[int], parents: Sequence[int], state: bytes) -> None:
-        """Import keys and values, the reverse of `state`. Raises BadRequest or ContextFull."""
-        model = self._model
-        if reason := model.why_no_transfer:
-            raise BadRequest(f"the model has {reason}, whose state cannot be imported")
-        shape = len(model.part), 2, model.config.kv_heads, len(slots), model.config.head_dim
-        size = prod(shape) * model.pool.cell.itemsize
-        if len(state) != size:
-            raise BadRequest(f"got {len(state)} bytes of KV cache for {len(slots)} positions, which take {size} bytes")
-        self._slot_table.put(slots, parents)
-        model.put_state(np.array(slots), np.frombuffer(state, model.pool.cell).reshape(shape))
+        """Import a piece of a cached prefix (clause PF-7). Raises BadRequest or ContextFull."""
+        piece = self._receiver.parse(state, len(slots))
+        positions = self._slot_table.put(slots, parents)
+        slot_ids = np.array(slots, np.int32)
+        states = self._receiver.store(slot_ids, positions, *piece)
+        if (recurrent := self._recurrent) is not None:
+            recurrent.forget(slots)
+            if states is not None:
+                recurrent.restore(paths_of(self._slot_table, slot_ids[-1:], positions[-1:])[0], states)

@@ -15,6 +15,8 @@ from ._guessing import ComputesGuesses
 from ._layer_caches import join_arrays
 from ._mxfp4 import KERNEL as MXFP4
 from ._sampler import CompiledSampler
+from ._shared_prefill import SharedPrefill
+from ._stage_memory import bytes_per_position, session_size
 from .kernels import KERNEL_CLASSES
 from .llama import Head, Llama
 from .scoring import HEAD_ROWS, LazyRows, TreeTarget
@@ -64,6 +66,8 @@ class LlamaTarget(TreeTarget):
         self.batches_prefill = self.max_sessions is None and draft_head is None
         self.layout, self.block_bytes = model.layout
         self.checkpoint_bytes = model.state_layout.checkpoint_bytes if self.layout else 0
+        self.layer_sizes = model.state_layout.sizes
+        self._prefills: dict[Hashable, SharedPrefill] = {}
 
     def export(self, key: Hashable, prefix: Sequence[int], start: int) -> bytes:
         """The block of positions `start` to `start` + 63 of `prefix` (see `StateBackend`)."""
@@ -102,64 +106,71 @@ class LlamaTarget(TreeTarget):
 
     def all_layers(self) -> tuple[Held, int, int] | None:
         """See `TakesHelp`."""
-        if self._held is None or self._model.why_no_transfer:
+        if self._held is None or self._model.why_no_transfer or not self.layout:
             return None
-        c, cell = self._model.config, self._model.pool.cell
-        return self._held, 4 * c.hidden, 2 * c.kv_heads * c.head_dim * cell.itemsize
+        return self._held, 4 * self._model.width, sum(self.layer_sizes.position) // self._model.config.layers
+
+    def stage_bytes(self, slots: int, layers: range) -> int:
+        """See `HasLayerSizes`."""
+        sizes = self._model.config, layers, 2 if self._model.short else 4
+        return slots * bytes_per_position(*sizes) + session_size(*sizes)
 
     def as_stage(self) -> LlamaStage | None:
         """See `Assists`."""
         if (found := self.all_layers()) is None:
             return None
         model = copy.copy(self._model)
-        model.make_room(1, 1)  # This detaches it from the target's KV cache.
+        model.detach()
         return LlamaStage(model, found[0])
 
     def begin(self, key: Hashable, tokens: Sequence[int], start: int, count: int, layers: int) -> bytes:
         """See `TakesHelp`."""
-        model, end = self._model, start + count
-        slots, paths = self._engine.open_rows(key, tokens[:end], start)
-        given, positions = model.embed(np.array(tokens[start:end])), np.arange(start, end, dtype=np.int32)
-        return model.through(given, positions, slots, paths, layers).astype("<f4", copy=False).tobytes()
+        if key not in self._prefills or not start:
+            self._prefills[key] = SharedPrefill(self._engine, self._model, key, tokens, start, layers)
+        return self._prefills[key].begin(start, count)
 
     def complete(self, key: Hashable, start: int, state: bytes, rows: bytes) -> None:
         """See `TakesHelp`."""
-        model, c = self._model, self._model.config
-        slots = self._engine.close_rows(key, start, model.end(np.frombuffer(rows, "<f4").reshape(-1, c.hidden)))
-        model.put_state(slots, np.frombuffer(state, model.pool.cell).reshape(-1, 2, c.kv_heads, len(slots), c.head_dim))
+        prefill = self._prefill_of(key)
+        length = prefill.complete(start, state, rows)
+        if self._draft_runner:
+            self._draft_runner.prefill(key, prefill.tokens[:length])
 
     def fork(self, key: Hashable, session: Hashable, prefix: Sequence[int]) -> None:
         """See `TakesHelp`."""
+        self._prefills.pop(key, None)
         self._engine.prefill(session, prefix, 0)  # Accepted drafts join the chain, which is all that a fork gets.
         self._engine.share(key, session, len(prefix))
 
     def later_state(self, key: Hashable, prefix: Sequence[int], start: int, layers: int) -> bytes:
         """See `TakesHelp`."""
-        pool = self._model.pool
-        return pool.state(self._path(key, prefix)[start:], layers).astype(pool.cell, copy=False).tobytes()
+        return self._prefill_of(key).later_state(start, len(prefix))
 
     def finish(self, key: Hashable, prefix: Sequence[int], start: int, rows: bytes, layers: int) -> bytes:
         """See `TakesHelp`."""
-        model = self._model
-        path = self._path(key, prefix)
-        given = np.frombuffer(rows, "<f4").reshape(-1, model.config.hidden)
-        positions = np.arange(start, len(prefix), dtype=np.int32)
-        output = model.through(given, positions, path[start:], np.tile(path, (len(given), 1)), skipped=layers)
-        self._engine.close_rows(key, start, model.end(output))
-        return output.astype("<f4", copy=False).tobytes()
+        output = self._prefill_of(key).finish(start, rows)
+        if self._draft_runner:
+            self._draft_runner.prefill(key, prefix)
+        return output
 
-    def _path(self, key: Hashable, prefix: Sequence[int]) -> np.ndarray:
-        path = self._engine.path(key, prefix)
-        if len(path) < len(prefix):
-            raise BadRequest(f"the KV cache has only {len(path)} of the {len(prefix)} expected positions")
-        return path
+    def _prefill_of(self, key: Hashable) -> SharedPrefill:
+        if key not in self._prefills:
+            raise BadRequest("no shared prefill has begun for this session")
+        return self._prefills[key]
+
+    def release(self, key: Hashable) -> None:
+        """Release the session's KV cache, and its shared prefill if it has one."""
+        self._prefills.pop(key, None)
+        super().release(key)
 
     def hand_over(
         self, key: Hashable, session: Hashable, length: int, seam: int | None = None, tail: Sequence[int] = ()
     ) -> None:
         """See `TakesHelp`."""
         try:
+            if key in self._prefills and seam == self._prefills[key].checked:
+                seam = 0
             self._engine.vouch(key, length, seam, tail)
             self._engine.rename(key, session)
         finally:
-            self._engine.release(key)
+            self.release(key)

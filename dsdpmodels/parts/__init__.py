@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
 from dsdpmodels.base import TargetBackend
+from dsdproto.state._layer_sizes import LayerSizes
 
 from .split import Ask
 
@@ -90,7 +91,7 @@ class RestoresState(Protocol):
     """A stage that can import a KV cache, and so help with a prompt whose beginning is cached."""
 
     def restore(self, slots: Sequence[int], parents: Sequence[int], state: bytes) -> None:
-        """Store `state`, in the form of `GivesState`, in these slots (clause PF-7). Raises BadRequest, ContextFull."""
+        """Store `state`, from `TakesHelp.later_state`, in these slots (PF-7). Raises BadRequest, ContextFull."""
         ...
 
 
@@ -130,11 +131,17 @@ class TakesHelp(Protocol):
         ...
 
     def later_state(self, key: Hashable, prefix: Sequence[int], start: int, layers: int) -> bytes:
-        """Return the KV cache of `prefix` from `start` on, without the first `layers`. Raises BadRequest."""
+        """Return the KV cache of `prefix` from `start` on, without the first `layers` (clause PF-7).
+
+        Call it after the first `begin`, and before any position is completed. Raises BadRequest.
+        """
         ...
 
     def finish(self, key: Hashable, prefix: Sequence[int], start: int, rows: bytes, layers: int) -> bytes:
-        """Run the other layers on `rows` from `begin`, in place of `complete`. Return the rows. Raises BadRequest."""
+        """Run the other layers on `rows` from `begin`, in place of `complete`. Return the rows.
+
+        Raises BadRequest, or StateDiffers as `hand_over` would.
+        """
         ...
 
     def hand_over(
@@ -147,4 +154,15 @@ class TakesHelp(Protocol):
 
         Raises StateDiffers if the position before `seam` has a different result here; the session is then intact.
         """
+        ...
+
+
+@runtime_checkable
+class HasLayerSizes(Protocol):
+    """A `TakesHelp` whose layers may differ in their state. `all_layers` then reports their mean size."""
+
+    layer_sizes: LayerSizes
+
+    def stage_bytes(self, slots: int, layers: range) -> int:
+        """Return the cache memory that a stage with these layers needs for `slots` positions."""
         ...

@@ -49,7 +49,7 @@ def _unsupported_reason(files: ModelFiles) -> str:
     if files.kind != "llama":
         return f"{files.name} runs on another engine"
     stack = None if files.dense else read_config(files.directory).stack
-    return f"{files.name} has {stack.why_no_transfer}" if stack and stack.why_no_transfer else ""
+    return f"{files.name} has {stack.why_no_split}" if stack and stack.why_no_split else ""
 
 
 def add_prefill_layers(
@@ -63,7 +63,7 @@ def add_prefill_layers(
         raise ModelError("--assist-prefill cannot be used on a machine that runs the target model; omit the flag")
     files = ensure_layers(model, compute=compute)
     if why := _unsupported_reason(files):
-        raise ModelError(f"--assist-prefill needs the built-in engine and a KV cache that can be sent, but {why}")
+        raise ModelError(f"--assist-prefill needs the built-in engine and a model that can be split, but {why}")
     first, last = choose_assist_layers(layers_of(files), layers_held(name_of(files), nodes))
     if end_of_fitting_layers(files, first, compute) < last:
         raise ModelError(f"--assist-prefill: not enough memory for layers {first} to {last - 1} of {files.name}")

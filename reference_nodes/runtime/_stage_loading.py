@@ -17,7 +17,7 @@ from dsdpmodels.files._weights_guard import WeightsGuard
 from dsdpmodels.files.models_store import ModelFiles, locate_some
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.loading import layers_of, load_head, load_stage
-from dsdpmodels.parts import StageInfo, TakesHelp
+from dsdpmodels.parts import HasLayerSizes, StageInfo, TakesHelp
 from dsdproto.registry import Role
 from dsdproto.roles.layout import Layout
 from dsdproto.roles.stage import Stage, format_layers
@@ -104,7 +104,8 @@ def pipeline_of(target: LoadedTarget, open_channel: Callable[[int], int]) -> Pip
     # All layer digests are known here, so skip the weights ID: computing it may read the files for a minute.
     own = _stage_offer(target.files, found[0], with_weights_id=False)
     profile = target.offer.profile if promises_bits(target.offer.profile_text or "") else None
-    return Pipeline(PipelineConfig(own, *found[1:], open_channel, profile))
+    sizes = target.backend.layer_sizes if isinstance(target.backend, HasLayerSizes) else None
+    return Pipeline(PipelineConfig(own, *found[1:], open_channel, profile, sizes))
 
 
 def assistant_of(target: LoadedTarget) -> Assistant:

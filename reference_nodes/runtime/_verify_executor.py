@@ -26,7 +26,7 @@ from dsdpmodels.base import (
     TargetBackend,
     TreeRequest,
 )
-from dsdpmodels.parts import Assists, TakesHelp
+from dsdpmodels.parts import Assists, HasLayerSizes, TakesHelp
 from dsdproto._images import ImageToken
 from dsdproto.errors import LocalError
 from dsdproto.registry import STATE_BLOCK
@@ -162,6 +162,8 @@ class VerifyExecutor:
         if isinstance(work, SeatWork) and isinstance(self.backend, TakesHelp) and (sizes := self.backend.all_layers()):
             # This KV cache comes on top of the target's, for which memory was set aside.
             needed, free = work.slots * (work.last - work.first) * sizes[2], memory.free_bytes()
+            if isinstance(self.backend, HasLayerSizes):
+                needed = self.backend.stage_bytes(work.slots, range(work.first, work.last))
             if needed > free // 2:
                 return f"the KV cache of this prompt takes {needed} bytes, more than half of the {free} that are free"
         return self.stage.run(work)

@@ -186,7 +186,7 @@ def test_layers_without_rope_share_the_transferable_cache(tiny):
     ("name", "lacks"),
     [
         ("smollm3", []),
-        ("gpt-oss", ["shared prefill"]),
+        ("gpt-oss", []),
         ("gemma-4-e2b", ["splitting", "shared prefill"]),
     ],
 )

@@ -21,7 +21,7 @@ from dsdproto.registry import Feature, Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.roles.verifier import Verifier, VerifierConfig
-from dsdproto.roles.verifier._assistant import IDLE_TIMEOUT_S
+from dsdproto.roles.verifier._assistant import IDLE_TIMEOUT_S, Assistant
 from dsdproto.roles.work import LayersWork, SeatWork, VerifyWork
 from dsdproto.wire.messages import Assign
 from reference_nodes.node import open_node
@@ -29,6 +29,7 @@ from reference_nodes.runtime._stage_loading import assistant_of, pipeline_of
 from reference_nodes.runtime.executors import DraftExecutor
 from reference_nodes.runtime.offers import load_verifier
 from reference_nodes.text.generation import generate
+from tests.models.state_models import model_files  # noqa: F401
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.prefill import layer_rows, wait_for_helpers
 from tests.support.simulated_cluster import TARGET, Cluster, contract, hello, offer
@@ -210,6 +211,42 @@ def test_response_survives_loss_of_second_machine(model, expected):
     machines.world.crash("second")
     tokens, ttft_ratio = machines.answer(session)
     assert tokens == expected and ttft_ratio < 0.55
+
+
+@pytest.mark.usual("qwen3_5_text")
+@pytest.mark.parametrize("name", ["qwen3_5_text", "gemma-3", "lfm2"])
+def test_models_with_checkpoints_share_a_prefill(files_of, name):
+    model = str(files_of(name).path)
+    expected = Machines(model).answer()[0]
+    machines = Machines(model).add("second").add("third").add("fourth")
+    machines.answer(prompt=PROMPT[:200], domain=b"d" * 32)
+    pipeline = machines.verifiers["target"].pipeline
+    before = pipeline.positions
+    tokens, ttft_ratio = machines.answer(domain=b"d" * 32)
+    assert tokens == expected and ttft_ratio < 0.3 and 400 < pipeline.positions - before < 460
+    # The first layers reach the limit of their lead, and then follow the helper's pace.
+    machines = Machines(model).add("second", slowdown=1.7)
+    tokens, ttft_ratio = machines.answer()
+    assert tokens == expected and ttft_ratio < 0.85
+    # A helper that stops responding costs no waiting beyond that lead.
+    machines = Machines(model).add("second")
+    begin = machines.world.now
+    session = machines.ask()
+    machines.run_until_prefilled(100)
+    machines.world.nodes["second"].alive = False
+    assert machines.answer(session)[0] == expected
+    assert machines.world.now - begin < UNASSISTED_PREFILL_S
+
+
+def test_a_helper_that_cannot_share_this_family_costs_nothing(files_of):
+    """Release 0.7.0 offers no stage for a model with checkpoints."""
+    model = str(files_of("qwen3_5_text").path)
+    expected, alone = Machines(model).answer()
+    machines = Machines(model).add("second")
+    machines.verifiers["second"].assistant = Assistant()
+    tokens, ttft_ratio = machines.answer()
+    assert tokens == expected and ttft_ratio < 1.01 * alone
+    assert [kind for _, _, kind, _ in machines.world.log].count("Seat") == 1
 
 
 def test_a_slow_machine_is_dropped_and_not_asked_again(model, expected):

@@ -70,16 +70,6 @@ class Architecture:
         return kinds == {(Attention, Mlp)} and not any(block.post_norm for block in self.all_blocks())
 
     @property
-    def why_no_transfer(self) -> str:
-        """Why the cache has no layout for KV transfer and shared prefill (ST-15), or "" if it has one."""
-        if self.recurrent:
-            return "recurrent layers"
-        if self.window:
-            return "layers that keep only the latest positions"
-        shapes = {block.cache for block in self.blocks(Attention)}
-        return self.why_no_split or ("layers with different head sizes" if len(shapes) > 1 else "")
-
-    @property
     def why_no_split(self) -> str:
         """Why the model cannot be split, or "" if any layer can start a pipeline stage, given hidden states."""
         if any(self.blocks(LayerInput)):

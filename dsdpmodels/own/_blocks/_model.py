@@ -114,6 +114,11 @@ class StackModel(Llama):
         """As in `Llama`, but empty if checkpoints are needed and no sessions' states are tracked."""
         return ("", 0) if self.state_layout.checkpoint_bytes and not self._sessions else super().layout
 
+    def detach(self) -> None:
+        """As in `Llama`. A stage has no sessions, so it keeps every position."""
+        self._sessions = 0
+        super().detach()
+
     def packing_of(self, weight: Matrix) -> Packing:
         """Return the weight format in which to store a matrix."""
         return packing_for(self._stack, [weight], self.q4, self.version, lambda: self._gains)
@@ -175,12 +180,17 @@ class StackModel(Llama):
         skipped: int = 0,
     ) -> np.ndarray:
         """Return the residual stream after the blocks. `given` is token ids, or the residual stream before them."""
-        blocks = slice(self._starts[skipped], self._starts[-1 if layers is None else layers])
-        compute = partial(self._through_blocks, blocks)
+        compute = partial(self.run_route, range(skipped, len(self.part) if layers is None else layers))
         rows = detach_rows(given), positions, slots, paths
         return compute(Route(), *rows) if self.trail is None else self.trail.forward(compute, *rows)
 
-    def _through_blocks(self, blocks: slice, route: Route, given: np.ndarray, *indices: np.ndarray) -> np.ndarray:
+    def replay(self, layers: range, route: Route) -> None:
+        """Advance the recurrent ones among these layers along a route whose steps are all logged."""
+        self._blocks_forward.replay(self.team, route, slice(self._starts[layers.start], self._starts[layers.stop]))
+
+    def run_route(self, layers: range, route: Route, given: np.ndarray, *indices: np.ndarray) -> np.ndarray:
+        """Run some layers, counted from this stage's first, on token ids or on the residual stream before them."""
+        blocks = slice(self._starts[layers.start], self._starts[layers.stop])
         return self._blocks_forward(self.team, *self._inputs(route, given, *indices), blocks)
 
     def _inputs(self, route: Route, given: np.ndarray, *indices: np.ndarray) -> tuple[np.ndarray, Rows]:

@@ -84,9 +84,10 @@ class States(BlockState):
             for slot, checkpoint in route.starts.items()
         }
         last_child, table = {step.parent: step.slot for step in route.steps}, []
-        # A step without a row is replayed, so its log entry is already filled.
+        # A step without a row is replayed, so its log entry is already filled. In a shared prefill, other layers
+        # may have allocated the entries and checkpoints.
         for slot, parent, row, log_entry in route.steps:
-            if row is not None:
+            if ALL_BLOCKS not in log_entry:
                 log_entry[ALL_BLOCKS] = np.empty((self._blocks, sizes.log_width), np.float32)
             # A state is missing only if the first stage builds on slots that it overwrote. No row is valid then.
             before, window = known.get(parent, self._empty)
@@ -94,10 +95,12 @@ class States(BlockState):
             if last_child[parent] == slot and before.thread_stride:
                 free.append(before)  # so that a chain reuses one buffer
             if slot in route.checkpoints:
-                route.checkpoints[slot].states[ALL_BLOCKS] = (state := self._new_checkpoint()), window[1:]
-            after = (
-                self._address_of(state) if slot in route.checkpoints else free.pop() if slot in last_child else free[-1]
-            )
+                saved = route.checkpoints[slot].states
+                if not saved:
+                    saved[ALL_BLOCKS] = self._new_checkpoint(), window[1:]
+                after = self._address_of(saved[ALL_BLOCKS][0])
+            else:
+                after = free.pop() if slot in last_child else free[-1]
             known[slot] = after, window[1:]
             table.append([*before, *after, -1 if row is None else row, *(each.ctypes.data for each in window)])
         return {"table": np.array(table, np.int64), "steps": len(table), "prepared": self._prepared}

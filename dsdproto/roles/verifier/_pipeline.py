@@ -20,7 +20,7 @@ from typing import Any
 from dsdproto._scheduler.estimates import Ratio
 from dsdproto._scheduler.forward_time import ChunkTime
 from dsdproto._scheduler.pipelining import Helper, HelperCosts, PrefillCosts, PrefillPlan
-from dsdproto._scheduler.tuning import CHUNK_SIZES
+from dsdproto._scheduler.tuning import CHUNK_SIZES, MAX_TIME_RATIO
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Key, LinkUp, Received, Refuse, Send, SetTimer, Speaker
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Feature, Role, Scope
@@ -29,6 +29,7 @@ from dsdproto.roles.layout import fits
 from dsdproto.roles.verifier._pipeline_run import PIPELINE, Run
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.work import Arrived, PipelineItem, VerifyDone
+from dsdproto.state._layer_sizes import LayerSizes
 from dsdproto.wire.messages import Error, Kept, ModelOffer, Passed, Seat, Seated, Vacate
 
 FAILURE_COOLDOWN_S = 60.0
@@ -55,11 +56,13 @@ class PipelineConfig:
     """all of the target's layers, in the format in which stages advertise theirs"""
     row_bytes: int  # size of one token's activations
     state_bytes: int
-    """bytes of KV state per layer and position"""
+    """mean bytes of KV state per layer and position"""
     open_channel: Callable[[int], int]
     """returns a new channel number on a link"""
     profile: bytes | None = None
     """digest of the target's numerics; a verifier with the same one can be a stage (clause PF-6)"""
+    sizes: LayerSizes | None = None
+    """None: all layers have ``state_bytes``, and no checkpoints"""
 
 
 @dataclass(slots=True)
@@ -112,6 +115,12 @@ class Pipeline(Speaker):
     def _costs(self) -> PrefillCosts:
         assert self.config is not None and self.config.own.layers is not None
         return PrefillCosts(self.forward, self.config.own.layers[1], self.config.state_bytes)
+
+    @property
+    def _sizes(self) -> LayerSizes:
+        assert self.config is not None
+        layers = self._costs.layers
+        return self.config.sizes or LayerSizes((self.config.state_bytes,) * layers, (0,) * layers)
 
     def observe(self, rows: int, seconds: float) -> None:
         """Record a forward pass of this verifier through all layers."""
@@ -168,10 +177,12 @@ class Pipeline(Speaker):
         offers = dict(self._available(positions - 1, session.assist == 1, now))
         start = session.cached
         if start > MAX_RECOMPUTED * positions:
-            offers = {link: offer for link, offer in offers.items() if self._restores(link)}
-        elif not all(map(self._restores, offers)):
+            offers = {link: offer for link, offer in offers.items() if self._restores(link, start)}
+        elif not all(self._restores(link, start) for link in offers):
             start = 0
-        plan = self._plan(offers, positions - start, start, now)
+        # The planner counts the upload in positions of the mean size.
+        upload = start * self._restore_bytes(start) // max(sum(self._sizes.position), 1)
+        plan = self._plan(offers, positions - start, upload, now)
         if plan is None:
             return False
         stages = []
@@ -183,7 +194,7 @@ class Pipeline(Speaker):
             self.out.append(Send(*key, message))
         chunk = max(1, min(plan.chunk, *[stage.most // self.config.row_bytes for stage in stages]))
         unmeasured = {stage.key for stage in stages if not self._helpers[stage.key[0]].transfer.denominator}
-        sizes = self.config.row_bytes, self.config.state_bytes
+        sizes = self.config.row_bytes, self._sizes
         self.run = Run(session, session.chain.tokens, stages, chunk, *sizes, start, unmeasured)
         self._unassisted_s = 0.0
         return True
@@ -191,10 +202,13 @@ class Pipeline(Speaker):
     def _max_bytes(self, link: int) -> int:
         return self._links[link].peer.limits.max_payload // 2
 
-    def _restores(self, link: int) -> bool:
+    def _restore_bytes(self, cached: int) -> int:
+        """Return the bytes per position that restore a cached prefix in all layers."""
+        return self._sizes.restored(0, self._costs.layers, max(cached, 1))
+
+    def _restores(self, link: int, cached: int) -> bool:
         """Return whether a stage can be sent the state of a cached prefix (clause PF-7)."""
-        position_bytes = self._costs.layers * self._costs.state_bytes
-        return Feature.RESTORE in self._links[link].features and position_bytes <= self._max_bytes(link)
+        return Feature.RESTORE in self._links[link].features and self._restore_bytes(cached) <= self._max_bytes(link)
 
     def _available(self, positions: int, verifiers: bool, now: float) -> Iterable[tuple[int, ModelOffer]]:
         """Yield link and offer of the stages that may be asked, and of the verifiers too if ``verifiers``."""
@@ -234,7 +248,7 @@ class Pipeline(Speaker):
             self._end(run, done, now)
         elif done is None or (item.count and not done.begun):
             # The scratch sequence is now unreliable. The session continues from its own state.
-            self._start_cooldown(run.seats, now + FAILURE_COOLDOWN_S)
+            self._start_cooldown(run.seats, inf if done is not None and done.differs else now + FAILURE_COOLDOWN_S)
             self._abandon()
         else:
             run.computed(item, done.begun)
@@ -325,7 +339,7 @@ class Pipeline(Speaker):
             helper.compute.observe(slowdown * rows, rows, decay=0.97)
         # Both are upper bounds. The first includes waiting for earlier chunks, and the second computing.
         transfer_s = min(stage.latency_s - compute_s - helper.rtt, stage.last_s)
-        size = run.state_size(stage, rows)
+        size = len(chunk.work.rows) if chunk.work.restore else run.state_size(stage, rows)
         queued = stage.latency_s > stage.last_s
         if not queued or stage.last_s > 1.25 * compute_s or transfer_s < helper.transfer_seconds(size):
             helper.transfer.observe(max(transfer_s, 0.0), size)
@@ -347,8 +361,11 @@ class Pipeline(Speaker):
                 self.out.append(Send(*stage.key, rows if rows.restore else replace(rows, state=1)))
 
     def _drain(self, run: Run, now: float) -> None:
-        """With the local layers done, wait for the stages only if they should finish sooner than this node would."""
+        """With the local layers idle, wait for the stages only if they should finish sooner than this node would."""
         costs = self._costs
+        if run.begun < run.end:
+            self._pause(run, now)
+            return
         left = run.end - run.complete
         stages = [(self._helpers[client.key[0]], run.chunk, client.last - client.first) for client in run.seats]
         own_s = costs.unassisted_seconds(left) * (1.0 - run.seats[0].first / costs.layers)
@@ -365,6 +382,25 @@ class Pipeline(Speaker):
         else:
             run.deadline = deadline
             self.out.append(SetTimer(PIPELINE, deadline))
+
+    def _pause(self, run: Run, now: float) -> None:
+        """In the middle of a prompt, follow the stages' pace as long as that beats computing all layers here."""
+        costs = self._costs
+        stages_s = 0.0
+        for stage in run.seats:
+            helper = self._helpers[stage.key[0]]
+            upload_s = helper.transfer_seconds(run.restore_size(stage, run.start - run.restored))
+            chunk_s = costs.interval(helper, run.chunk, stage.last - stage.first)
+            stages_s = max(stages_s, upload_s + chunk_s * (run.end - run.complete) / run.chunk)
+        backlog_s = costs.unassisted_seconds(run.begun - run.complete) * (1.0 - run.seats[0].first / costs.layers)
+        own_s = backlog_s + costs.unassisted_seconds(run.end - run.begun)
+        waiting = [stage.waiting_since for stage in run.seats if stage.waiting_since is not None]
+        deadline = min(waiting, default=now) + backlog_s
+        if run.unmeasured or stages_s > MAX_TIME_RATIO * own_s:
+            self._finish_locally(run, now)
+        else:
+            run.deadline = max(deadline, now)
+            self.out.append(SetTimer(PIPELINE, run.deadline))
 
     def fired(self, now: float) -> None:
         """Handle the timer: stop waiting for late stages."""

@@ -18,6 +18,7 @@ from dsdproto.registry import MAX_ROWS, UNANSWERED_ROWS
 from dsdproto.roles._stage_client import RowChunk, StageClient
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.work import Arrived, LayersWork, PipelineItem
+from dsdproto.state._layer_sizes import MAX_AHEAD, LayerSizes
 
 PIPELINE = "pipeline"
 """Timer key for late stages. Also the model's key for the scratch sequence."""
@@ -35,7 +36,7 @@ class Run:
     """the reserved stages, in layer order"""
     chunk: int  # positions per chunk
     row_bytes: int  # activation bytes per position
-    state_bytes: int  # KV cache bytes per position and layer
+    sizes: LayerSizes
     start: int
     unmeasured: set[Key]
     """stages whose bandwidth is unknown. Until it is known, only one position is sent"""
@@ -72,8 +73,11 @@ class Run:
 
     @property
     def draining(self) -> bool:
-        """Whether only the stages have work left."""
-        return not self.stopped and self.complete < self.begun == self.end
+        """Whether the first layers must wait: they are done, or as far ahead as the model allows."""
+        if self.stopped or self.complete == self.begun:
+            return False
+        ahead = self.begun + self._chunk_at(self.begun, CHUNK_SIZES[-1]) - self.complete
+        return self.begun == self.end or (self.sizes.has_checkpoints and ahead > MAX_AHEAD)
 
     @property
     def on_last_chunk(self) -> bool:
@@ -100,11 +104,11 @@ class Run:
             tail = TAIL_ROWS if self.complete == self.end else 0
             return PipelineItem(*common, self.complete, tail, arrived, self.complete, seam=remote_end)
         if count := self._export_count():
-            block = min([stage.most // self.state_size(stage, 1) for stage in self.seats])
+            block = min([stage.most // self.restore_size(stage, 1) for stage in self.seats])
             return PipelineItem(*common, self.restored, count, arrived, None, export=min(block, MAX_ROWS))
         # Small chunks are less efficient, and pointless while the stages have a backlog.
         chunk = CHUNK_SIZES[-1] if self.begun - self.complete > 2 * UNANSWERED_ROWS * self.chunk else self.chunk
-        count = min(self._chunk_at(self.begun, chunk), max_rows * self.seats[-1].last // layers)
+        count = 0 if self.draining else min(self._chunk_at(self.begun, chunk), max_rows * self.seats[-1].last // layers)
         return PipelineItem(*common, self.begun, count, arrived, None, fork=self.begun == self.start)
 
     def _chunk_at(self, position: int, chunk: int) -> int:
@@ -114,7 +118,11 @@ class Run:
 
     def state_size(self, stage: StageClient, positions: int) -> int:
         """Return the bytes of KV state that a stage has for ``positions`` positions."""
-        return positions * (stage.last - stage.first) * self.state_bytes
+        return positions * self.sizes.returned(stage.first, stage.last)
+
+    def restore_size(self, stage: StageClient, positions: int) -> int:
+        """Return the bytes that a stage is sent for ``positions`` positions of the cached prefix."""
+        return positions * self.sizes.restored(stage.first, stage.last, self.start) if positions else 0
 
     def _export_count(self) -> int:
         """Return the number of cached prefix positions whose KV state should be sent to the stages next."""
@@ -124,7 +132,7 @@ class Run:
             return int(not self.restored)
         if sum([len(chunk.work.rows) for stage in self.seats for chunk in stage.queue]) >= EXPORT_BYTES:
             return 0
-        size = sum([self.state_size(stage, 1) for stage in self.seats])
+        size = sum([self.restore_size(stage, 1) for stage in self.seats])
         return min(self.start - self.restored, max(EXPORT_BYTES // size, 1))
 
     def computed(self, item: PipelineItem, output: bytes) -> None:
@@ -143,7 +151,7 @@ class Run:
         for start in range(item.start, self.restored, item.export):
             count = min(item.export, self.restored - start)
             for stage in self.seats:
-                size = self.state_size(stage, count)
+                size = self.restore_size(stage, count)
                 stage.queue.append(_row_chunk(start, count, state[offset : offset + size], restore=True))
                 offset += size
 
