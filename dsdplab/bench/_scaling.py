@@ -46,11 +46,13 @@ class Cluster:
 
     client: Node
     leader: bytes
+    followers: int = FOLLOWERS
+    """0 keeps a prompt on one machine (clause PF-5)"""
 
     async def ask(self, contract: Contract, news: WaitCallback | None = None) -> Generation:
         """Run one request. ``news`` is called with its progress while it waits for the first token."""
         return await generate(
-            self.client, contract, leader=self.leader, domain=NO_PREFIX_SHARING, followers=FOLLOWERS, news=news
+            self.client, contract, leader=self.leader, domain=NO_PREFIX_SHARING, followers=self.followers, news=news
         )
 
     async def status(self) -> dict[str, Any]:
@@ -112,7 +114,7 @@ async def bench_scaling(
         ) as pair,
     ):
         clusters = Cluster(*single), (two := Cluster(*pair))
-        await _until_second_verifies(two)
+        await until_second_verifies(two)
         for cluster in clusters:
             for contract in requests[:WARM_UP_QUESTIONS]:
                 await cluster.ask(contract)
@@ -139,7 +141,8 @@ async def bench_scaling(
     }
 
 
-async def _until_second_verifies(cluster: Cluster) -> None:
+async def until_second_verifies(cluster: Cluster) -> None:
+    """Wait until the second machine has loaded the target. Raises UsageError."""
     with trio.move_on_after(JOIN_TIMEOUT_S):
         while not any(link["targets"] for link in (await cluster.status()).get("links", ())):
             await trio.sleep(POLL_S)

@@ -67,9 +67,16 @@ async def open_up_cluster(
             await wait_for_event(process, log, "ready")
             if joined is not None:
                 joined.append(process.pid)
-        identity, address = load_identity(folder / "first", CLIENT_NAME), f"{LOOPBACK}:{ready['port']}"
-        config = NodeConfig(roles=(Role.CLIENT,), identity=identity, host=None, peers=(address,))
-        yield await stack.enter_async_context(open_node(config)), parse_node_id(ready["node"])
+        yield await stack.enter_async_context(open_client(folder / "first", ready))
+
+
+@asynccontextmanager
+async def open_client(folder: Path, ready: dict[str, Any]) -> AsyncIterator[tuple[Node, bytes]]:
+    """Yield a client of the local machine with this data directory and ``ready`` event, and that machine's node id."""
+    identity = load_identity(folder, CLIENT_NAME)
+    config = NodeConfig(roles=(Role.CLIENT,), identity=identity, host=None, peers=(f"{LOOPBACK}:{ready['port']}",))
+    async with open_node(config) as client:
+        yield client, parse_node_id(ready["node"])
 
 
 def _up(folder: Path, processors: Sequence[int], command: list[str]) -> AbstractAsyncContextManager[Started]:

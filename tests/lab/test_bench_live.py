@@ -7,10 +7,11 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dsdplab.bench import _live, _machine_load
+from dsdplab.bench import _live, _machine_load, _prefill_live
 from dsdplab.bench._emulated_hosts import can_emulate
 from dsdplab.bench._live import Setup, decode_rate, summarize
 from dsdplab.bench._machine_load import LoadMeter, load_text
+from dsdplab.bench._random_qwen import Widths, write_qwen
 from dsdplab.bench._scaling import scaling_text
 from dsdplab.bench._scaling_conditions import conditions_text, speedup_of
 from dsdplab.bench._up_cluster import DSDP, cores, open_up_cluster
@@ -107,6 +108,22 @@ def test_scaling_measures_an_emulated_link_or_refuses(monkeypatch, tmp_path, cap
         assert result["identical"] and result["second_verifies"]
         assert list(result["speedups"]) == ["first request", "short questions", "document", "four users"]
         assert "100 Mbit/s" in conditions_text([result])
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.skipif(physical_cores() < 2, reason="two machines need two cores")
+def test_live_prefill_measures_an_emulated_link_or_refuses(monkeypatch, capsys):
+    monkeypatch.setenv("OMP_NUM_THREADS", "2")
+    widths = Widths(4, 256, 2, 1, 1, 2, 256, 1024)
+    monkeypatch.setattr(_prefill_live, "RANDOM_MODELS", {"tiny": lambda path: write_qwen(path, widths)})
+    code = main(["bench", "prefill", "--live", "--tokens", "300", "--json"])
+    assert code == (0 if can_emulate() else 2)
+    if code == 0:
+        report = json.loads(capsys.readouterr().out)
+        (result,) = report["models"]
+        assert result["identical"] and len(result["one_machine_s"]) == len(result["two_machines_s"]) == 2
+        assert "tiny" in _prefill_live.live_prefill_text(report)
 
 
 @pytest.mark.slow
