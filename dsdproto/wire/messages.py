@@ -453,7 +453,7 @@ class Open:
     """seconds for which the prefix may stay cached; absent: ten minutes (clause RT-2)"""
     disk: int | None = uint(21, max=1, default=None)
     """1: verifiers may store the session's state on disk (clause DK-1)"""
-    branches: tuple[int, ...] | None = uints(23, max=U32, min_items=1, max_items=MAX_BRANCHES, default=None)
+    branches: tuple[int, ...] | None = uints(23, max=U32, max_items=MAX_BRANCHES, default=None)
     """lengths of the prompt's prefixes that later prompts are likely to share (clause CP-3)"""
 
 
@@ -649,7 +649,7 @@ class Assign:
     """1: the leader only wants to time the verifier (clause PB-1)"""
     disk: int | None = uint(29, max=1, default=None)
     """as in OPEN"""
-    branches: tuple[int, ...] | None = uints(31, max=U32, min_items=1, max_items=MAX_BRANCHES, default=None)
+    branches: tuple[int, ...] | None = uints(31, max=U32, max_items=MAX_BRANCHES, default=None)
     """as in OPEN"""
 
 

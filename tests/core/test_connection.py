@@ -490,8 +490,8 @@ def test_oversized_assign_closes_only_its_channel() -> None:
 @pytest.mark.parametrize("cls", FEATURE_FIELDS, ids=lambda cls: cls.__name__)
 def test_fields_of_features_that_were_not_negotiated(cls: type) -> None:
     without = (int(FEATURE_MESSAGES[cls]),) if cls in FEATURE_MESSAGES else ()  # or there would be no such message
-    wire = Wire(node(1, features=without), node(2)).up()
     plane = SPECS[cls].plane
+    wire = Wire(node(1, features=without), node(2), alpn=protocol_of(plane)).up()
     number = open_channel(wire, plane, answered=cls is not m.Assigned)
     from_opener = cls in (m.Verify, m.Rows, *OPENING)
     sender = wire.dialer if from_opener else wire.acceptor
