@@ -9,6 +9,7 @@ from typing import Any
 from ._engine_selection import OWN, checked_engine, choose
 from .base import BackendError, ModelError
 from .compute import Compute
+from .engines import LLAMA_CPP, TORCH
 from .files._context import max_context_of
 from .files._gguf.conversion_cache import read_metadata
 from .files._gguf.reader import parts_of
@@ -69,9 +70,9 @@ def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
 
 def missing_features(files: ModelFiles, engine: str) -> dict[str, str]:
     """Return the cluster features that a model lacks in an engine, each with the cause. Reads no weights."""
-    if engine != OWN:
+    if engine in (LLAMA_CPP, TORCH):
         return dict.fromkeys(("shared prefill", "KV transfer", "disk cache"), f"no KV cache export in {engine}")
-    if files.kind != "llama":
+    if engine != OWN or files.kind != "llama":  # A plugin's features are unknown until it loads the model.
         return {}
     stack = read_config(files.directory).stack
     return dict.fromkeys(("splitting", "shared prefill"), stack.why_no_split) if stack and stack.why_no_split else {}

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
+from contextlib import suppress
 
 import numpy as np
 import pytest
 
 from dsdpmodels.base import BadRequest, StateDiffers, TreeRequest, checkpoint_bytes_of
 from dsdpmodels.own._exportable_cache import LIMITS
-from tests.models.random_scenarios import prefill_in_chunks
+from tests.models.random_scenarios import prefill_in_chunks, run_scenario
 from tests.models.stacks import DENSE
 from tests.models.state_models import (
     NAMES,
@@ -56,6 +57,29 @@ def test_imported_state_gives_the_logits_of_a_cold_prefill(files_of, name):
     target.release("s")
     target.release("fork")
     assert target.free_slots == target.capacity
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sessions", [1, 2])
+@both_kinds
+def test_imports_during_random_scenarios(files_of, name, sessions):
+    targets = [small_target(files_of(name), sessions) for _ in range(2)]
+    rng = random.Random(sessions)
+    imports = []
+
+    def transfer():
+        source, target = rng.sample(targets, 2)
+        for key, cache in [*source._engine._sessions.items()]:
+            source.keep_checkpoints(key, sorted(rng.sample(range(64, 500, 64), rng.randint(0, 4))))
+            text = cache.tokens[: len(cache.tokens) // 64 * 64]
+            if rng.random() < 0.3:
+                target.rename(key, key, rng.randint(0, len(text)))
+                start = target.cached(key, text) // 64 * 64
+                with suppress(BadRequest):  # The checkpoint may have been evicted.
+                    imports.append(target.adopt(key, text, start, *exported(source, key, text, start)))
+
+    run_scenario(targets, small_target(files_of(name), 4), 600, sessions, longest=600, meanwhile=transfer)
+    assert len(imports) > 10
 
 
 def test_layout_text_and_sizes(files_of):

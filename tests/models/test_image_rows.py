@@ -175,7 +175,7 @@ def test_recurrent_layers_recompute_image_rows(tiny):
     expected = last_logits(target, prompt)
     model = target._engine.model
     path = target._engine.path("s", prompt)
-    model.trail._forget(path.tolist())
+    model.trail.forget(path.tolist())
     hidden = model.forward(np.array(prompt[-1:]), np.array([len(path) - 1], np.int32), path[-1:], path[None])
     assert model.trail.recomputed == len(prompt) - 1
     assert np.array_equal(target.head_logits(hidden)[0], expected)
