@@ -14,7 +14,7 @@ from typing import Any
 from dsdpmodels.base import UnsupportedModel
 
 from ._chat.adapt import adapt, with_tool_list
-from ._chat.check import Render, check
+from ._chat.check import Render, check, check_documents
 from ._chat.images import render_with_images
 from ._chat.normalize import REASONING_KEYS, Message, Tool, normalize
 from ._chat.probe import Capabilities, probe
@@ -74,6 +74,11 @@ class ChatTemplate:
             def render(messages: Sequence[Message], tools: Sequence[Tool]) -> str:
                 return self._renderer(Steps(), settings)(messages, tools)
 
+            def render_documents(documents: Sequence[Mapping[str, Any]]) -> str:
+                return self._renderer(Steps(), {**settings, "documents": documents})(turns, listed)
+
+            if settings.get("documents"):
+                check_documents(render_documents, settings["documents"])
             if image_marker is None:
                 text = render(turns, listed)
                 check(render, turns, listed)
@@ -103,7 +108,7 @@ class ChatTemplate:
             given = {
                 "messages": [_with_reasoning(message) for message in messages],
                 "tools": tools or variables.get("tools"),
-                "documents": None,
+                "documents": variables.get("documents"),
                 "add_generation_prompt": True,
             }
             return self._program.run(steps, {**self._tokens, **variables, **given})

@@ -116,8 +116,6 @@ def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, Any]
     think = getattr(args, "think", None)
     budget = getattr(args, "think_budget", None)
     receipt = getattr(args, "receipt", None) is not None
-    if think is False and not receipt:
-        budget = 0  # Some chat templates have no switch.
     return Request(
         model=None,
         messages=() if isinstance(asked, str) else tuple(asked),
@@ -133,7 +131,7 @@ def request_of(args: argparse.Namespace, asked: str | Sequence[Mapping[str, Any]
         quorum="auto" if args.commit == "auto" else args.commit == "quorum",
         shape=getattr(args, "shape", None),
         receipt=receipt,
-        variables={} if think is None else {"enable_thinking": think, "thinking": think},
+        variables={} if think is None else {"enable_thinking": think},
         reasoning_budget=budget,
         **{name: value for name, value in vars(args).items() if name in ("drafters", "followers", "wait", "patience")},
     )

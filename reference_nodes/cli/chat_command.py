@@ -133,6 +133,7 @@ class Chat:
         self._args, self._cluster = args, cluster
         self._painter = Painter()
         self._num_truncated = 0
+        self._warnings: list[str] = []
         self._images = images_of(args)
         """Attachments of the next message."""
         self.system = None if args.system is None else typed(args.system, "--system")
@@ -243,6 +244,10 @@ class Chat:
             if usage.truncated_messages > self._num_truncated:
                 say(f"warning: dropped the first {usage.truncated_messages} messages to fit the context")
             self._num_truncated = usage.truncated_messages
+            for warning in answer.warnings:
+                if warning not in self._warnings:
+                    say(f"warning: {warning}")
+            self._warnings = answer.warnings
         if self._args.quiet:
             return
         if usage is not None and answer.finish == "length":

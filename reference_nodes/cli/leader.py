@@ -88,6 +88,8 @@ class Leader:
             with nullcontext() if args.json else WholeAnswer() as display:
                 # Wait for the leader's final statistics without a timeout, even after a stop string.
                 async with open_answer(self.node, self._target(), request, leader=link.peer_id, spare=None) as answer:
+                    for unapplied in answer.unapplied:
+                        say(f"warning: {unapplied.text}")
                     done = await read_all(
                         self.node,
                         answer,

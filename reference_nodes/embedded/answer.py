@@ -54,6 +54,7 @@ class _End:
     receipt: dict[str, Any] | None
     calls: list[Call]
     drafted_by: dict[str, int]
+    warnings: list[str]
 
 
 _Item = tuple[OutputPart, ...] | _End | Exception | None
@@ -90,6 +91,8 @@ class Answer:
         """Number of accepted draft tokens by machine name, largest first. Set at the end."""
         self.receipt: dict[str, Any] | None = None
         """The signed receipt, if requested. Set at the end. Save it as JSON for ``dsdp check``."""
+        self.warnings: list[str] = []
+        """Images that were reduced or replaced, and reasoning settings that had no effect. Set at the end."""
 
     def __iter__(self) -> Iterator[str]:
         for pieces in self.pieces():
@@ -153,7 +156,8 @@ class Answer:
                 self.text += "".join(text for text, _ in pieces_of(item))
                 self.thought += "".join(text for text, _ in pieces_of(item, Kind.THOUGHT))
                 return item
-            case _End(model, finish, usage, receipt, calls, drafted_by):
+            case _End(model, finish, usage, receipt, calls, drafted_by, warnings):
+                self.warnings = warnings
                 self.model, self.finish, self.usage, self.receipt, self.calls = model, finish, usage, receipt, calls
                 self.drafted_by = drafted_by
             case Exception():
@@ -175,7 +179,8 @@ class Answer:
                     receipt = _receipt(thread.node, answer) if self._request.receipt else None
                     usage = _usage(answer.usage(), answer.timings(), answer.left_out)
                     drafted_by = await _drafted_by(thread.node, answer)
-                    last = _End(target.name, answer.finish or "", usage, receipt, answer.calls, drafted_by)
+                    warnings = [each.text for each in answer.unapplied]
+                    last = _End(target.name, answer.finish or "", usage, receipt, answer.calls, drafted_by, warnings)
         except trio.Cancelled:
             try:  # A revoked node stops, and its responses must not look complete.
                 if thread.node.identity is not None:

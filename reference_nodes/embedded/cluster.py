@@ -128,7 +128,7 @@ class Cluster:
         :param tools: functions that the model may call, each with ``name``, ``description`` and a JSON schema of its
             ``parameters``; see :attr:`Answer.calls`.
         :param must_call: constrain the response to tool calls that match their schemas.
-        :param thinking: turn reasoning on or off, if the model supports both; None uses the chat template's default.
+        :param thinking: turn reasoning on or off; None uses the chat template's default.
         :param reasoning_budget: end the reasoning after this many tokens, and answer; None means no limit.
         :param images: images for the last message, each a path or the bytes of a file. They precede its text.
         :param image_detail: ``"high"`` reads small print better, and takes more time and tokens.
@@ -178,7 +178,7 @@ class Cluster:
             wait=self._wait,
             tools=tuple(map(_tool, tools)),
             calls=ToolSettings(must_call),
-            variables={} if thinking is None else {"enable_thinking": thinking, "thinking": thinking},
+            variables={} if thinking is None else {"enable_thinking": thinking},
             reasoning_budget=reasoning_budget,
         )
         return self.ask(request)

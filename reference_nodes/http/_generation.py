@@ -44,13 +44,13 @@ from reference_nodes.text._image_encoding import can_encode
 from reference_nodes.text._images import files_in
 from reference_nodes.text._model_defaults import given_in
 from reference_nodes.text._output_decoder import OutputPart
-from reference_nodes.text._response import Item, ResponseStream, TextDelta, open_answer
+from reference_nodes.text._response import Item, PreparedRequest, ResponseStream, TextDelta, open_answer
 from reference_nodes.text._session_stream import ScoredToken
 from reference_nodes.text._thread_pools import pool_for, run_in_pool
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.parsing import THINK, Kind
-from reference_nodes.text.request import Request
+from reference_nodes.text.request import Request, Unapplied
 from reference_nodes.text.vocabulary import Vocabulary
 
 LogprobFormatter = Callable[[Sequence[ScoredToken], Vocabulary], dict[str, Any]]
@@ -147,6 +147,14 @@ class GenerationEndpoint:
         if names := [*(f"schema.{keyword}" for keyword in keywords), *request.ignored]:
             sender.headers[:] = {**dict(sender.headers), IGNORED: _ignored_header(names)}.items()
 
+    def _report_changes(
+        self, api: Api, request: Request, sender: Sender, changes: PreparedRequest | ResponseStream
+    ) -> None:
+        """Set the headers that say where the model's input differs from the request."""
+        self._report_ignored(with_unapplied(api, request, changes.unapplied), sender, changes.unenforced)
+        if changes.left_out:
+            sender.headers[:] = {**dict(sender.headers), TRUNCATED: b"%d" % changes.left_out}.items()
+
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         """Run a request on the cluster and send the response."""
         if request.count > 1:
@@ -155,10 +163,7 @@ class GenerationEndpoint:
             await generate_choices(lambda one, output: self.answer(api, one, target, output), request, sender)
             return
         async with open_answer(self._service.node, target, request) as answer:
-            self._report_ignored(request, sender, answer.unenforced)
-            header = (TRUNCATED, b"%d" % answer.left_out)
-            if answer.left_out and header not in sender.headers:  # several answers share one response
-                sender.headers.append(header)
+            self._report_changes(api, request, sender, answer)
             try:
                 await api.write(answer, request, sender)
             except SessionFailed as error:
@@ -168,6 +173,12 @@ class GenerationEndpoint:
                 raise invalid(field, f"cannot be followed: {error.failure.text}.") from error
             finally:
                 self._service.metrics.ended(answer)
+
+
+def with_unapplied(api: Api, request: Request, unapplied: Iterable[Unapplied]) -> Request:
+    """Add to a request's ignored fields, under the client's names."""
+    names = (f"{api.field_name(each.param)}:{each.aspect}".removesuffix(":") for each in unapplied)
+    return replace(request, ignored=(*request.ignored, *dict.fromkeys(names)))
 
 
 def _is_huge(body: bytes, size: int) -> bool:

@@ -49,8 +49,17 @@ async def _props(service: Service, http: Http) -> Response:
         "default_generation_settings": settings,
         "model_alias": model.name,
         "model_path": model.name,
+        "chat_template": _chat_template(model.target.vocabulary) if model.target else "",
         "modalities": {"vision": model.target is not None and reads_images(service.node, model.target), "audio": False},
     })  # fmt: skip
+
+
+def _chat_template(vocabulary: Vocabulary) -> str:
+    """Clients search the template for ``enable_thinking``, which works here for every model that reasons."""
+    source = vocabulary.template_source
+    if vocabulary.dialect.thought and "enable_thinking" not in source:
+        return "{# This server applies enable_thinking. #}\n" + source
+    return source
 
 
 async def _use_tokenizer(service: Service, convert: Callable[[Vocabulary, Fields], Response], http: Http) -> Response:

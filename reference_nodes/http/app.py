@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -17,6 +18,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from dsdpmodels.base import UnsupportedModel
 from reference_nodes.http._alternates import LinkHeaderMiddleware
 from reference_nodes.http._asgi import error_response
 from reference_nodes.http._cors import AllowedOriginsMiddleware
@@ -41,6 +43,8 @@ from reference_nodes.http.requests import read_chat, read_completion
 from reference_nodes.http.responses import Responses
 from reference_nodes.http.service import Service
 from reference_nodes.http.static import page_routes
+from reference_nodes.text._image_encoding import reads_images
+from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 
 UNVERSIONED_PATHS = ("/chat/completions", "/completions", "/responses", "/embeddings", "/models")
@@ -186,6 +190,22 @@ def _entry(service: Service, model: ListedModel) -> dict[str, Any]:
         "display_name": model.name,
         "created_at": datetime.fromtimestamp(service.started, UTC).isoformat(),
         **known,
+        **(_capabilities(service, model.target) if model.target else {}),
         **({"embedding": True} if model.embedding else {}),
         "status": {"value": "loaded" if model.loaded else "unloaded"},
+    }
+
+
+def _capabilities(service: Service, target: Target) -> dict[str, Any]:
+    """Return the fields in which clients of llama-server and OpenRouter look for images, tools and reasoning."""
+    inputs = ["text", "image"] if reads_images(service.node, target) else ["text"]
+    parameters = ["max_tokens", "temperature", "top_p", "top_k", "seed", "stop", "response_format"]
+    if target.vocabulary.takes_tools:
+        parameters += ["tools", "tool_choice"]
+    with suppress(UnsupportedModel):  # One broken chat template must not fail the whole list.
+        if target.vocabulary.dialect.thought:
+            parameters += ["reasoning", "reasoning_effort"]
+    return {
+        "architecture": {"input_modalities": inputs, "output_modalities": ["text"]},
+        "supported_parameters": parameters,
     }

@@ -13,6 +13,7 @@ from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._multiple_choices import MAX_CHOICES
 from reference_nodes.http._reasoning import BUDGETS, read_reasoning
 from reference_nodes.http._retention import with_retention
+from reference_nodes.http._template_variables import read_variables
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import ignored_fields
 from reference_nodes.http._unsupported_fields import EQUIVALENTS, HINTS, LABELS, NO_OP_VALUES, suggest_field
@@ -22,6 +23,7 @@ from reference_nodes.http.logprobs import read_logprobs
 from reference_nodes.http.penalties import PENALTIES, read_parameters
 from reference_nodes.http.structured import CONSTRAINT_FIELDS, read_output_grammar
 from reference_nodes.http.tools import read_tools
+from reference_nodes.text._reasoning_setting import with_switch
 from reference_nodes.text.request import Infill, Message, Request
 
 MAX_STOPS, MAX_STOP_CHARACTERS = 16, 256
@@ -60,17 +62,18 @@ def read_chat(document: object, logprobs: bool = False) -> Request:
     limit = fields.take("max_completion_tokens", int)
     tools, calls = read_tools(fields)
     one_call = fields.take("parallel_tool_calls", bool) is False
-    variables, budget = read_reasoning(fields)
+    variables, budget, names = read_reasoning(fields, read_variables(fields))
     truncate = fields.choose("truncation", ("auto", "disabled"), "disabled") == "auto"
     known = fields.left.get("reasoning_format") in (*INLINE, *SEPARATE)  # Any other value is reported as ignored.
     inline = known and fields.raw("reasoning_format") in INLINE
+    fields.ignore("reasoning_format")
     request = replace(
         _request(fields, messages, "", limit, None, num_logprobs), thoughts="inline" if inline else "auto"
     )
     if request.ignore_eos and calls.binds:  # A grammar constrains the tool calls.
         raise invalid("ignore_eos", "cannot be combined with a required tool call, which ends the response.")
     request = replace(request, tools=tools, calls=calls, one_call=one_call, truncate=truncate, prefix=prefix)
-    return replace(request, variables=variables, reasoning_budget=budget)
+    return with_switch(replace(request, variables=variables, reasoning_budget=budget, reasoning_fields=names))
 
 
 def read_completion(document: object, logprobs: bool = False) -> Request:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from reference_nodes.text._output_decoder import OutputDecoder
 from reference_nodes.text._reasoning import TAIL_TOKENS
+from reference_nodes.text._reasoning_setting import reasoning_of
 from reference_nodes.text.constraint import constrains_tool_calls
 from reference_nodes.text.parsing import Reader
 from reference_nodes.text.request import Request
@@ -19,8 +20,9 @@ class ReasoningBudget:
     """Counts the reasoning tokens of one response. ``reader`` is a parser for its use alone."""
 
     def __init__(self, request: Request, vocabulary: Vocabulary, reader: Reader) -> None:
-        assert request.reasoning_budget is not None
-        self._limit = request.reasoning_budget
+        limit = reasoning_of(request).budget
+        assert limit is not None
+        self._limit = limit
         self._request = request
         self._vocabulary = vocabulary
         self._reader = reader
@@ -57,6 +59,8 @@ class ReasoningBudget:
         # The header of a text message rules out more reasoning, but also a tool call.
         if not constrains_tool_calls(request) and (again or request.shape is not None or not request.tools):
             text += reasoning_format.text_header
+            if (tags := vocabulary.dialect.answer_tags) and request.shape is None:
+                text = reasoning_format.end + tags[0]
         # The model may have started the end tag, unless that is a single token.
         tag = reasoning_format.end.strip()
         longest = len(reasoning_format.end) - 1 if vocabulary.id_of(tag) is None else reasoning_format.end.index(tag)

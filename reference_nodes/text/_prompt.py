@@ -9,6 +9,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
+from dsdpmodels.files._chat.segments import Markup
 from dsdpmodels.files._context import context_advice
 from dsdpmodels.files.tokens import TooLong
 from dsdproto.registry import MAX_IMAGE_BYTES, MAX_IMAGES
@@ -18,6 +19,8 @@ from reference_nodes.text._continuation import continue_prompt, with_reasoning_m
 from reference_nodes.text._image_prompt import image_prompt
 from reference_nodes.text._images import files_in, fit_contract, images_in, num_image_tokens, without_images
 from reference_nodes.text._infill import infill_prompt
+from reference_nodes.text._reasoning import is_thinking
+from reference_nodes.text._reasoning_setting import reasoning_of, with_switch
 from reference_nodes.text._tool_grammars import with_tools_in_prompt
 from reference_nodes.text._truncation import truncate
 from reference_nodes.text.catalogue import Target
@@ -97,15 +100,19 @@ def length_of(target: Target, request: Request) -> int:
     except RequestError as error:
         if error.code != TOO_LONG:
             raise
-    text_only = replace(request, messages=tuple(map(without_images, request.messages)))
+    text_only = replace(with_switch(request), messages=tuple(map(without_images, request.messages)))
     with _as_request_error(target, "messages"):
-        num_text_tokens = target.vocabulary.count_chat(*_conversation(target, text_only), request.variables)
+        num_text_tokens = target.vocabulary.count_chat(*_conversation(target, text_only), text_only.variables)
     return num_text_tokens + num_image_tokens(images_in(request.messages))
 
 
 def _encode(target: Target, request: Request) -> FittedPrompt:
     assert not files_in(request.messages), "call encode_images first"
+    request = with_switch(request)
     vocabulary, max_context = target.vocabulary, target.max_context
+    if request.variables.get("documents") and "documents" not in vocabulary.template_source:
+        text = f"The chat template of {target.name} has no place for `documents`. Put their text in a message."
+        raise RequestError(text, param="documents", code="unsupported_parameter")
     field = "messages" if request.messages else "prompt"
     if len(request.messages) + len(request.tools) > max_context:  # Every template writes at least one token for each.
         raise _too_long(target, None, field)
@@ -133,9 +140,19 @@ def _encode(target: Target, request: Request) -> FittedPrompt:
         raise RequestError("The prompt is empty.", param=field, code="empty_prompt")
     if max(prompt) >= vocabulary.size:
         raise RequestError(f"{max(prompt)} is not a token of {target.name}.", param=field, code="invalid_value")
+    if request.messages and request.prefix is None and reasoning_of(request).enabled is False:
+        prompt = _close_reasoning(target, prompt)
     if len(prompt) >= max_context:
         raise _too_long(target, len(prompt), field)
     return FittedPrompt(prompt, 0, tiles)
+
+
+def _close_reasoning(target: Target, prompt: list[int]) -> list[int]:
+    """Close the reasoning block that a template without a switch opens. In the prompt, that takes no output tokens."""
+    reasoning_format = target.vocabulary.dialect.thought
+    if reasoning_format is None or not is_thinking(target.vocabulary, prompt):
+        return prompt
+    return target.vocabulary.extend(prompt, [Markup(reasoning_format.closing)])
 
 
 def _conversation(target: Target, request: Request) -> tuple[Sequence[Message], Sequence[Tool]]:

@@ -16,9 +16,9 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
-from dsdproto.registry import CommitProfile, Role
+from dsdproto.registry import CommitProfile, GrammarKind, Role
 from dsdproto.wire.messages import Contract, Stats
 from reference_nodes.client import CUT_PATIENCE, make_contract, open_session
 from reference_nodes.running import Node
@@ -35,6 +35,7 @@ from reference_nodes.text._model_defaults import with_model_defaults
 from reference_nodes.text._prompt import build_prompt
 from reference_nodes.text._prompt import prompt_of as prompt_of
 from reference_nodes.text._reasoning import is_thinking
+from reference_nodes.text._reasoning_setting import may_start_reasoning, reasoning_of, unapplied_reasoning
 from reference_nodes.text._session_stream import Item as Item
 from reference_nodes.text._session_stream import SessionStream
 from reference_nodes.text._session_stream import TextDelta as TextDelta
@@ -43,16 +44,27 @@ from reference_nodes.text._voters import gather_voters
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.constraint import constrains_tool_calls, parameters_of
 from reference_nodes.text.errors import RequestError
-from reference_nodes.text.parsing import Call, Reader
+from reference_nodes.text.parsing import AnswerMarkup, Call, Reader
 from reference_nodes.text.request import DRAFTERS as DRAFTERS
 from reference_nodes.text.request import FOLLOWERS as FOLLOWERS
-from reference_nodes.text.request import Request
+from reference_nodes.text.request import Request, Unapplied
 from reference_nodes.text.vocabulary import Vocabulary
 
 SHORT_CHARACTERS = 4000
 """Requests up to this size that need no grammar are tokenized on the event loop, not in a worker thread."""
 STATS_TIMEOUT_S = 1.0
 """Seconds to wait for the leader's statistics after a response ends at a stop string."""
+
+
+class PreparedRequest(NamedTuple):
+    """A request's contract, and where that differs from the request."""
+
+    contract: Contract
+    answering: Contract | None
+    """The variant for after a reasoning budget, if there is one."""
+    left_out: int
+    unenforced: Sequence[str]
+    unapplied: Sequence[Unapplied]
 
 
 class ResponseStream(SessionStream):
@@ -72,6 +84,7 @@ class ResponseStream(SessionStream):
         left_out: int = 0,
         spare: float | None = STATS_TIMEOUT_S,  # seconds to wait for statistics after a stop string
         unenforced: Sequence[str] = (),
+        unapplied: Sequence[Unapplied] = (),
     ) -> None:
         vocabulary, constrained = target.vocabulary, request.shape is not None or request.calls.binds
         # A grammar sees the leading space that a tokenizer would strip from the start of a text.
@@ -87,6 +100,8 @@ class ResponseStream(SessionStream):
         """Number of oldest non-system messages that were dropped to fit the context."""
         self.unenforced = unenforced
         """Keywords of the request's schemas that the response may violate."""
+        self.unapplied = unapplied
+        """Images and reasoning settings that the model did not get as they were sent."""
 
     async def __anext__(self) -> Item:
         """Return the next event, skipping blocks whose text is all held back. Raises SessionFailed."""
@@ -171,6 +186,9 @@ def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) 
     if request.prefix is not None:
         thinking = ends_in_reasoning(dialect.thought, request.prefix)
     in_text = request.prefix is not None and not thinking
+    has_headers = dialect.thought and dialect.thought.opener
+    if constrained and thinking is False and not has_headers and not may_start_reasoning(request, vocabulary):
+        thinking = None
     # Under a grammar, parse only what it allows. Anything else that looks like reasoning or a call is plain text.
     reasoning_formats = [dialect.thought] if dialect.thought and not (constrained and thinking is None) else []
     forms = [dialect.calls] if calls else [] if constrained else dialect.forms()
@@ -179,7 +197,7 @@ def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) 
     streamed = () if request.whole_calls or not request.stream else None if constrained else request.calls.eager
     # Waiting for an end tag delays all text, so a stream does that only where reasoning is expected.
     # It would also let the model run past a stop string.
-    expected = request.variables.get("enable_thinking") is True and vocabulary.has_thinking_switch
+    expected = reasoning_of(request).enabled is True and vocabulary.has_thinking_switch
     expect_thought = (
         bool(request.messages) and thinking is False and not request.stop and (expected or not request.stream)
     )
@@ -195,7 +213,18 @@ def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) 
         expect_thought=expect_thought and not in_text,
         specials=dialect.tokens,
         in_text=in_text,
+        markup=_answer_markup(request, vocabulary),
     )
+
+
+def _answer_markup(request: Request, vocabulary: Vocabulary) -> AnswerMarkup:
+    dialect = vocabulary.dialect
+    if request.shape is not None:
+        is_json = request.shape.kind == GrammarKind.JSON_SCHEMA
+        return AnswerMarkup(dialect.answer_tags if is_json else None, constrained=True)
+    setting = reasoning_of(request)
+    expected = bool(setting.enabled or (request.prefix and request.prefix.reasoning))
+    return AnswerMarkup(dialect.answer_tags, expected, None if setting.budget is None else dialect.thought)
 
 
 def _timing_fields(name: str, tokens: int, seconds: float) -> dict[str, float]:
@@ -225,15 +254,7 @@ async def open_answer(
         request = replace(request, quorum=possible and await gather_voters(node, node.since))
     begin = time.perf_counter()
     request = await encode_images(node, target, request)
-    # A long prompt would block the event loop. For a short one, switching threads costs more than it saves.
-    constrained = request.shape is not None or request.calls.binds
-    size = size_of_request(request)
-    unenforced: set[str] = set()
-    make = partial(_contract, target, request, unenforced)
-    short = size <= SHORT_CHARACTERS and not constrained
-    contract, answering, left_out = make() if short else await run_in_pool(pool_for(size, constrained), make)
-    find = partial(branch_points, target, request, contract.prompt, left_out)
-    branches = find() if size <= SHORT_CHARACTERS else await run_in_pool(pool_for(size, False), find)
+    contract, answering, left_out, unenforced, unapplied = await prepare(target, request)
     async with AsyncExitStack() as stack:
         session = await stack.enter_async_context(_open(node, target, request, leader, contract, branches))
         if answering is not None:
@@ -245,7 +266,17 @@ async def open_answer(
             # Under quorum, the first leader may have failed by then.
             opener = partial(_open, node, target, request, None if request.quorum else leader)
             session = stack.enter_context(BudgetSession(node, session, budget, answering, opener).running())
-        yield ResponseStream(node, session, target, request, begin, left_out, spare, sorted(unenforced))
+        yield ResponseStream(node, session, target, request, begin, left_out, spare, unenforced, unapplied)
+
+
+async def prepare(target: Target, request: Request) -> PreparedRequest:
+    """Build the prompt and the grammar of a request whose images are planned. Raises :class:`RequestError`."""
+    # A long prompt would block the event loop. For a short one, switching threads costs more than it saves.
+    constrained = request.shape is not None or request.calls.binds
+    size = size_of_request(request)
+    if size <= SHORT_CHARACTERS and not constrained:
+        return _contract(target, request)
+    return await run_in_pool(pool_for(size, constrained), partial(_contract, target, request))
 
 
 def _open(
@@ -276,8 +307,7 @@ def _is_remembered(policy: str, request: Request) -> bool:
     return request.guest is None and (policy == "all" or (policy == "salted" and request.cache_salt is not None))
 
 
-def _contract(target: Target, request: Request, unenforced: set[str]) -> tuple[Contract, Contract | None, int]:
-    """Return the contract, its variant for after a reasoning budget (if any), and the number of dropped messages."""
+def _contract(target: Target, request: Request) -> PreparedRequest:
     if request.chat_defaults:
         request = chat_sampling(target.vocabulary.files.path).apply(request)
     prompt, left_out, images = build_prompt(target, request)
@@ -297,13 +327,16 @@ def _contract(target: Target, request: Request, unenforced: set[str]) -> tuple[C
         images=images,
         commit_profile=CommitProfile.QUORUM if request.quorum else CommitProfile.SOLO,
     )
+    unenforced: set[str] = set()
     contract = make(parameters=parameters_of(request, target, prompt, unenforced))
-    if request.reasoning_budget is None or vocabulary.dialect.thought is None:
-        return contract, None, left_out
+    unapplied = (*request.unapplied, *unapplied_reasoning(request, vocabulary, prompt))
+    prepared = PreparedRequest(contract, None, left_out, sorted(unenforced), unapplied)
+    if reasoning_of(request).budget is None or vocabulary.dialect.thought is None:
+        return prepared
     if request.receipt:
         text = "A receipt cannot cover the tokens that a reasoning budget inserts. Omit one of the two."
         raise RequestError(text, param="reasoning_budget", code="unsupported_value")
-    return contract, make(parameters=parameters_of(request, target, None)), left_out
+    return prepared._replace(answering=make(parameters=parameters_of(request, target, None)))
 
 
 def _leader(node: Node, target: Target, voting: bool) -> bytes | None:

@@ -146,13 +146,18 @@ def choice_grammar(words: Sequence[str], param: str) -> OutputGrammar:
 
 
 def with_reasoning_prefix(
-    shape: OutputGrammar, begun: bool, dialect: Dialect = THINK_DIALECT, words: bool = True
+    shape: OutputGrammar, begun: bool, dialect: Dialect = THINK_DIALECT, words: bool = True, may_reason: bool = True
 ) -> OutputGrammar:
     """Return a grammar that allows a reasoning block before ``shape``.
 
     :param begun: the prompt ends with the tag that opens the reasoning block; otherwise the block is optional.
     :param words: False for a tool-call grammar, which already has all the delimiters that it needs.
+    :param may_reason: False rules out the optional block, which leaves only the format's message headers.
     """
+    if not (begun or may_reason or (dialect.thought and dialect.thought.opener)):
+        return shape
+    if words and shape.kind != GrammarKind.JSON_SCHEMA:  # Its own text could start with the same tag.
+        dialect = replace(dialect, answer_tags=None)
     prefix = "dsdp_"
     if prefix in shape.text.lower():  # The added rules' names must not clash with the grammar's own.
         prefix += f"{sha256(shape.text.encode()).hexdigest()[:16]}_"
@@ -162,6 +167,5 @@ def with_reasoning_prefix(
         answer = f"{prefix}answer: %json {shape.text}\n"
     else:
         answer = f"{prefix}answer: {regex(shape.text)}\n"
-    return replace(
-        shape, kind=GrammarKind.LARK, text=thought_grammar(dialect, begun, f"{prefix}answer", prefix, words) + answer
-    )
+    start = thought_grammar(dialect, begun, f"{prefix}answer", prefix, words, may_reason)
+    return replace(shape, kind=GrammarKind.LARK, text=start + answer)

@@ -20,6 +20,7 @@ from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.text._reasoning import is_thinking
+from reference_nodes.text._reasoning_setting import may_start_reasoning
 from reference_nodes.text._structured_output import STRICT, OutputGrammar, with_reasoning_prefix
 from reference_nodes.text._tool_grammars import argument_grammars, tool_call_grammar
 from reference_nodes.text.catalogue import Target
@@ -56,10 +57,10 @@ def parameters_of(
         return parameters
     if unenforced is not None:
         unenforced |= grammar.unenforced
+    engine = _engine(target, grammar.param)
+    may_reason = may_start_reasoning(request, vocabulary)
     try:
-        return replace(
-            parameters, **grammar_fields(grammar, vocabulary, prompt, _engine(target, grammar.param), words=not calls)
-        )
+        return replace(parameters, **grammar_fields(grammar, vocabulary, prompt, engine, not calls, may_reason))
     except GrammarError as error:
         raise _refusal(request, grammar, error) from error
 
@@ -76,14 +77,20 @@ def constrains_tool_calls(request: Request) -> bool:
 
 
 def grammar_fields(
-    shape: OutputGrammar, vocabulary: Vocabulary, prompt: Sequence[int] | None, engine: str, words: bool = True
+    shape: OutputGrammar,
+    vocabulary: Vocabulary,
+    prompt: Sequence[int] | None,
+    engine: str,
+    words: bool = True,
+    may_reason: bool = True,
 ) -> dict[str, Any]:
     """Return the parameter fields that enforce the grammar ``shape`` after ``prompt``. Raises GrammarError.
 
     :param words: whether the response is text for the user; False for a tool-call grammar.
+    :param may_reason: whether the model may open a reasoning block.
     """
     thinking = None if prompt is None else is_thinking(vocabulary, prompt)
-    full = shape if thinking is None else with_reasoning_prefix(shape, thinking, vocabulary.dialect, words)
+    full = shape if thinking is None else with_reasoning_prefix(shape, thinking, vocabulary.dialect, words, may_reason)
     # The grammar is validated without the tokenizer, so a byte stands in for each special token.
     without_specials = TOKEN.sub(lambda found: "<[1]>" if int(found[1]) in vocabulary.specials else found[0], full.text)
     _check(full.kind, (full.text if full is shape and words else without_specials).encode())

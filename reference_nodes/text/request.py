@@ -40,6 +40,18 @@ class ResponsePrefix:
 
 
 @dataclass(frozen=True, slots=True)
+class Unapplied:
+    """A part of a request that its model did not get as it was sent."""
+
+    param: str
+    """The request field."""
+    aspect: str
+    """Which part of that field, such as ``detail``; empty for all of it."""
+    text: str
+    """A warning for the user."""
+
+
+@dataclass(frozen=True, slots=True)
 class Request:
     """A request for one response."""
 
@@ -120,3 +132,7 @@ class Request:
     """Whether the model's recommended chat settings replace ``sampling`` and ``parameters``."""
     reasoning_budget: int | None = None
     """Number of reasoning tokens after which the reasoning is closed and the model answers; None is unlimited."""
+    reasoning_fields: Mapping[str, str] = field(default_factory=dict, compare=False, kw_only=True)
+    """The client's field names for the reasoning settings ``enabled``, ``effort`` and ``budget``, if it gave them."""
+    unapplied: tuple[Unapplied, ...] = field(default=(), kw_only=True)
+    """The images that were reduced or replaced."""

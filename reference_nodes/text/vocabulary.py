@@ -14,6 +14,7 @@ from dsdpmodels.files.tokens import Text, TooLong, vocabulary_of
 from dsdproto.testmodel import EOS, TestModel
 from reference_nodes.errors import UsageError
 from reference_nodes.text._output_decoder import Stream as Stream
+from reference_nodes.text._reasoning_probe import ReasoningSupport
 from reference_nodes.text.parsing import Dialect, dialect_of
 from reference_nodes.text.prompt_files import Prompt
 
@@ -75,6 +76,17 @@ class Vocabulary:
     def has_thinking_switch(self) -> bool:
         """Whether the model's chat template reads ``enable_thinking``."""
         return self._text is not None and self._text.has_thinking_switch
+
+    @cached_property
+    def reasoning_support(self) -> ReasoningSupport:
+        """The reasoning settings that the model's chat template obeys in a plain chat."""
+        return ReasoningSupport(self._text)
+
+    @property
+    def template_source(self) -> str:
+        """The Jinja source of the model's chat template; empty if it has none."""
+        template = self._text and self._text._template_for(False)
+        return template.source if template else ""
 
     @property
     def template(self) -> str:

@@ -76,3 +76,19 @@ def check(render: Render, messages: Sequence[Message], tools: Sequence[Tool]) ->
                     raise ContentLost(f"the template moves {labels[tag]} ahead of earlier parts of the conversation")
                 previous = next(position for position in positions[tag] if position > previous)
             end = max(end, previous)
+
+
+def check_documents(
+    render: Callable[[Sequence[Mapping[str, Any]]], str], documents: Sequence[Mapping[str, Any]]
+) -> None:
+    """Raise ContentLost unless each document's `text`, or else its longest field, is rendered."""
+    tagged = {}
+    for index, document in enumerate(documents):
+        sizes = {key: len(str(value)) for key, value in document.items()}
+        key = "text" if "text" in document else max(sizes, key=sizes.__getitem__, default="text")
+        tag = f"{TAG_PREFIX}{index:07}"
+        tagged[tag] = {**document, key: tag}
+    found = set(TAG.findall(render(list(tagged.values()))))
+    for index, tag in enumerate(tagged):
+        if tag not in found:
+            raise ContentLost(f"it leaves out documents[{index}]; put the content in its `text`, or in a message")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 from reference_nodes.http._asgi import Sender
@@ -15,6 +14,7 @@ from reference_nodes.http.api import TranslatingApi
 from reference_nodes.http.messages._request import NO_THREADS, translate
 from reference_nodes.http.messages._response import MessageWriter, SilentWriter
 from reference_nodes.http.translation import Translation
+from reference_nodes.text._reasoning_setting import reasoning_of, with_switch
 from reference_nodes.text._response import ResponseStream
 from reference_nodes.text.request import Request
 
@@ -50,12 +50,10 @@ class Messages(TranslatingApi):
             request = with_retention(request, "cache_control.ttl", ttl)
         # Reasoning is opt-in here, and clients that did not ask for it expect text in the first block.
         adaptive = isinstance(document, dict) and document.get("thinking")
-        implied = adaptive or request.reasoning_budget or (request.prefix and not request.prefix.text)
-        variables = request.variables
-        self._shows_thinking = bool(variables.get("enable_thinking", variables.get("thinking", implied)))
-        if self._shows_thinking:
-            return request
-        return replace(request, variables={"enable_thinking": False, "thinking": False, **variables})
+        if not (adaptive or (request.prefix and not request.prefix.text)):
+            request = with_switch(request, default=False)
+        self._shows_thinking = reasoning_of(request).enabled is not False
+        return request
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         writer = SilentWriter if self._prefill_only else MessageWriter

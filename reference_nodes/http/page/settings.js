@@ -73,8 +73,7 @@ export function settingsAreRight() {
 
 function reasoning() {
   const mode = byId("reasoning").value;
-  // A budget of 0 also stops models whose chat template has no switch.
-  const budget = mode === "off" ? "0" : byId("reasoning_budget").value;
+  const budget = byId("reasoning_budget").value;
   return { enable_thinking: mode ? mode === "on" : undefined, reasoning_budget: budget ? Number(budget) : undefined };
 }
 

@@ -4,6 +4,7 @@ Each format is an entry in ``_formats``, which drives both :class:`Reader` and t
 :func:`dialect_of` detects a model's formats by rendering a sample tool call with its chat template.
 """
 
+from ._answer_markup import AnswerMarkup
 from ._cursor import overlap
 from ._dialect import Dialect, dialect_of
 from ._formats import BARE, CALLS, HERMES, THINK, THOUGHTS, CallFormat, ReasoningFormat, bare_json, hermes
@@ -19,6 +20,7 @@ __all__ = [
     "THINK",
     "THOUGHTS",
     "TOOL_NAME",
+    "AnswerMarkup",
     "Call",
     "CallFormat",
     "Calls",

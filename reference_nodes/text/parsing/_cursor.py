@@ -18,6 +18,7 @@ Sink = Callable[[str], object]
 """Callback that receives text as soon as the cursor has consumed it."""
 
 SPACE = re.compile(r"\s*")
+NEWLINES = re.compile(r"\n*")
 TAG = re.compile(r"(<[^<>]+>|\[/?[A-Z_]+\]|to=)")
 MAX_REPEATS = 4
 """Extra copies of a tag that are skipped. The bound keeps lookahead linear."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from ._cursor import split_delimiter
-from ._formats import BARE, CALLS, HERMES, THOUGHTS, CallFormat, ReasoningFormat
+from ._formats import ANSWER_TAGS, BARE, CALLS, HERMES, THOUGHTS, CallFormat, ReasoningFormat
 from ._reader import Calls, Reader
 
 Render = Callable[[Sequence[Mapping[str, Any]], Sequence[Mapping[str, Any]]], str]
@@ -38,6 +38,8 @@ class Dialect:
     """Whether the template renders tool calls in an unsupported format, or refuses to render them."""
     tokens: Mapping[str, int] = field(default_factory=dict)
     """The model's special token IDs, by text."""
+    answer_tags: tuple[str, str] | None = None
+    """The tags that the model writes around its text when it reasons."""
 
     def forms(self) -> list[CallFormat]:
         """Return the formats to parse without a grammar: the model's own, Hermes and bare JSON, or all if unknown."""
@@ -49,6 +51,7 @@ class Dialect:
 def dialect_of(write: Render, literals: str, tokens: Mapping[str, int]) -> Dialect:
     """Detect a model's formats. ``literals`` is the template's literal text; ``tokens`` has special IDs by text."""
     reasoning = next((fmt for fmt in THOUGHTS if _uses_reasoning_format(fmt, literals)), None)
+    tags = next((pair for pair in ANSWER_TAGS if reasoning and all(tag in literals for tag in pair)), None)
     without_call = write([QUESTION], TOOLS)
     with_call = write([QUESTION, {"role": "assistant", "content": "", "tool_calls": [CALL]}, RESULT], TOOLS)
     turn = with_call.rpartition(QUESTION["content"])[2].partition(str(RESULT["content"]))[0]
@@ -56,13 +59,13 @@ def dialect_of(write: Render, literals: str, tokens: Mapping[str, int]) -> Diale
     reply = turn[next((at for at, (one, other) in enumerate(zip(turn, prompt)) if one != other), len(prompt)) :]
     # A format that must start a message is matched against the reply alone, without the generation prompt.
     if matching := [fmt for fmt in CALLS if _parses_sample(fmt, reasoning, reply if fmt.anchored else turn)]:
-        return Dialect(reasoning, max(matching, key=lambda fmt: _similarity(fmt, turn)), True, tokens=tokens)
+        return Dialect(reasoning, max(matching, key=lambda fmt: _similarity(fmt, turn)), True, False, tokens, tags)
     # Some templates only instruct the model how to call tools, and leave earlier calls to the client.
     mentioned = [fmt for fmt in CALLS if not fmt.anchored and _is_mentioned(fmt, literals, tokens)]
     unsupported = "Troms" in turn or bool(without_call and not with_call and not mentioned)
     mentioned = mentioned or [fmt for fmt in CALLS if fmt.name == BARE.name]
     nearest = max(mentioned, key=lambda fmt: (fmt.name == HERMES.name, _similarity(fmt, literals)))
-    return Dialect(reasoning, nearest, False, unsupported, tokens)
+    return Dialect(reasoning, nearest, False, unsupported, tokens, tags)
 
 
 def _uses_reasoning_format(fmt: ReasoningFormat, literals: str) -> bool:

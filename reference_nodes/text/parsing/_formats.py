@@ -52,6 +52,8 @@ THOUGHTS = (
     ReasoningFormat("<seed:think>", "</seed:think>"),
     THINK,
 )  # fmt: skip
+ANSWER_TAGS = (("<response>", "</response>"), ("<answer>", "</answer>"), ("<|START_RESPONSE|>", "<|END_RESPONSE|>"))
+"""Tags around the text that follows reasoning, as in Granite 3.3, Hunyuan and Command."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,13 +17,16 @@ OPTIONAL_NEWLINES = r"/\n{0,2}/"
 CALL_ID = "/[A-Za-z0-9]{1,9}/"
 
 
-def thought_grammar(dialect: Dialect, in_reasoning: bool, answer: str, prefix: str, is_text: bool) -> str:
+def thought_grammar(
+    dialect: Dialect, in_reasoning: bool, answer: str, prefix: str, is_text: bool, may_reason: bool = True
+) -> str:
     """Return the ``start`` rule and its helpers, for a reasoning block followed by the rule named ``answer``.
 
     :param in_reasoning: the prompt ends inside the reasoning block; otherwise the block is optional.
     :param prefix: prefix for the names of the added rules.
     :param dialect: the model's output format, with its reasoning and tool call delimiters.
     :param is_text: the response is text for the user, which some formats start with a header.
+    :param may_reason: False rules out the optional block.
     """
     fmt, rules = dialect.thought, Rules(dialect.tokens, prefix)
     assert fmt is not None
@@ -31,11 +34,12 @@ def thought_grammar(dialect: Dialect, in_reasoning: bool, answer: str, prefix: s
     reasoning = rules.closed(rules.without(ANY, fmt.end), rules.atoms(fmt.end + fmt.opener))
     # Formats without a start-of-message delimiter may put newlines after the reasoning.
     reasoning += "" if fmt.opener else f" {OPTIONAL_NEWLINES}"
+    if is_text and dialect.answer_tags:  # One token may span both tags, and the model needs it to end its reasoning.
+        reasoning += f" ({rules.delimiter(dialect.answer_tags[0])} {OPTIONAL_NEWLINES})?"
     if not in_reasoning:
         # Some templates leave it to the model to open its first message.
-        reasoning = (
-            f"{f'({rules.delimiter(fmt.opener)})?' if fmt.opener else ''} ({rules.delimiter(fmt.begin)} {reasoning})?"
-        )
+        opener = f"({rules.delimiter(fmt.opener)})?" if fmt.opener else ""
+        reasoning = f"{opener} ({rules.delimiter(fmt.begin)} {reasoning})?" if may_reason else opener
     return (
         f"start: {reasoning} {rules.delimiter(fmt.words[0]) if is_text and fmt.words else ''} {answer}\n{rules.text()}"
     )

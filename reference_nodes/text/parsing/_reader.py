@@ -14,12 +14,12 @@ from enum import StrEnum
 from functools import partial
 from typing import Any, NamedTuple
 
-from ._cursor import SPACE, TAG, Cursor, ParseStep, Sink, split_delimiter
+from ._answer_markup import AnswerMarkup
+from ._cursor import NEWLINES, SPACE, TAG, Cursor, ParseStep, Sink, split_delimiter
 from ._formats import ARGUMENTS, ID, NAME, CallFormat, Envelope, ReasoningFormat, choices_of
 from ._pairs import PairReader
 from ._values import copy_value
 
-NEWLINES = re.compile(r"\n*")
 NAME_CHARS = re.compile(r"[A-Za-z0-9_.:/-]*")
 TOOL_NAME = re.compile(r"[A-Za-z0-9_.:/-]{1,128}")
 NAME_KEYS, ARGUMENT_KEYS = ("name", "tool_name"), ("arguments", "parameters", "args")
@@ -98,6 +98,7 @@ class Reader:
         held back until an end tag shows that it was reasoning, or the response ends.
     :param specials: the model's special tokens. A header that begins with one also counts in the middle of text.
     :param in_text: the input continues the text of a partial response.
+    :param markup: removes tags from the text.
     """
 
     def __init__(
@@ -114,7 +115,9 @@ class Reader:
         expect_thought: bool = False,
         specials: Container[str] = (),
         in_text: bool = False,
+        markup: AnswerMarkup | None = None,
     ) -> None:
+        self._markup = markup or AnswerMarkup()
         self._tools = list(tools)
         self._schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in self._tools}
         if lenient:
@@ -134,11 +137,8 @@ class Reader:
         self._header_tokens = [tag[0] for header in headers if (tag := TAG.match(header)) and tag[0] in specials]
         self._header_offsets: set[int] = set()
         """Where the input has one of those tokens. The same characters in ordinary tokens only mention it."""
-        self._triggers = (
-            *(split_delimiter(delimiter)[0] for delimiter in self._boundaries),
-            *self._leads,
-            *self._header_tokens,
-        )
+        boundary_tags = (split_delimiter(delimiter)[0] for delimiter in self._boundaries)
+        self._triggers = (*boundary_tags, *self._leads, *self._header_tokens, *self._markup.triggers)
         """Tags at which plain text may end."""
         delimiters = [
             *(delimiter for fmt in self._call_formats for delimiter in fmt.delimiters()),
@@ -188,6 +188,9 @@ class Reader:
             yield from self._parse_reasoning(self._reasoning_formats[0])
         while (yield from cursor.peek()):
             fresh |= cursor.at in self._header_offsets
+            if (yield from self._markup.skip(cursor, fresh)):
+                fresh = True
+                continue
             if fresh and cursor.lenient:
                 yield from self._stray_headers()
             self._read = start = cursor.at
@@ -212,6 +215,8 @@ class Reader:
 
     def _emit_text(self, kind: Kind, text: str) -> None:
         """Emit the text that the cursor has just consumed."""
+        if kind is Kind.TEXT:
+            self._markup.add_text(text)
         if text and (self._allows_text or kind is Kind.THOUGHT):
             at = self._cursor.at - len(text)
             if self._out and (last := self._out[-1]).kind is kind and last.at + len(last.text) == at:
@@ -256,6 +261,7 @@ class Reader:
     def _parse_reasoning(self, fmt: ReasoningFormat) -> ParseStep[None]:
         cursor, think = self._cursor, partial(self._emit_text, Kind.THOUGHT)
         self.in_reasoning = True
+        self._markup.expected = True
         ends: tuple[str, ...] = (fmt.end, fmt.end.strip())
         if cursor.lenient and fmt.opener:  # The next message ends it too.
             ends += (fmt.opener, fmt.words[0])
