@@ -10,11 +10,13 @@ from dsdproto.wire.messages import Image
 
 MAX_FILE_BYTES = 32_000_000
 MAX_PIXELS = 80_000_000
+MAX_JPEG_PIXELS = 250_000_000
+"""Higher, because a JPEG file is decoded at a reduced scale."""
 MAX_ASPECT_RATIO = 200
 DECODE_CPU_S = 20.0
 DECODE_MEMORY_BYTES = 2 << 30
 
-Detail = Literal["auto", "high"]
+Detail = Literal["low", "auto", "high"]
 Reason = Literal["unsupported_model", "missing_extra", "invalid_image", "too_large", "failed"]
 
 
@@ -34,3 +36,15 @@ class EncodedImage:
     """Framing tokens and placeholders."""
     images: tuple[Image, ...]
     """One per tile, with its rows attached. Positions are relative to `tokens`."""
+
+
+@dataclass(frozen=True)
+class ImageOutline:
+    """The shape of an image in a prompt, which is known without running the encoder."""
+
+    parts: dict[Detail, list[str | tuple[int, int]]]
+    """For each detail: framing text, and the (height, width) of tiles in rows."""
+    hidden: int
+    """Values in each row."""
+    marker: str
+    """What the chat template writes for the image."""

@@ -81,6 +81,12 @@ def _contains(path: Path, version: int, text: str) -> bool:
     return text.encode() in path.read_bytes()
 
 
+def hidden_size(folder: Path) -> int:
+    """Return the values in a row of the text model; 0 if its configuration relies on a default."""
+    config = read_record(folder / "config.json")
+    return int((config.get("text_config") or config).get("hidden_size") or 0)
+
+
 def processor_settings(folder: Path) -> dict[str, Any]:
     """Return the image processor's settings, or {}. Since version 5, transformers nests them in the processor's."""
     separate, nested = (read_record(folder / name) for name in PROCESSOR_FILES)

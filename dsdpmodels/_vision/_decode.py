@@ -7,18 +7,20 @@ import re
 import struct
 from collections.abc import Callable
 from contextlib import suppress
+from math import ceil, sqrt
+from typing import get_args
 
 import numpy as np
-from PIL import ExifTags, Image
+from PIL import AvifImagePlugin, ExifTags, Image, ImageChops, ImageFilter
 
 from dsdpmodels._worker_process import serve
 from dsdpsystem._limits import cap_memory, limit_cpu_time
 
-from ._base import MAX_ASPECT_RATIO, MAX_PIXELS, Detail, ImageError
+from ._base import MAX_ASPECT_RATIO, MAX_JPEG_PIXELS, MAX_PIXELS, Detail, ImageError
 from ._config import Geometry
-from ._layout import layout
+from ._layout import layout, outline
 
-READABLE = ("JPEG", "PNG", "WebP", "GIF", "BMP")
+READABLE = ("JPEG", "PNG", "WebP", "GIF", "BMP", "AVIF")
 """Pillow's other decoders never see a file. Some are rarely audited, and one runs Ghostscript."""
 SIGNATURES = {
     "JPEG": rb"\xff\xd8\xff",
@@ -48,19 +50,28 @@ UPRIGHT = {
     8: Image.Transpose.ROTATE_90,
 }
 """By EXIF orientation. `ImageOps.exif_transpose` also rewrites the other tags, and fails on malformed ones."""
+USEFUL_PIXELS = 1 << 22
+"""No supported model reads more of one picture."""
+BACKGROUNDS = (255, 0, 128)
+"""Gray levels to put behind a transparent picture, in order of preference."""
+MIN_CONTRAST = 64
+MAX_HIDDEN_SHARE = 0.02
 
 
 def decode(data: bytes) -> Image.Image:
-    """Return a file's first frame as upright 8-bit RGB, on a white background. Raises ImageError."""
+    """Return a file's first frame as upright 8-bit RGB, on a contrasting background. Raises ImageError."""
     kind = next((name for name, start in SIGNATURES.items() if re.match(start, data[:1024], re.DOTALL)), "unknown")
     if kind not in READABLE:
         raise ImageError(f"the image's format is {kind}; convert it to one of {', '.join(READABLE)}", "invalid_image")
+    max_pixels = MAX_JPEG_PIXELS if kind == "JPEG" else MAX_PIXELS
     try:
         picture = Image.open(io.BytesIO(data), formats=[kind.upper()])
-        if picture.width * picture.height > MAX_PIXELS:
+        if picture.width * picture.height > max_pixels:
             raise Image.DecompressionBombError
         if max(picture.size) > MAX_ASPECT_RATIO * min(picture.size):
             raise ImageError(f"the image's aspect ratio is over {MAX_ASPECT_RATIO}:1; crop it", "too_large")
+        scale = min(1, sqrt(USEFUL_PIXELS / (picture.width * picture.height)))
+        picture.draft(None, (ceil(picture.width * scale), ceil(picture.height * scale)))  # Only JPEG supports this.
         picture.load()
         turn = None
         with suppress(SyntaxError, ValueError, struct.error):  # Viewers also ignore damaged metadata.
@@ -70,7 +81,7 @@ def decode(data: bytes) -> Image.Image:
     except (ImageError, MemoryError):
         raise
     except Image.DecompressionBombError as error:
-        raise ImageError(f"the image has over {MAX_PIXELS // 10**6} megapixels; scale it down", "too_large") from error
+        raise ImageError(f"the image has over {max_pixels // 10**6} megapixels; scale it down", "too_large") from error
     except Exception as error:  # Pillow's parsers raise many types.
         raise ImageError(f"the {kind} image is damaged or incomplete; export it again", "invalid_image") from error
 
@@ -78,26 +89,47 @@ def decode(data: bytes) -> Image.Image:
 def _to_rgb(picture: Image.Image) -> Image.Image:
     if picture.mode.startswith("I"):  # Pillow would clip 16-bit gray values instead of scaling them.
         values = np.asarray(picture)
-        gray = (values >> 8).astype(np.uint8)
-        gray[values == picture.info.get("transparency", -1)] = 255
-        picture = Image.fromarray(gray)
+        key = picture.info.get("transparency")
+        picture = Image.fromarray((values >> 8).astype(np.uint8))
+        if key is not None:
+            picture.putalpha(Image.fromarray(values != key))
     if not picture.has_transparency_data:
         return picture if picture.mode == "RGB" else picture.convert("RGB")
     foreground = picture if picture.mode == "RGBA" else picture.convert("RGBA")
-    background = Image.new("RGB", picture.size, "white")
+    background = Image.new("RGB", picture.size, (_background(foreground),) * 3)
     background.paste(foreground, mask=foreground)
     return background
 
 
-def load(geometry: Geometry, cpu_s: float, memory_bytes: int) -> Callable[[bytes, Detail], list[str | np.ndarray]]:
-    """Limit this process, and return a function from a file to its framing text and tiles: uint8 [height, width, 3]."""
-    cap_memory(memory_bytes)
+def _background(picture: Image.Image) -> int:
+    """Return the gray level that hides the fewest of the visible pixels that touch the background."""
+    alpha = picture.getchannel("A")
+    touching = alpha.filter(ImageFilter.BoxBlur(1)).point(lambda value: 255 * (value < 255))
+    counts = picture.convert("L").histogram(ImageChops.darker(alpha, touching))
 
-    def prepare(data: bytes, detail: Detail) -> list[str | np.ndarray]:
+    def hidden(level: int) -> float:
+        similar = counts[max(level - MIN_CONTRAST, 0) : level + MIN_CONTRAST]
+        return max(sum(similar), MAX_HIDDEN_SHARE * sum(counts))
+
+    return min(BACKGROUNDS, key=hidden)
+
+
+def load(geometry: Geometry, cpu_s: float, memory_bytes: int) -> Callable[[bytes, Detail | None], object]:
+    """Limit this process, and return a function from a file to its framing text and tiles: uint8 [height, width, 3].
+
+    Without a detail, that function returns `ImageOutline.parts`.
+    """
+    cap_memory(memory_bytes)
+    Image.MAX_IMAGE_PIXELS = MAX_JPEG_PIXELS
+    AvifImagePlugin.DEFAULT_MAX_THREADS = 1  # Each thread's stack would count against the memory limit.
+
+    def prepare(data: bytes, detail: Detail | None) -> object:
         limit_cpu_time(cpu_s, 3)
         try:
-            parts = layout(decode(data), geometry, detail)
-            return [part if isinstance(part, str) else np.array(part) for part in parts]
+            picture = decode(data)
+            if detail is None:
+                return {each: outline(picture, geometry, each) for each in get_args(Detail)}
+            return [part if isinstance(part, str) else np.array(part) for part in layout(picture, geometry, detail)]
         finally:
             limit_cpu_time(0, 0)
 

@@ -18,11 +18,11 @@ from dsdpmodels.files._settings import MALFORMED
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpsystem._install import install_command
 
-from ._base import DECODE_CPU_S, DECODE_MEMORY_BYTES, MAX_FILE_BYTES, Detail, EncodedImage, ImageError
-from ._config import Geometry, folder_geometry, projector_geometry
+from ._base import DECODE_CPU_S, DECODE_MEMORY_BYTES, MAX_FILE_BYTES, Detail, EncodedImage, ImageError, ImageOutline
+from ._config import Geometry, folder_geometry, hidden_size, projector_geometry
 from ._files import EncoderFiles, fetch_from_hub, fetch_from_peers, find_encoder, has_tower, image_family, is_download
 
-WORKER_BYTES = 500 << 20
+WORKER_BYTES = 800 << 20
 """Estimated memory of both worker processes, without the weights."""
 
 
@@ -100,25 +100,34 @@ class ImageEncoder:
     def __init__(self, files: EncoderFiles, geometry: Geometry, text: Path, compute: Compute) -> None:
         self.marker = geometry.family.marker
         """What the chat template writes for one image. `EncodedImage.tokens` replaces it."""
+        self._text = text
         self._decoder = _LazyWorker("_decode", geometry, DECODE_CPU_S, DECODE_MEMORY_BYTES)
         self._encoder = _LazyWorker("_worker", files, geometry, text, compute)
 
     def encode(self, data: bytes, detail: Detail = "auto") -> EncodedImage:
         """Encode an image file. Raises ImageError.
 
-        :param detail: "auto" gives one tile or about 256 rows, and "high" the model's own default resolution.
+        :param detail: "low" gives one tile or about 256 rows, and "high" the model's own default resolution.
+            "auto" is "low" unless that would destroy fine detail, such as small print.
         """
-        if len(data) > MAX_FILE_BYTES:
-            raise ImageError(f"the image file has over {MAX_FILE_BYTES // 10**6} MB; scale it down", "too_large")
-        try:
-            parts = self._decoder.call(data, detail)
-        except BackendError as error:
-            limits = f"{DECODE_CPU_S:g} s and {DECODE_MEMORY_BYTES >> 30} GB"
-            raise ImageError(f"the image cannot be decoded within {limits}; scale it down", "too_large") from error
+        parts = self._decode(data, detail)
         try:
             return self._encoder.call(parts)
         except BackendError as error:
             raise ImageError(f"the image encoder failed: {error}") from error
+
+    def outline(self, data: bytes) -> ImageOutline:
+        """Decode an image file, and return its shape at each detail. Raises ImageError."""
+        return ImageOutline(self._decode(data, None), hidden_size(self._text), self.marker)
+
+    def _decode(self, data: bytes, detail: Detail | None) -> Any:
+        if len(data) > MAX_FILE_BYTES:
+            raise ImageError(f"the image file has over {MAX_FILE_BYTES // 10**6} MB; scale it down", "too_large")
+        try:
+            return self._decoder.call(data, detail)
+        except BackendError as error:
+            limits = f"{DECODE_CPU_S:g} s and {DECODE_MEMORY_BYTES >> 30} GB"
+            raise ImageError(f"the image cannot be decoded within {limits}; scale it down", "too_large") from error
 
     def close(self) -> None:
         """End the worker processes. Running and later calls of `encode` raise ImageError."""

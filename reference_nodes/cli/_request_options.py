@@ -31,9 +31,9 @@ def add_request_options(parser: argparse.ArgumentParser, *, max_tokens: int) -> 
     )
     parser.add_argument(
         "--image-detail",
-        choices=("auto", "high"),
+        choices=("auto", "low", "high"),
         default="auto",
-        help="high reads small print better, and takes more time and tokens (default: %(default)s)",
+        help="low is fastest; auto uses more for images with fine detail, such as screenshots (default: %(default)s)",
     )
     parser.add_argument(
         "--quiet", "-q", action="store_true", help="print only the response, without statistics or notes"

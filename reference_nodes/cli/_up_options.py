@@ -30,7 +30,7 @@ NEVER_SAVED = ("help", "name", "home", "json", "forget")
 """Options that are never saved, because they select the options file or apply to only one start."""
 CONFLICTS = (
     ("api-key", "api-key-file"),
-    *((option, "no-http") for option in ("http", "public-url", "remember", "allow-origin")),
+    *((option, "no-http") for option in ("http", "public-url", "remember", "allow-origin", "image-detail")),
 )
 """Pairs of conflicting options. Passing one removes the other from the saved options."""
 CLUSTER_OPTIONS = ("model", "draft-model", "roles", "peer", "advertise")

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import shutil
 import sys
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from dsdproto.registry import MAX_RETENTION_S
-from dsdpsystem._processes import split
 from reference_nodes._display.overview import share_text
 from reference_nodes._local.text_files import decode, lines, typed
 from reference_nodes.cli._chat_input import FENCE, question, starts_literally
@@ -171,21 +168,26 @@ class Chat:
         return True
 
     def _send(self, text: str) -> None:
+        from reference_nodes.cli._dropped_images import with_dropped_images
         from reference_nodes.text._images import content_of
 
-        if self._images and not self._args.quiet:
+        try:
+            parts = with_dropped_images(text, self._args.image_detail, sys.stdin.isatty(), "/image FILE")
+        except UsageError as error:
+            say(str(error))
+            self.unanswered += 1
+            return
+        content = content_of([*self._images, *parts])
+        if not isinstance(content, str) and not self._args.quiet:
             say("encoding images...")
-        content = content_of([*self._images, text])
         self._images = []  # A rejected image must not fail later messages too.
         self._ask([*self.messages, {"role": "user", "content": content}])
 
     def _attach(self, text: str) -> None:
+        from reference_nodes.cli._dropped_images import split_paths
         from reference_nodes.text._images import load_image
 
-        paths = [text.strip('"')]
-        if not os.path.exists(os.path.expanduser(paths[0])):
-            with suppress(ValueError):  # A terminal quotes the paths of dropped files as a shell would.
-                paths = split(text)
+        paths, message = split_paths(text)
         try:
             added = [load_image(path, self._args.image_detail) for path in paths]
         except UsageError as error:
@@ -195,6 +197,8 @@ class Chat:
         self._images = self._images + added if added else []
         if not self._args.quiet:
             say(f"attached to the next message: {', '.join(image.name for image in self._images) or 'nothing'}")
+        if message:
+            self._send(message)
 
     def _set_reasoning(self, value: str) -> None:
         if not re.fullmatch("on|off|[0-9]{1,9}", value):

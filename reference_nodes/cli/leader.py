@@ -26,6 +26,7 @@ from reference_nodes._display.names import drafter_names, peer_status
 from reference_nodes._display.overview import tokenizer_advice
 from reference_nodes._display.status_view import StatusView
 from reference_nodes._local.terminal_output import Styled, echo
+from reference_nodes.cli._dropped_images import with_dropped_images
 from reference_nodes.cli._request_options import gather_voters, request_of
 from reference_nodes.cli._response_display import document, report_cutoff, report_stall, summary_text, wire_bytes
 from reference_nodes.cli.network import client_config
@@ -77,7 +78,11 @@ class Leader:
         args, link = self.args, self.link
         messages = prompt.messages or (("user", prompt.text),)
         turns: list[dict[str, Any]] = [{"role": role, "content": content} for role, content in messages]
-        turns[-1]["content"] = content_of([*images, turns[-1]["content"]])
+        parts = [turns[-1]["content"]]
+        if not prompt.raw and hasattr(args, "image_detail"):
+            is_typed = sys.stdin.isatty() and sys.stdout.isatty() and prompt.text == getattr(args, "prompt", None)
+            parts = with_dropped_images(parts[0], args.image_detail, is_typed, "--image FILE")
+        turns[-1]["content"] = content_of([*images, *parts])
         request = replace(request_of(args, prompt.text if prompt.raw else turns), quorum=self.quorum)
         before = wire_bytes(self.node, link.number)
         if images and not (args.json or args.quiet):

@@ -204,6 +204,12 @@ def add_http(parser: argparse.ArgumentParser, default: str = "off") -> argparse.
     )
     http.add_argument("--api-key-file", type=Path, metavar="FILE", help="read the API key from this file")
     http.add_argument(
+        "--image-detail",
+        choices=("auto", "low", "high"),
+        help="resolution of images for which a request sets none: low is fastest, and auto uses more for images with "
+        "fine detail, such as screenshots (default: auto)",
+    )
+    http.add_argument(
         "--allow-origin",
         action="append",
         default=[],
@@ -233,7 +239,10 @@ def http_options(args: argparse.Namespace) -> HttpOptions | None:
 
     public_url = getattr(args, "public_url", None)
     origins = tuple(getattr(args, "allow_origin", ()))
+    detail = getattr(args, "image_detail", None) or "auto"
     if args.http is None:
+        if detail != "auto":
+            raise UsageError("--image-detail requires --http [HOST:]PORT")
         if origins:
             raise UsageError("--allow-origin requires --http [HOST:]PORT")
         if public_url is not None:
@@ -245,7 +254,9 @@ def http_options(args: argparse.Namespace) -> HttpOptions | None:
         return None
     host, port = parse_place(args.http)
     key = find_key(args.api_key, args.api_key_file, os.environ)
-    return HttpOptions(port, host, api_key=key, home=home_of(args), public_url=public_url, allowed_origins=origins)
+    return HttpOptions(
+        port, host, key, home=home_of(args), public_url=public_url, allowed_origins=origins, image_detail=detail
+    )
 
 
 def odd(text: str) -> int:

@@ -169,6 +169,8 @@ def _check(args: argparse.Namespace) -> None:
         raise UsageError("--public-url is for phones using the web UI, which --no-http disables")
     if args.no_http and getattr(args, "allow_origin", None):
         raise UsageError("--allow-origin is for the HTTP API, which --no-http disables")
+    if args.no_http and getattr(args, "image_detail", None):
+        raise UsageError("--image-detail is for the HTTP API, which --no-http disables")
     if not args.no_http:
         http_options(argparse.Namespace(**vars(args) | {"http": args.http or str(HTTP_PORT)}))
 

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from os import PathLike
 
 from reference_nodes.errors import UsageError
-from reference_nodes.text._images import Part, content_of, load_image
+from reference_nodes.text._images import DETAILS, ImageFile, Part, content_of, current_question, files_in, load_image
+from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Message
 
 ImageSource = str | PathLike[str] | bytes
@@ -19,7 +20,21 @@ def with_images(messages: Sequence[Message], images: object, detail: str) -> tup
     if added and not messages:
         raise UsageError("images need a message and the chat template, so they cannot be used with a raw prompt")
     last = len(messages) - 1
-    return tuple(_message(message, added if index == last else [], detail) for index, message in enumerate(messages))
+    loaded = tuple(_message(message, added if index == last else [], detail) for index, message in enumerate(messages))
+    for file in files_in(loaded[index] for index in current_question(loaded)):
+        if file.error is not None:
+            raise UsageError(file.error.text)
+    return loaded
+
+
+def _load(source: object, detail: str) -> ImageFile:
+    """Keep a file's error for later: one from an earlier turn may have been deleted since."""
+    try:
+        return load_image(source, detail)
+    except UsageError as error:
+        if detail not in DETAILS:
+            raise
+        return ImageFile(b"", "image", error=RequestError(str(error), code="invalid_image"))
 
 
 def _as_list(value: object) -> list[object]:
@@ -37,7 +52,7 @@ def _message(message: Message, added: list[object], detail: str) -> Message:
         return message
     if message.get("role") not in ("user", "tool"):
         raise UsageError("only user messages and tool results can have images")
-    content: list[Part] = [load_image(source, detail) for source in sources]
+    content: list[Part] = [_load(source, detail) for source in sources]
     content += [_part(part, detail) for part in parts]
     others = {key: value for key, value in message.items() if key != "images"}
     return {**others, "content": content_of(content)}
@@ -48,6 +63,6 @@ def _part(part: object, detail: str) -> Part:
         case str(text) | {"type": "text", "text": str(text)}:
             return text
         case {"type": "image", "image": source, **options}:
-            return load_image(source, str(options.get("detail", detail)))
+            return _load(source, str(options.get("detail", detail)))
     forms = '{"type": "text", "text": ...} or {"type": "image", "image": ...}'
     raise UsageError(f"a content part is {forms}, not {part!r:.80}")

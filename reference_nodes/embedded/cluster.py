@@ -97,7 +97,7 @@ class Cluster:
         thinking: bool | None = None,
         reasoning_budget: int | None = None,
         images: ImageSource | Sequence[ImageSource] = (),
-        image_detail: Literal["auto", "high"] = "auto",
+        image_detail: Literal["auto", "low", "high"] = "auto",
     ) -> Answer:
         """Return a streaming response, to be read with ``for`` or ``async for``.
 
@@ -131,7 +131,7 @@ class Cluster:
         :param thinking: turn reasoning on or off; None uses the chat template's default.
         :param reasoning_budget: end the reasoning after this many tokens, and answer; None means no limit.
         :param images: images for the last message, each a path or the bytes of a file. They precede its text.
-        :param image_detail: ``"high"`` reads small print better, and takes more time and tokens.
+        :param image_detail: ``"low"`` is fastest. ``"auto"`` uses more for images with fine detail.
 
         Raises :class:`dsdp.Error` for invalid arguments. Other errors are raised during iteration.
         """

@@ -18,7 +18,8 @@ from reference_nodes.http._errors import ApiError
 
 MAX_BODY = 4 << 20
 """Maximum bytes in a request body, not counting images."""
-MAX_BODY_WITH_IMAGES = 32 << 20
+MAX_BODY_WITH_IMAGES = 512 << 20
+MAX_BODY_IN_MEMORY = 32 << 20
 BODY_SECONDS = 30.0
 """Seconds to wait for the next chunk of a request body."""
 EVENTS = b"text/event-stream; charset=utf-8"
@@ -58,7 +59,8 @@ class Sender:
             (b"cache-control", b"no-store"),
             (b"x-accel-buffering", b"no"),  # otherwise nginx buffers the stream
         ]
-        await self({"type": "http.response.start", "status": 200, "headers": headers})
+        if not self.begun:  # Keep-alives may have started it.
+            await self({"type": "http.response.start", "status": 200, "headers": headers})
         if first:
             await self.more(*first)
 
@@ -116,17 +118,30 @@ async def read_body(http: Http, limit: int | None = None) -> bytes:
 
     Raises :class:`ApiError` for a body that is too large, gets no room or stops coming, and :class:`ClientGone`.
     """
+    body = bytearray()
+
+    async def write(chunk: bytes) -> None:
+        body.extend(chunk)
+
+    await copy_body(http, write, limit)
+    return bytes(body)
+
+
+async def copy_body(http: Http, write: Callable[[bytes], Awaitable[None]], limit: int | None = None) -> None:
+    """Like :func:`read_body`, but pass each chunk to ``write``, which may hold :data:`MAX_BODY_IN_MEMORY` bytes."""
     limit = MAX_BODY if limit is None else limit
+    advice = " Send fewer or smaller images." if limit >= MAX_BODY_IN_MEMORY else ""
     # Chunked encoding overrides Content-Length (RFC 9112, section 6.3).
     announced = "0" if "transfer-encoding" in http.headers else http.headers.get("content-length", "0")
-    too_large = ApiError(413, f"The body is larger than {limit} bytes, the limit here.", code="too_large")
+    too_large = ApiError(413, f"The body is larger than {limit} bytes, the limit here.{advice}", code="too_large")
     if len(announced) > 18 or int(announced) > limit:
         raise too_large
     reservation: Reservation | None = http.scope.get(SCOPE_KEY)
-    body, more = bytearray(), True
+    size = 0
+    more = True
     while more:
-        if reservation is not None and max(int(announced), len(body)) > SMALL_BODY:
-            await reservation.acquire(int(announced) or limit)
+        if reservation is not None and max(int(announced), size) > SMALL_BODY:
+            await reservation.acquire(min(int(announced) or limit, MAX_BODY_IN_MEMORY))
         message: Message | None = None
         with trio.move_on_after(BODY_SECONDS):
             message = await http.receive()
@@ -134,10 +149,11 @@ async def read_body(http: Http, limit: int | None = None) -> bytes:
             raise ApiError(408, f"No more of the request body arrived for {BODY_SECONDS:g} s.", code="timeout")
         if message["type"] == "http.disconnect":
             raise ClientGone
-        body += message.get("body", b"")
+        chunk = message.get("body", b"")
+        size += len(chunk)
         more = message.get("more_body", False)
-        if len(body) > limit:
+        if size > limit:
             raise too_large
+        await write(chunk)
     if reservation is not None:
-        reservation.release(keep=len(body))
-    return bytes(body)
+        reservation.release(keep=size)

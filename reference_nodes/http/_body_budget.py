@@ -16,7 +16,7 @@ BUDGET_BYTES = {"guest": 80 << 20, "client": 112 << 20, "owner": 128 << 20}
 HEADROOM = 4
 """A body needs this multiple of its size to be free, so that large bodies leave room for smaller ones."""
 MAX_HEADROOM_BYTES = 64 << 20
-"""Caps that requirement at twice the largest body with images, which otherwise would never fit."""
+"""Caps that requirement at twice the largest body in memory, which otherwise would never fit."""
 WAIT_TIMEOUT_S = 600.0
 SCOPE_KEY = "dsdp.body_reservation"
 """Where the ASGI scope holds a request's :class:`Reservation`."""

@@ -7,11 +7,10 @@ events, and is encoded in that API's format.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from dataclasses import replace
 from functools import partial
 from itertools import groupby, islice
-from string import ascii_letters, digits
 from typing import Any
 from urllib.parse import quote
 
@@ -21,30 +20,32 @@ from starlette.types import Receive, Scope, Send
 
 from dsdproto.registry import ErrorCode
 from reference_nodes.http._asgi import (
-    MAX_BODY,
+    MAX_BODY_IN_MEMORY,
     MAX_BODY_WITH_IMAGES,
     ClientGone,
     Sender,
+    copy_body,
     error_response,
-    read_body,
     while_connected,
 )
 from reference_nodes.http._errors import ApiError, from_request_error, from_session_failure, invalid
-from reference_nodes.http._image_parts import only_tools_have_images, with_placeholders
+from reference_nodes.http._image_parts import with_default_detail
 from reference_nodes.http._multiple_choices import generate_choices
 from reference_nodes.http._openai_responses import DONE, KEEPALIVE, ResponseBuilder, event
+from reference_nodes.http._spooled_body import SpooledBody
 from reference_nodes.http.api import Api, ResponseEncoder
 from reference_nodes.http.fields import parse_json
 from reference_nodes.http.logprobs import chat_logprobs, completion_logprobs
 from reference_nodes.http.service import Service
 from reference_nodes.http.tools import Call
 from reference_nodes.sessions import NoLeader, SessionFailed
+from reference_nodes.text._callers import current_caller
 from reference_nodes.text._continuation import ends_in_reasoning
-from reference_nodes.text._image_encoding import can_encode
-from reference_nodes.text._images import files_in
-from reference_nodes.text._model_defaults import given_in
+from reference_nodes.text._image_encoding import encode_images, plan_images
+from reference_nodes.text._images import files_in, images_in
+from reference_nodes.text._model_defaults import given_in, with_model_defaults
 from reference_nodes.text._output_decoder import OutputPart
-from reference_nodes.text._response import Item, PreparedRequest, ResponseStream, TextDelta, open_answer
+from reference_nodes.text._response import Item, PreparedRequest, ResponseStream, TextDelta, open_answer, prepare
 from reference_nodes.text._session_stream import ScoredToken
 from reference_nodes.text._thread_pools import pool_for, run_in_pool
 from reference_nodes.text.catalogue import Target
@@ -59,7 +60,6 @@ SHORT_BYTES = 1 << 15
 """A larger body is parsed off the event loop."""
 HUGE_BYTES, HUGE_OBJECTS, HUGE_AT_ONCE = 1 << 20, 1 << 14, 2
 """A body with more bytes or objects takes tens of megabytes once parsed, so each endpoint limits their concurrency."""
-BASE64_BYTES = f"{ascii_letters}{digits}+/".encode()
 IGNORED = b"dsdp-ignored"
 """Response header that lists the ignored request fields."""
 MAX_NAMED = 1000
@@ -68,6 +68,8 @@ TRUNCATED = b"dsdp-truncated"
 """Response header with the number of old messages that were dropped to fit the context."""
 QUIET_SECONDS = 15.0
 """Idle seconds after which a stream sends a keep-alive."""
+ENCODING_KEEPALIVE_S = 3.0
+"""The same while images are encoded. Until the first one, an error still gets its own status code."""
 
 
 class GenerationEndpoint:
@@ -81,6 +83,10 @@ class GenerationEndpoint:
         self._huge = trio.Semaphore(HUGE_AT_ONCE)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        with closing(SpooledBody()) as body:
+            await self._handle(scope, receive, send, body)
+
+    async def _handle(self, scope: Scope, receive: Receive, send: Send, body: SpooledBody) -> None:
         api, sender = self._api(), Sender(send)
         api.user_agent = Http(scope).headers.get("user-agent", "")
 
@@ -95,7 +101,9 @@ class GenerationEndpoint:
 
         try:
             self._service.access.check(Http(scope).headers)
-            body = await read_body(Http(scope, receive), MAX_BODY_WITH_IMAGES if api.takes_images else None)
+            # Guests may not use the disk.
+            limit = MAX_BODY_IN_MEMORY if current_caller.get().kind == "guest" else MAX_BODY_WITH_IMAGES
+            await copy_body(Http(scope, receive), body.write, limit if api.takes_images else None)
         except ClientGone:
             return
         except ApiError as error:
@@ -103,7 +111,7 @@ class GenerationEndpoint:
             return
 
         async def respond() -> None:
-            huge = _is_huge(body, len(body))
+            huge = body.size > HUGE_BYTES or _is_huge(body.read(0, body.size))
             # Only `dsdp up` loads models on demand.
             error = await catch_api_error(partial(self._load, body)) if huge and self._service.node.upkeep else None
             async with AsyncExitStack() as slot:
@@ -114,19 +122,19 @@ class GenerationEndpoint:
 
         await while_connected(receive, respond)
 
-    async def _load(self, body: bytes) -> None:
+    async def _load(self, body: SpooledBody) -> None:
         """Wait for a huge request's model to load (maybe minutes) without holding the semaphore or the parsed body."""
         async with self._huge:
-            name = (await _read(self._api(), body)).model
+            name = (await _read(self._api(), body))[0].model
         await self.find(self._api(), name)
 
     async def find(self, api: Api, name: str | None) -> Target:
         """Return the target that a request names, waiting until it is loaded. Raises :class:`RequestError`."""
         return await self._service.catalogue.find(name)
 
-    async def _serve(self, api: Api, body: bytes, sender: Sender, slot: AsyncExitStack) -> None:
-        request = await _read(api, body)
-        if not _is_huge(body, _text_bytes(body, request)):
+    async def _serve(self, api: Api, body: SpooledBody, sender: Sender, slot: AsyncExitStack) -> None:
+        request, huge = await _read(api, body)
+        if not huge:
             await slot.aclose()  # Images do not grow when parsed, and must not make long texts wait for the encoder.
         await self._respond(api, request, sender)
 
@@ -135,8 +143,7 @@ class GenerationEndpoint:
         # Optional tool calls cannot be parsed if the chat template uses an unsupported format.
         if request.tools and not request.calls.demanded and target.vocabulary.dialect.strange:
             request = replace(request, ignored=(*request.ignored, "tool_calls"))  # They may come as text.
-        if only_tools_have_images(request) and not await can_encode(self._service.node, target):
-            request = with_placeholders(request, api.field_name)
+        request = with_default_detail(request, self._service.options.image_detail)
         self._report_ignored(request, sender)
         if error := await catch_api_error(partial(self.answer, api, request, target, sender)):
             raise api.named(error)
@@ -155,11 +162,43 @@ class GenerationEndpoint:
         if changes.left_out:
             sender.headers[:] = {**dict(sender.headers), TRUNCATED: b"%d" % changes.left_out}.items()
 
+    async def _encode_images(self, api: Api, request: Request, target: Target, sender: Sender) -> Request:
+        """Return the request with its images encoded. That can take minutes, so a stream gets keep-alives."""
+        node = self._service.node
+        request = await plan_images(node, target, request)
+        # The model's defaults affect truncation, and so which images are needed.
+        complete = with_model_defaults(request, target.vocabulary)
+        if request.stream and images_in(request.messages):  # Find errors and headers before the stream starts.
+            self._report_changes(api, request, sender, await prepare(target, complete))
+        done = trio.Event()
+
+        async def encode() -> None:
+            nonlocal request
+            request = replace(request, messages=(await encode_images(node, target, complete)).messages)
+
+        async def keep_alive() -> None:
+            while True:
+                with trio.move_on_after(ENCODING_KEEPALIVE_S):
+                    await done.wait()
+                    return
+                await sender.begin_events(api.keepalive(target.name), kind=api.stream_type)
+
+        async with trio.open_nursery() as nursery:
+            if request.stream:
+                nursery.start_soon(keep_alive)
+            error = await catch_api_error(encode)
+            done.set()  # Cancelling could interrupt a write.
+        if error:
+            raise error
+        return request
+
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         """Run a request on the cluster and send the response."""
+        if request.count > 1 and not api.several:
+            raise invalid("n", "can only be 1 on this endpoint.", "unsupported_value")
+        if files_in(request.messages):
+            request = await self._encode_images(api, request, target, sender)
         if request.count > 1:
-            if not api.several:
-                raise invalid("n", "can only be 1 on this endpoint.", "unsupported_value")
             await generate_choices(lambda one, output: self.answer(api, one, target, output), request, sender)
             return
         async with open_answer(self._service.node, target, request) as answer:
@@ -181,32 +220,26 @@ def with_unapplied(api: Api, request: Request, unapplied: Iterable[Unapplied]) -
     return replace(request, ignored=(*request.ignored, *dict.fromkeys(names)))
 
 
-def _is_huge(body: bytes, size: int) -> bool:
-    return size > HUGE_BYTES or body.count(b"{") > HUGE_OBJECTS
+def _is_huge(body: bytes) -> bool:
+    return len(body) > HUGE_BYTES or body.count(b"{") > HUGE_OBJECTS
 
 
-def _text_bytes(body: bytes, request: Request) -> int:
-    """Estimate a body's size without its images. Base64 adds a third to them, and JSON escapes may add more."""
-    return len(body) - sum(len(file.data) for file in files_in(request.messages)) * 3 // 2
+async def _read(api: Api, body: SpooledBody) -> tuple[Request, bool]:
+    """Return the parsed request, and whether it is huge even without its images."""
 
+    def parse(text: bytes) -> Request:
+        document = parse_json(text)
+        return replace(api.read(document), given=given_in(document))
 
-def _check_text_size(size: int) -> None:
-    if size > MAX_BODY:
-        raise ApiError(413, f"The body has over {MAX_BODY} bytes besides images, the limit here.", code="too_large")
-
-
-async def _read(api: Api, body: bytes) -> Request:
-    def read() -> Request:
-        if len(body) > MAX_BODY:  # Bound the number of JSON values before parsing them.
-            _check_text_size(len(body.translate(None, BASE64_BYTES)))
-        document = parse_json(body)
-        request = api.read(document)
-        _check_text_size(_text_bytes(body, request))
-        return replace(request, given=given_in(document))
-
+    if body.size > HUGE_BYTES:
+        request, text = await run_in_pool(pool_for(body.size), partial(body.parse, parse))
+        return request, _is_huge(text)
+    text = body.read(0, body.size)
     # Parsing a large body or analyzing schema alternatives would block the event loop.
-    schemas = len(body) <= MAX_BODY and (b'"oneOf"' in body or b'"$ref"' in body)
-    return await run_in_pool(pool_for(len(body), schemas), read) if schemas or len(body) > SHORT_BYTES else read()
+    schemas = b'"oneOf"' in text or b'"$ref"' in text
+    if schemas or len(text) > SHORT_BYTES:
+        return await run_in_pool(pool_for(len(text), schemas), partial(parse, text)), _is_huge(text)
+    return parse(text), False
 
 
 def _ignored_header(names: Iterable[str]) -> bytes:

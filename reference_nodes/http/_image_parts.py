@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from reference_nodes.http._errors import invalid
+from reference_nodes.http._errors import from_request_error
+from reference_nodes.http._spooled_body import claim_image
 from reference_nodes.http.fields import Fields, checked
-from reference_nodes.text._images import DETAILS, ImageFile, decode_inline, files_in, is_url, replace_files
-from reference_nodes.text.request import Request
+from reference_nodes.text._images import (
+    DETAILS,
+    ImageFile,
+    current_question,
+    decode_inline,
+    files_in,
+    is_url,
+    replace_images,
+)
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.request import Message, Request
 
 IMAGE_TYPES = ("image_url", "input_image", "image")
 """The type of an image part in Chat Completions, Responses and Messages."""
@@ -30,7 +40,7 @@ def read_image_part(part: Fields, kind: str) -> ImageFile:
         source = Fields(part.need("source", dict), part.name("source"))
         source.accept("type", "base64")
         # The decoder detects the format, whichever of these the client names.
-        source.accept("media_type", "image/jpeg", "image/png", "image/gif", "image/webp")
+        source.accept("media_type", "image/jpeg", "image/png", "image/gif", "image/webp", "image/avif")
         field = "url" if source.has("url") else "data"
     elif isinstance(part.left.get("image_url"), dict):
         source = part.options("image_url")
@@ -40,13 +50,15 @@ def read_image_part(part: Fields, kind: str) -> ImageFile:
         source = part
         field = "image_url"
     if source.has("file_id"):
-        text = "is not supported: no files are stored here; send the image itself, in base64."
-        raise invalid(source.name("file_id"), text, "unsupported_value")
+        source.discard("file_id", "type", field)
+        text = "is not supported: no files are stored here; send the image itself, in base64"
+        return _unreadable(source.name("file_id"), kind, text, "unsupported_value")
     return _decode(source.need(field, str), source.name(field), detail, kind)
 
 
 def read_image_list(message: Fields) -> list[ImageFile]:
     """Consume Ollama's ``images``. Raises :class:`ApiError`."""
+    message.accept("images", "", {}, False, 0)
     items = message.take("images", list) or []
     return [_decode(item, message.name(f"images[{index}]")) for index, item in enumerate(items)]
 
@@ -54,18 +66,24 @@ def read_image_list(message: Fields) -> list[ImageFile]:
 def _decode(value: object, name: str, detail: str = "auto", kind: str = "image") -> ImageFile:
     text = checked(value, str, name)
     try:
-        return ImageFile(decode_inline(text), name, DETAILS[detail], kind)
+        return ImageFile(claim_image(text) or decode_inline(text), name, DETAILS[detail], kind)
     except ValueError as error:
-        raise invalid(name, f"{error}.", "unsupported_value" if is_url(text) else "invalid_image") from error
+        return _unreadable(name, kind, str(error), "unsupported_value" if is_url(text) else "invalid_image")
 
 
-def only_tools_have_images(request: Request) -> bool:
-    return {message["role"] for message in request.messages if files_in([message])} == {"tool"}
+def _unreadable(name: str, kind: str, problem: str, code: str) -> ImageFile:
+    return ImageFile(b"", name, kind=kind, error=RequestError(f"`{name}` {problem}.", param=name, code=code))
 
 
-def with_placeholders(request: Request, field_name: Callable[[str], str]) -> Request:
-    """Replace each image by its type and report it as ignored, so that an agent can continue on a text-only model."""
+def check_current_images(messages: Sequence[Message]) -> None:
+    """Raise :class:`ApiError` for an unreadable image in the current question, before a model is loaded for it."""
+    for file in files_in(messages[index] for index in current_question(messages)):
+        if file.error is not None:
+            raise from_request_error(file.error)
+
+
+def with_default_detail(request: Request, detail: str) -> Request:
+    """Apply the server's setting to the images whose detail is ``auto``."""
     files = files_in(request.messages)
-    ignored = [f"{field_name(file.name.partition('.')[0])}:{file.kind}" for file in files]
-    messages = replace_files(request.messages, [f"[{file.kind}]" for file in files])
-    return replace(request, messages=messages, ignored=(*request.ignored, *ignored))
+    changed = [replace(file, detail=DETAILS[detail]) if file.detail == "auto" else file for file in files]
+    return replace(request, messages=replace_images(request.messages, changed))

@@ -32,7 +32,9 @@ def read_variables(fields: Fields) -> dict[str, Any]:
 def _document(index: int, value: object) -> dict[str, Any]:
     if isinstance(value, str):
         return {"doc_id": index + 1, "text": value}
-    document = dict(checked(value, dict, f"documents[{index}]"))
+    if not isinstance(value, dict):
+        raise invalid("documents", f"must contain strings or objects, but entry {index} is neither.", "invalid_type")
+    document = dict(value)
     for name in TEXT_FIELDS:
         if name in document and "text" not in document:
             document["text"] = document.pop(name)

@@ -15,7 +15,9 @@ CONTENT = MEDIA | {
 }  # fmt: skip
 """Fields that would change the answer wherever they appear."""
 PROVIDER_ONLY = ("web_search", "image_generation", "tool_search", "advisor", "server_tool_use", "redacted_thinking")
-"""Type prefixes of the hosted tools that coding agents add unasked, and of history that only a provider can use."""
+"""Type prefixes of history that only a provider can use."""
+DATA_SOURCES = ("file_search", "mcp")
+"""Type prefixes of the hosted tools that supply the user's own data. Without them, the model would invent it."""
 MAX_REPORTED = 1000
 SUPPORTED_MEDIA = "models read only text, and images in the user messages and tool results of a chat."
 
@@ -24,7 +26,7 @@ def ignored_fields(fields: Fields) -> tuple[str, ...]:
     """Return the paths of all that the parsers left unread. Raises :class:`ApiError` if any of it is content."""
     paths: list[str] = []
     for path, name, value in fields.tracked.leftovers():
-        if value and name in CONTENT:
+        if value and name in CONTENT and isinstance(value, str | list | dict):
             advice = f" here; {SUPPORTED_MEDIA}" if name in MEDIA else " here; omit it."
             raise invalid(path, f"is not supported{advice}", "unsupported_parameter")
         if len(paths) < MAX_REPORTED:
@@ -32,16 +34,22 @@ def ignored_fields(fields: Fields) -> tuple[str, ...]:
     return tuple(paths)
 
 
+def skip_content(message: Fields) -> None:
+    """Report the unread content of an earlier message. Rejecting it would block every later turn."""
+    for name in sorted(CONTENT & message.left.keys()):
+        message.ignore(name)
+
+
 def skip_tool(tool: Fields, kind: str) -> None:
-    """Report a tool of an unsupported type if it is :data:`PROVIDER_ONLY`. Otherwise raise :class:`ApiError`."""
-    if not kind.startswith(PROVIDER_ONLY):
+    """Report a tool of an unsupported type. Raises :class:`ApiError` for :data:`DATA_SOURCES`."""
+    if kind.startswith(DATA_SOURCES):
         text = f"is {kind!r}, which is not supported; omit the tool, or define it as a function with a schema."
         raise invalid(tool.name("type"), text, "unsupported_value")
     tool.skip(kind)
 
 
 def skip_item(item: Fields, kind: str) -> None:
-    """Like :func:`skip_tool`, for an item of the conversation. An empty one is also only reported."""
+    """Report an unsupported item of the conversation if it is empty or :data:`PROVIDER_ONLY`, or raise ApiError."""
     if not kind.startswith(PROVIDER_ONLY) and item.left.keys() - {"id", "status"}:
         text = f"is {kind!r}, which is not supported; omit the item, or send its content as text."
         raise invalid(item.name("type"), text, "unsupported_value")

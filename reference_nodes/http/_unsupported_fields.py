@@ -20,6 +20,8 @@ HINTS = (
     "models", "priority", "id_slot", "slot_id", "num_ctx", "n_ctx", "n_keep", "n_discard", "truncation_length",
     "max_context_length", "max_tokens_second", "t_max_prompt_ms", "server_timeout_minutes", "num_keep", "num_batch",
     "num_gpu", "main_gpu", "num_thread", "draft_num_predict", "n_cache_reuse", "speed",
+    "cache_prompt", "prediction", "provider", "route", "verbosity", "timings_per_token", "return_progress", "shift",
+    "truncate",
     # Meant for the client's own library.
     "timeout", "request_timeout", "max_retries", "num_retries",
     # No effect without another field, which is rejected explicitly.

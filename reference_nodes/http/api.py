@@ -8,7 +8,7 @@ from typing import Any
 
 from reference_nodes.http._asgi import EVENTS, Sender
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http._openai_responses import event
+from reference_nodes.http._openai_responses import KEEPALIVE, event
 from reference_nodes.http.tools import Call
 from reference_nodes.http.translation import Translation
 from reference_nodes.text._response import ResponseStream
@@ -25,6 +25,8 @@ class Api(ABC):
     takes_images = False
     """Whether a body may have images, and so exceed the usual size limit."""
     user_agent = ""
+    stream_type = EVENTS
+    """The content type of a stream."""
 
     @abstractmethod
     def read(self, document: object) -> Request:
@@ -49,6 +51,10 @@ class Api(ABC):
     def in_stream(self, error: ApiError) -> bool:
         """Return whether to report an error as a stream event even though no stream has started."""
         return False
+
+    def keepalive(self, model: str) -> bytes:
+        """Return bytes that clients skip, even before a stream's first event."""
+        return KEEPALIVE
 
     def broken_off(self, error: ApiError) -> bytes:
         """Return the final bytes of a stream that an error interrupts."""

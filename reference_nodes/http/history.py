@@ -12,11 +12,12 @@ from typing import Any
 
 from dsdpmodels.files._chat.normalize import match_results
 from reference_nodes.http._errors import invalid
-from reference_nodes.http._image_parts import IMAGE_TYPES, read_image_list, read_image_part
-from reference_nodes.http._unsupported import SUPPORTED_MEDIA
+from reference_nodes.http._image_parts import IMAGE_TYPES, check_current_images, read_image_list, read_image_part
+from reference_nodes.http._misplaced import with_top_level_content
+from reference_nodes.http._unsupported import SUPPORTED_MEDIA, skip_content
 from reference_nodes.http.fields import Fields, checked
 from reference_nodes.http.tools import read_call, read_calls
-from reference_nodes.text._images import Part, content_of
+from reference_nodes.text._images import Part, content_of, current_question
 from reference_nodes.text.request import Message, ResponsePrefix
 
 ROLES = {
@@ -36,8 +37,11 @@ REASONING = ("reasoning_content", "reasoning", "thinking")
 
 def read_messages(given: Sequence[object], where: str = "messages") -> tuple[Message, ...]:
     """Return messages with ``role``, ``content`` and other fields that templates may use. Raises :class:`ApiError`."""
-    last = len(given) - 1
-    messages = [_message(item, f"{where}[{number}]", number == last) for number, item in enumerate(given)]
+    entries = [Fields(item, f"{where}[{number}]") for number, item in enumerate(given)]
+    messages = [_message(entry, entry is entries[-1]) for entry in entries]
+    check_current_images(messages)
+    for entry in entries[: current_question(messages).start]:
+        skip_content(entry)
     return tuple(_with_names(_merge_reasoning(messages)))
 
 
@@ -46,7 +50,8 @@ def read_conversation(fields: Fields) -> tuple[tuple[Message, ...], ResponsePref
     given = fields.need("messages", list)
     if not given:
         raise invalid("messages", "is empty.")
-    messages = read_messages(given)
+    messages = with_top_level_content(fields, read_messages(given))
+    check_current_images(messages)
     if not (fields.take("continue_final_message", bool) or any(map(given[-1].get, CONTINUE_FIELDS))):
         return messages, None
     if fields.take("add_generation_prompt", bool):
@@ -74,8 +79,7 @@ def _merge_reasoning(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return merged[::-1]
 
 
-def _message(value: object, where: str, is_last: bool) -> dict[str, Any]:
-    fields = Fields(value, where)
+def _message(fields: Fields, is_last: bool) -> dict[str, Any]:
     role = fields.choose("role", tuple(ROLES), "")
     if not role:
         raise invalid(fields.name("role"), "is missing.", "missing_required_parameter")
@@ -101,6 +105,9 @@ def _message(value: object, where: str, is_last: bool) -> dict[str, Any]:
     if found["role"] in ("user", "tool"):
         parts = _read_parts(content, fields.name("content"), images=True)
         found["content"] = content_of([*read_image_list(fields), *parts])
+    elif role == "assistant" and isinstance(content, list):
+        name = fields.name("content")
+        found["content"] = text_of([_without_image(part) for part in content], name)
     else:
         found["content"] = text_of(content, fields.name("content"))
     for key in CONTINUE_FIELDS:
@@ -111,6 +118,14 @@ def _message(value: object, where: str, is_last: bool) -> dict[str, Any]:
         if role == "assistant" and found["content"]:  # Another model produced them alongside its text.
             fields.ignore(key)
     return found
+
+
+def _without_image(part: object) -> object:
+    """Replace and report an image that another model generated."""
+    if not (isinstance(part, dict) and part.get("type") in IMAGE_TYPES):
+        return part
+    Fields(part).skip(part["type"])
+    return f"[{part['type']}]"
 
 
 def text_of(value: object, name: str) -> str:

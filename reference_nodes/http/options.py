@@ -63,8 +63,12 @@ class HttpOptions:
     """Called with the name of each new guest."""
     allowed_origins: tuple[str, ...] = ()
     """Origins that may use a server without an API key. ``*`` may replace the port, the host or the whole origin."""
+    image_detail: str = "auto"
+    """The detail of images for which a request sets none: ``auto``, ``low`` or ``high``."""
 
     def __post_init__(self) -> None:
+        if self.image_detail not in ("auto", "low", "high"):
+            raise ConfigError(f"{self.image_detail!r} is not a valid image detail.", "Use auto, low or high.")
         if self.api_key is None and self.host.lower() != "localhost" and not is_loopback(self.host):
             raise ConfigError(
                 f"HTTP at {self.host} can be reached from other machines, and there is no API key.",

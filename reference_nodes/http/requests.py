@@ -142,13 +142,15 @@ def _check_foreign(fields: Fields) -> None:
     """Consume other servers' fields that ask for nothing. Raises :class:`ApiError` for those that affect the output."""
     fields.discard(*LABELS)
     fields.accept("cache_prompt", True)
+    for name in (*KNOWN, *EQUIVALENTS):
+        fields.accept(name, "", [], *(() if name == "web_search_options" else ({},)))  # That object is a switch.
     for alias, name in EQUIVALENTS.items():
         fields.accept(alias, fields.tracked.get(name))
     for name, neutral in NO_OP_VALUES.items():
         fields.accept(name, *neutral)
         if fields.has(name):
             raise invalid(name, "is not supported; omit it.", "unsupported_parameter")
-    unknown = {name: value for name, value in fields.left.items() if name not in HINTS}
+    unknown = {name: value for name, value in fields.left.items() if name not in HINTS and value not in ("", [], {})}
     if len(unknown) > MAX_UNKNOWN:
         text = f"The request has {len(unknown)} unknown fields; at most {MAX_UNKNOWN} are ignored."
         raise ApiError(400, text, code="unsupported_parameter")

@@ -10,7 +10,7 @@ from reference_nodes.http._asgi import Verbatim
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import skip_tool
-from reference_nodes.http.fields import Fields
+from reference_nodes.http.fields import Fields, agreed
 from reference_nodes.text._nesting import deeper_than
 from reference_nodes.text._reasoning import split_reasoning
 from reference_nodes.text._tool_grammars import ToolSettings
@@ -67,10 +67,11 @@ def _tool(fields: Fields, strict: set[str], eager: set[str]) -> Tool | None:
         strict.add(name)
     if function.take("eager_input_streaming", bool):
         eager.add(name)
+    schemas = {function.name(key): unwrap(function.take(key, dict)) or None for key in ("parameters", "input_schema")}
     found = {
         "name": name,
         "description": function.take("description", str) or "",
-        "parameters": unwrap(function.take("parameters", dict)) or {"type": "object", "properties": {}},
+        "parameters": agreed(schemas) or {"type": "object", "properties": {}},
     }
     return {"type": "function", "function": found}
 

@@ -1,16 +1,20 @@
-"""Encode a request's images for its target, before the prompt is built."""
+"""Plan and encode a request's images for its target. Only those of the current question can fail the request."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
-from dsdpmodels._vision import ImageError, image_support
+from dsdpmodels._vision import ImageError, ImageOutline, image_support
 from dsdpmodels.base import BackendError, ModelError
-from dsdproto.registry import DEFAULT_RETENTION_S
+from dsdproto.registry import DEFAULT_RETENTION_S, MAX_IMAGES
 from reference_nodes.running import Node
 from reference_nodes.text._domains import cache_domain
+from reference_nodes.text._image_plan import Attachment, apply_plan, attachments_of
 from reference_nodes.text._image_pool import ImagePool
-from reference_nodes.text._images import PromptImage, files_in, fit_contract, num_image_tokens, replace_files
+from reference_nodes.text._images import ImageFile, files_in, images_in, replace_images
+from reference_nodes.text._prompt import TOO_LONG, build_prompt
+from reference_nodes.text._thread_pools import pool_for, run_in_pool, size_of_request
 from reference_nodes.text.catalogue import Target, announced_targets
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Request
@@ -24,6 +28,8 @@ IMAGE_ERRORS = {
     "failed": "encoder_failed",
 }
 """The request's error code for each reason of an `ImageError`."""
+MAX_DECODED = 3 * MAX_IMAGES
+"""Bounds the work for one request. Older images could not be part of its prompt anyway."""
 
 _pools: dict[Node, ImagePool] = {}
 
@@ -56,33 +62,71 @@ def reads_images(node: Node, target: Target) -> bool:
     return image_support(target.vocabulary.files).state in ("ready", "not_downloaded")
 
 
-async def can_encode(node: Node, target: Target) -> bool:
-    """Return whether a request may have images, after downloading the encoder if needed."""
-    return not _verifiers_refuse(node, target) and await _pool(node).can_open(target.vocabulary)
+async def plan_images(node: Node, target: Target, request: Request) -> Request:
+    """Decode the request's files, and decide how each enters the prompt. Raises :class:`RequestError`."""
+    if not files_in(request.messages):
+        return request
+    attachments = list(attachments_of(request.messages))
+    required = [each for each in attachments if each.required]
+    if len(required) > MAX_IMAGES:
+        raise RequestError(f"A message can have {MAX_IMAGES} images. Send fewer.", param="messages", code=TOO_LONG)
+    # Skipping in steps keeps the prefix stable.
+    num_skipped = max(len(attachments) - MAX_DECODED + MAX_IMAGES, 0) // MAX_IMAGES * MAX_IMAGES
+    for attachment in (*required, *(each for each in attachments[num_skipped:] if not each.required)):
+        try:
+            attachment.outline = await _outline(node, target, request, attachment)
+        except RequestError as error:
+            as_text = error.code == UNSUPPORTED and attachment.file.typed_path
+            if error.code == "overloaded" or (attachment.required and not as_text):
+                raise
+            unsupported = f"{target.name} cannot read images here"
+            attachment.problem = unsupported if error.code == UNSUPPORTED else error.text.rstrip(".")
+    # `dsdp run` leaves the length check to the leader, so its target has no limit.
+    contexts = [offer.max_context for offer in announced_targets(node) if offer.name == target.name]
+    target = replace(target, max_context=min(target.max_context, max(contexts, default=target.max_context)))
+    return await run_in_pool(pool_for(size_of_request(request)), partial(apply_plan, target, request, attachments))
+
+
+async def _outline(node: Node, target: Target, request: Request, attachment: Attachment) -> ImageOutline:
+    file = attachment.file
+    if file.error is not None:
+        raise file.error
+    if _verifiers_refuse(node, target) or not (attachment.required or await _pool(node).can_open(target.vocabulary)):
+        text = f"{target.name} does not read images on this cluster. Remove them, or choose a model with `dsdp models`."
+        raise RequestError(text, param=file.name, code=UNSUPPORTED)
+    try:
+        return await _pool(node).outline(target.vocabulary, file, *_cache_scope(node, request))
+    except (ModelError, BackendError) as error:
+        raise _request_error(file, error) from error
 
 
 async def encode_images(node: Node, target: Target, request: Request) -> Request:
-    """Return the request with each `ImageFile` replaced by a `PromptImage`. Raises :class:`RequestError`."""
-    files = files_in(request.messages)
-    if not files:
-        return request
-    if _verifiers_refuse(node, target):
-        text = f"{target.name} does not read images on this cluster. Remove them, or choose a model with `dsdp models`."
-        raise RequestError(text, param=files[-1].name, code=UNSUPPORTED)
+    """Plan the request's images, and encode those that truncation keeps. Raises :class:`RequestError`."""
+    request = await plan_images(node, target, request)
+    images = images_in(request.messages)
+    while any(image.pending for image in images):
+        prompt = await run_in_pool(pool_for(size_of_request(request)), partial(build_prompt, target, request))
+        needed = {tile.digest for tile in prompt.images if tile.data is None}
+        if not needed:
+            break
+        for index, image in reversed(list(enumerate(images))):
+            if (file := image.pending) and file.digest in needed:
+                try:
+                    images[index] = await _pool(node).encode(target.vocabulary, file, *_cache_scope(node, request))
+                except (ModelError, BackendError) as error:
+                    raise _request_error(file, error) from error
+        request = replace(request, messages=replace_images(request.messages, images))
+    return request
+
+
+def _request_error(file: ImageFile, error: Exception) -> RequestError:
+    code = IMAGE_ERRORS[error.reason if isinstance(error, ImageError) else "failed"]
+    return RequestError(f"Cannot use `{file.name}`: {str(error).rstrip('.')}.", param=file.name, code=code)
+
+
+def _cache_scope(node: Node, request: Request) -> tuple[bytes | None, float]:
+    """Return the cache domain of a request's images, and their retention in seconds."""
     domain = cache_domain(node, request.cache_salt, request.guest)
     asked_s = DEFAULT_RETENTION_S if request.guest else max(request.retention_s or 0, DEFAULT_RETENTION_S)
-    retention_s = min(max(asked_s, 0 if request.guest else node.config.retention_s), node.config.max_retention_s)
-    images: list[PromptImage] = []
-    for file in reversed(files):
-        try:
-            images.insert(0, await _pool(node).encode(target.vocabulary, file, domain, retention_s))
-        except (ModelError, BackendError) as error:
-            code = IMAGE_ERRORS[error.reason if isinstance(error, ImageError) else "failed"]
-            text = f"Cannot use `{file.name}`: {str(error).rstrip('.')}."
-            raise RequestError(text, param=file.name, code=code) from error
-        if not fit_contract(images) or num_image_tokens(images) >= target.max_context:
-            break
-    # Older images cannot be part of a prompt that fits. Truncation needs only an estimate of their size.
-    estimate = replace(images[0], tiles=tuple(replace(tile, data=None) for tile in images[0].tiles))
-    skipped = [estimate] * (len(files) - len(images))
-    return replace(request, messages=replace_files(request.messages, skipped + images))
+    retention_s = min(asked_s, node.config.max_retention_s)
+    return domain, retention_s

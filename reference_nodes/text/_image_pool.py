@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Hashable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import trio
 
-from dsdpmodels._vision import ImageEncoder, open_encoder
+from dsdpmodels._vision import Detail, ImageEncoder, ImageError, ImageOutline, open_encoder
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from reference_nodes.text._callers import FairThreads, current_caller
@@ -20,16 +20,20 @@ from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 
 CACHE_BYTES = 256 << 20
-MAX_CACHED = 1024
+MAX_CACHED = 2048
+"""An image usually has two entries: its outline and its rows."""
 MAX_QUEUED = 16
 """Images that may wait for each kind of caller, so that guests cannot fill the owner's queue."""
 IDLE_CLOSE_S = 300.0
 SWEEP_INTERVAL_S = 10.0
 
+_Result = PromptImage | ImageOutline | ImageError
+"""The error of a bad file is cached too, since its chat sends it again on every turn."""
+
 
 @dataclass(slots=True)
 class _Entry:
-    image: PromptImage
+    image: _Result
     size: int
     expires: float
 
@@ -44,12 +48,12 @@ class _Model:
 
 @dataclass(slots=True)
 class _Job:
-    """The encoding of one image, shared by all requests that need it."""
+    """The decoding or encoding of one image, shared by all requests that need it."""
 
     vocabulary: Vocabulary
     caller_kind: str
     num_waiting: int = 0
-    result: PromptImage | Exception | None = None
+    result: _Result | Exception | None = None
     done: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
@@ -64,6 +68,7 @@ class ImagePool:
         self._compute = compute
         self._nursery = nursery
         self._threads = FairThreads(1)
+        self._decoder_threads = FairThreads(1)
         self._models: dict[Vocabulary, _Model] = {}
         self._jobs: dict[Hashable, _Job] = {}
         self._cache: dict[Hashable, _Entry] = {}
@@ -118,11 +123,28 @@ class ImagePool:
 
         Raises ModelError, BackendError, and :class:`RequestError` if the queue is full.
         """
-        key = (domain, weakref.ref(vocabulary), file.detail, file.digest)
+        image = await self._get(vocabulary, file, file.detail, domain, retention_s)
+        assert isinstance(image, PromptImage)
+        return image
+
+    async def outline(
+        self, vocabulary: Vocabulary, file: ImageFile, domain: bytes | None, retention_s: float
+    ) -> ImageOutline:
+        """Like :meth:`encode`, but only decode the file, without waiting for the encoder."""
+        outline = await self._get(vocabulary, file, None, domain, retention_s)
+        assert isinstance(outline, ImageOutline)
+        return outline
+
+    async def _get(
+        self, vocabulary: Vocabulary, file: ImageFile, detail: Detail | None, domain: bytes | None, retention_s: float
+    ) -> PromptImage | ImageOutline:
+        key = (domain, weakref.ref(vocabulary), detail, file.digest)
         entry = self._cache.get(key)
         image = entry.image if entry and entry.expires > trio.current_time() else None
         while image is None:  # A job has no result if its last request left just before this one joined.
-            job = self._jobs.get(key) or self._submit(key, vocabulary, file, retention_s)
+            if callable(file.data) and key not in self._jobs:  # The job may outlive the body of this request.
+                file = replace(file, data=await trio.to_thread.run_sync(file.read))
+            job = self._jobs.get(key) or self._submit(key, vocabulary, file, detail, retention_s)
             job.num_waiting += 1
             try:
                 await job.done.wait()
@@ -134,36 +156,46 @@ class ImagePool:
                 raise job.result
             image = job.result
         self._store(key, image, retention_s)
+        if isinstance(image, ImageError):
+            raise ImageError(str(image), image.reason)  # A traceback would keep the request in the cache.
         return image
 
-    def _submit(self, key: Hashable, vocabulary: Vocabulary, file: ImageFile, retention_s: float) -> _Job:
+    def _submit(
+        self, key: Hashable, vocabulary: Vocabulary, file: ImageFile, detail: Detail | None, retention_s: float
+    ) -> _Job:
         kind = current_caller.get().kind
         if sum(job.caller_kind == kind for job in self._jobs.values()) >= MAX_QUEUED:
             raise RequestError("Too many images are waiting to be encoded. Try again.", code="overloaded", retry=5)
         job = _Job(vocabulary, kind)
         self._jobs[key] = job
-        self._nursery.start_soon(self._work, key, job, file, retention_s)
+        self._nursery.start_soon(self._work, key, job, file.read(), detail, retention_s)
         return job
 
-    async def _work(self, key: Hashable, job: _Job, file: ImageFile, retention_s: float) -> None:
+    async def _work(self, key: Hashable, job: _Job, data: bytes, detail: Detail | None, retention_s: float) -> None:
         try:
             encoder = await self._open(job.vocabulary)
             # Cancellation only removes a job from the queue. One that has started is cached for the client's retry.
             with job.scope:
-                encoded = await self._threads.run(encoder.encode, file.data, file.detail)
-                job.result = PromptImage(encoder.marker, encoded.tokens, encoded.images)
+                if detail is None:
+                    job.result = await self._decoder_threads.run(encoder.outline, data)
+                else:
+                    encoded = await self._threads.run(encoder.encode, data, detail)
+                    job.result = PromptImage(encoder.marker, encoded.tokens, encoded.images)
                 self._store(key, job.result, retention_s)
         except Exception as error:  # It fails the requests, not the node.
             job.result = error
+            if detail is None and isinstance(error, ImageError) and error.reason in ("invalid_image", "too_large"):
+                self._store(key, ImageError(str(error), error.reason), retention_s)
         finally:
             del self._jobs[key]
             job.done.set()
 
-    def _store(self, key: Hashable, image: PromptImage, retention_s: float) -> None:
+    def _store(self, key: Hashable, image: _Result, retention_s: float) -> None:
         expires = trio.current_time() + retention_s
         if previous := self._cache.pop(key, None):
             expires = max(expires, previous.expires)
-        self._cache[key] = _Entry(image, sum(tile.size for tile in image.tiles), expires)
+        size = sum(tile.size for tile in image.tiles) if isinstance(image, PromptImage) else 0
+        self._cache[key] = _Entry(image, size, expires)
         total = sum(entry.size for entry in self._cache.values())
         while total > CACHE_BYTES or len(self._cache) > MAX_CACHED:
             total -= self._cache.pop(next(iter(self._cache))).size

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
 from itertools import groupby
@@ -13,42 +13,58 @@ from dsdpmodels._vision import MAX_FILE_BYTES, Detail
 from dsdproto.registry import MAX_IMAGE_BYTES, MAX_IMAGES
 from dsdproto.wire.messages import Image
 from reference_nodes.errors import UsageError
+from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Message
 
-DETAILS: dict[str, Detail] = {"auto": "auto", "low": "auto", "high": "high", "original": "high"}
+DETAILS: dict[str, Detail] = {"auto": "auto", "low": "low", "high": "high", "original": "high"}
 """The encoder's setting for each of OpenAI's values."""
 NO_URLS = "is a URL, and URLs are never fetched; send the image itself"
+TOO_LARGE = f"is larger than {MAX_FILE_BYTES // 10**6} MB; scale the image down"
 
 
 @dataclass(slots=True)
 class ImageFile:
     """The bytes of an image file. Only the encoder's worker process decodes them."""
 
-    data: bytes = field(repr=False)
+    data: bytes | Callable[[], bytes] = field(repr=False)
+    """The bytes, or a function that reads them."""
     name: str
     """The request field or file name, for error messages."""
     detail: Detail = "auto"
     kind: str = "image"
     """The client's type of content part."""
-    digest: bytes = field(init=False, repr=False)
+    error: RequestError | None = None
+    """Why there are no bytes. That fails a request only if the image belongs to its current question."""
+    typed_path: str = ""
+    """The text in a message that attached the file. A text-only model gets that instead."""
+    digest: bytes = field(default=b"", repr=False)
 
     def __post_init__(self) -> None:
         """Raises ValueError, whose message continues a sentence that starts with the name."""
-        if not self.data:
+        if self.error or self.digest:
+            return
+        data = self.read()
+        if not data:
             raise ValueError("is empty")
-        if len(self.data) > MAX_FILE_BYTES:
-            raise ValueError(f"is larger than {MAX_FILE_BYTES // 10**6} MB; scale the image down")
-        self.digest = sha256(self.data).digest()
+        if len(data) > MAX_FILE_BYTES:
+            raise ValueError(TOO_LARGE)
+        self.digest = sha256(data).digest()
+
+    def read(self) -> bytes:
+        """Return the bytes, which may block."""
+        return self.data() if callable(self.data) else self.data
 
 
 @dataclass(frozen=True, slots=True)
 class PromptImage:
-    """An encoded image. Its ``tokens`` replace the chat template's ``marker``."""
+    """An image in a prompt. Its ``tokens`` replace the chat template's ``marker``."""
 
     marker: str
     tokens: tuple[int, ...]
     tiles: tuple[Image, ...]
     """With their rows, and with positions relative to ``tokens``."""
+    pending: ImageFile | None = None
+    """The file, if it is not encoded yet. The tiles then have their final shapes, but no rows."""
 
 
 Part = str | ImageFile | PromptImage
@@ -58,12 +74,12 @@ class Parts(tuple[Part, ...]):
     """The content of a user message or tool result that has images."""
 
 
-def content_of(parts: Iterable[Part]) -> str | Parts:
-    """Return a message's content, with adjacent texts joined by line breaks. Without images it is a string."""
+def content_of(parts: Iterable[Part], separator: str = "\n") -> str | Parts:
+    """Return a message's content, with adjacent texts joined. Without images it is a string."""
     merged: list[Part] = []
     for is_text, run in groupby(parts, lambda part: isinstance(part, str)):
         group = list(run)
-        merged += ["\n".join(map(str, group))] if is_text else group
+        merged += [separator.join(map(str, group))] if is_text else group
     if all(isinstance(part, str) for part in merged):
         return "".join(map(str, merged))
     return Parts(merged)
@@ -76,25 +92,40 @@ def _parts_in(messages: Iterable[Message]) -> Iterator[Part]:
 
 
 def files_in(messages: Iterable[Message]) -> list[ImageFile]:
-    """Return the images that are not encoded yet, in order."""
+    """Return the images that are not planned yet, in order."""
     return [part for part in _parts_in(messages) if isinstance(part, ImageFile)]
 
 
 def images_in(messages: Iterable[Message]) -> list[PromptImage]:
-    """Return the encoded images, in order."""
+    """Return the planned and encoded images, in order."""
     return [part for part in _parts_in(messages) if isinstance(part, PromptImage)]
 
 
-def replace_files(messages: Iterable[Message], replacements: Iterable[Part]) -> tuple[Message, ...]:
-    """Return the messages with one of ``replacements`` for each result of :func:`files_in`."""
+def replace_images(messages: Iterable[Message], replacements: Iterable[Part]) -> tuple[Message, ...]:
+    """Return the messages with one of ``replacements`` for each of their images."""
     remaining = iter(replacements)
     result = []
     for message in messages:
         if isinstance(content := message.get("content"), Parts):
-            parts = [next(remaining) if isinstance(part, ImageFile) else part for part in content]
-            message = {**message, "content": content_of(parts)}
+            parts = [part if isinstance(part, str) else next(remaining) for part in content]
+            is_one_line = any(file.typed_path for file in files_in([message]))
+            message = {**message, "content": content_of(parts, "" if is_one_line else "\n")}
         result.append(message)
     return tuple(result)
+
+
+def current_question(messages: Sequence[Message]) -> range:
+    """Return the indices of the last user message, and of user messages without text directly before it.
+
+    An earlier one with text may be a rejected message that the client keeps sending.
+    """
+    stop = max((index + 1 for index, message in enumerate(messages) if message.get("role") == "user"), default=0)
+    start = max(stop - 1, 0)
+    while start and messages[start - 1].get("role") == "user":
+        if without_images(messages[start - 1]).get("content"):
+            break
+        start -= 1
+    return range(start, stop)
 
 
 def without_images(message: Message) -> Message:
@@ -135,7 +166,7 @@ def decode_inline(text: str) -> bytes:
 def load_image(source: object, detail: str = "auto") -> ImageFile:
     """Read a local user's image from a path, bytes or a ``data:`` URL. Raises :class:`UsageError`."""
     if detail not in DETAILS:
-        raise UsageError(f"the image detail is {detail!r}; use 'auto' or 'high'")
+        raise UsageError(f"the image detail is {detail!r}; use 'auto', 'low' or 'high'")
     name = "image"
     try:
         if isinstance(source, bytes | bytearray | memoryview):

@@ -20,7 +20,7 @@ from reference_nodes.text._image_prompt import image_prompt
 from reference_nodes.text._images import files_in, fit_contract, images_in, num_image_tokens, without_images
 from reference_nodes.text._infill import infill_prompt
 from reference_nodes.text._reasoning import is_thinking
-from reference_nodes.text._reasoning_setting import reasoning_of, with_switch
+from reference_nodes.text._reasoning_setting import for_template, reasoning_of
 from reference_nodes.text._tool_grammars import with_tools_in_prompt
 from reference_nodes.text._truncation import truncate
 from reference_nodes.text.catalogue import Target
@@ -100,15 +100,16 @@ def length_of(target: Target, request: Request) -> int:
     except RequestError as error:
         if error.code != TOO_LONG:
             raise
-    text_only = replace(with_switch(request), messages=tuple(map(without_images, request.messages)))
+    request = for_template(request, target.vocabulary)
+    text_only = replace(request, messages=tuple(map(without_images, request.messages)))
     with _as_request_error(target, "messages"):
-        num_text_tokens = target.vocabulary.count_chat(*_conversation(target, text_only), text_only.variables)
+        num_text_tokens = target.vocabulary.count_chat(*_conversation(target, text_only), request.variables)
     return num_text_tokens + num_image_tokens(images_in(request.messages))
 
 
 def _encode(target: Target, request: Request) -> FittedPrompt:
-    assert not files_in(request.messages), "call encode_images first"
-    request = with_switch(request)
+    assert not files_in(request.messages), "call plan_images first"
+    request = for_template(request, target.vocabulary)
     vocabulary, max_context = target.vocabulary, target.max_context
     if request.variables.get("documents") and "documents" not in vocabulary.template_source:
         text = f"The chat template of {target.name} has no place for `documents`. Put their text in a message."

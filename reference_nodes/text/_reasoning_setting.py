@@ -6,11 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from reference_nodes.text._reasoning import is_thinking
-from reference_nodes.text._reasoning_probe import SWITCH_VARIABLES, ReasoningSupport
+from reference_nodes.text._reasoning_probe import NO_EFFORT, SWITCH_VARIABLES, ReasoningSupport
 from reference_nodes.text.request import Request, Unapplied
 from reference_nodes.text.vocabulary import Vocabulary
-
-NO_EFFORT = ("none", "no_think")
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +49,17 @@ def with_switch(request: Request, default: bool | None = None) -> Request:
     return replace(request, variables={**dict.fromkeys(SWITCH_VARIABLES, enabled), **request.variables})
 
 
+def for_template(request: Request, vocabulary: Vocabulary) -> Request:
+    """Like :func:`with_switch`, and also set the effort for a template that has no other switch."""
+    request = with_switch(request)
+    setting = reasoning_of(request)
+    if setting.enabled is None or not (disabling := vocabulary.reasoning_support.disabling_efforts):
+        return request
+    if setting.enabled and setting.effort not in disabling:
+        return request
+    return replace(request, variables={**request.variables, "reasoning_effort": "high" if setting.enabled else "none"})
+
+
 def may_start_reasoning(request: Request, vocabulary: Vocabulary) -> bool:
     """Return whether a grammar lets the model open a reasoning block. Denied prose, models take any way around."""
     enabled = reasoning_of(request).enabled
@@ -81,7 +90,7 @@ def _turns_on(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) -
     opened = is_thinking(vocabulary, prompt)
     if opened is None:  # The template wrote an empty block.
         return False
-    if opened or not support.off_by_default:
+    if opened or support.disabling_efforts or not support.off_by_default:
         return True
     # Granite 3.3 ignores its switch if there is a system message, a tool or a document.
     conversation = vocabulary.modelfile.conversation(request.messages)

@@ -7,45 +7,21 @@ from typing import Any
 
 import httpx
 import pytest
-from anthropic.types.beta.message_create_params import MessageCreateParamsBase
-from ollama._types import ChatRequest, GenerateRequest
-from openai.types.chat.completion_create_params import CompletionCreateParamsBase as ChatParams
-from openai.types.completion_create_params import CompletionCreateParamsBase
-from openai.types.responses.response_create_params import ResponseCreateParamsBase
 
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http._infill import Completion, Infilling
-from reference_nodes.http.app import CHAT, COMPLETION
-from reference_nodes.http.messages import Messages
-from reference_nodes.http.ollama import Ollama, OllamaPrompt
-from reference_nodes.http.responses import Responses
 from reference_nodes.text.request import Request
 from tests.http.bodies import BODIES, CALL, USER, JsonPath, replace_at, walk_json
 from tests.http.client_types import variants
+from tests.http.parsers import APIS, parse_request
 from tests.http.test_generated_bodies import model as model
 from tests.http.test_generated_bodies import server as server
 
+SYSTEM = {"role": "system", "content": "Be brief."}
 TOOL = {"name": "abc"}
-APIS: dict[str, tuple[Any, dict[str, Any], Any]] = {
-    "chat": (CHAT, {"messages": [USER]}, ChatParams),
-    "completions": (COMPLETION, {"prompt": "a"}, CompletionCreateParamsBase),
-    "responses": (Responses, {"input": "a"}, ResponseCreateParamsBase),
-    "messages": (Messages, {"messages": [USER]}, MessageCreateParamsBase),
-    "ollama": (Ollama, {"messages": [USER]}, ChatRequest),
-    "generate": (OllamaPrompt, {"prompt": "a"}, GenerateRequest),
-    "native": (Completion, {"prompt": "a"}, None),
-    "infill": (Infilling, {"prompt": "a"}, None),
-}
-"""Each API's adapter, its smallest body, and the official client's request type."""
 METADATA_FIELDS = {
     "user", "safety_identifier", "metadata", "store", "service_tier", "prompt_cache_key", "id", "status", "signature",
 }  # fmt: skip
 """The manual lists these as accepted and discarded."""
-
-
-def parse_request(api: str, **fields: Any) -> Request:
-    adapter, base, _ = APIS[api]
-    return adapter().read(base | fields)
 
 
 def try_parse(api: str, body: dict[str, Any]) -> Request | None:
@@ -134,6 +110,16 @@ def test_every_route_reports_or_rejects_an_unknown_field(server: Any, name: str)
         ("messages", {"system": "a", "messages": [USER | {"x": 1}]}, "messages[0].x"),
         ("messages", {"tools": [TOOL | {"x": {"y": 1}}]}, "tools[0].x"),
         ("responses", {"text": {"format": {"type": "json_schema", "schema": {}, "x": 1}}}, "text.format.x"),
+        ("generate", {"tools": [TOOL]}, "tools"),
+        ("chat", {"tools": [{"type": "custom", "custom": TOOL}]}, "tools[0]:custom"),
+        ("messages", {"tools": [{"type": "bash_20250124", "name": "bash"}]}, "tools[0]:bash_20250124"),
+        ("chat", {"enable_thinking": True, "thinking": False}, "thinking"),
+        ("ollama", {"think": True, "chat_template_kwargs": {"thinking": False}}, "think"),
+        ("chat", {"thinking": {"type": "sometimes"}}, "thinking.type"),
+        ("chat", {"reasoning_format": "hidden"}, "reasoning_format"),
+        ("chat", {"messages": [USER | {"files": ["a"]}, USER]}, "messages[0].files"),
+        ("messages", {"messages": [USER | {"files": ["a"]}, USER]}, "messages[0].files"),
+        ("chat", {"messages": [{"role": "assistant", "content": [{"type": "image"}]}]}, "messages[0].content[0]:image"),
     ],
 )
 def test_a_field_is_reported_once_by_the_clients_path(api: str, fields: dict[str, Any], path: str) -> None:
@@ -146,23 +132,19 @@ def test_a_field_is_reported_once_by_the_clients_path(api: str, fields: dict[str
         ("generate", {"raw": True, "images": ["AAAA"]}, "images"),
         ("generate", {"suffix": "a", "images": ["AAAA"]}, "images"),
         ("generate", {"raw": True, "system": "a"}, "system"),
-        ("generate", {"tools": [TOOL]}, "tools"),
         ("native", {"image_data": [{"data": "AAAA"}]}, "image_data"),
         ("native", {"input_suffix": "a"}, "input_suffix"),
         ("chat", {"messages": [USER | {"tools": [TOOL]}]}, "messages[0].tools"),
         ("chat", {"messages": [USER | {"tool_calls": [CALL]}]}, "messages[0].tool_calls"),
-        ("chat", {"tools": [{"type": "custom", "custom": TOOL}]}, "tools[0].type"),
-        ("chat", {"tools": [TOOL | {"input_schema": {"type": "object"}}]}, "tools[0].input_schema"),
         ("messages", {"mcp_servers": [TOOL]}, "mcp_servers"),
-        ("messages", {"tools": [{"type": "bash_20250124", "name": "bash"}]}, "tools[0].type"),
+        ("responses", {"tools": [{"type": "file_search"}]}, "tools[0].type"),
         ("responses", {"input": [USER, {"type": "compaction", "encrypted_content": "a"}]}, "input[1].type"),
         ("native", {"n_predict": 2, "max_tokens": 3}, "max_tokens"),
         ("native", {"n_predict": 2, "num_predict": 3}, "num_predict"),
         ("native", {"min_keep": 5}, "min_keep"),
         ("ollama", {"seed": 1, "options": {"seed": 2}}, "seed"),
         ("chat", {"repetition_penalty": 1.1, "rep_pen": 1.2}, "rep_pen"),
-        ("chat", {"enable_thinking": True, "thinking": False}, "thinking"),
-        ("chat", {"thinking": {"type": "sometimes"}}, "thinking.type"),
+        ("ollama", {"prompt": "another question"}, "prompt"),
         ("chat", {"reasoning_budget": -2}, "reasoning_budget"),
     ],
 )
@@ -183,6 +165,9 @@ def test_unsupported_content_and_contradictions_are_rejected(api: str, fields: d
         ("messages", {"stop_sequences": ["a"]}, {"stop": ["a"]}),
         ("ollama", {"options": {"temperature": 0}}, {"temperature": 0}),
         ("generate", {"raw": True}, {"think": False, "images": [], "system": ""}),
+        ("ollama", {"messages": [USER | {"images": ["AAAA"]}]}, {"images": ["AAAA"], "prompt": []}),
+        ("ollama", {"messages": [SYSTEM, USER]}, {"system": SYSTEM["content"], "prompt": USER["content"]}),
+        ("completions", {}, {"tools": [], "messages": [], "min_keep": ""}),
     ],
 )
 def test_neutral_values_and_agreeing_aliases(api: str, fields: dict[str, Any], redundant: dict[str, Any]) -> None:
@@ -195,7 +180,7 @@ def test_neutral_values_and_agreeing_aliases(api: str, fields: dict[str, Any], r
         ("chat", {"thinking": False}, False, None),
         ("chat", {"reasoning": {"effort": "none"}}, False, None),
         ("chat", {"reasoning": {"enabled": True, "max_tokens": 9}}, True, 9),
-        ("chat", {"thinking_token_budget": 0}, None, 0),
+        ("chat", {"thinking_token_budget": 0}, False, 0),
         ("chat", {"thinking_budget_tokens": -1}, None, None),
         ("responses", {"reasoning": {"effort": "none"}}, False, None),
         ("ollama", {"think": True, "options": {"reasoning_budget": 9}}, True, 9),
@@ -233,6 +218,19 @@ def test_sillytavern_request(api: str) -> None:
     request = parse_request(api, **{name: value for value, names in names_by_value for name in names.split()})
     assert (request.max_tokens, request.seed, request.stop) == (9, 5, ("a",))
     assert request.parameters == parse_request(api, repeat_penalty=1.2, repeat_last_n=512, min_p=0).parameters
+
+
+@pytest.mark.parametrize("api", ["chat", "ollama", "messages", "responses", "generate"])
+def test_misplaced_content_is_applied(api: str) -> None:
+    for name in ("system", "system_prompt", "instructions"):
+        request = parse_request(api, **{name: SYSTEM["content"]}, images=["AAAA"])
+        system, question = request.messages
+        assert (system, question["content"][0].data, request.ignored) == (SYSTEM, bytes(3), ())
+
+
+def test_input_schema_is_a_name_for_parameters() -> None:
+    (tool,) = parse_request("chat", tools=[TOOL | {"input_schema": {"required": ["a"]}}]).tools
+    assert tool["function"]["parameters"] == {"required": ["a"]}
 
 
 def test_codex_additional_tools_and_agent_messages() -> None:

@@ -14,6 +14,7 @@ from dsdplab.bench.chromium import Browser, find_chromium
 from reference_nodes.http import HttpSide
 from reference_nodes.http.chat._incremental_markdown import units_of
 from reference_nodes.http.requests import read_chat
+from reference_nodes.text._reasoning_setting import reasoning_of
 from tests.support.guest_page import GREEDY
 from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_model
 
@@ -211,12 +212,12 @@ def test_messages_can_branch(page: Browser) -> None:
 def test_reasoning_settings_are_sent(page: Browser) -> None:
     page.js(RECORD_REQUEST_JS)
     page.type("#reasoning_budget", "5")
-    for mode, expected in (("", (None, 5)), ("on", (True, 5)), ("off", (False, 0))):
+    for mode, expected in (("", (True, 5)), ("on", (True, 5)), ("off", (False, 0))):
         page.js(f"document.getElementById('reasoning').value = {mode!r}; window.sent = null")
         ask(page)
         page.until(f"sent && {RESPONSE_DONE_JS}")
         request = read_chat(page.js("sent"))
-        assert (request.variables.get("enable_thinking"), request.reasoning_budget) == expected
+        assert (request.variables.get("enable_thinking"), reasoning_of(request).budget) == expected
 
 
 def test_truncated_response_can_continue(page: Browser) -> None:

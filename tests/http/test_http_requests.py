@@ -87,14 +87,14 @@ def test_unknown_fields_are_ignored_or_rejected() -> None:
         assert meant in str(expect_api_error(chat, **{name: value}))
     assert expect_api_error(chat, warmth=0.5).param == "warmth", "an unknown numeric field may affect sampling"
     assert "33 unknown fields" in str(expect_api_error(chat, **{f"x{number}": "y" for number in range(33)}))
-    assert expect_api_error(read_completion, {"prompt": "x", "tools": []}).param == "tools"
+    assert expect_api_error(read_completion, {"prompt": "x", "tools": [{"name": "f"}]}).param == "tools"
 
 
 def test_variables_of_the_chat_template() -> None:
     assert chat(thinking={"type": "disabled"}).variables == {"enable_thinking": False, "thinking": False}
     found = chat(reasoning_effort="low", enable_thinking=True, chat_template_kwargs={"thinking": "x", "a": 1})
     assert found.variables == {"reasoning_effort": "low", "enable_thinking": True, "thinking": "x", "a": 1}
-    assert expect_api_error(chat, chat_template_kwargs={"messages": []}).param == "chat_template_kwargs.messages"
+    assert expect_api_error(chat, chat_template_kwargs={"messages": [1]}).param == "chat_template_kwargs.messages"
 
 
 def test_booleans_and_numbers_are_distinct() -> None:

@@ -4,6 +4,7 @@ import base64
 import io
 import json
 import threading
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from urllib.parse import unquote
@@ -20,6 +21,8 @@ from PIL import Image
 import dsdp
 from dsdplab.bench.chromium import find_chromium
 from dsdpmodels._vision import ImageSupport
+from reference_nodes.cli.main import main
+from reference_nodes.http import _generation
 from reference_nodes.http._asgi import MAX_BODY
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._generation import HUGE_AT_ONCE, HUGE_BYTES
@@ -42,6 +45,7 @@ from tests.support.mock_encoder import (
 )
 
 QUESTION = {"type": "text", "text": "What?"}
+ANSWER = {"role": "assistant", "content": "Yes."}
 URL = "https://images.invalid/a.png"
 REASONING = "{{ '<think>' if enable_thinking }}{{ '</think>' if false }}"
 
@@ -186,9 +190,9 @@ def test_long_chat_encodes_only_recent_images(http, encoder, contracts):
     assert has_images(contracts[0], *files[dropped // 2 :])
     counts = [
         http.post("/v1/messages/count_tokens", json={"messages": messages[start:]}).json()["input_tokens"]
-        for start in (-1, -3, 0)
+        for start in (-1, -3, -13, 0)
     ]
-    assert counts[2] == counts[0] + 99 * (counts[1] - counts[0])
+    assert counts[2] == counts[0] + 6 * (counts[1] - counts[0]) < CONTEXT < counts[3]
     assert len(encoder.files) <= CONTEXT // NUM_ROWS
 
 
@@ -213,6 +217,98 @@ def test_tool_results_have_images(http, contracts):
         assert has_images(contracts.pop(), b"screenshot")
 
 
+def ignored_in(response):
+    return [unquote(name) for name in response.raise_for_status().headers.get("dsdp-ignored", "").split(", ") if name]
+
+
+@pytest.mark.parametrize("url", [data_url(DAMAGED), URL, "not base64!", ""])
+def test_only_the_current_question_is_refused_for_a_bad_image(http, contracts, url):
+    part = {"type": "image_url", "image_url": {"url": url}}
+    assert chat(http, user(part)).status_code == 400
+    assert chat(http, {"role": "user", "content": [part]}, user()).status_code == 400
+    for between in ([ANSWER], []):
+        assert ignored_in(chat(http, user(part), *between, image_message(b"good"))) == ["messages[0]:image_url"]
+        assert has_images(contracts.pop(), b"good")
+
+
+def test_damaged_tool_image_is_replaced_and_decoded_once(http, encoder):
+    for path, body, ignored in tool_results(DAMAGED):
+        assert ignored_in(http.post(path, json=body | {"max_tokens": 1, "cache_salt": "damaged"})) == [ignored]
+    assert encoder.files == [DAMAGED]
+
+
+def test_old_images_are_reduced_and_then_replaced(http, contracts):
+    messages = []
+    changes = []
+    for index in range(10):
+        data = b"page %d" % index
+        messages.append(image_message(data, detail="high"))
+        changes.append(ignored_in(chat(http, *messages, max_tokens=1))[:1])
+        assert [tile.digest for tile in contracts[-1].images[-2:]] == [
+            tile.digest for tile in encode_image(data, "high").images
+        ]
+        messages.append(ANSWER)
+    assert changes[:5] == [[]] * 5
+    assert changes.index(["messages[0]:detail"]) < changes.index(["messages[0]:image_url"])
+
+
+def test_server_sets_the_default_detail(tmp_path, encoder, contracts):
+    with (
+        http_server(tmp_path, str(write_vision_model(tmp_path / "tiny")), image_detail="high") as running,
+        httpx.Client(base_url=running.address, timeout=120, trust_env=False) as http,
+    ):
+        chat(http, user() | {"images": [b64(b"a")]})
+        chat(http, image_message(b"a", detail="low"))
+    assert [len(contract.images) for contract in contracts] == [2, 1]
+
+
+def test_streams_start_while_images_are_encoded(server, encoder, monkeypatch):
+    def history(data):
+        encoder.unblocked.clear()
+        return [image_message(DAMAGED), ANSWER, image_message(data)]
+
+    monkeypatch.setattr(_generation, "ENCODING_KEEPALIVE_S", 0.01)
+    with openai.OpenAI(base_url=f"{server.address}/v1", api_key="none") as client:
+        chunks = client.chat.completions.create(model="tiny", messages=history(b"1"), max_tokens=2, n=2, stream=True)
+        assert ignored_in(chunks.response) == ["messages[0]:image_url"]
+        encoder.unblocked.set()
+        assert sum(bool(chunk.choices[0].finish_reason) for chunk in chunks) == 2
+        with client.responses.stream(model="tiny", input=history(b"2"), max_output_tokens=2) as events:
+            encoder.unblocked.set()
+            assert list(events)[-1].response.usage.output_tokens
+    with (
+        anthropic.Anthropic(base_url=server.address, api_key="none") as client,
+        client.messages.stream(model="tiny", messages=history(b"3"), max_tokens=2) as events,
+    ):
+        encoder.unblocked.set()
+        assert events.get_final_message().stop_reason
+    encoder.unblocked.clear()
+    with ollama.Client(server.address) as client:
+        chunks = client.generate("tiny", "What?", images=[b"4"], options={"num_predict": 2}, stream=True)
+        assert next(chunks).response == ""
+        encoder.unblocked.set()
+        assert list(chunks)[-1].done
+
+
+@pytest.mark.slow
+def test_twenty_photos_need_less_memory_than_their_request(http, encoder, contracts, monkeypatch):
+    def body():
+        yield b'{"max_tokens": 1, "messages": ['
+        for index in range(20):
+            turn = [user() | {"images": [b64(bytes([index]) * 3_600_000)]}, ANSWER]
+            yield json.dumps(turn)[1:-1].encode() + b","
+        yield json.dumps(user()).encode() + b"]}"
+
+    monkeypatch.setattr(encoder, "encode", encode_image)  # The mock would keep the files.
+    tracemalloc.start()
+    try:
+        http.post("/api/chat", content=body()).raise_for_status()
+        assert tracemalloc.get_traced_memory()[1] < 80 << 20
+    finally:
+        tracemalloc.stop()
+    assert contracts[0].images[-1].digest == encode_image(bytes([19]) * 3_600_000).images[0].digest
+
+
 def test_text_only_model_encodes_nothing(tmp_path, encoder):
     with (
         http_server(tmp_path / "testbed", str(write_tool_model(tmp_path / "parrot", ["Yes."]))) as running,
@@ -222,6 +318,7 @@ def test_text_only_model_encodes_nothing(tmp_path, encoder):
         assert (response.status_code, response.json()["error"]["code"]) == (400, "images_unsupported")
         for path, body, ignored in tool_results(b"a"):
             assert unquote(http.post(path, json=body).raise_for_status().headers["dsdp-ignored"]) == ignored
+        assert ignored_in(chat(http, image_message(b"a"), ANSWER, user())) == ["messages[0]:image_url"]
         assert http.post("/api/show", json={}).json()["capabilities"] == ["completion", "tools"]
     assert encoder.files == []
 
@@ -231,6 +328,7 @@ def test_vision_capability_needs_an_encoder(http, monkeypatch, state):
     monkeypatch.setattr(_image_encoding, "image_support", lambda _: ImageSupport(state))
     listed = "vision" in http.post("/api/show", json={}).json()["capabilities"]
     assert listed == http.get("/props").json()["modalities"]["vision"] == (state == "ready")
+    assert listed == ("image" in http.get("/v1/models").json()["data"][0]["architecture"]["input_modalities"])
 
 
 @pytest.mark.parametrize(
@@ -333,6 +431,24 @@ def test_terminal_chat(peer, photo, encoder, contracts):
     assert encoder.files == [b"photo"]
 
 
+def test_only_a_terminal_attaches_paths(peer, photo, contracts, monkeypatch, capsys):
+    words = ["chat", "--peer", peer, "--no-mdns", "-n", "1"]
+    assert "/image" in command(*words, text=f"What? {photo}\n/image {photo.as_uri()} What's this?").stderr
+    assert "--image" in command("run", "-", *words[1:], text=f"What? {photo}").stderr
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"What? '{photo}'\n"))
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    assert main(words) == 0
+    assert f"attached: {photo}" in capsys.readouterr().err
+    assert [len(contract.images or ()) for contract in contracts] == [0, 1, 0, 1]
+
+
+def test_python_client_continues_without_a_deleted_file(peer, tmp_path):
+    with dsdp.connect(peer, mdns=False) as cluster:
+        answer = cluster.stream([user() | {"images": [tmp_path / "gone.png"]}, ANSWER, user()], max_tokens=1)
+        answer.read()
+    assert len(answer.warnings) == 1 and "gone.png" in answer.warnings[0]
+
+
 def picture(size, kind, **options):
     output = io.BytesIO()
     Image.new("RGB", size, "teal").save(output, kind, **options)
@@ -391,3 +507,10 @@ def test_web_ui_sends_stores_and_exports_images(page, server, encoder, contracts
     send("More.")
     assert [has_images(contract, *small[:2], scaled) for contract in contracts] == [True] * 2
     assert len(encoder.files) == 4
+
+    page.js("document.getElementById('image_detail').value = 'high'")
+    send("Closer.")
+    assert has_images(contracts[-1], *small[:2], scaled, detail="high")
+    monkeypatch.setattr(_image_encoding, "_verifiers_refuse", lambda *_: True)
+    send("Without them.")
+    assert not contracts[-1].images and any("does not see image 3" in note for note in texts(page, ".note"))

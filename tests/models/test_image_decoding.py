@@ -71,6 +71,27 @@ def test_color_modes(kind, mode):
     assert_decodes_to(encode_image(PICTURE.convert(mode), kind), PICTURE.convert(mode))
 
 
+@pytest.mark.parametrize(("inks", "level"), [(["white"], 0), (["navy"], 255), (["white", "black"], 128), ([], 255)])
+def test_background_contrasts_with_the_content(inks, level):
+    picture = Image.new("RGBA", (40, 20))
+    for index, ink in enumerate(inks):
+        picture.paste(ink, (5 + 20 * index, 5, 15 + 20 * index, 15))
+    assert decode(encode_image(picture, "PNG")).getpixel((0, 0)) == (level,) * 3
+
+
+def test_avif():
+    assert_decodes_to(encode_image(PICTURE, "AVIF", 6, subsampling="4:4:4"), PICTURE.rotate(-90, expand=True))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "size"), [("JPEG", (8160, 6120)), ("JPEG", (16320, 12240)), ("AVIF", (2048, 1536))])
+def test_large_photos_decode_within_the_admitted_memory(kind, size, monkeypatch):
+    monkeypatch.setattr(_encoder, "DECODE_MEMORY_BYTES", 280 << 20)
+    with decoder() as encoder:
+        tile = encoder.encode(encode_image(Image.new("RGB", size, "blue"), kind, 6, speed=10))
+    assert np.allclose(tile, (0, 0, 255), atol=3)
+
+
 def test_16_bit_values_are_scaled():
     gray = PICTURE.convert("L")
     assert_decodes_to(encode_image(Image.fromarray(np.asarray(gray, np.uint16) * 257), "PNG"), gray)
@@ -89,7 +110,7 @@ def test_video_after_a_motion_photo_is_ignored():
 
 UNREADABLE = {
     "HEIC": b"\0\0\0\x18ftypheic\0\0\0\0mif1heic",
-    "AVIF": b"\0\0\0\x18ftypmif1\0\0\0\0mif1avif",
+    "AVIF image is damaged": b"\0\0\0\x18ftypmif1\0\0\0\0mif1avif",
     "video": b"\0\0\0\x14ftypqt  ",
     "JPEG XL": b"\0\0\0\x0cJXL \r\n\x87\n",
     "SVG": b'<?xml version="1.0"?>\n<svg/>',
@@ -123,6 +144,7 @@ def test_file_size_limit():
 @pytest.mark.parametrize("count", [200, 5000])
 def test_fuzzed_files(count, monkeypatch):
     monkeypatch.setattr("dsdpmodels._vision._decode.MAX_PIXELS", 10**6)
+    monkeypatch.setattr("dsdpmodels._vision._decode.MAX_JPEG_PIXELS", 10**6)
     files = [encode_image(PICTURE, kind, 6) for kind in READABLE]
     outcomes = Counter()
     for seed in range(count):
@@ -154,7 +176,7 @@ def test_decoder_recovers_from_an_exceeded_limit(limit, value, monkeypatch):
     monkeypatch.setattr(_encoder, limit, value)
     with decoder() as encoder:
         assert (
-            expect_image_error(encoder.encode, encode_image(Image.new("L", (8900, 8900)), "JPEG", 6)).reason
+            expect_image_error(encoder.encode, encode_image(Image.new("L", (8900, 8900)), "PNG", 6)).reason
             == "too_large"
         )
         assert encoder.encode(encode_image(PICTURE, "PNG")).shape == (224, 320, 3)

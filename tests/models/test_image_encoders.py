@@ -71,7 +71,7 @@ def test_tokens_and_rows_equal_transformers(tiny, name):
     sizes = [(1, 1), (3, 600), (600, 3), (48, 48), *((rng.randint(4, 400), rng.randint(4, 400)) for _ in range(8))]
     for size in sizes:
         picture = Image.frombytes("RGB", size, rng.randbytes(3 * size[0] * size[1]))
-        for detail in ("auto", "high"):
+        for detail in ("low", "high"):
             encoded = encode(picture, detail)
             tokens, rows = reference(tiny(name), picture, detail)
             assert encoded.tokens == tokens, (size, detail)
@@ -90,7 +90,7 @@ def test_high_detail_stays_within_the_protocol_limit():
 def test_mtmd_matches_pytorch(tiny, name, tmp_path):
     files = with_processor(tiny(name))
     encode = load_in_process(files)
-    cases = [((640, 480), "auto"), ((300, 700), "high" if name == "smolvlm" else "auto")]
+    cases = [((640, 480), "low"), ((300, 700), "high" if name == "smolvlm" else "low")]
     with open_mmproj(write_mmproj(tiny(name), tmp_path / "mmproj.gguf"), files.path) as encoder:
         for size, detail in cases:
             data = draw_picture(0, size)
@@ -159,8 +159,8 @@ def test_trained_mtmd_matches_pytorch(tmp_path):
     export_projector(files.path, tmp_path / "mmproj.gguf")
     data = draw_picture(0)
     with open_mmproj(tmp_path / "mmproj.gguf", files.path) as encoder:
-        found = embeddings_of(encoder.encode(data))
-    print(error := relative_error(found, embeddings_of(load_in_process(files)(Image.open(io.BytesIO(data)), "auto"))))
+        found = embeddings_of(encoder.encode(data, "low"))
+    print(error := relative_error(found, embeddings_of(load_in_process(files)(Image.open(io.BytesIO(data)), "low"))))
     assert error < 0.01
 
 
@@ -181,7 +181,7 @@ def test_trained_greedy_tokens_agree_with_transformers():
         before, after = (processor.tokenizer.encode(x, add_special_tokens=False) for x in text.split(encoder.marker))
         for seed in range(10):
             data = draw_picture(seed, (400 + 130 * seed, 1200 - 70 * seed))
-            encoded = encoder.encode(data)
+            encoded = encoder.encode(data, "low")
             tokens = [*before, *encoded.tokens, *after]
             picture = Image.open(io.BytesIO(data))
             inputs = processor(text=text, images=[picture], do_image_splitting=False, return_tensors="pt")

@@ -87,7 +87,7 @@ async def test_reasoning_controls(tmp_path, monkeypatch, capsys) -> None:
             for command, stdin_text, prompt, text in (
                 ("run --think", "", "True", "Own."),
                 ("run --no-think", "", "False[THINK][/THINK]", "Cut."),
-                ("run --think-budget 2", "", "[THINK]01[/THINK]", "Cut."),
+                ("run --think-budget 2", "", "True[THINK]01[/THINK]", "Cut."),
                 ("chat --no-think", "/think what\n", "False[THINK][/THINK]", "Cut."),
                 ("chat --no-think", "/think 3\n", "True[THINK]012[/THINK]", "Cut."),
                 ("chat --think-budget 2", "/think on\n", "True", "Own."),

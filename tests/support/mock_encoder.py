@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from dsdpmodels._vision import EncodedImage, ImageError
+from dsdpmodels._vision import EncodedImage, ImageError, ImageOutline
 from dsdpmodels.files.safetensors_files import bf16_bits
 from dsdproto._images import make_image
 from tests.support.tiny_hf import config_json, tokenizer_json, write_folder, write_tokenizer
@@ -55,6 +55,13 @@ class MockEncoder:
         if data == DAMAGED:
             raise ImageError("the file is not an image", "invalid_image")
         return encode_image(data, detail)
+
+    def outline(self, data: bytes) -> ImageOutline:
+        if data == DAMAGED:
+            self.files.append(data)
+            raise ImageError("the file is not an image", "invalid_image")
+        low = ["<frame>", (1, NUM_ROWS), "<frame>"]
+        return ImageOutline({"low": low, "auto": low, "high": low + low[1:]}, 64, self.marker)
 
     def close(self) -> None:
         self.num_closed += 1

@@ -25,17 +25,17 @@ PROCESSORS = {
     "gemma3": ("Gemma3", {"size": {"height": TILE, "width": TILE}}),
     "gemma4": ("Gemma4", {"patch_size": PATCH, "pooling_kernel_size": 2, "max_soft_tokens": 560}),
 }
-AUTO = {
+LOW = {
     "idefics3": {"do_image_splitting": False},
     "qwen3_5": {"size": _AREA | {"longest_edge": 256 * CELL**2}},
     "gemma4": {"max_soft_tokens": 280},
 }
-"""The processors' options for the detail "auto"."""
+"""The processors' options for the detail "low"."""
 
 
 def image_processor(kind: str, detail: str = "high"):
     name, settings = PROCESSORS[kind]
-    options = AUTO.get(kind, {}) if detail == "auto" else {}
+    options = LOW.get(kind, {}) if detail == "low" else {}
     return getattr(transformers, f"{name}ImageProcessorPil")(**settings | options)
 
 

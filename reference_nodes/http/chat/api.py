@@ -4,6 +4,7 @@ The events, by JSON key:
 
 - ``answer``: the id for resuming the stream.
 - ``context``: the context ``size``, the tokens ``used`` by the prompt and the number of messages ``left_out``.
+- ``warnings``: texts about images that were reduced or replaced, and reasoning settings without an effect.
 - ``thought``: a reasoning delta, with the running counts ``tokens`` and ``accepted``.
 - ``pieces``: a text delta, as spans with their drafter's short id (null: the target), and the same counts.
   Its ``units`` field replaces the rendered Markdown fragments, such as paragraphs or table rows, from a given index on
@@ -43,7 +44,8 @@ from reference_nodes.http.requests import read_chat
 from reference_nodes.http.service import Service
 from reference_nodes.text._callers import OWNER, current_caller
 from reference_nodes.text._chat_sampling import ui_sampling
-from reference_nodes.text._image_encoding import encode_images
+from reference_nodes.text._image_encoding import plan_images
+from reference_nodes.text._images import images_in
 from reference_nodes.text._response import ResponseStream
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -78,6 +80,8 @@ class WebUiApi(Api):
         return replace(read_chat(document), retention_s=MAX_RETENTION_S)
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
+        if answer.unapplied:
+            self.heard.note({"warnings": list(dict.fromkeys(each.text for each in answer.unapplied))})
         await self.heard.follow(answer)
 
 
@@ -90,9 +94,12 @@ class ChatEndpoint(GenerationEndpoint):
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         assert isinstance(api, WebUiApi)
-        request = await encode_images(self._service.node, target, request)
+        request = await plan_images(self._service.node, target, request)
         # Attach any partial response to continue from, and measure how much of the context the prompt uses.
         request, context = await fit(target, request, api.begun, api.thought)
+        if images_in(request.messages):  # The response outlives the request's body, which holds the files.
+            encoded = await self._encode_images(api, replace(request, stream=True), target, sender)
+            request = replace(request, messages=encoded.messages)
         api.heard.note({"context": context})
         await api.heard.go_on(api.begun)  # the Markdown parser needs the text that this response continues
         with api.heard.seat():  # count as a reader, or the next request could evict it before its first event is sent

@@ -5,13 +5,13 @@ from __future__ import annotations
 from functools import partial
 
 from reference_nodes.http._asgi import Sender
-from reference_nodes.http._generation import GenerationEndpoint
+from reference_nodes.http._generation import GenerationEndpoint, with_unapplied
 from reference_nodes.http._listing import describe_model
 from reference_nodes.http.api import Api
 from reference_nodes.http.messages._request import translate
 from reference_nodes.http.messages.api import Messages
 from reference_nodes.http.translation import Translation
-from reference_nodes.text._image_encoding import encode_images
+from reference_nodes.text._image_encoding import plan_images
 from reference_nodes.text._images import files_in
 from reference_nodes.text._prompt import length_of
 from reference_nodes.text._thread_pools import pool_for, run_in_pool, size_of_request
@@ -40,6 +40,7 @@ class CountTokensEndpoint(GenerationEndpoint):
         await super()._respond(api, request, sender)
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
-        request = await encode_images(self._service.node, target, request)
+        request = await plan_images(self._service.node, target, request)
+        self._report_ignored(with_unapplied(api, request, request.unapplied), sender)
         pool = pool_for(size_of_request(request))  # Choose the worker threads by the size of the request.
         await sender.whole({"input_tokens": await run_in_pool(pool, partial(length_of, target, request))})

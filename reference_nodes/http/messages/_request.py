@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from reference_nodes.http._errors import invalid
 from reference_nodes.http._tracking import unwrap
-from reference_nodes.http._unsupported import skip_item, skip_tool
+from reference_nodes.http._unsupported import skip_content, skip_tool
 from reference_nodes.http.fields import Fields, agreed
 from reference_nodes.http.translation import Translation, parts_of
 
@@ -77,6 +77,8 @@ def translate(body: Translation, answered: bool = True) -> list[object]:
         temporary = role == "system" and entry.choose("clear_at", ("never", "next_user_message"), "never") != "never"
         if role != "system" or entry.has("content"):
             _add_message(body, role, entry.raw("content"), f"{where}.content", state, temporary and number < last_user)
+        if number < last_user:
+            skip_content(entry)
     body.put("reasoning_effort", effort, "output_config.effort")
     if answered and body.messages and body.messages[-1]["role"] == "assistant":
         body.put("continue_final_message", True, "continue_final_message")
@@ -121,7 +123,7 @@ def _add_message(
         elif kind in ("tool_addition", "tool_removal"):
             _change_tool(Fields(block.need("tool", dict), block.name("tool")), kind == "tool_addition", state)
         elif kind != "text" and role == "assistant":
-            skip_item(block, kind)
+            block.skip(kind)
         elif role == "system" and kind == "text" and (expired or _is_billing(item)):
             block.discard("text")
         else:

@@ -75,8 +75,7 @@ def translate_prompt(body: Translation) -> bool:
     translate(body)
     fields = body.fields
     fields.accept("truncate", False)  # A single prompt has no older turns to drop.
-    if fields.raw("tools"):
-        raise invalid("tools", "is not valid for this endpoint; use /api/chat.", "unsupported_parameter")
+    fields.ignore("tools")  # Its responses have no field for calls.
     if fields.raw("context"):
         raise invalid("context", "is not supported: send the whole conversation to /api/chat.", "unsupported_parameter")
     body.put("chat_template", fields.raw("template") or None, "template")

@@ -25,6 +25,7 @@ class Ollama(TranslatingApi):
     """Adapter for one ``/api/chat`` request."""
 
     takes_images = True
+    stream_type = LineWriter.kind
     chat = True
     asks = True
     """False if the request has no prompt and only loads the model, as some clients do in advance."""
@@ -48,6 +49,9 @@ class Ollama(TranslatingApi):
     def refusal(self, error: ApiError) -> dict[str, Any]:
         """Return the JSON body of an error response."""
         return {"error": error.text}
+
+    def keepalive(self, model: str) -> bytes:
+        return line({**make_chunk(model, "", self.chat), "done": False})
 
     def broken_off(self, error: ApiError) -> bytes:
         """Return the last JSON line of a stream that an error interrupts."""

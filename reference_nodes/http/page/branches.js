@@ -39,8 +39,8 @@ export const textOf = ({ content, files = [], runs }) =>
 export const imagesOf = ({ files = [] }) => files.map(({ image }) => image).filter(Boolean);
 
 // Returns a message's content in the format of Chat Completions.
-export function contentOf(message) {
-  const parts = imagesOf(message).map((url) => ({ type: "image_url", image_url: { url } }));
+export function contentOf(message, detail) {
+  const parts = imagesOf(message).map((url) => ({ type: "image_url", image_url: { url, detail } }));
   return parts.length ? [...parts, { type: "text", text: textOf(message) }] : textOf(message);
 }
 

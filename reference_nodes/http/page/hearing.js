@@ -54,6 +54,9 @@ async function* throughout(message, source, signal) {
   }
 }
 
+// A long chat may have a warning for each of its images.
+const summarize = (warnings) => `Note: ${warnings.slice(-2).join("; ")}${warnings.length > 2 ? ` (and ${warnings.length - 2} more)` : ""}.`;
+
 // Streams a response into a message and its view. source(signal): its events. fitted(): called once its context is known.
 // Returns whether the response has ended, as opposed to the user having left it.
 export async function hear(chat, message, view, source, fitted) {
@@ -86,6 +89,7 @@ export async function hear(chat, message, view, source, fitted) {
         Object.assign(figures, { tokens: tokens + event.tokens, accepted: accepted + event.accepted });
         view.say({ ...event, ...figures });
       }
+      if (event.warnings) message.warning = summarize(event.warnings);
       if (event.context) [message.context, prompt] = [event.context, event.context.used];
       if (prompt !== null && reading === mine) {
         message.context.used = prompt + (written ?? 0);

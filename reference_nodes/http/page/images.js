@@ -5,6 +5,7 @@ import { element } from "./element.js";
 const MAX_SIDE = 2048;
 const MAX_UNCHANGED_BYTES = 1e6;
 const JPEG_QUALITY = 0.9;
+const MIN_OPAQUE = 250; // scaling may round the alpha of opaque pixels
 const STORED = /^data:image\/(png|jpeg|webp|gif);base64,/;
 
 // SVG is attached as text. Some systems know no media type for HEIC.
@@ -30,11 +31,11 @@ export async function readImage(file) {
     if (isStoredImage(original)) return original;
     const [width, height] = [bitmap.width, bitmap.height].map((side) => Math.max(1, Math.round(side * scale)));
     const context = element("canvas", { width, height }).getContext("2d");
-    context.fillStyle = "white"; // JPEG has no transparency
-    context.fillRect(0, 0, width, height);
     context.imageSmoothingQuality = "high";
     context.drawImage(bitmap, 0, 0, width, height);
-    return context.canvas.toDataURL("image/jpeg", JPEG_QUALITY);
+    // JPEG has no transparency, and the server chooses a background that contrasts.
+    const transparent = context.getImageData(0, 0, width, height).data.some((value, index) => index % 4 === 3 && value < MIN_OPAQUE);
+    return context.canvas.toDataURL(transparent ? "image/png" : "image/jpeg", JPEG_QUALITY);
   } finally {
     bitmap.close();
   }

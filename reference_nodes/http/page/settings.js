@@ -8,7 +8,7 @@ import { inBrowser } from "./remembered.js";
 const NAME = "dsdp.settings";
 // These fields have the same names as in the API. Empty ones are not sent.
 const SAMPLER = ["temperature", "top_k", "top_p", "min_p", "repeat_penalty", "frequency_penalty", "presence_penalty", "seed"];
-const FIELDS = ["system", "schema", "longest", "reasoning", "reasoning_budget", ...SAMPLER, "drafts", "quorum", "colours"];
+const FIELDS = ["system", "schema", "longest", "reasoning", "reasoning_budget", "image_detail", ...SAMPLER, "drafts", "quorum", "colours"];
 const kept = JSON.parse(inBrowser.get(NAME) ?? "{}");
 
 for (const id of FIELDS) {
@@ -92,3 +92,4 @@ export function settings() {
 }
 
 export const systemPrompt = () => byId("system").value.trim();
+export const imageDetail = () => byId("image_detail").value;

@@ -13,7 +13,7 @@ import { loadingText } from "./models.js";
 import { QuestionView } from "./question.js";
 import { inTab } from "./remembered.js";
 import { follow } from "./scrolling.js";
-import { settings, settingsAreRight, systemPrompt } from "./settings.js";
+import { imageDetail, settings, settingsAreRight, systemPrompt } from "./settings.js";
 
 const OPEN = "dsdp.chat";
 const AT_ONCE = 20;
@@ -65,7 +65,7 @@ async function listen(message, source) {
 const markContext = () => showContext(chat, [...past.children, ...now.children]);
 
 function request(message) {
-  const messages = sentFor(chat, message).map((each) => ({ role: each.role, content: contentOf(each) }));
+  const messages = sentFor(chat, message).map((each) => ({ role: each.role, content: contentOf(each, imageDetail()) }));
   const system = systemPrompt();
   const truncation = chat.truncate ? "auto" : undefined;
   return { messages: system ? [{ role: "system", content: system }, ...messages] : messages, truncation, ...settings() };
@@ -77,6 +77,7 @@ function end(view, message) {
   view.end(message.figures, ...actions(message));
   const out = message.context?.left_out;
   if (out) view.note(`Dropped the first ${out === 1 ? "message" : `${out} messages`} to fit the context.`, "calm");
+  if (message.warning) view.note(String(message.warning), "calm");
   if (message.figures?.tooLong || message.figures?.badImage) view.offer(...waysOut(view, message));
 }
 
@@ -84,7 +85,7 @@ function end(view, message) {
 function waysOut(view, message) {
   const dropped = refused(message) ? " This message is not sent with later ones." : "";
   const edit = refused(message) ? [button("Edit message", () => view.element.previousSibling.querySelector(".edit")?.click())] : [];
-  if (message.figures.badImage) return [`The model cannot read an image in this chat.${dropped}`, ...edit];
+  if (message.figures.badImage) return [`The model cannot read an image in this message.${dropped}`, ...edit];
   if (message.figures.tooLong === "body") return [`The request exceeds the server's size limit. Send less, or start a new chat.${dropped}`, ...edit];
   if (message.figures.tooLong !== "chat") return [`The message is too long, even without the rest of the chat.${dropped}`, ...edit];
   const shorten = () => {

@@ -29,12 +29,17 @@ class AnswerMarkup:
         self._pairs = [tags] if tags and not constrained else []
         if interrupted and not interrupted.opener and not constrained:
             self._pairs.append((interrupted.begin.strip(), interrupted.end.strip()))
-        self.triggers = tuple(tag for pair in self._pairs for tag in pair)
+        # The token limit may cut the closing tag anywhere.
+        self.triggers = tuple(tag[0] if tag == self._closing else tag for pair in self._pairs for tag in pair)
         """The tags before which to call :meth:`skip`."""
         self._opened = False
         self._in_code = False
         self._mentions = Counter[str]()
         """Opening tags in the text that are not closed yet."""
+
+    def start_reasoning(self) -> None:
+        self.expected = True
+        self._mentions.clear()  # Its opening tag was no mention.
 
     def add_text(self, text: str) -> None:
         self._in_code ^= text.count("`") % 2 == 1
@@ -54,7 +59,7 @@ class AnswerMarkup:
                 continue
             if (yield from cursor.take(opening)):
                 self._mentions[opening] += 1
-            elif (yield from _take(cursor, closing)):
+            elif (yield from _take(cursor, closing) if self._opened else cursor.take(closing)):
                 is_last = yield from cursor.ahead(_at_end(cursor))
                 ends_answer = is_last and self._opened and closing == self._closing
                 if ends_answer or not (self._mentions[opening] or self._in_code):

@@ -261,7 +261,7 @@ class Reader:
     def _parse_reasoning(self, fmt: ReasoningFormat) -> ParseStep[None]:
         cursor, think = self._cursor, partial(self._emit_text, Kind.THOUGHT)
         self.in_reasoning = True
-        self._markup.expected = True
+        self._markup.start_reasoning()
         ends: tuple[str, ...] = (fmt.end, fmt.end.strip())
         if cursor.lenient and fmt.opener:  # The next message ends it too.
             ends += (fmt.opener, fmt.words[0])
