@@ -128,5 +128,5 @@ def _cache_scope(node: Node, request: Request) -> tuple[bytes | None, float]:
     """Return the cache domain of a request's images, and their retention in seconds."""
     domain = cache_domain(node, request.cache_salt, request.guest)
     asked_s = DEFAULT_RETENTION_S if request.guest else max(request.retention_s or 0, DEFAULT_RETENTION_S)
-    retention_s = min(asked_s, node.config.max_retention_s)
+    retention_s = min(max(asked_s, 0 if request.guest else node.config.retention_s), node.config.max_retention_s)
     return domain, retention_s

@@ -255,6 +255,9 @@ async def open_answer(
     begin = time.perf_counter()
     request = await encode_images(node, target, request)
     contract, answering, left_out, unenforced, unapplied = await prepare(target, request)
+    size = size_of_request(request)
+    find = partial(branch_points, target, request, contract.prompt, left_out)
+    branches = find() if size <= SHORT_CHARACTERS else await run_in_pool(pool_for(size, False), find)
     async with AsyncExitStack() as stack:
         session = await stack.enter_async_context(_open(node, target, request, leader, contract, branches))
         if answering is not None:

@@ -274,7 +274,7 @@ def test_unknown_call_format_is_listed_as_ignored(tmp_path: Path, qwen: Clients)
 
 
 def test_messages_omit_reasoning_that_was_not_requested(qwen: Clients) -> None:
-    qwen.model.set_response(f"<think>Hm.</think>Yes.{DONE}")
+    qwen.model.queue_responses(*["<think>Hm.", f"Yes.{DONE}"] * 2)
     body: Any = {"model": "m", "messages": [QUESTION], "max_tokens": 99}
     with qwen.anthropic.messages.stream(**body) as events:
         streamed = events.get_final_message()

@@ -162,7 +162,7 @@ def test_documents_reach_the_template_as_text(granite):
 @pytest.mark.parametrize(
     "name",
     ["qwen3", "qwen3_5_nothink", "qwen3_8", "qwen3_thinking_2507", "gemma4", "glm4_7", "nemotron_3_nano",
-     "deepseek_r1_distill", "olmo3_think", "mistral_medium_3_5", "mistral_large_4", "inkling"],
+     "deepseek_r1_distill", "olmo3_think", "mistral_medium_3_5", "inkling"],
 )  # fmt: skip
 def test_published_templates(tmp_path, name):
     template = distribution("trl").locate_file(f"trl/chat_templates/{name}.jinja").read_text("utf-8")

@@ -118,7 +118,7 @@ def test_random_models(tmp_path, monkeypatch, family):
 def test_trained_model(tmp_path):
     files = locate(PRETRAINED_MODEL)
     with closing(open_encoder(files, COMPUTE)) as encoder:
-        picture = encoder.encode(draw_picture(1, (640, 480)))
+        picture = encoder.encode(draw_picture(1, (640, 480)), "low")
     text = Text(files.path)
     before = text.encode("User:")
     prompt = (*before, *picture.tokens, *text.encode("Describe this image in detail.\nAssistant:"))
