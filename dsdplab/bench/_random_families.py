@@ -6,11 +6,12 @@ The vocabulary shrinks with the number of layers, so that the output head keeps 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from dsdplab.bench._random_qwen import LAYER_SCALE, RandomTensors, add_tokenizer, finish
+from dsdplab.bench._gguf_writer import add_keys, finish
+from dsdplab.bench._random_qwen import LAYER_SCALE, RandomTensors, add_tokenizer
 
 Shapes = dict[str, tuple[int, ...]]
 """Tensor shapes by GGUF name, with the length of a row last."""
@@ -27,6 +28,8 @@ class Slice:
     top: Shapes
     """Tensors outside the layers, such as the embedding and the final norm."""
     experts_kind: str = "Q4_0"
+    kind: str = "Q4_0"
+    """The type of all other matrices."""
 
 
 def _norms(size: int, *names: str) -> Shapes:
@@ -170,21 +173,19 @@ FAMILY_SLICES = {
     "lfm2-8b-a1b": _lfm2(32),
     "gpt-oss-20b": _gpt_oss(),
 }
+FAMILY_SLICES |= {
+    f"smollm3-3b-{kind.lower()}": replace(FAMILY_SLICES["smollm3-3b"], kind=kind) for kind in ("Q5_0", "Q5_1", "IQ4_XS")
+}
 
 
 def write_slice(path: Path, model: Slice) -> Path:
-    """Write the file, with matrices in `Q4_0`. Raises LibraryError without llama.cpp, which does the quantization."""
-    from gguf import GGUFValueType, GGUFWriter
+    """Write the file. Raises LibraryError without llama.cpp, which does the quantization."""
+    from gguf import GGUFWriter
 
     writer = GGUFWriter(path, model.architecture)
-    for key, value in {**model.keys, "block_count": len(model.layers)}.items():
-        name = f"{model.architecture}.{key}"
-        if isinstance(value, list):
-            writer.add_array(name, value)
-        else:
-            writer.add_key_value(name, value, GGUFValueType.UINT32 if isinstance(value, int) else GGUFValueType.FLOAT32)
+    add_keys(writer, {**model.keys, "block_count": len(model.layers)}, f"{model.architecture}.")
     add_tokenizer(writer, model.top["token_embd.weight"][0])
-    dense = RandomTensors(writer)
+    dense = RandomTensors(writer, model.kind)
     experts = RandomTensors(writer, model.experts_kind)
     layers = {f"blk.{n}.{name}": shape for n, layer in enumerate(model.layers) for name, shape in layer.items()}
     for name, shape in (model.top | layers).items():
@@ -198,4 +199,4 @@ def write_slice(path: Path, model: Slice) -> Path:
             # Small layer outputs keep the tokens' rows distinct, so that they choose different experts.
             scale = LAYER_SCALE if name.startswith("blk.") else shape[-1] ** 0.5
             (experts if len(shape) == 3 else dense).matrix(name.removesuffix(".weight"), *shape, scale=scale)
-    return finish(writer, path)
+    return finish(writer)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from dsdplab.bench._gguf_writer import add_keys, finish
 from dsdpmodels.files._tokenizer.token_bytes import BYTES
 
 if TYPE_CHECKING:
@@ -81,16 +82,7 @@ def write_qwen(path: Path, w: Widths, head: bool = False, drafter: bool = False)
             tensors.vector(f"blk.{w.layers}.nextn.{norm}.weight", w.hidden)
         first_half = np.eye(w.hidden, 2 * w.hidden, dtype=np.float32) * (np.arange(w.hidden) < w.hidden // 2)[:, None]
         tensors.add_quantized(f"blk.{w.layers}.nextn.eh_proj", first_half)
-    return finish(writer, path)
-
-
-def finish(writer: GGUFWriter, path: Path) -> Path:
-    """Write everything that was added to the file at `path`, and return that."""
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
-    return path
+    return finish(writer)
 
 
 def _embedding_and_output(w: Widths, drafter: bool) -> tuple[np.ndarray, np.ndarray]:
@@ -180,8 +172,7 @@ def _add_keys(writer: GGUFWriter, w: Widths, head: bool) -> None:
     if w.experts:
         keys |= {"expert_count": w.experts, "expert_used_count": min(ACTIVE_EXPERTS, w.experts // 2)}
         keys |= {"expert_feed_forward_length": w.inner, "expert_shared_feed_forward_length": w.inner}
-    for key, value in keys.items():
-        writer.add_uint32(f"{writer.arch}.{key}", value)
+    add_keys(writer, keys, f"{writer.arch}.")
     writer.add_layer_norm_rms_eps(1e-6)
     writer.add_rope_freq_base(1e7)
     writer.add_rope_dimension_sections([11, 11, 10, 0])

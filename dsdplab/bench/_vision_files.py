@@ -12,6 +12,7 @@ import gguf
 import numpy as np
 from PIL import Image, ImageDraw
 
+from dsdplab.bench._gguf_writer import finish
 from dsdpmodels.files._encoder_names import VISION_TENSOR
 from dsdpmodels.files.hf_weights import weight_files
 from dsdpmodels.files.safetensors_files import from_bf16, read_json, read_safetensors
@@ -74,7 +75,4 @@ def write_projector(
         name = names.get_name(name, (".weight", ".bias")) or name
         half = tensor.ndim == 2 and "embd" not in name
         writer.add_tensor(name, np.ascontiguousarray(tensor, np.float16 if half else np.float32))
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
+    finish(writer)

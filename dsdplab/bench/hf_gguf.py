@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dsdplab.bench._gguf_writer import add_keys, finish
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._families import DRAFT_HEAD
 from dsdpmodels.files._gguf.export import interleaved
@@ -82,9 +83,7 @@ def write_gguf_of(
     family = FAMILIES[config.model_type]
     writer = GGUFWriter(path, family.architecture)
     _add_config(writer, config, config.num_hidden_layers + bool(head))
-    add: dict[type, Any] = {list: writer.add_array, str: writer.add_string, int: writer.add_uint32}
-    for key, value in tokenizer.items():
-        add[type(value)](key, value)
+    add_keys(writer, tokenizer)
     number = {name: arch for arch, name in MODEL_ARCH_NAMES.items()}[family.architecture]
     names = get_tensor_name_map(MODEL_ARCH(number), config.num_hidden_layers + 1)
     matrix_type = GGMLQuantizationType[kind]
@@ -96,10 +95,7 @@ def write_gguf_of(
             writer.add_tensor(gguf_name, value)
         else:
             writer.add_tensor(gguf_name, quantise(value, matrix_type), raw_dtype=matrix_type)
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
+    finish(writer)
 
 
 def _tensors(config: Any, tensors: Mapping[str, Any], family: Family) -> Iterator[tuple[str, np.ndarray]]:

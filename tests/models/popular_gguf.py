@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from dsdplab.bench._gguf_writer import add_keys, finish
 from dsdpmodels.llamacpp.quantise import quantise
 from tests.support.tiny_gguf import byte_letters
 
@@ -231,36 +232,38 @@ SLIDING = [name for name, each in LAYOUTS.items() if WINDOW.keys() & each.keys.k
 
 def popular_gguf(folder: Path, name: str, kind: str = "Q4_K", layout: Layout | None = None) -> Path:
     """Write `LAYOUTS[name]` or `layout` once, with matrices of the type `kind`. All types quantize the same weights."""
-    from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, GGUFValueType, GGUFWriter
+    path = folder / f"{name}-{kind}.gguf"
+    return path if path.exists() else write_contents(path, *contents_of(layout or LAYOUTS[name]), kind)
 
-    path, layout = folder / f"{name}-{kind}.gguf", layout or LAYOUTS[name]
-    if path.exists():
-        return path
-    writer, rng, packed = GGUFWriter(path, layout.family), np.random.default_rng(1), GGMLQuantizationType[kind]
+
+def contents_of(layout: Layout) -> tuple[dict[str, Any], dict[str, np.ndarray]]:
+    """Return a layout's keys and float32 tensors, by their full names."""
+    rng = np.random.default_rng(1)
     own = COMMON_KEYS | {"block_count": len(layout.layers)} | dict(layout.keys)
-    types = {bool: GGUFValueType.BOOL, int: GGUFValueType.UINT32, float: GGUFValueType.FLOAT32}
-    everything = {f"{layout.family}.{key}": value for key, value in own.items()} | _tokenizer(layout.pre_tokenizer)
-    for key, value in everything.items():
-        if isinstance(value, list):
-            writer.add_array(key, value)
-        else:
-            writer.add_key_value(key, value, types.get(type(value), GGUFValueType.STRING))
-    for key, value in layout.wide.items():
-        writer.add_key_value(f"{layout.family}.{key}", value, GGUFValueType.ARRAY, GGUFValueType.UINT64)
+    keys = {f"{layout.family}.{key}": value for key, value in own.items()} | _tokenizer(layout.pre_tokenizer)
+    keys |= {f"{layout.family}.{key}": np.array(value, np.uint64) for key, value in layout.wide.items()}
+    tensors = {}
     for prefix, specs in [("", layout.top), *((f"blk.{number}.", layer) for number, layer in enumerate(layout.layers))]:
         for tensor, sizes in (each.split(":") for each in specs.split()):
-            value = _random_tensor(rng, tensor, [int(size) for size in sizes.split("x")])
-            tensor = prefix + tensor + "weight" * tensor.endswith(".")
-            plain = value.ndim == 1 or any(word in tensor for word in ("bias", "gate_inp", "norm"))
-            if plain or kind == "F32" or value.shape[-1] % max(32, GGML_QUANT_SIZES[packed][0]):
-                writer.add_tensor(tensor, value)
-            else:
-                writer.add_tensor(tensor, quantise(value, packed), raw_dtype=packed)
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
-    return path
+            shape = [int(size) for size in sizes.split("x")]
+            tensors[prefix + tensor + "weight" * tensor.endswith(".")] = _random_tensor(rng, tensor, shape)
+    return {"general.architecture": layout.family} | keys, tensors
+
+
+def write_contents(path: Path, keys: Mapping[str, Any], tensors: Mapping[str, np.ndarray], kind: str = "F32") -> Path:
+    """Write what `contents_of` returns, with matrices of the type `kind`. Keys that are None are left out."""
+    from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, GGUFWriter
+
+    writer = GGUFWriter(path, keys["general.architecture"])
+    packed = GGMLQuantizationType[kind]
+    add_keys(writer, {**keys, "general.architecture": None})
+    for tensor, value in tensors.items():
+        plain = value.ndim == 1 or any(word in tensor for word in ("bias", "gate_inp", "norm"))
+        if plain or kind == "F32" or value.shape[-1] % max(32, GGML_QUANT_SIZES[packed][0]):
+            writer.add_tensor(tensor, value)
+        else:
+            writer.add_tensor(tensor, quantise(value, packed), raw_dtype=packed)
+    return finish(writer)
 
 
 def _random_tensor(rng: np.random.Generator, tensor: str, shape: list[int]) -> np.ndarray:

@@ -7,6 +7,8 @@ from pathlib import Path
 import gguf
 import numpy as np
 
+from dsdplab.bench._gguf_writer import finish
+
 WIDTH = 32
 CONTEXT = 16
 SPECIAL = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]"]
@@ -41,10 +43,7 @@ def write_bert_gguf(path, seed=0, pooling=gguf.PoolingType.MEAN):
     for name in ("token_embd_norm", "blk.0.attn_output_norm", "blk.0.layer_output_norm"):
         writer.add_tensor(f"{name}.weight", np.ones(WIDTH, np.float32))
         writer.add_tensor(f"{name}.bias", np.zeros(WIDTH, np.float32))
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
+    finish(writer)
     return path
 
 

@@ -8,6 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from dsdplab.bench._gguf_writer import add_keys, finish
+
 HIDDEN, HEADS, KV_HEADS, HEAD, INNER = 128, 2, 1, 64, 256
 
 
@@ -93,28 +95,8 @@ def write_gguf(
 
     writer = GGUFWriter(path, family)
     everything = {**llama_fields(family, layers), **byte_level_fields(splitter), **(fields or {})}
-    for key, value in everything.items():
-        if key in without or value is None:
-            continue
-        if isinstance(value, str):
-            writer.add_string(key, value)
-        elif isinstance(value, bool):
-            writer.add_bool(key, value)
-        elif isinstance(value, np.uint16):
-            writer.add_uint16(key, int(value))
-        elif isinstance(value, np.int32):
-            writer.add_int32(key, int(value))
-        elif isinstance(value, int):
-            writer.add_uint32(key, value)
-        elif isinstance(value, float):
-            writer.add_float32(key, value)
-        else:
-            writer.add_array(key, list(value))
+    add_keys(writer, {key: value for key, value in everything.items() if key not in without})
     for name, tensor in {**llama_tensors(seed, layers), **(tensors or {})}.items():
         if name not in without:
             writer.add_tensor(name, tensor, raw_dtype=(raw or {}).get(name))
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
-    return path
+    return finish(writer)
