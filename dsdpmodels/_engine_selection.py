@@ -15,6 +15,9 @@ from ._gpu.placement import place
 from .base import UnsupportedModel
 from .compute import NO_GPU, OWN_BUILD, PINNED_BUILD, Compute
 from .engines import LLAMA_CPP, OWN, TORCH, Engine, engine_for
+from .files._digest_cache import read_record
+from .files._gguf.summary import read_summary
+from .files._store import projectors_of
 from .files.dense import FAMILIES
 from .files.models_store import Q4, ModelError, ModelFiles
 
@@ -29,6 +32,8 @@ CPU_DEVICES = ("auto", "cpu")
 LLAMA = FAMILIES["llama"].architecture
 """Pipeline stages of this architecture use a GPU only if the user asks for one."""
 FINDS_GPU = {LLAMA_CPP: llama_cpp_finds_gpu, TORCH: torch_finds_gpu}
+MAX_PREFERRED_GROWTH = 1.5
+"""A file that would take more than this many times its size in the built-in engine goes to llama.cpp, if installed."""
 _WRONG_FORMAT_MESSAGES = {
     (LLAMA_CPP, "hf"): "llama.cpp reads .gguf files; use one, or choose --engine torch",
     (TORCH, "gguf"): "torch reads Hugging Face directories; choose --engine llama.cpp",
@@ -66,11 +71,33 @@ def choose(
 
     Raises UnsupportedModel if the requested engine cannot run the model, and ModelError if it is not installed.
     """
+    choice = _choose(files, compute, weights or {}, in_part)
+    if choice.engine == OWN or compute.engine != "auto" or not _has_image_encoder(files):
+        return choice
+    advice = "" if files.refusal else f": use `--engine {OWN} --device cpu` for them"
+    return replace(choice, why=f"{choice.why}; this engine does not read images{advice}")
+
+
+def _has_image_encoder(files: ModelFiles) -> bool:
+    if files.path is None:
+        return False
+    if files.gguf is not None:
+        return bool(projectors_of(files.name.removesuffix(Q4), files.gguf))
+    return bool(read_record(files.path / "config.json").get("vision_config"))
+
+
+def _choose(files: ModelFiles, compute: Compute, weights: Mapping[str, int], in_part: bool) -> Choice:
     if files.kind not in ("llama", "gguf", "hf"):
         return Choice(OWN, "the model is of a kind that only the built-in engine runs")
     # A `:q4` drafter must work beside a target in any engine. `check_target_engine` refuses such a target.
     automatic = compute.engine == "auto" or (files.options and compute.engine != OWN)
     choice = _automatic_choice(files, compute) if automatic else _requested_choice(files, compute)
+    if automatic and choice.engine == OWN and not files.options:
+        summary = read_summary(files.path)
+        if summary.ollama_difference:
+            return Choice(OWN, "the file follows Ollama's conventions, which only the built-in engine reads, on a CPU")
+        if summary.growth > MAX_PREFERRED_GROWTH and not in_part and is_installed(LLAMA_CPP):
+            choice = Choice(LLAMA_CPP, f"the built-in engine would take {summary.growth:.2f} times the file's memory")
     if not is_installed(choice.engine):
         windows = choice.engine == LLAMA_CPP and sys.platform == "win32"
         how = WINDOWS_INSTALL_ADVICE if windows else f"run {install_command(EXTRAS[choice.engine][0])}"
@@ -80,7 +107,7 @@ def choose(
         return choice
     if compute.device == "auto" and os.environ.get(NO_GPU, "0") not in ("", "0"):
         return replace(choice, gpu_left=True)
-    return _for_stage(choice, files) if in_part else _with_gpu(choice, files, compute, weights or {})
+    return _for_stage(choice, files) if in_part else _with_gpu(choice, files, compute, weights)
 
 
 def check_target_engine(name: str, compute: Compute) -> None:

@@ -17,6 +17,7 @@ from .compute import NO_BATCH_INVARIANCE, Compute
 from .engines import engine_for
 from .files._families import BLOCK_ARCHITECTURES
 from .files._gguf.conversion_cache import read_metadata
+from .files._gguf.summary import read_summary
 from .files._gguf.weight_types import FLOATS, FOUR_BITS, MXFP4, bits_per_weight
 from .files._hub.cache import HubName
 from .files._hub.listing import Listing
@@ -75,7 +76,9 @@ class ModelToLoad:
             if self.files.gguf is None or four_bits:
                 return state + builtin_engine_bytes(self.weights, four_bits, beside=not self.in_part)
             # The embedding stays in the file, which offsets the remaining overhead.
-            return state + int(sum(count * bits_per_weight(kind) for kind, count in self.weights.items())) // 8
+            compact = read_summary(self.files.path).compact
+            bits = sum(count * bits_per_weight(kind, compact) for kind, count in self.weights.items())
+            return state + int(bits) // 8
         resident = _torch_bytes(self) if engine == TORCH else 0
         if engine == LLAMA_CPP and not self.compute.batch_invariant:
             resident = self._file_bytes()  # repacking copies the weights out of the mapped file

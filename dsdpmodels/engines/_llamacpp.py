@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dsdpmodels import llamacpp
-from dsdpmodels.base import DraftBackend, TargetBackend
+from dsdpmodels.base import DraftBackend, TargetBackend, UnsupportedModel
 from dsdpmodels.files._gguf.conversion_cache import header_of
 from dsdpmodels.files._gguf.export import export_refusal
+from dsdpmodels.files._gguf.summary import read_summary
 from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.llamacpp._support import NEWER_BUILD_ADVICE, unknown_keys
 
 from ._request import LoadRequest
 
@@ -22,8 +24,23 @@ def refusal(files: ModelFiles) -> str:
     if files.gguf is None or files.options:
         why = export_refusal(read_config(files.directory))
         return why and f"{why}. {USE_GGUF_ADVICE}"
+    if why := _lost_setting(files):
+        return why
     keys, tensors = header_of(files.gguf)
     return llamacpp.refusal(keys) or (BUNDLED_VISION_ERROR if any(name.startswith("v.") for name in tensors) else "")
+
+
+def _lost_setting(files: ModelFiles) -> str:
+    """Return why llama.cpp would compute something other than the file specifies, or ""."""
+    summary = read_summary(files.path)
+    if summary.ollama_difference and not files.options:
+        advice = "Omit --engine and --device to use the built-in engine"
+        if files.refusal:
+            advice = f"The built-in engine can't run it either: {files.refusal}. {USE_GGUF_ADVICE}"
+        return f"llama.cpp does not follow Ollama's conventions for {summary.ollama_difference}. {advice}"
+    if summary.unread_keys and (unknown := unknown_keys(summary.unread_keys.split())):
+        return f"its key {unknown[0]!r} may change the output, and no engine reads it. {NEWER_BUILD_ADVICE}"
+    return ""
 
 
 def state_bytes(files: ModelFiles) -> tuple[int, int]:
@@ -32,6 +49,8 @@ def state_bytes(files: ModelFiles) -> tuple[int, int]:
 
 
 def load_target(request: LoadRequest) -> TargetBackend:
+    if why := _lost_setting(request.files):
+        raise UnsupportedModel(f"{request.files.name}: {why}")
     return llamacpp.load_target(request.files, request.compute, request.cache_tokens, request.max_context, request.say)
 
 

@@ -13,6 +13,7 @@ import numpy as np
 
 from dsdpmodels.base import DraftBackend, ModelError, TargetBackend, UnsupportedModel
 from dsdpmodels.files._gguf.conversion_cache import read_metadata
+from dsdpmodels.files._gguf.summary import read_summary
 from dsdpmodels.files._gguf.weight_types import FOUR_BITS, bits_per_weight
 from dsdpmodels.files._shipped_draft import read_shipped
 from dsdpmodels.files.hf_files import LlamaConfig, function_digest, read_config
@@ -49,14 +50,17 @@ def state_bytes(files: ModelFiles) -> tuple[int, int]:
         return 0, 0
     config, kinds = read_config(files.directory), read_metadata(files.directory).get("contents", ())
     # `options` is set for a `:q4` copy, and `stack` for architectures other than the dense Llama types.
-    four_bits = files.options or any(bits_per_weight(kind) < 8 if config.stack else kind in FOUR_BITS for kind in kinds)
+    compact = read_summary(files.path).compact
+    four_bits = files.options or any(
+        bits_per_weight(kind, compact) < 8 if config.stack else kind in FOUR_BITS for kind in kinds
+    )
     layers = range(config.layers)
     element = 2 if four_bits else 4
     return bytes_per_position(config, layers, element), session_size(config, layers, element)
 
 
 def load_target(request: LoadRequest) -> TargetBackend:
-    files, opened = request.files, open_model(request.files)
+    files, opened = request.files, open_model(request.files, max_context=request.max_context)
     digest = function_digest(opened.config, opened.weights, opened.digest)
     if "lm_head.weight" not in opened.weights and not opened.config.tied:
         log.warning("%s: no lm_head.weight, though tie_word_embeddings is not set: using its embedding", files.name)
@@ -77,7 +81,7 @@ def load_draft(request: LoadRequest) -> DraftBackend:
         config, weights, shortlist, source = read_shipped(source, request.target)
         opened = Opened(config, weights)
     else:
-        opened = open_model(files)
+        opened = open_model(files, max_context=request.max_context)
     model, packed_head = _build(request, opened)
     size, rows = _vocabulary_size(source, opened), model.head_weight(opened.weights)
     if model.packings != (FOUR,):
@@ -108,19 +112,24 @@ def layers_of(files: ModelFiles) -> int:
 
 def load_head(request: LoadRequest, layers: int) -> ComputesHead:
     """Load the first pipeline stage: the first `layers` layers, the embeddings and the output head."""
-    opened = open_model(request.files, range(layers))
+    opened = open_model(request.files, range(layers), request.max_context)
     return LlamaHead(request.files.name, *_build_with_output_head(request, opened), opened)
 
 
 def load_stage(request: LoadRequest, part: range) -> ComputesPart:
     """Load a range of layers as a later pipeline stage."""
-    opened = open_model(request.files, part)
+    opened = open_model(request.files, part, request.max_context)
     model, _ = _build(request, opened)
     return LlamaStage(model, stage_info(request.files.name, model, opened))
 
 
 def _build(request: LoadRequest, opened: Opened) -> tuple[Llama, np.ndarray | None]:
     """Return the model and, if the on-disk weight cache has it, its packed output head."""
+    if not request.files.options and (growth := read_summary(request.files.path).growth):
+        request.say(
+            f"note: {request.files.name} takes {growth:.2f} times its file's size in memory, because the built-in "
+            "engine widens some of its weight types. A Q4_K_M file does not need that"
+        )
     return build(request.files, opened, (request.cache_tokens, request.max_context), request.compute, request.say)
 
 
@@ -128,7 +137,8 @@ def _build_with_output_head(request: LoadRequest, opened: Opened) -> tuple[Llama
     """Return the model, its output head, and the size of its vocabulary."""
     model, packed_head = _build(request, opened)
     size = _vocabulary_size(request.files.directory, opened)
-    return model, output_head(model, model.head_weight(opened.weights)[:size], packed_head), size
+    rows = model.head_weight(opened.weights)[:size]
+    return model, output_head(model, rows, packed_head, opened.config.suppressed), size
 
 
 def _vocabulary_size(directory: Path, opened: Opened) -> int:

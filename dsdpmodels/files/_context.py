@@ -24,9 +24,6 @@ def max_context_of(directory: Path | None) -> int | None:
         return parse_config(config, "").max_positions  # may be limited by a sliding window
     text = inner if isinstance(inner := config.get("text_config"), Mapping) else config
     limits = [text.get("max_position_embeddings"), text.get("n_positions")]
-    rope = text.get("rope_scaling") or text.get("rope_parameters")
-    if isinstance(rope, Mapping) and "longrope" in (rope.get("rope_type"), rope.get("type")):
-        limits += [each.get("original_max_position_embeddings") for each in (rope, text)]  # PyTorch engine's limit
     return min((limit for limit in limits if type(limit) is int and limit > 0), default=None)
 
 

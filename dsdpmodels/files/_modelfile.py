@@ -6,19 +6,22 @@ These belong to the name, since several of Ollama's models can share one GGUF fi
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dsdpmodels.base import ModelError
-from dsdpmodels.disk import from_json
+from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpmodels.disk import from_json, home
 
 from ._digest_cache import note, read_record
 from ._generation_config import FILE
+from ._gguf.conversion_cache import open_gguf
 from ._hub.cache import Q4
 from ._store import COPY_OF, PART_OF, TEXT_OF, find_part, part_path
-from .ollama_models import MEDIA_TYPE, PREFIX, ollama_layers
+from ._tokenizer.loader import TokenizerFiles
+from .ollama_models import MEDIA_TYPE, PREFIX, ollama_file, ollama_layers
 
 KEY = "modelfile"
 """The field of generation_config.json in which peers get these settings."""
@@ -36,6 +39,7 @@ RANGES = {
 }
 """The minimum and maximum of each supported numeric parameter."""
 MAX_STOPS = 32
+GO_ACTION = re.compile(r"\{\{[^{}]*\}\}")
 log = logging.getLogger("dsdp.models")
 
 
@@ -49,9 +53,19 @@ class Modelfile:
     """The parameters listed in `RANGES`, and `stop`."""
     has_template: bool = False
     """Whether Ollama has its own chat template for the model. That is never used."""
+    only_go_template: bool = False
+    """Whether that template formats turns, and neither the file nor its family has a replacement."""
 
     def conversation(self, messages: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-        """Add the example messages, and the system prompt unless the conversation begins with its own."""
+        """Add the example messages, and the system prompt unless the conversation begins with its own.
+
+        Raises UnsupportedModel if the conversation would reach the model without its turn markers.
+        """
+        if self.only_go_template:
+            raise UnsupportedModel(
+                "this model has only Ollama's Go TEMPLATE, which is not supported. Send a raw prompt, or use the "
+                "model's GGUF repository on Hugging Face, whose files include a chat template"
+            )
         if messages and messages[0].get("role") == "system":
             return [messages[0], *self.messages, *messages[1:]]
         system = [{"role": "system", "content": self.system}] if self.system else []
@@ -72,7 +86,23 @@ def read_modelfile(name: str) -> Modelfile:
         raise ModelError(f"cannot read the Modelfile of {name} ({error}): pull or create it again in Ollama") from error
     if ignored := sorted(given.keys() - parameters.keys()):
         log.warning("%s: ignoring Modelfile parameters that are unsupported or out of range: %s", name, ignored)
-    return Modelfile(str(layers.get("system", "")), messages, parameters, "template" in layers)
+    has_markers = bool(GO_ACTION.sub("", str(layers.get("template", ""))).strip())
+    only_go_template = has_markers and not _has_chat_template(name.removesuffix(Q4))
+    return Modelfile(str(layers.get("system", "")), messages, parameters, "template" in layers, only_go_template)
+
+
+def _has_chat_template(name: str) -> bool:
+    try:
+        gguf = ollama_file(name.removeprefix(PREFIX))
+    except ModelError:
+        folder = _peer_folder(name)
+    else:
+        folder = open_gguf(gguf, home() / "models")[0]
+    return folder is not None and bool(TokenizerFiles(folder).templates)
+
+
+def _peer_folder(name: str) -> Path | None:
+    return find_part(name, COPY_OF) or find_part(name, PART_OF) or find_part(name, TEXT_OF)
 
 
 def shared_modelfile(name: str, folder: Path) -> dict[str, Path]:
@@ -91,7 +121,7 @@ def _layers(name: str) -> dict[str, str]:
     try:
         layers = [(kind.removeprefix(MEDIA_TYPE), path) for kind, path in ollama_layers(name.removeprefix(PREFIX))]
     except ModelError:
-        folder = find_part(name, COPY_OF) or find_part(name, PART_OF) or find_part(name, TEXT_OF)
+        folder = _peer_folder(name)
         return read_record(folder / FILE).get(KEY, {}) if folder else {}
     kinds = ("system", "params", "messages", "template")
     return {kind: path.read_bytes().decode(errors="replace") for kind, path in layers if kind in kinds}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from dsdpmodels.base import UnsupportedModel
@@ -58,7 +58,7 @@ def read_rope(section: Settings, s: Settings, kinds: Collection[str] = ROPES) ->
     factor = section.number("factor", positions / original)
     if kind == "yarn":
         return rope | _yarn(section, factor, int(original)), fraction
-    return rope | _longrope(section, factor, int(original), extended=positions > original), fraction
+    return rope | _longrope(section, factor, int(original), longrope_factors(positions, original)), fraction
 
 
 def _yarn(section: Settings, factor: float, original: int) -> dict[str, Any]:
@@ -79,11 +79,30 @@ def _yarn(section: Settings, factor: float, original: int) -> dict[str, Any]:
     return found | {"truncate": truncate, "attention_factor": section.number("attention_factor", default_factor)}
 
 
-def _longrope(section: Settings, factor: float, original: int, extended: bool) -> dict[str, Any]:
-    """Choose one set of factors for all lengths. Switching at `original` would invalidate every cached key."""
-    short = section.get("short_factor")
-    long = section.get("long_factor")
-    divisors = tuple(map(float, long if extended else short))
+def longrope_factors(max_context: int, original: int) -> str:
+    """Return the name of the LongRoPE factors that every engine uses for a context limit, at all positions.
+
+    transformers switches sets when a text outgrows `original`, which would invalidate every cached key.
+    """
+    return "long_factor" if max_context > original else "short_factor"
+
+
+def pin_longrope(config: Mapping[str, Any], max_context: int) -> str:
+    """Set both LongRoPE sets of a valid configuration to the chosen one, in place. Return its name, or "" if none."""
+    section = config.get("rope_scaling") or config.get("rope_parameters") or {}
+    if section.get("rope_type", section.get("type")) != "longrope":
+        return ""
+    limit = config.get("max_position_embeddings") or max_context
+    chosen = longrope_factors(min(max_context, limit), config.get(ORIGINAL) or section.get(ORIGINAL) or limit)
+    section["short_factor"] = section["long_factor"] = section.get(chosen)
+    if (scale := section.get(chosen.replace("factor", "mscale"))) is not None:  # Phi-3.5-MoE
+        section["short_mscale"] = section["long_mscale"] = scale
+    return chosen
+
+
+def _longrope(section: Settings, factor: float, original: int, chosen: str) -> dict[str, Any]:
+    factors = {name: section.get(name) for name in ("short_factor", "long_factor")}
+    divisors = tuple(map(float, factors[chosen]))
     if not all(0 < divisor < math.inf for divisor in divisors):
         raise UnsupportedModel("LongRoPE's factors must be positive")
     default_factor = math.sqrt(1 + exact_log(factor) / exact_log(original)) if factor > 1 else 1.0

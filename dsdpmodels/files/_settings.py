@@ -13,6 +13,19 @@ MAX_SIZE = 1 << 24
 """Upper limit for any count or width. It keeps a damaged file from exhausting memory before it is refused."""
 MALFORMED = (LookupError, TypeError, ValueError, AttributeError, ArithmeticError)
 """What code that reads settings may raise for a missing value, or one of the wrong type."""
+_LABEL = re.compile(
+    r"((base_|original_|source_)?model_|run_|repo_|dataset_|tokenizer_)?(name|id|path|name_or_path|version|revision)"
+    r"|base_model|(fine_?tuned|trained|created|converted|quantized|merged)_(from|by|on|at|with)"
+    r"|(author|license|description|comment|note|tag|language|dataset|url)s?|organization|library_name|pipeline_tag"
+    r"|(peft|trl|torch|axolotl|mergekit)_version|(tokenizer|processor)_class"
+)
+_LABEL_VALUE = re.compile(r"https?://|[A-Za-z][\w.-]*/[A-Za-z][\w.-]*$")
+"""A URL or a repository's name."""
+
+
+def _is_label(name: str, value: Any) -> bool:
+    """Return whether a field only says what a model is called or where it comes from."""
+    return bool(_LABEL.fullmatch(name) or (isinstance(value, str) and _LABEL_VALUE.match(value)))
 
 
 class Settings:
@@ -54,8 +67,8 @@ class Settings:
             raise UnsupportedModel(f"{name} is {value!r:.60}, not {' or '.join(map(str, values))}")
 
     def unread(self, ignored: str = "") -> dict[str, Any]:
-        """Return the fields that nothing has read, except those whose names match the pattern `ignored`."""
-        names = (name for name in self._given if name not in self._read)
+        """Return the fields that nothing has read, except labels and those whose names match the pattern `ignored`."""
+        names = (name for name, value in self._given.items() if name not in self._read and not _is_label(name, value))
         return {name: self._given[name] for name in names if not re.fullmatch(ignored, name)}
 
     def refuse_unread(self, ignored: str = "") -> None:

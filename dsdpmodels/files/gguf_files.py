@@ -6,6 +6,7 @@ import json
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +17,11 @@ from dsdpmodels.base import UnsupportedModel, unreadable
 from ._families import ROPE_TENSORS, family_of_gguf
 from ._families import describe as describe_blocks
 from ._generation_config import write_sampling
+from ._gguf.config import unread_keys
+from ._gguf.ollama import translate
+from ._gguf.summary import USUAL_GROWTH, GgufSummary, plan_storage
 from ._gguf_types import tensor_types
 from ._unsupported import unsupported_key
-from ._weight_types import MXFP4, bits_per_weight
 from .dense import FAMILIES, IN_GGUF
 from .gguf_config import DIVISORS, TENSORS, TOP, config_of, hf_name, other_purpose, refusal
 from .gguf_reader import Tensor, parts_of, read_gguf
@@ -32,8 +35,8 @@ Progress = Callable[[str, int, int], None]
 
 INTEGERS = ("I8", "I16", "I32", "I64")
 """Types of tensors that count something; matrices and norms are of other types."""
-MOST_GROWTH = 1.15
-"""Times its bytes in the file that a model may take in the block engine. Any other is left to llama.cpp."""
+MOST_GROWTH = USUAL_GROWTH
+"""Unused, and kept for programs that import it."""
 
 
 class GgufFile:
@@ -50,7 +53,10 @@ class GgufFile:
             self._join()
         self._check()
         try:
+            self.fields, self.tensors, self._ollama_difference = translate(self.fields, self.tensors)
             self._factors = {name: self.unpacked(self.tensors[name]) for name in ROPE_TENSORS if name in self.tensors}
+            if alone:  # A header without its data has zeros, which must not count as damaged factors.
+                self._factors = {name: np.where(each, each, 1) for name, each in self._factors.items()}
             self.config = config_of(self.fields, self.tensors, self._factors.get(DIVISORS), self._factors)
         except (UnsupportedModel, TypeError, ValueError, ArithmeticError) as error:
             raise UnsupportedModel(f"{path}: {error}") from error
@@ -91,25 +97,18 @@ class GgufFile:
     def refusal(self) -> str:
         """Why the own engine cannot compute this model; empty: it can."""
         why = refusal(self.fields, self.tensors, self._factors)
-        return why or next(self._packed_unknown(), "") or self._growth_refusal()
+        return why or next(self._packed_unknown(), "")
 
-    def _growth_refusal(self) -> str:
+    @property
+    def summary(self) -> GgufSummary:
+        """What the choice of an engine and of weight formats depends on."""
         family = family_of_gguf(self.fields)
-        if family is None:
-            return ""
-        pinned = describe_blocks(family, self.config)[0].pinned
-        # An embedding that is not also the output head stays in the file.
-        mapped = {"per_layer_token_embd.weight"} | ({"token_embd.weight"} if "output.weight" in self.tensors else set())
-        held = Counter[str]()
-        for name, tensor in self.tensors.items():
-            kind = tensor.tensor_type.name
-            bits = bits_per_weight("Q8_0" if pinned and kind == MXFP4 else kind)
-            if name not in mapped:
-                held[kind] += int(tensor.n_elements * bits) // 8
-        growth = held.total() / max(1, sum(tensor.data.nbytes for tensor in self.tensors.values()))
-        if growth > MOST_GROWTH:
-            return f"with its {held.most_common(1)[0][0]} weights it would take {growth:.2f} times the file's memory"
-        return ""
+        found = GgufSummary()
+        if self.refusal:
+            found = GgufSummary(unread_keys=" ".join(unread_keys(self.fields, self.tensors, self._factors)))
+        elif family is not None:
+            found = plan_storage(self.tensors, describe_blocks(family, self.config)[0].pinned)
+        return replace(found, ollama_difference=self._ollama_difference)
 
     @property
     def contents(self) -> Counter[str]:
@@ -176,7 +175,8 @@ def convert(gguf: Path, directory: Path, progress: Progress) -> None:
 
 def describe(file: GgufFile, directory: Path) -> None:
     """Write config.json and the tokenizer, no weights. Raises UnsupportedModel for a tokenizer that is not known."""
-    (directory / "config.json").write_text(json.dumps(file.config, indent=2) + "\n", "utf-8")
+    config = file.config | file.summary.config_fields()
+    (directory / "config.json").write_text(json.dumps(config, indent=2) + "\n", "utf-8")
     write_sampling(file.fields, directory)
     try:
         write_tokenizer(file.fields, directory)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import ctypes
+import mmap
 import string
 import struct
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -53,6 +54,19 @@ def refusal(metadata: Mapping[str, Any]) -> str:
         ):
             return f"llama.cpp in {library_version()} does not know the pre-tokenizer {name!r}. {NEWER_BUILD_ADVICE}"
     return ""
+
+
+def unknown_keys(keys: Sequence[str]) -> list[str]:
+    """Return those keys, given without the architecture's prefix, that this build would ignore. Raises LibraryError.
+
+    The library has no function for this, but it has each key that it can read as a format string.
+    """
+    path = Path(load_library()._name)
+    if not path.is_file():  # The system's loader found it by name.
+        return []
+    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+        known = [key for key in ("block_count", *keys) if data.find(f"%s.{key}\0".encode()) >= 0]
+    return [key for key in keys if key not in known] if known else []  # Without any, the table is in another file.
 
 
 def _is_autoregressive(library: ctypes.CDLL, keys: Mapping[str, str | list[str]]) -> bool | None:

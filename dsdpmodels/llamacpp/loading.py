@@ -15,6 +15,7 @@ from dsdpmodels._invariance_probe import Probed
 from dsdpmodels.base import BackendError, Counters, DraftBackend, NumericProfile, TargetBackend, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.cores import usable_processors, usual_threads
+from dsdpmodels.files._generation_config import digest_with_suppressed, suppressed_tokens
 from dsdpmodels.files._gguf.conversion_cache import header_of, read_metadata, sha256_of
 from dsdpmodels.files._gguf.reader import parts_of
 from dsdpmodels.files._gguf.weight_types import FLOATS
@@ -26,6 +27,7 @@ from ._chains import ChainEngine
 from ._draft_head import has_heads, use_head
 from ._footprint import CELLS_PER_POSITION, plan
 from ._invariance_cost import cost_note
+from ._longrope import choose_longrope
 from ._offload import layers_fitting
 from ._probe import ProbeResult, is_large, probe, probe_rollback
 from ._reference_kernels import has_reference_kernels
@@ -66,7 +68,9 @@ def load_target(
     """
     gguf = gguf_of(files, say)
     sha256 = read_metadata(files.directory if gguf == files.gguf else gguf.parent).get("gguf_sha256")  # hashed earlier
-    return open_target(gguf, files.name, compute, cache_tokens, max_context, _vocab_size(files), sha256, say)
+    size = _vocab_size(files)
+    suppressed = suppressed_tokens(files.directory)
+    return open_target(gguf, files.name, compute, cache_tokens, max_context, size, sha256, say, suppressed)
 
 
 def load_draft(
@@ -90,16 +94,18 @@ def open_target(
     vocab_size: int | None = None,
     sha256: str | None = None,
     say: Say = silent,
+    suppressed: tuple[int, ...] = (),
 ) -> LlamaCppTarget:
     """Open the file `gguf` as a target.
 
     `vocab_size`: the tokenizer's size, if the file's vocabulary is padded. `sha256`: the file's hex digest, if known.
-    `say`: receives the probe's progress and the cost of batch invariance.
+    `say`: receives the probe's progress and the cost of batch invariance. `suppressed`: ids never to generate.
 
     Raises LibraryError, UnsupportedModel, BackendError.
     """
     draft_head = _has_head(gguf) and has_heads(load_library())
-    model = _model(gguf, compute, fast=not compute.batch_invariant, head=draft_head)
+    longrope = choose_longrope(gguf, max_context)
+    model = _model(gguf, compute, fast=not compute.batch_invariant, head=draft_head, overrides=longrope.overrides)
     threads = thread_count(compute)
     draft_head = draft_head and use_head(model, name)  # before the probe, so that it tests the final configuration
     on_cpu = model.offloaded < model.layers  # at least one layer runs on the CPU
@@ -108,6 +114,8 @@ def open_target(
     if on_cpu and model.offloaded:
         hardware = f"{model.offloaded} of {model.layers} layers on {model.device.name}; {hardware}"
     library = f"llama.cpp in {library_version()}; {hardware}"
+    if longrope.factors:
+        library += f"; LongRoPE {longrope.factors}"
     if compute.batch_invariant:
         forward, probed = _invariant_forward(model, gguf, threads, max_context, f"{weights} {library}", say)
         attention = "flash attention" if model.batch_invariant else "flash attention not forced"
@@ -119,6 +127,8 @@ def open_target(
         probed = probe_rollback(model, threads)
         settings = "fastest settings"
     engine = _engine(model, threads, forward, cache_tokens, max_context, vocab_size, probed)
+    model.suppressed = [token for token in suppressed if token < model.vocab_size]  # The probe needs finite logits.
+    weights = digest_with_suppressed(weights, suppressed)
     profile = NumericProfile(
         weights, f"{model.description}, F16 cache", f"{library}; {settings}", identical=model.batch_invariant
     )
@@ -188,7 +198,7 @@ def open_draft(
     gguf: Path, name: str, compute: Compute, cache_tokens: int | None, max_context: int, vocab_size: int | None = None
 ) -> LlamaCppDraft:
     """Open the file `gguf` as a draft model. Drafters need no batch invariance, so this uses the fastest kernels."""
-    model = _model(gguf, compute, fast=True)
+    model = _model(gguf, compute, fast=True, overrides=choose_longrope(gguf, max_context).overrides)
     forward = Forward(1, DRAFT_ROWS, bulk=0 if model.device.handle is None else BULK)
     engine = _engine(model, thread_count(compute), forward, cache_tokens, max_context, vocab_size)
     return LlamaCppDraft(name, engine, engine.vocab_size, engine.max_context)
@@ -199,7 +209,7 @@ def thread_count(compute: Compute) -> int:
     return min(compute.threads or usual_threads(), len(usable_processors()))
 
 
-def _model(gguf: Path, compute: Compute, fast: bool = False, head: bool = False) -> Model:
+def _model(gguf: Path, compute: Compute, fast: bool = False, head: bool = False, overrides: bytes = b"") -> Model:
     library = load_library()
     if select_tiled_matmul(not compute.batch_invariant) and not fast:
         raise BackendError(
@@ -211,7 +221,7 @@ def _model(gguf: Path, compute: Compute, fast: bool = False, head: bool = False)
         layers = layers_fitting(gguf, free_bytes_of(library, device), compute)
         if layers == 0:  # try an explicitly requested device anyway, so that it works or reports an error
             device, layers = (PROCESSOR, None) if compute.device == "auto" else (device, 1)
-    return Model(library, gguf, device, fast, layers, head)
+    return Model(library, gguf, device, fast, layers, head, overrides)
 
 
 def _free_bytes(model: Model, gpu_factor: int) -> int:

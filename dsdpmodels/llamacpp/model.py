@@ -47,9 +47,11 @@ class Model:
         fast: bool = False,
         layers: int | None = None,
         head: bool = False,
+        overrides: bytes = b"",
     ) -> None:
         """`fast`: repack weights on the CPU, which makes a row's logits depend on the batch size. `layers`: how many
         to offload to the GPU, counting the output head as one (None: all). `head`: also load the file's draft head.
+        `overrides`: an array of llama_model_kv_override.
 
         Raises UnsupportedModel if llama.cpp cannot load the file, or if it is not a text generation model.
         """
@@ -60,6 +62,10 @@ class Model:
         params.n_gpu_layers = 0 if device.handle is None else _ALL_LAYERS if layers is None else layers
         params.split_mode = SPLIT_NONE if device.handle is not None else params.split_mode
         params.use_extra_bufts, params.load_mtp = fast, head
+        self._overrides = ctypes.create_string_buffer(overrides)
+        params.kv_overrides = ctypes.addressof(self._overrides) if overrides else None
+        self.suppressed: list[int] = []
+        """Token ids whose logits are minus infinity."""
         self.contexts: type[Context] = Context
         """The class that `open` instantiates."""
         self.batch_invariant = not fast
@@ -229,6 +235,8 @@ class Context:
         """Return the logits of a wanted row of the last batch, by index: float32 [model.vocab_size], read-only."""
         pointer = self._library.llama_get_logits_ith(self._handle, row)
         logits = np.ctypeslib.as_array(pointer, (self.model.vocab_size,)).copy()  # overwritten by the next forward
+        if self.model.suppressed:
+            logits[self.model.suppressed] = -np.inf
         logits.flags.writeable = False
         return logits
 

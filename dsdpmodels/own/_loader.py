@@ -20,9 +20,12 @@ from dsdpmodels.compute import LATEST_PACKING, PACKING, Compute
 from dsdpmodels.files._block_weights import weights_in_folder, weights_in_gguf
 from dsdpmodels.files._digest_cache import DigestEntry
 from dsdpmodels.files._families import DRAFT_HEAD
+from dsdpmodels.files._generation_config import suppressed_tokens
 from dsdpmodels.files._gguf.blocks import Matrix, floats, read_blocks
 from dsdpmodels.files._gguf.reader import parts_of
-from dsdpmodels.files.hf_files import LlamaConfig, known_digest, read_config
+from dsdpmodels.files._gguf.summary import read_summary
+from dsdpmodels.files._rope_settings import pin_longrope
+from dsdpmodels.files.hf_files import LlamaConfig, block_family, known_digest, parse_config, read_config, read_json
 from dsdpmodels.files.hf_weights import INDEX, open_weights, weight_files
 from dsdpmodels.files.layer_digests import combine_digests, layer_digests
 from dsdpmodels.files.models_store import Q4, ModelFiles, home
@@ -84,15 +87,20 @@ class Opened:
         return combine_digests(self.digests, range(self.config.layers))
 
 
-def open_model(files: ModelFiles, part: range | None = None) -> Opened:
+def open_model(files: ModelFiles, part: range | None = None, max_context: int | None = None) -> Opened:
     """Open a model's tensors. GGUF tensors keep their precision if the kernels support it; others become bfloat16.
 
-    `part` is the range of layers to read, or None for all. Raises UnsupportedModel.
+    `part` is the range of layers to read, or None for all. `max_context` is the context limit in tokens, or None for
+    the model's own. Raises UnsupportedModel.
     """
     from dsdpmodels.files.gguf_files import GgufFile
 
     assert files.path is not None
-    config = read_config(files.path)
+    config = replace(read_config(files.path), suppressed=suppressed_tokens(files.path))
+    if config.stack and max_context is not None:
+        config = _with_longrope_for(config, files.path, max_context)
+    if config.stack and read_summary(files.path).compact:
+        config = replace(config, stack=replace(config.stack, compact=True))
     if files.gguf is not None:  # The encoder is a separate file, which a verifier does not need.
         config = replace(config, reads_images=config.stack.reads_images if config.stack else config.family == "llama")
     if part is not None and not 0 <= part.start < part.stop <= config.layers:
@@ -106,6 +114,15 @@ def open_model(files: ModelFiles, part: range | None = None) -> Opened:
     weights = weights_in_folder(files.path, part) if config.stack else open_weights(files.path, part)
     index = [path for path in [files.path / INDEX] if path.is_file()]  # it determines which tensors are used
     return _with_draft_head(config, weights, [*weight_files(files.path), *index], part)
+
+
+def _with_longrope_for(config: LlamaConfig, directory: Path, max_context: int) -> LlamaConfig:
+    """Return `config` with the LongRoPE factors for a context limit."""
+    raw = read_json(directory / "config.json")
+    if not pin_longrope({**block_family(directory).defaults, **raw}, max_context):
+        return config
+    pinned = parse_config(raw, str(directory))
+    return config if pinned.rope == config.rope else replace(config, rope=pinned.rope, stack=pinned.stack)
 
 
 def _with_draft_head(
@@ -208,9 +225,10 @@ def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT_COMPUTE) -
 def _cache_entry(files: ModelFiles, opened: Opened, part: range, q4: bool, version: int) -> CacheEntry:
     """Return the on-disk cache entry for the model's packed weights."""
     models, name = home() / "models", _name(files)
+    compact = bool(opened.config.stack and opened.config.stack.compact)
     if len(part) < opened.config.layers:
-        return CacheEntry(models, combine_digests(opened.digests, part), name, q4, part, version)
-    entry = CacheEntry(models, opened.digest, name, q4, version=version)
+        return CacheEntry(models, combine_digests(opened.digests, part), name, q4, part, version, compact)
+    entry = CacheEntry(models, opened.digest, name, q4, version=version, compact=compact)
     digests = opened.seen(LEGACY_DIGESTS_FILE)
     if version > 1 or digests is None or entry.folder.exists() or not has_legacy_entries(models):
         return entry

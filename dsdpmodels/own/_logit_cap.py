@@ -1,4 +1,4 @@
-"""Soft caps on logits, cap * tanh(logit / cap), with the same bits on every processor."""
+"""Soft caps on logits, cap * tanh(logit / cap), with the same bits on every processor, and suppressed tokens."""
 
 from __future__ import annotations
 
@@ -30,25 +30,30 @@ def _compile(cap: float) -> Library:
     return Library(e.module)
 
 
-class _CappedHead(Head):
-    def __init__(self, model: Llama, weight: Matrix, panels: np.ndarray | None, cap: float) -> None:
+class _AdjustedHead(Head):
+    def __init__(self, model: Llama, weight: Matrix, panels: np.ndarray | None, suppressed: Sequence[int]) -> None:
         super().__init__(model, weight, panels)
-        self._cap = _compile(cap).function("cap")
+        cap = _cap_of(model)
+        self._cap = _compile(cap).function("cap") if cap else None
+        self._suppressed = np.array([token for token in suppressed if token < self.size], np.intp)
 
     def _compute(self, hidden: np.ndarray, first: int, count: int, out: np.ndarray) -> None:
         super()._compute(hidden, first, count, out)
-        for row in out:
-            self._cap(row[first * GROUP :].ctypes.data, count * GROUP)
+        if self._cap is not None:
+            for row in out:
+                self._cap(row[first * GROUP :].ctypes.data, count * GROUP)
+        out[:, self._suppressed] = -np.inf
 
 
 def _cap_of(model: Llama) -> float:
     return model.config.stack.logit_cap if model.config.stack else 0.0
 
 
-def output_head(model: Llama, weight: Matrix, panels: np.ndarray | None) -> Head:
-    """Return a `Head` that also applies the model's cap, if it has one."""
-    cap = _cap_of(model)
-    return _CappedHead(model, weight, panels, cap) if cap else Head(model, weight, panels)
+def output_head(model: Llama, weight: Matrix, panels: np.ndarray | None, suppressed: Sequence[int] = ()) -> Head:
+    """Return a `Head` that applies the model's cap, if it has one, and gives the `suppressed` ids minus infinity."""
+    if suppressed or _cap_of(model):
+        return _AdjustedHead(model, weight, panels, suppressed)
+    return Head(model, weight, panels)
 
 
 def capped_candidates(model: Llama, head: CandidatesOf) -> CandidatesOf:

@@ -7,7 +7,7 @@ block's sums are exact, as for GGUF's K-quants.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 from llvmlite import ir
@@ -37,9 +37,23 @@ def mxfp4_bytes(n: int, k: int) -> int:
 
 
 def pack_mxfp4(weights: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
-    """Pack vertically stacked MXFP4 matrices into uint32 [padded(N) / 8, K / 32, BLOCK_WORDS].
+    """Pack vertically stacked MXFP4 matrices as `pack_codes` does. Raises UnsupportedModel for a scale that is NaN."""
 
-    N must be a multiple of 8 for all but the last matrix. Raises UnsupportedModel for a scale that is NaN.
+    def unpack(rows: Blocks) -> tuple[np.ndarray, np.ndarray]:
+        codes, exponents = rows.mxfp4()
+        # Halve the scales for the doubled values. Those below 2^-125 become 0.
+        return codes, (exponents.clip(1).astype(np.uint16) - 1) << 7
+
+    return pack_codes(weights, allocate, unpack)
+
+
+def pack_codes(
+    weights: Sequence[Matrix], allocate: Allocate, unpack: Callable[[Blocks], tuple[np.ndarray, np.ndarray]]
+) -> np.ndarray:
+    """Pack vertically stacked matrices into uint32 [padded(N) / 8, K / 32, BLOCK_WORDS].
+
+    `unpack` returns four-bit codes, uint8 [rows, K / 32, 32], and 16-bit scales [rows, K / 32]. N must be a multiple of
+    8 for all but the last matrix.
     """
     n = sum(weight.shape[0] for weight in weights)
     blocks = weights[0].shape[1] // BLOCK
@@ -48,18 +62,23 @@ def pack_mxfp4(weights: Sequence[Matrix], allocate: Allocate) -> np.ndarray:
 
     def pack_rows(first: int, rows: Matrix) -> None:
         assert isinstance(rows, Blocks)
-        codes, exponents = rows.mxfp4()
+        codes, scales = unpack(rows)
         missing = (0, -len(codes) % LANES)
         halves = np.pad(codes, (missing, (0, 0), (0, 0))).view(np.uint32).reshape(-1, LANES, blocks, 4, 2)
         words = halves[..., 0] | halves[..., 1] << 4
         panels = packed[first // LANES :][: len(words)]
         panels[..., SCALE_WORDS:] = words.transpose(0, 2, 3, 1).reshape(len(words), blocks, -1)
-        # Halve the scales for the doubled values. Those below 2^-125 become 0.
-        scales = (np.pad(exponents, (missing, (0, 0))).clip(1).astype(np.uint16) - 1) << 7
+        scales = np.pad(scales.view(np.uint16), (missing, (0, 0)))
         panels[..., :SCALE_WORDS].view(np.uint16)[:] = scales.reshape(-1, LANES, blocks).swapaxes(1, 2)
 
     map_chunks(weights, pack_rows)
     return packed
+
+
+def load_codes(e: Emitter, blocks: Sequence[ir.Value], step: int) -> ir.Value:
+    """Return an i32 lane for each column of `blocks`, with the four codes from k = 4 * `step`."""
+    word = e.join([e.load8(e.at(block, SCALE_WORDS + step // 2 * LANES), i32x8) for block in blocks])
+    return e.b.and_(e.b.lshr(word, word.type(step % 2 * 4)), word.type(15 * EACH_BYTE))
 
 
 class Mxfp4(Planes):
@@ -69,12 +88,11 @@ class Mxfp4(Planes):
         super().__init__(5, isa)  # `VALUES` have five bits.
         self.name = f"i{KERNEL}"
         self._zero = ZERO_POINT
+        self._has_offsets = False
         self._words = BLOCK_WORDS
 
     def _scales(self, e: Emitter, blocks: Sequence[ir.Value]) -> list[ir.Value]:
         return [e.join([e.load8_bf16(block) for block in blocks])] * 2
 
     def _weights(self, e: Emitter, blocks: Sequence[ir.Value], step: int) -> ir.Value:
-        word = e.join([e.load8(e.at(block, SCALE_WORDS + step // 2 * LANES), i32x8) for block in blocks])
-        codes = e.b.and_(e.b.lshr(word, word.type(step % 2 * 4)), word.type(15 * EACH_BYTE))
-        return self._isa.lookup(e, VALUES, codes)
+        return self._isa.lookup(e, VALUES, load_codes(e, blocks, step))

@@ -10,7 +10,7 @@ word holds the bits for k = 4j + b, for 8 / w values of j, so one shift and mask
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 from llvmlite import ir
@@ -85,6 +85,7 @@ class Planes(Kind):
         self.name, self.tallest, self.streams = f"i{bits}", isa.tallest(bits), isa.streams()
         self._bits, self._isa = bits, isa
         self._zero = next(kind.zero for kind in K_QUANTS.values() if kind.bits == bits)
+        self._has_offsets = not self._zero  # Whether the second scale is an offset.
         self._words = (bits + 1) * LANES
         self.lanes = isa.lanes()
         self.long_streams = isa.long_streams()
@@ -156,17 +157,22 @@ class Planes(Kind):
         b = e.b
         lanes = LANES * len(blocks)
         first = half * STEPS // 2
-        weights = [self._weights(e, blocks, step) for step in range(first, first + STEPS // 2)]
+        dot = self._dot(e, blocks, range(first, first + STEPS // 2))
 
         def update(row: ir.Value, total: ir.Value) -> ir.Value:
             scale, sum_of_row = row_scales(e, row, lanes)
-            sums = self._isa.small_sums(e, weights, e.at(row, first), (1 << self._bits) - 1)
+            sums = dot(e.at(row, first))
             if self._zero:
                 sums = b.add(sums, e.splat(b.load(e.at(row, RECORD + half)), lanes))
-            total = e.fma(e.floats(sums), b.fmul(scales[half if self._zero else 0], scale), total)
-            return e.fma(scales[1], sum_of_row, total) if half and not self._zero else total
+            total = e.fma(e.floats(sums), b.fmul(scales[0 if self._has_offsets else half], scale), total)
+            return e.fma(scales[1], sum_of_row, total) if half and self._has_offsets else total
 
         return update
+
+    def _dot(self, e: Emitter, blocks: Sequence[ir.Value], steps: range) -> Callable[[ir.Value], ir.Value]:
+        """Unpack the weights of `steps`. The result emits their i32 dot products with the activations at an address."""
+        weights = [self._weights(e, blocks, step) for step in steps]
+        return lambda row: self._isa.small_sums(e, weights, row, (1 << self._bits) - 1)
 
     def _weights(self, e: Emitter, blocks: Sequence[ir.Value], step: int) -> ir.Value:
         """Return an i32 lane for each column of `blocks`, with four consecutive q of one byte each."""

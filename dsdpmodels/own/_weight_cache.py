@@ -82,10 +82,13 @@ class CacheEntry:
     """The layer range, or None for all. The output head is included if the range starts at layer 0."""
     version: int = 1
     """The packing version. Each has its own folder, since old receipts and old nodes need the old weights."""
+    compact: bool = False
+    """See `GgufSummary.compact`. It depends on the whole file, so the digest of some layers does not imply it."""
 
     @property
     def folder(self) -> Path:
         version = f"-v{self.version}" if self.version > 1 else ""
+        version += "-compact" if self.compact else ""
         return self.models / f"packed-{self.weights[:16]}{version}{'-q4' if self.q4 else ''}"
 
     @property

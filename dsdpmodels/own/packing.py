@@ -12,9 +12,10 @@ import numpy as np
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._gguf.blocks import FOUR_BITS, Blocks, Matrix
 from dsdpmodels.files._gguf.k_quants import K_QUANTS
+from dsdpmodels.files._gguf.weight_types import FIVE_BITS, IQ4
 from dsdpmodels.files._tensors import is_matrix as is_matrix
 
-from . import _mxfp4, matrix8, matrix16, quantised
+from . import _iq4, _mxfp4, matrix8, matrix16, quantised
 from ._planes import PLANES, pack_planes, planes_bytes
 from ._scale_search import importance_of
 from .jit import Allocate, Arena
@@ -24,7 +25,7 @@ from .quantised import BLOCK
 
 @dataclass(frozen=True, order=True)
 class Packing:
-    """A weight format: `SIXTEEN`, `EIGHT`, `FOUR`, MXFP4 or a K-quant. Packings with the same layout are equal."""
+    """A weight format: `SIXTEEN`, `EIGHT`, `FOUR`, MXFP4, IQ4 or a K-quant. Packings with the same layout are equal."""
 
     bits: int
     """Bits per weight."""
@@ -55,6 +56,7 @@ SIXTEEN = Packing(16, matrix16.packed_bytes, matrix16.pack_together, 8)
 EIGHT = Packing(8, matrix8.q8_bytes, matrix8.pack_together)
 FOUR = Packing(4, quantised.q4_bytes, _four)
 MICROSCALED = Packing(4, _mxfp4.mxfp4_bytes, _mxfp4.pack_mxfp4, variant=_mxfp4.KERNEL)
+NONLINEAR = Packing(4, _mxfp4.mxfp4_bytes, _iq4.pack_iq4, variant=_iq4.KERNEL)
 _IN_PLANES = {bits: Packing(bits, partial(planes_bytes, bits), partial(pack_planes, bits)) for bits in PLANES}
 
 
@@ -102,6 +104,14 @@ def closest_packing(parts: Sequence[Matrix]) -> Packing:
     """Like `packing_of`, but K-quants keep their native width if all parts have the same type."""
     kind, *others = {K_QUANTS.get(part.kind) if isinstance(part, Blocks) else None for part in parts}
     return packing_of(parts) if kind is None or others else _IN_PLANES[kind.bits]
+
+
+def compact_packing(parts: Sequence[Matrix]) -> Packing:
+    """Like `closest_packing`, but the `FIVE_BITS` and `IQ4` types keep their native width too."""
+    kinds = {part.kind if isinstance(part, Blocks) else "" for part in parts}
+    if kinds.issubset(IQ4):
+        return NONLINEAR
+    return _IN_PLANES[5] if kinds.issubset(FIVE_BITS) else closest_packing(parts)
 
 
 def check_widths(packing: Packing, widths: Mapping[str, int]) -> None:

@@ -12,6 +12,7 @@ from dsdpmodels.parts import Held
 from dsdproto.registry import STATE_BLOCK
 
 from ._guessing import ComputesGuesses
+from ._iq4 import KERNEL as IQ4
 from ._layer_caches import join_arrays
 from ._mxfp4 import KERNEL as MXFP4
 from ._sampler import CompiledSampler
@@ -26,6 +27,7 @@ __all__ = ["HEAD_ROWS", "LazyRows", "LlamaTarget"]
 
 VALUES = {bits: f"{bits}-bit weights, i8 values" for bits in range(3, 7)}
 VALUES |= {8: "8-bit weights, i16 values", 16: "16-bit weights, i14 values", MXFP4: "MXFP4 weights, i8 values"}
+VALUES |= {IQ4: "IQ4 weights, i8 values"}
 BFLOAT16 = "bf16 weights as i16, i14 values, f32 sums and cache"
 
 

@@ -120,7 +120,9 @@ def context_limit(config: Any, wanted: int) -> int:
     """
     text = config.get_text_config()
     limits = [wanted, getattr(text, "max_position_embeddings", None)]
-    limits += [rope.get("original_max_position_embeddings") for rope in _ropes(text) if rope["rope_type"] == "longrope"]
+    for rope in _ropes(text):
+        if rope["rope_type"] == "longrope" and rope["short_factor"] != rope["long_factor"]:
+            limits.append(rope.get("original_max_position_embeddings"))
     return min(limit for limit in limits if limit)
 
 

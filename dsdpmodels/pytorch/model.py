@@ -71,6 +71,8 @@ class PathModel:
         self.device = next(whole.parameters()).device
         self.dtype: torch.dtype = whole.dtype
         self.max_context, self.vocab_size = max_context, vocab_size
+        self.suppressed: list[int] = []
+        """Token ids whose logits are minus infinity."""
         self.in_place = reads_in_place(self.device)
         self.floor = 1  # minimum batch size; smaller batches are padded
         self._decoder, self._head = whole.get_decoder(), whole
@@ -149,7 +151,9 @@ class PathModel:
         self._stub_decoder.hidden = states[None]
         # Pass unused embeddings instead of ids, which the wrapper would try to look up in the replaced decoder.
         found = self._head(inputs_embeds=states[None], use_cache=False).logits
-        return self._numpy(found[0, :count, : self.vocab_size])
+        logits = self._numpy(found[0, :count, : self.vocab_size])
+        logits[:, self.suppressed] = -np.inf
+        return logits
 
     def _row(self, values: np.ndarray, missing: int) -> torch.Tensor:
         return torch.from_numpy(np.pad(values.astype(np.int64), (0, missing))[None]).to(self.device)

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from dsdpmodels._engine_selection import EXTRAS, WINDOWS_INSTALL_ADVICE, is_installed
 from dsdpmodels.compute import LATEST_PACKING, PACKING_CLASS, Compute
-from dsdpmodels.engines import LLAMA_CPP
+from dsdpmodels.engines import LLAMA_CPP, OWN
 from dsdpmodels.files._hub.cache import Q4
 from dsdpsystem._install import install_command
 from reference_nodes.receipts.document import Receipt
@@ -26,6 +26,8 @@ def compute_for(receipt: Receipt, model: str, requested: Compute) -> Compute:
     compute = replace(requested, packing=packing)
     match = _OPTIONAL_ENGINE.search(receipt.profile_text)
     if match is None:
+        if compute.engine == "auto" and compute.device in ("auto", "cpu") and " dsdp-blocks-" in receipt.profile_text:
+            compute = replace(compute, engine=OWN)  # A file that grows much in memory would select llama.cpp.
         # A GPU would select a different engine than the receipt's.
         return replace(compute, device="cpu") if compute.device == "auto" else compute
     if compute.engine != "auto":

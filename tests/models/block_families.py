@@ -35,6 +35,7 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
     "phi-4": ("phi3", {"sliding_window": 40}),
     "phi-4-mini": ("phi3", {"rope_parameters": LONGROPE, "original_max_position_embeddings": 32}),
     "granite-3": ("granite", GRANITE),
+    "granite-3-moe": ("granitemoe", GRANITE | {"num_local_experts": 4, "num_experts_per_tok": 2}),
     "granite-4": (
         "granitemoehybrid",
         GRANITE
@@ -78,6 +79,11 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
 
 _SHORT_YARN = gguf.YARN | {"rope.scaling.original_context_length": 32, "rope.freq_base": 1e4}
 _LLAMA = gguf.NORMS + gguf.ATTENTION + gguf.DENSE
+_GRANITE_KEYS = {"attention.scale": 0.05, "embedding_scale": 12.0, "residual_scale": 0.22, "logit_scale": 4.0}
+_GRANITE_4_KEYS = gguf._ssm_keys(512, 1, 128) | {
+    "attention.head_count_kv": [2, 2], "expert_count": 0, "expert_used_count": 0,
+    "expert_shared_feed_forward_length": 256, "rope.scaling.finetuned": True,
+}  # fmt: skip
 FILES = {name: LAYOUTS[name] for name in ("gemma-4-26b-a4b", "gemma-4-31b", "gemma-4-e4b", "lfm2.5-8b-a1b")} | {
     "smollm3": Layout("smollm3", "smaug-bpe", {}, [_LLAMA] * 4, gguf.TIED),
     "phi-4-mini": Layout(
@@ -88,11 +94,13 @@ FILES = {name: LAYOUTS[name] for name in ("gemma-4-26b-a4b", "gemma-4-31b", "gem
         [gguf.NORMS + "attn_qkv.:512x256 attn_output.:256x256 ffn_up.:512x256 ffn_down.:256x256"] * 2,
         gguf.TIED + "rope_factors_long.:24 rope_factors_short.:24",
     ),
-    "granite": Layout(
-        "granite",
-        "dbrx",
-        {"attention.scale": 0.05, "embedding_scale": 12.0, "residual_scale": 0.22, "logit_scale": 4.0},
-        [_LLAMA] * 2,
+    "granite": Layout("granite", "dbrx", _GRANITE_KEYS, [_LLAMA] * 2),
+    "granite-4": Layout("granite", "dbrx", _GRANITE_KEYS | _GRANITE_4_KEYS, [_LLAMA] * 2),
+    "granite-moe": Layout(
+        "granitemoe",
+        "refact",
+        _GRANITE_KEYS | {"expert_count": 4, "expert_used_count": 2},
+        [gguf.NORMS + gguf.ATTENTION + gguf.EXPERTS] * 2,
     ),
     "ministral-3": Layout(
         "mistral3",

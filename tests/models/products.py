@@ -12,7 +12,7 @@ from dsdpmodels.files.safetensors_files import bf16_bits
 from dsdpmodels.own import matrix8, matrix16, quantised
 from dsdpmodels.own._planes import PLANES, pack_planes
 from dsdpmodels.own.jit import aligned
-from dsdpmodels.own.packing import MICROSCALED
+from dsdpmodels.own.packing import MICROSCALED, NONLINEAR
 
 ROW_COUNTS = (*range(1, 14), 17, 35)
 """Input row counts that cover each GEMM tile height, several tiles, and more than one chunk of rows."""
@@ -37,6 +37,14 @@ def mxfp4_weights(rng: np.random.Generator, rows: int, depth: int) -> Blocks:
     return Blocks("MXFP4", data.reshape(rows, -1), depth)
 
 
+def iq4_weights(rng: np.random.Generator, rows: int, depth: int) -> Blocks:
+    """Random IQ4_NL blocks. Each of the first 16 rows repeats one code."""
+    data = rng.integers(0, 256, (rows, depth // 32, 18), np.uint8)
+    data[:16] = 0x11 * np.arange(16)[:, None, None]
+    data[..., :2] = rng.normal(0, 1e-3, (*data.shape[:2], 1)).astype(np.float16).view(np.uint8)
+    return Blocks("IQ4_NL", data.reshape(rows, -1), depth)
+
+
 def operands(bits: int | str, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
     """Return float32 inputs [35, K] and packed weights. K spans several cache blocks, and at 16 bits ends mid-block."""
     rng, depth = np.random.default_rng(seed), 392 if bits == 16 else K_DEPTH if bits in PLANES else 2080
@@ -50,6 +58,8 @@ def operands(bits: int | str, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
         return x, matrix16.pack(bf16_bits(weights))
     if bits == MICROSCALED.kernel:
         return x, MICROSCALED.pack([mxfp4_weights(rng, COLUMNS, depth)], aligned)
+    if bits == NONLINEAR.kernel:
+        return x, NONLINEAR.pack([iq4_weights(rng, COLUMNS, depth)], aligned)
     if bits in PLANES:
         return x, pack_planes(bits, [k_quant(bits, rng)], aligned)
     low, high = (0, 15) if bits == 4 else (-128, 127)

@@ -182,11 +182,10 @@ def test_a_padded_vocabulary_is_cut(tmp_path: Path) -> None:
         target_of(target_of_less)
 
 
-def test_longrope_is_limited_to_its_original_context(tmp_path: Path) -> None:
-    """Beyond that position, the frequencies change for all rows of a forward pass."""
+def test_longrope_keeps_a_context_limit_at_its_original_length(tmp_path: Path) -> None:
     rope = {"rope_type": "longrope", "rope_theta": 1e4, "short_factor": [1.0] * 32, "long_factor": [4.0] * 32}
     folder = write_random_model("phi3", tmp_path, rope_parameters=rope, original_max_position_embeddings=64)
-    target = target_of(folder)
+    target = load_target(ModelFiles("hf", "random", folder), ONE_THREAD, 4000, 64)
     assert target.max_context == 64
     with pytest.raises(ContextFull):
         target.score([TreeRequest("s", [1] * 60, [2] * 5, range(5))])

@@ -205,14 +205,13 @@ def test_other_configurations_are_left_to_other_engines(tiny: TinyFactory, chang
         parse_config(json.loads((tiny(MIXTURE).folder.directory / "config.json").read_text()) | changes, "here")
 
 
-def test_unsupported_tensors_and_types_are_left_to_other_engines(tiny: TinyFactory, tmp_path: Path) -> None:
+def test_unsupported_tensors_and_keys_are_left_to_other_engines(tiny: TinyFactory, tmp_path: Path) -> None:
     folder = shutil.copytree(tiny(DENSE).folder.directory, tmp_path / "folder")
     config = json.loads((folder / "config.json").read_text())
     (folder / "config.json").write_text(
         json.dumps(config | {"layer_types": ["linear_attention"] * 3 + ["full_attention"]})
     )
     assert "it has a tensor 'model.layers.1.self_attn" in locate(str(folder)).refusal
-    assert "IQ4_XS weights it would take 1." in locate(str(popular_gguf(tmp_path, "qwen3.8-27b", "IQ4_XS"))).refusal
     file = GgufFile(popular_gguf(tmp_path, "qwen3.8-27b"))
     assert file.refusal == ""
     file.tensors["blk.1.attn_qkv.weight"] = file.tensors["blk.0.attn_qkv.weight"]

@@ -112,7 +112,7 @@ def test_rope_tables_have_bounded_peak_memory(monkeypatch: pytest.MonkeyPatch) -
     [
         ({"model_type": "qwen3_5", "text_config": {"max_position_embeddings": 262144}}, 262144),
         ({"model_type": "gpt2", "n_positions": 1024}, 1024),
-        ({**EXTENDED_CONTEXT, "rope_scaling": {"type": "longrope"}}, 4096),
+        ({**EXTENDED_CONTEXT, "rope_scaling": {"type": "longrope"}}, EXTENDED_CONTEXT["max_position_embeddings"]),
         ({**EXTENDED_CONTEXT, "rope_scaling": {"rope_type": "yarn"}}, 131072),
         ({"max_position_embeddings": "long", "text_config": 3, "rope_scaling": []}, None),
         ([], None),

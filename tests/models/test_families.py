@@ -46,7 +46,6 @@ def config_of(model):
     return json.loads((model.folder.path / "config.json").read_text())
 
 
-@pytest.mark.usual("smollm3", "gemma-4-e2b", "lfm3", "gpt-oss")
 @pytest.mark.parametrize("name", CASES)
 def test_folders_match_transformers(tiny, name):
     files = tiny[name].folder
@@ -54,7 +53,6 @@ def test_folders_match_transformers(tiny, name):
     assert relative_error(logits_of(target_of(files), TEXT), tiny[name].logits) < TOLERANCE
 
 
-@pytest.mark.usual("lfm2.5-8b-a1b")
 @pytest.mark.parametrize("name", FILES)
 def test_gguf_files_match_llama_cpp(tiny, tmp_path, monkeypatch, name):
     files = locate(str(popular_gguf(tmp_path, name, "F32", FILES[name])))
@@ -67,6 +65,35 @@ def test_gguf_files_match_llama_cpp(tiny, tmp_path, monkeypatch, name):
     assert (
         relative_error(logits_of(target_of(files), TEXT), logits_of(target_of(files, engine="llama.cpp"), TEXT)) < 0.025
     )
+
+
+def test_softmax_routing_applies_its_scale(tiny, monkeypatch):
+    files = tiny["granite-3-moe"].folder
+    config = read_config(files.path)
+    layers = tuple((mixer, replace(mlp, scale=mlp.residual, residual=1.0)) for mixer, mlp in config.stack.layers)
+    monkeypatch.setattr(_loader, "read_config", lambda _: replace(config, stack=replace(config.stack, layers=layers)))
+    assert relative_error(logits_of(target_of(files), TEXT), tiny["granite-3-moe"].logits) < TOLERANCE
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"selection_bias": True},
+        {"biases": True, "sigmoid": True},
+        {"biases": True, "shared": 64},
+        {"clamp": (1.7, 7.0), "activation": "gelu"},
+    ],
+)
+def test_experts_refuse_fields_that_their_kernel_would_ignore(changes):
+    with pytest.raises(UnsupportedModel, match=next(iter(changes))):
+        _families.Experts(hidden=64, eps=1e-6, count=4, chosen=2, inner=64, **changes)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_labels_do_not_block_a_model(tiny, name):
+    config = config_of(tiny[name])
+    labels = {"model_name": "Thinking", "teacher": "LiquidAI/LFM2.5-1.2B", "tags": ["chat"], "trl_version": "0.9"}
+    assert parse_config(config | labels, name) == parse_config(config, name)
 
 
 def variants(stack):
@@ -88,7 +115,7 @@ def variants(stack):
         if hasattr(type(block), each.name) and getattr(block, each.name) != each.default and each.name not in structural
     }
     for (kind, name), default in used.items():
-        reset = {name: default}
+        reset = {name: default} | ({"selection_bias": False} if name == "sigmoid" else {})
         yield (
             f"{kind.__name__}.{name}",
             mapped(lambda b, kind=kind, reset=reset: replace(b, **reset) if type(b) is kind else b),

@@ -35,6 +35,7 @@ from dsdproto.registry import Role
 from reference_nodes.cli._engine_report import determinism_warning
 from reference_nodes.control import _benchmark
 from reference_nodes.draft_models.sizes import Size
+from tests.models.popular_gguf import LAYOUTS, popular_gguf
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
 
@@ -70,6 +71,20 @@ def remote(folder: ModelFiles) -> ModelFiles:
     """A Llama GGUF model with only its configuration available locally."""
     (folder.directory / "model.safetensors").unlink()
     return replace(folder, gguf=Path("elsewhere.gguf"))
+
+
+def test_a_gpu_choice_says_that_images_are_lost(tmp_path):
+    files = locate(str(write_gguf(tmp_path / "m.gguf")))
+    text_only = choose(files, AUTO)
+    (tmp_path / "mmproj-F16.gguf").touch()
+    note = "; this engine does not read images: use `--engine own --device cpu` for them"
+    assert choose(files, AUTO) == replace(text_only, why=text_only.why + note)
+    assert choose(files, Compute("own", "cpu")).engine == OWN
+
+
+def test_a_file_that_llama_cpp_would_misread_stays_on_the_cpu(tmp_path):
+    layout = replace(LAYOUTS["gemma-3-12b"], keys={"attention.sliding_window": 32, "rope.local.freq_base": 500.0})
+    assert choose(locate(str(popular_gguf(tmp_path, "gemma", "F32", layout))), AUTO).engine == OWN
 
 
 def test_every_llama_format_is_offloaded(folder: ModelFiles, tmp_path: Path, gpu: Any) -> None:

@@ -10,7 +10,9 @@ import pytest
 from llvmlite import ir
 
 from dsdpmodels.own import _ir_cache
+from dsdpmodels.own._iq4 import Iq4
 from dsdpmodels.own._isa import X86, _x86
+from dsdpmodels.own._mxfp4 import Mxfp4
 from dsdpmodels.own._planes import PLANES, Planes, pack_planes
 from dsdpmodels.own.jit import Emitter, Library, aligned, host_features, i32
 from dsdpmodels.own.kernels import compile_product
@@ -46,6 +48,8 @@ def emulated_dot(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value
         *(pytest.param(*each, marks=pytest.mark.slow) for each in [(3, False), (5, False), (6, True)]),
         ("4mx", False),
         pytest.param("4mx", True, marks=pytest.mark.slow),
+        ("4nl", False),
+        pytest.param("4nl", True, marks=pytest.mark.slow),
         (8, False),
         (16, False),
         pytest.param(16, True, id="16-one stream", marks=pytest.mark.slow),
@@ -60,7 +64,8 @@ def test_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch, bits: int, optio
         monkeypatch.setattr(_x86, "_dot", emulated_dot)
         monkeypatch.setattr(_ir_cache, "_functions", {})
     isa, module = X86(True, True, True, avx512, vnni), ir.Module("tiles")
-    kernel_class = {4: Nibbles, 8: Bytes, 16: partial(Words, one_stream=option)}.get(bits, partial(Planes, bits))
+    kernels = {4: Nibbles, "4mx": Mxfp4, "4nl": Iq4, 8: Bytes, 16: partial(Words, one_stream=option)}
+    kernel_class = kernels.get(bits, partial(Planes, bits))
     product(module, kernel_class(isa=isa))
     gemm, (x, packed) = Library(module).function("gemm"), operands(bits)
     expected = run_gemm(compile_product(bits, "", "").function("gemm"), x, packed)

@@ -24,8 +24,8 @@ from tests.models.products import ROW_COUNTS, operands, run_gemm
 from tests.platforms.instructions import CrossCompiledGemm
 
 pytestmark = pytest.mark.platforms
-MAX_INSTRUCTIONS = {3: 0.35, 4: 0.2, "4mx": 0.35, 5: 0.35, 6: 0.35, 8: 0.35, 16: 0.35}
-"""Maximum instructions per multiply-add for a batch of four rows, by bits per weight. "4mx" is MXFP4."""
+MAX_INSTRUCTIONS = {3: 0.35, 4: 0.2, "4mx": 0.35, "4nl": 0.35, 5: 0.35, 6: 0.35, 8: 0.35, 16: 0.35}
+"""Maximum instructions per multiply-add for a batch of four rows, by bits per weight. "4mx" is MXFP4, "4nl" IQ4."""
 
 
 @pytest.mark.parametrize("bits", MAX_INSTRUCTIONS)

@@ -39,6 +39,8 @@ IGNORED = (
     # Training and generation:
     "|initializer_range|.*dropout|.*_pdrop|pretraining_tp|router_aux_loss_coef|output_.*|return_dict|use_cache"
     "|cache_implementation|max_length|min_length|do_sample|temperature|top_k|top_p|repetition_penalty|id2label|label2id"
+    "|gradient_checkpointing|attn_implementation|padding_side|task_specific_params|finetuning_task|problem_type"
+    "|num_beams|num_beam_groups|num_return_sequences|length_penalty|typical_p|suppress_tokens"
     # The encoders of multimodal models:
     "|(vision|audio|image|video|mm|multimodal|projector|spatial)_.*"
 )

@@ -39,6 +39,8 @@ class Architecture:
     """The longest context, if it is not max_position_embeddings."""
     pinned: bool = False
     """Whether release 0.6.0 ran this family. It keeps the digest and the weight formats that it had there."""
+    compact: bool = False
+    """See `GgufSummary.compact`."""
     reads_images: bool = False
     """Whether this description also covers image rows."""
     padding_token: int = 0

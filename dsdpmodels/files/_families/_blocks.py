@@ -45,6 +45,12 @@ class Block(ABC):
     exact: ClassVar[tuple[str, ...]] = ()
     """Matrices that are never quantized to four bits, because they are small and sensitive."""
 
+    def _refuse_if(self, combinations: Mapping[str, object]) -> None:
+        """Raise UnsupportedModel for the first combination that is true. The kernel would ignore one of its fields."""
+        for name, is_set in combinations.items():
+            if is_set:
+                raise UnsupportedModel(f"the {type(self).__name__} block does not support {name}")
+
     @abstractmethod
     def matrices(self, t: Tensors) -> Mapping[str, Parts]:
         """Return the matrices by name, in the order in which a forward pass reads them. Reads no tensor data."""
@@ -122,6 +128,7 @@ class Attention(Block):
             raise UnsupportedModel(
                 f"RoPE rotates {dims} of a head's {self.head_dim} dimensions, which is not supported"
             )
+        self._refuse_if({"biases without exactly q, k and v": self.biases and [*self.projections] != [*"qkv"]})
 
     @property
     def cache(self) -> CacheShape:

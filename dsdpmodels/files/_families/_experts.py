@@ -51,6 +51,14 @@ class Experts(Block):
             raise UnsupportedModel(
                 f"the model's expert sizes {self.hidden} by {self.inner} are not multiples of {EXPERT_ROWS}"
             )
+        self._refuse_if(
+            {
+                "selection_bias with softmax routing": self.selection_bias and not self.sigmoid,
+                "biases with sigmoid routing": self.biases and self.sigmoid,
+                "biases with a shared expert": self.biases and self.shared,
+                "clamp with GELU": self.clamp and self.activation != "silu",
+            }
+        )
 
     def matrices(self, t: Tensors) -> Mapping[str, Parts]:
         router = t.matrix("mlp.gate.weight", self.count, self.hidden)

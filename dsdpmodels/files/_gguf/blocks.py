@@ -3,7 +3,8 @@
 The matmul kernels support two formats, both with 32 weights per block and float16 d and m: d * q + m with 4-bit q, and
 d * q with 8-bit q. Q4_0, Q4_1, Q8_0 and `INT8_EXACT` types convert exactly. Q4_K fits the first, except for the last
 bits of its scales. Any other quantized matrix is requantized to 8 bits, which loses as little as bfloat16. The families
-in `_families`, and models with 4-bit layers, also keep the other K-quants of 3 bits or more. The former keep MXFP4.
+in `_families`, and models with 4-bit layers, also keep the other K-quants of 3 bits or more. The former keep MXFP4,
+and the `COMPACT_BITS` types if widening them would take much memory.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from dsdpmodels.files.dense import FAMILIES, hf_name
 from dsdpmodels.files.layer_names import needs_tensor
 from dsdpmodels.files.safetensors_files import Rounded, from_bf16
 
-from .k_quants import K_QUANTS
-from .weight_types import FLOATS
+from .k_quants import K_QUANTS, unpack_iq4_nl, unpack_iq4_xs, unpack_q5
+from .weight_types import FIVE_BITS, FLOATS
 from .weight_types import FOUR_BITS as FOUR_BITS
 
 if TYPE_CHECKING:
@@ -88,11 +89,24 @@ class Blocks:
         return q, self._finite(_rounded(step).reshape(groups)), self._finite(_rounded(-low).reshape(groups))
 
     def k_quant(self) -> tuple[np.ndarray, np.ndarray]:
-        """Unpack a `K_QUANTS` type to q, uint8 [rows, width / 32, 32], and scales, float16 [rows, width / 32, 2]."""
-        kind, rows = K_QUANTS[self.kind], self.shape[0]
+        """Unpack a `K_QUANTS` or `FIVE_BITS` type to q, uint8 [rows, blocks, 32], and float16 [rows, blocks, 2]."""
+        rows = self.shape[0]
         with np.errstate(invalid="ignore"):  # NaN is rejected below
-            q, scales = kind.unpack(self._in_blocks(SUPER_BLOCK, kind.size).reshape(-1, kind.size))
+            if self.kind in FIVE_BITS:
+                q, scales = unpack_q5(self._flat_blocks(BLOCK), has_offset=self.kind == "Q5_1")
+            else:
+                q, scales = K_QUANTS[self.kind].unpack(self._flat_blocks(SUPER_BLOCK))
         return q.reshape(rows, -1, BLOCK), self._finite(_rounded(scales)).reshape(rows, -1, 2)
+
+    def iq4(self) -> tuple[np.ndarray, np.ndarray]:
+        """Unpack an `IQ4` type to codes, uint8 [rows, width / 32, 32], and scales, float16 [rows, width / 32]."""
+        rows = self.shape[0]
+        with np.errstate(invalid="ignore"):  # NaN is rejected below
+            if self.kind == "IQ4_NL":
+                codes, scales = unpack_iq4_nl(self._flat_blocks(BLOCK))
+            else:
+                codes, scales = unpack_iq4_xs(self._flat_blocks(SUPER_BLOCK))
+        return codes.reshape(rows, -1, BLOCK), self._finite(_rounded(scales)).reshape(rows, -1)
 
     def mxfp4(self) -> tuple[np.ndarray, np.ndarray]:
         """Unpack MXFP4 to codes, uint8 [rows, width / 32, 32], and biased exponents, uint8 [rows, width / 32]."""
@@ -120,6 +134,10 @@ class Blocks:
     def _in_blocks(self, weights: int, size: int) -> np.ndarray:
         """Return the data as uint8 [rows, blocks, size]."""
         return np.asarray(self._data).reshape(self.shape[0], self.shape[1] // weights, size)
+
+    def _flat_blocks(self, weights: int) -> np.ndarray:
+        """Return the data as uint8 [blocks, bytes], for blocks of so many weights."""
+        return np.asarray(self._data).reshape(math.prod(self.shape) // weights, -1)
 
     def _finite(self, scales: np.ndarray) -> np.ndarray:
         if not np.isfinite(scales).all():

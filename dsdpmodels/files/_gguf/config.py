@@ -167,6 +167,7 @@ def stop_token_ids(fields: Mapping[str, Any]) -> int | list[int] | None:
     """Return the token ids at which llama.cpp stops, in the format of config.json's `eos_token_id`."""
     ids = {token: number for number, token in enumerate(fields["tokenizer.ggml.tokens"])}
     named = [fields.get(f"tokenizer.ggml.{name}_token_id") for name in ("eos", "eot", "eom")]
+    named += fields.get("tokenizer.ggml.eos_token_ids", ())  # Only Ollama's converter writes it.
     for key, names in INFILL_STOP_TOKENS.items():
         named.append(fields.get(f"tokenizer.ggml.{key}_token_id", next((ids[t] for t in names if t in ids), None)))
     found = {ids[token] for token in STOP_TOKENS if token in ids} | {
@@ -237,11 +238,32 @@ def _block_refusal(family: _families.Family, fields: Mapping[str, Any], file: Gg
     return _unread_key(fields, file.keys) or (f"it has a tensor {names[unread[0]]!r}" if unread else "")
 
 
+def unread_keys(
+    fields: Mapping[str, Any], tensors: Collection[str], rope_factors: Mapping[str, np.ndarray]
+) -> list[str]:
+    """Return the keys, without their prefix, that the built-in engine does not implement for a family that it knows."""
+    file = _contents(fields, tensors, rope_factors)
+    if family := family_of_gguf(fields):
+        with suppress(UnsupportedModel, *MALFORMED):  # `refusal` reports it.
+            _block_config(family, file)
+    elif fields["general.architecture"] not in IN_GGUF:
+        return []
+    return list(_unread_settings(fields, file.keys))
+
+
+def _unread_settings(fields: Mapping[str, Any], keys: Settings) -> dict[str, Any]:
+    """Return the keys that nothing has read and that would have an effect."""
+    return {
+        name: value
+        for name, value in keys.unread().items()
+        if name not in USED_KEYS | IGNORED_KEYS and not _has_default_value(name, value, fields)
+    }
+
+
 def _unread_key(fields: Mapping[str, Any], keys: Settings) -> str:
-    """Return a refusal for the first key that nothing has read and that would have an effect, or ""."""
-    for name, value in keys.unread().items():
-        if name not in USED_KEYS | IGNORED_KEYS and not _has_default_value(name, value, fields):
-            return f"{fields['general.architecture']}.{name} is {_short(value)}"
+    """Return a refusal for the first of `_unread_settings`, or ""."""
+    for name, value in _unread_settings(fields, keys).items():
+        return f"{fields['general.architecture']}.{name} is {_short(value)}"
     return ""
 
 
@@ -255,6 +277,8 @@ def _has_default_value(name: str, value: Any, fields: Mapping[str, Any]) -> bool
         "attention.value_length": size,
         "rope.dimension_count": size,
         "attention.causal": True,
+        "ssm.v_head_reordered": True,
+        "norm_top_k_prob": True,
         "rope.scaling.attn_factor": 1.0,
         "logit_scale": 1.0,
         "attention.scale": size**-0.5 if size else 0,

@@ -1,4 +1,4 @@
-"""Unpack ggml's 3-, 5- and 6-bit K-quant super-blocks (256 weights each) into integers and scales."""
+"""Unpack ggml's 3-, 5- and 6-bit K-quant super-blocks (256 weights each), Q5 and IQ4 into integers and scales."""
 
 from __future__ import annotations
 
@@ -51,6 +51,24 @@ def _unpack_q5_k(blocks: np.ndarray) -> Unpacked:
 def _unpack_q6_k(blocks: np.ndarray) -> Unpacked:
     q = _fields(blocks[:, :128], 4, 64) | _fields(blocks[:, 128:192], 2, 32) << 4
     return q.reshape(-1, 8, 32), (_half(blocks, 208) * blocks[:, 192:208].view(np.int8)).reshape(-1, 8, 2)
+
+
+def unpack_q5(blocks: np.ndarray, has_offset: bool) -> Unpacked:
+    """Unpack Q5_1 blocks, or Q5_0 without `has_offset`, to Q5_K's form d * q + m: q [n, 32] and scales [n, 2]."""
+    q = _fields(blocks[:, -16:], 4, 16) | np.unpackbits(blocks[:, -20:-16], axis=1, bitorder="little") << 4
+    step = _half(blocks, 0)
+    return q, np.hstack([step, _half(blocks, 2) if has_offset else -16 * step])
+
+
+def unpack_iq4_nl(blocks: np.ndarray) -> Unpacked:
+    """Unpack blocks [n, 18] to table indices [n, 32] and scales [n, 1]."""
+    return _fields(blocks[:, 2:], 4, 16), _half(blocks, 0)
+
+
+def unpack_iq4_xs(blocks: np.ndarray) -> Unpacked:
+    """Unpack super-blocks [n, 136] to table indices [n, 256] and scales [n, 8]."""
+    scales = (_fields(blocks[:, 4:8], 4, 1) | _fields(blocks[:, 2:4], 2, 1) << 4).view(np.int8) - 32
+    return _fields(blocks[:, 8:], 4, 16), _half(blocks, 0) * scales
 
 
 K_QUANTS = {

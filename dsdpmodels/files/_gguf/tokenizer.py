@@ -147,8 +147,13 @@ def _add_special_tokens(
 
     added = {CONTROL: True, UNKNOWN: True, USER_DEFINED: False}
     whole = [(token, added[kind]) for token, _, kind in entries if kind in added and token]
+    # Phi-3's added tokens swallow the whitespace after them. Files do not store that, so llama.cpp goes by the name.
+    is_phi3 = re.search("phi-?3", str(fields.get("general.name", "")), re.IGNORECASE)
+    stripping = {token for token, _ in whole} - {"<unk>", "<s>", "<|endoftext|>"} if is_phi3 else set()
     # Use one call, because each call scans all tokens.
-    tokenizer.add_tokens([AddedToken(token, normalized=False, special=special) for token, special in whole])
+    tokenizer.add_tokens(
+        [AddedToken(token, normalized=False, special=special, rstrip=token in stripping) for token, special in whole]
+    )
     named = _named_tokens(fields)
     around = {"bos_token": add_bos, "eos_token": False}
     wanted = [name in named and bool(fields.get(f"tokenizer.ggml.add_{name}", usual)) for name, usual in around.items()]

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import hashlib
+import json
 from codecs import BOM_UTF8 as BOM
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.files._digest_cache import read_record
+from dsdpmodels.files._unsupported import text_fields
 from dsdpmodels.files.safetensors_files import read_json
 
 RELEASE_GIL_CHARS = 10_000
@@ -158,7 +162,39 @@ class TokenizerFiles:
                     f"{self.directory}: an added token {token!r} has the id {number}, which conflicts with "
                     "tokenizer.json; save the tokenizer again"
                 )
+        added = {number: token.content for number, token in tokenizer.get_added_tokens_decoder().items()}
+        if surplus := self._without_embedding(added, tokenizer.get_vocab_size(with_added_tokens=False)):
+            raw = json.loads(tokenizer.to_str())
+            raw["added_tokens"] = [entry for entry in raw["added_tokens"] if entry["id"] not in surplus]
+            tokenizer = Tokenizer.from_str(json.dumps(raw))
+            tokenizer.encode_special_tokens = bool(self.config.get("split_special_tokens"))
         return tokenizer
+
+    @cached_property
+    def _embedding_rows(self) -> int:
+        rows = text_fields(read_record(self.directory / "config.json")).get("vocab_size")
+        return rows if isinstance(rows, int) else 0
+
+    def _without_embedding(self, tokens: Mapping[int, str], base_size: int) -> set[int]:
+        """Return the ids of added tokens beyond the model's embedding, such as Gemma 3 1B's image token.
+
+        They are left out of the vocabulary. If prompts need one of them, all stay, so that engines refuse the model.
+        `base_size` is the size of the vocabulary without added tokens.
+        """
+        rows = self._embedding_rows
+        if rows < max(base_size, 1):
+            return set()
+        surplus = {number for number in tokens if number >= rows}
+        needed = any(tokens[number] in text for number in surplus for text in self._prompt_texts)
+        return set() if needed else surplus
+
+    @cached_property
+    def _prompt_texts(self) -> list[str]:
+        """The chat templates, and the tokens that begin and end a text."""
+        texts = [self.named.get("bos_token", ""), self.named.get("eos_token", "")]
+        with suppress(UnsupportedModel, OSError, ValueError):  # A broken template fails only chats.
+            texts += self.templates.values()
+        return texts
 
     def _space_as_llama(self, tokenizer: Any) -> None:
         """Match how transformers loads LlamaTokenizer, regardless of tokenizer.json: prepend a space to the text, and
@@ -177,7 +213,7 @@ class TokenizerFiles:
         )
 
     def memoized(self, compute: Callable[[TokenizerFiles], _T]) -> _T:
-        """Return `compute(self)`, computed once per content of tokenizer.json, `added` and `special`.
+        """Return `compute(self)`, computed once per content of tokenizer.json and of the settings that affect it.
 
         This is for small results such as digests. A starting node needs them a dozen times, and parsing is slow.
         """
@@ -186,7 +222,7 @@ class TokenizerFiles:
                 digest = hashlib.file_digest(file, "sha256")
         except OSError:
             return compute(self)  # It raises the error that explains the problem.
-        digest.update(ascii((self.added, sorted(self.special))).encode())
+        digest.update(ascii((self.added, sorted(self.special), self._embedding_rows, self._prompt_texts)).encode())
         key = (compute, digest.digest())
         value = _memoized.get(key)
         if value is None:
@@ -210,6 +246,8 @@ class TokenizerFiles:
             what = f"{type(error).__name__}: {error}"
             raise UnsupportedModel(f"{self.path}: unknown tokenizer layout ({what})") from error
         by_id.update({number: entry["content"] for number, entry in self.added.items()})
+        for number in self._without_embedding(by_id, len(known)):
+            del by_id[number]
         if not by_id or not 0 <= min(by_id) <= max(by_id) < 1 << 24:
             raise UnsupportedModel(f"{self.path}: the vocabulary is empty or has impossible ids")
         return [by_id.get(i, "") for i in range(max(by_id) + 1)]

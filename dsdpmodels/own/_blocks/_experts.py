@@ -82,7 +82,13 @@ class Mixture(BlockKernel[Experts]):
             self._shared_mlp(e, work)
         self._route(e, work)
         self._run_experts(e, work)
-        e.for_rows(self._add_up(e.module, bool(self.block.shared)), self._summands(e.x[0], work), MIN_PARALLEL_ROWS)
+        add_up = self._add_up(e.module, bool(self.block.shared))
+        if self.block.residual == 1 and not self.block.post_norm:
+            e.for_rows(add_up, self._summands(e.x[0], work), MIN_PARALLEL_ROWS)
+            return
+        e.elementwise(self.block.hidden, lambda part, _: part.const8(0.0), e.normed)
+        e.for_rows(add_up, self._summands(e.normed[0], work), MIN_PARALLEL_ROWS)
+        e.add_normed()
 
     def _arrays(self, e: BlockEmitter) -> _WorkArrays:
         b = e.b
@@ -159,7 +165,8 @@ class Mixture(BlockKernel[Experts]):
                 b.store(exp_weight(b.load(e.at(scores, expert)), x.normalised), e.at(weights, rank))
                 b.store(f32(-math.inf), e.at(scores, expert))
             with e.loop(i64(0), i64(x.chosen)) as rank:
-                b.store(b.fdiv(b.load(e.at(weights, rank)), e.get(total)), e.at(weights, rank))
+                weight = b.fdiv(b.load(e.at(weights, rank)), e.get(total))
+                b.store(b.fmul(weight, f32(x.scale)), e.at(weights, rank))
         return e.finish()
 
     def _choose_by_sigmoid(self, module: ir.Module) -> ir.Function:

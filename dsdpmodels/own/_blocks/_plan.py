@@ -19,7 +19,7 @@ from dsdpmodels.own._recurrent_cache import session_bytes
 from dsdpmodels.own._scale_search import row_norms
 from dsdpmodels.own._windows import rows_per_session
 from dsdpmodels.own.layers import LAYER
-from dsdpmodels.own.packing import FOUR, MICROSCALED, Packing, check_widths, closest_packing, fitted
+from dsdpmodels.own.packing import FOUR, MICROSCALED, Packing, check_widths, closest_packing, compact_packing, fitted
 
 from ._delta import GatedDelta
 
@@ -45,10 +45,10 @@ def packing_for(
     From format `version` 2 on, four-bit scales are optimized to reduce the quantization error.
     """
     # MXFP4 weights stay in MXFP4, except in architectures whose weight formats are frozen at release 0.6.0.
-    if not arch.pinned and all(isinstance(part, Blocks) and part.kind == MXFP4 for part in parts):
+    if (arch.compact or not arch.pinned) and all(isinstance(part, Blocks) and part.kind == MXFP4 for part in parts):
         return MICROSCALED
     if not q4:
-        return closest_packing(parts)
+        return compact_packing(parts) if arch.compact else closest_packing(parts)
     return FOUR if version == 1 else fitted(gains if gains and _has_importance(arch) else None)
 
 

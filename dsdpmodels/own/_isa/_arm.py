@@ -122,6 +122,9 @@ class DotProduct(Neon):
 
         return sums
 
+    def byte_zero_point(self) -> int | None:
+        return 0
+
     def small_sums(self, e: Emitter, weights: Sequence[ir.Value], row: ir.Value, largest: int) -> ir.Value:
         """Return int32 dot products of weights that are already unpacked to bytes with a row's 8-bit activations."""
         found = [ZERO, ZERO]

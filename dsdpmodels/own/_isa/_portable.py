@@ -103,6 +103,10 @@ class InstructionSet:
                     e.set(cell, b.add(e.get(cell), products.of_bytes(q, value)))
         return lambda row, panel: e.floats(products.added(e.get(sums[row][panel])))
 
+    def byte_zero_point(self) -> int | None:
+        """Return what to add to any signed byte weight for `small_sums`, or None if it takes only small weights."""
+        return None
+
     def small_sums(self, e: Emitter, weights: Sequence[ir.Value], row: ir.Value, largest: int) -> ir.Value:
         """Return i32 dot products: each vector of byte weights (0 to `largest`) times one word of bytes at `row`."""
         b, products = e.b, self._products(e)

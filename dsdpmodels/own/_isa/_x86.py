@@ -70,6 +70,9 @@ class X86(InstructionSet):
                 cells[:] = [_dot(e, cell, q, value) for q, cell in zip(weights, cells)]
         return lambda row, panel: e.floats(sums[row][panel])
 
+    def byte_zero_point(self) -> int | None:
+        return 128 if self.vnni else None
+
     def small_sums(self, e: Emitter, weights: Sequence[ir.Value], row: ir.Value, largest: int) -> ir.Value:
         """Emit dot products for weights that were unpacked to bytes from 0 to `largest`, such as K-quants."""
         if not self.vnni:

@@ -17,6 +17,7 @@ from reference_nodes.http.requests import read_chat
 from reference_nodes.text._model_defaults import given_in, with_model_defaults
 from reference_nodes.text._prompt import prompt_of
 from reference_nodes.text.catalogue import Target
+from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.nodes.network.test_weight_transfers import run as run
 from tests.support.http_node import http_server
@@ -51,6 +52,19 @@ def create(tmp_path, monkeypatch):
         return f"ollama:local/test/{name}"
 
     return create
+
+
+def test_a_chat_is_refused_if_only_a_go_template_has_its_turn_markers(create, tmp_path):
+    def prompt(name):
+        target = Target(name, Vocabulary(name), 512, True)
+        return target.vocabulary.decode(prompt_of(target, read_chat({"messages": [USER]})))
+
+    bare = write_gguf(tmp_path / "bare.gguf", fields={"tokenizer.chat_template": None}).read_bytes()
+    markers = b"[INST] {{ .Prompt }} [/INST]"
+    assert prompt(create("both", template=markers)) == "[user]hi"
+    assert prompt(create("completion", model=bare, template=b"{{ .Prompt }}")) == "hi"
+    with pytest.raises(RequestError, match="Go TEMPLATE"):
+        prompt(create("chat", model=bare, template=markers))
 
 
 def test_system_prompt_and_messages_belong_to_the_name(create):
