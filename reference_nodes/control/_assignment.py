@@ -65,11 +65,15 @@ class Costs:
     """speedup of each of ``drafts`` over the cluster's current drafters; empty if it has no remote drafters"""
     crowd: float = 0.0
     """fraction of the cluster's verifier that other sessions use"""
+    baseline: float = 1.0
+    """speedup that the target already gets from the draft model on its own machine"""
 
 
 def gains_of(costs: Costs) -> Mapping[str, float]:
     """Return each draft model's speedup over the cluster's current speed."""
-    return costs.added or {name: speedup(cost, costs.there, costs.row) for name, cost in costs.drafts.items()}
+    return costs.added or {
+        name: speedup(cost, costs.there, costs.row) / costs.baseline for name, cost in costs.drafts.items()
+    }
 
 
 def decide(model: str, costs: Costs) -> RoleAssignment:
@@ -113,14 +117,20 @@ def _first_assignment(model: str, costs: Costs, reason: Reason | None) -> RoleAs
             f"{best} takes {_format_ms(cost.seconds)} per token here with {100 * cost.acceptance:.0f}% acceptance"
             f"{f', which is better than {_join_names(others)}' if others else ''}; the cluster's target takes "
             f"{_format_ms(costs.there)}: about {speedups[best]:.1f} times as fast with these drafts"
-            f"{' as with the current drafters' if costs.added else ' as without any'}"
+            f"{' as with the current drafters' if costs.added or costs.baseline > 1 else ' as without any'}"
         )
         return RoleAssignment((Role.DRAFTER, Role.VOTER), model, best, why)
     draft_note = (
         f"{_join_names(list(costs.drafts))} would give no speedup" if costs.drafts else "no draft model runs here"
     )
+    if costs.drafts and costs.baseline > 1:
+        draft_note += " over the cluster's own drafter"
     if reason:
         return RoleAssignment(verifier, model, None, f"{draft_note}, and {timing}: this machine shares the load")
+    if best is not None and not costs.added and speedups[best] * costs.baseline >= MIN_SPEEDUP:
+        # It has nothing better to do, and the leader uses only the drafters that help.
+        why = f"{draft_note}, and {timing}: this machine is a spare drafter"
+        return RoleAssignment((Role.DRAFTER, Role.VOTER), model, best, why)
     return RoleAssignment((Role.VOTER,), None, None, f"{draft_note}, and {timing}: this machine only votes")
 
 

@@ -19,6 +19,7 @@ from dsdproto.wire.messages import Contract
 from reference_nodes.control._assignment import Costs
 from reference_nodes.control._cluster_load import ClusterLoad
 from reference_nodes.draft_models import (
+    Candidate,
     DraftCost,
     Forward,
     SampleResponse,
@@ -30,6 +31,7 @@ from reference_nodes.draft_models import (
     together,
     try_all,
 )
+from reference_nodes.draft_models._local_files import canonical_name
 from reference_nodes.draft_models.forecast import choice_for
 from reference_nodes.draft_models.sizes import Size
 from reference_nodes.runtime.offers import Say
@@ -94,6 +96,15 @@ def seconds_here(model: str, compute: Compute) -> float:
     return forecast(files, _size(model, files), compute).seconds
 
 
+def cost_curve_here(model: str, compute: Compute) -> tuple[float, ...]:
+    """Measure a target's `Forward.rows` here, which blocks for a few seconds. Empty if it cannot be measured."""
+    try:
+        files = locate_text(model)
+        return forecast(files, _size(model, files), compute).rows
+    except (ModelError, BackendError, OSError):
+        return ()
+
+
 def _memory_needed(size: Size | None, choice: Choice) -> float:
     needed = 0.0 if size is None else MEMORY_FACTOR * size.parameters * size.bits / 8
     if choice.on_gpu == 1 or not (choice.card and choice.card.shared):  # an integrated GPU uses system memory
@@ -109,23 +120,39 @@ def _size(model: str, files: ModelFiles) -> Size | None:
     return replace(size, layers=shape.layers, hidden=shape.hidden, head=shape.head)
 
 
-def combine_costs(there: float, here: Forward, tried: Sequence[Tried], cluster: ClusterLoad) -> Costs:
+def combine_costs(
+    there: float, here: Forward, tried: Sequence[Tried], cluster: ClusterLoad, known: Sequence[Candidate] = ()
+) -> Costs:
     """Combine the measurements into the input for :func:`~reference_nodes.control._assignment.decide`.
 
     :param there: seconds per token of the cluster's target.
     :param here: the target's estimated forward pass time on this machine.
     :param tried: the benchmark result of each draft model.
+    :param known: the target's candidates, with their estimates.
     """
     rows: float | Sequence[float] = cluster.rows or here.rows or DEFAULT_ROW_COST
     own = [each for each in tried if each.name not in cluster.drafting]
     others = [each for each in tried if each.name in cluster.drafting]
+    baseline = _local_gain(cluster.local_drafter, tried, known, there, rows)
     added: Mapping[str, float] = {}
     if cluster.drafting:
-        before = _gain(others or own[:1], there, rows)
+        before = max(_gain(others or own[:1], there, rows), baseline)
         added = {each.name: _gain([*others, each], there, rows) / before for each in own}
         own = own or others
         added = added or {each.name: 1.0 for each in own}
-    return Costs(there, here.seconds, rows, {each.name: each.cost for each in own}, added, cluster.crowd)
+    return Costs(there, here.seconds, rows, {each.name: each.cost for each in own}, added, cluster.crowd, baseline)
+
+
+def _local_gain(
+    name: str, tried: Sequence[Tried], known: Sequence[Candidate], cluster_s: float, rows: float | Sequence[float]
+) -> float:
+    """Return the speedup from the draft model on the target's machine, or 1 unless it is a candidate with weights."""
+    local = next((each for each in known if each.size and canonical_name(each.name) == canonical_name(name)), None)
+    if local is None:
+        return 1.0
+    result = next((each for each in tried if each.name == local.name), None)
+    # A benchmark here used the same text as the other models' did, so it is the fairer comparison.
+    return local.shared if result is None else speedup(result.cost, cluster_s, rows, shared=True)
 
 
 def _gain(results: Sequence[Tried], cluster_s: float, rows: float | Sequence[float]) -> float:

@@ -22,6 +22,8 @@ class ClusterLoad:
     """fraction of the verifier that other sessions use, 0 to 1"""
     rows: tuple[float, ...] = ()
     """relative time of the target's forward pass with 0, 1, 2, ... draft tokens; empty if unknown"""
+    local_drafter: str = ""
+    """the draft model that shares the leader's machine with the target, if any"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ The result is the machine's roles and models, and the speedup of each candidate 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -25,7 +25,13 @@ from reference_nodes._display.fetching import ensure_model, read_vocabulary
 from reference_nodes._display.progress import Progress, say
 from reference_nodes.client import make_contract
 from reference_nodes.control._assignment import USER_CHOICE_REASON, Costs, RoleAssignment, decide, gains_of
-from reference_nodes.control._benchmark import SAMPLE_TOKENS, combine_costs, forward_here, seconds_per_token
+from reference_nodes.control._benchmark import (
+    SAMPLE_TOKENS,
+    combine_costs,
+    cost_curve_here,
+    forward_here,
+    seconds_per_token,
+)
 from reference_nodes.control._cluster_load import ClusterLoad, _from_load
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._local_models import is_portable_name
@@ -41,7 +47,7 @@ from reference_nodes.draft_models import (
     try_all,
     usual,
 )
-from reference_nodes.draft_models.candidates import fetch_tokenizers
+from reference_nodes.draft_models.candidates import fetch_tokenizers, is_large
 from reference_nodes.errors import UsageError
 from reference_nodes.network._known_addresses import local_addresses_and_interfaces
 from reference_nodes.network._peer_reports import Peer
@@ -136,6 +142,8 @@ async def explore(
             display.progress.finish()
         await node.reports.gather()
         cluster = _from_load((node.reports.of(link) or PeerReport()).load, served)
+        drafters = (offer.name for offer in link.peer.models if offer.role == Role.DRAFTER)
+        cluster = replace(cluster, local_drafter=next(drafters, ""))
     sample = SampleResponse(contract, tuple(done.tokens))
     # A leader with limited roles does not choose which weights this machine loads (clause PL-3).
     weights_unavailable = model is None and (name != served or link.certified is not None)
@@ -236,11 +244,22 @@ class RoleProbe:
         if draft_model:
             tried = try_all([draft_model], self.name, self.said, self.compute, say)
         else:
-            besides = self.cluster.drafting
-            tried = survey(self.name, self.said, self.compute, say, ensure_model, served=self.served, besides=besides)
+            besides = (*self.cluster.drafting, self.cluster.local_drafter)
+            tried = survey(
+                self.name,
+                self.said,
+                self.compute,
+                say,
+                ensure_model,
+                served=self.served,
+                besides=besides,
+                rows=self.cluster.rows,
+            )
         skip_target = drafts_only or self.elsewhere
         here = Forward(inf, ()) if skip_target else forward_here(self.name, self.compute, say)
-        return combine_costs(self.there, here, tried, self.cluster)
+        # A draft model that the user chose need not beat the cluster's.
+        known = [] if draft_model else candidates(self.name, self.served, self.cluster.rows or here.rows)
+        return combine_costs(self.there, here, tried, self.cluster, known)
 
 
 def asking_identity(identity: NodeIdentity) -> NodeIdentity:
@@ -286,11 +305,12 @@ def first_draft(
     :param apart: the target runs on another machine rather than this one.
     """
     fetch_tokenizers(target)
-    found = {each.name: each for each in candidates(target)}
+    rows = () if apart or not is_large(target) else _usable_cost_curve(target, compute)
+    found = {each.name: each for each in candidates(target, rows=rows)}
     known = {name: each.expected if apart else each.shared for name, each in found.items() if _fits(each.size, room)}
     whole = [estimate_from_headers(locate(target), target, compute=compute)] if room is None else []
     failed: list[str] = []
-    while name := next(iter(usual(target, apart=apart, without=failed)), None):
+    while name := next(iter(usual(target, apart=apart, without=failed, rows=rows)), None):
         failed.append(name)
         if name not in known:
             say(f"note: no drafts from {name}: it does not fit in memory next to the target model's layers")
@@ -304,6 +324,16 @@ def first_draft(
         others = ((each, gain) for each, gain in known.items() if is_here(each))
         return name, DraftResults.of(target, [(name, known[name]), *others], tried=False)
     raise ModelError(f"no draft model for {target} is on this machine, and none can be downloaded")
+
+
+def _usable_cost_curve(target: str, compute: Compute) -> tuple[float, ...]:
+    """Measure the target's cost curve, but discard one that rules out every draft model.
+
+    A busy moment can produce that. The leader pauses a useless drafter, whereas nothing downloads a missing one.
+    """
+    say(f"measuring what draft tokens cost {target} on this machine")
+    rows = cost_curve_here(target, compute)
+    return rows if any(each.size and each.shared > 1 for each in candidates(target, rows=rows)) else ()
 
 
 def _fits(size: Size | None, room: int | None) -> bool:

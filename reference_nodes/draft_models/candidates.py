@@ -6,6 +6,7 @@ Models are compared by their Hugging Face names, so that one with a local alias 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from dsdpmodels.files.models_store import Q4, locate
@@ -21,7 +22,7 @@ from reference_nodes.draft_models._local_files import (
 )
 from reference_nodes.draft_models._vocabularies import Match, compare, fetch_tokenizer
 from reference_nodes.draft_models.estimates import MEASURED_ACCEPTANCE, acceptance, estimate
-from reference_nodes.draft_models.families import family_of
+from reference_nodes.draft_models.families import LARGER_FALLBACK, family_of
 from reference_nodes.draft_models.sizes import FOUR_BITS, FP16_BITS, Size, size_of
 
 FALLBACK_MODEL = f"smollm2{Q4}"
@@ -32,6 +33,8 @@ MAX_SIZE_RATIO = 0.5
 """Maximum bytes that a draft model reads per token, as a fraction of the target's."""
 MAX_SELF_DRAFT_PARAMETERS = 500_000_000
 """Largest target, in parameters, for which a 4-bit copy of itself is worth the time to quantize."""
+MIN_LARGE_PARAMETERS = 5_000_000_000
+"""Active parameters from which a target is large: a draft model then adds little to its download and startup."""
 _GGUF = re.compile(r"gguf|^ollama:|[-._](i?q\d|mxfp4)", re.IGNORECASE)
 """Recognizes a GGUF model by its name when the file has not been downloaded."""
 
@@ -58,13 +61,20 @@ class Candidate:
     """whether it has the target's vocabulary, or is of its family and has nearly that vocabulary"""
 
 
-def candidates(target: str, served: str = "") -> list[Candidate]:
+def is_large(target: str) -> bool:
+    """Return whether a target has :data:`MIN_LARGE_PARAMETERS`. Does not use the network."""
+    size = size_of(target)
+    return size is not None and size.active >= MIN_LARGE_PARAMETERS
+
+
+def candidates(target: str, served: str = "", rows: Sequence[float] = ()) -> list[Candidate]:
     """Return the candidate draft models for ``target``, most promising first. Does not use the network.
 
     :param target: any value of ``--model``, downloaded or not.
     :param served: the real target's name, if ``target`` only supplies its vocabulary.
+    :param rows: measured relative times of the target's passes with 0, 1, 2, ... draft tokens; empty if unknown.
 
-    Models with the target's vocabulary come first, then those with mapped tokens (including :data:`FALLBACK_MODEL`),
+    Models with (nearly) the target's vocabulary come first, then the others (including :data:`FALLBACK_MODEL`),
     then :data:`NGRAM_DRAFTERS`. Each group is sorted by estimated speedup.
     """
     base, _, options = target.partition(":")
@@ -90,7 +100,7 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
         candidate = Candidate(name, draft_size, same_words=same_vocabulary, related=related, **more)
         rate = acceptance(draft_size, size, same_words=related, itself=itself)
         found[name] = _with_estimates(
-            candidate, size, MEASURED_ACCEPTANCE.get((canonical_name(served or target), name), rate)
+            candidate, size, MEASURED_ACCEPTANCE.get((canonical_name(served or target), name), rate), rows
         )
 
     # The target's own 4-bit copy can draft for it, if the built-in engine can quantize it.
@@ -115,16 +125,14 @@ def candidates(target: str, served: str = "") -> list[Candidate]:
                 gated=member.gated,
             )
     if target_files is not None or is_hub_name(target):
-        add(
-            FALLBACK_MODEL,
-            size_of(FALLBACK_MODEL),
-            compare(FALLBACK_MODEL, target_files),
-            claimed=False,
-            fetched=is_here(FALLBACK_MODEL),
-        )
-    ranked = sorted(found.values(), key=lambda each: (not each.same_words, -each.expected))
+        fallbacks = {FALLBACK_MODEL: size_of(FALLBACK_MODEL)}
+        if is_large(served or target):
+            fallbacks[LARGER_FALLBACK.name] = Size(LARGER_FALLBACK.parameters, LARGER_FALLBACK.parameters, FOUR_BITS)
+        for name, fallback_size in fallbacks.items():
+            add(name, fallback_size, compare(name, target_files), claimed=False, fetched=is_here(name))
+    ranked = sorted(found.values(), key=lambda each: (not each.related, -each.expected))
     rate = acceptance(None, size, same_words=True)
-    return [*ranked, *(_with_estimates(Candidate(name), size, rate) for name in NGRAM_DRAFTERS)]
+    return [*ranked, *(_with_estimates(Candidate(name), size, rate, rows) for name in NGRAM_DRAFTERS)]
 
 
 def fetch_tokenizers(target: str, served: str = "") -> None:
@@ -135,10 +143,10 @@ def fetch_tokenizers(target: str, served: str = "") -> None:
                 fetch_tokenizer(each.name)
 
 
-def _with_estimates(candidate: Candidate, target: Size | None, rate: float) -> Candidate:
+def _with_estimates(candidate: Candidate, target: Size | None, rate: float, rows: Sequence[float]) -> Candidate:
     """Return ``candidate`` with its speedups estimated from the acceptance rate ``rate``."""
     apart, together = (
-        estimate(candidate.size, target, rate, same_words=candidate.same_words, shared=shared)
+        estimate(candidate.size, target, rate, same_words=candidate.same_words, shared=shared, rows=rows)
         for shared in (False, True)
     )
     return replace(candidate, expected=apart, shared=together, acceptance=rate)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import log
 
 from reference_nodes.draft_models.gains import DraftCost, speedup
@@ -19,6 +20,11 @@ MEASURED_ACCEPTANCE = {
     # These pairs have different vocabularies, and were measured on eight short responses, half of them reasoning.
     ("HuggingFaceTB/SmolLM3-3B", "HuggingFaceTB/SmolLM2-360M-Instruct:q4"): 0.69,
     ("HuggingFaceTB/SmolLM3-3B", "smollm2:q4"): 0.61,
+    # These were measured on 768 greedy tokens of eight responses, with the target in Q4_K_M.
+    ("ibm-granite/granite-3.3-8b-instruct", "ibm-granite/granite-3.3-2b-instruct:q4"): 0.82,
+    ("ibm-granite/granite-3.3-8b-instruct", "ibm-granite/granite-3.1-1b-a400m-instruct:q4"): 0.79,
+    ("ibm-granite/granite-3.3-8b-instruct", "HuggingFaceTB/SmolLM2-360M-Instruct:q4"): 0.71,
+    ("ibm-granite/granite-3.3-8b-instruct", "smollm2:q4"): 0.63,
 }
 """Acceptance rate by (target, draft model). Unlike a speedup, it holds on any CPU, and roughly for a 4-bit target."""
 FAMILY_ACCEPTANCE, REFERENCE_SIZE_RATIO, ACCEPTANCE_SLOPE = 0.75, 0.08, 0.04
@@ -40,8 +46,8 @@ ROWS = {
     FP16_BITS: (1.0, 1.0, 1.0, 1.07, 1.14, 1.3, 1.48, 1.65, 1.82),
     FOUR_BITS: (1.0, 1.0, 1.9, 2.0, 2.2, 2.4, 2.6, 2.8, 3.0),
 }
-"""Relative time of a forward pass with 0, 1, 2, ... extra rows, by bits per weight. Used only to pick the first model
-to load: whether it drafts, and which model replaces it, depends on the measured curve."""
+"""Relative time of a forward pass with 0, 1, 2, ... extra rows, by bits per weight. Used only where the curve
+has not been measured."""
 
 PAIRS = {
     ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct:q4"): 3.2,
@@ -85,17 +91,24 @@ def rows_of(target: Size | None) -> tuple[float, ...]:
 
 
 def estimate(
-    draft: Size | None, target: Size | None, right: float, *, same_words: bool = True, shared: bool = False
+    draft: Size | None,
+    target: Size | None,
+    right: float,
+    *,
+    same_words: bool = True,
+    shared: bool = False,
+    rows: Sequence[float] = (),
 ) -> float:
     """Estimate the speedup from a draft model, if both models run on similar CPUs.
 
     :param right: the draft model's acceptance rate.
     :param same_words: whether it has the target's vocabulary.
     :param shared: whether it runs on the target's machine.
+    :param rows: the target's measured cost curve, in the form of :data:`ROWS`; empty if unknown.
     """
     seconds = _seconds(draft) * (1.0 if same_words else MAPPING_SLOWDOWN)
     target_s = _seconds(target) if target is not None and target.read else 10 * seconds
-    return speedup(DraftCost(right, seconds), target_s, rows_of(target), shared=shared)
+    return speedup(DraftCost(right, seconds), target_s, rows or rows_of(target), shared=shared)
 
 
 def _seconds(size: Size | None) -> float:

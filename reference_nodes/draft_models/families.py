@@ -52,6 +52,8 @@ def _family(names: str, rows: tuple[int, ...], *members: Member) -> Family:
 
 
 _SMOLLM2 = Member("HuggingFaceTB/SmolLM2-360M-Instruct:q4", 361_821_120), Member("smollm2:q4", 134_515_008)
+LARGER_FALLBACK = _SMOLLM2[0]
+"""Drafts for a large target of any family, with mapped tokens."""
 _QWEN3 = Member("Qwen/Qwen3-0.6B:q4", 596_049_920)
 _GEMMA3 = Member("unsloth/gemma-3-270m-it", 268_098_176, gguf="unsloth/gemma-3-270m-it-GGUF:Q4_K_M")
 _LFM2 = Member("LiquidAI/LFM2.5-350M", 354_483_968, gguf="LiquidAI/LFM2.5-350M-GGUF:Q4_K_M")
@@ -85,6 +87,10 @@ FAMILIES = (
     ),
     _family(r"lfm2\.5-(8b|2\.6b)", (), replace(_LFM2, same_words=False)),  # these have a larger vocabulary
     _family(r"lfm2", (), _LFM2),
+    _family(
+        r"granite-?3", (49155, 49159),
+        Member("ibm-granite/granite-3.1-1b-a400m-instruct:q4", 1_334_628_352, active=428_658_688),
+    ),
     _family(
         r"granite-?4", (),
         Member("ibm-granite/granite-4.0-350m", 352_379_904, gguf="ibm-granite/granite-4.0-350m-GGUF:Q4_K_M"),

@@ -57,7 +57,7 @@ def size_of(name: str) -> Size | None:
     base_name = name.removesuffix(Q4)
     try:
         found = size_of_files(locate_text(base_name) if base_name in PULLABLE else locate_some(base_name))
-    except ModelError:
+    except (ModelError, UnsupportedModel):  # An interrupted download raises the latter.
         found = _from_cache(base_name) or _from_name(base_name)
     if found is not None and found.active == found.parameters and (active := _ACTIVE.search(base_name)):
         found = replace(found, active=min(found.active, round(float(active[1]) * 1e9)))

@@ -10,43 +10,58 @@ from collections.abc import Callable, Container, Sequence
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from reference_nodes.draft_models._benchmark import SampleResponse, Tried, acceptance_rate, try_draft
-from reference_nodes.draft_models.candidates import NGRAM_DRAFTERS, Candidate, as_drafter, candidates, fetch_tokenizers
+from reference_nodes.draft_models.candidates import (
+    NGRAM_DRAFTERS,
+    Candidate,
+    as_drafter,
+    candidates,
+    fetch_tokenizers,
+    is_large,
+)
 from reference_nodes.runtime.offers import Say
 
 MAX_SHORTLIST = 3
 """Maximum number of local models with weights to shortlist. Each takes a few seconds to load."""
 MIN_DOWNLOAD_GAIN = 1.15
 """Factor by which a model's estimated speedup must exceed the best local model's to justify downloading it."""
+MIN_DOWNLOAD_GAIN_IF_LARGE = 1.03
+"""The same for a large target, beside which a draft model is a small download."""
 
 Fetch = Callable[[str], object]
 """Downloads a model. Raises ModelError."""
 
 
-def usual(target: str, *, apart: bool = False, without: Container[str] = ()) -> list[str]:
+def usual(target: str, *, apart: bool = False, without: Container[str] = (), rows: Sequence[float] = ()) -> list[str]:
     """Return default drafters of different kinds for a target, best first, based on estimates only.
 
     Does not use the network. The first model may need to be downloaded.
 
     :param apart: the drafters run on separate machines, not on the target's.
     :param without: models to exclude because they could not be obtained.
+    :param rows: the target's measured cost curve; see :func:`candidates`.
     """
 
     def gain(one: Candidate) -> float:
         """Return the estimated speedup on a separate machine, or else on the target's."""
         return one.expected if apart else one.shared
 
-    found = [each for each in candidates(target) if each.name not in without]
+    min_gain = _min_download_gain(target)
+    found = [each for each in candidates(target, rows=rows) if each.name not in without]
     with_weights = _prefer_related([each for each in found if each.size is not None and gain(each) > 1.0], gain)
     local = [each for each in with_weights if each.fetched]
     # Skip gated models: `survey` can fall back to another model if a download is refused, but this function cannot.
     remote = [each for each in with_weights if not each.fetched and not each.gated]
     best = max(local, key=gain, default=None)
-    if remote and (best is None or max(map(gain, remote)) >= MIN_DOWNLOAD_GAIN * gain(best)):
+    if remote and (best is None or max(map(gain, remote)) >= min_gain * gain(best)):
         # On the target's machine, a large draft model may be clearly slower overall despite the best acceptance rate.
-        min_speedup = max(map(gain, remote)) / MIN_DOWNLOAD_GAIN
-        best = _smallest([each for each in remote if gain(each) >= min_speedup])
+        min_speedup = max(map(gain, remote)) / min_gain
+        best = _smallest([each for each in remote if gain(each) >= min_speedup], min_gain)
     weightless = [each.name for each in found if each.size is None]  # such as n-gram lookup
     return [best.name, *weightless] if best else weightless
+
+
+def _min_download_gain(target: str) -> float:
+    return MIN_DOWNLOAD_GAIN_IF_LARGE if is_large(target) else MIN_DOWNLOAD_GAIN
 
 
 def survey(
@@ -58,6 +73,7 @@ def survey(
     *,
     served: str = "",
     besides: Sequence[str] = (),
+    rows: Sequence[float] = (),
 ) -> list[Tried]:
     """Benchmark the most promising draft models on a sample response. Blocks for a few seconds, plus any download.
 
@@ -66,12 +82,13 @@ def survey(
     :param say: called with progress messages.
     :param served: the real target's name, if ``target`` only supplies its vocabulary.
     :param besides: other machines' draft models. Local copies are benchmarked too, to find a model to complement them.
+    :param rows: the target's measured cost curve; see :func:`candidates`.
     """
     fetch_tokenizers(target, served)
-    found = candidates(target, served)
+    found = candidates(target, served, rows)
     known = {candidate.name for candidate in found if candidate.fetched}
     names = [*shortlist(found), *(name for name in besides if name in known)]
-    names[:0] = _download_first(worth_fetching(found), say, fetch)
+    names[:0] = _download_first(worth_fetching(found, _min_download_gain(served or target)), say, fetch)
     return try_all(names, target, said, compute, say)
 
 
@@ -103,13 +120,13 @@ def shortlist(found: Sequence[Candidate]) -> list[str]:
     ]
 
 
-def worth_fetching(found: Sequence[Candidate]) -> list[Candidate]:
+def worth_fetching(found: Sequence[Candidate], min_gain: float = MIN_DOWNLOAD_GAIN) -> list[Candidate]:
     """Return the models not yet downloaded that should clearly beat the local ones, in order of preference."""
     best = max((each.expected for each in _prefer_related(found) if each.fetched and each.size), default=1.0)
-    remote = [each for each in found if not each.fetched and each.expected >= MIN_DOWNLOAD_GAIN * best]
+    remote = [each for each in found if not each.fetched and each.expected >= min_gain * best]
     ranked = []
     while remote:
-        ranked.append(_smallest(_prefer_related(remote)))
+        ranked.append(_smallest(_prefer_related(remote), min_gain))
         remote.remove(ranked[-1])
     return ranked
 
@@ -126,11 +143,11 @@ def _prefer_related(
     return [each for each in options if each.related or gain(each) > threshold]
 
 
-def _smallest(options: Sequence[Candidate]) -> Candidate:
-    """Return the smallest candidate whose estimated speedup is close to the best."""
-    min_speedup = max(each.expected for each in options) / MIN_DOWNLOAD_GAIN
+def _smallest(options: Sequence[Candidate], min_gain: float) -> Candidate:
+    """Return the candidate with the fewest active parameters whose estimated speedup is close to the best."""
+    min_speedup = max(each.expected for each in options) / min_gain
     near = [each for each in options if each.expected >= min_speedup]
-    return min(near, key=lambda each: each.size.parameters if each.size else 0)
+    return min(near, key=lambda each: each.size.active if each.size else 0)
 
 
 def _download_first(missing: Sequence[Candidate], say: Say, fetch: Fetch) -> list[str]:

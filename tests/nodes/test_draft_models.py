@@ -22,6 +22,8 @@ from dsdpmodels.files.models_store import ModelError, locate, locate_text
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdproto.registry import Role
 from reference_nodes.client import open_session
+from reference_nodes.control import _probing
+from reference_nodes.control._assignment import decide
 from reference_nodes.control._benchmark import combine_costs
 from reference_nodes.control._cluster_load import ClusterLoad, cluster_of
 from reference_nodes.control._probing import explore, first_draft
@@ -43,6 +45,11 @@ from tests.support.tiny_hf import config_json, tokenizer_json, write_folder
 
 NO_EOS = {"eos_token_id": None}
 """Keeps random models from ending a response early."""
+LARGER_FALLBACK = "HuggingFaceTB/SmolLM2-360M-Instruct:q4"
+GRANITE = "ibm-granite/granite-3.3-8b-instruct"
+GRANITE_MIXTURE = "ibm-granite/granite-3.1-1b-a400m-instruct:q4"
+GRANITE_CURVE = tuple(ms / 355 for ms in (355, 355, 369, 439, 539, 639, 739, 839, 939))
+"""Its pass times in Q4_K_M on a Zen 3."""
 
 
 @pytest.fixture(autouse=True)
@@ -87,6 +94,14 @@ def test_size_from_name(name: str, billions: float, bits: float) -> None:
     found = size_of(name)
     parsed = (0, 0) if found is None else (found.parameters / 1e9, found.bits)
     assert parsed == (billions, bits)
+
+
+def test_size_of_an_interrupted_download():
+    folder = cache_model("acme/sharded")
+    expected = size_of("acme/sharded")
+    (folder / "model.safetensors").unlink()
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {"a": "model-1.safetensors"}}))
+    assert size_of("acme/sharded") == expected
 
 
 def test_families_by_name_or_by_vocabulary() -> None:
@@ -143,7 +158,7 @@ def test_small_relatives_on_this_machine_come_first(machine: Path) -> None:
 
 
 def test_any_target_with_a_tokenizer_has_a_mapped_drafter(machine: Path) -> None:
-    names = {each.name: each for each in candidates("acme/Unknown-7B-chat")}
+    names = {each.name: each for each in candidates("acme/Unknown-3B-chat")}
     assert list(names) == ["smollm2:q4", "ngram", "ngram:3-1"]
     assert not names["smollm2:q4"].fetched and not names["smollm2:q4"].same_words
     assert [each.name for each in candidates(str(machine / "nothing.gguf"))] == ["ngram", "ngram:3-1"]
@@ -372,6 +387,46 @@ def test_the_fallback_does_not_displace_a_better_relative(monkeypatch: pytest.Mo
 def test_smollm3_is_drafted_by_smollm2() -> None:
     for target in ("HuggingFaceTB/SmolLM3-3B:q4", "ggml-org/SmolLM3-3B-GGUF:Q4_K_M", "HuggingFaceTB/SmolLM3-3B"):
         assert usual(target)[0] == "smollm2:q4"
+
+
+@pytest.mark.parametrize("target", [f"{GRANITE}:q4", f"{GRANITE}-GGUF:Q4_K_M", "ollama:granite3.3:8b"])
+@pytest.mark.parametrize("local", ["", "smollm2:q4", LARGER_FALLBACK])
+def test_granite_is_drafted_by_its_small_mixture(monkeypatch, target, local):
+    monkeypatch.setattr(import_module("reference_nodes.draft_models.candidates"), "is_here", local.__eq__)
+    for rows in ((), GRANITE_CURVE):
+        assert usual(target, rows=rows)[0] == usual(target, apart=True, rows=rows)[0] == GRANITE_MIXTURE
+
+
+@pytest.mark.parametrize(
+    ("rows", "expected"),
+    [((1.0,) * 9, LARGER_FALLBACK), ((1.0, 1.0, 9.0), "smollm2:q4"), ((1.0, 9.0), "smollm2:q4")],
+    ids=["cheap rows", "one cheap row", "a stall"],
+)
+def test_a_large_target_ranks_drafters_by_the_measured_curve(monkeypatch, rows, expected):
+    monkeypatch.setattr(_probing, "cost_curve_here", lambda *_: rows)
+    monkeypatch.setattr(_probing, "ensure_model", lambda *_, **__: locate("ngram"))
+    assert first_draft("acme/Unknown-70B:q4", room=10**10)[0] == expected
+
+
+@pytest.mark.parametrize(
+    ("local", "seconds_here", "role", "reason"),
+    [
+        ("", 0.355, Role.DRAFTER, "as without any"),
+        ("smollm2:q4", 0.355, Role.DRAFTER, "as with the current drafters"),
+        (GRANITE_MIXTURE, 0.355, Role.VERIFIER, "no speedup over the cluster's own drafter"),
+        (GRANITE_MIXTURE, float("inf"), Role.DRAFTER, "spare drafter"),
+    ],
+)
+def test_a_joining_drafter_is_compared_with_the_clusters_own(local, seconds_here, role, reason):
+    tried = [
+        Tried(name, seconds, tuple(position < hits for position in range(100)))
+        for name, seconds, hits in (("smollm2:q4", 0.007, 63), (GRANITE_MIXTURE, 0.007, 79))
+    ]
+    here = SimpleNamespace(seconds=seconds_here, rows=())
+    cluster = ClusterLoad(rows=GRANITE_CURVE, local_drafter=local)
+    assignment = decide(GRANITE, combine_costs(0.355, here, tried, cluster, candidates(f"{GRANITE}:q4")))
+    assert assignment.roles == (role, Role.VOTER)
+    assert reason in assignment.why
 
 
 # ---------------------------------------------------------------- a third machine
