@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.estimates import Finding
@@ -25,6 +25,17 @@ REASONS = {
 """Text by code. The codes are stable."""
 WRONG_PER_LATE = 10
 """One wrong token spoils all drafts below it, so even a good drafter has more wrong tokens than late ones."""
+
+
+@runtime_checkable
+class UsesDraftServer(Protocol):
+    """A draft backend that depends on an external server."""
+
+    name: str
+
+    @property
+    def server_failure(self) -> str | None:
+        """Why the last request failed, if it did."""
 
 
 def unused_drafters(leader: LeaderState, totals: Totals) -> dict[bytes, str]:

@@ -19,6 +19,7 @@ from dsdproto.roles.leader import Leader
 from dsdproto.roles.signing import Notary
 from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Hello, NodeReport
+from reference_nodes._drafter_status import UsesDraftServer
 from reference_nodes._problems import Problem, disk_is_full
 from reference_nodes.config import NodeConfig
 from reference_nodes.network._guests import GuestLinks
@@ -98,6 +99,10 @@ class Node:
         if self.identity and self.config.host is not None and disk_is_full(self.identity.directory):
             text = "the disk of its data directory is full, so it cannot save votes, settings or certificates."
             problems["disk-full"] = Problem(text, "Free some disk space.")
+        drafter = getattr(self.host.executors.get(Role.DRAFTER), "backend", None)
+        if isinstance(drafter, UsesDraftServer) and (failure := drafter.server_failure):
+            text = f"the draft server {drafter.name} contributes nothing, because its last request failed: {failure}"
+            problems["draft-server-failing"] = Problem(text, "Check the server. Later responses try it again.")
         return problems
 
     @property

@@ -6,6 +6,7 @@ import http.client
 import json
 import os
 import ssl
+from http import HTTPStatus
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -18,6 +19,30 @@ API_KEY_VARIABLE = "DSDP_DRAFT_KEY"
 
 REQUEST_ERRORS = (OSError, http.client.HTTPException, ValueError)
 """What a request raises. ValueError means that the server responded, but not as expected."""
+
+
+class ErrorResponse(ValueError):
+    """The server responded with an error status, or with an error object."""
+
+    def __init__(self, path: str, status: int, body: bytes) -> None:
+        self.status = status
+        self.summary = f"{path} returned {'an error' if status == HTTPStatus.OK else status}"
+        super().__init__(f"{self.summary} {body[:200].decode(errors='replace')!r}")
+
+
+def is_loading(error: Exception) -> bool:
+    """Return whether an error means "try again later", and so says nothing about what the server supports."""
+    return isinstance(error, ErrorResponse) and error.status == HTTPStatus.SERVICE_UNAVAILABLE
+
+
+def is_unauthorized(error: Exception) -> bool:
+    """Return whether the server wants another API key."""
+    return isinstance(error, ErrorResponse) and error.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+
+
+def summarize(error: Exception) -> str:
+    """Describe an error for other machines. The response body is omitted, because it may quote a prompt."""
+    return error.summary if isinstance(error, ErrorResponse) else str(error)
 
 
 class JsonClient:
@@ -60,10 +85,13 @@ class JsonClient:
             with self._connection.getresponse() as response:
                 data = response.read(MAX_RESPONSE_BYTES + 1)
             if response.status != 200:
-                raise ValueError(f"{path} returned {response.status} {data[:200].decode(errors='replace')!r}")
+                raise ErrorResponse(path, response.status, data)
             if len(data) > MAX_RESPONSE_BYTES:
                 raise ValueError(f"{path} returned more than {MAX_RESPONSE_BYTES} bytes")
-            return from_json(data)
+            document = from_json(data)
+            if isinstance(document, dict) and document.get("error"):  # LM Studio sends these with status 200.
+                raise ErrorResponse(path, response.status, data)
+            return document
         except REQUEST_ERRORS:
             self.close()
             raise

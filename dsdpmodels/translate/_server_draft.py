@@ -11,12 +11,12 @@ import numpy as np
 from dsdpmodels.files.tokens import Text
 
 from ..base import Candidates, Counters, DraftBackend, ExpandRequest, check_tree, path_to
-from ._discovery import ServerInfo, discover
-from ._http import REQUEST_ERRORS, REQUEST_TIMEOUT_S, JsonClient
-from ._token_apis import LlamaServerApi, Logprobs, Prompt, TokenApi, VllmApi
+from ._discovery import ServerInfo, discover, when_ready
+from ._http import REQUEST_ERRORS, REQUEST_TIMEOUT_S, JsonClient, is_loading, summarize
+from ._token_apis import LlamaServerApi, Logprobs, Prompt, SglangApi, TokenApi, VllmApi
 from ._vocabulary_check import check_vocabulary, separator_id
 from .draft import TranslatingDraft
-from .server import MAX_CONTEXT, RETRY_DELAY_S, writer_for
+from .server import MAX_CONTEXT, PROBE_TEXT, RETRY_DELAY_S, ServerWriter, writer_for
 
 log = logging.getLogger("dsdp.models")
 
@@ -25,19 +25,29 @@ STARTUP_TIMEOUT_S = 120.0
 
 
 def open_server_draft(url: str, text: Text, vocab_size: int, report: Callable[[str], None]) -> DraftBackend:
-    """Return a drafter for the server at ``url``. A fallback to text logs a warning. Raises ServerError.
+    """Return a drafter for the server at ``url``, once it has loaded its model and returned a draft.
+
+    A fallback to text logs a warning. Raises ServerError.
 
     :param text: the target's tokenizer.
     :param report: receives a line of progress.
     """
-    server = discover(url)
+    return when_ready(url, lambda: _open(discover(url), text, vocab_size, report), report)
+
+
+def _open(server: ServerInfo, text: Text, vocab_size: int, report: Callable[[str], None]) -> DraftBackend:
     client = JsonClient(server.url, STARTUP_TIMEOUT_S)
     try:
         api = _token_api(server, client, text)
         draft = TokenDraft(api, client.address, server.max_context or MAX_CONTEXT, text, vocab_size)
     except REQUEST_ERRORS as error:
+        if is_loading(error):
+            raise
+        client.close()  # A simple server handles one connection at a time.
+        writer = writer_for(server)
+        writer.probe(STARTUP_TIMEOUT_S)
         log.warning("draft server %s: using text instead of token ids: %s", client.address, error)
-        return TranslatingDraft(writer_for(server), text, vocab_size)
+        return TextDraft(writer, text, vocab_size)
     finally:
         client.close()
     client.timeout_s = REQUEST_TIMEOUT_S
@@ -51,7 +61,22 @@ def _token_api(server: ServerInfo, client: JsonClient, text: Text) -> TokenApi:
         raise ValueError("Ollama does not accept them")
     if server.kind == "llama-server":
         return LlamaServerApi(client, server.fields, server.num_slots, separator_id(text))
+    if server.kind == "sglang":
+        return SglangApi(client, server.fields)
     return VllmApi(client, server.fields)
+
+
+class TextDraft(TranslatingDraft):
+    """A drafter that retokenizes a server's greedy completions."""
+
+    def __init__(self, writer: ServerWriter, text: Text, vocab_size: int) -> None:
+        super().__init__(writer, text, vocab_size)
+        self._writer = writer
+
+    @property
+    def server_failure(self) -> str | None:
+        """Why the last request failed, if it did."""
+        return self._writer.failure
 
 
 class TokenDraft:
@@ -65,6 +90,8 @@ class TokenDraft:
         self.max_context = max_context
         self.vocab_size = vocab_size
         self.counters = Counters()
+        self.server_failure: str | None = None
+        """why the last request failed, if it did"""
         self._api = api
         self._text = text
         self._retry_at: float | None = None
@@ -94,16 +121,22 @@ class TokenDraft:
     def _negotiate(self) -> int:
         """Check the vocabulary, and return the number of log-probabilities to request."""
         check_vocabulary(self._api.detokenize, self._text, self.vocab_size)
-        probe = [[self._text.encode("One, two, three")]]
         *preferred, last = self._api.top_k_choices
         for top_k in preferred:
             try:
-                self._api.predict(probe, top_k)
+                self._probe(top_k)
                 return top_k
             except ValueError as error:
+                if is_loading(error):
+                    raise
                 log.debug("%s does not return %d log-probabilities: %s", self.name, top_k, error)
-        self._api.predict(probe, last)
+        self._probe(last)
         return last
+
+    def _probe(self, top_k: int) -> None:
+        ((row,),) = self._api.predict([[self._text.encode(PROBE_TEXT)]], top_k)
+        if not row:
+            raise ValueError("it returned no token for a test prompt")
 
     def _predict(self, sessions: list[list[Prompt]]) -> list[list[Logprobs]]:
         if not any(sessions) or (self._retry_at is not None and time.monotonic() < self._retry_at):
@@ -115,8 +148,10 @@ class TokenDraft:
             results = self._api.predict(sessions, self.top_k)
         except REQUEST_ERRORS as error:
             log.warning("the draft request to %s failed: %s", self.name, error)
+            self.server_failure = summarize(error)
             self._retry_at = time.monotonic() + RETRY_DELAY_S
             return []
+        self.server_failure = None
         self.counters.forwards += 1
         self.counters.rows += sum(map(len, sessions))
         return results

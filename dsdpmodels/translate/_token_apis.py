@@ -1,4 +1,4 @@
-"""The token id APIs of llama-server and vLLM.
+"""The token id APIs of llama-server, vLLM and SGLang.
 
 Each request generates one token. The server cannot draft further by itself, because the next token depends on the
 session's shared randomness, which the node applies to the returned log-probabilities.
@@ -131,6 +131,45 @@ class VllmApi:
             case {"logprobs": {"top_logprobs": [dict(top), *_]}} if all(key.startswith("token_id:") for key in top):
                 return _logprobs((int(key.removeprefix("token_id:")), value) for key, value in top.items())
         raise ValueError("/v1/completions returned no token ids in logprobs.top_logprobs")
+
+
+class SglangApi:
+    """SGLang's ``/generate`` (see `TokenApi`). ``fields`` select the tokenizer."""
+
+    top_k_choices: tuple[int, ...] = (40, 0)
+
+    def __init__(self, client: JsonClient, fields: dict[str, str]) -> None:
+        self._client = client
+        self._fields = fields
+
+    def detokenize(self, tokens: Sequence[int]) -> str:
+        return _detokenize(self._client, {**self._fields, "tokens": tokens, "skip_special_tokens": False}, "text")
+
+    def predict(self, sessions: Sequence[Sequence[Prompt]], top_k: int) -> list[list[Logprobs]]:
+        prompts = [prompt for session in sessions for prompt in session]
+        body = {
+            "input_ids": prompts,
+            # SGLang applies the temperature to the log-probabilities that it returns.
+            "sampling_params": {"max_new_tokens": 1, "temperature": 1 if top_k else 0},
+            "return_logprob": bool(top_k),
+            "top_logprobs_num": top_k,
+        }
+        results = self._client.request("/generate", body)
+        if not isinstance(results, list) or len(results) != len(prompts):
+            raise ValueError("/generate did not return a result for each prompt")
+        rows = (self._parse(result, top_k) for result in results)
+        return [[next(rows) for _ in session] for session in sessions]
+
+    @staticmethod
+    def _parse(result: object, top_k: int) -> Logprobs:
+        match result:
+            case {"meta_info": {"output_top_logprobs": [[_, *_] as entries, *_]}}:
+                # Each entry is [log-probability, token id, text].
+                if all(isinstance(entry, list) and len(entry) >= 2 for entry in entries):
+                    return _logprobs((entry[1], entry[0]) for entry in entries)
+            case {"output_ids": [*_, token]} if not top_k:
+                return _logprobs([(token, 0.0)])
+        raise ValueError("/generate returned no token ids in meta_info.output_top_logprobs")
 
 
 def _detokenize(client: JsonClient, body: dict[str, Any], field: str) -> str:

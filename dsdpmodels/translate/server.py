@@ -8,8 +8,8 @@ from collections.abc import Hashable
 from typing import Any
 
 from ._discovery import ServerError as ServerError
-from ._discovery import ServerInfo, discover
-from ._http import API_KEY_VARIABLE, MAX_RESPONSE_BYTES, REQUEST_ERRORS, REQUEST_TIMEOUT_S, JsonClient
+from ._discovery import ServerInfo, discover, when_ready
+from ._http import API_KEY_VARIABLE, MAX_RESPONSE_BYTES, REQUEST_ERRORS, REQUEST_TIMEOUT_S, JsonClient, summarize
 
 log = logging.getLogger("dsdp.models")
 
@@ -17,6 +17,9 @@ RETRY_DELAY_S = 5.0
 """Seconds to wait after a failed request before sending another."""
 MAX_CONTEXT = 1 << 18
 """Nominal context length. The server enforces its real limit by rejecting longer prompts."""
+
+PROBE_TEXT = "One, two, three"
+"""A prompt that any model continues."""
 
 # Released names.
 SECONDS = REQUEST_TIMEOUT_S
@@ -40,21 +43,37 @@ class ServerWriter:
         self._length = length
         self._body = body
         self._retry_at = 0.0
+        self.failure: str | None = None
+        """why the last request failed, if it did"""
 
     def write(self, key: Hashable, text: str, tokens: int) -> str:
         """Continue ``text`` by up to ``tokens`` tokens. After a failure, log a warning and return "" for a while."""
         if time.monotonic() < self._retry_at:
             return ""
         try:
-            response = self.ask({**self._body, "prompt": text, self._length: tokens})
+            continuation = self._complete(text, tokens)
         except REQUEST_ERRORS as error:
             log.warning("the draft request to %s failed: %s", self.name, error)
+            self.failure = summarize(error)
             self._retry_at = time.monotonic() + RETRY_DELAY_S
             return ""
-        match response:
+        self.failure = None
+        return continuation
+
+    def probe(self, timeout_s: float) -> None:
+        """Request one draft. Raises like :meth:`ask`, and ValueError if the response has no completion."""
+        self._client.timeout_s = timeout_s
+        try:
+            self._complete(PROBE_TEXT, 1)
+        finally:
+            self._client.close()
+            self._client.timeout_s = REQUEST_TIMEOUT_S
+
+    def _complete(self, text: str, tokens: int) -> str:
+        match self.ask({**self._body, "prompt": text, self._length: tokens}):
             case {"choices": [{"text": str(answer)}, *_]} | {"content": str(answer)} | {"response": str(answer)}:
                 return answer
-        return ""
+        raise ValueError(f"{self._path} returned no completion")
 
     def ask(self, body: dict[str, Any]) -> dict[str, Any]:
         """Send one request. Raises OSError, HTTPException, or ValueError unless it gets JSON with status 200."""
@@ -70,9 +89,9 @@ class ServerWriter:
 def connect(url: str) -> ServerWriter:
     """Detect the server type at ``http://HOST:PORT[/v1][#MODEL]`` and return a client. MODEL selects a model.
 
-    Raises :class:`ServerError`.
+    Waits for a server that is loading its model. Raises :class:`ServerError`.
     """
-    return writer_for(discover(url))
+    return writer_for(when_ready(url, lambda: discover(url), log.info))
 
 
 def writer_for(server: ServerInfo) -> ServerWriter:

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,21 +14,27 @@ from dsdplab.bench.random_models import write_random_model, write_tokenizer
 from dsdpmodels.base import BadRequest, ExpandRequest
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import Text, vocabulary
-from dsdpmodels.translate import TranslatingDraft, _server_draft
+from dsdpmodels.translate import ServerError, TranslatingDraft, _discovery, _server_draft
 from dsdpmodels.translate._http import MAX_RESPONSE_BYTES
 from dsdpmodels.translate._server_draft import TokenDraft, open_server_draft
-from dsdpmodels.translate._token_apis import LlamaServerApi, VllmApi
+from dsdpmodels.translate._token_apis import LlamaServerApi, SglangApi, VllmApi
 from dsdpmodels.translate._vocabulary_check import check_vocabulary
 from dsdpmodels.translate.server import RETRY_DELAY_S
+from dsdproto.registry import Role
 from reference_nodes.cli.main import main
+from reference_nodes.config import NodeConfig
 from reference_nodes.draft_models._local_files import is_here
+from reference_nodes.node import open_node
 from reference_nodes.runtime.offers import load_drafter
+from reference_nodes.status import status_document
 from tests.models.test_translate import server
 from tests.support.draft_servers import assert_matches_transformers
 from tests.support.printed_commands import ROOT
 
 CONTEXT = 32
 PADDING_TOKEN = 10**6
+TEXT_COMPLETION = {"choices": [{"text": "7"}]}
+LOADING = (503, {"error": {"code": 503, "message": "Loading model", "type": "unavailable_error"}})
 
 
 class MockServer:
@@ -43,6 +50,11 @@ class MockServer:
             self.routes["/v1/models"] = {"data": [{"id": "m", "max_model_len": CONTEXT}]}
             self.path = "/v1/completions"
             self.routes[self.path] = self.vllm
+        elif kind == "sglang":
+            self.routes["/v1/models"] = {"data": [{"id": "m", "owned_by": "sglang", "max_model_len": CONTEXT}]}
+            self.routes["/v1/completions"] = TEXT_COMPLETION
+            self.path = "/generate"
+            self.routes[self.path] = self.sglang
         else:
             self.routes["/props"] = {"total_slots": 2, "default_generation_settings": {"n_ctx": CONTEXT}}
             self.path = "/completion"
@@ -50,6 +62,8 @@ class MockServer:
 
     def detokenize(self, body):
         text = self.text.whole([self.swapped.get(token, token) for token in body["tokens"]])
+        if self.path == "/generate":
+            return {"text": "" if body.get("skip_special_tokens", True) else text}
         return {"content" if "/props" in self.routes else "prompt": text}
 
     def top(self, prompt):
@@ -57,6 +71,8 @@ class MockServer:
 
     def llama(self, body):
         prompt = body["prompt"]
+        if isinstance(prompt, str):
+            return {"content": "7"}
         if isinstance(prompt[0], list):
             return [self.llama(body | {"prompt": each}) | {"index": i} for i, each in enumerate(prompt)][::-1]
         result = {"tokens": [body.get("logit_bias", self.top(prompt))[0][0]]}
@@ -65,7 +81,20 @@ class MockServer:
             result["completion_probabilities"] = [{"top_logprobs": top}]
         return result
 
+    def sglang(self, body):
+        results = []
+        for prompt in body["input_ids"]:
+            meta_info = {}
+            if body["return_logprob"] and self.max_logprobs:
+                temperature = body["sampling_params"]["temperature"]
+                top = [[logprob / temperature, token, None] for token, logprob in self.top(prompt)]
+                meta_info["output_top_logprobs"] = [top[: body["top_logprobs_num"]]]
+            results.append({"output_ids": [prompt[-1] + 1], "meta_info": meta_info})
+        return results
+
     def vllm(self, body):
+        if isinstance(body["prompt"], str):
+            return TEXT_COMPLETION
         if body["logprobs"] > self.max_logprobs:
             return None
         choices = []
@@ -80,7 +109,7 @@ class MockServer:
         return drafter
 
 
-@pytest.fixture(params=["llama-server", "vllm"])
+@pytest.fixture(params=["llama-server", "vllm", "sglang"])
 def mock(request, tmp_path, monkeypatch):
     write_tokenizer(tmp_path)
     monkeypatch.setenv("DSDP_DRAFT_KEY", "secret")
@@ -102,8 +131,9 @@ def test_each_tree_node_gets_its_logprobs(mock):
     batches = {
         "/completion": [[[5, 20, 30], [40]], [50], [5, 10]],
         "/v1/completions": [[[5, 20, 30], [5, 10], [40], [50]]],
+        "/generate": [[[5, 20, 30], [5, 10], [40], [50]]],
     }
-    assert [body["prompt"] for body in mock.requests] == batches[mock.path]
+    assert [body.get("prompt") or body["input_ids"] for body in mock.requests] == batches[mock.path]
 
 
 def test_server_without_logprobs_drafts_greedily(mock):
@@ -157,6 +187,71 @@ def test_failure_causes_backoff_and_a_new_vocabulary_check(mock, monkeypatch):
     assert candidate_ids(drafter, [5]) == [[5, 6]]
 
 
+@pytest.mark.parametrize("unknown", [{"error": "Unexpected endpoint or method."}, {}, [], {"status": "ok"}], ids=repr)
+@pytest.mark.parametrize("mock", ["vllm"], indirect=True)
+def test_status_200_for_unknown_paths_does_not_identify_a_server(mock, unknown):
+    mock.routes.update(dict.fromkeys(["/props", "/api/version", "/detokenize", "/completion"], unknown))
+    assert candidate_ids(mock.open(), [5]) == [mock.text.encode("7")]
+
+
+@pytest.mark.parametrize(
+    ("response", "message"),
+    [
+        ((401, {}), "DSDP_DRAFT_KEY"),
+        ((400, {"error": "model name is missing"}), "model name is missing.*#MODEL"),
+        ({"error": "No models loaded"}, "No models loaded"),
+        ({"tokens": []}, "no completion"),
+    ],
+)
+def test_server_that_cannot_draft_is_refused_at_startup(mock, response, message):
+    mock.routes.update(dict.fromkeys([mock.path, "/v1/completions"], response))
+    with pytest.raises(ServerError, match=message):
+        mock.open()
+
+
+@pytest.mark.parametrize("stage", ["discovery", "vocabulary", "draft"])
+def test_loading_server_is_awaited_and_keeps_its_logprobs(mock, stage, monkeypatch, capsys):
+    loaded = dict(mock.routes)
+    paths = {"discovery": loaded, "vocabulary": ["/detokenize"], "draft": [mock.path]}[stage]
+    mock.routes.setdefault("/v1/models", {"data": [{"id": "m", "owned_by": "llamacpp"}]})
+    mock.routes.update(dict.fromkeys(paths, LOADING))
+    clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda seconds: mock.routes.update(loaded))
+    monkeypatch.setattr(_discovery, "time", clock)
+    assert candidate_ids(mock.open(), [5]) == [[5, 6]]
+    assert "Loading model" in capsys.readouterr().out
+
+
+def test_waiting_for_a_server_has_a_limit(mock, monkeypatch):
+    monkeypatch.setattr(_discovery, "LOADING_TIMEOUT_S", 0)
+    mock.routes[mock.path] = LOADING
+    with pytest.raises(ServerError, match="not ready after"):
+        mock.open()
+
+
+@pytest.mark.parametrize("swapped", [{}, {260: 261}], ids=["token ids", "text"])
+@pytest.mark.parametrize("mock", ["llama-server"], indirect=True)
+def test_status_shows_a_failure_without_its_body_until_recovery(mock, swapped, tmp_path, monkeypatch):
+    monkeypatch.setattr(_server_draft, "RETRY_DELAY_S", 0)
+    monkeypatch.setattr("dsdpmodels.translate.server.RETRY_DELAY_S", 0)
+    mock.swapped = swapped
+    model = write_random_model("llama", tmp_path / "model")
+
+    async def run():
+        async with open_node(NodeConfig(roles=frozenset({Role.DRAFTER}), target=str(model), draft=mock.url)) as node:
+            drafter = node.loaded[Role.DRAFTER].backend
+            assert isinstance(drafter, TranslatingDraft if swapped else TokenDraft)
+            mock.routes[mock.path] = (500, {"error": "cannot parse a private prompt"})
+            candidate_ids(drafter, [5])
+            (notice,) = status_document(node)["notices"]
+            assert notice["code"] == "draft-server-failing"
+            assert notice["text"].endswith("/completion returned 500.")
+            mock.routes[mock.path] = mock.llama
+            candidate_ids(drafter, [5])
+            assert status_document(node)["notices"] == []
+
+    trio.run(run)
+
+
 def test_vocabulary_check_allows_space_cleanup_and_reaches_the_last_token():
     folder = ROOT / "dsdpmodels" / "shipped" / "smollm2-135m-instruct"
     text = Text(folder)
@@ -186,8 +281,9 @@ def test_malformed_responses_give_valid_rows_or_value_error(token, logprob, rng)
         "completion_probabilities": [{"top_logprobs": [{"id": token, "logprob": logprob}]}],
         "choices": [{"index": 0, "logprobs": {"top_logprobs": [{f"token_id:{token}": logprob}]}}],
     }
-    client = SimpleNamespace(request=lambda path, body: corrupt(response))
-    for api in (LlamaServerApi(client, {}, 1, 0), VllmApi(client, {})):
+    batch = [{"meta_info": {"output_top_logprobs": [[[logprob, token, None]]]}}]
+    client = SimpleNamespace(request=lambda path, body: corrupt(batch if path == "/generate" else response))
+    for api in (LlamaServerApi(client, {}, 1, 0), VllmApi(client, {}), SglangApi(client, {})):
         try:
             ((row,),) = api.predict([[[1]]], 5)
         except ValueError:

@@ -79,7 +79,7 @@ def test_tree_is_followed_and_unknown_text_gets_no_draft(directory: Path) -> Non
 
 @contextmanager
 def server(routes: dict[str, Any], key: str = "", close: bool = False) -> Iterator[tuple[str, list[dict[str, Any]]]]:
-    """Serve these responses by path. Yield (URL, recorded requests)."""
+    """Serve these responses by path, each a body or (status, body). Yield (URL, recorded requests)."""
     requests: list[dict[str, Any]] = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -94,11 +94,14 @@ def server(routes: dict[str, Any], key: str = "", close: bool = False) -> Iterat
 
         def _answer(self) -> None:
             known = not key or self.headers["Authorization"] == f"Bearer {key}"
-            answer = routes.get(self.path) if known else None
+            answer = routes.get(self.path) if known else (401, {"error": "Invalid API Key"})
             if callable(answer):
                 answer = answer(requests[-1])
+            status = 404 if answer is None else 200
+            if isinstance(answer, tuple):
+                status, answer = answer
             data = json.dumps(answer).encode()
-            self.send_response(404 if answer is None else 200)
+            self.send_response(status)
             self.send_header("Content-Length", str(len(data)))
             self.end_headers()
             self.wfile.write(data)
@@ -117,12 +120,14 @@ def server(routes: dict[str, Any], key: str = "", close: bool = False) -> Iterat
             thread.join()
 
 
+PROPS = {"default_generation_settings": {}}
+VERSION = {"version": "0.24.0"}
 KINDS = {
-    "llama-server": ({"/props": {}, "/completion": {"content": " on"}}, "", "n_predict"),
+    "llama-server": ({"/props": PROPS, "/completion": {"content": " on"}}, "", "n_predict"),
     "OpenAI's API": (
         {"/v1/models": {"data": [{"id": "m"}]}, "/v1/completions": {"choices": [{"text": " on"}]}}, "", "max_tokens"
     ),
-    "Ollama": ({"/api/version": {}, "/api/generate": {"response": " on"}}, "#m", "options"),
+    "Ollama": ({"/api/version": VERSION, "/api/generate": {"response": " on"}}, "#m", "options"),
 }  # fmt: skip
 
 
@@ -167,12 +172,12 @@ def test_server_gets_its_key_and_reasoning_is_disabled(monkeypatch: pytest.Monke
         assert connect(address + model).write("s", "and so", 5) == " on"
         assert requests[0]["think"] is False
         monkeypatch.delenv("DSDP_DRAFT_KEY")
-        with pytest.raises(ServerError):
+        with pytest.raises(ServerError, match="401.*set DSDP_DRAFT_KEY"):
             connect(address + model)
 
 
 def test_a_server_that_fails_is_left_alone_for_a_while(caplog: pytest.LogCaptureFixture) -> None:
-    with server({"/props": {}}) as (address, requests):
+    with server({"/props": PROPS}) as (address, requests):
         completer = connect(address)
         assert [completer.write("s", "a", 5) for _ in range(3)] == ["", "", ""]
         assert len(requests) == 1 and "404" in caplog.text
@@ -184,7 +189,7 @@ def test_invalid_server_is_reported_at_startup(directory: Path) -> None:
             connect(address)
         with pytest.raises(ModelError, match="a target model that has a tokenizer"):
             load_drafter(address, "tm-1:v=512,s=7")
-    with server({"/api/version": {}}) as (address, _), pytest.raises(ServerError, match="name one"):
+    with server({"/api/version": VERSION}) as (address, _), pytest.raises(ServerError, match="name one"):
         connect(address)
 
 
