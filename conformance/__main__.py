@@ -7,7 +7,7 @@ import sys
 
 from dsdpsystem._install import install_command
 
-NEEDED = ("cbor2", "cryptography", "numpy", "trio", "jinja2", "markupsafe")
+NEEDED = ("cbor2", "cryptography", "numpy", "trio", "wsproto", "jinja2", "markupsafe")
 
 
 def main() -> int:

@@ -36,7 +36,7 @@ getting started:
                                                         test your code through JSON lines on stdin and stdout
 one role (the run ends with "drafter: passed", or with the work that is left):
   dsdp-conformance list --role drafter                  list what a drafter must do
-  dsdp-conformance run --exec ./adapter --role drafter
+  dsdp-conformance run --exec ./adapter --role drafter --strict
 nodes of several implementations in one cluster:
   dsdp-conformance run --exec 'node adapter.js' --exec ./adapter
 every implementation against every other, in each pairing of roles:
@@ -45,7 +45,7 @@ a node that is already running:
   dsdp-conformance issue                                create certificates for the node and the suite
   dsdp-conformance run --dial 127.0.0.1:7051 --role verifier
 a report for your project's page:
-  dsdp-conformance run --exec 'node adapter.js' --html report.html --badges badges/
+  dsdp-conformance run --exec 'node adapter.js' --strict --html report.html --badges badges/
 only the vectors, for your own tests:
   dsdp-conformance vectors --write vectors/
 rerun one case with the same seed (every failure prints this command):
@@ -57,21 +57,24 @@ TESTEES = ("exec", "dial", "token_command", "join_command", "fleet_command")
 """Options of `run`, one of which has to be there."""
 RUN_EXAMPLES = """\
 exit status: 0 nothing failed; 1 FAIL, XPASS, INCONCLUSIVE or ERROR; 2 the run could not start; 130 interrupted.
+Use --strict in CI: without it, an adapter that supports nothing exits with 0.
 
 examples:
   dsdp-conformance run --exec 'python adapter.py' --level 1 --level 2
   dsdp-conformance run --exec 'node adapter.js' --role drafter --first
   dsdp-conformance run --exec 'node adapter.js' --case 'verify/*' --patience 3
   dsdp-conformance run --dial 10.0.0.7:7051 --role leader --role voter --html report.html
-  dsdp-conformance run --exec ./adapter --document core --badges badges/
+  dsdp-conformance run --exec ./adapter --strict --document core --badges badges/
   dsdp-conformance run --exec ./adapter --spec draft-1
-  dsdp-conformance run --exec ./adapter --expect known-failures.toml --junit junit.xml
+  dsdp-conformance run --exec ./adapter --strict --expect known-failures.toml --junit junit.xml
   dsdp-conformance run --token-command 'dsdp token' --join-command 'dsdp join --home {home} {token}'
 
-An expectations file lists known failures (TOML):
+An expectations file lists known failures (TOML) by case, pattern or clause, and makes --seed default to 1:
   ["verify/verdict-names-deepest"]
   verdict = "FAIL"
   reason = "issue 12: ties go to the highest id"
+  ["D-6"]
+  reason = "a credit of 0 is ignored"
 """
 MATRIX_EXAMPLES = """\
 The implementations are called A, B, ... in the order of their commands. In row A-B of a table, A has the first role of
@@ -247,6 +250,8 @@ def _run_options(run: argparse.ArgumentParser) -> None:
     group = run.add_argument_group("how")
     _pace_options(group)
     group.add_argument("--expect", type=Path, metavar="FILE", help="known failures (TOML); see below")
+    strict = "also fail if no case passed, or if a selected case that the node's roles require could not be tested"
+    group.add_argument("--strict", action="store_true", help=strict)
     group.add_argument(
         "--spec",
         choices=[*names(), NOW],

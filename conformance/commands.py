@@ -17,8 +17,10 @@ from conformance import stories
 from conformance.case import Level, Registry, Rung
 from conformance.clauses import DOCUMENTS, Clause, known
 from conformance.coverage import coverage
+from conformance.expectations import DEFAULT_SEED, unused
 from conformance.expectations import read as read_expectations
 from conformance.mutants.results import SelfTest
+from conformance.report._strict import apply_strict
 from conformance.report.compare import compare
 from conformance.report.compare import text as comparison_text
 from conformance.report.make import machine, now, report
@@ -54,7 +56,8 @@ def run(options: argparse.Namespace) -> int:
         selection = replace(selection, rungs=(Rung.CHAOS,))
     chosen = _chosen(registry, selection, options)
     expectations = read_expectations(options.expect, everything) if options.expect else {}
-    seed = _seed(options)
+    fixed_seed = options.expect is not None and options.seed is None
+    seed = DEFAULT_SEED if fixed_seed else _seed(options)
     how = Options(
         seed,
         options.patience,
@@ -64,6 +67,8 @@ def run(options: argparse.Namespace) -> int:
         limit=60 * options.limit * options.patience,
         expectations=expectations,
         clauses=version.clauses,
+        # A running node remembers session ids, so the same scenarios need new ones in each run.
+        repeat=secrets.randbelow(1 << 32) if fixed_seed and options.dial else 0,
     )
     progress = _progress(options, seed)
     started, begin = now(), time.monotonic()
@@ -78,7 +83,7 @@ def run(options: argparse.Namespace) -> int:
         runner = Runner(door, how, progress)
         results = runner.run(chosen)
         if not runner.interrupted:
-            repeats = (replace(how, confirm=False, repeat=number) for number in itertools.count(1))
+            repeats = (replace(how, confirm=False, repeat=number) for number in itertools.count(how.repeat + 1))
             stories.explain(results, lambda case: Runner(door, next(repeats)).run([case])[0])
     made = report(
         results,
@@ -95,6 +100,10 @@ def run(options: argparse.Namespace) -> int:
         judged_by="" if version.name == NOW else version.name,
     )
     made = _with_selftest(made, options.selftest)
+    if options.strict:
+        made = apply_strict(made, results, selection)
+    for name in unused(expectations, {result.case.id: result.outcome for result in results}):
+        print(f"{options.expect}: [{name!r}] matched no failure in this run; remove it if it is fixed", file=sys.stderr)
     if options.json:
         made.save(options.json)
     _render(made, options)

@@ -23,7 +23,7 @@ from conformance import _retry, reference
 from conformance._last_messages import last_messages
 from conformance.case import Case, Rung
 from conformance.clauses import Clause, Level, known
-from conformance.expectations import Expectation, applied
+from conformance.expectations import Expectation, applied, expectation_for
 from conformance.lanes import Lane, lanes
 from conformance.slowness import Slowness
 from conformance.stalls import StallClock
@@ -349,7 +349,7 @@ class Runner:
             outcome = Outcome(Verdict.INCONCLUSIVE, f"{excuse}; it failed: {outcome.reason}", [], trial.notes)
         outcome.suite_violations = trial.referee.mocks.violations()
         trial.wire.recent.clear()  # Results keep their wire logs until the run ends.
-        return applied(outcome, self.options.expectations.get(case.id)), excuse
+        return applied(outcome, expectation_for(case.id, outcome, self.options.expectations)), excuse
 
     def _not_reached(self, case: Case) -> Result:
         outcome = Outcome(Verdict.SKIP, self.interrupted or "not reached")
@@ -388,7 +388,11 @@ def concluded(
         return Outcome(Verdict.ERROR, reason, [], trial.notes, last_messages=last_messages(trial.wire.recent))
     if findings:
         verdict = Verdict.FAIL if any(_binds(case, finding, clauses) for finding in findings) else Verdict.WARN
-        return Outcome(verdict, findings[0].said, findings, trial.notes, last_messages=last_messages(trial.wire.recent))
+        # A case continues after the referee finds a violation, so its last messages may be unrelated.
+        messages = [trial.offending_frames[finding] for finding in findings if finding in trial.offending_frames]
+        if len(messages) < len(findings):
+            messages += last_messages(trial.wire.recent)
+        return Outcome(verdict, findings[0].said, findings, trial.notes, last_messages=messages)
     for kind in PRECEDENCE:
         for inner in raised:
             if isinstance(inner, kind):

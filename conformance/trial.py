@@ -76,6 +76,8 @@ class Trial:
         self.referee.mocks.subject = case.clauses
         self.history: list[Finding] = []
         """What it found, whatever the case is about."""
+        self.offending_frames: dict[Finding, str] = {}
+        """For those findings that a message revealed: a description of that message."""
         self.reached: tuple[tuple[str, str], ...] = ()
         """The conditions that a pairwise scenario brought about, as (factor, value)."""
         self.delays: list[str] = []

@@ -42,4 +42,4 @@ jobs:
       - name: The core, and what differs between systems
         run: python -m pytest -n auto --dist loadfile tests/core tests/project/test_systems.py
       - name: The four rungs of the conformance suite
-        run: dsdp-conformance run --patience 3 --exec "python -m conformance.examples.python --nodes reference_nodes.door"
+        run: dsdp-conformance run --strict --patience 3 --exec "python -m conformance.examples.python --nodes reference_nodes.door"

@@ -54,6 +54,8 @@ async def watch_obligations(trial: Trial) -> None:
 def record_findings(trial: Trial) -> None:
     """Add the first distinct violations to the case's results, as (clause, message, expected, actual, timing flag)."""
     violations = list(dict.fromkeys(trial.referee.breaches))
-    trial.history += [
-        Finding(each.clause, each.said, each.wanted, each.got, each.timed) for each in violations[:MAX_FINDINGS]
-    ]
+    for each in violations[:MAX_FINDINGS]:
+        finding = Finding(each.clause, each.said, each.wanted, each.got, each.timed)
+        trial.history.append(finding)
+        if each.frame:
+            trial.offending_frames[finding] = each.frame

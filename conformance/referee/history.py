@@ -121,6 +121,8 @@ class Breach:
     got: str = ""
     timed: bool = False
     """Whether the violation assumes that the party had enough time, by the checker's estimate."""
+    frame: str = ""
+    """The message that revealed the violation. Empty if the violation is a missing message."""
 
 
 class Broken(Exception):
@@ -137,7 +139,9 @@ class Broken(Exception):
         """Return the violation to report, with the time and location of the message that revealed it."""
         got = self.got or brief(told.message)
         said = f"{self.said} ({told.place})"
-        return Breach(self.clause, self.party.name, told.at, said, self.wanted, got, self.timed)
+        label = "offending frame" if told.by.name == self.party.name else "revealed by"
+        frame = f"{label} ({told.place}): {brief(told.message)}"
+        return Breach(self.clause, self.party.name, told.at, said, self.wanted, got, self.timed, frame)
 
 
 @dataclass(frozen=True, slots=True)

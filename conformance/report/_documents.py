@@ -104,6 +104,8 @@ def _document(
     satisfied = _requirement_results(name, {case.id for case in relevant}, found, case_ids)
     parts = [f"{sum(verdict in GOOD for verdict in verdicts)} of {len(cases)} cases passed"]
     parts += [f"{sum(satisfied)} of {len(satisfied)} requirements held"] * bool(satisfied)
+    if num_skipped := sum(result.outcome.verdict is Verdict.SKIP and result.asked for result in selected):
+        parts.append(f"{num_skipped} of the cases skipped")
     parts += [f"violated in {num_external} of the other documents' cases"] * bool(num_external)
     if features := _untested_features(selected):
         parts.append(f"without {', '.join(features)}")
@@ -178,4 +180,5 @@ def _requirement_results(
 
 
 def _applies(result: Result) -> bool:
-    return result.outcome.verdict not in (Verdict.UNSUPPORTED, Verdict.SKIP) or is_gap(result)
+    """Return whether a case's rules bind the node. A case that skipped itself applies, but proves nothing."""
+    return result.outcome.verdict is not Verdict.UNSUPPORTED or is_gap(result)

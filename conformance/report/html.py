@@ -122,6 +122,8 @@ def headline(report: Report) -> str:
         return f"Not finished: {report.run.interrupted}" + (f"; {', '.join(bad)}" if bad else "")
     if bad:
         return f"{', '.join(bad)}; {judged} cases judged"
+    if report.strict_failures:
+        return f"Failed under --strict: required cases were not tested; {judged} cases judged"
     known_failures = report.summary.get("XFAIL", 0)
     if known_failures:
         return f"{judged} cases judged, no new failures, {known_failures} known failures"

@@ -26,7 +26,7 @@ from dsdproto.registry import Role
 FORMAT = 1
 LATER = frozenset(
     {"selftests", "judged_by", "timed", "again", "document", "documents", "judged_roles", "requirements", "pairs"}
-    | {"role_verdicts", "last_messages", "suite_violations"}
+    | {"role_verdicts", "last_messages", "suite_violations", "strict_failures"}
 )
 """Keys that reports of format 1 did not have from the beginning."""
 T = TypeVar("T")
@@ -209,6 +209,8 @@ class Report:
     pairs: list[PairCoverage] = field(default_factory=list)
     role_verdicts: list[RoleVerdict] = field(default_factory=list)
     """One for each role given with `--role`."""
+    strict_failures: list[str] = field(default_factory=list)
+    """What `--strict` requires and the run did not test."""
 
     def held_by(self, case: CaseReport) -> dict[str, str]:
         """Sentences by id of the requirements that a case holds; of the clauses that it found broken, if it has any."""

@@ -157,6 +157,7 @@ def summary(report: Report, *, colour: bool) -> str:
     )
     result = painted(headline(report), "1;32" if report.passed else "1;31", colour)
     lines += ["", f"{counts}   in {run.seconds:.1f} s", result]
+    lines += [f"  --strict: {safe(item)}" for item in report.strict_failures[:SHOWN_REASONS]]
     for each in report.role_verdicts:
         lines.append(painted(f"{safe(each.role)}: {each.state.value}", BADGES.get(each.state, ""), colour))
         lines += [f"  {safe(item)}" for item in each.remaining]

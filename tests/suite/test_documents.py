@@ -143,6 +143,11 @@ def test_requirement_is_met_when_all_applicable_cases_pass() -> None:
     assert by_document({"frame/one": None}, cases_by_requirement)["core"].held == 3
 
 
+def test_requirement_with_a_skipped_case_is_not_held() -> None:
+    core = by_document({TREES_CASE: SKIP}, {"F-1.1": ["frame/one", TREES_CASE], "F-2.1": [TREES_CASE]})["core"]
+    assert (core.held, core.with_cases) == (0, 2)
+
+
 def test_a_failed_case_names_its_requirements(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         _documents, "cases_by_requirement", lambda: {"C-5.1": ("verifier/greedy",), "F-1.1": ("verifier/greedy",)}

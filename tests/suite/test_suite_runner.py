@@ -354,6 +354,10 @@ def test_expectations_are_read(tmp_path: Path) -> None:
         ('["coupled/ties"]\nreason = "x"\nrevison = 1', "unknown key revison"),
         ('["coupled/ties"]\nreason = "x"\nrevision = 2', "written for revision 2"),
         ('"coupled/ties" = "FAIL"', "expected a table with"),
+        ('["nothing/*"]\nreason = "x"', "no such case"),
+        ('["D-999"]\nreason = "x"', "no such case or clause"),
+        ('["coupled/*"]\nreason = "x"\nrevision = 1', "only to a single case"),
+        ('["D-6"]\nreason = "x"\nverdict = "INCONCLUSIVE"', "violates no clause"),
         ("[coupled/ties]", "known.toml"),
     ],
 )

@@ -1,7 +1,7 @@
 // Command dsdp is a complete DSDP node with the test model TM-1, to be copied. It
 // speaks with the conformance suite:
 //
-//	dsdp-conformance run --exec ./dsdp
+//	dsdp-conformance run --strict --exec ./dsdp
 package main
 
 import (
