@@ -36,6 +36,7 @@ GROUPS = {
         "init": "create a cluster without starting a node",
         "join": "join a cluster without starting a node",
         "serve": "run a node with fixed roles",
+        "sidecar": "supply drafts to another inference engine over HTTP",
     },
     "benchmarks and simulation": {
         "bench": "run a benchmark",

@@ -25,6 +25,7 @@ from reference_nodes.cli.processes import LOADING_VARIABLE
 from reference_nodes.errors import first_fault
 
 if TYPE_CHECKING:
+    from dsdproto.roles._external_verifier import ExternalVerifier
     from reference_nodes.http import HttpOptions, HttpSide
     from reference_nodes.network.link import Link
     from reference_nodes.node import Node, NodeConfig
@@ -71,6 +72,7 @@ async def serve(
     opened: Callable[[Node], Awaitable[None]] | None = None,
     restarts: bool = False,
     restarted: bool = False,
+    seats: ExternalVerifier | None = None,
 ) -> int:
     """Run a node until SIGINT, SIGTERM, `dsdp drain` or, with ``until_eof``, the end of stdin. Return the exit code.
 
@@ -83,6 +85,7 @@ async def serve(
     :param opened: awaited before the node serves HTTP and is reported as ready.
     :param restarts: raise :class:`NodeCrashed` if a ready node fails, unless it was asked to stop or was revoked.
     :param restarted: report that this start follows such a failure.
+    :param seats: an external engine, in place of the verifier.
 
     Raises what :func:`reference_nodes.node.open_node` raises, and ConfigError from the HTTP server.
     """
@@ -143,7 +146,7 @@ async def serve(
             if as_json and LOADING_VARIABLE in os.environ:
                 nursery.start_soon(report_loading)
             try:
-                async with open_node(config, report_progress) as node:
+                async with open_node(config, report_progress, seats=seats) as node:
                     running.append(node)
                     if identity is not None:
                         nursery.start_soon(persist, node.host.machine, identity.directory)

@@ -9,6 +9,8 @@
 The engine holds a :class:`Drafts`. Each step sends the sampled tokens, reads the chains that are already published, and
 returns within microseconds, whatever the cluster does. If the subprocess is slow, full or dead, there are no drafts and
 the engine decodes normally.
+
+Engines in other languages get the same drafts over HTTP, from ``dsdp sidecar`` (``_sidecar``).
 """
 
 from __future__ import annotations

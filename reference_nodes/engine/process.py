@@ -24,14 +24,13 @@ import numpy as np
 import trio
 
 from dsdpmodels.files.tokens import vocabulary
-from dsdproto.effects import LOCAL_NEAR, Effect
+from dsdproto.effects import Effect
 from dsdproto.errors import DsdpError
 from dsdproto.node import NodeMachine
 from dsdproto.policy.windows import AsTheyCome
 from dsdproto.registry import SESSION_ID_BYTES, Method, Role
-from dsdproto.roles._external_verifier import ExternalVerifier, drafts_after
-from dsdproto.roles.client import Client, Clients
-from dsdproto.roles.leader import Leader, LeaderConfig
+from dsdproto.roles._external_verifier import ExternalVerifier
+from dsdproto.roles.leader import LeaderConfig
 from dsdproto.sampling import SamplingParameters
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.session import chain_of
@@ -40,6 +39,7 @@ from dsdpsystem._stdin import open_stdin
 from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.client import make_contract
 from reference_nodes.config import config_of
+from reference_nodes.engine._sessions import best_chain, close_session, open_session
 from reference_nodes.engine._shared_drafts import MAX_CHAIN_TOKENS, DraftTable
 from reference_nodes.engine.drafts import BEGIN, END, HEADER_BYTES, REFUSED, SAMPLED
 from reference_nodes.node import open_node
@@ -51,6 +51,8 @@ GRAMMARS = "engine"
 """Grammar engine name in the model offer. Drafters interpret the grammar text with whichever library they have."""
 POLL_INTERVAL_S = 0.001
 """Minimum seconds between checks for new drafts; well below any engine's forward pass."""
+ENGINE_TIMEOUT_S = 7 * 86400.0
+"""In effect no limit. A request may be queued or in prefill for minutes, and no other verifier could take it over."""
 ROLES = ("client", "leader", "verifier")
 
 
@@ -71,14 +73,12 @@ class Service:
 
     def take(self, kind: int, body: bytes, machine: NodeMachine, now: float) -> list[Effect]:
         """Handle one message from the engine."""
-        clients = machine.roles[Role.CLIENT]
-        assert isinstance(clients, Clients)
         if kind == BEGIN:
-            return self._begin(json.loads(body), machine, clients, now)
+            return self._begin(json.loads(body), machine, now)
         numbers = np.frombuffer(body, np.int64)
         if kind == END:
             slot, serial = numbers.tolist()
-            return self._end(slot, serial, machine, clients, now)
+            return self._end(slot, serial, machine, now)
         assert kind == SAMPLED
         # Layout: the batch size n, then n slots, n serial numbers, n token counts, and all tokens.
         rows = int(numbers[0])
@@ -93,7 +93,7 @@ class Service:
         self.publish(machine)
         return effects
 
-    def _begin(self, request: Mapping[str, Any], machine: NodeMachine, clients: Clients, now: float) -> list[Effect]:
+    def _begin(self, request: Mapping[str, Any], machine: NodeMachine, now: float) -> list[Effect]:
         try:
             contract = contract_of(request, self.seats.offer)
             chain_of(contract)  # Validate the prompt: the engine may allow more token ids, and longer prompts.
@@ -103,34 +103,21 @@ class Service:
         session = request["serial"].to_bytes(8, "big") + request["slot"].to_bytes(SESSION_ID_BYTES - 8, "big")
         slot = request["slot"]
         self.sessions[slot], self.serials[slot] = session, request["serial"]
-        self.seats.expect(session, contract.parameters)
-        client = Client(session, contract, request["max_drafters"], False)
-        effects = clients.open(client, LOCAL_NEAR, machine.channel(LOCAL_NEAR))  # to this node's own leader
-        return machine.perform(Role.CLIENT, effects, now)
+        return open_session(self.seats, session, contract, request["max_drafters"], machine, now)
 
-    def _end(self, slot: int, serial: int, machine: NodeMachine, clients: Clients, now: float) -> list[Effect]:
+    def _end(self, slot: int, serial: int, machine: NodeMachine, now: float) -> list[Effect]:
         if self.serials.get(slot) != serial:
             return []
         session = self.sessions.pop(slot)
         del self.serials[slot]
         self.published.pop(slot, None)
-        effects = machine.perform(Role.CLIENT, clients.close(session), now)
-        self.seats.forget(session)
-        return effects
+        return close_session(self.seats, session, machine, now)
 
     def publish(self, machine: NodeMachine) -> None:
         """Publish the best chain of each session whose chain has changed."""
-        leader = machine.roles[Role.LEADER]
-        assert isinstance(leader, Leader)
         for slot, session in self.sessions.items():
-            state = leader.sessions.get(session)
-            if state is None:
-                continue
-            # The engine does not wait for the leader, so skip the tokens sampled since the last verdict.
-            newer_tokens = self.seats.ahead(session)
-            base = state.trie.position + len(newer_tokens)
-            chain = (base, drafts_after(state.trie, newer_tokens, MAX_CHAIN_TOKENS))
-            if self.published.get(slot) != chain:
+            chain = best_chain(self.seats, session, MAX_CHAIN_TOKENS, machine)
+            if chain is not None and self.published.get(slot) != chain:
                 self.published[slot] = chain
                 self.board.publish(slot, self.serials[slot], *chain)
 
@@ -177,6 +164,7 @@ def leader_config(most: int, slots: int) -> LeaderConfig:
         window=most,
         width=1,
         never_slower=False,
+        answer_patience=ENGINE_TIMEOUT_S,
         window_policy=partial(AsTheyCome, most),
     )
 

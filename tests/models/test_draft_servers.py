@@ -235,9 +235,10 @@ def test_status_shows_a_failure_without_its_body_until_recovery(mock, swapped, t
     monkeypatch.setattr("dsdpmodels.translate.server.RETRY_DELAY_S", 0)
     mock.swapped = swapped
     model = write_random_model("llama", tmp_path / "model")
+    config = NodeConfig(roles=(Role.DRAFTER,), target=str(model), draft=mock.url, plain_loopback=True)
 
     async def run():
-        async with open_node(NodeConfig(roles=frozenset({Role.DRAFTER}), target=str(model), draft=mock.url)) as node:
+        async with open_node(config) as node:
             drafter = node.loaded[Role.DRAFTER].backend
             assert isinstance(drafter, TranslatingDraft if swapped else TokenDraft)
             mock.routes[mock.path] = (500, {"error": "cannot parse a private prompt"})

@@ -172,7 +172,7 @@ def test_server_gets_its_key_and_reasoning_is_disabled(monkeypatch: pytest.Monke
         assert connect(address + model).write("s", "and so", 5) == " on"
         assert requests[0]["think"] is False
         monkeypatch.delenv("DSDP_DRAFT_KEY")
-        with pytest.raises(ServerError, match="401.*set DSDP_DRAFT_KEY"):
+        with pytest.raises(ServerError, match=r"401.*set DSDP_DRAFT_KEY"):
             connect(address + model)
 
 

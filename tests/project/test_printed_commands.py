@@ -36,6 +36,7 @@ RUN_BY = {
     "dsdp url": "tests/nodes/cli/test_services.py::test_a_named_service_with_a_full_log_can_be_administered",
     "dsdp rm": "tests/nodes/cli/test_everyday_commands.py::test_list_and_rm",
     "dsdp stop": "tests/nodes/cli/test_everyday_commands.py::test_stop_checks_the_model_and_then_stops_the_node",
+    "dsdp sidecar": "tests/nodes/test_sidecar.py::test_command_supplies_drafts_and_survives_its_drafter",
     "dsdp profile": LAB_TEST,
     "dsdp record": LAB_TEST,
     "dsdp sim": LAB_TEST,

@@ -52,7 +52,9 @@ def test_empty_adapter_fails_only_under_strict(run):
     ids=["its own role", "a missing role", "a missing extension"],
 )
 def test_strict_requires_only_what_was_claimed(run, options, expected):
-    status, report = run(DRAFTER, "--strict", "--case=prefix", "--case=verifier/greedy", "--case=voter/promise", *options)
+    status, report = run(
+        DRAFTER, "--strict", "--case=prefix", "--case=verifier/greedy", "--case=voter/promise", *options
+    )
     assert set(report["summary"]) == {"PASS", "UNSUPPORTED"}
     assert status == expected
 

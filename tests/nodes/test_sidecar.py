@@ -1,0 +1,200 @@
+"""`dsdp sidecar`: drafts for another engine, over HTTP."""
+
+import json
+import subprocess
+import sys
+from contextlib import ExitStack, asynccontextmanager
+from functools import partial
+
+import httpx
+import pytest
+import trio
+from trio.testing import MockClock
+
+from dsdplab.bench.random_models import write_random_model
+from dsdproto.registry import Role
+from dsdproto.roles._external_verifier import ExternalVerifier
+from reference_nodes.cli.main import main
+from reference_nodes.config import NodeConfig
+from reference_nodes.engine._sidecar import Sidecar
+from reference_nodes.engine._sidecar_http import MAX_WAIT_MS, handle
+from reference_nodes.engine.process import leader_config, offer_of
+from reference_nodes.http.access import Access
+from reference_nodes.node import open_node
+from tests.support.live_nodes import TARGET, contract, drafter, in_trio, vocabulary
+from tests.support.manual import section
+from tests.support.printed_commands import BLOCK
+from tests.support.simulated_cluster import target_only
+
+IDLE_TIMEOUT_S = 100
+CONTEXT = 64
+BEGIN = {"prompt": [1, 2, 3], "max_tokens": 100}
+
+
+@asynccontextmanager
+async def open_sidecar(api_key=None):
+    """Yield an in-memory HTTP client, and the leader of a sidecar with room for two requests."""
+    size, digest = vocabulary()
+    offer = {"name": "engine", "vocabulary_size": size, "vocabulary_digest": digest.hex(), "max_context": CONTEXT}
+    verifier = ExternalVerifier(offer_of(offer), 4)
+    roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
+    config = NodeConfig(roles=roles, host=None, plain_loopback=True, leader=leader_config(4, 2))
+    async with open_node(config, seats=verifier) as node:
+        sidecar = Sidecar(node, verifier, IDLE_TIMEOUT_S)
+        node.nursery.start_soon(sidecar.expire_requests)
+        transport = httpx.ASGITransport(partial(handle, sidecar, Access(api_key)))
+        async with httpx.AsyncClient(transport=transport, base_url="http://localhost/drafts") as http:
+            yield http, node.host.machine.roles[Role.LEADER]
+
+
+async def begin(http):
+    return (await http.post("/begin", json=BEGIN)).json()["id"]
+
+
+async def step_errors(http, *updates):
+    requests = [dict(zip(("id", "position", "tokens"), update)) for update in updates]
+    response = await http.post("/step", json={"requests": requests})
+    return [result.get("error", {}).get("code") for result in response.json()["results"]]
+
+
+@in_trio
+async def test_steps_can_be_retried_and_errors_affect_only_their_request():
+    async with open_sidecar() as (http, leader):
+        request = await begin(http)
+        assert await step_errors(http, ("other", 3, [7]), (request, 3, [7])) == ["request_not_found", None]
+        assert await step_errors(http, (request, 3, [7])) == [None]
+        assert await step_errors(http, (request, 3, [7, 8])) == [None]
+        for position, tokens in ((6, [9]), (3, [7]), (4, [9, 9])):
+            assert await step_errors(http, (request, position, tokens)) == ["position_mismatch"]
+        assert await step_errors(http, (request, 5, [9] * CONTEXT)) == ["context_length_exceeded"]
+        assert [session.trie.position for session in leader.sessions.values()] == [5]
+
+
+def test_only_abandoned_requests_expire():
+    async def run():
+        async with open_sidecar() as (http, leader):
+            abandoned = await begin(http)
+            active = await begin(http)
+            assert (await http.post("/begin", json=BEGIN)).status_code == 503
+            clock.autojump_threshold = 0
+            for _ in range(2):
+                await trio.sleep(0.9 * IDLE_TIMEOUT_S)
+                assert await step_errors(http, (active, 3, [])) == [None]
+            assert await step_errors(http, (abandoned, 3, []), (active, 3, [7])) == ["request_not_found", None]
+            assert [session.trie.position for session in leader.sessions.values()] == [4]
+            await http.post("/end", json={"id": active})
+            assert not leader.sessions
+            assert await begin(http)
+
+    clock = MockClock()
+    trio.run(run, clock=clock)
+
+
+@in_trio
+async def test_invalid_fields_are_refused_by_name():
+    invalid = {
+        "prompt": [None, [], [-1], [True], [2**30], [[1]], "text", [1] * CONTEXT],
+        "max_tokens": [None, 0, 2**32],
+        "stop_tokens": [[2**30], list(range(65))],
+        "temperature": [-1, 1e99, "1"],
+        "top_k": [-1, 2**31],
+        "top_p": [0, 2],
+        "seed": [-1, 2**64],
+        "max_drafters": [2**16],
+        "coupled": [1],
+        "unknown": [1],
+    }
+    async with open_sidecar() as (http, leader):
+        for name, values in invalid.items():
+            for value in values:
+                response = await http.post("/begin", json=BEGIN | {name: value})
+                assert response.status_code == 400, (name, value)
+                assert name in response.json()["error"]["message"]
+        assert not leader.sessions
+        update = {"id": await begin(http), "position": 3, "tokens": []}
+        for requests in (None, [1], [{}], [update, update], [update | {"position": -1}], [update | {"tokens": [0.5]}]):
+            assert (await http.post("/step", json={"requests": requests})).status_code == 400, requests
+
+
+@pytest.mark.parametrize(
+    ("key", "headers", "status"),
+    [
+        ("secret", {}, 401),
+        ("secret", {"Authorization": "Bearer secret"}, 200),
+        (None, {"Origin": "https://example.com"}, 403),
+        (None, {"Host": "example.com"}, 403),
+        (None, {"Content-Length": str(2**30)}, 413),
+    ],
+)
+@in_trio
+async def test_access_rules_and_limits_are_those_of_a_node(key, headers, status):
+    async with open_sidecar(key) as (http, _):
+        assert (await http.post("/begin", json=BEGIN, headers=headers)).status_code == status
+
+
+@pytest.fixture
+def start_sidecar(tmp_path):
+    """Return a function that starts a drafter and a sidecar, and returns both processes and the sidecar's URL."""
+    with ExitStack() as stack:
+
+        def start(*arguments, until):
+            command = [sys.executable, "-m", "reference_nodes.cli.main", *arguments, "--home", str(tmp_path)]
+            command += ["--interface", "127.0.0.1", "--no-mdns", "--json"]
+            process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+            stack.callback(process.kill)
+            events = {}
+            while not {"ready", until} <= events.keys():
+                event = json.loads(process.stdout.readline())
+                events[event["event"]] = event
+            return process, events["ready"]
+
+        def start_both(target, draft):
+            assert main(["init", "--home", str(tmp_path)]) == 0
+            node, ready = start(
+                "serve", "--roles=drafter", f"--model={target}", f"--draft-model={draft}", until="ready"
+            )
+            peer = f"--peer=127.0.0.1:{ready['port']}"
+            sidecar, ready = start("sidecar", f"--model={target}", "--name=client", "--http=0", peer, until="linked")
+            return node, sidecar, ready["api"]
+
+        yield start_both
+
+
+def test_command_supplies_drafts_and_survives_its_drafter(start_sidecar):
+    session = contract(max_tokens=200)
+    sequence = [*session.prompt, *target_only(session)]
+    node, sidecar, url = start_sidecar(TARGET, drafter(1, 1.0))
+    with httpx.Client(base_url=url, timeout=60, trust_env=False) as http:
+        request = http.post("/begin", json={"prompt": session.prompt, "max_tokens": 200}).json()["id"]
+
+        def step(position, tokens):
+            body = {"requests": [{"id": request, "position": position, "tokens": tokens}], "wait_ms": MAX_WAIT_MS}
+            return http.post("/step", json=body | {"min_drafts": 6}).json()["results"]
+
+        for start in range(len(session.prompt), 100, 7):
+            end = start + 7
+            assert step(start, sequence[start:end]) == [{"drafts": sequence[end : end + 6]}]
+        assert http.get(url).json() == {"requests": 1, "drafters": 1}
+        node.kill()
+        assert any(json.loads(line)["event"] == "unlinked" for line in sidecar.stdout)
+        assert step(end, [sequence[end] ^ 1]) == [{"drafts": []}]
+    sidecar.terminate()
+    assert sidecar.wait() == 0
+
+
+@pytest.mark.slow
+def test_documented_engine_keeps_its_greedy_text(start_sidecar, tmp_path):
+    torch = pytest.importorskip("torch")
+    transformers = pytest.importorskip("transformers")
+    folder = write_random_model("llama", tmp_path / "model")
+    _, _, url = start_sidecar(folder, f"{folder}:q4")
+    ((_, program),) = BLOCK.findall(section("extend.md", "A complete engine"))
+    engine = {"__name__": "engine"}
+    exec(program.replace("127.0.0.1:7190", url.split("/")[2]), engine)
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    expected = [5, 6, 7]
+    for _ in range(40):
+        expected.append(int(model(torch.tensor([expected])).logits[0, -1].argmax()))
+    output, passes = engine["generate"](model, expected[:3], 40, stop_tokens=[], wait_ms=MAX_WAIT_MS)
+    assert output == expected[3:]
+    assert passes < len(output)
