@@ -41,11 +41,13 @@ slow: $(VENV)/.tests ## long tests, and the other cases of those that `make test
 campaign: $(VENV)/.tests ## long campaigns
 	$(PYTEST) -m campaign $(ARGS)
 
-lint: $(VENV)/.tests ## ruff over everything, Biome over the page's JavaScript, mypy over the sources that .ci/untyped does not name
+lint: $(VENV)/.tests ## ruff over everything, Biome over JavaScript, gofmt and go vet, mypy over the sources that .ci/untyped does not name
 	$(BIN)/ruff check .
 	@if [ -x $(BIOME)/node_modules/.bin/biome ] || npm install --silent --no-audit --prefix $(BIOME) @biomejs/$(notdir $(BIOME)); \
 	then $(BIOME)/node_modules/.bin/biome lint --error-on-warnings; \
 	else echo "make lint: Biome cannot be had here, so the JavaScript was not linted; it needs npm (.ci/install)" >&2; fi
+	@if command -v go >/dev/null; then cd conformance/examples/go && ! gofmt -l . | grep . && go vet ./...; \
+	else echo "make lint: Go is not installed, so the Go library was not linted (.ci/install)" >&2; fi
 	$(BIN)/mypy $$(find dsdp dsdproto dsdpsystem dsdpmodels reference_nodes dsdplab conformance -name '*.py' | grep -vxFf .ci/untyped)
 
 docs: $(VENV)/.docs ## the manual as a site with search, in build/site; a broken link or anchor fails it

@@ -1,24 +1,15 @@
-// The client role (SPEC.md section 11): opens one session on every link whose peer is a leader. Under `quorum`, an
-// interrupted session resumes at another member of the group (Q-53).
+// The client role (SPEC.md section 11). Under `quorum`, an interrupted session resumes at another member of the group
+// (Q-53).
 
-import crypto from 'node:crypto';
+import { EventEmitter } from 'node:events';
 import { membersOf } from './messages.mjs';
-import { EXTENSIONS, choice } from './options.mjs';
 import { SessionPlane } from './planes.mjs';
 import { ERROR_NAMES } from './registry.mjs';
 import { refuse } from './refusal.mjs';
-import { offer } from './tm1.mjs';
 
 const RESUME_MS = 200; // delay before retrying the same member
 const SILENCE_MS = 4000; // Q-53: timeout for a silent voter
 const GIVE_UP_MS = 60000;
-const MAX_TOKENS = choice('client max_tokens', 32, 1, 5, 2 ** 32 - 1);
-const PROMPT = choice('client prompt', [11, 22, 33], [0]);
-const MAX_DRAFTERS = choice('client max_drafters', 4, 0, 65535);
-const ORIGINS = choice('client S-18 origins', 1, 0);
-const USES_STOP_TOKENS = choice('client stop tokens', true, false);
-const NAMES_MODEL = choice('client names the model', true, false);
-const NAMES_PROFILE = choice('client S-6 profile', false, true);
 
 class Channel extends SessionPlane {
   constructor(stream, link, opening, fields) {
@@ -56,8 +47,10 @@ class Channel extends SessionPlane {
   }
 }
 
-class Stream {
+/** One session. Emits 'change' when it has new tokens or has ended. */
+class Stream extends EventEmitter {
   constructor(client, fields) {
+    super();
     this.client = client;
     this.session = fields.session;
     this.contract = fields.contract;
@@ -81,7 +74,9 @@ class Stream {
     if (name === 'BLOCK') {
       this.tokens.push(...fields.tokens);
       this.ended = channel.ended;
+      this.emit('change');
     }
+    if (name === 'ERROR') this.errorText = fields.text;
     if (name === 'ERROR') this.broken(channel, ERROR_NAMES.get(fields.code) ?? String(fields.code));
     else this.#listen(channel);
   }
@@ -98,6 +93,7 @@ class Stream {
     this.channel = null;
     clearTimeout(this.timer);
     clearTimeout(this.deadline);
+    this.emit('change');
   }
 
   /** Handles a broken channel: fails the session, or resumes it at another member. */
@@ -154,35 +150,10 @@ class Stream {
 }
 
 export class Client {
-  constructor(node, target, session = {}) {
+  constructor(node, openOnLink) {
     this.node = node;
-    this.target = target;
-    this.settings = session;
+    this.openOnLink = openOnLink;
     this.streams = [];
-  }
-
-  // IMPLEMENTERS.md: `quorum` where the leader is a voter, else `solo`.
-  contract(link) {
-    const { settings: s } = this;
-    const usual = EXTENSIONS.quorum && link.connection.peerHas('voter') ? 2 : 0;
-    const { vocabulary_size: size, vocabulary_digest: digest, profile } = offer(this.target);
-    return {
-      prompt: s.prompt ?? PROMPT,
-      sampling: {
-        method: 0,
-        temperature: s.temperature ?? 52429,
-        top_k: s.top_k ?? 0,
-        top_p: s.top_p ?? 65536,
-        seed: BigInt(s.seed ?? 42),
-      },
-      max_tokens: s.max_tokens ?? MAX_TOKENS,
-      stop_tokens: USES_STOP_TOKENS ? (s.stop_tokens ?? [0]) : [],
-      vocabulary_size: size,
-      vocabulary_digest: digest,
-      model: NAMES_MODEL ? this.target.name : '',
-      profile: NAMES_PROFILE ? profile : undefined,
-      commit_profile: s.commit_profile ?? usual,
-    };
   }
 
   linkTo(id) {
@@ -190,18 +161,24 @@ export class Client {
   }
 
   opened(link) {
-    if (link.connection.peerHas('leader')) this.#open(link);
+    const fields = link.connection.peerHas('leader') && this.openOnLink(link);
+    if (fields) this.open(link, fields);
     for (const stream of this.streams) if (stream.group && !stream.channel) stream.resume(true);
   }
 
-  #open(link) {
-    const { max_drafters: drafters = MAX_DRAFTERS, origins = ORIGINS } = this.settings;
-    const fields = { session: crypto.randomBytes(16), contract: this.contract(link), max_drafters: drafters, origins };
+  open(link, fields) {
     const stream = new Stream(this, fields);
     stream.channel = new Channel(stream, link, 'OPEN', fields);
     stream.previous = stream.channel;
     this.streams.push(stream);
     if (!link.openChannel('OPEN', fields, stream.channel)) stream.broken(stream.channel, 'OVERLOADED');
+    return stream;
+  }
+
+  /** Forgets a session, and asks the leader to end it if it is still running. */
+  close(stream) {
+    this.streams = this.streams.filter((other) => other !== stream);
+    stream.channel?.link.send('CLOSE', stream.channel.slot);
   }
 
   stop() {

@@ -1,4 +1,4 @@
-// The drafter role on TM-1 (SPEC.md section 12): drafts one chain after the verified prefix while credit remains.
+// The drafter role (SPEC.md section 12): drafts one chain after the verified prefix while credit remains.
 
 import { siblings } from './coupled.mjs';
 import { choice } from './options.mjs';
@@ -6,7 +6,6 @@ import { DraftPlane } from './planes.mjs';
 import { digestAfter, short } from './prefix.mjs';
 import { refuse } from './refusal.mjs';
 import { METHODS } from './registry.mjs';
-import { contextOf, offer, row, step } from './tm1.mjs';
 import { checkContract } from './verifier.mjs';
 
 const MAX_SESSIONS = 256; // D-2
@@ -26,6 +25,10 @@ class Session extends DraftPlane {
     this.link = link;
     this.window = fields.window;
     this.ahead = []; // the chain drafted after the verified prefix
+    this.unsent = 0; // how many tokens at the end of `ahead` have not been proposed
+    this.input = []; // the tokens of the model's latest call
+    this.inputVerified = 0; // how many of those were verified at that time
+    this.ending = new AbortController();
     this.fields = fields;
   }
 
@@ -43,24 +46,42 @@ class Session extends DraftPlane {
 
   // D-16: keep drafts that continue the new prefix.
   #moved(path) {
-    this.context = contextOf(path, this.context);
     const stays = path.every((token, i) => this.ahead[i] === token);
     this.ahead = stays ? this.ahead.slice(path.length) : [];
+    this.unsent = Math.min(this.unsent, this.ahead.length);
+  }
+
+  /** The position of the next draft token. */
+  get position() {
+    return this.channel.verified.position + this.ahead.length;
+  }
+
+  tokenAt(index) {
+    const { tokens } = this.channel.verified;
+    return index < tokens.length ? tokens[index] : this.ahead[index - tokens.length];
+  }
+
+  /** How many leading tokens of `input` are still part of the chain. */
+  get cached() {
+    let count = this.inputVerified;
+    while (count < this.input.length && this.input[count] === this.tokenAt(count)) count++;
+    return count;
   }
 
   lost() {
     this.drafter.sessions.delete(this);
+    this.ending.abort();
   }
 }
 
 export class Drafter {
-  constructor({ model, maxContext }) {
-    Object.assign(this, { model, maxContext });
+  constructor(model, onError) {
+    Object.assign(this, { model, onError, maxContext: model.maxContext });
     this.sessions = new Set();
   }
 
   modelOffer() {
-    const { vocabulary_size: size, vocabulary_digest: digest } = offer(this.model);
+    const { size, digest } = this.model.vocabulary;
     return { role: 3, name: this.model.name, vocabulary_size: size, vocabulary_digest: digest, max_context: this.maxContext };
   }
 
@@ -72,7 +93,7 @@ export class Drafter {
     if (CHECKS_WIDTH && width > 1 && !session.connection.has('TREES')) {
       throw refuse('MESSAGE_INVALID', 'C-10', `width ${width} without the feature TREES`);
     }
-    checkContract(contract, this.model, SUPPORTED_METHODS);
+    checkContract(contract, this.modelOffer(), SUPPORTED_METHODS);
     const { position } = session.channel.verified;
     if (position >= this.maxContext) throw refuse('CONTEXT_TOO_LONG', 'D-2', `${position} of ${this.maxContext}`);
     if (this.sessions.size >= MAX_SESSIONS) throw refuse('OVERLOADED', 'D-2', `${this.sessions.size} sessions`);
@@ -81,7 +102,6 @@ export class Drafter {
   admit(session) {
     this.sessions.add(session);
     session.slot = [...session.link.connection.channels.values()].find((channel) => channel.plane === session);
-    session.context = contextOf(session.channel.verified.tokens);
     session.link.send('ATTACHED', session.slot, { model: this.model.name });
     this.wake(session);
   }
@@ -91,36 +111,78 @@ export class Drafter {
     session.waking = true;
     setImmediate(() => {
       session.waking = false;
-      if (this.sessions.has(session)) this.#draft(session);
+      this.#propose(session);
+      if (!session.drafting) this.#draft(session);
     });
   }
 
-  // D-6, D-16, D-17. Sends one PROPOSE at a time, so that an ADVANCE can be handled in between.
-  #draft(session) {
-    const { channel, contract } = session;
+  // Drafts up to one window, so that an ADVANCE can be handled in between (D-17).
+  async #draft(session) {
     if (!DRAFTS_AHEAD && session.ahead.length) return;
-    const room = session.credit - channel.outstanding;
-    const base = channel.verified.position + session.ahead.length;
-    const end = Math.min(DRAFTS_PAST_END ? Infinity : contract.prompt.length + contract.max_tokens, this.maxContext);
-    const tokens = [];
-    // If the target uses its own, unknown sampling method, guess the most likely token (S-22).
+    session.drafting = true;
+    try {
+      while (this.#wantsToken(session) && (await this.#extend(session))) {
+        this.wake(session); // If the next call has to wait, this token is proposed meanwhile.
+      }
+      this.#propose(session);
+    } catch (cause) {
+      if (!this.sessions.has(session)) return;
+      session.link.refuse(refuse('COMPUTE_FAILED', 'D-8', 'the draft model failed'), session.slot.number);
+      this.onError(new Error(`the draft model failed: ${cause?.message ?? cause}`, { cause }));
+    } finally {
+      session.drafting = false;
+    }
+  }
+
+  // D-6, D-16.
+  #wantsToken(session) {
+    const { channel, contract, position } = session;
+    if (!this.sessions.has(session) || position >= this.maxContext) return false;
+    if (session.unsent >= Math.min(session.credit - channel.outstanding, FIXED_WINDOW ?? session.window)) return false;
+    const generated = position - contract.prompt.length;
+    const stopped = generated > 0 && contract.stop_tokens.includes(session.tokenAt(position - 1));
+    return DRAFTS_PAST_END || (generated < contract.max_tokens && !stopped);
+  }
+
+  /** Calls the model once. Returns false if it has no candidate. */
+  async #extend(session) {
+    const { cached, contract, input, position } = session;
+    input.length = cached;
+    while (input.length < position) input.push(session.tokenAt(input.length));
+    session.inputVerified = session.channel.verified.position;
+    const candidates = await this.model.predict(input, { signal: session.ending.signal, cached });
+    if (input.length !== position) throw new TypeError('predict() must not change its tokens');
+    if (session.position !== position || session.cached !== position) return true; // An ADVANCE made the result stale.
+    const row = rowOf(candidates, contract.vocabulary_size);
+    if (!row.length) return false;
+    // If the target uses its own, unknown sampling method, draft the most likely token (S-22).
     const greedy = ALWAYS_GREEDY || contract.sampling.method === METHODS.OWN;
     const sampling = greedy ? { ...contract.sampling, temperature: 0 } : contract.sampling;
-    let context = contextOf(session.ahead, session.context);
-    let last = session.ahead.length ? session.ahead.at(-1) : channel.verified.tokens.slice(contract.prompt.length).at(-1);
-    while (tokens.length < Math.min(room, FIXED_WINDOW ?? session.window) && base + tokens.length < end) {
-      if (!DRAFTS_PAST_END && contract.stop_tokens.includes(last)) break;
-      [last] = siblings(row(this.model, context), sampling, base + tokens.length, 1); // D-11
-      tokens.push(last);
-      context = step(context, last);
-    }
-    if (!tokens.length) return;
-    const digest = digestAfter(channel.verified.digest, session.ahead);
-    const fields = { position: base, base: short(digest), tokens };
+    session.ahead.push(...siblings(row, sampling, position, 1)); // D-11
+    session.unsent++;
+    return true;
+  }
+
+  #propose(session) {
+    const { ahead, channel } = session;
+    const count = Math.min(session.unsent, session.credit - channel.outstanding);
+    if (count <= 0 || !this.sessions.has(session)) return;
+    const sent = ahead.length - session.unsent;
+    const tokens = ahead.slice(sent, sent + count);
+    const digest = digestAfter(channel.verified.digest, ahead.slice(0, sent));
+    const fields = { position: channel.verified.position + sent, base: short(digest), tokens };
     if (SENDS_PARENTS && session.connection.has('TREES') && session.fields.width > 1) fields.parents = Buffer.from([...tokens.keys()]);
     if (SCORE !== null && session.connection.has('SCORES')) fields.scores = Buffer.alloc(tokens.length, SCORE);
     session.link.send('PROPOSE', session.slot, fields);
-    session.ahead.push(...tokens);
-    this.wake(session);
+    session.unsent -= count;
   }
+}
+
+/** Validates a model's result, and drops the padding of its output head (S-SAMP-2). */
+function rowOf(candidates, size) {
+  const isPair = (pair) => Number.isInteger(pair?.[0]) && pair[0] >= 0 && typeof pair[1] === 'number';
+  if (!Array.isArray(candidates) || !candidates.every(isPair)) {
+    throw new TypeError('predict() must return an array of [token id, logit]');
+  }
+  return candidates.filter(([token]) => token < size).map(([token, logit]) => [token, Math.fround(logit)]);
 }

@@ -145,6 +145,7 @@ export class Link {
       this.#greet();
       this.#write('READY', 0, { negotiated: this.connection.agreed.negotiated });
     }
+    if (name === 'ERROR' && !next.channel) this.failure = `refused: ${JSON.stringify(fields.text)}`;
     if (name === 'READY') this.#ready();
     if (name === 'PING') this.#write('PONG', 0, fields);
     if (name === 'STATUS_REQUEST') this.#write('STATUS', 0, { document: this.node.status() });

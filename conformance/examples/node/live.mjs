@@ -2,6 +2,7 @@
 
 import { Node } from './node.mjs';
 import { MINIMAL_ROLE } from './options.mjs';
+import { testSession } from './test_session.mjs';
 
 export const LIVE_ROLES = MINIMAL_ROLE ? [MINIMAL_ROLE] : ['client', 'leader', 'drafter', 'verifier', 'voter'];
 
@@ -9,7 +10,7 @@ const nodes = new Map();
 let count = 0;
 
 export async function start(request) {
-  const node = new Node(request);
+  const node = new Node(request, { openOnLink: (link, target) => testSession(link, target, request.config?.session) });
   const address = await node.start(request.listen);
   const name = `node-${++count}`;
   nodes.set(name, node);

@@ -11,7 +11,7 @@ import { EXTENSIONS, choice } from './options.mjs';
 import { sha256 } from './prefix.mjs';
 import { FEATURES, ROLES, VERSION } from './registry.mjs';
 import { Stage } from './stage.mjs';
-import { model } from './tm1.mjs';
+import { asDraftModel, model } from './tm1.mjs';
 import { dial, listen } from './transport.mjs';
 import { Verifier } from './verifier.mjs';
 import { VoterRole } from './voter.mjs';
@@ -31,7 +31,10 @@ if (EXTENSIONS.layers) OFFERED_FEATURES.push('LAYERS');
 const idOf = (pem) => sha256(spkiOf(new crypto.X509Certificate(pem).raw)); // N-1
 
 export class Node {
-  constructor({ roles, identity, peers, config = {} }) {
+  /** Models are TM-1, except for `draftModel`. `openOnLink(link, target)` returns an OPEN to send to each new leader. */
+  constructor({ roles, identity, peers, config = {} }, { draftModel, openOnLink, onError = () => {} } = {}) {
+    this.onError = onError;
+    this.failures = new Map(); // the last reported failure of each address
     this.identity = identity;
     this.id = idOf(identity.certificate);
     this.cluster = idOf(identity.authority).subarray(0, 16); // T-3
@@ -49,8 +52,8 @@ export class Node {
     if (roles.includes('verifier')) this.roles.verifier = new Verifier({ target, maxNodes: config.max_nodes ?? MAX_NODES, maxContext });
     if (roles.includes('voter')) this.roles.voter = new VoterRole(this, config.store);
     if (roles.includes('leader')) this.roles.leader = new Leader(this);
-    if (roles.includes('client')) this.roles.client = new Client(this, target, config.session);
-    if (roles.includes('drafter')) this.roles.drafter = new Drafter({ model: draft, maxContext });
+    if (roles.includes('client')) this.roles.client = new Client(this, (link) => openOnLink?.(link, target));
+    if (roles.includes('drafter')) this.roles.drafter = new Drafter(draftModel ?? asDraftModel(draft, maxContext), onError);
     if (roles.includes('stage')) this.roles.stage = new Stage({ target, maxContext });
   }
 
@@ -81,6 +84,7 @@ export class Node {
 
   // C-14: keep only one of two links between the same nodes.
   opened(link) {
+    this.failures.delete(link.address);
     const { instance } = link.connection.hello.in.fields;
     for (const other of this.links) {
       const same = other !== link && other.open && other.peer.equals(link.peer);
@@ -96,7 +100,7 @@ export class Node {
   lost(link) {
     this.links.delete(link);
     for (const role of Object.values(this.roles)) role.lost?.(link);
-    if (link.address) this.#redial(link.address);
+    if (link.address) this.#redial(link.address, link.failure);
   }
 
   #take(socket, side, peer, address) {
@@ -105,8 +109,12 @@ export class Node {
     this.links.add(link);
   }
 
-  #redial(address) {
+  #redial(address, failure) {
     if (this.stopped) return;
+    if (failure && failure !== this.failures.get(address)) {
+      this.failures.set(address, failure);
+      this.onError(new Error(`no link to ${address} (${failure}); retrying`));
+    }
     const tries = (this.tries ??= new Map());
     const count = tries.get(address) ?? 0;
     tries.set(address, count + 1);
@@ -122,7 +130,7 @@ export class Node {
     if ([...this.links].some((link) => link.open && link.peerName === known)) return this.#redial(address); // C-14
     return dial(address, this.identity, (error, socket, peer) => {
       if (this.stopped) return socket?.destroy();
-      if (error) return this.#redial(address);
+      if (error) return this.#redial(address, error.code ?? error.message);
       this.answered.set(address, peer.toString('hex'));
       return this.#take(socket, 'dialer', peer, address);
     });

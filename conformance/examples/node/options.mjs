@@ -2,25 +2,11 @@
 // then selects its behavior wherever the specification allows several, which tests the suite for false failures.
 
 import crypto from 'node:crypto';
-import { parseArgs } from 'node:util';
+import { ROLES } from './registry.mjs';
+import { testMode } from './test_mode.mjs';
 
-const ROLE_NAMES = ['client', 'leader', 'drafter', 'verifier', 'voter', 'stage'];
-
-function parse() {
-  try {
-    const { values } = parseArgs({ options: { minimal: { type: 'string' }, seed: { type: 'string' } } });
-    const { minimal, seed } = values;
-    if (minimal !== undefined && !ROLE_NAMES.includes(minimal)) throw new Error(`unknown role '${minimal}'`);
-    if (seed !== undefined && minimal === undefined) throw new Error('--seed needs --minimal');
-    if (seed !== undefined && !/^\d+$/.test(seed)) throw new Error(`the seed '${seed}' is not a natural number`);
-    return values;
-  } catch (error) {
-    process.stderr.write(`${error.message}\noptions: [--minimal ${ROLE_NAMES.join('|')} [--seed N]]\n`);
-    return process.exit(2);
-  }
-}
-
-const { minimal, seed } = parse();
+const ROLE_NAMES = Object.keys(ROLES);
+const { minimal, seed } = testMode;
 
 export const MINIMAL_ROLE = minimal;
 export const EXTENSIONS = { cluster: !minimal, quorum: !minimal || minimal === 'voter', layers: minimal === 'stage' };

@@ -4,6 +4,9 @@ import { createHash } from 'node:crypto';
 import { choose } from './coupled.mjs';
 import { DOMAIN, philox } from './philox.mjs';
 import { worthless } from './refusal.mjs';
+import { vocabularyDigest } from './vocabulary.mjs';
+
+export { vocabularyDigest };
 
 const MASK = 2n ** 64n - 1n;
 const KEYS = { v: [8n, 1048576n, 4096n], s: [0n, MASK, 0n], e: [0n, 65536n, 0n], a: [0n, 65536n, 65536n], d: [0n, 2n ** 32n - 1n, 0n] };
@@ -65,17 +68,6 @@ export function stream(m, prompt, sampling, count) {
   return tokens;
 }
 
-/** S-11: the digest of all vocabulary entries, each prefixed with its length. */
-export function vocabularyDigest(entries) {
-  const hash = createHash('sha256');
-  const length = Buffer.alloc(4);
-  for (const entry of entries) {
-    length.writeUInt32BE(entry.length);
-    hash.update(length).update(entry);
-  }
-  return hash.digest();
-}
-
 const vocabularies = new Map();
 export function vocabulary(v) {
   if (!vocabularies.has(v)) {
@@ -88,4 +80,16 @@ export function vocabulary(v) {
 export function offer(m) {
   const text = `weights=none\ndtype=integers\nkernels=tm-1 ${m.name}\nthreads=any\n`;
   return { vocabulary_size: m.v, vocabulary_digest: vocabulary(m.v), profile_text: text, profile: sha256(text) };
+}
+
+/** Wraps a TM-1 model in the interface that the drafter calls (index.d.mts). */
+export function asDraftModel(m, maxContext) {
+  const sessions = new WeakMap(); // the context after each prefix length
+  function predict(tokens, { signal, cached }) {
+    if (!sessions.has(signal)) sessions.set(signal, [START]);
+    const contexts = sessions.get(signal);
+    for (let i = cached; i < tokens.length; i++) contexts[i + 1] = step(contexts[i], tokens[i]);
+    return row(m, contexts[tokens.length]);
+  }
+  return { name: m.name, vocabulary: { size: m.v, digest: vocabulary(m.v) }, maxContext, predict };
 }

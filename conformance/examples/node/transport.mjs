@@ -88,15 +88,20 @@ export function accept(socket, identity, done) {
   });
 }
 
+export function splitAddress(address) {
+  const [, host, port] = address.match(/^\[?([^\]/]+)\]?:(\d+)$/) ?? [];
+  if (!host || port > 65535) throw new Error(`${JSON.stringify(address)} is not an address; write HOST:PORT`);
+  return { host, port: Number(port) };
+}
+
 /** Dials host:port; calls done(error) or done(null, secure socket, peer's node id). */
 export function dial(address, identity, done) {
-  const [, host, port] = address.match(/^\[?([^\]]*)\]?:(\d+)$/);
   let finished = false;
   const finish = (...result) => {
     if (!finished) done(...result);
     finished = true;
   };
-  const secure = tls.connect({ host, port: Number(port), ...options(identity), servername: 'dsdp.internal' });
+  const secure = tls.connect({ ...splitAddress(address), ...options(identity), servername: 'dsdp.internal' });
   secure.setTimeout(HANDSHAKE_MS, () => !finished && secure.destroy(new Error('timeout')));
   secure.setNoDelay(true);
   secure.on('error', (error) => finish(error));

@@ -12,14 +12,13 @@ const MAX_SESSIONS = 64; // V-9
 const ROUND_SESSIONS = choice('verifier V-7 batch size', 32, 1); // in one "forward pass"
 const REPORTS_TIMING = choice('verifier V-13 timing', true, false);
 
-/** Contract checks that drafters and verifiers share (S-3, S-4). */
-export function checkContract(contract, m, methods = [METHODS.COUPLED]) {
+/** Contract checks that drafters and verifiers share (S-3, S-4). `mine` is the model offer. */
+export function checkContract(contract, mine, methods = [METHODS.COUPLED]) {
   const { method } = contract.sampling;
   if (!methods.includes(method)) throw refuse('METHOD_UNSUPPORTED', 'S-4', `method ${method}`);
-  const mine = offer(m);
   const digest = contract.vocabulary_digest;
-  if (contract.vocabulary_size !== m.v || !digest.equals(mine.vocabulary_digest)) {
-    const text = `${contract.vocabulary_size} ${digest.toString('hex')}, here ${m.v} ${mine.vocabulary_digest.toString('hex')}`;
+  if (contract.vocabulary_size !== mine.vocabulary_size || !digest.equals(mine.vocabulary_digest)) {
+    const text = `${contract.vocabulary_size} ${digest.toString('hex')}, here ${mine.vocabulary_size} ${mine.vocabulary_digest.toString('hex')}`;
     throw refuse('VOCABULARY_MISMATCH', 'S-3', text);
   }
 }
@@ -61,7 +60,7 @@ export class Verifier {
 
   check({ contract, model }, prefix) {
     const { target } = this;
-    checkContract(contract, target);
+    checkContract(contract, this.offer);
     if (contract.parameters) throw refuse('MESSAGE_INVALID', 'S-PAR-1', 'parameters without the feature PARAMETERS');
     for (const name of [contract.model, model]) {
       if (name && name !== target.name) throw refuse('MODEL_UNAVAILABLE', 'S-5', `${name}; here is ${target.name}`);

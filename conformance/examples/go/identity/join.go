@@ -2,6 +2,7 @@ package identity
 
 import (
 	"bytes"
+	"crypto/ecdsa"
 	"crypto/sha256"
 	"crypto/subtle"
 	"crypto/x509"
@@ -125,9 +126,24 @@ func CheckJoin(m *wire.Join, secretID, secret []byte, expires, now uint64) ([]by
 }
 
 func proves(m *wire.Join, key, proof []byte) bool {
-	digest := sha256.Sum256(key)
-	valid, err := Verify(key, joinContext, bytes.Join([][]byte{m.SecretID, m.Secret, digest[:]}, nil), proof)
+	valid, err := Verify(key, joinContext, proofPayload(m, key), proof)
 	return err == nil && valid
+}
+
+func proofPayload(m *wire.Join, key []byte) []byte {
+	digest := sha256.Sum256(key)
+	return bytes.Join([][]byte{m.SecretID, m.Secret, digest[:]}, nil)
+}
+
+// NewJoin returns the request to certify a key (J-5).
+func NewJoin(token *Token, key *ecdsa.PrivateKey, name string) (*wire.Join, error) {
+	spki, err := x509.MarshalPKIXPublicKey(&key.PublicKey)
+	if err != nil {
+		return nil, err
+	}
+	m := &wire.Join{SecretID: token.SecretID, Secret: token.Secret, PublicKey: spki, Name: name}
+	m.Proof, err = Sign(key, joinContext, proofPayload(m, spki))
+	return m, err
 }
 
 // ClusterID derives the cluster id from the certificate authority's key (T-3).

@@ -10,13 +10,13 @@ import (
 // Request holds a client's session parameters. The target model comes from Config.
 type Request struct {
 	Prompt        wire.Tokens
-	Temperature   uint64
+	Temperature   uint64 // in 1/65536; 0 is greedy
 	TopK          uint64
-	TopP          *uint64
+	TopP          *uint64 // in 1/65536
 	Seed          uint64
 	MaxTokens     uint64
-	StopTokens    wire.Tokens
-	CommitProfile *uint64 // default: quorum if the leader is also a voter
+	StopTokens    wire.Tokens // ascending
+	CommitProfile *uint64     // default: solo; with TM-1, quorum if the leader is also a voter
 	MaxDrafters   *uint64
 	Origins       uint64
 }
@@ -29,7 +29,7 @@ type Outcome struct {
 	Error   *string
 }
 
-// client opens a session on every link whose peer has the leader role.
+// client runs the sessions of Generate. With TM-1, it also opens one on every link to a leader.
 type client struct {
 	node     *Node
 	sessions []*streaming
@@ -56,21 +56,37 @@ type streaming struct {
 	over    bool
 	since   time.Time // start of the interruption
 	silence *timer
+	refusal *wire.Refusal // why the last channel closed
+	changed chan struct{}
 }
 
 func (c *client) linked(b *neighbour) {
-	if !c.node.has(wire.RoleClient) || !plays(b.hello, wire.RoleLeader) {
-		return
+	if c.node.has(wire.RoleClient) && c.node.target.test != nil && plays(b.hello, wire.RoleLeader) {
+		c.open(b, &c.node.Session)
 	}
-	s := &streaming{client: c, outcome: Outcome{Session: random(16), Tokens: wire.Tokens{}}}
+}
+
+func (c *client) opening(r *Request, leader *wire.Hello) *wire.Open {
+	return &wire.Open{Session: random(16), Contract: *c.contract(r, leader), MaxDrafters: wire.Or(r.MaxDrafters, 4), Origins: r.Origins}
+}
+
+func (c *client) open(b *neighbour, request *Request) *streaming {
+	m := c.opening(request, b.hello)
+	s := &streaming{client: c, outcome: Outcome{Session: m.Session, Tokens: wire.Tokens{}}, changed: make(chan struct{}, 1)}
 	c.sessions = append(c.sessions, s)
-	request := c.node.Session
-	contract := c.contract(&request, b.hello)
-	s.held = protocol.NewHeld(contract)
-	m := &wire.Open{Session: s.outcome.Session, Contract: *contract, MaxDrafters: wire.Or(request.MaxDrafters, 4), Origins: request.Origins}
+	s.held = protocol.NewHeld(&m.Contract)
 	s.port = b.open(m, s.take, s.lost)
 	if s.port == nil {
 		s.fail(wire.ContextTooLong.String())
+	}
+	return s
+}
+
+// notify wakes Generate.
+func (s *streaming) notify() {
+	select {
+	case s.changed <- struct{}{}:
+	default:
 	}
 }
 
@@ -87,14 +103,14 @@ func (c *client) contract(r *Request, hello *wire.Hello) *wire.Contract {
 	target := c.node.target
 	contract := &wire.Contract{Prompt: r.Prompt, MaxTokens: or(r.MaxTokens, 32), StopTokens: r.StopTokens,
 		Sampling:       wire.Sampling{Temperature: r.Temperature, TopK: r.TopK, TopP: wire.Or(r.TopP, 1<<16), Seed: r.Seed},
-		VocabularySize: target.Vocabulary, VocabularyDigest: target.VocabularyDigest(), Model: target.Name()}
+		VocabularySize: target.vocabulary.Size, VocabularyDigest: target.vocabulary.Digest, Model: target.Name()}
 	if contract.Prompt == nil {
 		contract.Prompt = wire.Tokens{4, 5, 6}
 	}
 	if contract.StopTokens == nil {
 		contract.StopTokens = wire.Tokens{0}
 	}
-	if plays(hello, wire.RoleVoter) {
+	if target.test != nil && plays(hello, wire.RoleVoter) {
 		contract.CommitProfile = wire.ProfileQuorum
 	}
 	contract.CommitProfile = wire.Or(r.CommitProfile, contract.CommitProfile)
@@ -116,6 +132,7 @@ func (s *streaming) take(message wire.Message) *wire.Refusal {
 			return refusal
 		}
 		s.outcome.Tokens = s.held.Tokens
+		s.notify()
 	case *wire.End:
 		if refusal := s.held.End(m); refusal != nil {
 			return refusal
@@ -135,6 +152,7 @@ func (s *streaming) lost(why *wire.Refusal) {
 	if s.over {
 		return
 	}
+	s.refusal = why
 	if s.since.IsZero() {
 		s.since = time.Now()
 	}
@@ -186,6 +204,7 @@ func (s *streaming) fail(reason string) {
 
 func (s *streaming) done() {
 	s.over = true
+	s.notify()
 	s.silence.stop()
 	if s.client.waiting != nil {
 		s.client.waiting()

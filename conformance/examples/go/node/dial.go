@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
+	"fmt"
 	"net"
 	"time"
 )
@@ -28,14 +29,20 @@ func (n *Node) accept() {
 func (n *Node) dial(address string) {
 	pause := firstPause
 	var answered []byte
+	reported := false
 	for {
 		if !n.reaches(answered) {
 			connection, err := net.DialTimeout("tcp", address, handshakeTime)
 			if err == nil {
-				peer, up := n.run(tls.Client(connection, &n.Identity.settings), true)
-				if answered = peer; up {
+				var up bool
+				if answered, up, err = n.run(tls.Client(connection, &n.Identity.settings), true); up {
 					pause = firstPause
+					reported = false
 				}
+			}
+			if err != nil && !reported {
+				reported = true
+				n.report(fmt.Errorf("no link to %s (%w); retrying", address, err))
 			}
 		}
 		select {
@@ -69,14 +76,14 @@ func (n *Node) reaches(id []byte) bool {
 	}
 }
 
-// run serves a connection from the TLS handshake until it closes. It returns the peer's node id and
-// whether the link came up.
-func (n *Node) run(connection *tls.Conn, dialer bool) (peer []byte, up bool) {
+// run serves a connection from the TLS handshake until it closes. It returns the peer's node id,
+// whether the link came up, and why the peer refused it.
+func (n *Node) run(connection *tls.Conn, dialer bool) (peer []byte, up bool, failure error) {
 	defer connection.Close()
 	limit, cancel := context.WithTimeout(context.Background(), handshakeTime)
 	defer cancel()
 	if err := connection.HandshakeContext(limit); err != nil {
-		return nil, false
+		return nil, false, err
 	}
 	l := newLink(n, connection, dialer)
 	n.do(l.begin)
@@ -97,7 +104,8 @@ func (n *Node) run(connection *tls.Conn, dialer bool) (peer []byte, up bool) {
 	l.out.close()
 	select {
 	case up = <-opened:
+		failure = l.failure
 	case <-n.stopped:
 	}
-	return l.Peer, up
+	return l.Peer, up, failure
 }

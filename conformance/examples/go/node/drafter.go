@@ -2,6 +2,7 @@ package node
 
 import (
 	"bytes"
+	"context"
 
 	"example.org/dsdp/protocol"
 	"example.org/dsdp/sampling"
@@ -11,24 +12,28 @@ import (
 // drafter is this node's drafting state for one session (section 12).
 type drafter struct {
 	port     *port
-	model    *sampling.Model
+	model    *model
+	ctx      context.Context
 	contract *wire.Contract
 	rule     wire.Sampling
 	drafts   *protocol.Drafts
 	credit   uint64
 	window   uint64
 	end      uint64           // nothing is proposed beyond this position (D-16)
-	root     sampling.Context // model context after the verified prefix
 	ahead    *protocol.Prefix // the verified prefix and the chain drafted below it
-	context  sampling.Context // model context after ahead
 	stopped  bool             // ahead ends with a stop token
+	unsent   uint64           // how many tokens at the end of ahead have not been proposed
+	query    Query            // belongs to the model while busy
+	stable   int              // how many tokens of query were verified when it was made
+	busy     bool
 }
 
 // checkVocabulary is the check that drafters and verifiers share (S-3).
-func checkVocabulary(c *wire.Contract, model *sampling.Model) *wire.Refusal {
-	if c.VocabularySize != model.Vocabulary || !bytes.Equal(c.VocabularyDigest, model.VocabularyDigest()) {
+func checkVocabulary(c *wire.Contract, model *model) *wire.Refusal {
+	own := model.vocabulary
+	if c.VocabularySize != own.Size || !bytes.Equal(c.VocabularyDigest, own.Digest) {
 		return wire.Refuse(wire.VocabularyMismatch, "S-3", "a vocabulary of %d entries (%x), here are %d (%x)",
-			c.VocabularySize, c.VocabularyDigest[:4], model.Vocabulary, model.VocabularyDigest()[:4])
+			c.VocabularySize, c.VocabularyDigest[:4], own.Size, own.Digest[:4])
 	}
 	return nil
 }
@@ -59,10 +64,14 @@ func (n *Node) attach(p *port, m *wire.Attach) *wire.Refusal {
 	if d.end > n.MaxContext {
 		d.end = n.MaxContext
 	}
-	d.root = sampling.EmptyContext.After(m.Contract.Prompt...).After(m.Committed...)
+	ctx, cancel := context.WithCancel(n.ctx)
+	d.ctx = ctx
 	d.restart()
 	n.drafting++
-	over := func() { n.drafting-- }
+	over := func() {
+		n.drafting--
+		cancel()
+	}
 	p.take = func(message wire.Message) *wire.Refusal {
 		switch m := message.(type) {
 		case *wire.Advance:
@@ -89,7 +98,7 @@ func busy(clause string) *wire.Refusal {
 func (d *drafter) restart() {
 	verified := d.drafts.Verified
 	d.ahead = protocol.NewPrefix(verified.Digest())
-	d.context, d.stopped = d.root, false
+	d.stopped = false
 }
 
 // advance extends the verified prefix and keeps drafts that continue it (D-7, D-16).
@@ -100,53 +109,97 @@ func (d *drafter) advance(m *wire.Advance) *wire.Refusal {
 	}
 	d.credit, d.window = wire.Or(m.Credit, d.credit), wire.Or(m.Window, d.window)
 	verified := d.drafts.Verified
-	d.root = d.root.After(verified.From(before)...)
 	digest := verified.Digest()
 	if moved := verified.Position() - before; d.ahead.Has(moved, digest[:]) {
 		d.ahead = protocol.NewPrefix(digest, d.ahead.From(moved)...)
 	} else {
 		d.restart()
 	}
+	if d.unsent > d.ahead.Position() {
+		d.unsent = d.ahead.Position()
+	}
 	d.draft()
 	return nil
 }
 
-// draft proposes chains of window tokens while credit remains. If no drafts are outstanding, a
-// shorter chain is allowed (D-6, D-17).
+// draft proposes the tokens that are ready, and calls the model again while credit remains (D-6).
 func (d *drafter) draft() {
-	for !d.port.closed && !d.stopped {
-		free := int64(d.credit) - int64(d.drafts.Outstanding())
-		length := int64(d.window)
-		if free < length && d.drafts.Outstanding() == 0 {
-			length = free
-		}
-		position := d.drafts.Verified.Position() + d.ahead.Position()
-		if left := int64(d.end) - int64(position); left < length {
-			length = left
-		}
-		if length <= 0 || length > free {
-			return
-		}
-		base := d.ahead.Digest()
-		m := &wire.Propose{Position: position, Base: base.Short()}
-		for int64(len(m.Tokens)) < length && !d.stopped {
-			token, _, err := d.model.Next(d.context, &d.rule, position+uint64(len(m.Tokens)))
-			if err != nil {
-				d.port.refuse(wire.Refuse(wire.ComputeFailed, "D-8", "%v", err))
-				return
-			}
-			m.Tokens = append(m.Tokens, token)
-			d.ahead.Append(token)
-			d.context = d.context.After(token)
-			for _, stop := range d.contract.StopTokens {
-				d.stopped = d.stopped || stop == token
-			}
-		}
-		if d.port.peer.features.Has(wire.FeatureScores) {
-			score := byte(sampling.Score(d.model.Agreement, 1<<16))
-			m.Scores = bytes.Repeat([]byte{score}, len(m.Tokens))
-		}
-		d.drafts.Propose(m)
-		d.port.send(m)
+	if d.port.closed {
+		return
 	}
+	free := int64(d.credit) - int64(d.drafts.Outstanding())
+	position := d.drafts.Verified.Position() + d.ahead.Position()
+	more := int64(d.unsent) < free && position < d.end && !d.stopped
+	// With a real model, the leader would run out of drafts while a window is collected (D-17).
+	ready := !more || d.unsent >= d.window || d.model.test == nil
+	if ready && d.unsent > 0 && free > 0 {
+		d.propose(uint64(free))
+	}
+	if more && !d.busy {
+		d.predict(position)
+	}
+}
+
+func (d *drafter) propose(limit uint64) {
+	sent := d.ahead.Position() - d.unsent
+	m := &wire.Propose{Position: d.drafts.Verified.Position() + sent, Base: d.ahead.At(sent).Short(), Tokens: d.ahead.From(sent)}
+	if d.unsent > limit {
+		m.Tokens = m.Tokens[:limit]
+	}
+	if d.model.test != nil && d.port.peer.features.Has(wire.FeatureScores) {
+		score := byte(sampling.Score(d.model.test.Agreement, 1<<16))
+		m.Scores = bytes.Repeat([]byte{score}, len(m.Tokens))
+	}
+	d.unsent -= uint64(len(m.Tokens))
+	d.drafts.Propose(m)
+	d.port.send(m)
+}
+
+// predict samples the token after the chain in another goroutine, so that the link stays responsive.
+func (d *drafter) predict(position uint64) {
+	n := d.port.node
+	base := d.ahead.Digest()
+	d.updateQuery()
+	d.busy = true
+	go func() {
+		var next wire.Tokens
+		rows, err := d.model.forward(d.ctx, &d.query)
+		if err == nil && len(rows[0]) > 0 {
+			next, err = sampling.Siblings(rows[0], &d.rule, position, 1)
+		}
+		n.do(func() {
+			d.busy = false
+			switch {
+			case d.port.closed:
+			case err != nil:
+				n.modelFailed(d.port, "D-8", err)
+			case base != d.ahead.Digest(): // An ADVANCE made the result stale.
+				d.draft()
+			case len(next) > 0:
+				d.extend(next[0])
+			}
+		})
+	}()
+}
+
+func (d *drafter) updateQuery() {
+	q := &d.query
+	tail := append(d.drafts.Verified.From(uint64(d.stable)), d.ahead.From(0)...)
+	old := q.Tokens[d.stable:]
+	same := 0
+	for same < len(old) && same < len(tail) && old[same] == tail[same] {
+		same++
+	}
+	q.Cached = d.stable + same
+	q.Tokens = append(q.Tokens[:d.stable], tail...)
+	d.stable = int(d.drafts.Verified.Position())
+}
+
+func (d *drafter) extend(token uint32) {
+	d.ahead.Append(token)
+	d.unsent++
+	for _, stop := range d.contract.StopTokens {
+		d.stopped = d.stopped || stop == token
+	}
+	d.draft()
 }

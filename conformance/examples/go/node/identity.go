@@ -7,6 +7,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"time"
 
 	"example.org/dsdp/identity"
 )
@@ -17,6 +18,8 @@ const alpn = "dsdp/1"
 type Identity struct {
 	NodeID    []byte
 	Cluster   []byte
+	Peers     []string // the addresses that Join found
+	expires   time.Time
 	authority *x509.Certificate
 	settings  tls.Config
 }
@@ -35,7 +38,7 @@ func ReadIdentity(certificate, key, authority []byte) (*Identity, error) {
 	if block == nil {
 		return nil, errors.New("the authority's certificate is no PEM")
 	}
-	i := &Identity{}
+	i := &Identity{expires: own.NotAfter}
 	if i.authority, err = x509.ParseCertificate(block.Bytes); err != nil {
 		return nil, err
 	}

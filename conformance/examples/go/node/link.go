@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"crypto/tls"
 	"encoding/json"
+	"fmt"
 	"sort"
 	"time"
 
@@ -24,6 +25,7 @@ type link struct {
 	in      wire.Splitter
 	out     *outbox
 	wasOpen bool
+	failure error // the ERROR with which the peer closed the link
 	over    bool
 	heard   time.Time
 	pings   uint64
@@ -57,7 +59,8 @@ func (l *link) greet() {
 	hello := l.node.hello
 	hello.Nonce = random(16)
 	hello.Features = append([]uint64{protocol.GreaseFeatures[draw(len(protocol.GreaseFeatures))]}, protocol.Implemented...)
-	if l.node.has(wire.RoleVerifier) {
+	// A follower must compute ahead (V-15), which only the test model does at no cost.
+	if l.node.has(wire.RoleVerifier) && l.node.target.test != nil {
 		hello.Features = append(hello.Features, wire.FeatureFollowers)
 	}
 	sort.Slice(hello.Features, func(i, j int) bool { return hello.Features[i] < hello.Features[j] })
@@ -221,6 +224,9 @@ func (l *link) here(message wire.Message) {
 			"agent": l.node.hello.Agent, "links": len(l.node.links), "sessions": len(l.node.leader.sessions)})
 		l.send(0, &wire.Status{Document: string(document)})
 	case *wire.Goodbye, *wire.Error:
+		if failure, ok := m.(*wire.Error); ok {
+			l.failure = fmt.Errorf("refused: %q", failure.Text)
+		}
 		l.out.finish()
 		l.lost()
 	}

@@ -3,14 +3,17 @@
 package node
 
 import (
+	"context"
 	"crypto/rand"
 	"encoding/binary"
+	"errors"
+	"fmt"
+	"log"
 	"net"
 	"sync"
 	"time"
 
 	"example.org/dsdp/protocol"
-	"example.org/dsdp/sampling"
 	"example.org/dsdp/wire"
 )
 
@@ -19,23 +22,35 @@ type Config struct {
 	Roles       []wire.Role
 	Identity    *Identity
 	Listen      bool     // on a free port of 127.0.0.1
-	Peers       []string // addresses to dial, and to dial again when a link is lost
-	Target      string   // TM-1 model that a verifier serves and a client requests
-	Draft       string   // TM-1 model of a drafter
+	Peers       []string // addresses to dial, and to dial again when a link is lost; default: Identity.Peers
+	Target      string   // name of the model that a verifier serves and a client requests
+	Draft       string   // name of a drafter's model
 	MaxContext  uint64
 	MaxNodes    uint64
 	HeartbeatMs uint64
 	GroupSize   int
-	Store       string // a voter's data directory; if empty, ledgers stay in memory
-	Session     Request
+	Store       string  // a voter's data directory; if empty, ledgers stay in memory
+	Session     Request // what a client of TM-1 requests on every link to a leader
+
+	// Vocabulary is the target's. Without it, Target and Draft name test models (TM-1).
+	Vocabulary  Vocabulary
+	DraftModel  Model
+	TargetModel Model
+	// ListenAddress is a HOST:PORT to listen on. A node that only dials needs none.
+	ListenAddress string
+	// OnError receives the connection and model errors that the node survives, each in a new
+	// goroutine. By default, a node with a Vocabulary logs them.
+	OnError func(error)
 }
 
 // Node is a running node.
 type Node struct {
 	Config
 	hello    wire.Hello
-	target   *sampling.Model
-	draft    *sampling.Model
+	target   *model
+	draft    *model
+	ctx      context.Context // ends the models' calls when the node stops
+	cancel   context.CancelFunc
 	events   chan func()
 	next     []func()
 	stopped  chan struct{}
@@ -64,18 +79,24 @@ func or[T comparable](value, otherwise T) T {
 // Start runs a node until Stop.
 func Start(c Config) (*Node, error) {
 	n := &Node{Config: c, events: make(chan func()), stopped: make(chan struct{})}
-	n.Target = or(c.Target, "tm-1:v=4096,s=7")
-	n.Draft = or(c.Draft, "tm-1:v=4096,s=7,a=52429,d=1")
 	n.MaxContext, n.MaxNodes = or(c.MaxContext, 16384), or(c.MaxNodes, 64)
 	n.HeartbeatMs, n.GroupSize = or(c.HeartbeatMs, 3000), or(c.GroupSize, 3)
-	var err error
-	if n.target, err = sampling.ParseModel(n.Target); err != nil {
+	err := n.resolveAddresses()
+	if err != nil {
 		return nil, err
 	}
-	if n.draft, err = sampling.ParseModel(n.Draft); err != nil {
+	if n.target, err = n.loadModel(wire.RoleVerifier, c.Target, "tm-1:v=4096,s=7", c.TargetModel); err != nil {
 		return nil, err
 	}
+	if n.draft, err = n.loadModel(wire.RoleDrafter, c.Draft, "tm-1:v=4096,s=7,a=52429,d=1", c.DraftModel); err != nil {
+		return nil, err
+	}
+	n.Target, n.Draft = n.target.name, n.draft.name
 	n.greet()
+	if err := validate(&n.hello); err != nil {
+		return nil, fmt.Errorf("invalid configuration: %w", err)
+	}
+	n.ctx, n.cancel = context.WithCancel(context.Background())
 	n.leader = &leader{node: n, sessions: map[string]*session{}, secret: random(32)}
 	n.client = &client{node: n}
 	if n.has(wire.RoleVoter) {
@@ -83,17 +104,43 @@ func Start(c Config) (*Node, error) {
 			return nil, err
 		}
 	}
-	if c.Listen {
-		if n.listener, err = net.Listen("tcp", "127.0.0.1:0"); err != nil {
+	if n.ListenAddress != "" {
+		if n.listener, err = net.Listen("tcp", n.ListenAddress); err != nil {
 			return nil, err
 		}
 		go n.accept()
 	}
-	for _, address := range c.Peers {
+	for _, address := range n.Peers {
 		go n.dial(address)
 	}
 	go n.loop()
 	return n, nil
+}
+
+// resolveAddresses applies the defaults for listening and dialing.
+func (n *Node) resolveAddresses() error {
+	if n.Identity == nil {
+		return errors.New("a node needs Config.Identity; see Join")
+	}
+	if n.Listen {
+		n.ListenAddress = or(n.ListenAddress, "127.0.0.1:0")
+	}
+	if n.Peers == nil {
+		n.Peers = n.Identity.Peers
+	}
+	if n.Vocabulary.Size != 0 && len(n.Peers) == 0 && n.ListenAddress == "" && !n.has(wire.RoleLeader) {
+		return errors.New("no address of a leader is known; set Config.Peers")
+	}
+	return nil
+}
+
+// report passes an error to the caller, without blocking.
+func (n *Node) report(err error) {
+	if n.OnError != nil {
+		go n.OnError(err)
+	} else if n.Vocabulary.Size != 0 {
+		go log.Print("dsdp: ", err)
+	}
 }
 
 // greet builds the HELLO that every link uses.
@@ -101,20 +148,20 @@ func (n *Node) greet() {
 	n.hello = wire.Hello{VersionMin: protocol.Version, VersionMax: protocol.Version,
 		NodeID: n.Identity.NodeID, Instance: random(8), Cluster: n.Identity.Cluster,
 		Limits: wire.Limits{MaxPayload: wire.MaxPayload, MaxChannels: 4 * maxSessions, HeartbeatMs: n.HeartbeatMs},
-		Models: []wire.ModelOffer{}, Agent: "dsdp-example-go/1"}
+		Models: []wire.ModelOffer{}, Features: []uint64{}, Nonce: random(16), Agent: "dsdp-example-go/1"}
 	for role := wire.RoleClient; role <= wire.RoleVoter; role++ {
 		if n.has(role) {
 			n.hello.Roles = append(n.hello.Roles, uint64(role))
 		}
 	}
-	offer := func(role wire.Role, model *sampling.Model) {
+	offer := func(role wire.Role, model *model) {
 		if !n.has(role) {
 			return
 		}
 		o := wire.ModelOffer{Role: uint64(role), Name: model.Name(), MaxContext: n.MaxContext,
-			VocabularySize: model.Vocabulary, VocabularyDigest: model.VocabularyDigest()}
-		if role == wire.RoleVerifier {
-			o.Profile, o.ProfileText = model.Profile(), wire.Some(model.ProfileText())
+			VocabularySize: model.vocabulary.Size, VocabularyDigest: model.vocabulary.Digest}
+		if role == wire.RoleVerifier && model.test != nil {
+			o.Profile, o.ProfileText = model.profile, wire.Some(model.profileText)
 		}
 		n.hello.Models = append(n.hello.Models, o)
 	}
@@ -227,6 +274,7 @@ func (n *Node) Stop(patience time.Duration) []Outcome {
 	case <-n.stopped:
 	}
 	n.end.Do(func() { close(n.stopped) })
+	n.cancel()
 	if n.voter != nil {
 		n.voter.store.close()
 	}

@@ -1,10 +1,10 @@
 package node
 
 import (
+	"context"
 	"time"
 
 	"example.org/dsdp/protocol"
-	"example.org/dsdp/sampling"
 	"example.org/dsdp/wire"
 )
 
@@ -22,7 +22,7 @@ func (n *Node) assign(p *port, m *wire.Assign) *wire.Refusal {
 			return wire.Refuse(wire.ModelUnavailable, "S-5", "model %q, here is %q", name, n.target.Name())
 		}
 	}
-	if refusal := protocol.CheckTarget(c, n.target.Name(), n.target.Profile()); refusal != nil {
+	if refusal := protocol.CheckTarget(c, n.target.Name(), n.target.profile); refusal != nil {
 		refusal.Clause = "S-6"
 		return refusal
 	}
@@ -39,31 +39,37 @@ func (n *Node) assign(p *port, m *wire.Assign) *wire.Refusal {
 		return busy("V-9")
 	}
 	n.judging++
-	over := func() { n.judging-- }
+	ctx, cancel := context.WithCancel(n.ctx)
+	over := func() {
+		n.judging--
+		cancel()
+	}
 	rounds := &protocol.Rounds{Contract: c, Prefix: prefix, MaxNodes: n.MaxNodes, MaxContext: n.MaxContext}
-	context := sampling.EmptyContext.After(c.Prompt...).After(m.Committed...)
+	query := &Query{}
 	p.lost = func(*wire.Refusal) { over() }
-	// As a follower (standby verifier), compute all tokens immediately (V-15).
+	// As a follower (standby verifier), the test model has nothing to compute ahead (V-15).
 	followed := func() { p.send(&wire.Followed{Position: prefix.Position()}) }
 	p.take = func(message wire.Message) *wire.Refusal {
 		switch m := message.(type) {
 		case *wire.Release:
 			over()
 		case *wire.Follow:
+			if rounds.Waiting != nil {
+				return wire.Refuse(wire.Overloaded, "V-3", "round %d has no verdict yet", rounds.Waiting.Round)
+			}
 			if refusal := rounds.Follow(m); refusal != nil {
 				return refusal
 			}
-			context = context.After(m.Tokens...)
 			followed()
 		case *wire.Verify:
 			if refusal := rounds.Verify(m, p.peer.features); refusal != nil {
 				return refusal
 			}
-			return n.judge(p, rounds, &context)
+			n.judge(ctx, p, rounds, query)
 		}
 		return nil
 	}
-	p.send(&wire.Assigned{Model: n.target.Name(), Profile: n.target.Profile(), ProfileText: n.target.ProfileText(),
+	p.send(&wire.Assigned{Model: n.target.Name(), Profile: n.target.profile, ProfileText: n.target.profileText,
 		MaxNodes: n.MaxNodes, MaxContext: n.MaxContext})
 	if wire.Or(m.Follow, 0) == 1 {
 		followed()
@@ -72,17 +78,37 @@ func (n *Node) assign(p *port, m *wire.Assign) *wire.Refusal {
 }
 
 // judge answers the pending VERIFY (V-10, V-13).
-func (n *Node) judge(p *port, rounds *protocol.Rounds, context *sampling.Context) *wire.Refusal {
-	began, nodes := time.Now(), len(rounds.Waiting.Tokens)
-	verdict, err := rounds.Walk(n.target, context)
-	if err != nil {
-		return wire.Refuse(wire.ComputeFailed, "V-8", "%v", err)
-	}
-	verdict.ComputeUs = wire.Some(uint64(time.Since(began).Microseconds()))
-	verdict.Rows = wire.Some(uint64(nodes + 1))
-	verdict.QueueUs = wire.Some[uint64](0)
-	p.send(verdict)
-	return nil
+func (n *Node) judge(ctx context.Context, p *port, rounds *protocol.Rounds, query *Query) {
+	began := time.Now()
+	verify := rounds.Waiting
+	query.Cached = len(query.Tokens)
+	query.Tokens = append(query.Tokens, rounds.Prefix.From(uint64(query.Cached))...)
+	query.Drafts = verify.Tokens
+	query.Parents = protocol.Parents(verify)
+	go func() {
+		rows, err := n.target.forward(ctx, query)
+		var choose protocol.Chooser
+		if err == nil {
+			choose = protocol.Sample(verify, &rounds.Contract.Sampling, rows)
+		}
+		n.do(func() {
+			if p.closed {
+				return
+			}
+			var verdict *wire.Verdict
+			if err == nil {
+				verdict, err = rounds.WalkWith(choose)
+			}
+			if err != nil {
+				n.modelFailed(p, "V-8", err)
+				return
+			}
+			verdict.ComputeUs = wire.Some(uint64(time.Since(began).Microseconds()))
+			verdict.Rows = wire.Some(uint64(len(rows)))
+			verdict.QueueUs = wire.Some[uint64](0)
+			p.send(verdict)
+		})
+	}()
 }
 
 // checkMethod refuses sampling methods that this node does not implement (S-4).

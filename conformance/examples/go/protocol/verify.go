@@ -34,10 +34,48 @@ func (r *Rounds) checkVerify(m *wire.Verify, features Features) *wire.Refusal {
 // Walk follows the target's choices down the pending draft tree (S-SAMP-12, V-10). It advances the
 // prefix and the model context.
 func (r *Rounds) Walk(model *sampling.Model, context *sampling.Context) (*wire.Verdict, error) {
+	start := r.Prefix.Position()
+	defer func() { *context = context.After(r.Prefix.From(start)...) }()
+	return r.WalkWith(func(int) (uint32, uint64, error) {
+		return model.Next(context.After(r.Prefix.From(start)...), &r.Contract.Sampling, r.Prefix.Position())
+	})
+}
+
+// Chooser returns the target's token after a node of a draft tree, and its margin.
+type Chooser func(node int) (token uint32, margin uint64, err error)
+
+// Sample applies the coupled rule along the target's path through a tree, given a row for the base
+// and each node. This is the costly part of a walk, and it touches no state of the session.
+func Sample(m *wire.Verify, rule *wire.Sampling, rows []sampling.Row) Chooser {
+	choices := make([]struct {
+		token  uint32
+		margin uint64
+		err    error
+	}, len(rows))
+	for node, position := 0, m.Position; ; position++ {
+		c := &choices[node]
+		c.token, c.margin, c.err = sampling.Choose(rows[node], rule, position)
+		if node = childWith(m, node, c.token); node == 0 || c.err != nil {
+			return func(i int) (uint32, uint64, error) { return choices[i].token, choices[i].margin, choices[i].err }
+		}
+	}
+}
+
+// Parents returns the parent of each node of a tree, where 0 is the base.
+func Parents(m *wire.Verify) []int {
+	parents := make([]int, len(m.Tokens))
+	for i := range parents {
+		parents[i] = parentOf(m.Parents, i+1)
+	}
+	return parents
+}
+
+// WalkWith is Walk for any model.
+func (r *Rounds) WalkWith(choose Chooser) (*wire.Verdict, error) {
 	asked := r.Waiting
 	verdict := &wire.Verdict{Round: asked.Round, Margin: 1<<32 - 1}
 	for {
-		token, margin, err := model.Next(*context, &r.Contract.Sampling, r.Prefix.Position())
+		token, margin, err := choose(int(verdict.Accepted))
 		if err != nil {
 			return nil, err
 		}
@@ -45,7 +83,6 @@ func (r *Rounds) Walk(model *sampling.Model, context *sampling.Context) (*wire.V
 			verdict.Margin = margin
 		}
 		r.Prefix.Append(token)
-		*context = context.After(token)
 		verdict.Finish = Ending(r.Contract, r.Prefix.Position(), token, r.MaxContext)
 		child := childWith(asked, int(verdict.Accepted), token)
 		if child == 0 {

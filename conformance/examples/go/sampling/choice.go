@@ -8,10 +8,10 @@ import (
 	"example.org/dsdp/wire"
 )
 
-// Logit is the logit of one token.
+// Logit is the logit of one token. Its JSON form is that of llama-server's top_logprobs.
 type Logit struct {
-	Token uint32
-	Value float32
+	Token uint32  `json:"id"`
+	Value float32 `json:"logprob"`
 }
 
 // Row holds the logits after a prefix. Missing tokens have a logit of minus infinity.
