@@ -19,8 +19,7 @@ from dsdproto.wire.messages import Block, Close
 
 def _block(server: MockServer, *tokens: int) -> Block:
     """Return the next BLOCK with these tokens. A client cannot tell that the target would choose others."""
-    with_origins = server.block_of().origins is not None
-    return server.block_of(tokens=tokens, origins=bytes(len(tokens)) if with_origins else None)
+    return server.block_of(tokens=tokens)
 
 
 def _non_stop_token(server: MockServer) -> int:
