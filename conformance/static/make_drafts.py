@@ -6,6 +6,7 @@ from typing import Any
 
 from conformance.static.sessions import Terms, V
 from conformance.static.vectors import Vector, compute, numbers, vector
+from dsdproto.registry import MAX_NODES
 
 TERMS = Terms()
 REFUSED = ("session", "ADVANCE_INVALID")
@@ -26,6 +27,19 @@ def advance(position: int, ref: int, tokens: list[int], **more: int) -> Step:
 
 def after(stream: list[int], outstanding: int) -> Step:
     return {"position": 3 + len(stream), "digest": TERMS.digest(stream).hex(), "outstanding": outstanding}
+
+
+def numbers_beyond(boundary: int) -> tuple[str, list[Step], list[Step]]:
+    """Reject long chains until the numbers pass ``boundary``, which a live drafter may never reach."""
+    rounds = boundary // MAX_NODES + 1
+    steps = []
+    results = []
+    for done in range(rounds):
+        steps += [propose([X] * done, [A] * MAX_NODES), advance(done + 1, 0, [X])]
+        results.append(after([X] * (done + 1), 0))
+    stream = [X] * rounds
+    steps += [propose(stream, [B, C, D]), advance(rounds + 2, rounds * MAX_NODES + 2, [])]
+    return "D-4 D-7", steps, [*results, after([*stream, B, C], 1)]
 
 
 def good() -> dict[str, tuple[str, list[Step], list[Step]]]:
@@ -84,6 +98,7 @@ def good() -> dict[str, tuple[str, list[Step], list[Step]]]:
             [after([A, B], 1)],
         ),
         "highest-token": ("D-7", [advance(1, 0, [V - 1])], [after([V - 1], 0)]),
+        **{f"numbers-beyond-{bits}-bits": numbers_beyond(1 << bits) for bits in (8, 16)},
     }
 
 

@@ -34,25 +34,25 @@ QUIET_S = 0.3  # Seconds within which that truncated interval would cause a time
 RESPONDERS: tuple[Role, ...] = tuple(role for role in Role if role is not Role.CLIENT)
 
 
-class _Sessions:
+class ShortSessions:
     """Runs short sessions on one link, one after another."""
 
     def __init__(self, t: LiveHarness) -> None:
         self._t = t
 
-    async def connect(self) -> Peer:
+    async def connect(self, **hello: Any) -> Peer:
         t = self._t
         if t.role is Role.LEADER:
             await mocks.verifier(t, t.own_model())
         if t.role is Role.STAGE:
-            return await t.connect(features=_mock_head.FEATURES)
+            return await t.connect(features=_mock_head.FEATURES, **hello)
         if t.role is Role.VOTER:
             self._group = await make_group(t, max_tokens=1)
             leader = await self._group.lead()  # Enlist the voter as the leader of view 0.
             await leader.prepare(self._group.session.prompt, (5,), int(Finish.LENGTH))
             await leader.commit()
-            return await t.connect(Role.CLIENT)
-        return await t.connect()
+            return await t.connect(Role.CLIENT, **hello)
+        return await t.connect(**hello)
 
     async def run(self, peer: Peer) -> None:
         t = self._t
@@ -80,7 +80,7 @@ class _Sessions:
 
 async def channel_numbers(t: LiveHarness, *, boundary: int) -> None:
     """Use channels on both sides of ``boundary``. The node must still tell closed ones from those never opened."""
-    sessions = _Sessions(t)
+    sessions = ShortSessions(t)
     peer = await sessions.connect()
     for lowest in (1, boundary - 15, boundary + 1):
         peer.skip_channels(lowest)
@@ -95,7 +95,7 @@ async def channel_numbers(t: LiveHarness, *, boundary: int) -> None:
 
 async def session_count(t: LiveHarness, *, boundary: int) -> None:
     """Run more than ``boundary`` sessions on one link. A leader also opens this many channels to its verifier."""
-    sessions = _Sessions(t)
+    sessions = ShortSessions(t)
     peer = await sessions.connect()
     for _ in range(boundary + 2):
         await sessions.run(peer)

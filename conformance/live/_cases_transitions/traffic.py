@@ -1,0 +1,152 @@
+"""Every role handles legal traffic that is heavy, sustained or interleaved, and enforces its limits before READY."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from itertools import product
+from typing import Any
+
+import trio
+
+from conformance.live._cases_counters.links import ShortSessions
+from conformance.live._cases_transitions.links import (
+    BURST_FRAMES,
+    GREASE_FRAME,
+    HANDSHAKE_PAYLOAD,
+    HANDSHAKE_TIMEOUT_S,
+)
+from conformance.live._dimensions import TRANSITIONS, register
+from conformance.live.cases_liveness import BEAT_MS
+from conformance.live.cases_liveness import MOST_SLOW as MAX_SLOWDOWN
+from conformance.live.drafting import attach
+from conformance.live.every_role import EVERY as TESTED_ROLES
+from conformance.live.peer import Peer
+from conformance.live.serving import serve
+from conformance.live.testee import LiveTestee as LiveHarness
+from dsdproto.registry import ErrorCode, MessageType, Role
+from dsdproto.wire import messages as m
+from dsdproto.wire.codec import encode_message
+
+FRAMES_PER_S = 8  # The average that clause C-11 allows.
+SUSTAINED_S = 20
+"""Long enough to exhaust three times the required burst allowance, if it does not refill."""
+DRAFT_SESSIONS = 8
+DRAFT_CREDIT = 64
+
+
+async def _link(t: LiveHarness, **hello: Any) -> tuple[Peer, Callable[[], Awaitable[None]]]:
+    """Return a link, and a function that runs one session of the node's role on it."""
+    if t.role is not Role.CLIENT:
+        sessions = ShortSessions(t)
+        peer = await sessions.connect(**hello)
+        return peer, partial(sessions.run, peer)
+    server = await serve(t, **hello)
+
+    async def stream() -> None:
+        await server.start()
+        await server.send_all()
+
+    return server.peer, stream
+
+
+async def volume(t: LiveHarness) -> None:
+    """Request as many responses in one write as clause C-11 allows, and run a session behind them."""
+    peer, run_session = await _link(t)
+    await peer.raw(encode_message(0, m.StatusRequest()) * BURST_FRAMES, "a burst of STATUS_REQUEST")
+    await run_session()
+    for _ in range(BURST_FRAMES):
+        await peer.expect(m.Status, 0, "C-12")
+
+
+async def draft_volume(t: LiveHarness) -> None:
+    """Ask several sessions for one PROPOSE per token. If one is lost, the next has an unknown base."""
+    peer = await t.connect()
+    attachments = []
+    for _ in range(DRAFT_SESSIONS):
+        session = await t.session(max_tokens=2 * DRAFT_CREDIT)
+        attachments.append(await attach(peer, session, await t.model(), credit=0, window=1))
+    for attachment in attachments:
+        await attachment.advance((), credit=DRAFT_CREDIT)
+    for attachment in attachments:
+        await attachment.works()
+    for attachment in attachments:
+        await attachment.follows()
+
+
+async def sustained_rate(t: LiveHarness) -> None:
+    """Each round waits for its response, so that a stalled node never reads several rounds as a burst."""
+    peer, run_session = await _link(t)
+    await run_session()
+    await peer.raw(GREASE_FRAME * BURST_FRAMES, "a burst")
+    for _ in range(SUSTAINED_S * FRAMES_PER_S // 2):
+        await peer.alive("C-11")
+        await trio.sleep(1 / FRAMES_PER_S)
+        await peer.grease()
+        await trio.sleep(1 / FRAMES_PER_S)
+
+
+async def crossing(t: LiveHarness) -> None:
+    """Put a whole session, and each kind of request, between the node's PING and its PONG."""
+    interval_ms = round(2 * BEAT_MS * min(t.trial.slowness, MAX_SLOWDOWN))
+    peer, run_session = await _link(t, heartbeat_ms=interval_ms)
+    peer.manual = True  # Stop answering PING automatically.
+    ping = await peer.expect(m.Ping, 0, "H-1", within=8 * interval_ms / 1000)
+    await peer.grease()
+    await run_session()
+    await peer.send(m.StatusRequest())
+    await peer.expect(m.Status, 0, "C-12")
+    await peer.alive("H-2")
+    peer.manual = False
+    await peer.send(m.Pong(sequence=ping.sequence))
+    await peer.alive("H-2")
+
+
+async def _handshake_until(t: LiveHarness, side: str, awaited: MessageType) -> Peer:
+    """Return a connection on which the node, as dialer or acceptor, waits for the suite's HELLO or READY."""
+    peer = await (t.accept if side == "dialer" else t.connect)(greet=False)
+    if side == "acceptor":
+        await peer.meet()
+    if awaited is MessageType.READY:
+        await peer.say_hello()
+        if side == "dialer":
+            await peer.meet()
+            await peer.expect(m.Ready, 0, "C-3")
+    return peer
+
+
+async def handshake_frame_limit(t: LiveHarness, *, side: str, awaited: MessageType) -> None:
+    peer = await _handshake_until(t, side, awaited)
+    header = (HANDSHAKE_PAYLOAD + 1).to_bytes(3, "big") + bytes([awaited]) + bytes(4)
+    await peer.raw(header, "a header, one byte beyond the handshake's limit")
+    await peer.refused(0, "F-2", ErrorCode.FRAME_TOO_LONG)
+
+
+async def handshake_timeout(t: LiveHarness, *, side: str, awaited: MessageType) -> None:
+    peer = await _handshake_until(t, side, awaited)
+    await peer.refused(0, "C-5", ErrorCode.HANDSHAKE_TIMEOUT, within=HANDSHAKE_TIMEOUT_S + 2)
+
+
+HANDSHAKE_CHECKS = (  # Columns: case name, title, clauses, check, seconds of waiting.
+    ("frame-limit", "The handshake's payload limit applies", "F-2 F-3", handshake_frame_limit, 0.0),
+    ("timeout", "The handshake times out", "C-5", handshake_timeout, HANDSHAKE_TIMEOUT_S),
+)
+
+_register = partial(register, TRANSITIONS, since="draft-7")
+for _role in Role:
+    _register(_role, "volume", "No response is lost when many are due at once", "C-12", volume)
+    _register(_role, "crossing", "Other traffic may come between PING and PONG", "H-1 H-2", crossing)
+    _title = "The legal rate of unproductive frames can be sustained"
+    _register(_role, "sustained-rate", _title, "C-11", sustained_rate, waits=SUSTAINED_S)
+_register(Role.DRAFTER, "draft-volume", "Many sessions propose at once", "D-10 D-7", draft_volume)
+for _role, _side, _awaited in product(TESTED_ROLES, ("acceptor", "dialer"), (MessageType.HELLO, MessageType.READY)):
+    for _name, _title, _clauses, _check, _waits in HANDSHAKE_CHECKS:
+        _register(
+            _role,
+            f"{_name}-when-{_side}-awaits-{_awaited.name.lower()}",
+            f"{_title} (state: the {_side} awaits {_awaited.name})",
+            _clauses,
+            partial(_check, side=_side, awaited=_awaited),
+            needs=("peers",) if _side == "dialer" else (),
+            waits=_waits,
+        )
