@@ -46,6 +46,8 @@ const (
 	FeatureWeights     uint64 = 43
 	FeatureProbes      uint64 = 45
 	FeatureImages      uint64 = 47
+	FeatureDisk        uint64 = 49
+	FeatureCheckpoints uint64 = 51
 )
 
 // Verification methods (20.6).
@@ -475,6 +477,8 @@ type Open struct {
 	Guest       []byte   `dsdp:"15,32..32,optional"`
 	Remember    *uint64  `dsdp:"17,0..1,optional"`
 	RetentionS  *uint64  `dsdp:"19,601..86400,optional"`
+	Disk        *uint64  `dsdp:"21,0..1,optional"`
+	Branches    []uint64 `dsdp:"23,0..4,0..4294967295,optional"`
 }
 
 // Resume is the message RESUME.
@@ -579,6 +583,8 @@ type Assign struct {
 	Assist     *uint64  `dsdp:"23,0..1,optional"`
 	RetentionS *uint64  `dsdp:"25,601..86400,optional"`
 	Probe      *uint64  `dsdp:"27,0..1,optional"`
+	Disk       *uint64  `dsdp:"29,0..1,optional"`
+	Branches   []uint64 `dsdp:"31,0..4,0..4294967295,optional"`
 }
 
 // Assigned is the message ASSIGNED.
@@ -707,8 +713,9 @@ type Dismiss struct {
 
 // Fetch is the message FETCH.
 type Fetch struct {
-	Names []byte `dsdp:"1,32..32768"`
-	Until uint64 `dsdp:"2,0..18446744073709551615"`
+	Names      []byte  `dsdp:"1,32..32768"`
+	Until      uint64  `dsdp:"2,0..18446744073709551615"`
+	Checkpoint *uint64 `dsdp:"3,0..1,optional"`
 }
 
 // Held is the message HELD.
