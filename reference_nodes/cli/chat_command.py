@@ -131,6 +131,7 @@ class Chat:
         self._painter = Painter()
         self._num_truncated = 0
         self._warnings: list[str] = []
+        self._image_detail: str = getattr(args, "image_detail", "auto")
         self._images = images_of(args)
         """Attachments of the next message."""
         self.system = None if args.system is None else typed(args.system, "--system")
@@ -172,7 +173,7 @@ class Chat:
         from reference_nodes.text._images import content_of
 
         try:
-            parts = with_dropped_images(text, self._args.image_detail, sys.stdin.isatty(), "/image FILE")
+            parts = with_dropped_images(text, self._image_detail, sys.stdin.isatty(), "/image FILE")
         except UsageError as error:
             say(str(error))
             self.unanswered += 1
@@ -189,7 +190,7 @@ class Chat:
 
         paths, message = split_paths(text)
         try:
-            added = [load_image(path, self._args.image_detail) for path in paths]
+            added = [load_image(path, self._image_detail) for path in paths]
         except UsageError as error:
             say(str(error))
             self.unanswered += 1
