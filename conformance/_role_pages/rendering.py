@@ -118,7 +118,7 @@ def _introduction(role: Role) -> str:
 
 
 def _first_test(role: Role) -> str:
-    options = f"--dial HOST:PORT --certificates DIR --role {role.name.lower()} --case {FIRST[role]}"
+    options = f"--dial HOST:PORT --certificates DIR --role {role.name.lower()} --case {FIRST[role]} --strict"
     return (
         "**Run a first test.** `dsdp-conformance issue DIR` writes a CA, and a certificate and key for your node.\n"
         "Start the node with them, listening on HOST:PORT, and run this command.\n"
