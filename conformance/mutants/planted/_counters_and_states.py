@@ -39,7 +39,18 @@ WRITTEN_WITH_CASES = dict([
              })\n""")),
     _bug("transitions/leader-channels-full", "L-2", "reports a full `max_channels` as CONTEXT_TOO_LONG",
          Edit("node/verifying.go", "if best.full() {", "if false {")),
+    _bug("transitions/verifier-volume", "C-12", "sends at most 32 STATUS messages in a row",
+         Edit("node/link.go", "\t\tl.send(0, &wire.Status{", "if l.useless > 32 { return }\nl.send(0, &wire.Status{")),
+    _bug("transitions/drafter-draft-volume", "D-10", "loses a PROPOSE while many sessions draft",
+         Edit("node/drafter.go", "\td.port.send(m)\n", "if d.port.node.drafting < 8 || sent > 0 { d.port.send(m) }")),
+    _bug("transitions/drafter-sustained-rate", "C-11", "refills its flood allowance only for whole seconds",
+         Edit("node/link.go", "now.Sub(l.counted).Seconds()", "now.Sub(l.counted).Truncate(time.Second).Seconds()")),
+    _bug("transitions/drafter-crossing", "H-2", "forgets its PING when it accepts a session",
+         Edit("protocol/connection.go", "\t\tc.requests++\n", "c.requests++\ncase *wire.Attached:\nc.pings = nil\n")),
+    _bug("transitions/drafter-frame-limit-when-dialer-awaits-ready", "F-2", "raises the limit with its own READY",
+         Edit("protocol/connection.go", "!c.peer.ready || c.own.hello == nil", "!c.own.ready")),
 ])  # fmt: skip
+WRITTEN_WITH_CASES["drafter/numbers-beyond-16-bits"] = WRITTEN_WITH_CASES["counters/drafter-ref-16-bits"]
 
 HELD_OUT = dict([
     _bug("counters/verifier-position-16-bits", "S-9", "counts generated tokens in 16 bits",
