@@ -104,7 +104,7 @@ class _Bench:
 async def bench_disk_tier(model: str, max_tokens: int, pairs: int, folder: Path) -> dict[str, Any]:
     """Return the ``--json`` report. Raises UsageError, ChildFailed and NoAnswer."""
     if not can_emulate():
-        raise UsageError("this benchmark emulates hosts, which needs Linux, iproute2 and root; or pass a server's URL")
+        raise UsageError("this benchmark needs Linux, iproute2 and root to emulate hosts; or pass a server's URL")
     first_draft(model)  # Emulated hosts cannot download it.
     load = await sample_load()
     again = first_turn("", TASK)

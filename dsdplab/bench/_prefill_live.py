@@ -42,7 +42,7 @@ RESPONSE_TOKENS = 4
 def bench_live_prefill(models: Sequence[str], tokens: int, megabits: int, rounds: int) -> dict[str, Any]:
     """Return the ``--json`` report. Raises UsageError, ModelError, ChildFailed."""
     if not can_emulate():
-        raise UsageError("--live emulates a link, which needs Linux, root, `ip` and `nsenter`")
+        raise UsageError("this benchmark needs Linux, iproute2 and root to emulate a link; or omit --live")
     link = LinkShape(megabits * 1e6, ETHERNET.rtt_s)
     results = []
     for name in models:
