@@ -1,9 +1,7 @@
 """The Go and JavaScript libraries, used from outside the checkout by the programs in their READMEs."""
 
 import json
-import shutil
 import socket
-import subprocess
 import threading
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -18,34 +16,17 @@ from dsdproto.sampling import SamplingParameters
 from dsdproto.testmodel import TestModel, context_of
 from reference_nodes.client import make_contract
 from tests.lan.terminals import DSDP, Terminal
+from tests.support.libraries import build, needs_toolchains, readme_programs
 from tests.support.live_nodes import TARGET, vocabulary
-from tests.support.printed_commands import BLOCK, ROOT
+from tests.support.printed_commands import ROOT
 from tests.support.simulated_cluster import target_only
 
-pytestmark = pytest.mark.skipif(not (shutil.which("go") and shutil.which("node")), reason="needs Go and Node.js")
+pytestmark = needs_toolchains
 
-EXAMPLES = ROOT / "conformance" / "examples"
 PROMPT = [5, 6, 7]
 FAILING_PROMPT = [1]
 HANGING_PROMPT = [2]
 CONTRACT = make_contract(vocabulary(), PROMPT, max_tokens=32, sampling=SamplingParameters.from_floats(0.8), seed=1)
-
-
-def readme_programs(language):
-    return [block for _, block in BLOCK.findall((EXAMPLES / language / "README.md").read_text("utf-8"))]
-
-
-def build(language, source, folder):
-    """Install the library in ``folder``, and return the command for a program that imports it."""
-    if language == "node":
-        shutil.copytree(EXAMPLES / "node", folder / "node_modules" / "dsdp", dirs_exist_ok=True)
-        (folder / "main.mjs").write_text(source, "utf-8")
-        return ["node", "main.mjs"]
-    library = f"example.org/dsdp v0.0.0\nreplace example.org/dsdp => {json.dumps(str(EXAMPLES / 'go'))}"
-    (folder / "go.mod").write_text(f"module program\ngo 1.19\nrequire {library}\n", "utf-8")
-    (folder / "main.go").write_text(source, "utf-8")
-    subprocess.run(["go", "build"], cwd=folder, check=True)
-    return ["./program"]
 
 
 @pytest.fixture
