@@ -98,5 +98,5 @@ def test_an_agent_calls_a_tool_and_reuses_its_prompt_after_a_restart(
         line = f"cd {project} && {clean_env} {COMMANDS[agent]} '{greeting}What is in {project}/note.txt ?'"
         output, prompt_tokens, from_disk = run_with_a_new_node(machine, line)
         assert "I found MARZIPAN." in output and "think>" not in output and "<tool_call>" not in output, output
-        print(f"{agent}: {from_disk} of {prompt_tokens} tokens came from disk")
+        print(f"{agent}: its longest prompt had {prompt_tokens} tokens, and all requests read {from_disk} from disk")
         assert (from_disk > prompt_tokens / 2) == bool(greeting)

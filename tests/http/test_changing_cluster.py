@@ -62,7 +62,10 @@ async def test_models_are_listed_and_looked_at_without_being_loaded(
         found = (await ask(server, "GET", "/v1/models"))[2]["data"]
         states = [(model["id"], model["status"]["value"]) for model in found]
         assert states == [(TARGET, "loaded"), (UNLOADED_MODEL, "unloaded"), ("third", "unloaded")]
-        assert (await ask(server, "GET", f"/v1/models/{UNLOADED_MODEL}"))[2] == found[1]
+        single = (await ask(server, "GET", f"/v1/models/{UNLOADED_MODEL}"))[2]
+        assert single.pop("architecture")["input_modalities"] == ["text"]
+        assert "tools" in single.pop("supported_parameters")
+        assert single == found[1]
         assert (await ask(server, "GET", "/v1/models/none"))[0] == 404
         shown = (await ask(server, "POST", "/api/show", {"model": f"{UNLOADED_MODEL}:latest"}))[2]
         assert shown["model_info"] == {"general.architecture": "dsdp", "general.basename": UNLOADED_MODEL}

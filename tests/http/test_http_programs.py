@@ -74,6 +74,8 @@ async def test_recorded_client_requests_succeed(testbed: LiveCluster, tmp_path: 
             ignored = None
             if '"cache_control"' in program["body"]:
                 ignored = "messages%5B0%5D.content%5B0%5D.cache_control"
+            if '"reasoning_effort"' in program["body"]:  # The model does not reason.
+                ignored = "reasoning_effort"
             assert headers["dsdp-ignored"] == ignored, program["program"]
 
 

@@ -67,9 +67,9 @@ def machines(tmp_path: Path) -> Iterator[HubMachines]:
         yield HubMachines(lan, tmp_path, stack)
 
 
-def start(machines: HubMachines, model: str) -> str:
+def start(machines: HubMachines, model: str, options: str = "") -> str:
     """Run only `dsdp up --model ORG/NAME` and `dsdp up TOKEN`, and return the API's URL."""
-    first = machines.type("one", f"dsdp up --model {model}")
+    first = machines.type("one", f"dsdp up --model {model} {options}")
     first.wait_for_output(f"downloading {model}, which takes .* left")
     line = first.wait_for_output(r"dsdp up dsdp-join-\S+", LOAD_TIMEOUT_S)
     first.wait_for_output("good for ")
@@ -110,7 +110,8 @@ def test_first_start_with_a_real_model(machines: HubMachines, tmp_path: Path) ->
     with contextlib.ExitStack() as stack:
         stack.callback(remove, [tmp_path / machine for machine in machines.lan.machines])
         machines.serve_hub(tmp_path / "hub", stack)
-        text, accepted = machines.ask("one", start(machines, LARGE), "smollm2-1.7b", TOKENS)
+        url = start(machines, LARGE, "--draft-model ngram")  # A drafter that the second machine clearly beats.
+        text, accepted = machines.ask("one", url, "smollm2-1.7b", TOKENS)
         assert "scatter" in text and accepted > TOKENS // 4
         assert "scatter" in machines.run("two", sys.executable, "-c", CLIENT_SCRIPT)
         status = json.loads(machines.run("two", *DSDP, "status", "--peer", "10.77.0.1:7171", "--json"))

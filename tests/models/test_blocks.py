@@ -151,7 +151,7 @@ def test_logits_match_target_only_decoding(tiny: TinyFactory, family: str, rows:
     )
 
 
-def test_only_pure_attention_models_export_state(tiny: TinyFactory) -> None:
+def test_hybrids_and_mixtures_export_state(tiny: TinyFactory) -> None:
     hybrid, (one, other) = target_of(tiny(DENSE).folder), (target_of(tiny("mixtral").folder) for _ in range(2))
     assert state_form(hybrid) is not None and hybrid.all_layers() is not None and one.all_layers() is not None
     prefill_in_chunks(one, "s", TEXT, 64)

@@ -36,7 +36,7 @@ def sentencepiece(folder, template=TEMPLATE, tags=TAGS, normalized=False, **sect
     flags = added[0] | {"special": False, "normalized": normalized}
     added += [flags | {"id": NEXT_ID + index, "content": tag} for index, tag in enumerate(tags)]
     write_tokenizer(folder, {"chat_template": template}, added_tokens=added, **sections)
-    (folder / "config.json").write_text(json.dumps(config_json()))
+    (folder / "config.json").write_text(json.dumps(config_json(vocab_size=NEXT_ID + len(tags))))
     return Vocabulary(str(folder))
 
 

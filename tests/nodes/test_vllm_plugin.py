@@ -598,7 +598,7 @@ def test_a_request_that_no_contract_can_hold_does_not_end_the_node(bad: dict[str
     assert (offer.vocabulary_size, offer.vocabulary_digest) == vocabulary()
     line = json.dumps({"slot": 0, "serial": 1, **vars_of(Request([1], 5)), **bad})
     service = service_of(offer)
-    assert service._begin(json.loads(line), None, None, 0.0) == [] and not service.sessions
+    assert service._begin(json.loads(line), None, 0.0) == [] and not service.sessions
 
 
 def vars_of(request: Request) -> dict[str, Any]:
