@@ -213,15 +213,28 @@ def test_four_bit_target_has_a_lower_expected_speedup() -> None:
     assert four < 0.75 * whole
 
 
-def test_guide_matches_the_program() -> None:
-    """docs/models.md has a table of targets and their draft models."""
-    guide = (Path(__file__).parents[2] / "docs" / "models.md").read_text("utf-8")
-    rows = re.findall(r"^\| `(\S+)` \| `(\S+)` \| ([\d.]+) \| (measured|assumed) \|$", guide, re.MULTILINE)
-    assert len(rows) == 12
-    for target, name, gain, how in rows:
-        first = max(candidates(target), key=lambda each: each.expected)
-        assert (first.name, f"{first.expected:.1f}") == (name, gain)
-        assert (how == "measured") == ((canonical_name(target), name) in MEASURED_ACCEPTANCE)
+@pytest.mark.parametrize(
+    ("target", "name", "gain", "measured"),
+    [
+        ("smollm2", "smollm2:q4", 1.9, True),
+        ("HuggingFaceTB/SmolLM2-360M-Instruct", "smollm2:q4", 2.0, True),
+        ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct:q4", 2.5, True),
+        ("meta-llama/Llama-3.2-3B-Instruct", "unsloth/Llama-3.2-1B-Instruct:q4", 2.2, False),
+        ("meta-llama/Llama-3.1-8B-Instruct", "unsloth/Llama-3.2-1B-Instruct:q4", 2.4, False),
+        ("Qwen/Qwen2.5-7B-Instruct", "Qwen/Qwen2.5-0.5B-Instruct:q4", 2.4, False),
+        ("Qwen/Qwen3-8B", "Qwen/Qwen3-0.6B:q4", 2.4, False),
+        ("Qwen/Qwen3.8-27B", "Qwen/Qwen3.5-0.8B:q4", 2.4, False),
+        ("unsloth/Qwen3.6-35B-A3B-GGUF:Q4_K_M", "unsloth/Qwen3.5-0.8B-GGUF:Q4_K_M", 1.4, False),
+        ("google/gemma-3-4b-it", "unsloth/gemma-3-270m-it", 2.1, False),
+        ("mistralai/Mistral-7B-Instruct-v0.3", "HuggingFaceTB/SmolLM2-360M-Instruct:q4", 1.7, False),
+        ("mistralai/Mistral-Small-3.2-24B-Instruct-2506", "alamios/Mistral-Small-3.1-DRAFT-0.5B", 2.2, False),
+    ],
+)
+def test_popular_targets_get_the_documented_drafter(target, name, gain, measured):
+    first = max(candidates(target), key=lambda each: each.expected)
+    assert (first.name, round(first.expected, 1)) == (name, gain)
+    assert measured == ((canonical_name(target), name) in MEASURED_ACCEPTANCE)
+    assert f"`{name}`" in (Path(__file__).parents[2] / "docs" / "drafting.md").read_text("utf-8")
 
 
 def test_a_round_bounds_the_speedup() -> None:

@@ -1,6 +1,6 @@
 """Chat templates for Ollama's files that have none, because Ollama formats their prompts in Go.
 
-They cover text, system messages and the reasoning controls. They have no tools, so requests with tools are refused.
+They cover text, system messages and the reasoning controls. They have no tool format.
 """
 
 from __future__ import annotations
