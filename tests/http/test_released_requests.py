@@ -58,6 +58,9 @@ JUSTIFIED = {
     "The value is no number, and 0.6.0 refused every number here": (
         r"\w+ (adaptive_target|min_keep|rep_pen_slope|repetition_decay|sampler_seed|skew|\w+_budget\w*) unsupported_\w+"
     ),
+    "A `tool_use` block outside an assistant message is no call that the model made": (
+        r"messages messages\[]\.content\[]\.type unsupported_value"
+    ),
     "The item is malformed, and 0.6.0 dropped its task or tool without saying so": (
         r"responses (include|input\[]\S+|tools\[]\S+|tool_choice\.tools\[]) (invalid_type|missing_required_parameter)"
     ),
