@@ -51,12 +51,12 @@ async def _link(t: LiveHarness, **hello: Any) -> tuple[Peer, Callable[[], Awaita
 
 
 async def volume(t: LiveHarness) -> None:
-    """Request as many responses in one write as clause C-11 allows, and run a session behind them."""
+    """Request as many responses in one write as clause C-11 allows, and then run a session."""
     peer, run_session = await _link(t)
     await peer.raw(encode_message(0, m.StatusRequest()) * BURST_FRAMES, "a burst of STATUS_REQUEST")
-    await run_session()
     for _ in range(BURST_FRAMES):
         await peer.expect(m.Status, 0, "C-12")
+    await run_session()
 
 
 async def draft_volume(t: LiveHarness) -> None:

@@ -7,7 +7,7 @@ from conformance.mutants.planted.errors import Edit, Planted
 
 def _bug(case_id: str, clause: str, description: str, *edits: Edit) -> tuple[str, Planted]:
     """Return (case id, bug) for a bug that violates ``clause``. Each edit gives file, old text and new text."""
-    name = case_id.partition("/")[2]
+    name = case_id.removeprefix("counters/").removeprefix("transitions/").replace("/", "-")
     return case_id, Planted(f"go-{name}", description, clause, name.partition("-")[0], edits)
 
 
@@ -49,8 +49,9 @@ WRITTEN_WITH_CASES = dict([
          Edit("protocol/connection.go", "\t\tc.requests++\n", "c.requests++\ncase *wire.Attached:\nc.pings = nil\n")),
     _bug("transitions/drafter-frame-limit-when-dialer-awaits-ready", "F-2", "raises the limit with its own READY",
          Edit("protocol/connection.go", "!c.peer.ready || c.own.hello == nil", "!c.own.ready")),
+    _bug("drafter/numbers-beyond-16-bits", "D-4", "truncates draft numbers to 16 bits",
+         Edit("protocol/drafts.go", "d.nodes[m.Ref-1] == nil", "d.nodes[uint16(m.Ref-1)] == nil")),
 ])  # fmt: skip
-WRITTEN_WITH_CASES["drafter/numbers-beyond-16-bits"] = WRITTEN_WITH_CASES["counters/drafter-ref-16-bits"]
 
 HELD_OUT = dict([
     _bug("counters/verifier-position-16-bits", "S-9", "counts generated tokens in 16 bits",
