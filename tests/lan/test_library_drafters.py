@@ -87,7 +87,8 @@ def test_library_drafts_as_well_as_a_node(language, tmp_path, monkeypatch):
             node.wait_for_output('"ready"')
             node.wait_for_output('"linked".*drafter')
             response = ask()
-            assert response["text"] == expected and response["accepted"] > 0
+            print(f"live: {response['accepted']} of {response['drafted']} drafts accepted")
+            assert response["text"] == expected
             node.interrupt()
 
         # A live session's counts depend on timing, so a sidecar takes the node's place and replays the responses.
