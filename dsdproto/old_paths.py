@@ -79,7 +79,6 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     },
     "dsdproto.policy.admission": {"GAIN": "SMOOTHING", "IDLE_AFTER": "IDLE_TIMEOUT_S"},
     "dsdproto.policy.shared_prefixes": {"KEPT": "RETENTION_S", "LONGEST": "MAX_INDEXED_TOKENS", "MOST": "MAX_BLOCKS"},
-    "dsdproto.policy.transfer": {"Transferring": "TransferPolicy"},
     "dsdproto.roles._external_verifier": {"EngineSeats": "ExternalVerifier"},
     "dsdproto.roles._pipeline_stages": {"GROUP": "GROUP_TIMER", "MOMENT": "MIN_TIMER_DELAY_S", "SHUNNED": "COOLDOWN_S"},
     "dsdproto.roles._pipeline_state": {"Part": "RemoteLayers"},
@@ -247,7 +246,6 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "MOST": "MAX_TRANSFERS",
         "PIECE": "MAX_QUEUED_BYTES",
     },
-    "dsdproto.state.names": {"Form": "KvFormat"},
     "dsdproto.wire.flat": {"LONGER": "ARGUMENT_DECODERS", "SHORTEST": "ARGUMENT_ENCODERS"},
     "dsdproto.wire.logprobs": {"UNITS": "COST_UNITS_PER_BIT"},
 }

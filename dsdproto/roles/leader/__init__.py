@@ -28,7 +28,9 @@ and mark a session that can continue with ``leader.mark_due``.
 ===================== ==========================================================================================
 """
 
+from dsdproto.policy._followers import FollowerPolicy
+from dsdproto.policy._migration import Placement
 from dsdproto.roles.leader.config import LeaderConfig
 from dsdproto.roles.leader.machine import Leader
 
-__all__ = ["Leader", "LeaderConfig"]
+__all__ = ["FollowerPolicy", "Leader", "LeaderConfig", "Placement"]
