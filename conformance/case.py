@@ -66,7 +66,8 @@ _EXTENSIONS: dict[str | Role | None, str] = {
     JOIN_COMMAND: "cluster", "ROLES": "roles", WELCOME: "guests", Role.VOTER: "quorum", Role.STAGE: "layers",
     "REMEMBERING": "remembering", "PREFILL": "prefill", "GUESSES": "guesses", "PLACEMENT": "placement",
     "ASSIST": "prefill", "RETENTION": "retention", "RESTORE": "prefill", "WEIGHTS": "weights", "PROBES": "probes",
-    "IMAGES": "images", "DISK": "disk", "CHECKPOINTS": "checkpoints",
+    "IMAGES": "images", "DISK": "disk", "CHECKPOINTS": "checkpoints", "ROLE_CHANGES": "reassignment",
+    "ENCODING": "encoding",
 }  # fmt: skip
 """The document that a need or a role belongs to, where that is not the core."""
 

@@ -45,6 +45,8 @@ _SECTIONS = {
     "images": "11.10",
     "disk": "14.15",
     "checkpoints": "14.16",
+    "reassignment": "5.7",
+    "encoding": "5.8",
     ADVICE: "15.4 17.7",
 }
 """The sections with clauses of each document in spec/; a test compares this with the files."""

@@ -26,5 +26,6 @@ def authorized(report: PeerReport, certified: Container[int] | None) -> PeerRepo
         keep_alive=report.keep_alive if Role.CLIENT in certified else (),
         head=report.head if Role.VERIFIER in certified else None,
         voter_stopped=report.voter_stopped if Role.VOTER in certified else None,
+        leaving=report.leaving,
         load=report.load if Role.LEADER in certified else None,
     )

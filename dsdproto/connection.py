@@ -78,6 +78,11 @@ class Side(Enum):
     ACCEPTOR = "acceptor"
 
 
+def _with_more_roles(hello: m.Hello, roles: Iterable[int]) -> m.Hello:
+    known = [role for role in roles if role in KNOWN_ROLES]
+    return replace(hello, roles=tuple(sorted({*hello.roles, *known})))
+
+
 class Connection:
     """The machine of one link.
 
@@ -122,6 +127,8 @@ class Connection:
         self._peer_id = peer_id
         self._certified = certified
         self._hello = hello
+        self._current_roles: tuple[int, ...] | None = None
+        """of the peer, if OFFERS has changed them. Both HELLOs collect every role that was ever declared (RL-2)"""
         self._me = Party()
         self._them = Party()
         self._out = bytearray()
@@ -268,6 +275,8 @@ class Connection:
             return self._too_long(channel, kind, "F-2", text)
         self._put(type_of(message), channel, payload)
         if not routine:
+            if kind is m.Offers and message.roles is not None:
+                self._hello = _with_more_roles(self._hello, message.roles)
             self._follow(channel, message, sender_is_me=True)
         return []
 
@@ -450,6 +459,10 @@ class Connection:
                 assert self.peer is not None
                 self._judge_certified(offer.role for offer in message.models)
                 self.peer = replace(self.peer, models=message.models)
+                if message.roles is not None:
+                    self._judge_certified(message.roles)
+                    self._current_roles = message.roles
+                    self.peer = _with_more_roles(self.peer, message.roles)
                 events.append(self._link_up())
             case m.PeerReport():
                 self._charge(now)
@@ -504,7 +517,8 @@ class Connection:
     def _link_up(self) -> LinkUp:
         assert self.peer is not None
         features = frozenset(self._agreed().features)
-        return LinkUp(self.link, self.peer, features, self.side is Side.DIALER, state=self.alpn == ALPN_STATE)
+        peer = self.peer if self._current_roles is None else replace(self.peer, roles=self._current_roles)
+        return LinkUp(self.link, peer, features, self.side is Side.DIALER, state=self.alpn == ALPN_STATE)
 
     def _send_hello(self) -> None:
         self._me.take(self._hello, 0)

@@ -47,6 +47,8 @@ class LinkUp:
     """a connection of the state plane (clause ST-13), which is for verifiers alone"""
     guest: bool = False
     """the peer has no certificate: it drafts for the sessions that name it, and for no others (clause G-4)"""
+    own: Hello | None = None
+    """what this side said in the handshake, if that may be out of date by now"""
 
 
 class DownCause(Enum):

@@ -153,6 +153,24 @@ class NodeMachine:
                 out += self.perform(role, machine.leave(within, now), now)
         return out
 
+    def declare_roles(self, roles: tuple[int, ...], now: float) -> list[Effect]:
+        """Change the roles of :attr:`hello`, ascending, and tell all peers (clause RL-1).
+
+        Add the machine of a new role afterwards. Links for which :func:`follows_role_changes` is false are closed.
+        """
+        self.hello = replace(self.hello, roles=roles)
+        remote = [up for up in self.links.values() if not (up.link in OTHER_END or up.state or up.guest)]
+        out = [Deliver(self.hello), *[self._announce(up, roles) for up in remote]]
+        for link, models in ((LOCAL_NEAR, self.hello.models), (LOCAL_FAR, ())):
+            out += self.handle(replace(self.links[link], peer=replace(self.hello, models=models)), now)
+        return out
+
+    def remove_role(self, role: Role, now: float) -> list[Effect]:
+        """Remove a role's machine, and end its channels with an error (clause RL-2)."""
+        del self.roles[role]
+        error = PeerError(ErrorCode.ROLE_UNSUPPORTED, "C-9", f"this node has given up the {role.name.lower()} role")
+        return self.perform(role, [Refuse(*key, error) for key, owner in self.owners.items() if owner is role], now)
+
     # ------------------------------------------------------------ routing
 
     def _drain(self, queue: deque[Event | _Told], now: float) -> list[Effect]:
@@ -190,6 +208,8 @@ class NodeMachine:
             elif isinstance(event, Unreached) or self._follow(event):
                 role = Role.VERIFIER if Role.VERIFIER in roles else None
             else:
+                if isinstance(event, LinkUp):
+                    out += self._catch_up(event)
                 for each, machine in roles.items():
                     self._route(each, machine.handle(event, now), queue, out)
             if role in roles:  # A role may have been given up while its timer was set.
@@ -328,9 +348,27 @@ class NodeMachine:
             if link == LOCAL_NEAR:
                 queue.append(replace(up, peer=self.hello))
             elif link != LOCAL_FAR and not up.state and not up.guest:
-                knows = Feature.LAYERS in up.features
-                offers = Offers(models=self.hello.models)
-                out.append(Send(link, 0, offers) if knows else CloseLink(link, "this node's models have changed"))
+                out.append(self._announce(up))
+
+    def _announce(self, up: LinkUp, roles: tuple[int, ...] | None = None) -> Effect:
+        """Tell a peer this node's models and new ``roles``, or else make it reconnect (clauses C-18, RL-1)."""
+        if roles is not None and not follows_role_changes(up):
+            return CloseLink(up.link, "this node is changing roles")
+        if Feature.LAYERS not in up.features:
+            return CloseLink(up.link, "this node's models have changed")
+        return Send(up.link, 0, Offers(models=self.hello.models, roles=roles))
+
+    def _catch_up(self, up: LinkUp) -> list[Effect]:
+        """Announce what has changed during a link's handshake."""
+        own, now = up.own, self.hello
+        if own is None or up.state or (own.roles, own.models) == (now.roles, now.models):
+            return []
+        return [self._announce(up, None if own.roles == now.roles else now.roles)]
+
+
+def follows_role_changes(up: LinkUp) -> bool:
+    """Return whether a link stays open when this node's roles change."""
+    return up.state or up.guest or (Feature.ROLE_CHANGES in up.features and Feature.LAYERS in up.features)
 
 
 def _as_guest(event: LinkUp) -> LinkUp:

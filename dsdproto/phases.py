@@ -65,6 +65,7 @@ FEATURE_FIELDS: dict[type, tuple[tuple[str, Feature], ...]] = {
         ("disk", Feature.DISK),
         ("branches", Feature.CHECKPOINTS),
     ),
+    m.Offers: (("roles", Feature.ROLE_CHANGES),),
     m.Fetch: (("checkpoint", Feature.CHECKPOINTS),),
     m.Rows: (("restore", Feature.RESTORE), ("coordinates", Feature.IMAGES)),
     m.Followed: (("token", Feature.AUDITS), ("margin", Feature.AUDITS)),

@@ -94,6 +94,8 @@ MAX_IMAGE_BYTES = 1 << 26
 """Total size of the rows of a contract's images."""
 IMAGE_CHUNK_BYTES = 1 << 15
 """Bytes of rows in one IMAGE_DATA."""
+MAX_IMAGE_FILE_BYTES = 32_000_000
+"""Size of a file that a peer is asked to encode."""
 FIRST_MANDATORY_PRIVATE_KEY = 64
 """Map keys 64 and above are for private use; the parity rule applies to them too."""
 
@@ -190,6 +192,9 @@ class MessageType(IntEnum):
     # on channels of the session, verify and commit planes
     IMAGE_REQUEST = 0xB8
     IMAGE_DATA = 0xBA
+    # weights plane
+    ENCODE_REQUEST = 0xBC
+    ENCODED = 0xBE
 
 
 RESERVED_TYPES = range(0x5C, 0x70)
@@ -255,6 +260,10 @@ class Feature(IntEnum):
     """Clients may let verifiers store their prefix on disk: ``disk`` of OPEN and ASSIGN."""
     CHECKPOINTS = 51
     """State of windows and recurrent layers: ``branches`` of OPEN and ASSIGN, ``checkpoint`` of FETCH."""
+    ROLE_CHANGES = 53
+    """A node's roles may change while a connection is open: ``roles`` of OFFERS."""
+    ENCODING = 55
+    """The sender encodes images for its peers, whether or not they name the feature: ENCODE_REQUEST, ENCODED."""
 
 
 class ModelState(IntEnum):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from dataclasses import replace
 from operator import attrgetter
 from typing import Any
 
@@ -16,11 +17,16 @@ from dsdproto.registry import GREASE_FEATURES, GREASE_TYPES, PRIVATE_TYPES, Feat
 from dsdproto.wire import cbor
 from dsdproto.wire.codec import decode_message, payload_item
 from dsdproto.wire.frames import Frame, encode_frame
-from dsdproto.wire.messages import Error, Goodbye, Hello, Ready
+from dsdproto.wire.messages import Error, Goodbye, Hello, Offers, Ready
 from dsdproto.wire.schema import MESSAGES, SPECS
 
 HANDSHAKE_MAX = 65536
 """Maximum payload of HELLO and READY, in bytes (clause F-2)."""
+
+
+def with_roles(hello: Hello, roles: tuple[int, ...] | None) -> Hello:
+    """Add the roles of an OFFERS. A role that was ever declared permits its channels (clause RL-2)."""
+    return replace(hello, roles=tuple(sorted({*hello.roles, *(roles or ())})))
 
 
 class ConnectionChecker:
@@ -79,6 +85,8 @@ class ConnectionChecker:
 
     def said(self, channel: int, message: Any, *, legal: bool = True) -> None:
         """Record a message sent by this side. Unless it is known to be legal, stop checking its channel."""
+        if isinstance(message, Offers) and self.hello is not None:
+            self.hello = with_roles(self.hello, message.roles)
         if legal:
             self._track_channel(channel, message, mine=True)
         else:
@@ -120,6 +128,8 @@ class ConnectionChecker:
         if handshake == self._ready and not isinstance(message, Error):
             self._record_violation("C-4" if not handshake else "C-2", f"{name_of(kind)} is out of order", frame)
         self._ready |= kind is Ready
+        if isinstance(message, Offers) and self.their is not None:
+            self.their = with_roles(self.their, message.roles)
         if kind is Ready and self.hello is not None and self.their is not None:
             self.agree()
         if kind in (Goodbye, Error) and channel == 0:

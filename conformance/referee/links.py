@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 from conformance.referee._channels import ObservedChannel
 from conformance.referee._mocks import MockAudit, connection_violations
-from conformance.referee.connection import ConnectionChecker
+from conformance.referee.connection import ConnectionChecker, with_roles
 from conformance.referee.history import (
     REORDER_WINDOW_S,
     Breach,
@@ -236,9 +236,9 @@ class Link:
         match event.message:
             case Hello() as hello:
                 event.by.hello = hello
-            case Offers(models=models):
+            case Offers(models=models, roles=roles):
                 if event.by.hello is not None:
-                    event.by.hello = replace(event.by.hello, models=models)  # clause C-18
+                    event.by.hello = replace(with_roles(event.by.hello, roles), models=models)  # clause C-18
             case Ready():
                 self.ready[event.by] = event.at
             case Ping() as ping:

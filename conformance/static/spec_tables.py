@@ -39,6 +39,7 @@ LATER = {
     **dict.fromkeys(("SEAT", "SEATED", "ROWS", "PASSED", "VACATE", "KEPT"), ()),
     **dict.fromkeys(("MANIFEST_REQUEST", "MANIFEST", "ManifestEntry", "RANGE_REQUEST", "RANGE"), ()),
     **dict.fromkeys(("Image", "IMAGE_REQUEST", "IMAGE_DATA"), ()),
+    **dict.fromkeys(("ENCODE_REQUEST", "ENCODED", "LayoutPart"), ()),
 }
 """Optional fields, and messages of features, that came after 0.1.0: who does not know them is right to ignore them, so
 no vector of `messages` has them. Their keys and types are none that a vector holds to be unknown."""

@@ -96,6 +96,11 @@ def _hello(hello: messages.Hello) -> None:
     ascending("features", hello.features)
 
 
+@_check(messages.Offers)
+def _offers(offers: messages.Offers) -> None:
+    ascending("roles", offers.roles or ())
+
+
 @_check(messages.ModelOffer)
 def _offer(offer: messages.ModelOffer) -> None:
     layers, digests = offer.layers, offer.digests

@@ -26,6 +26,7 @@ from dsdproto.registry import (
     MAX_GROUP,
     MAX_GUESSES,
     MAX_IMAGE_BYTES,
+    MAX_IMAGE_FILE_BYTES,
     MAX_IMAGE_ROWS,
     MAX_IMAGES,
     MAX_LAYERS,
@@ -212,6 +213,8 @@ class Offers:
     """What the sender drafts or verifies with now, in place of what its HELLO said (clause C-18)."""
 
     models: tuple[ModelOffer, ...] = array(1, ModelOffer, max_items=MAX_MODELS)
+    roles: tuple[int, ...] | None = uints(3, max=U16, max_items=16, default=None)
+    """its roles from now on; absent: unchanged (clause RL-1)"""
 
 
 @record
@@ -293,6 +296,8 @@ class LocalModel:
     reason: str | None = tstr(3, max=MAX_REASON, default=None)
     expires: int | None = uint(5, max=U64, default=None)
     """when the model is unloaded if it stays idle, in seconds since 1970"""
+    private: int | None = uint(7, max=1, default=None)
+    """1: the sender would not share its tokenizer (clause WT-2)"""
 
 
 @record
@@ -357,6 +362,8 @@ class PeerReport:
     voter_stopped: int | None = uint(11, max=1, default=None)
     """1: the sender's voter refuses all sessions, because it cannot store votes"""
     keep_alive: tuple[KeepAlive, ...] = array(13, KeepAlive, max_items=MAX_MODELS, default=())
+    leaving: int | None = uint(15, max=1, default=None)
+    """1: the sender is draining (clause PL-14)"""
 
 
 # ---------------------------------------------------------------- the session contract
@@ -996,6 +1003,42 @@ class Range:
     """The response to the oldest unanswered RANGE_REQUEST."""
 
     data: bytes = bstr(1, min=1, max=CHUNK_BYTES)
+
+
+@message(MessageType.ENCODE_REQUEST, plane="weights", senders=ANY)
+class EncodeRequest:
+    """Ask a peer to encode the image file that follows in RANGE messages (clause EN-2)."""
+
+    model: str = tstr(1, max=128)
+    vocabulary_digest: bytes = bstr(2, size=DIGEST_BYTES)
+    size: int = uint(3, min=1, max=MAX_IMAGE_FILE_BYTES)
+    detail: int | None = uint(4, max=2, default=None)
+    """0: low, 1: automatic, 2: high; absent: only the layouts are wanted"""
+
+
+@record
+class LayoutPart:
+    """Framing text, or a tile, of a picture's layout in a prompt."""
+
+    detail: int = uint(1, max=2)
+    text: str = tstr(2, max=MAX_TEXT)
+    height: int = uint(3, max=MAX_IMAGE_ROWS)
+    """0 for text"""
+    width: int = uint(4, max=MAX_IMAGE_ROWS)
+
+
+@message(MessageType.ENCODED, plane="weights", senders=ANY)
+class Encoded:
+    """The response to ENCODE_REQUEST. The rows of its images follow in RANGE messages."""
+
+    marker: str = tstr(1, max=MAX_TEXT)
+    """what the chat template writes for a picture"""
+    hidden: int = uint(2, min=1, max=U16)
+    layouts: tuple[LayoutPart, ...] = array(3, LayoutPart, max_items=512, default=())
+    prompt: tuple[int, ...] | None = tokens(5, max_items=MAX_PROMPT, default=None)
+    """the tokens that replace the marker"""
+    images: tuple[Image, ...] = array(7, Image, max_items=MAX_IMAGES, default=())
+    """with positions in those tokens"""
 
 
 # ---------------------------------------------------------------- image rows

@@ -197,6 +197,19 @@ def test_stalled_download_yields_to_the_next():
     assert [(type(each), each.channel) for each in receiver.taken()] == [(Refuse, 1), (Send, 3)]
 
 
+def test_slow_download_lasts_while_it_progresses():
+    receiver = ImageTransfer()
+    pictures = [image(number, 10 * number, side=2) for number in range(3)]
+    request(receiver, with_pictures(*pictures), 1)
+    receiver.advance(0.0)
+    for number, picture in enumerate(pictures, 1):
+        now = 0.9 * STALL_TIMEOUT_S * number
+        receiver.advance(now)
+        receiver.receive(Received(0, 1, ImageData(data=picture.data)), now)
+    (opening,) = receiver.advance(now)
+    assert rows_of(opening.message.contract) == b"".join(each.data for each in pictures)
+
+
 def test_link_memory_is_bounded():
     receiver = ImageTransfer()
     image_contract = with_pictures(replace(image(1), height=64, width=64, hidden=8192))

@@ -53,6 +53,8 @@ from dsdproto.wire.messages import Hello, Limits, Status, StatusRequest
 TARGET = "tm-1:v=4096,s=7"
 AGAIN_SECONDS = 0.3
 
+_UNSUPPORTED = {Feature.STATE, Feature.ROLES, Feature.PLACEMENT, Feature.WEIGHTS, Feature.ENCODING}
+
 
 class Node:
     """One live node: drives a NodeMachine, whose effects are the only thing that it does."""
@@ -74,9 +76,7 @@ class Node:
             instance=os.urandom(8),
             roles=tuple(sorted(int(role) for role in roles)),
             cluster=cluster_of(identity["authority"]),
-            features=tuple(
-                sorted(map(int, set(Feature) - {Feature.STATE, Feature.ROLES, Feature.PLACEMENT, Feature.WEIGHTS}))
-            ),
+            features=tuple(sorted(map(int, set(Feature) - _UNSUPPORTED))),
             limits=Limits(max_payload=1 << 20, max_channels=64, heartbeat_ms=config.get("heartbeat_ms", 1000)),
             models=tuple(offers.values()),
             nonce=os.urandom(16),

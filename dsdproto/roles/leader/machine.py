@@ -458,6 +458,8 @@ class Leader(OldNames):
 
     def _close(self, session: Session, now: float) -> None:
         """End a session early, as its client's CLOSE requests (clauses S-15, Q-38)."""
+        if session.client is not None and session.client[0] != LOCAL_FAR:
+            self.continuations.closed(session.client[0], session.contract, now)
         if session.ballot is None or not session.opened:
             ending.end(self, session, Finish.CLOSED)
         elif session.finish is None:

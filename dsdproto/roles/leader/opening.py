@@ -28,7 +28,8 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     contract = message.contract
     if key in leader.seats:
         raise PeerError(ErrorCode.SESSION_EXISTS, "S-1", "this channel holds a session already")
-    if leader.leaves:
+    # This node's own client opens sessions only for the requests that it has accepted.
+    if leader.leaves and key[0] != LOCAL_FAR and not leader.continuations.includes(key[0], contract, now):
         raise PeerError(ErrorCode.OVERLOADED, "L-2", "this leader is shutting down and accepts no new sessions")
     if text := _overload(leader, key[0]):
         raise PeerError(ErrorCode.OVERLOADED, "L-2", text, retry=leader.turnover.come_back(now, len(leader.sessions)))

@@ -13,6 +13,7 @@ from dsdproto._scheduler.migration import Move
 from dsdproto._scheduler.planner import DraftPlanner, find_planner
 from dsdproto.effects import Deliver, Key, Speaker
 from dsdproto.errors import PeerError
+from dsdproto.policy._continuations import Continuations
 from dsdproto.policy.admission import Turnover
 from dsdproto.policy.shared_prefixes import SharedPrefixes
 from dsdproto.prefix import PrefixChain
@@ -121,6 +122,7 @@ class LeaderState(Speaker):
     """total seconds of those prefills"""
     leaves: bool = False
     """whether this node is draining: running sessions finish, and new ones are refused"""
+    continuations: Continuations = field(default_factory=Continuations, init=False)
     preferred: tuple[bytes, ...] = ()
     """node ids of the verifiers to schedule by measurement; others get a session only if none of these can take it"""
     due: dict[bytes, Session] = field(default_factory=dict)

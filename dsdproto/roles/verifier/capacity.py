@@ -50,6 +50,8 @@ class CapacityAnnouncer:
             report = self._capacity(load, now)
             self._last_report = self._last_report or report
             effects.append(Send(event.link, 0, report))
+        else:
+            self.leaders.discard(event.link)
 
     def tell(self, load: tuple[int, int], now: float, effects: list[Effect], at_once: bool = False) -> None:
         """Send CAPACITY to every leader if the load has changed since the last report, or if ``at_once``."""

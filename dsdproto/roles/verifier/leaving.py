@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dsdproto.effects import Key, Refuse
+from dsdproto.effects import LOCAL_FAR, Key, Refuse
 from dsdproto.errors import PeerError
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.verifier.state import VerifierState
@@ -22,6 +22,8 @@ def released(verifier: VerifierState, key: Key, now: float) -> None:
     # Count only sessions that generated tokens for a user: not standby copies, audits or speed tests.
     if session.grown and key not in verifier.followers.all and key != verifier.probe.key:
         verifier.queue.ended(session, now)
+        if key[0] != LOCAL_FAR:
+            verifier.continuations.closed(key[0], session.contract, now)
     verifier.tiers.released(session, now)
 
 

@@ -39,7 +39,8 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     parameters = check_parameters(assign.contract, verifier.config.offer)
     check_notary(assign, verifier.config.notary)  # A session that requests a receipt needs a signer.
     count = verifier.served
-    if verifier.announcer.leaves is not None:
+    is_new_work = key[0] != LOCAL_FAR and not verifier.continuations.includes(key[0], assign.contract, now)
+    if verifier.announcer.leaves is not None and is_new_work:
         raise PeerError(ErrorCode.OVERLOADED, "V-9", "this verifier is shutting down and accepts no new sessions")
     if count >= verifier.config.max_sessions + verifier.config.max_waiting:
         text = f"cannot accept more than {count} sessions, which is this verifier's limit"

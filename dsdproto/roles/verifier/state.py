@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from dsdproto.effects import Key, Speaker
 from dsdproto.policy._batch_delay import BatchDelay
+from dsdproto.policy._continuations import Continuations
 from dsdproto.policy._prefill_chunking import ChunkSizer
 from dsdproto.policy.admission import Admission
 from dsdproto.policy.batching import Batching
@@ -44,6 +45,7 @@ class VerifierState(Speaker):
     """standby copies and audits of sessions that other verifiers serve"""
     announcer: CapacityAnnouncer = field(default_factory=CapacityAnnouncer)
     """reports this verifier's load to leaders"""
+    continuations: Continuations = field(default_factory=Continuations, init=False)
     exchange: Exchange = field(init=False)
     """KV cache uploads to and downloads from other verifiers"""
     requests: list[Session] = field(default_factory=list)

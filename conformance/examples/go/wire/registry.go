@@ -48,6 +48,8 @@ const (
 	FeatureImages      uint64 = 47
 	FeatureDisk        uint64 = 49
 	FeatureCheckpoints uint64 = 51
+	FeatureRoleChanges uint64 = 53
+	FeatureEncoding    uint64 = 55
 )
 
 // Verification methods (20.6).
@@ -241,6 +243,14 @@ type KeepAlive struct {
 	Seconds uint64 `dsdp:"3,0..4294967295"`
 }
 
+// LayoutPart is the record of that name.
+type LayoutPart struct {
+	Detail uint64 `dsdp:"1,0..2"`
+	Text   string `dsdp:"2,0..512"`
+	Height uint64 `dsdp:"3,0..4096"`
+	Width  uint64 `dsdp:"4,0..4096"`
+}
+
 // LeaderLoad is the record of that name.
 type LeaderLoad struct {
 	Drafters  []ModelName `dsdp:"1,0..16,optional"`
@@ -261,6 +271,7 @@ type LocalModel struct {
 	State   uint64  `dsdp:"2,0..65535"`
 	Reason  *string `dsdp:"3,0..256,optional"`
 	Expires *uint64 `dsdp:"5,0..18446744073709551615,optional"`
+	Private *uint64 `dsdp:"7,0..1,optional"`
 }
 
 // ManifestEntry is the record of that name.
@@ -451,6 +462,7 @@ type Revoked struct {
 // Offers is the message OFFERS.
 type Offers struct {
 	Models []ModelOffer `dsdp:"1,0..16"`
+	Roles  []uint64     `dsdp:"3,0..16,0..65535,optional"`
 }
 
 // PeerReport is the message PEER_REPORT.
@@ -462,6 +474,7 @@ type PeerReport struct {
 	Load         *LeaderLoad `dsdp:"9,0..0,optional"`
 	VoterStopped *uint64     `dsdp:"11,0..1,optional"`
 	KeepAlive    []KeepAlive `dsdp:"13,0..16,optional"`
+	Leaving      *uint64     `dsdp:"15,0..1,optional"`
 }
 
 // Open is the message OPEN.
@@ -804,6 +817,23 @@ type Range struct {
 	Data []byte `dsdp:"1,1..524288"`
 }
 
+// EncodeRequest is the message ENCODE_REQUEST.
+type EncodeRequest struct {
+	Model            string  `dsdp:"1,0..128"`
+	VocabularyDigest []byte  `dsdp:"2,32..32"`
+	Size             uint64  `dsdp:"3,1..32000000"`
+	Detail           *uint64 `dsdp:"4,0..2,optional"`
+}
+
+// Encoded is the message ENCODED.
+type Encoded struct {
+	Marker  string       `dsdp:"1,0..512"`
+	Hidden  uint64       `dsdp:"2,1..65535"`
+	Layouts []LayoutPart `dsdp:"3,0..512,optional"`
+	Prompt  Tokens       `dsdp:"5,0..262144,optional"`
+	Images  []Image      `dsdp:"7,0..64,optional"`
+}
+
 // ImageRequest is the message IMAGE_REQUEST.
 type ImageRequest struct {
 	Digest []byte `dsdp:"1,32..32"`
@@ -950,6 +980,10 @@ var Messages = map[byte]*Info{
 		Senders: everyone, Receivers: []Role{}, sample: RangeRequest{}},
 	0xb6: {Type: 0xb6, Name: "RANGE", Plane: "weights", Opens: false,
 		Senders: everyone, Receivers: []Role{}, sample: Range{}},
+	0xbc: {Type: 0xbc, Name: "ENCODE_REQUEST", Plane: "weights", Opens: false,
+		Senders: everyone, Receivers: []Role{}, sample: EncodeRequest{}},
+	0xbe: {Type: 0xbe, Name: "ENCODED", Plane: "weights", Opens: false,
+		Senders: everyone, Receivers: []Role{}, sample: Encoded{}},
 	0xb8: {Type: 0xb8, Name: "IMAGE_REQUEST", Plane: "images", Opens: false,
 		Senders: []Role{RoleLeader, RoleVerifier, RoleVoter}, Receivers: []Role{}, sample: ImageRequest{}},
 	0xba: {Type: 0xba, Name: "IMAGE_DATA", Plane: "images", Opens: false,

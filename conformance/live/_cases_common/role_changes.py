@@ -1,0 +1,56 @@
+"""Cases for section 5.7: a peer takes and gives up roles on an open connection."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from conformance.live import hands as mocks
+from conformance.live.cases_leader import leader_case
+from conformance.live.cases_leader import solo as solo_session
+from conformance.live.cases_leader import whole as run_stream
+from conformance.live.streams import open_stream
+from conformance.live.testee import LiveTestee as LiveHarness
+from dsdproto.registry import ErrorCode, Feature, Role
+from dsdproto.wire.messages import Offers
+
+FEATURES = (int(Feature.LAYERS), int(Feature.ROLE_CHANGES))
+role_case = partial(leader_case, needs=("ROLE_CHANGES", "LAYERS"), extension="reassignment", since="draft-8")
+
+
+@role_case("role-added", "A drafter that becomes a verifier gets sessions on the same connection", "RL-1", "RL-2")
+async def role_added(t: LiveHarness) -> None:
+    model = t.own_model()
+    peer = await t.connect(Role.DRAFTER, features=FEATURES)
+    await peer.send(Offers(models=(model.offer(),), roles=(int(Role.VERIFIER),)))
+    t.nursery.start_soon(mocks.VerifierHand(t, peer, model).serve)
+    await peer.alive("RL-1")
+    await run_stream(t, solo_session(t))
+
+
+@role_case("role-removed", "A peer that gives up the verifier role gets no further session", "RL-1")
+async def role_removed(t: LiveHarness) -> None:
+    verifier = await mocks.verifier(t, t.own_model(), connect={"features": FEATURES})
+    await verifier.peer.send(Offers(models=(t.own_model().offer(),), roles=(int(Role.DRAFTER),)))
+    await verifier.peer.alive("RL-1")
+    stream = await open_stream(t, solo_session(t))
+    await stream.peer.refused(stream.channel, "RL-1", ErrorCode.MODEL_UNAVAILABLE, ErrorCode.VOCABULARY_MISMATCH)
+
+
+@role_case("client-added", "A peer that becomes a client may open sessions", "RL-2")
+async def client_added(t: LiveHarness) -> None:
+    await mocks.verifier(t, t.own_model())
+    peer = await t.connect(Role.DRAFTER, features=FEATURES)
+    await peer.send(Offers(models=(), roles=(int(Role.CLIENT),)))
+    await run_stream(t, solo_session(t), peer=peer)
+
+
+@role_case(
+    "role-added-beyond-certificate",
+    "A drafter's certificate cannot take another role later",
+    "RL-1",
+    needs=("ROLE_CHANGES", "LAYERS", "ROLES"),
+)
+async def uncertified_role(t: LiveHarness) -> None:
+    peer = await t.connect(Role.DRAFTER, identity=t.site.dial.authority.limited("drafter"), features=FEATURES)
+    await peer.send(Offers(models=(), roles=(int(Role.CLIENT),)), wild=True)
+    await peer.refused(0, "RL-1", ErrorCode.ROLE_UNSUPPORTED)
