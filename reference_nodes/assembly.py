@@ -156,6 +156,8 @@ def features_of(config: NodeConfig, loaded: Iterable[Any]) -> tuple[int, ...]:
     """Those that a node with these models can keep, as HELLO has them."""
     need_certificates = {Feature.RECEIPTS, Feature.ROLES, Feature.WEIGHTS}
     features = set(Feature) - (set() if config.identity else need_certificates)
+    if not (config.encodes_images and config.identity):
+        features.remove(Feature.ENCODING)
     if any(isinstance(each, LoadedTarget) and not takes_trees(each.backend) for each in loaded):
         features.remove(Feature.TREES)
     return tuple(sorted(int(feature) for feature in features))

@@ -319,6 +319,8 @@ async def _open_elsewhere(node: Node, session: Session, patience: float) -> None
 
 
 async def _open_at(node: Node, session: Session, link: int) -> None:
+    up = node.host.machine.links.get(link)
+    session.leader = up and up.peer.node_id
     await node.host.call(lambda machine, now: _open(machine, session.client, link, now))
 
 

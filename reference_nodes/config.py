@@ -114,6 +114,8 @@ class NodeConfig:
     """seconds of cache retention that its owner's sessions ask for at least"""
     allows_disk: bool = False
     """whether its owner's sessions let verifiers store their prefix on disk (clause DK-1)"""
+    encodes_images: bool = field(default=False, kw_only=True)
+    """whether it offers to encode images for its peers; ``dsdp up`` and ``dsdp serve`` set this"""
 
     @property
     def heartbeat(self) -> int:

@@ -264,6 +264,7 @@ def _report(node: Node) -> PeerReport:
     """Return what the node has to report to its peers now (clause PL-1)."""
     leader = node.host.machine.roles.get(Role.LEADER)
     report = own_report(node.address, node.links_to(), node.asks, node.verifiers, leader, node.placement)
+    report = replace(report, leaving=1) if node.requests.draining else report
     return replace(report, voter_stopped=1) if VOTER_STOPPED in node.problems else report
 
 

@@ -21,6 +21,7 @@ from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Hello, NodeReport
 from reference_nodes._drafter_status import UsesDraftServer
 from reference_nodes._problems import Problem, disk_is_full
+from reference_nodes._requests import AcceptedRequests
 from reference_nodes.config import NodeConfig
 from reference_nodes.network._guests import GuestLinks
 from reference_nodes.network._peer_reports import PeerReports
@@ -32,6 +33,7 @@ from reference_nodes.runtime.host import Host
 from reference_nodes.sessions import NoLeader, SessionBook
 from reference_nodes.votes.journal_sqlite import SqliteJournal
 
+STARTUP_S = 8.0
 RTT_TIE_TOLERANCE = (1.25, 0.005)
 """(factor, seconds): a peer ties with the nearest if its round trip is at most factor * the nearest's + seconds."""
 
@@ -61,6 +63,7 @@ class Node:
         self.hello = hello
         self.host = host
         self.book = book
+        self.requests = AcceptedRequests()
         self.since = trio.current_time()
         self.identity = config.identity
         """replaced when the certificate is renewed"""
@@ -105,6 +108,10 @@ class Node:
             problems["draft-server-failing"] = Problem(text, "Check the server. Later responses try it again.")
         return problems
 
+    def is_starting(self) -> bool:
+        """Return whether this is a ``dsdp up`` node that may not know all of its cluster's machines and models yet."""
+        return self.config.upkept and trio.current_time() < self.since + STARTUP_S
+
     @property
     def verifiers(self) -> list[Verifier]:
         """One verifier per loaded target model, oldest first."""
@@ -147,10 +154,10 @@ class Node:
         """Return :meth:`links_to` sorted by round-trip time, draining leaders last. Near ties keep their order."""
         links = self.links_to(*roles)
         near = (
-            RTT_TIE_TOLERANCE[0] * min((link.distance for link in links if not self._is_draining(link)), default=0.0)
+            RTT_TIE_TOLERANCE[0] * min((link.distance for link in links if not self.is_draining(link)), default=0.0)
             + RTT_TIE_TOLERANCE[1]
         )
-        return sorted(links, key=lambda link: (self._is_draining(link), max(link.distance, near)))
+        return sorted(links, key=lambda link: (self.is_draining(link), max(link.distance, near)))
 
     def link_to(self, node_id: bytes) -> int | None:
         """Return the number of the live link to a node, or None. For this node's own ID, return the local link's."""
@@ -174,7 +181,7 @@ class Node:
         """
         roles = {Role.LEADER, Role.VOTER} if voting else {Role.LEADER}
         own = self.host.machine.roles.get(Role.LEADER)
-        may_use_local = leader is not None or not (isinstance(own, Leader) and own.leaves)
+        may_use_local = leader is not None or len(self.requests) > 0 or not (isinstance(own, Leader) and own.leaves)
         if roles <= self.host.machine.roles.keys() and leader in (None, self.node_id) and may_use_local:
             return LOCAL_NEAR  # the in-process link to this node's own leader
         with trio.move_on_after(wait):
@@ -207,10 +214,11 @@ class Node:
                 return LOCAL_NEAR
             await self.peers.wait_for_change()
 
-    def _is_draining(self, link: Link) -> bool:
-        """Return whether the link's leader has announced that it is draining."""
+    def is_draining(self, link: Link) -> bool:
+        """Return whether the link's peer has announced that it is draining."""
         capacity = self.host.machine.capacities.get((link.number, Role.LEADER))
-        return capacity is not None and capacity.leaving_ms is not None
+        report = self.reports.of(link)
+        return (capacity is not None and capacity.leaving_ms is not None) or bool(report and report.leaving)
 
 
 def _named(features: Collection[Feature]) -> str:

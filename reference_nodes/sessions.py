@@ -86,6 +86,8 @@ class Session:
     def __init__(self, client: Client, elsewhere: bool = False, reopened: bool = False) -> None:
         self.client = client
         self.reopened = reopened
+        self.leader: bytes | None = None
+        """the node id of the leader at which it was last opened"""
         self.cut: Failed | None = None
         """the connection error of an unreplicated stream, until :meth:`go_on` resumes it"""
         self.silent_since: float | None = None

@@ -5,8 +5,8 @@ metadata: {name: any}
 spec:
   template:
     spec:
-      # A drain takes a minute at most.
-      terminationGracePeriodSeconds: 75
+      # Keep this above the drain's --timeout below.
+      terminationGracePeriodSeconds: 615
       automountServiceAccountToken: false
       # The services' names would become variables that begin with DSDP_, like the program's own.
       enableServiceLinks: false
@@ -35,6 +35,6 @@ spec:
           # The kernel would accept a mere connection for a node that hangs, so the node has to answer.
           livenessProbe: {httpGet: {port: link, path: /dsdp/alive}, timeoutSeconds: 5, failureThreshold: 6}
           # The signal alone would cut off what nobody can take over: a leader's answers, the last verifier's sessions.
-          lifecycle: {preStop: {exec: {command: [dsdp, drain]}}}
+          lifecycle: {preStop: {exec: {command: [dsdp, drain, --timeout, "600"]}}}
       volumes:
         - {name: tmp, emptyDir: {}}

@@ -14,7 +14,7 @@ from dsdpsystem._files import changed
 log = logging.getLogger("dsdp.models")
 
 _unsaved: dict[tuple[Path, str], list[Any]] = {}
-"""The entries that could not be written, by cache file and name."""
+"""The entries that are not on disk, by cache file and name."""
 
 
 def read_record(path: Path) -> dict[str, Any]:
@@ -55,6 +55,10 @@ class DigestEntry:
             return str(entry[2])  # earlier versions did not store the last number
         return ""
 
+    def keep_in_memory(self, value: str) -> None:
+        """Cache `value` for this process only."""
+        _unsaved[self._store, self._name] = [self.size, self._mtime_ns, value, self._change_time]
+
     def keep(self, value: str) -> None:
         """Cache `value`. If the cache cannot be written, only this process remembers it."""
         if self.recall() == value:
@@ -66,5 +70,5 @@ class DigestEntry:
             note(self._store, entries)
             _unsaved.pop((self._store, self._name), None)
         except OSError as error:
-            _unsaved[self._store, self._name] = entries[self._name]
+            self.keep_in_memory(value)
             log.warning("cannot write %s (%s), so the next start reads %s again", self._store, error, self._name)

@@ -353,7 +353,10 @@ def _vagueness(unused: StatusView) -> int:
 
 def tokenizer_advice(model: str) -> str:
     """Return what to do on a machine that lacks the tokenizer of a model which another node serves."""
-    return f"Copy the model's .gguf file or folder here under the name {model}, and run `dsdp pull PATH`."
+    return (
+        f"Copy the model's .gguf file or folder here under the name {model}, and run `dsdp pull PATH`. "
+        "Or start the machine that has it with `dsdp up --share-weights on`."
+    )
 
 
 def share_text(share: float) -> str:

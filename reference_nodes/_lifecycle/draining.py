@@ -1,21 +1,32 @@
-"""Drain a node before shutdown: hand off its sessions, then disconnect (SPEC.md, clause C-15)."""
+"""Drain a node before shutdown: refuse new work, and finish or hand off the rest (SPEC.md, clause C-15)."""
 
 from __future__ import annotations
 
 import signal
 from collections.abc import AsyncIterator, Callable
+from math import inf
 
 import trio
 
 from dsdproto.effects import LOCAL_FAR
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
+from dsdproto.roles.stage import Stage
 from dsdpsystem._processes import SHUTDOWN_SIGNALS
+from reference_nodes._local.drain_files import DrainReport
 from reference_nodes.running import Node
 
 LEAVE_SECONDS = 60.0
-"""Seconds that sessions have to move to another node or finish."""
+"""Seconds that sessions have to move to another node after Ctrl-C."""
+STALL_TIMEOUT_S = 120.0
+"""Seconds without progress in any session after which a drain ends."""
+PREPARATION_TIMEOUT_S = 900.0
+"""The same while a request has no session, because it waits for a model, an encoder or embeddings."""
+STAGE_IDLE_S = 10.0
+MAX_ANNOUNCED_S = 30 * 86_400.0
+"""What peers are told of a drain without a deadline. CAPACITY can hold 49 days."""
 POLL_INTERVAL_S = 0.05
+REPORT_INTERVAL_S = 0.5
 DRAIN = getattr(signal, "SIGUSR1", None)
 """Signal to drain all sessions, including those that no other node can take over. None if the OS lacks it."""
 SIGNALS = tuple(number for number in (*SHUTDOWN_SIGNALS, DRAIN) if number is not None)
@@ -40,9 +51,9 @@ def count_led_sessions(node: Node) -> int:
 
 
 def is_leaving(node: Node) -> bool:
-    """Return whether this node is a leader that has stopped accepting sessions."""
+    """Return whether this node has stopped accepting requests or sessions."""
     machine = node.host.machine.roles.get(Role.LEADER)
-    return isinstance(machine, Leader) and machine.leaves
+    return node.requests.draining or (isinstance(machine, Leader) and machine.leaves)
 
 
 def replaceable(node: Node) -> bool:
@@ -56,45 +67,120 @@ def replaceable(node: Node) -> bool:
     return bool(own & names)
 
 
-async def leave(node: Node, within: float = LEAVE_SECONDS, *, finish: bool = True) -> int:
-    """Stop accepting sessions and wait until other nodes have taken over the active ones. Return how many remain.
+def unfinished_work(node: Node) -> DrainReport:
+    """Return what would be interrupted if the node stopped now."""
+    led_for_others = count_led_sessions(node) - len(node.book.sessions)
+    sessions = led_for_others + count_verified_sessions(node) + _is_stage_in_use(node)
+    return DrainReport(len(node.requests) or len(node.book.sessions), sessions)
 
-    :param within: timeout in seconds.
-    :param finish: also wait for sessions that cannot be handed off and would end with this node.
+
+def _is_stage_in_use(node: Node) -> bool:
+    """A stage sees no sessions. It relies on its head's report, or else on when it last computed."""
+    stage = node.host.machine.roles.get(Role.STAGE)
+    if not isinstance(stage, Stage) or stage.tenant is None:
+        return False
+    link = node.peers.links.get(stage.tenant.key[0])
+    report = node.reports.of(link) if link else None
+    has_computed = node.host.machine.idle_seconds(trio.current_time()) < STAGE_IDLE_S
+    return has_computed or bool(report and report.node and report.node.busy)
+
+
+def _expects_continuation(node: Node) -> bool:
+    """Return whether another node's response may be between two of its sessions."""
+    leader = node.host.machine.roles.get(Role.LEADER)
+    times = [each.continuations.until for each in node.verifiers]
+    times += [leader.continuations.until] if isinstance(leader, Leader) else []
+    return trio.current_time() < max(times, default=-inf)
+
+
+def _progress(node: Node) -> object:
+    """Return a value that changes whenever a session advances, even within its prompt."""
+    leader = node.host.machine.roles.get(Role.LEADER)
+    led = leader.sessions.values() if isinstance(leader, Leader) else ()
+    return (
+        [(each.chain.position, each.verifier and each.verifier.heard) for each in led],
+        [(each.client.chain.position, each.waiting) for each in node.book.sessions.values()],
+        [each.counters.forwards for each in node.verifiers],
+        Role.STAGE in node.host.machine.roles and node.host.messages,
+        len(node.requests),
+    )
+
+
+async def leave(node: Node, within: float = LEAVE_SECONDS, *, finish: bool = True) -> int:
+    """Refuse new work, and wait while the accepted work makes progress. Return how many requests and sessions remain.
+
+    :param within: deadline in seconds; may be infinite.
+    :param finish: also wait for work that cannot be handed off and would end with this node.
     """
 
     def remaining() -> int:
-        return count_verified_sessions(node) + (count_led_sessions(node) if finish else 0)
+        return sum(unfinished_work(node)) if finish else count_verified_sessions(node)
 
-    await node.host.call(lambda machine, now: machine.leave(within, now))
+    async def announce() -> None:
+        await node.host.call(lambda machine, now: machine.leave(min(within, MAX_ANNOUNCED_S), now))
+
+    node.requests.draining = True
+    node.reports.publish()
+    hello = node.hello
+    await announce()
+    progress = _progress(node)
+    progressed_at = trio.current_time()
     with trio.move_on_after(within):
-        while remaining():
+        while remaining() or (finish and _expects_continuation(node)):
+            if node.hello is not hello:  # An accepted request has loaded a model.
+                hello = node.hello
+                await announce()
+            if _progress(node) != progress:
+                progress = _progress(node)
+                progressed_at = trio.current_time()
+            is_preparing = len(node.requests) > len(node.book.sessions)
+            if trio.current_time() - progressed_at > (PREPARATION_TIMEOUT_S if is_preparing else STALL_TIMEOUT_S):
+                break
             await trio.sleep(POLL_INTERVAL_S)
     return remaining()
 
 
 async def wait_for_shutdown(
-    signals: AsyncIterator[int], running: Callable[[], Node | None], say: Callable[[str], None]
+    signals: AsyncIterator[int],
+    running: Callable[[], Node | None],
+    say: Callable[[str], None],
+    report: Callable[[DrainReport], None] = lambda report: None,
 ) -> None:
-    """Return when the process should exit: after a signal, once the node has drained, or at once on a second signal.
+    """Return when the process should exit: after a signal, once the node has drained, or at once on a further Ctrl-C.
 
     :param signals: yields :data:`SIGNALS` and :data:`REQUESTED` as they arrive.
+    :param report: called with the unfinished work whenever it changes, and last with what is lost.
     """
     finish = await anext(signals) in (DRAIN, REQUESTED)
     node = running()
     if node is None:
+        report(DrainReport())
         return
-    count = count_verified_sessions(node) + (count_led_sessions(node) if finish else 0)
+    count = sum(unfinished_work(node)) if finish else count_verified_sessions(node)
     if not finish and not (count and replaceable(node)):
         return
     if count:
         say(f"leaving: waiting for {count} session(s) to move or finish; a second signal (Ctrl-C) stops the node now")
 
     async def stop_on_second_signal() -> None:
-        await anext(signals)
+        while await anext(signals) in (DRAIN, REQUESTED):
+            continue
         nursery.cancel_scope.cancel()
+
+    async def report_changes() -> None:
+        """Keep the report current, because a node that is killed cannot write a last one."""
+        reported = None
+        while True:
+            if (work := unfinished_work(node)) != reported:
+                reported = work
+                report(work)
+            await trio.sleep(REPORT_INTERVAL_S)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(stop_on_second_signal)
-        await leave(node, finish=finish)
+        nursery.start_soon(report_changes)
+        await leave(node, inf if finish else LEAVE_SECONDS, finish=finish)
         nursery.cancel_scope.cancel()
+    report(lost := unfinished_work(node))
+    if any(lost):
+        say(f"warning: {lost}")

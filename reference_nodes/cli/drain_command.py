@@ -6,18 +6,21 @@ import argparse
 import json
 import os
 import time
+from math import inf
 from pathlib import Path
 from typing import Any
 
 import trio
 
+from reference_nodes._local.drain_files import read_report, write_request
 from reference_nodes.cli.commands import COMMANDS
-from reference_nodes.cli.options import add_command, add_json, add_node, home_of
+from reference_nodes.cli.options import add_command, add_json, add_node, count, home_of
 from reference_nodes.cli.output import say
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.errors import NodeError
 
 POLL_INTERVAL_S = 0.1
+MAX_TIMEOUT_S = 86_400
 TAKEN_WITHIN = 1.0
 """Seconds to wait for the node to pick up the request file, before a signal is sent instead."""
 
@@ -34,10 +37,19 @@ def add(parsers: Any) -> None:
         "drain",
         run,
         COMMANDS["drain"],
-        "Stop this machine's node (`dsdp up` or `dsdp serve`) gracefully. It stops accepting sessions, hands off "
-        "those that it verifies to other machines with the same model, finishes the rest, and exits within a minute. "
-        "Ctrl-C also hands off sessions, but does not wait for the rest.",
-        "dsdp drain\ndsdp drain && sudo reboot\ndsdp drain --name second       one of several nodes on this machine",
+        "Stop this machine's node (`dsdp up` or `dsdp serve`) gracefully. It refuses new requests, hands off the "
+        "sessions that it verifies to other machines with the same model, and waits for the rest while they make "
+        "progress. The command fails if any were cut off. Ctrl-C at the node also hands off sessions, but does not "
+        "wait for the rest.",
+        "dsdp drain\ndsdp drain && sudo reboot\ndsdp drain --timeout 600\n"
+        "dsdp drain --name second       one of several nodes on this machine",
+    )
+    parser.add_argument(
+        "--timeout",
+        type=count(0, MAX_TIMEOUT_S),
+        default=inf,
+        metavar="SECONDS",
+        help="end unfinished responses with an error after this time (default: no deadline)",
     )
     add_node(parser)
     add_json(parser)
@@ -47,15 +59,17 @@ def run(args: argparse.Namespace) -> int:
     return run_trio(_drain, args)
 
 
-async def _request_drain(directory: Path, process: int) -> None:
+async def _request_drain(directory: Path, process: int, timeout_s: float) -> None:
     """Request a drain through a file. Fall back to a signal, which is all that nodes up to version 0.3.0 support.
 
-    The node must never get both, because a second request stops it immediately.
+    The node must never get both, because a second request stops versions up to 0.7.0 immediately.
     """
     from reference_nodes._lifecycle.draining import DRAIN
-    from reference_nodes._local.pid_file import REQUEST, ask_to_drain, process_of, take_request
+    from reference_nodes._local.pid_file import REQUEST, process_of, take_request
 
-    ask_to_drain(directory)
+    write_request(directory, timeout_s)
+    if timeout_s < inf:  # A signal has no deadline, and the node may only be busy.
+        return
     with trio.move_on_after(TAKEN_WITHIN):
         while (directory / REQUEST).exists():
             await trio.sleep(POLL_INTERVAL_S)
@@ -76,7 +90,7 @@ async def _drain(args: argparse.Namespace) -> int:
         )
     begin = time.monotonic()
     try:
-        await _request_drain(directory, process)
+        await _request_drain(directory, process, getattr(args, "timeout", inf))
     except PermissionError as error:
         raise NotRunning(f"the node (process {process}) belongs to another user.", "Drain it as that user.") from error
     if not args.json:
@@ -84,8 +98,12 @@ async def _drain(args: argparse.Namespace) -> int:
     while process_of(directory) == process:
         await trio.sleep(POLL_INTERVAL_S)
     seconds = round(time.monotonic() - begin, 1)
+    report = read_report(directory, process)
+    failed = report is not None and any(report)
     if args.json:
-        print(json.dumps({"drained": True, "seconds": seconds}))
+        print(json.dumps({"drained": not failed, "seconds": seconds, "lost": report and report._asdict()}))
+    elif failed:
+        say(f"error: after {seconds:g} s, {report}. Their clients must retry")
     else:
         say(f"stopped after {seconds:g} s")
-    return 0
+    return int(failed)

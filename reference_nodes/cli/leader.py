@@ -38,6 +38,7 @@ from reference_nodes.sessions import SessionFailed
 from reference_nodes.text._image_encoding import IMAGE_ERRORS, encode_images
 from reference_nodes.text._images import ImageFile, content_of
 from reference_nodes.text._on_demand import cluster_model, full_name, load_on_demand, not_draining
+from reference_nodes.text._peer_access import download_from_peers
 from reference_nodes.text._reasons import explain
 from reference_nodes.text._response import open_answer, prompt_of
 from reference_nodes.text._wait_status import WaitingLine
@@ -163,7 +164,8 @@ async def open_leader(args: argparse.Namespace) -> AsyncIterator[Leader]:
         if not offers and not args.model:
             offers = await _model_behind(node, link)
         offered = tuple(offers)
-        vocabulary = await trio.to_thread.run_sync(vocabulary_for, args.model, offered, offers)
+        with download_from_peers(node):
+            vocabulary = await trio.to_thread.run_sync(vocabulary_for, args.model, offered, offers)
         if quorum and not await gather_voters(node) and not args.quiet:
             known = len(node.links_to(Role.VOTER))
             say(f"note: only {known} voter(s) found; if they fail, the response cannot resume. Add more with --peer.")
@@ -190,7 +192,8 @@ async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: 
     if not name:
         return link, served(link)
     leaders = node.nearest(Role.LEADER, *([Role.VOTER] if voting else []))
-    having = [each for each in sorted(leaders, key=lambda each: each is not link) if name in served(each)]
+    leaders.sort(key=lambda each: (node.is_draining(each), each is not link))
+    having = [each for each in leaders if name in served(each)]
     if not having and not link.up:
         having = [node.peers.links[await node.leader_link(None, args.wait, voting=voting)]]
     return (*having, link)[0], {name: served()[name]}

@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 import logging
 import os
+import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +18,7 @@ import trio
 
 from dsdproto.registry import Role
 from dsdpsystem._stdin import stdin_ended
+from reference_nodes._local.drain_files import DrainReport, requested_timeout, write_report
 from reference_nodes._local.terminal_output import echo
 from reference_nodes._polling import wait_for_file
 from reference_nodes.cli._context import context_of, context_text
@@ -89,6 +93,8 @@ async def serve(
 
     Raises what :func:`reference_nodes.node.open_node` raises, and ConfigError from the HTTP server.
     """
+    from dsdpmodels._engine_selection import is_installed
+    from dsdpmodels.engines import LLAMA_CPP, TORCH
     from reference_nodes._lifecycle.draining import SIGNALS, wait_for_shutdown
     from reference_nodes._local.pid_file import hold_pid_file
     from reference_nodes.draft_models._store import persist
@@ -98,6 +104,7 @@ async def serve(
     from reference_nodes.trust import TrustError
 
     raise_limit()
+    config = replace(config, encodes_images=is_installed(TORCH) or is_installed(LLAMA_CPP))
     failed = restartable = stopping = False
     running: list[Node] = []
     send_signal, stop_signals = trio.open_memory_channel[int](0)
@@ -118,7 +125,7 @@ async def serve(
 
     async def end_on_signal() -> None:
         """Wait for a stop request, let the node hand off its sessions, then cancel everything."""
-        await wait_for_shutdown(stop_signals, node_to_stop, say)
+        await wait_for_shutdown(stop_signals, node_to_stop, say, store_report)
         logging.getLogger("dsdp.serve").info("leaving")
         nursery.cancel_scope.cancel()
 
@@ -128,6 +135,10 @@ async def serve(
         while not running:
             json_line(event="loading")
             await trio.sleep(LOADING_INTERVAL_S)
+
+    def store_report(report: DrainReport) -> None:
+        if identity is not None and findable:
+            write_report(identity.directory, report)
 
     def store_url(side: HttpSide) -> None:
         if identity is not None and findable:
@@ -148,6 +159,10 @@ async def serve(
             try:
                 async with open_node(config, report_progress, seats=seats) as node:
                     running.append(node)
+                    if config.encodes_images:
+                        from reference_nodes.text._encoding_service import serve_encoding
+
+                        serve_encoding(node)
                     if identity is not None:
                         nursery.start_soon(persist, node.host.machine, identity.directory)
                     if restarted:
@@ -185,14 +200,19 @@ async def _pass_on_signals(signals: AsyncIterator[int], send_signal: trio.Memory
 
 
 async def _pass_on_requests(directory: Path, send_signal: trio.MemorySendChannel[int]) -> None:
-    """Poll for `dsdp drain` requests and forward them like signals."""
+    """Poll for `dsdp drain` requests and forward them like signals. The earliest deadline acts like Ctrl-C."""
     from reference_nodes._lifecycle.draining import REQUESTED
     from reference_nodes._local.pid_file import REQUEST, REQUEST_EVERY, take_request
 
-    while True:
-        await wait_for_file(directory / REQUEST, REQUEST_EVERY)
+    deadline = inf
+    while trio.current_time() < deadline:
+        with trio.move_on_at(deadline):
+            await wait_for_file(directory / REQUEST, REQUEST_EVERY)
+        timeout_s = requested_timeout(directory)
         if take_request(directory):
+            deadline = min(deadline, trio.current_time() + timeout_s)
             await send_signal.send(REQUESTED)
+    await send_signal.send(signal.SIGINT)
 
 
 async def _end_on_eof(scope: trio.CancelScope) -> None:

@@ -46,6 +46,17 @@ def _from_wire(desired: m.DesiredModel) -> DesiredModel:
     return DesiredModel(desired.stamp, desired.name, (desired.weights or b"").hex())
 
 
+def after_leaving(peer: Peer) -> Peer:
+    """Hide the models of a draining peer, so that other machines load them (clause PL-14).
+
+    A part of a split model stays, because assigning the layers again would interrupt the last responses.
+    """
+    report = peer.report
+    if not (report and report.leaving) or report.head or Role.STAGE in peer.hello.roles:
+        return peer
+    return replace(peer, hello=replace(peer.hello, models=()), report=replace(report, node=None))
+
+
 def machines_of(me: Machine, layers: int, peers: Sequence[Peer], desired: DesiredModel) -> tuple[list[Machine], int]:
     """Return the machines that vote or hold some of the model, ``me`` first, and the model's number of layers.
 

@@ -17,6 +17,7 @@ from typing import Any
 import trio
 
 from dsdpmodels.base import ModelError
+from dsdpmodels.files._hub.cache import Q4, parse_name
 from dsdproto.effects import Effect
 from dsdproto.identity import node_id_text, parse_node_id
 from dsdproto.node import NodeMachine
@@ -33,13 +34,14 @@ from reference_nodes.control import _events as e
 from reference_nodes.control import _status
 from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._loaded_models import has_active_sessions, role_of
-from reference_nodes.control._local_models import identify, on_disk
+from reference_nodes.control._local_models import MODEL_ERRORS, identify, on_disk
 from reference_nodes.control._model_request import REQUEST_FILE, read_request, write_refusal
 from reference_nodes.control._options import change_options
 from reference_nodes.control._reconciler import ROLE_LINGER_S, Reconciler
 from reference_nodes.control._runner import Runner, in_thread
 from reference_nodes.control._saved_state import SavedState, load_state, save_state
 from reference_nodes.control._settings import UpSettings
+from reference_nodes.control._sharing import TARGET, may_share
 from reference_nodes.control._startup import CLUSTER_ERRORS, LOAD_ERRORS
 from reference_nodes.control._state_writer import StateWriter
 from reference_nodes.control.placement import SETTLE
@@ -185,7 +187,8 @@ class Controller:
         return e.Observed(*seen, forward_s=self.runner.forward_times(), voter_stopped=VOTER_STOPPED in node.problems)
 
     def _refresh(self) -> None:
-        seen = replace(self._observe(), keep_alive=self._node.reports.keep_alive())
+        node = self._node
+        seen = replace(self._observe(), keep_alive=node.reports.keep_alive(), leaving=node.requests.draining)
         if seen != self._reconciler.observed or trio.current_time() >= self._reconciler.deadline:
             self._dispatch(seen)
 
@@ -260,15 +263,21 @@ class Controller:
             failures = 0 if self._save_problem is None else failures + 1
 
     async def _scan_disk(self) -> None:
-        def scan(named: dict[str, str], known: dict[str, str]) -> dict[str, str]:
-            return on_disk() | {name: path for name, path in named.items() if known.get(name) == path or is_here(path)}
+        def is_shared(location: str) -> bool:
+            with suppress(*MODEL_ERRORS):
+                return may_share(self._directory, self._settings, TARGET, location)
+            return False
+
+        def scan(named: dict[str, str], known: dict[str, str]) -> e.DiskScanned:
+            found = on_disk() | {name: path for name, path in named.items() if known.get(name) == path or is_here(path)}
+            own = (name for name in found if parse_name(name.removesuffix(Q4)) is None)
+            return e.DiskScanned(found, frozenset(name for name in own if not is_shared(found[name])))
 
         while True:
             with suppress(ModelError):  # A model is being removed, or this machine has no packages for models.
-                if (
-                    found := await in_thread(scan, dict(self.state.saved.sources), dict(self.state.disk))
-                ) != self.state.disk:
-                    self._dispatch(e.DiskScanned(found))
+                scanned = await in_thread(scan, dict(self.state.saved.sources), dict(self.state.disk))
+                if scanned != e.DiskScanned(self.state.disk, self.state.private):
+                    self._dispatch(scanned)
             await trio.sleep_until(next_poll(SCAN_INTERVAL_S))
             with trio.move_on_after(SETTLE):  # Scanning a large cache would slow down active responses.
                 while self.state.snapshot.busy:

@@ -29,6 +29,8 @@ class DraftResults:
     target: str
     drafts: tuple[Draft, ...]
     """at most one entry per name"""
+    missing: str | None = None
+    """a better draft model whose download failed"""
 
     @classmethod
     def of(cls, target: str, expected: Iterable[tuple[str, float]], tried: bool) -> DraftResults:

@@ -6,15 +6,19 @@ Jobs are generators that yield I/O requests, such as `LoadDrafter`, and are resu
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import count
 
 from dsdpmodels.base import ModelError
 from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import ModelOffer
-from reference_nodes.control._events import ALL, ChooseDrafter, CompareDrafters, EstimateSize, LoadDrafter, Steps
+from reference_nodes._problems import backoff
+from reference_nodes.control._events import ALL, ChooseDrafter, CompareDrafters, EstimateSize, Fetch, LoadDrafter, Steps
 from reference_nodes.control._state import NodeState
 from reference_nodes.control._targets import fits, install
 from reference_nodes.control.placement import Reason
 
+DOWNLOAD_BACKOFF_S = (30.0, 1800.0)
+"""Initial and maximum seconds between attempts to download a draft model."""
 FALLBACK_DRAFTER = "ngram"
 """Drafts for any model, and needs no memory for weights."""
 
@@ -80,6 +84,31 @@ def _load(state: NodeState, name: str, target: str, fallback: str | None) -> Ste
         name = fallback
     yield from install(state, (yield LoadDrafter(name, target)))
     return name
+
+
+def missing_drafter(state: NodeState) -> str | None:
+    """Return the draft model that this machine would use if its download had not failed."""
+    results = state.saved.found
+    return results.missing if results and state.settings.draft_model is None else None
+
+
+def retry_download(state: NodeState, name: str) -> Steps[None]:
+    """Download a :func:`missing_drafter` until that succeeds, and then have the draft model chosen again."""
+    try:
+        for failures in count(1):
+            try:
+                yield Fetch(name, ALL)
+                break
+            except ModelError as error:
+                state.draft_download_error = str(error)
+            yield from state.sleep(backoff(failures, *DOWNLOAD_BACKOFF_S))
+    finally:
+        state.draft_download_error = ""
+    state.needs_drafter = True
+    while state.needs_drafter and _may_draft(state):  # A restart before the new choice must make it too.
+        yield None
+    if state.saved.found is not None:
+        state.save(replace(state.saved, found=replace(state.saved.found, missing=None)))
 
 
 def upgrade_drafter(state: NodeState) -> Steps[None]:

@@ -244,12 +244,16 @@ class Observed:
     forward_s: Mapping[str, float] = field(default_factory=dict)
     """forward pass times of the loaded targets, by name, as this node's leader has measured them"""
     voter_stopped: bool = False
+    leaving: bool = False
+    """whether the node is draining"""
 
 
 @dataclass(frozen=True, slots=True)
 class DiskScanned:
     models: Mapping[str, str]
     """locations by name"""
+    private: frozenset[str] = frozenset()
+    """the names of those that peers may not download"""
 
 
 @dataclass(frozen=True, slots=True)

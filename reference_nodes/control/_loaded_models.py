@@ -1,21 +1,20 @@
 """Change the models and roles of a running node.
 
-Model changes are announced on the existing links (clause C-18). Roles are declared only in HELLO, so a node that
-changes roles closes its links and reconnects as a new instance. Its process, HTTP server and stored votes are retained.
+Both are announced on the existing links (clauses C-18, RL-1). A peer without role changes has to reconnect instead, so
+a change waits for the responses that depend on its link.
 """
 
 from __future__ import annotations
 
 import gc
-import os
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
 from dsdpmodels.base import capacity_of, prefix_cache_of, sessions_of
 from dsdproto._verifiers import MemberTag, Verifiers
-from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Deliver, Effect, Show
-from dsdproto.node import NodeMachine, RoleMachine
+from dsdproto.effects import Effect, Show
+from dsdproto.node import NodeMachine, RoleMachine, follows_role_changes
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader
@@ -38,7 +37,7 @@ def name_of(loaded: Loaded) -> str:
 
 
 def has_active_sessions(node: Node) -> bool:
-    """Return whether closing the node's links now would interrupt a response."""
+    """Return whether the node takes part in a response."""
     leader = node.host.machine.roles.get(Role.LEADER)
     leads = isinstance(leader, Leader) and any(each.finish is None for each in leader.sessions.values())
     # The node may take part in a session as its leader, its client or its verifier.
@@ -110,18 +109,19 @@ class LoadedModels:
         :param force: apply the changes even if that interrupts responses.
         """
         done = False
-        relinks = roles is not None and set(roles) != self.roles
+        changes_roles = roles is not None and set(roles) != self.roles
 
         def call(machine: NodeMachine, now: float) -> list[Effect]:
             nonlocal done
             leaving = [self._verifiers.members[n] for n, each in self._targets.items() if _among(each, drop)]
-            interrupts = any(each.sessions for each in leaving) or (relinks and has_active_sessions(self._node))
+            interrupts = any(each.sessions for each in leaving)
+            interrupts |= changes_roles and self._roles_are_in_use(machine, roles or ())
             # The targets' shared worker may be busy with a target that is not being dropped.
             at_work = [each for each in drop if not isinstance(each, Target) or any(one.running for one in leaving)]
             if (interrupts and not force) or any(self._node.host.computes(role_of(each)) for each in at_work):
                 return []
             done, effects = True, list[Effect]()
-            if roles is not None and relinks:
+            if roles is not None and changes_roles:
                 effects += self._take_roles(machine, set(roles), now)
             for each in drop:
                 effects += self._drop(machine, each, now)
@@ -132,18 +132,24 @@ class LoadedModels:
         await self._node.host.call(call)
         return done
 
+    def _roles_are_in_use(self, machine: NodeMachine, roles: Collection[Role]) -> bool:
+        """Return whether a change to ``roles`` would interrupt a response."""
+        stops_leading = Role.LEADER in self.roles and Role.LEADER not in roles
+        in_use = {link for link, _ in machine.owners}
+        closing = [up for link, up in machine.links.items() if link in in_use and not follows_role_changes(up)]
+        needs_link = any(set(up.peer.roles) != {Role.DRAFTER} for up in closing)
+        return (stops_leading or needs_link) and has_active_sessions(self._node)
+
     def _take_roles(self, machine: NodeMachine, roles: set[Role], now: float) -> list[Effect]:
-        """Close all links, and update HELLO, the in-process link between the node's own roles, and the leader role."""
-        node, numbers = self._node, tuple(sorted(map(int, roles)))
-        node.peers.drop_all("this node is changing roles")
+        """Announce the roles, and start or stop the leader. The other roles come and go with their models."""
+        node = self._node
+        numbers = tuple(sorted(map(int, roles)))
         node.config = replace(node.config, roles=tuple(sorted(roles)))
-        machine.hello = replace(machine.hello, roles=numbers, instance=os.urandom(8))
         node.peers.take_roles(numbers)
-        if Role.LEADER not in roles:
-            machine.roles.pop(Role.LEADER, None)
-        effects: list[Effect] = [Deliver(machine.hello)]
-        for link, models in ((LOCAL_NEAR, machine.hello.models), (LOCAL_FAR, ())):
-            effects += machine.handle(replace(machine.links[link], peer=replace(machine.hello, models=models)), now)
+        effects: list[Effect] = []
+        if Role.LEADER not in roles and Role.LEADER in machine.roles:
+            effects += machine.remove_role(Role.LEADER, now)
+        effects += machine.declare_roles(numbers, now)
         if Role.LEADER in roles and Role.LEADER not in machine.roles:
             effects += _install_role(machine, Role.LEADER, role_machine(node.config, machine, Role.LEADER), now)
         return effects
@@ -158,7 +164,8 @@ class LoadedModels:
                 loaded.executor.close()
             return machine.perform(role, self._verifiers.remove(number), now)
         effects = self._leave_drafts(machine, loaded, now) if isinstance(loaded, LoadedDraft) else []
-        del machine.roles[role], host.executors[role], self._node.loaded[role]
+        effects += machine.remove_role(role, now)
+        del host.executors[role], self._node.loaded[role]
         return effects + machine.perform(role, [Show(())], now)  # Tell peers that the role has no model now.
 
     def _add(self, machine: NodeMachine, loaded: Loaded, now: float) -> list[Effect]:
@@ -171,10 +178,13 @@ class LoadedModels:
                 instance, () if isinstance(loaded, LoadedHead) else (loaded.offer,), now
             )
             self._targets[number], self._executors.members[number] = loaded, loaded.executor
-            # Links negotiate features once, so a feature that this target lacks must be withdrawn before it is offered.
+            # Links negotiate features once, and this target may be faster without trees. Busy links keep them.
             features = features_of(node.config, self._targets.values())
             if set(machine.hello.features) - set(features):
-                node.peers.drop_all("this node's features have changed")
+                in_use = {link for link, _ in machine.owners}
+                for link in node.links_to(Role.LEADER):
+                    if link.number not in in_use:
+                        link.close("this node's features have changed")
             machine.hello = replace(machine.hello, features=features)
             return machine.perform(role, effects, now)
         node.loaded[role], node.host.executors[role] = loaded, loaded.executor

@@ -6,19 +6,20 @@ The result is the machine's roles and models, and the speedup of each candidate 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
 from pathlib import Path
+from typing import Any
 
 import trio
 
 from dsdpmodels._download import is_from_peers
-from dsdpmodels._memory_check import DEFAULT, OVERHEAD_4BIT, check_memory, estimate_from_headers
+from dsdpmodels._memory_check import DEFAULT, OVERHEAD_4BIT, InsufficientMemory, check_memory, estimate_from_headers
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import _peers
-from dsdpmodels.files.models_store import Q4, locate, quiet
+from dsdpmodels.files.models_store import Q4, ModelFiles, locate, quiet
 from dsdproto.registry import Role
 from dsdproto.wire.messages import ModelOffer, PeerReport
 from reference_nodes._display.fetching import ensure_model, read_vocabulary
@@ -150,7 +151,8 @@ async def explore(
     trial = RoleProbe(name, served, weights_unavailable, sample, seconds_per_token(done), cluster, compute)
     costs = await trio.to_thread.run_sync(trial.run, draft_model, drafts_only, abandon_on_cancel=True)
     gains = gains_of(costs)
-    found = None if draft_model else DraftResults.of(name, gains.items(), tried=True)
+    results = DraftResults.of(name, gains.items(), tried=True)
+    found = None if draft_model else replace(results, missing=trial.downloads.missing)
     if drafts_only:
         best = max(gains, key=lambda each: gains[each], default=None)
         return RoleAssignment((Role.DRAFTER,), name, best, USER_CHOICE_REASON), found
@@ -221,6 +223,21 @@ async def drafts_for(
     return assignment.model, assignment.draft_model, found
 
 
+class _Downloads:
+    """Downloads draft models, and remembers the first one that may succeed later."""
+
+    def __init__(self) -> None:
+        self.missing: str | None = None
+
+    def __call__(self, name: str, **options: Any) -> ModelFiles:
+        try:
+            return ensure_model(name, **options)
+        except ModelError as error:
+            if not (isinstance(error, InsufficientMemory) or is_here(name)):
+                self.missing = self.missing or name
+            raise
+
+
 @dataclass(frozen=True, slots=True)
 class RoleProbe:
     """The benchmark that a joining machine runs to choose its roles."""
@@ -237,6 +254,7 @@ class RoleProbe:
     """seconds per token of the cluster's target"""
     cluster: ClusterLoad
     compute: Compute
+    downloads: _Downloads = field(default_factory=_Downloads, init=False, compare=False)
 
     def run(self, draft_model: str | None, drafts_only: bool) -> Costs:
         """Run the benchmark. Blocks for a few seconds, plus the time to download a draft model."""
@@ -250,7 +268,7 @@ class RoleProbe:
                 self.said,
                 self.compute,
                 say,
-                ensure_model,
+                self.downloads,
                 served=self.served,
                 besides=besides,
                 rows=self.cluster.rows,
@@ -310,19 +328,21 @@ def first_draft(
     known = {name: each.expected if apart else each.shared for name, each in found.items() if _fits(each.size, room)}
     whole = [estimate_from_headers(locate(target), target, compute=compute)] if room is None else []
     failed: list[str] = []
+    download = _Downloads()
     while name := next(iter(usual(target, apart=apart, without=failed, rows=rows)), None):
         failed.append(name)
         if name not in known:
             say(f"note: no drafts from {name}: it does not fit in memory next to the target model's layers")
             continue
         try:
-            files = ensure_model(name, compute=compute, option="--draft-model")
+            files = download(name, compute=compute, option="--draft-model")
             check_memory([*whole, estimate_from_headers(files, name, "--draft-model", compute)])
         except (ModelError, BackendError) as error:
             say(f"note: no drafts from {name}: {error}")
             continue
         others = ((each, gain) for each, gain in known.items() if is_here(each))
-        return name, DraftResults.of(target, [(name, known[name]), *others], tried=False)
+        results = DraftResults.of(target, [(name, known[name]), *others], tried=False)
+        return name, replace(results, missing=download.missing)
     raise ModelError(f"no draft model for {target} is on this machine, and none can be downloaded")
 
 

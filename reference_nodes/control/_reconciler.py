@@ -18,6 +18,7 @@ from dsdproto.wire.messages import ModelOffer
 from reference_nodes.control import _drafting, _model_changes, _startup, _status, _targets
 from reference_nodes.control import _events as e
 from reference_nodes.control._assignment import RoleAssignment
+from reference_nodes.control._cluster_view import after_leaving
 from reference_nodes.control._events import ALL, Steps
 from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
@@ -26,9 +27,9 @@ from reference_nodes.control.placement import GRACE, SETTLE, ModelCapacity, Reas
 from reference_nodes.network._peer_reports import Peer
 
 ROLE_LINGER_S = 3.0
-"""Seconds that a node keeps a role without a model. It may be about to load one, and a role change drops its links."""
+"""Seconds that a node keeps a role without a model. It may be about to load one."""
 RELINK_S = 2.0
-"""Seconds that a peer's last report stays valid after its link goes down. Every role change drops links briefly."""
+"""Seconds that a peer's last report stays valid after its link goes down. Older versions relink to change roles."""
 MEMORY_RECHECK_S = 10.0
 """Seconds between memory probes while the model is unavailable, since other programs may have exited."""
 COMPARE_INTERVAL_S = 30.0
@@ -48,8 +49,8 @@ class Reconciler:
 
     :param me: the node's ID as text.
 
-    After every event, the actual state is compared with the desired state. A difference starts a job in one of three
-    slots: ``models`` changes what is loaded, ``fetch`` downloads, and ``probe`` checks free memory.
+    After every event, the actual state is compared with the desired state. A difference starts a job in one of four
+    slots: ``models`` changes what is loaded, ``fetch`` and ``drafter`` download, and ``probe`` checks free memory.
     """
 
     def __init__(self, me: str, settings: UpSettings, saved: SavedState) -> None:
@@ -90,13 +91,14 @@ class Reconciler:
                 _startup.open_without_models(state, cause)
             case e.Observed():
                 self._observe(event)
-            case e.DiskScanned(models):
+            case e.DiskScanned(models, private):
                 # If this machine could hold none of the model and its location on disk has changed, probe again.
                 if state.capacity == ModelCapacity() and models.get(state.model or "") != state.disk.get(
                     state.model or ""
                 ):
                     self._probed, state.capacity = -inf, None
                 state.disk = models
+                state.private = private
             case e.ModelRequested():
                 _model_changes.request(state, event)
             case e.Done(request, result, error):
@@ -134,7 +136,7 @@ class Reconciler:
             *(peer for peer in seen.peers if peer.hello.node_id not in relinking),
             *(x for x, _ in relinking.values()),
         ]
-        state.snapshot = replace(seen, peers=tuple(peers)) if relinking else seen
+        state.snapshot = replace(seen, peers=tuple(map(after_leaving, peers)))
 
     # ------------------------------------------------------------ jobs
 
@@ -201,6 +203,9 @@ class Reconciler:
             self._start("probe", probe, lambda: state.generation == generation)
         if "fetch" not in self._jobs and state.assigned_span != state.loaded_span() and self._fetched != goal:
             self._start("fetch", self._fetch(), lambda: self._goal() == goal)
+        if "drafter" not in self._jobs and (missing := _drafting.missing_drafter(state)):
+            steps = _drafting.retry_download(state, missing)
+            self._start("drafter", steps, lambda: _drafting.missing_drafter(state) == missing)
         self._change_models()
         order = [*preferred(each for each in machines if not each.fixed), *(each.id for each in machines if each.fixed)]
         if (publish := e.Publish(state.report(), () if state.saved.pinned else tuple(order))) == self._published:
@@ -249,7 +254,7 @@ class Reconciler:
             self._start("models", self._switch(_once(e.Switch((head,), head, force=True))))
         elif (
             (offer := _drafting.target_needing_drafter(state))
-            and state.is_cluster_idle()
+            and (state.needs_drafter or state.is_cluster_idle())
             and state.reached(self._draft_failed + SETTLE)
         ):
             self._start("models", self._draft(offer), lambda: self._goal() == goal)
@@ -267,9 +272,8 @@ class Reconciler:
         return not state.evicted or self._is_awaited(state.model) or not state.models_for(Role.VERIFIER)
 
     def _is_awaited(self, name: str | None) -> bool:
-        """An engine cannot be interrupted, so a Load always finishes. Otherwise a retry would load a second copy."""
-        job = self._jobs.get("models")
-        return name in self.state.wanted() or (job is not None and isinstance(job.request, e.Load))
+        """A load that has started is finished and kept, because a client that has timed out will try again."""
+        return name in self.state.wanted() or self.state.load_started
 
     def _switch(self, attempt: Steps[bool]) -> Steps[None]:
         if not (yield from attempt):

@@ -150,4 +150,6 @@ def _parse_desired(found: dict[str, Any]) -> DesiredModel:
 def _parse_draft_results(found: dict[str, Any] | None) -> DraftResults | None:
     if found is None:
         return None
-    return DraftResults(str(found["target"]), tuple(Draft(**draft) for draft in found["drafts"]))
+    drafts = tuple(Draft(**draft) for draft in found["drafts"])
+    missing = found.get("missing")
+    return DraftResults(str(found["target"]), drafts, missing and str(missing))

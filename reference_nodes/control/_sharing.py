@@ -53,6 +53,14 @@ def has_consent(directory: Path, use: str, location: str) -> bool:
     return location.removesuffix(Q4) in texts(read_record(directory / CONSENT_FILE).get(use))
 
 
+def may_share(directory: Path, settings: UpSettings, use: str, location: str) -> bool:
+    """Return whether peers may download a model while it is served. Raises :data:`MODEL_ERRORS`."""
+    if settings.share_weights == "off":
+        return False
+    implied = use == TARGET and (settings.share_weights == "on" or is_from_peers(location))
+    return implied or not is_private(location) or has_consent(directory, use, location)
+
+
 def consent_given(settings: UpSettings, saved: SavedState) -> dict[str, str]:
     """Return the private models that a command agrees to share, by use.
 
@@ -148,8 +156,7 @@ class Sharing:
             files = locate_some(location)
         except MODEL_ERRORS:  # It has not been downloaded yet.
             return None
-        implied = use == TARGET and (state.settings.share_weights == "on" or is_from_peers(location))
-        if is_private(location) and not implied and not has_consent(self._directory, use, location):
+        if not may_share(self._directory, state.settings, use, location):
             raise ModelError(f"another machine asked for {location}; to allow that, restart with `--share-weights on`")
         is_target = use == TARGET or found == (desired or "").removesuffix(Q4)
         if files.path is None:

@@ -46,6 +46,7 @@ class NodeState:
         self.startup_error = ""
         """why the node opened without its models; empty once it has those that it needs"""
         self.draft_error = ""
+        self.draft_download_error = ""
         self.since: dict[str, float] = {}
         """when each condition that :meth:`lasted` tracks became true"""
         self.previous_model: str | None = None
@@ -55,6 +56,8 @@ class NodeState:
         self.models: list[Model] = []
         self.disk: Mapping[str, str] = {}
         """locations of the models on this machine's disk, by name"""
+        self.private: frozenset[str] = frozenset()
+        """the names of those that peers may not download"""
         self.idle_timers = IdleTimers()
         """for the targets other than the desired model"""
         self.last_used = self.idle_timers.last_used
@@ -64,6 +67,8 @@ class NodeState:
         """by model: why it could not be loaded, and when to try again"""
         self.loading: str | None = None
         """the model that is being loaded on demand"""
+        self.load_started = False
+        """whether the current job has begun to read its model"""
         self.draft_model: str | None = None
         """its draft model for the desired model, or the one that it would use if it held no layers"""
         self.draft_target: str | None = None
@@ -234,6 +239,7 @@ class NodeState:
                 state=int(state),
                 reason=clipped(failed.get(name, ""), MAX_REASON) or None,
                 expires=None if name == self.model else expiries.get(name),
+                private=1 if name in self.private else None,
             )
             for name, state in states[:MAX_LOCAL_MODELS]
         )
@@ -271,11 +277,9 @@ class NodeState:
         }
 
     def wanted(self) -> set[str]:
-        """Return the models that a request is waiting for."""
-        return {
-            *self.snapshot.wanted,
-            *(x.name for peer in self.snapshot.peers if peer.report for x in peer.report.wanted),
-        }
+        """Return the models that a request is waiting for. A draining node serves only its own requests."""
+        peers = () if self.snapshot.leaving else self.snapshot.peers
+        return {*self.snapshot.wanted, *(x.name for peer in peers if peer.report for x in peer.report.wanted)}
 
     def is_cluster_idle(self) -> bool:
         """Return whether no machine is generating a response, according to the reports."""

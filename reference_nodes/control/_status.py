@@ -13,6 +13,7 @@ from dsdproto.roles.stage import format_layers
 from reference_nodes._local.terminal_output import plain
 from reference_nodes._problems import Problem
 from reference_nodes.control._cluster_view import id_text
+from reference_nodes.control._drafting import missing_drafter
 from reference_nodes.control._events import ALL
 from reference_nodes.control._state import NodeState
 from reference_nodes.control.placement import Reason, copies, plan, survival
@@ -71,6 +72,10 @@ def problems(state: NodeState) -> dict[str, Problem | None]:
             failure or (state.load_blocker if state.saved.keeps else ""),
         ),
         "drafter-not-loaded": ("cannot draft", state.draft_error),
+        "drafter-not-downloaded": (
+            f"keeps trying to download the draft model {missing_drafter(state)}",
+            state.draft_download_error,
+        ),
     }
     return {code: Problem(f"this node {what}: {error}") if error else None for code, (what, error) in errors.items()}
 

@@ -86,7 +86,7 @@ def due_on_demand(state: NodeState) -> str | None:
             states = {model.state for model in report.models if model.name == name}
             if states.intersection(IN_MEMORY):
                 break
-            if ModelState.STORED in states:  # A machine that already verifies need not change its roles.
+            if ModelState.STORED in states:  # All versions must agree on this order, or each waits for another.
                 idle = not any(model.state in IN_MEMORY[1:] for model in report.models)
                 candidates.append((idle, report.forward_us or inf, node))
         else:
@@ -125,11 +125,11 @@ def _load(state: NodeState, name: str, span: tuple[int, int], *, force: bool = F
             yield from state.sleep(RETRY_S)
         elif victim.source.name == state.model and state.assigned_span != state.loaded_span():
             state.evicted = name != state.model
-    model = yield Load(name, location, span)
-    if name == state.loading and name not in {*state.wanted(), state.model}:
-        state.actions.append(Discard())
-    else:
-        yield from install(state, model, force=force)
+    state.load_started = True
+    try:
+        yield from install(state, (yield Load(name, location, span)), force=force)
+    finally:
+        state.load_started = False
 
 
 def _drain(state: NodeState, model: Model, deadline: float) -> Steps[bool]:

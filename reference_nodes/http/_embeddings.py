@@ -21,12 +21,14 @@ from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
 from dsdpmodels.embedding import EmbeddingModel, Embeddings, InputError, stored_models
 from dsdpmodels.embedding._base import MAX_TEXT_BYTES
 from dsdpmodels.files.models_store import meant
+from reference_nodes.http._accepting import serve_request
 from reference_nodes.http._asgi import ClientGone, Verbatim, compact, error_response, read_body, while_connected
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._generation import IGNORED, _ignored_header
 from reference_nodes.http._listing import list_targets
 from reference_nodes.http._retention import parse_duration
 from reference_nodes.http._unsupported_fields import LABELS
+from reference_nodes.http.api import ErrorFormat
 from reference_nodes.http.fields import Fields, checked, read_json
 from reference_nodes.http.service import Service
 from reference_nodes.text._thread_pools import pool_for, run_in_pool
@@ -93,12 +95,18 @@ def parse_request(endpoint: Endpoint, body: bytes) -> EmbeddingRequest:
     )
 
 
-class _Handler:
+class _Handler(ErrorFormat):
     def __init__(self, service: Service, endpoint: Endpoint) -> None:
         self._service = service
         self._endpoint = endpoint
 
+    def refusal(self, error: ApiError) -> dict[str, Any]:
+        return error.document if self._endpoint is Endpoint.OPENAI else {"error": error.text}
+
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await serve_request(self._service, self, partial(self._handle, scope, receive), scope, receive, send)
+
+    async def _handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         self._service.access.check(Http(scope).headers)
         try:
             body = await read_body(Http(scope, receive))
@@ -110,7 +118,7 @@ class _Handler:
                 response = await self._respond(body)
             except ApiError as error:
                 self._service.metrics.refused(error.code)
-                response = error_response(error, None if self._endpoint is Endpoint.OPENAI else {"error": error.text})
+                response = error_response(error, self.refusal(error))
             await response(scope, receive, send)
 
         await while_connected(receive, respond)

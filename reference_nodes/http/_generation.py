@@ -19,6 +19,7 @@ from starlette.requests import Request as Http
 from starlette.types import Receive, Scope, Send
 
 from dsdproto.registry import ErrorCode
+from reference_nodes.http._accepting import serve_request
 from reference_nodes.http._asgi import (
     MAX_BODY_IN_MEMORY,
     MAX_BODY_WITH_IMAGES,
@@ -83,11 +84,13 @@ class GenerationEndpoint:
         self._huge = trio.Semaphore(HUGE_AT_ONCE)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        api = self._api()
         with closing(SpooledBody()) as body:
-            await self._handle(scope, receive, send, body)
+            handle = partial(self._handle, api, body, scope, receive)
+            await serve_request(self._service, api, handle, scope, receive, send)
 
-    async def _handle(self, scope: Scope, receive: Receive, send: Send, body: SpooledBody) -> None:
-        api, sender = self._api(), Sender(send)
+    async def _handle(self, api: Api, body: SpooledBody, scope: Scope, receive: Receive, send: Send) -> None:
+        sender = Sender(send)
         api.user_agent = Http(scope).headers.get("user-agent", "")
 
         async def refuse(error: ApiError) -> None:

@@ -58,7 +58,8 @@ async def list_targets(service: Service) -> list[ListedModel]:
     }
     found |= {name: ListedModel(name, None, False) for name in await service.catalogue.loadable()}
     first = await cluster_model(service.node)
-    if first and service.node.upkeep is not None and not service.node.upkeep.document().get("trouble"):
+    is_healthy = service.node.upkeep is not None and not service.node.upkeep.document().get("trouble")
+    if first and is_healthy and first not in service.catalogue.offers():
         found.setdefault(first, ListedModel(first, None, False))  # While it loads, it is neither served nor loadable.
     return sorted(found.values(), key=lambda model: model.name != first)
 

@@ -17,7 +17,19 @@ from reference_nodes.text.request import Request
 Write = Callable[[ResponseStream, Request, Sender], Awaitable[None]]
 
 
-class Api(ABC):
+class ErrorFormat:
+    """How an API writes errors. The default is OpenAI's format."""
+
+    def refusal(self, error: ApiError) -> dict[str, Any]:
+        """Return the JSON body of an error response."""
+        return error.document
+
+    def broken_off(self, error: ApiError) -> bytes:
+        """Return the final bytes of a stream that an error interrupts."""
+        return event(self.refusal(error))
+
+
+class Api(ErrorFormat, ABC):
     """Adapter for one request in one API's format. A new instance is created for each request."""
 
     several = False
@@ -44,10 +56,6 @@ class Api(ABC):
         """Return this API's name for a field of the parsed request."""
         return name
 
-    def refusal(self, error: ApiError) -> dict[str, Any]:
-        """Return the JSON body of an error response."""
-        return error.document
-
     def in_stream(self, error: ApiError) -> bool:
         """Return whether to report an error as a stream event even though no stream has started."""
         return False
@@ -55,10 +63,6 @@ class Api(ABC):
     def keepalive(self, model: str) -> bytes:
         """Return bytes that clients skip, even before a stream's first event."""
         return KEEPALIVE
-
-    def broken_off(self, error: ApiError) -> bytes:
-        """Return the final bytes of a stream that an error interrupts."""
-        return event(self.refusal(error))
 
 
 class FunctionApi(Api):

@@ -135,6 +135,7 @@ class Connection:
             self._no_body |= message["status"] in (204, 304)
             self._head = h11.Response(status_code=message["status"], headers=headers)
             return
+        await trio.lowlevel.checkpoint_if_cancelled()  # Nothing has been written, so an error can still follow.
         events: list[Any] = [] if self._head is None else [self._head]
         self._head = None
         if (body := message.get("body", b"")) and not self._no_body:
@@ -158,6 +159,9 @@ class Connection:
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             self._closed = True
             await self._stream.aclose()  # wakes any task that is reading from or waiting for the client
+        except trio.Cancelled:
+            self._closed = True  # A part of the chunk may have been sent.
+            raise
 
     async def _refuse(self, status: int, text: str) -> None:
         """Send an error response for a request that the application never saw or did not respond to."""

@@ -23,6 +23,7 @@ from reference_nodes.http.service import Service
 from reference_nodes.network.interfaces import InterfaceError
 from reference_nodes.running import Node
 from reference_nodes.text._callers import OWNER, Caller
+from reference_nodes.text._encoding_service import serve_encoding
 from reference_nodes.text.catalogue import Catalogue
 
 
@@ -34,6 +35,8 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
     config = node.config
     # Load the tokenizers of the locally configured models.
     await catalogue.name(dict.fromkeys(name for name in (config.target, config.draft_for) if name is not None))
+    if config.encodes_images:
+        serve_encoding(node, catalogue)  # With one catalogue, peers and HTTP clients share each encoder.
     access = Access(options.api_key, options.page_key, options.allowed_origins)
     service = Service(node, options, access, catalogue, Metrics(node))
     guests = None if node.identity is None else GuestManager(service)

@@ -41,6 +41,7 @@ MAX_OUTBOUND = 4 << 20
 CHUNK = 1 << 16
 FAREWELL = 1.0
 """Seconds for the last words to leave and for the peer to hang up."""
+STATUS_TIMEOUT_S = 30.0
 TURNS_TO_READ = 4
 """Turns of Trio's loop in which the reader takes in what waits in its socket; it needs two."""
 
@@ -113,6 +114,7 @@ class Link:
         self._stream = opened.stream
         self._send_nowait: Callable[[bytes], bool] | None = getattr(opened.stream, "send_nowait", None)
         self._host = host
+        self._hello = options.hello
         self._max_outbound = options.max_outbound
         self._document = document
         self._aside = options.aside
@@ -200,11 +202,13 @@ class Link:
         self._after_sent.append(key)
 
     async def ask_status(self) -> str:
-        """The peer's status document, JSON. Raises :class:`trio.EndOfChannel` when the link ends first."""
+        """The peer's status document, JSON. Raises :class:`trio.EndOfChannel` if the link ends or none comes."""
         while self._answers.statistics().current_buffer_used:  # They were for askers who gave up.
             self._answers.receive_nowait()
         self.send(0, StatusRequest())
-        return await self._answers.receive()
+        with trio.move_on_after(STATUS_TIMEOUT_S):
+            return await self._answers.receive()
+        raise trio.EndOfChannel
 
     def flush(self) -> None:
         """Send what is queued without waiting, as far as that goes; the writer does the rest."""
@@ -414,14 +418,15 @@ class Link:
 
     async def _hand_over(self, event: Event, owner: Owner) -> None:
         match event:
-            case LinkUp() if self.lived:  # its models have changed
+            case LinkUp() if self.lived:  # its models or roles have changed
                 self.peer = event.peer
                 if self.up:
                     await self._host.post(replace(event, place=self._place()))
+                    await owner.came_up(self)
             case LinkUp():
                 self.peer = event.peer
                 self._greeted = (trio.current_time() - self.since) / (2 if self.dialer else 1)
-                event = replace(event, place=self._place())
+                event = replace(event, place=self._place(), own=self._hello)
                 refusal = owner.admit(self)
                 if refusal:
                     self.close(refusal)

@@ -27,7 +27,8 @@ MAX_CLOSINGS = 3
 STATS_TIMEOUT_S = 5.0
 """Time to wait for the statistics of a session that was cut off."""
 
-Opener = Callable[[Contract], AbstractAsyncContextManager[Session]]
+Opener = Callable[[bytes | None, Contract], AbstractAsyncContextManager[Session]]
+"""Opens a session at the leader with this node id, or at any."""
 
 
 class BudgetSession(Session):
@@ -78,7 +79,8 @@ class BudgetSession(Session):
                 self.fail(Failed(None, "", f"cannot continue after the reasoning budget: {error}"))
 
     async def _generate(self) -> Finish | int:
-        finish = await self._relay(self._first)
+        session = self._first
+        finish = await self._relay(session)
         for attempt in range(MAX_CLOSINGS):
             if finish is not None:
                 break
@@ -90,7 +92,9 @@ class BudgetSession(Session):
                 self.push(Committed(position, closing, None, logprobs))
             if len(self.tokens) == self.contract.max_tokens:
                 break
-            async with self._open(self._next_contract()) as session:
+            # The same leader knows where the prefix is cached, and accepts a continuation even while it drains.
+            is_linked = session.leader is not None and self._node.link_to(session.leader) is not None
+            async with self._open(session.leader if is_linked else None, self._next_contract()) as session:
                 finish = await self._relay(session)
         return Finish.LENGTH if finish is None else finish
 

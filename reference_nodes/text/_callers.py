@@ -14,9 +14,9 @@ Result = TypeVar("Result")
 
 
 class Caller(NamedTuple):
-    """The unit of fair sharing: the owner, the address of an API client, or a guest."""
+    """The unit of fair sharing: the owner, the address of an API client, a guest, or another node."""
 
-    kind: Literal["owner", "client", "guest"]
+    kind: Literal["owner", "client", "guest", "peer"]
     key: Hashable = None
 
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 
 from dsdpmodels._vision import ImageError, ImageOutline, image_support
+from dsdpmodels._vision._files import find_encoder, has_tower
 from dsdpmodels.base import BackendError, ModelError
 from dsdproto.registry import DEFAULT_RETENTION_S, MAX_IMAGES
 from reference_nodes.running import Node
@@ -13,6 +14,7 @@ from reference_nodes.text._domains import cache_domain
 from reference_nodes.text._image_plan import Attachment, apply_plan, attachments_of
 from reference_nodes.text._image_pool import ImagePool
 from reference_nodes.text._images import ImageFile, files_in, images_in, replace_images
+from reference_nodes.text._peer_encoders import PeerEncoders, encoding_peers
 from reference_nodes.text._prompt import TOO_LONG, build_prompt
 from reference_nodes.text._thread_pools import pool_for, run_in_pool, size_of_request
 from reference_nodes.text.catalogue import Target, announced_targets
@@ -34,7 +36,7 @@ MAX_DECODED = 3 * MAX_IMAGES
 _pools: dict[Node, ImagePool] = {}
 
 
-def _pool(node: Node) -> ImagePool:
+def image_pool(node: Node) -> ImagePool:
     """Return the node's pool, which starts with its first image."""
 
     async def run() -> None:
@@ -45,7 +47,7 @@ def _pool(node: Node) -> ImagePool:
 
     if node not in _pools:
         node.nursery.start_soon(run)
-        _pools[node] = ImagePool(node.nursery, node.config.compute)
+        _pools[node] = ImagePool(node.nursery, node.config.compute, PeerEncoders(node))
     return _pools[node]
 
 
@@ -59,7 +61,18 @@ def reads_images(node: Node, target: Target) -> bool:
     """Return whether to advertise image input. Downloads nothing."""
     if _verifiers_refuse(node, target):
         return False
-    return image_support(target.vocabulary.files).state in ("ready", "not_downloaded")
+    state = image_support(target.vocabulary.files).state
+    if state == "missing_extra":
+        return bool(encoding_peers(node, target.name))
+    return state in ("ready", "not_downloaded")
+
+
+def _lacks_only_package(node: Node, target: Target) -> bool:
+    """Return whether the model is known to read images, but this machine lacks the package for its encoder."""
+    files = target.vocabulary.files
+    if _verifiers_refuse(node, target) or image_support(files).state != "missing_extra":
+        return False
+    return has_tower(files) or find_encoder(files) is not None
 
 
 async def plan_images(node: Node, target: Target, request: Request) -> Request:
@@ -79,6 +92,10 @@ async def plan_images(node: Node, target: Target, request: Request) -> Request:
             as_text = error.code == UNSUPPORTED and attachment.file.typed_path
             if error.code == "overloaded" or (attachment.required and not as_text):
                 raise
+            if error.code == UNSUPPORTED and attachment.is_latest_result and _lacks_only_package(node, target):
+                advice = image_support(target.vocabulary.files).advice
+                text = f"No machine of this cluster can encode images for {target.name}: {advice}."
+                raise RequestError(text, param=error.param, code=UNSUPPORTED) from error
             unsupported = f"{target.name} cannot read images here"
             attachment.problem = unsupported if error.code == UNSUPPORTED else error.text.rstrip(".")
     # `dsdp run` leaves the length check to the leader, so its target has no limit.
@@ -91,11 +108,12 @@ async def _outline(node: Node, target: Target, request: Request, attachment: Att
     file = attachment.file
     if file.error is not None:
         raise file.error
-    if _verifiers_refuse(node, target) or not (attachment.required or await _pool(node).can_open(target.vocabulary)):
+    pool = image_pool(node)
+    if _verifiers_refuse(node, target) or not (attachment.required or await pool.can_open(target.vocabulary)):
         text = f"{target.name} does not read images on this cluster. Remove them, or choose a model with `dsdp models`."
         raise RequestError(text, param=file.name, code=UNSUPPORTED)
     try:
-        return await _pool(node).outline(target.vocabulary, file, *_cache_scope(node, request))
+        return await pool.outline(target.vocabulary, file, *_cache_scope(node, request))
     except (ModelError, BackendError) as error:
         raise _request_error(file, error) from error
 
@@ -112,7 +130,7 @@ async def encode_images(node: Node, target: Target, request: Request) -> Request
         for index, image in reversed(list(enumerate(images))):
             if (file := image.pending) and file.digest in needed:
                 try:
-                    images[index] = await _pool(node).encode(target.vocabulary, file, *_cache_scope(node, request))
+                    images[index] = await image_pool(node).encode(target.vocabulary, file, *_cache_scope(node, request))
                 except (ModelError, BackendError) as error:
                     raise _request_error(file, error) from error
         request = replace(request, messages=replace_images(request.messages, images))

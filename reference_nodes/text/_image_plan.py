@@ -27,6 +27,8 @@ class Attachment:
     """The index of the message that starts its turn."""
     required: bool
     """Whether it belongs to the current question, which cannot be answered without it."""
+    is_latest_result: bool
+    """Whether it is in a tool result that the model is about to respond to."""
     outline: ImageOutline | None = None
     """None if the model cannot read it."""
     problem: str = "the chat has too many images"
@@ -34,12 +36,13 @@ class Attachment:
 
 def attachments_of(messages: Sequence[Message]) -> Iterator[Attachment]:
     question = current_question(messages)
+    first_result = max((index + 1 for index, each in enumerate(messages) if each.get("role") != "tool"), default=0)
     turn = 0
     for index, message in enumerate(messages):
         if message.get("role") == "assistant" or index == question.start:
             turn = index
         for file in files_in([message]):
-            yield Attachment(file, turn, index in question)
+            yield Attachment(file, turn, index in question, index >= first_result)
 
 
 def apply_plan(target: Target, request: Request, attachments: Sequence[Attachment]) -> Request:

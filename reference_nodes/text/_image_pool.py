@@ -16,6 +16,7 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from reference_nodes.text._callers import FairThreads, current_caller
 from reference_nodes.text._images import ImageFile, PromptImage
+from reference_nodes.text._peer_encoders import PeerEncoders
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -62,9 +63,11 @@ class ImagePool:
     """Encodes one image at a time, for callers in turn. :meth:`run` must be running in ``nursery``.
 
     A model is identified by its `Vocabulary`, which the catalogue replaces when the model's files change.
+    If this machine has no encoder for it, ``peers`` are asked.
     """
 
-    def __init__(self, nursery: trio.Nursery, compute: Compute) -> None:
+    def __init__(self, nursery: trio.Nursery, compute: Compute, peers: PeerEncoders | None = None) -> None:
+        self._peers = peers
         self._compute = compute
         self._nursery = nursery
         self._threads = FairThreads(1)
@@ -103,7 +106,7 @@ class ImagePool:
                 await self._open(vocabulary)
             except (ModelError, BackendError):
                 model.unavailable = True
-        return model.encoder is not None
+        return model.encoder is not None or (self._peers is not None and bool(await self._peers.find(vocabulary)))
 
     async def _open(self, vocabulary: Vocabulary) -> ImageEncoder:
         """Return a model's encoder, after downloading its files if needed. Raises ModelError, BackendError."""
@@ -173,7 +176,16 @@ class ImagePool:
 
     async def _work(self, key: Hashable, job: _Job, data: bytes, detail: Detail | None, retention_s: float) -> None:
         try:
-            encoder = await self._open(job.vocabulary)
+            try:
+                encoder = await self._open(job.vocabulary)
+            except (ModelError, BackendError):
+                if self._peers is None or job.caller_kind == "peer":
+                    raise
+                job.result = await self._peers.request(job.vocabulary, data, detail)
+                if job.result is None:
+                    raise
+                self._store(key, job.result, retention_s)
+                return
             # Cancellation only removes a job from the queue. One that has started is cached for the client's retry.
             with job.scope:
                 if detail is None:
@@ -194,6 +206,8 @@ class ImagePool:
         expires = trio.current_time() + retention_s
         if previous := self._cache.pop(key, None):
             expires = max(expires, previous.expires)
+        elif not retention_s:
+            return
         size = sum(tile.size for tile in image.tiles) if isinstance(image, PromptImage) else 0
         self._cache[key] = _Entry(image, size, expires)
         total = sum(entry.size for entry in self._cache.values())

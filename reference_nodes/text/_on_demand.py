@@ -9,11 +9,12 @@ import trio
 from dsdpmodels.embedding import is_in_use
 from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._names import spellings
+from dsdpmodels.files._served_names import has_tokenizer
 from dsdpmodels.files.models_store import Q4
 from dsdpmodels.files.models_store import meant as match_model_name
 from dsdpmodels.files.ollama_models import PREFIX
 from dsdproto.registry import ModelState, Role
-from dsdproto.wire.messages import LocalModel
+from dsdproto.wire.messages import Hello, LocalModel
 from reference_nodes._display.status_view import StatusView
 from reference_nodes.network._peer_reports import model_listing
 from reference_nodes.running import Node
@@ -22,7 +23,7 @@ from reference_nodes.text.errors import RequestError
 POLL_INTERVAL_S = 0.4
 """Seconds between polls while a model loads."""
 UNREPORTED_TIMEOUT_S = 10.0
-"""Seconds that an awaited model may go unreported. A machine disconnects briefly when its roles change."""
+"""Seconds that an awaited model may go unreported. Its machine may be reconnecting."""
 LOAD_TIMEOUT_S = 600.0
 """Seconds that a request waits for a model to load, which may first need another model's responses to finish."""
 UNLOAD_TIMEOUT_S = 5.0
@@ -86,8 +87,35 @@ def reported_models(node: Node) -> list[LocalModel]:
 
 
 def not_draining(node: Node, offered: Collection[str]) -> set[str]:
-    """Return the ``offered`` models that are not draining (clause PL-11)."""
-    return set(offered) - {model.name for model in reported_models(node) if model.state == ModelState.DRAINING}
+    """Return the ``offered`` models that are not being unloaded (clause PL-11) or moved to another machine (PL-14)."""
+    unloading = {model.name for model in reported_models(node) if model.state == ModelState.DRAINING}
+    return set(offered) - unloading - _moving(node)
+
+
+def _moving(node: Node) -> set[str]:
+    """Return the models that only draining peers serve, and that another machine can load."""
+    leaving: set[str] = set()
+    staying = _targets(node.hello)
+    members = [node.placement]
+    for peer in node.reports.peers():
+        if peer.report and peer.report.leaving:
+            leaving |= _targets(peer.hello)
+        else:
+            staying |= _targets(peer.hello)
+            members.append(peer.report.node if peer.report else None)
+    stored = {each.name for member in members if member for each in member.models if each.state == ModelState.STORED}
+    return (leaving - staying) & stored
+
+
+def _targets(hello: Hello) -> set[str]:
+    return {offer.name for offer in hello.models if offer.role == Role.VERIFIER}
+
+
+def lacks_tokenizer(node: Node, name: str) -> bool:
+    """Return whether only other machines have a model's tokenizer, and one that may load it does not share it."""
+    if node.placement and any(model.name == name for model in node.placement.models):
+        return False
+    return any(model.private for model in reported_models(node) if model.name == name) and not has_tokenizer(name)
 
 
 def expiries(node: Node) -> dict[str, int]:

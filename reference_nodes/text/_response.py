@@ -259,6 +259,7 @@ async def open_answer(
     find = partial(branch_points, target, request, contract.prompt, left_out)
     branches = find() if size <= SHORT_CHARACTERS else await run_in_pool(pool_for(size, False), find)
     async with AsyncExitStack() as stack:
+        stack.enter_context(node.requests.track())
         session = await stack.enter_async_context(_open(node, target, request, leader, contract, branches))
         if answering is not None:
             # The budget also holds for a plain completion, whose reasoning stays in its text.
@@ -266,8 +267,7 @@ async def open_answer(
             reader = reader_for(parsed, target.vocabulary, contract.prompt)
             assert reader is not None
             budget = ReasoningBudget(request, target.vocabulary, reader)
-            # Under quorum, the first leader may have failed by then.
-            opener = partial(_open, node, target, request, None if request.quorum else leader)
+            opener = partial(_open, node, target, request)
             session = stack.enter_context(BudgetSession(node, session, budget, answering, opener).running())
         yield ResponseStream(node, session, target, request, begin, left_out, spare, unenforced, unapplied)
 

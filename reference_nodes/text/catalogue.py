@@ -26,13 +26,16 @@ from reference_nodes._display.overview import tokenizer_advice
 from reference_nodes.errors import UsageError
 from reference_nodes.running import Node
 from reference_nodes.text._on_demand import (
+    POLL_INTERVAL_S,
     cluster_model,
     full_name,
+    lacks_tokenizer,
     load_on_demand,
     loadable,
     not_draining,
     offered_spelling,
 )
+from reference_nodes.text._peer_access import download_from_peers
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -162,8 +165,8 @@ class Catalogue:
             self._known = {key: each for key, each in self._known.items() if key[0] != desired.name}
 
     async def loadable(self) -> list[str]:
-        """Return the models that are not served now, but that some machine would load on request."""
-        names = await loadable(self._node)
+        """Return the models that are not served now, but that some machine would load for a request made here."""
+        names = [name for name in await loadable(self._node) if not lacks_tokenizer(self._node, name)]
         offers = self.offers()
         return [name for name in names if offered_spelling(name, offers) not in offers]
 
@@ -193,6 +196,8 @@ class Catalogue:
 
         :param load: if a ``dsdp up`` machine has the model on disk, wait until it has loaded it.
         """
+        if load and name and name not in PLACEHOLDER_NAMES:
+            await self._wait_until_known(name)
         name = None if name in PLACEHOLDER_NAMES else await self.served_name(name)
         wanted = name or await self.served_name(await self._cluster_model())
         if wanted is not None and wanted not in not_draining(self._node, self.offers()) and load:
@@ -219,6 +224,13 @@ class Catalogue:
             self._seen[default] = None
         available = dict.fromkeys([*(targets or offers), *await self.loadable()]) if targets or offers else {}
         raise self._absent(name or default, ", ".join(map(repr, available)))
+
+    async def _wait_until_known(self, name: str) -> None:
+        """Give a node that has just started time to link and to scan its disk. Clients do not retry a 404."""
+        while self._node.is_starting():
+            if await self.served_name(name) in (*self.offers(), *await loadable(self._node)):
+                return
+            await trio.sleep(POLL_INTERVAL_S)
 
     async def _cluster_model(self) -> str | None:
         if self._node.upkeep is not None or trio.current_time() > self._default[1]:
@@ -249,7 +261,8 @@ class Catalogue:
             return  # Another task may have done the lookup while this one waited for the lock.
         try:
             read = partial(Vocabulary, offer.name, served=offer.vocabulary_digest)
-            self._known[key] = await trio.to_thread.run_sync(read)
+            with download_from_peers(self._node):
+                self._known[key] = await trio.to_thread.run_sync(read)
         except (ModelError, BackendError, UsageError) as error:
             self._missing[key] = (str(error), trio.current_time() + AGAIN_SECONDS)
 

@@ -18,6 +18,7 @@ import pytest
 
 from dsdproto.sampling import CoupledSampler, SamplingParameters
 from dsdproto.testmodel import TestModel, context_of
+from reference_nodes._lifecycle.draining import LEAVE_SECONDS
 from reference_nodes.cli.main import EXAMPLES, make_parser
 from tests.support.manual import section
 
@@ -140,7 +141,8 @@ def test_launchd_and_windows_files_match_the_systemd_unit() -> None:
     daemon = plistlib.loads((ROOT / "deploy" / "dsdp.plist").read_bytes())
     assert daemon["ProgramArguments"] == unit["ExecStart"].split()
     assert daemon["EnvironmentVariables"] == dict(each.split("=") for each in unit["Environment"].split())
-    assert daemon["ExitTimeOut"] == int(unit["TimeoutStopSec"])
+    assert daemon["ExitTimeOut"] > LEAVE_SECONDS
+    assert int(unit["TimeoutStopSec"]) > make_parser().parse_args(unit["ExecStop"].split()[1:]).timeout
     command = ElementTree.parse(ROOT / "deploy" / "dsdp-task.xml").findtext(".//{*}Command", "")
     script = (ROOT / "deploy" / command.rpartition("\\")[2]).read_bytes()
     assert unit["ExecStart"].partition(" ")[2].encode() in script

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from dsdproto.registry import Role
-from reference_nodes._lifecycle.draining import LEAVE_SECONDS
 from reference_nodes.cli.main import make_parser
 from reference_nodes.http import parse_place
 from tests.http.test_http_programs import ask, serve_node
@@ -58,7 +57,8 @@ def test_container_addresses_match_the_services(workload: str) -> None:
     assert Role.LEADER in dialed
     program, *words = container["lifecycle"]["preStop"]["exec"]["command"]
     assert program == "dsdp" and make_parser().parse_args(words).name == options.name
-    assert WORKLOADS[workload]["template"]["spec"]["terminationGracePeriodSeconds"] > LEAVE_SECONDS
+    timeout_s = make_parser().parse_args(words).timeout
+    assert WORKLOADS[workload]["template"]["spec"]["terminationGracePeriodSeconds"] > timeout_s
 
 
 @pytest.mark.parametrize("workload", WORKLOADS)

@@ -48,7 +48,7 @@ def shared_files(folder: Path, gguf: Path | None) -> dict[str, Path]:
 
 
 def index_file(name: str, path: Path, pause: Callable[[], None]) -> tuple[ManifestEntry, bytes]:
-    """Return a file's manifest entry and chunk list. For a large file, they are cached until it changes.
+    """Return a file's manifest entry and chunk list. They are cached until it changes.
 
     :param pause: called after each chunk that is hashed.
 
@@ -62,6 +62,8 @@ def index_file(name: str, path: Path, pause: Callable[[], None]) -> tuple[Manife
         digests = bytes.fromhex(cached.recall()) or _hash(path, pause)
         if cached.size >= MIN_CACHED_BYTES:
             cached.keep(digests.hex())
+        else:  # Many small files can outlast a request too, and its retry must not start over.
+            cached.keep_in_memory(digests.hex())
     finally:
         lock.release()
     digest = digests[:DIGEST_BYTES]

@@ -77,7 +77,8 @@ class PlacementController:
         # Count only machines that keep their layers: two that unload at once would each rely on the other.
         staying = [each for each in machines if each.id in assignments and assignments[each.id].layers == each.holds]
         needed = me.holds is not None and not answers(staying, layers)
-        return Change(assignment, urgent=False) if (quiet or not me.ready) and not needed else None
+        in_use = me.holds is not None and me.ready and not quiet
+        return None if in_use or needed else Change(assignment, urgent=False)
 
     def _due(self, me: Machine, machines: Sequence[Machine]) -> float:
         """Return when the pending change may be applied: once the plan is stable, and lost peers had time to return."""

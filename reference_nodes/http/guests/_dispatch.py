@@ -16,7 +16,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request as Http
 from starlette.responses import Response
 from starlette.routing import Route
-from starlette.types import Receive, Scope, Send
+from starlette.types import Message, Receive, Scope, Send
 
 from dsdproto.identity import guest_id
 from reference_nodes.http._asgi import ClientGone, Sender, error_response
@@ -89,10 +89,14 @@ class GuestDispatcher:
         if len(visitor.under_way) >= visitor.most:
             text = f"{visitor.most} requests are already in progress. Try again."
             return await error_response(ApiError(429, text, code="too_many_requests", retry=1))(scope, receive, sender)
+
+        async def send_unless_cancelled(message: Message) -> None:
+            await (trio.lowlevel.checkpoint() if cancel_scope.cancel_called else sender(message))
+
         with trio.move_on_after(visitor.seconds) as cancel_scope:
             visitor.under_way.add(cancel_scope)
             try:
-                await visitor.app(scope, receive, sender)
+                await visitor.app(scope, receive, send_unless_cancelled)
             finally:
                 visitor.under_way.remove(cancel_scope)
         if cancel_scope.cancelled_caught and not sender.begun:

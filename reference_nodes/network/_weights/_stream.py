@@ -11,13 +11,14 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import CHUNK_BYTES, ErrorCode
 from dsdproto.wire.codec import decode_message, encode_message
 from dsdproto.wire.frames import Frame, FrameDecoder
+from dsdproto.wire.messages import Range
 
 MESSAGE_TIMEOUT_S = 30.0
 STREAM_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError)
 
 
 class MessageStream:
-    """Both methods raise :data:`STREAM_ERRORS`."""
+    """All methods raise :data:`STREAM_ERRORS`."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         # Freeing a large block raises glibc's trim threshold. Otherwise each copy of a chunk faults in fresh pages.
@@ -45,3 +46,16 @@ class MessageStream:
             text = f"{type(message).__name__} is not expected on channel {frame.channel}"
             raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "WT-1", text, message_type=frame.type)
         return message
+
+    async def send_bytes(self, data: bytes) -> None:
+        for offset in range(0, len(data), CHUNK_BYTES):
+            await self.send(Range(data=data[offset : offset + CHUNK_BYTES]))
+
+    async def receive_bytes(self, size: int) -> bytes:
+        """Return what the peer has passed to :meth:`send_bytes`. Raises PeerError (clause EN-2)."""
+        chunks = []
+        for offset in range(0, size, CHUNK_BYTES):
+            chunks.append((await self.receive(Range)).data)
+            if len(chunks[-1]) != min(CHUNK_BYTES, size - offset):
+                raise PeerError(ErrorCode.MESSAGE_INVALID, "EN-2", "a RANGE has the wrong length")
+        return b"".join(chunks)

@@ -54,7 +54,7 @@ def find_sources(
     async def ask(address: Address) -> None:
         try:
             with dialing[address] as scope:
-                async with _connect(identity, address) as (connection, stream):
+                async with connect(identity, address) as (connection, stream):
                     dialing.pop(address)
                     scope.deadline = float("inf")
                     await stream.send(request)
@@ -103,7 +103,7 @@ def _read(identity: NodeIdentity, address: Address, requests: Iterable[m.RangeRe
 async def _pull(identity: NodeIdentity, address: Address, requests: Iterable[m.RangeRequest], on_data: OnData) -> None:
     unsent = iter(requests)
     pending: deque[m.RangeRequest] = deque()
-    async with _connect(identity, address) as (_, stream):
+    async with connect(identity, address) as (_, stream):
         while True:
             for request in islice(unsent, WINDOW - len(pending)):
                 pending.append(request)
@@ -117,7 +117,7 @@ async def _pull(identity: NodeIdentity, address: Address, requests: Iterable[m.R
 
 
 @asynccontextmanager
-async def _connect(identity: NodeIdentity, address: Address) -> AsyncIterator[tuple[tls.Stream, MessageStream]]:
+async def connect(identity: NodeIdentity, address: Address) -> AsyncIterator[tuple[tls.Stream, MessageStream]]:
     """Yield a connection to a peer that is not revoked. Raises SourceFailed for any fault of the peer or the link."""
     host, port = address
     try:

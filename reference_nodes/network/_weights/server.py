@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -64,6 +64,8 @@ class WeightsServer:
         """returns the shared model with a peer's name for it; called in a worker thread"""
         self.is_busy: Callable[[], bool] = lambda: False
         """returns whether the cluster is generating a response"""
+        self.encode: Callable[[MessageStream, Opened, m.EncodeRequest], Awaitable[None]] | None = None
+        """responds to a request to encode an image"""
         self._busy = False
         self._connected: dict[trio.CancelScope, Opened] = {}
         self._throttle = trio.Lock()
@@ -100,10 +102,14 @@ class WeightsServer:
         if sum(each.node_id == opened.node_id for each in self._connected.values()) > MAX_CONNECTIONS_PER_PEER:
             raise PeerError(ErrorCode.OVERLOADED, "WT-2", "too many connections from this node")
         grant = _Grant()
+        encoding = (m.EncodeRequest,) if self.encode else ()
         while True:
-            request = await stream.receive(m.ManifestRequest, m.RangeRequest, m.Error)
+            request = await stream.receive(m.ManifestRequest, m.RangeRequest, m.Error, *encoding)
             if isinstance(request, m.Error) or is_revoked(certificate):
                 return
+            if isinstance(request, m.EncodeRequest) and self.encode is not None:
+                await self.encode(stream, opened, request)
+                continue
             self._busy = self.is_busy()
             if isinstance(request, m.ManifestRequest):
                 grant = await self._authorize(certificate, request.model, bool(request.weights))

@@ -160,13 +160,11 @@ async def test_overrated_third_machine_becomes_a_drafting_standby(swarm: Swarm) 
 
 
 @in_swarm
-async def test_faster_machine_takes_over_between_responses(swarm: Swarm) -> None:
+async def test_faster_machine_takes_over(swarm: Swarm) -> None:
     one, two = await swarm.up(seconds=0.1), await swarm.up(seconds=0.01)
     await swarm.until(lambda: two.state.speed.seconds and one.state.speed.seconds, 30)
     async with open_session(one.node, contract()):
-        await trio.sleep(SETTLE)
-        assert not two.assignments and two.state.assigned_span is None
-    await swarm.until(lambda: two.assignments, AGREE)
+        await swarm.until(lambda: two.assignments, SETTLE)
     await trio.sleep(AGREE)
     await swarm.check_generation(one)
     assert two.models.verifiers[TARGET].counters.forwards, "the first machine's leader asks the faster one"
@@ -374,14 +372,14 @@ async def test_outage_of_the_default_model_is_retryable(swarm: Swarm, monkeypatc
 
 
 @in_swarm
-async def test_roles_do_not_change_under_a_request_that_began_during_a_load(swarm: Swarm) -> None:
-    one, two = await swarm.up(), await swarm.up(room=ModelCapacity())
-    await swarm.until(lambda: two.node.links_to(Role.LEADER), 5)
-    async with open_session(two.node, contract()) as session:
-        assert not await two.models.change(roles={Role.CLIENT, Role.VOTER})
+async def test_leader_role_stays_while_it_is_in_use(swarm: Swarm) -> None:
+    one = await swarm.up()
+    roles = one.models.roles - {Role.LEADER}
+    async with open_session(one.node, contract()) as session:
+        assert not await one.models.change(roles=roles)
         await session.finish()
-    assert tuple(session.tokens) == target_only(contract()) and one.serves == {TARGET}
-    assert await two.models.change(roles={Role.CLIENT, Role.VOTER})
+    assert tuple(session.tokens) == target_only(contract())
+    assert await one.models.change(roles=roles)
 
 
 @pytest.mark.parametrize("released", [False, True], ids=["report", "status"])

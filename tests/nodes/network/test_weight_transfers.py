@@ -431,3 +431,15 @@ def test_a_source_limits_its_rate_only_during_responses(run, folder, monkeypatch
 
     paced_bytes = sum(call.args[0] for call in sleep.await_args_list) * server.BUSY_BYTES_PER_S
     assert paced_bytes == pytest.approx(busy * (folder / WEIGHTS).stat().st_size, rel=0.2)
+
+
+def test_small_files_are_hashed_once_until_they_change(tmp_path):
+    """A request that times out would otherwise start over at each retry."""
+    path = tmp_path / "shard.safetensors"
+    chunks = []
+    for content in (b"old", b"longer"):
+        path.write_bytes(content)
+        for _ in range(2):
+            entry, _ = _peers.index_file(path.name, path, lambda: chunks.append(1))
+            assert entry.digest == sha256(content).digest()
+    assert len(chunks) == 2

@@ -1,0 +1,129 @@
+"""Have another machine encode an image that this one cannot (spec/encoding.md)."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+import trio
+
+from dsdpmodels._vision import Detail, ImageError, ImageOutline
+from dsdpmodels.files._peers import SourceFailed
+from dsdproto.registry import ErrorCode, Feature, Role
+from dsdproto.wire import messages as m
+from reference_nodes._local.terminal_output import plain
+from reference_nodes.network import tls
+from reference_nodes.network._weights._stream import MessageStream
+from reference_nodes.network._weights.client import connect
+from reference_nodes.network.link import Link
+from reference_nodes.running import Node
+from reference_nodes.text._encoding_messages import DETAILS, check_rows, check_tiles, read_outline
+from reference_nodes.text._images import PromptImage
+from reference_nodes.text._peer_access import addresses_of
+from reference_nodes.text.errors import RequestError
+from reference_nodes.text.vocabulary import Vocabulary
+
+log = logging.getLogger("dsdp.images")
+
+MAX_CONCURRENT = 3
+"""For layouts, and again for rows. Together they stay below a peer's limit of connections."""
+ENCODE_TIMEOUT_S = 900.0
+POLL_INTERVAL_S = 0.2
+
+_Result = PromptImage | ImageOutline
+
+
+def encoding_peers(node: Node, model: str) -> list[Link]:
+    """Return the peers that offer to encode, and may see a prompt for ``model`` (clause EN-1).
+
+    Its verifiers come first, since they see the rows anyway. The order is stable, because encoders differ slightly.
+    """
+
+    def verifies(link: Link) -> bool:
+        return link.peer is not None and any((x.role, x.name) == (Role.VERIFIER, model) for x in link.peer.models)
+
+    links = [link for link in node.links_to() if link.peer is not None and Feature.ENCODING in link.peer.features]
+    trusted = [link for link in links if link.certified is None or verifies(link)]
+    return sorted(trusted, key=lambda link: (node.is_draining(link), not verifies(link), link.peer_id))
+
+
+class PeerEncoders:
+    """The encoders of a node's peers."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._layout_slots = trio.Semaphore(MAX_CONCURRENT)
+        self._row_slots = trio.Semaphore(MAX_CONCURRENT)
+
+    async def find(self, vocabulary: Vocabulary) -> list[Link]:
+        """Return :func:`encoding_peers`. A node that has just started waits for its links."""
+        while True:
+            links = [link for link in encoding_peers(self._node, vocabulary.name) if addresses_of(self._node, link)]
+            if links or not self._node.is_starting():
+                return links
+            await trio.sleep(POLL_INTERVAL_S)
+
+    async def request(self, vocabulary: Vocabulary, data: bytes, detail: Detail | None) -> _Result | None:
+        """Return an image's rows, or without ``detail`` its outline. Return None if no peer has an encoder for it.
+
+        Raises ImageError for a bad file, and :class:`RequestError` if a retry may succeed.
+        """
+        failure = ""
+        async with self._layout_slots if detail is None else self._row_slots:
+            for link in await self.find(vocabulary):
+                try:
+                    with trio.fail_after(ENCODE_TIMEOUT_S):
+                        result = await self._ask(link, vocabulary, data, detail)
+                except (SourceFailed, trio.TooSlowError) as error:
+                    failure = plain(str(error)) or "it timed out"
+                    log.info("%s did not encode an image: %s", link.address, failure)
+                    continue
+                if result is not None:
+                    return result
+        if failure:
+            text = f"The machine that encodes images is not available: {failure.rstrip('.')}. Try again."
+            raise RequestError(text, code="overloaded", retry=5)
+        return None
+
+    async def _ask(self, link: Link, vocabulary: Vocabulary, data: bytes, detail: Detail | None) -> _Result | None:
+        """Try each address until the peer is reached. Raises SourceFailed and ImageError."""
+        assert self._node.identity is not None
+        reached = False
+        for address in addresses_of(self._node, link):
+            try:
+                async with connect(self._node.identity, address) as (connection, stream):
+                    if reached := tls.peer_node_id(connection) == link.peer_id:
+                        return await _exchange(stream, vocabulary, data, detail)
+            except SourceFailed:
+                if reached:
+                    raise
+        raise SourceFailed("it cannot be reached")
+
+
+async def _exchange(
+    stream: MessageStream, vocabulary: Vocabulary, data: bytes, detail: Detail | None
+) -> _Result | None:
+    number = None if detail is None else DETAILS.index(detail)
+    await stream.send(
+        m.EncodeRequest(model=vocabulary.name, vocabulary_digest=vocabulary.digest, size=len(data), detail=number)
+    )
+    response = await stream.receive(m.Ping, m.Error)
+    if isinstance(response, m.Ping):
+        await stream.send_bytes(data)
+    while isinstance(response, m.Ping):
+        response = await stream.receive(m.Encoded, m.Ping, m.Error)
+    if isinstance(response, m.Error):
+        if response.code == ErrorCode.MODEL_UNAVAILABLE:
+            return None
+        if response.code == ErrorCode.CONTRACT_INVALID:
+            raise ImageError(plain(response.text), "invalid_image")
+        raise SourceFailed(response.text)
+    if detail is None:
+        return read_outline(response)
+    check_tiles(response, vocabulary.size)
+    tiles = []
+    for tile in response.images:
+        rows = await stream.receive_bytes(tile.size)
+        check_rows(tile, rows)
+        tiles.append(replace(tile, data=rows))
+    return PromptImage(response.marker, response.prompt, tuple(tiles))
