@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.bench._emulated_hosts import LinkShape, can_emulate, linked, open_host
+from dsdplab.bench._published import Header
 from dsdplab.bench._random_families import FAMILY_SLICES, write_slice
-from dsdplab.bench._random_qwen import Widths, write_qwen
 from dsdplab.bench._scaling import Cluster, split_cores, until_second_verifies
 from dsdplab.bench._scaling_conditions import ETHERNET
 from dsdplab.bench._temporary_home import temporary_home
@@ -28,11 +28,10 @@ from reference_nodes.cli.output import say, table
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.text.vocabulary import Vocabulary
 
-_GPT_OSS = FAMILY_SLICES["gpt-oss-20b"]
 RANDOM_MODELS: dict[str, Callable[[Path], Path]] = {
     "gemma-3-4b": partial(write_slice, model=FAMILY_SLICES["gemma-3-4b"]),
-    "qwen3.5-4b": partial(write_qwen, w=Widths(4, 2560, 16, 4, 16, 32, 9216, 248320 // 8)),
-    "gpt-oss-20b": partial(write_slice, model=replace(_GPT_OSS, layers=[*_GPT_OSS.layers] * 2)),
+    "qwen3.5-4b": partial(write_slice, model=Header.published("unsloth:qwen3.5-4b").select(range(4))),
+    "gpt-oss-20b": partial(write_slice, model=Header.published("gpt-oss-20b").select(range(4))),
 }
 """Writers of GGUF files with random weights at real widths, and six, four and four layers."""
 WARM_UP_TOKENS = 256

@@ -12,7 +12,7 @@ import gguf
 import numpy as np
 from PIL import Image, ImageDraw
 
-from dsdplab.bench._gguf_writer import finish
+from dsdplab.bench._gguf_writer import prefixed, write_file
 from dsdpmodels.files._encoder_names import VISION_TENSOR
 from dsdpmodels.files.hf_weights import weight_files
 from dsdpmodels.files.safetensors_files import from_bf16, read_json, read_safetensors
@@ -55,24 +55,24 @@ def write_projector(
 ) -> None:
     """Write an mmproj file. `tower`: the vision configuration. `tensors`: float32, by Hugging Face or GGUF name."""
     layers = tower.get("num_hidden_layers", 12)
-    writer = gguf.GGUFWriter(path, "clip")
-    writer.add_clip_projector_type(kind)
-    writer.add_clip_has_vision_encoder(True)
-    writer.add_vision_use_gelu(True)
-    writer.add_vision_block_count(layers)
-    writer.add_vision_image_size(tower["image_size"])
-    writer.add_vision_patch_size(tower["patch_size"])
-    writer.add_vision_embedding_length(tower.get("hidden_size", 1152))
-    writer.add_vision_feed_forward_length(tower.get("intermediate_size", 3072))
-    writer.add_vision_head_count(tower.get("num_attention_heads", 16))
-    writer.add_vision_attention_layernorm_eps(1e-6)
-    writer.add_vision_image_mean([tower.get("image_mean", 0.5)] * 3)
-    writer.add_vision_image_std([tower.get("image_std", 0.5)] * 3)
-    for key, size in sizes.items():
-        writer.add_uint32(f"clip.vision.{key}", size)
+    vision = {
+        "block_count": layers,
+        "image_size": tower["image_size"],
+        "patch_size": tower["patch_size"],
+        "embedding_length": tower.get("hidden_size", 1152),
+        "feed_forward_length": tower.get("intermediate_size", 3072),
+        "attention.head_count": tower.get("num_attention_heads", 16),
+        "attention.layer_norm_epsilon": 1e-6,
+        "image_mean": [tower.get("image_mean", 0.5)] * 3,
+        "image_std": [tower.get("image_std", 0.5)] * 3,
+        **sizes,
+    }
+    keys = {f"vision.{key}": value for key, value in vision.items()}
+    keys |= {"projector_type": kind, "has_vision_encoder": True, "use_gelu": True}
     names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.MMPROJ, layers)
+    converted = {}
     for name, tensor in tensors.items():
         name = names.get_name(name, (".weight", ".bias")) or name
         half = tensor.ndim == 2 and "embd" not in name
-        writer.add_tensor(name, np.ascontiguousarray(tensor, np.float16 if half else np.float32))
-    finish(writer)
+        converted[name] = np.ascontiguousarray(tensor, np.float16 if half else np.float32)
+    write_file(path, prefixed("clip", keys), converted)

@@ -23,8 +23,7 @@ from dsdplab.bench._engine_adapters import (
     random_ids,
     split_by_memory,
 )
-from dsdplab.bench._random_families import FAMILY_SLICES, write_slice
-from dsdplab.bench._random_qwen import REAL_WIDTHS, write_qwen
+from dsdplab.bench._random_families import FAMILY_SLICES, QUANT_TYPE, SLICE_TYPES, write_slice
 from dsdplab.bench._temporary_home import temporary_home
 from dsdplab.bench.random_llama import SIZES, write_random
 from dsdplab.bench.spread import spread as quartiles
@@ -94,7 +93,7 @@ def bench_engines(
     for name in models:
         with (
             tempfile.TemporaryDirectory(prefix="dsdp-engines-") as scratch,
-            temporary_home(Path(scratch)) if name in REAL_WIDTHS or name in FAMILY_SLICES else nullcontext(),
+            temporary_home(Path(scratch)) if name in FAMILY_SLICES else nullcontext(),
         ):
             found[Path(name).name] = _bench_model(name, Path(scratch), rounds, thread_counts, groups)
     return {
@@ -110,10 +109,9 @@ def bench_engines(
 def _bench_model(
     name: str, scratch: Path, rounds: int, thread_counts: Sequence[int], groups: Sequence[Sequence[str]]
 ) -> dict[str, Any]:
-    if name in REAL_WIDTHS:
-        files = locate(str(write_qwen(scratch / f"{name}.gguf", REAL_WIDTHS[name])))
-    elif name in FAMILY_SLICES:
-        files = locate(str(write_slice(scratch / f"{name}.gguf", FAMILY_SLICES[name])))
+    if name in FAMILY_SLICES:
+        kind = SLICE_TYPES.get(name, QUANT_TYPE)
+        files = locate(str(write_slice(scratch / f"{name}.gguf", FAMILY_SLICES[name], kind)))
     else:
         is_random = name in SIZES
         files = (

@@ -5,18 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
-from dsdplab.bench._gguf_writer import add_keys, finish
+from dsdplab.bench._gguf_writer import prefixed, write_file
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._families import DRAFT_HEAD
 from dsdpmodels.files._gguf.export import interleaved
-from dsdpmodels.llamacpp.quantise import quantise
-
-if TYPE_CHECKING:
-    from gguf import GGUFWriter
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +54,22 @@ DRAFT_HEAD_NAMES = {
 FLOAT32_SUFFIXES = (".bias", "mlp.gate.weight", "mlp.router.weight", "conv1d.weight", "shared_expert_gate.weight")
 """Matrices that stay in float32."""
 NO_TOKENIZER = {"tokenizer.ggml.model": "none"}
+_COPIED_KEYS = {
+    "vocab_size": "vocab_size",
+    "context_length": "max_position_embeddings",
+    "embedding_length": "hidden_size",
+    "feed_forward_length": "intermediate_size",
+    "attention.head_count": "num_attention_heads",
+    "attention.head_count_kv": "num_key_value_heads",
+    "attention.layer_norm_rms_epsilon": "rms_norm_eps",
+    "expert_used_count": "num_experts_per_tok",
+    "expert_feed_forward_length": "moe_intermediate_size",
+    "expert_shared_feed_forward_length": "shared_expert_intermediate_size",
+    "ssm.conv_kernel": "linear_conv_kernel_dim",
+    "ssm.state_size": "linear_key_head_dim",
+    "ssm.group_count": "linear_num_key_heads",
+    "ssm.time_step_rank": "linear_num_value_heads",
+}
 
 
 def write_gguf_of(
@@ -73,7 +85,7 @@ def write_gguf_of(
 
     Raises UnsupportedModel for a family that is not in `FAMILIES`; ValueError where sizes don't fit the kind.
     """
-    from gguf import MODEL_ARCH, MODEL_ARCH_NAMES, GGMLQuantizationType, GGUFWriter, get_tensor_name_map
+    from gguf import MODEL_ARCH, MODEL_ARCH_NAMES, get_tensor_name_map
 
     config = model.config
     if config.model_type not in FAMILIES:
@@ -81,21 +93,19 @@ def write_gguf_of(
             f"cannot write {config.model_type} as GGUF: the supported types are {', '.join(FAMILIES)}"
         )
     family = FAMILIES[config.model_type]
-    writer = GGUFWriter(path, family.architecture)
-    _add_config(writer, config, config.num_hidden_layers + bool(head))
-    add_keys(writer, tokenizer)
+    keys = _config_keys(config, family.architecture, config.num_hidden_layers + bool(head))
     number = {name: arch for arch, name in MODEL_ARCH_NAMES.items()}[family.architecture]
     names = get_tensor_name_map(MODEL_ARCH(number), config.num_hidden_layers + 1)
-    matrix_type = GGMLQuantizationType[kind]
+    tensors = {}
+    types = {}
     for name, value in _tensors(config, {**model.state_dict(), **(head or {})}, family):
         gguf_name = name if name.startswith("blk.") else names.get_name(name, try_suffixes=(".weight", ".bias"))
         if gguf_name is None:
             raise UnsupportedModel(f"tensor {name!r} has no GGUF equivalent in {family.architecture}")
-        if value.ndim == 1 or name.endswith(FLOAT32_SUFFIXES) or kind == "F32":
-            writer.add_tensor(gguf_name, value)
-        else:
-            writer.add_tensor(gguf_name, quantise(value, matrix_type), raw_dtype=matrix_type)
-    finish(writer)
+        tensors[gguf_name] = value
+        if value.ndim > 1 and not name.endswith(FLOAT32_SUFFIXES):
+            types[gguf_name] = kind
+    write_file(path, {**prefixed(family.architecture, keys), **tokenizer}, tensors, types)
 
 
 def _tensors(config: Any, tensors: Mapping[str, Any], family: Family) -> Iterator[tuple[str, np.ndarray]]:
@@ -151,51 +161,37 @@ def _experts(name: str, value: np.ndarray, paired: bool) -> Iterator[tuple[str, 
         yield f"{stem.removesuffix('gate_up_proj')}{part}.{kind}", np.ascontiguousarray(half)
 
 
-def _add_config(writer: GGUFWriter, c: Any, blocks: int) -> None:
+def _config_keys(c: Any, architecture: str, blocks: int) -> dict[str, Any]:
     size = getattr(c, "head_dim", None) or c.hidden_size // c.num_attention_heads
     ropes = c.rope_parameters
     full = ropes.get("full_attention", ropes)
     if full["rope_type"] != "default":
         raise UnsupportedModel(f"RoPE type {full['rope_type']!r} cannot be written to a GGUF file")
-    writer.add_vocab_size(c.vocab_size)
-    writer.add_context_length(c.max_position_embeddings)
-    writer.add_embedding_length(c.hidden_size)
-    writer.add_block_count(blocks)
-    writer.add_feed_forward_length(c.intermediate_size)
-    writer.add_head_count(c.num_attention_heads)
-    writer.add_head_count_kv(c.num_key_value_heads)
-    writer.add_key_length(size)
-    writer.add_value_length(size)
-    writer.add_rope_dimension_count(int(size * full.get("partial_rotary_factor", 1.0)))
-    writer.add_rope_freq_base(float(full["rope_theta"]))
-    writer.add_layer_norm_rms_eps(c.rms_norm_eps)
+    keys = {key: getattr(c, name, None) for key, name in _COPIED_KEYS.items()}
+    keys |= {
+        "block_count": blocks,
+        "attention.key_length": size,
+        "attention.value_length": size,
+        "rope.dimension_count": int(size * full.get("partial_rotary_factor", 1.0)),
+        "rope.freq_base": float(full["rope_theta"]),
+        "expert_count": getattr(c, "num_local_experts", None) or getattr(c, "num_experts", None) or None,
+    }
+    for key in ("attn_logit_softcapping", "final_logit_softcapping"):
+        if getattr(c, key, None) is not None:
+            keys[key] = float(getattr(c, key))
     if "sliding_attention" in ropes:
-        writer.add_rope_freq_base_swa(float(ropes["sliding_attention"]["rope_theta"]))
+        keys["rope.freq_base_swa"] = float(ropes["sliding_attention"]["rope_theta"])
     if getattr(c, "sliding_window", None) and getattr(c, "use_sliding_window", True):
-        if writer.arch == "llama":
+        if architecture == "llama":
             raise UnsupportedModel(
                 f"{c.model_type} with a sliding window cannot be written as GGUF: llama.cpp would ignore the window"
             )
-        writer.add_sliding_window(c.sliding_window)
-    for key, add in (
-        ("attn_logit_softcapping", writer.add_attn_logit_softcapping),
-        ("final_logit_softcapping", writer.add_final_logit_softcapping),
-        ("num_experts_per_tok", writer.add_expert_used_count),
-        ("moe_intermediate_size", writer.add_expert_feed_forward_length),
-        ("shared_expert_intermediate_size", writer.add_expert_shared_feed_forward_length),
-        ("linear_conv_kernel_dim", writer.add_ssm_conv_kernel),
-        ("linear_key_head_dim", writer.add_ssm_state_size),
-        ("linear_num_key_heads", writer.add_ssm_group_count),
-        ("linear_num_value_heads", writer.add_ssm_time_step_rank),
-    ):
-        if getattr(c, key, None) is not None:
-            add(getattr(c, key))
+        keys["attention.sliding_window"] = c.sliding_window
     if hasattr(c, "linear_value_head_dim"):
-        writer.add_ssm_inner_size(c.linear_num_value_heads * c.linear_value_head_dim)
-        writer.add_full_attention_interval(c.layer_types.index("full_attention") + 1)
-        writer.add_rope_dimension_sections([*full["mrope_section"], 0])
-        writer.add_nextn_predict_layers(blocks - c.num_hidden_layers)
+        keys["ssm.inner_size"] = c.linear_num_value_heads * c.linear_value_head_dim
+        keys["full_attention_interval"] = c.layer_types.index("full_attention") + 1
+        keys["rope.dimension_sections"] = [*full["mrope_section"], 0]
+        keys["nextn_predict_layers"] = blocks - c.num_hidden_layers
     if c.model_type == "gpt_oss":
-        writer.add_expert_feed_forward_length(c.intermediate_size)
-    if experts := getattr(c, "num_local_experts", None) or getattr(c, "num_experts", None):
-        writer.add_expert_count(experts)
+        keys["expert_feed_forward_length"] = c.intermediate_size
+    return keys

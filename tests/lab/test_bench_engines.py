@@ -95,7 +95,9 @@ def test_forward_computes_the_requested_rows(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_qwen_is_compared_on_one_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
-    monkeypatch.setitem(_random_qwen.REAL_WIDTHS, "tiny", _random_qwen.Widths(4, 256, 2, 1, 1, 2, 256, 1024, experts=4))
+    sizes = {"embedding_length": 256, "attention.head_count": 2, "expert_count": 4, "expert_used_count": 2}
+    sizes |= {"ssm.group_count": 1, "ssm.time_step_rank": 2, "ssm.inner_size": 256}
+    monkeypatch.setitem(FAMILY_SLICES, "tiny", FAMILY_SLICES["qwen3.6-35b-a3b"].resize(sizes, 1024))
     found = bench_engines(["tiny"], 2, [1])
     assert all(ratio["1"]["median"] > 0 for ratio in found["models"]["tiny"]["ratios"].values())
     assert "128 rows" in engines_text(found) and "a prompt: the" in engines_text(found) and not any(tmp_path.iterdir())

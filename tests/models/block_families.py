@@ -13,7 +13,7 @@ import torch
 from dsdplab.bench.random_models import VOCABULARY, random_model, write_folder
 from dsdpmodels.files.models_store import ModelFiles, locate
 from tests.models import popular_gguf as gguf
-from tests.models.popular_gguf import LAYOUTS, Layout
+from tests.models.popular_gguf import LAYOUTS, derived
 
 TEXT = np.random.default_rng(5).integers(0, VOCABULARY, 90).tolist()
 """Longer than every window and every original context length below."""
@@ -78,48 +78,20 @@ CASES: dict[str, tuple[str, dict[str, Any]]] = {
 """(`model_type`, config.json fields) by the name of a published model with these features."""
 
 _SHORT_YARN = gguf.YARN | {"rope.scaling.original_context_length": 32, "rope.freq_base": 1e4}
-_LLAMA = gguf.NORMS + gguf.ATTENTION + gguf.DENSE
-_GRANITE_KEYS = {"attention.scale": 0.05, "embedding_scale": 12.0, "residual_scale": 0.22, "logit_scale": 4.0}
-_GRANITE_4_KEYS = gguf._ssm_keys(512, 1, 128) | {
-    "attention.head_count_kv": [2, 2], "expert_count": 0, "expert_used_count": 0,
-    "expert_shared_feed_forward_length": 256, "rope.scaling.finetuned": True,
-}  # fmt: skip
+_GRANITE_KEYS = {"attention.scale": 0.05, "logit_scale": 4.0}
 FILES = {name: LAYOUTS[name] for name in ("gemma-4-26b-a4b", "gemma-4-31b", "gemma-4-e4b", "lfm2.5-8b-a1b")} | {
-    "smollm3": Layout("smollm3", "smaug-bpe", {}, [_LLAMA] * 4, gguf.TIED),
-    "phi-4-mini": Layout(
-        "phi3",
-        "gpt-4o",
-        {"rope.dimension_count": 48, "rope.scaling.original_context_length": 32, "rope.scaling.attn_factor": 1.2}
-        | {"rope.freq_base": 1e4, "attention.sliding_window": 262144},
-        [gguf.NORMS + "attn_qkv.:512x256 attn_output.:256x256 ffn_up.:512x256 ffn_down.:256x256"] * 2,
-        gguf.TIED + "rope_factors_long.:24 rope_factors_short.:24",
-    ),
-    "granite": Layout("granite", "dbrx", _GRANITE_KEYS, [_LLAMA] * 2),
-    "granite-4": Layout("granite", "dbrx", _GRANITE_KEYS | _GRANITE_4_KEYS, [_LLAMA] * 2),
-    "granite-moe": Layout(
-        "granitemoe",
-        "refact",
-        _GRANITE_KEYS | {"expert_count": 4, "expert_used_count": 2},
-        [gguf.NORMS + gguf.ATTENTION + gguf.EXPERTS] * 2,
-    ),
-    "ministral-3": Layout(
-        "mistral3",
-        "tekken",
-        _SHORT_YARN | {"attention.temperature_scale": 0.3, "rope.scaling.yarn_log_multiplier": 1.0},
-        [_LLAMA] * 2,
-    ),
-    "qwen3-yarn": Layout("qwen3", "qwen2", _SHORT_YARN, [_LLAMA + gguf.HEAD_NORMS] * 2),
-    "gemma-3": Layout(
-        "gemma3",
-        "gemma3",
-        gguf.WINDOW | {"rope.scaling.type": "linear", "rope.scaling.factor": 8.0},
-        LAYOUTS["gemma-3-12b"].layers,
-        gguf.TIED,
-    ),
-    "lfm2": Layout("lfm2", "lfm2", gguf.LFM2, LAYOUTS["lfm2-window"].layers, LAYOUTS["lfm2-window"].top),
+    "smollm3": derived("smollm3-3b", "smaug-bpe", range(4)),
+    "phi-4-mini": derived("phi-4-mini", "gpt-4o", range(2), {"rope.scaling.original_context_length": 32}),
+    "granite": derived("ollama:granite3.3:2b", "dbrx", range(2), _GRANITE_KEYS),
+    "granite-4": derived("granite-4.0-micro", "dbrx", range(2), _GRANITE_KEYS),
+    "granite-moe": derived("granite-3.1-1b-a400m", "refact", range(2), _GRANITE_KEYS),
+    "ministral-3": derived("ministral-3-8b", "tekken", range(2), _SHORT_YARN | {"attention.temperature_scale": 0.3}),
+    "qwen3-yarn": derived("ollama:qwen3:8b", "qwen2", range(2), _SHORT_YARN),
+    "gemma-3": derived("gemma-3-12b", "gemma3", range(6)),
+    "lfm2": derived("lfm2.5-1.2b", "lfm2", [1, 2, 4, 5]),
     "gpt-oss-20b": LAYOUTS["gpt-oss-20b"],
 }
-"""GGUF files with the keys and tensors of llama.cpp's converter."""
+"""Shrunk published headers, with the settings exaggerated that would otherwise need a long text to matter."""
 
 
 @dataclass

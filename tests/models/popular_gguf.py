@@ -1,19 +1,20 @@
 """Tiny random GGUF files of popular architectures, with the keys and shapes of llama.cpp's converter.
 
-Tensors are specified as "name:shape", with the row length last. A name that ends with a dot denotes a weight.
+The built-in engine's families are derived from published headers. For the others, tensors are specified as
+"name:shape", with the row length last. A name that ends with a dot denotes a weight.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from dsdplab.bench._gguf_writer import add_keys, finish
-from dsdpmodels.llamacpp.quantise import quantise
+from dsdplab.bench._gguf_writer import write_file
+from dsdplab.bench._published import Header
 from tests.support.tiny_gguf import byte_letters
 
 VOCAB_SIZE = 512
@@ -53,22 +54,42 @@ def _ssm_keys(inner: int, groups: int, heads: int) -> dict[str, int]:
 QWEN35 = _ssm_keys(256, 2, 4) | {
     "full_attention_interval": 2, "rope.dimension_count": 16, "rope.dimension_sections": [3, 3, 2, 0],
 }  # fmt: skip
-GEMMA4 = ALTERNATING | {
-    "attention.key_length": 128, "attention.value_length": 128, "attention.key_length_swa": 64,
-    "attention.value_length_swa": 64, "rope.dimension_count": 128, "rope.dimension_count_swa": 64,
-    "rope.freq_base_swa": 1e4, "final_logit_softcapping": 30.0, "attention.shared_kv_layers": 0,
-    "embedding_length_per_layer_input": 0, "attention.head_count_kv": [2, 1] * 2,
+TINY_SIZES = COMMON_KEYS | WITH_SHARED | WINDOW | _ssm_keys(256, 2, 4) | {
+    "rope.dimension_sections": [3, 3, 2, 0], "attention.key_length_swa": 64, "attention.value_length_swa": 64,
+    "rope.dimension_count_swa": 64,
 }  # fmt: skip
-LFM2 = {"attention.head_count_kv": [0, 2] * 2, "shortconv.l_cache": 3}
+del TINY_SIZES["attention.layer_norm_rms_epsilon"], TINY_SIZES["rope.freq_base"]
 
-TIED = "token_embd.:512x256 output_norm.:256 "
+
+def derived(name: str, pre_tokenizer: str, layers: Sequence[int], changes: Mapping[str, Any] | None = None) -> Layout:
+    """Shrink some layers of a published header. All keys but the sizes and `changes` keep their values."""
+    header = Header.published(name).select(layers)
+    keys = header.keys
+    sizes = {key: size for key, size in TINY_SIZES.items() if keys.get(key)}
+    head_dim = 128 if "attention.key_length_swa" in keys else 64
+    sizes |= {"attention.key_length": head_dim, "attention.value_length": head_dim}
+    if "rope.dimension_count" in keys:
+        published = keys.get("attention.key_length") or keys["embedding_length"] // keys["attention.head_count"]
+        sizes["rope.dimension_count"] = head_dim * keys["rope.dimension_count"] // published
+    if isinstance(heads := keys["attention.head_count_kv"], list):
+        sizes["attention.head_count_kv"] = [2 if each == max(heads) else min(each, 1) for each in heads]
+    if isinstance(widths := keys.get("feed_forward_length"), list):
+        sizes["feed_forward_length"] = [256 * each // min(widths) for each in widths]
+    if keys.get("attention.sliding_window", 0) > keys["context_length"]:  # Phi's window never applies.
+        del sizes["attention.sliding_window"]
+    header = header.resize({**sizes, **(changes or {})}, VOCAB_SIZE)
+    top, *specs = (
+        " ".join(f"{tensor}:{'x'.join(map(str, shape))}" for tensor, shape in group.items())
+        for group in (header.top, *header.layers)
+    )
+    return Layout(header.architecture, pre_tokenizer, header.keys, specs, top)
+
+
 NORMS = "attn_norm.:256 ffn_norm.:256 "
-PRE_POST_NORMS = "attn_norm.:256 post_attention_norm.:256 "
 SANDWICH = NORMS + "post_attention_norm.:256 post_ffw_norm.:256 "
 KEYS = "attn_k.:128x256 attn_v.:128x256 "
 ATTENTION = KEYS + "attn_q.:256x256 attn_output.:256x256 "
 HEAD_NORMS = "attn_q_norm.:64 attn_k_norm.:64 "
-BIASES = "attn_q.bias:256 attn_k.bias:128 attn_v.bias:128 "
 GATED = KEYS + HEAD_NORMS + "attn_q.:512x256 attn_output.:256x256 "
 DENSE = "ffn_gate.:256x256 ffn_up.:256x256 ffn_down.:256x256 "
 UNGATED = "ffn_gate_inp.:4x256 ffn_up_exps.:4x256x256 ffn_down_exps.:4x256x256 "
@@ -84,17 +105,9 @@ MAMBA2 = (
     "ssm_in.:1288x256 ssm_conv1d.:768x4 ssm_conv1d.bias:768 ssm_a:8x1 ssm_d:8x1 ssm_dt.bias:8 ssm_norm.:2x256 "
     "ssm_out.:256x512 "
 )
-CONVOLUTION = "shortconv.conv.:256x3 shortconv.in_proj.:768x256 shortconv.out_proj.:256x256 "
 LATENT = (
     "attn_q_a.:256x256 attn_q_a_norm.:256 attn_q_b.:256x256 attn_kv_a_mqa.:288x256 attn_kv_a_norm.:256 "
     "attn_k_b.:4x256x32 attn_v_b.:4x64x256 attn_output.:256x256 "
-)
-GEMMA = SANDWICH + DENSE + "layer_output_scale.:1 "
-GEMMA_WIDE = "attn_q.:512x256 attn_q_norm.:128 attn_output.:256x512 "
-GEMMA_PAIR = [ATTENTION + HEAD_NORMS, GEMMA_WIDE + "attn_k.:128x256 attn_k_norm.:128 "]
-GEMMA_EXPERTS = (
-    "ffn_gate_inp.:4x256 ffn_gate_inp.scale:256 ffn_gate_up_exps.:4x512x256 ffn_down_exps.:4x256x256 "
-    "ffn_down_exps.scale:4 pre_ffw_norm_2.:256 post_ffw_norm_1.:256 post_ffw_norm_2.:256 "
 )
 STREAMS = "".join(
     f"hc_{part}_norm.:512 hc_{part}_down.:32x512 hc_{part}_up.:512x32 hc_{part}_inject.:2x512 "
@@ -112,10 +125,8 @@ def _each(common: str, *layers: str) -> list[str]:
 
 # fmt: off
 POPULAR = {
-    "qwen3.8-27b": Layout("qwen35", "qwen35", QWEN35, _each(PRE_POST_NORMS + DENSE, DELTA, GATED) * 2),
-    "qwen3.6-35b-a3b": Layout(
-        "qwen35moe", "qwen35", QWEN35 | WITH_SHARED, _each(PRE_POST_NORMS + QWEN_EXPERTS, DELTA, GATED) * 2
-    ),
+    "qwen3.8-27b": derived("qwen3.5-27b", "qwen35", [2, 3, 6, 7], QWEN35),
+    "qwen3.6-35b-a3b": derived("qwen3.5-35b-a3b", "qwen35", [2, 3, 6, 7], QWEN35),
     "qwen3.8-flash-next": Layout(
         "qwen4exp", "qwen35",
         QWEN35 | WITH_SHARED | {
@@ -132,14 +143,7 @@ POPULAR = {
             "ple.head_vocab_sizes": [127, 113, 109, 107],
         },
     ),
-    "lfm2.5-8b-a1b": Layout(
-        "lfm2moe", "lfm2", LFM2 | MIXTURE | {"leading_dense_block_count": 1, "expert_gating_func": 2},
-        [
-            NORMS + CONVOLUTION + DENSE,
-            *_each(NORMS + EXPERTS + BALANCED, ATTENTION + HEAD_NORMS, CONVOLUTION, ATTENTION + HEAD_NORMS),
-        ],
-        "token_embd.:512x256 token_embd_norm.:256",
-    ),
+    "lfm2.5-8b-a1b": derived("lfm2-8b-a1b", "lfm2", [1, 2, 5, 6]),
     "nemotron-3-nano": Layout(
         "nemotron_h_moe", "pixtral",
         _ssm_keys(512, 2, 8) | WITH_SHARED | {
@@ -160,30 +164,11 @@ POPULAR = {
         },
         _each(NORMS + EXPERTS + SHARED, MAMBA2, ATTENTION) * 2,
     ),
-    "gemma-4-26b-a4b": Layout(
-        "gemma4", "gemma4", GEMMA4 | MIXTURE, _each(GEMMA + GEMMA_EXPERTS, *GEMMA_PAIR) * 2, TIED + "rope_freqs.:64"
-    ),
-    "gemma-4-31b": Layout("gemma4", "gemma4", GEMMA4, _each(GEMMA, *GEMMA_PAIR) * 2, TIED + "rope_freqs.:64"),
-    "gemma-4-e4b": Layout(
-        "gemma4", "gemma4",
-        GEMMA4 | {
-            "attention.head_count_kv": 2, "attention.shared_kv_layers": 2, "embedding_length_per_layer_input": 256,
-        },
-        _each(
-            GEMMA + "inp_gate.:256x256 proj.:256x256 post_norm.:256 ", ATTENTION + HEAD_NORMS,
-            GEMMA_WIDE + "attn_k.:256x256 attn_v.:256x256 attn_k_norm.:128",
-            "attn_q.:256x256 attn_q_norm.:64 attn_output.:256x256", GEMMA_WIDE,
-        ),
-        TIED + "rope_freqs.:64 per_layer_token_embd.:512x1024 per_layer_model_proj.:1024x256 per_layer_proj_norm.:256",
-    ),
-    "gemma-3-12b": Layout("gemma3", "gemma3", WINDOW, [SANDWICH + ATTENTION + HEAD_NORMS + DENSE] * 6, TIED),
-    "gpt-oss-20b": Layout(
-        "gpt-oss", "gpt-4o", WINDOW | MIXTURE | YARN,
-        [
-            PRE_POST_NORMS + ATTENTION + BIASES + EXPERTS + "attn_output.bias:256 attn_sinks.:4 ffn_gate_inp.bias:4 "
-            "ffn_gate_exps.bias:4x256 ffn_up_exps.bias:4x256 ffn_down_exps.bias:4x256"
-        ] * 4,
-    ),
+    "gemma-4-26b-a4b": derived("gemma-4-26b-a4b", "gemma4", [4, 5, 10, 11]),
+    "gemma-4-31b": derived("gemma-4-12b", "gemma4", [4, 5, 10, 11]),
+    "gemma-4-e4b": derived("gemma-4-e4b", "gemma4", [4, 5, 40, 41]),
+    "gemma-3-12b": derived("gemma-3-1b", "gemma3", range(6)),  # Without RoPE scaling.
+    "gpt-oss-20b": derived("gpt-oss-20b", "gpt-4o", range(4)),
     "muse-glimmer-30b": Layout(
         "muse-glimmer", "llama4", ALTERNATING | {"logit_scale": 0.2, "final_logit_softcapping": 20.0},
         [SANDWICH + ATTENTION + HEAD_NORMS + DENSE + "attn_gate.:256x256"] * 4,
@@ -206,13 +191,11 @@ POPULAR = {
         },
         _each(NORMS + LATENT, DENSE, *[EXPERTS + BALANCED + SHARED] * 3),
     ),
-    "devstral-small-2": Layout(
-        "mistral3", "tekken", YARN | {"attention.temperature_scale": 0.1}, [NORMS + ATTENTION + DENSE] * 4, TIED
-    ),
-    "qwen3-coder-30b": Layout("qwen3moe", "qwen2", MIXTURE, [NORMS + ATTENTION + HEAD_NORMS + EXPERTS] * 4),
-    "qwen3-8b": Layout("qwen3", "qwen2", {}, [NORMS + ATTENTION + HEAD_NORMS + DENSE] * 4),
-    "qwen2.5-coder-7b": Layout("qwen2", "qwen2", {}, [NORMS + ATTENTION + BIASES + DENSE] * 4),
-    "llama-3.1-8b": Layout("llama", "llama-bpe", {}, [NORMS + ATTENTION + DENSE] * 4),
+    "devstral-small-2": derived("ministral-3-8b", "tekken", range(4)),
+    "qwen3-coder-30b": derived("qwen3-30b-a3b", "qwen2", range(4)),
+    "qwen3-8b": derived("ollama:qwen3:8b", "qwen2", range(4)),
+    "qwen2.5-coder-7b": derived("ollama:minicpm-v:8b", "qwen2", range(4)),  # Its text model is Qwen2 7B.
+    "llama-3.1-8b": derived("llama-3.1-8b", "llama-bpe", range(4)),
 }
 LAYOUTS = POPULAR | {
     # No attention at all; and a recurrent state beside a sliding window.
@@ -220,10 +203,7 @@ LAYOUTS = POPULAR | {
         "mamba2", "olmo", _ssm_keys(512, 2, 8) | {"attention.head_count": 0, "attention.head_count_kv": 0},
         ["attn_norm.:256 " + MAMBA2] * 2,
     ),
-    "lfm2-window": Layout(
-        "lfm2", "lfm2", LFM2 | WINDOW, _each(NORMS + DENSE, CONVOLUTION, ATTENTION + HEAD_NORMS) * 2,
-        "token_embd.:512x256 token_embd_norm.:256",
-    ),
+    "lfm2-window": derived("lfm2.5-1.2b", "lfm2", [1, 2, 4, 5], WINDOW),
 }
 # fmt: on
 RECURRENT = [name for name, each in LAYOUTS.items() if {"ssm.conv_kernel", "shortconv.l_cache"} & each.keys.keys()]
@@ -247,23 +227,19 @@ def contents_of(layout: Layout) -> tuple[dict[str, Any], dict[str, np.ndarray]]:
         for tensor, sizes in (each.split(":") for each in specs.split()):
             shape = [int(size) for size in sizes.split("x")]
             tensors[prefix + tensor + "weight" * tensor.endswith(".")] = _random_tensor(rng, tensor, shape)
+    if layout.family == "gemma4":  # It does not scale scores, so random weights would magnify rounding errors.
+        tensors |= {name: value / 8 for name, value in tensors.items() if "q_norm" in name}
     return {"general.architecture": layout.family} | keys, tensors
 
 
 def write_contents(path: Path, keys: Mapping[str, Any], tensors: Mapping[str, np.ndarray], kind: str = "F32") -> Path:
     """Write what `contents_of` returns, with matrices of the type `kind`. Keys that are None are left out."""
-    from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, GGUFWriter
+    from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
 
-    writer = GGUFWriter(path, keys["general.architecture"])
-    packed = GGMLQuantizationType[kind]
-    add_keys(writer, {**keys, "general.architecture": None})
-    for tensor, value in tensors.items():
-        plain = value.ndim == 1 or any(word in tensor for word in ("bias", "gate_inp", "norm"))
-        if plain or kind == "F32" or value.shape[-1] % max(32, GGML_QUANT_SIZES[packed][0]):
-            writer.add_tensor(tensor, value)
-        else:
-            writer.add_tensor(tensor, quantise(value, packed), raw_dtype=packed)
-    return finish(writer)
+    block = max(32, GGML_QUANT_SIZES[GGMLQuantizationType[kind]][0])
+    matrices = [name for name, value in tensors.items() if value.ndim > 1 and value.shape[-1] % block == 0]
+    types = {name: kind for name in matrices if not any(word in name for word in ("bias", "gate_inp", "norm"))}
+    return write_file(path, keys, tensors, types)
 
 
 def _random_tensor(rng: np.random.Generator, tensor: str, shape: list[int]) -> np.ndarray:

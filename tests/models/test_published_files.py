@@ -1,6 +1,5 @@
-"""The built-in engine accepts the headers and configurations in `published/`."""
+"""The built-in engine runs the headers and configurations in `dsdplab/bench/published`."""
 
-import json
 from collections import Counter
 from dataclasses import replace
 from itertools import chain
@@ -8,8 +7,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
+import torch
+from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, GGUFReader, dequantize
 
+from dsdplab.bench._gguf_writer import write_file
+from dsdplab.bench._published import Header, by_tensor, read_entries
+from dsdplab.bench.random_models import SHAPE, random_model, write_folder
 from dsdpmodels.files import gguf_files
 from dsdpmodels.files._block_weights import weights_in_gguf
 from dsdpmodels.files._families import Attention, family_of_config, from_folder
@@ -18,14 +21,11 @@ from dsdpmodels.files._gguf.blocks import read_blocks
 from dsdpmodels.files._gguf.reader import Tensor
 from dsdpmodels.files._gguf.tokenizer import tokenizer_refusal
 from dsdpmodels.files.hf_files import parse_config
+from dsdpmodels.files.models_store import locate
 from dsdpmodels.own._loader import _by_layer
 from dsdpmodels.own._stage_memory import size_of
-
-
-def read_entries(file):
-    lines = (Path(__file__).parent / "published" / file).read_text("utf-8").splitlines()
-    return {entry["name"]: entry for entry in map(json.loads, lines)}
-
+from tests.models.popular_gguf import contents_of, derived
+from tests.models.stacks import TEXT, logits_of, relative_error, target_of
 
 GGUF = read_entries("gguf.jsonl")
 FOLDERS = read_entries("folders.jsonl")
@@ -36,16 +36,6 @@ NEW_FORMATS = {
     "IQ4_XS": GGUF.keys() - {"gemma-4-e2b", "gpt-oss-20b", "qwen3-8b", "llama-3.1-8b"},
 }
 """The files that grew too much for release 0.7.0. All others must keep their weight formats."""
-
-
-def by_tensor(groups):
-    found = {}
-    for key, names in groups.items():
-        value, _, layers = key.partition("@")
-        spans = [span.split("-") for span in layers.split(",") if span]
-        prefixes = [f"blk.{n}." for span in spans for n in range(int(span[0]), int(span[-1]) + 1)] or [""]
-        found |= {prefix + name + "weight" * name.endswith("."): value for prefix in prefixes for name in names.split()}
-    return found
 
 
 def open_header(monkeypatch, name, quantization):
@@ -84,11 +74,40 @@ def test_gguf_headers_fit_the_built_in_engine(monkeypatch, name, quantization):
     assert size_of([*chain(*layers), *head]) <= 1.15 * sum(tensor.data.nbytes for tensor in file.tensors.values())
 
 
-def test_the_reconstruction_has_the_types_of_a_published_file(monkeypatch):
-    """The counts are those of lmstudio-community's file."""
-    tensors = open_header(monkeypatch, "gemma-4-26b-a4b", "Q4_K_M").tensors.values()
-    counts = Counter(tensor.tensor_type.name for tensor in tensors)
-    assert counts == {"F32": 392, "Q5_0": 32, "Q8_0": 28, "Q4_K": 192, "Q6_K": 14}
+@pytest.mark.parametrize(
+    ("name", "quantization", "counts"),
+    [
+        # lmstudio-community's file
+        ("gemma-4-26b-a4b", "Q4_K_M", Counter(F32=392, Q5_0=32, Q8_0=28, Q4_K=192, Q6_K=14)),
+        ("unsloth:qwen3.5-4b", "UD-Q4_K_XL", Counter(F32=177, Q4_K=74, Q5_K=69, F16=48, Q6_K=24, Q8_0=24, IQ4_XS=10)),
+    ],
+)
+def test_reconstructions_have_the_published_counts_of_types(monkeypatch, name, quantization, counts):
+    tensors = open_header(monkeypatch, name, quantization).tensors.values()
+    assert Counter(tensor.tensor_type.name for tensor in tensors) == counts
+
+
+@pytest.mark.parametrize("name", GGUF)
+def test_resizing_derives_the_published_shapes_from_the_keys(name):
+    header = Header.published(name)
+    assert header.resize({}, header.vocabulary) == header
+
+
+@pytest.mark.usual("unsloth:qwen3.5-4b")
+@pytest.mark.parametrize("name", [name for name in GGUF if name.startswith("unsloth:")])
+def test_mixed_types_match_llama_cpp(name, tmp_path):
+    first = 12
+    (published,) = map(by_tensor, GGUF[name]["types"].values())
+    types = {tensor: kind for tensor, kind in published.items() if not tensor.startswith("blk.")}
+    for n in range(4):
+        prefix = f"blk.{first + n}."
+        types |= {tensor.replace(prefix, f"blk.{n}."): kind for tensor, kind in published.items() if prefix in tensor}
+    keys, tensors = contents_of(derived(name, "qwen35", range(first, first + 4)))
+    mixed = write_file(tmp_path / "mixed.gguf", keys, tensors, types)
+    # llama.cpp rounds the inputs of quantized matrices to 8 bits, so it gets the same weights in float32.
+    exact = {each.name: dequantize(each.data, each.tensor_type) for each in GGUFReader(mixed).tensors}
+    reference = target_of(locate(str(write_file(tmp_path / "exact.gguf", keys, exact))), engine="llama.cpp")
+    assert relative_error(logits_of(target_of(locate(str(mixed)))), logits_of(reference)) < 0.05
 
 
 def test_ollamas_gemma_3_gets_its_rope_bases_and_no_logit_cap(monkeypatch):
@@ -107,3 +126,32 @@ def test_folders_fit_the_built_in_engine(name):
     if config.stack:
         family = family_of_config(entry["config"])
         assert config.stack.unread_tensors([from_folder(family, each) for each in entry.get("tensors", ())]) == []
+
+
+FOLDER_SIZES = SHAPE | {
+    "num_hidden_layers": 6, "head_dim": 64, "global_head_dim": 128, "sliding_window": 21, "num_experts": 4,
+    "num_local_experts": 4, "num_experts_per_tok": 2, "top_k_experts": 2, "moe_intermediate_size": 64,
+    "shared_expert_intermediate_size": 64, "shared_intermediate_size": 256, "linear_num_key_heads": 1,
+    "linear_num_value_heads": 2, "mamba_d_head": 4, "mamba_n_heads": 128, "initializer_range": 0.04,
+}  # fmt: skip
+
+
+@pytest.mark.usual("ibm-granite/granite-4.0-350m")
+@pytest.mark.parametrize("name", FOLDERS)
+def test_shrunk_folders_match_transformers(name, tmp_path):
+    outer = FOLDERS[name]["config"]
+    config = dict(outer.get("text_config", outer))
+    for key, value in config.items():
+        if isinstance(value, list) and len(value) == config["num_hidden_layers"]:
+            config[key] = value[: FOLDER_SIZES["num_hidden_layers"]]
+    config |= {key: size for key, size in FOLDER_SIZES.items() if config.get(key) or key in SHAPE}
+    config.pop("quantization_config", None)
+    config.update(dtype="float32", torch_dtype="float32")
+    model = random_model(config.pop("model_type"), **config)
+    for key, tensor in model.state_dict().items():
+        if model.config.model_type == "gemma4_text" and key.endswith("q_norm.weight"):
+            tensor /= 8  # It does not scale scores, so random weights would magnify rounding errors.
+    write_folder(model, tmp_path)
+    with torch.inference_mode():
+        expected = model(input_ids=torch.tensor([TEXT]), use_cache=False).logits[0].numpy()
+    assert relative_error(logits_of(target_of(locate(str(tmp_path)))), expected) < 0.025

@@ -7,7 +7,7 @@ from pathlib import Path
 import gguf
 import numpy as np
 
-from dsdplab.bench._gguf_writer import finish
+from dsdplab.bench._gguf_writer import prefixed, write_file
 
 WIDTH = 32
 CONTEXT = 16
@@ -19,32 +19,24 @@ def write_bert_gguf(path, seed=0, pooling=gguf.PoolingType.MEAN):
     """Write a one-layer BERT in which each letter is a word."""
     rng = np.random.default_rng(seed)
     tokens = [*SPECIAL, *(f"▁{word}" for word in WORDS)]
-    writer = gguf.GGUFWriter(path, "bert")
-    writer.add_block_count(1)
-    writer.add_context_length(CONTEXT)
-    writer.add_embedding_length(WIDTH)
-    writer.add_feed_forward_length(WIDTH)
-    writer.add_head_count(1)
-    writer.add_layer_norm_eps(1e-12)
-    writer.add_causal_attention(False)
-    writer.add_pooling_type(pooling)
-    writer.add_tokenizer_model("bert")
-    writer.add_token_list(tokens)
-    writer.add_token_types([3] * len(SPECIAL) + [1] * len(WORDS))
-    writer.add_token_type_count(2)
-    for number, name in enumerate(("pad", "unk", "bos", "sep", "mask")):
-        getattr(writer, f"add_{name}_token_id")(number)
+    settings = {
+        "block_count": 1, "context_length": CONTEXT, "embedding_length": WIDTH, "feed_forward_length": WIDTH,
+        "attention.head_count": 1, "attention.layer_norm_epsilon": 1e-12, "attention.causal": False,
+        "pooling_type": int(pooling),
+    }  # fmt: skip
+    tokenizer = {"model": "bert", "tokens": tokens, "token_type": [3] * len(SPECIAL) + [1] * len(WORDS)}
+    tokenizer["token_type_count"] = 2
+    for number, name in enumerate(("padding", "unknown", "bos", "seperator", "mask")):  # As GGUF spells them.
+        tokenizer[f"{name}_token_id"] = number
+    keys = prefixed("bert", settings) | {f"tokenizer.ggml.{key}": value for key, value in tokenizer.items()}
     tables = {"token_embd": len(tokens), "token_types": 2, "position_embd": CONTEXT}
     shapes = {f"{name}.weight": (rows, WIDTH) for name, rows in tables.items()}
     for name in ("attn_q", "attn_k", "attn_v", "attn_output", "ffn_up", "ffn_down"):
         shapes |= {f"blk.0.{name}.weight": (WIDTH, WIDTH), f"blk.0.{name}.bias": WIDTH}
-    for name, shape in shapes.items():
-        writer.add_tensor(name, rng.normal(0, 0.2, shape).astype(np.float32))
+    tensors = {name: rng.normal(0, 0.2, shape).astype(np.float32) for name, shape in shapes.items()}
     for name in ("token_embd_norm", "blk.0.attn_output_norm", "blk.0.layer_output_norm"):
-        writer.add_tensor(f"{name}.weight", np.ones(WIDTH, np.float32))
-        writer.add_tensor(f"{name}.bias", np.zeros(WIDTH, np.float32))
-    finish(writer)
-    return path
+        tensors |= {f"{name}.weight": np.ones(WIDTH, np.float32), f"{name}.bias": np.zeros(WIDTH, np.float32)}
+    return write_file(path, keys, tensors)
 
 
 def write_modules(folder, pooling, *more):

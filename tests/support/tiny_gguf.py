@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from dsdplab.bench._gguf_writer import add_keys, finish
+from dsdplab.bench._gguf_writer import write_file
 
 HIDDEN, HEADS, KV_HEADS, HEAD, INNER = 128, 2, 1, 64, 256
 
@@ -91,12 +91,8 @@ def write_gguf(
     raw: Mapping[str, Any] | None = None,
 ) -> Path:
     """`fields` and `tensors` override the defaults, `without` removes entries, and `raw` sets GGML types by tensor."""
-    from gguf import GGUFWriter
-
-    writer = GGUFWriter(path, family)
-    everything = {**llama_fields(family, layers), **byte_level_fields(splitter), **(fields or {})}
-    add_keys(writer, {key: value for key, value in everything.items() if key not in without})
-    for name, tensor in {**llama_tensors(seed, layers), **(tensors or {})}.items():
-        if name not in without:
-            writer.add_tensor(name, tensor, raw_dtype=(raw or {}).get(name))
-    return finish(writer)
+    keys = {"general.architecture": family, **llama_fields(family, layers), **byte_level_fields(splitter)}
+    keys |= {**(fields or {}), **dict.fromkeys(without)}
+    tensors = {**llama_tensors(seed, layers), **(tensors or {})}
+    kept = {name: tensor for name, tensor in tensors.items() if name not in without}
+    return write_file(path, keys, kept, {name: kind.name for name, kind in (raw or {}).items()})
