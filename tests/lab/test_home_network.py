@@ -10,7 +10,8 @@ from unittest.mock import Mock
 import pytest
 
 from dsdplab.simulator._home_network import PASS_S, HomeNetwork, Machine, Request, draw, token_at
-from dsdproto._scheduler.estimates import Finding, HitRate, MeasuredGain
+from dsdproto._scheduler.drafter import DrafterEstimate, Pairing
+from dsdproto._scheduler.estimates import Duration, Finding, HitRate, MeasuredGain
 from dsdproto._scheduler.planner import DraftPlanner
 from dsdproto._scheduler.tuning import LATER_ROWS
 from dsdproto.effects import LOCAL_NEAR
@@ -19,7 +20,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader, LeaderConfig, _scheduling, shared_prefixes
 from dsdproto.roles.leader._context_limits import is_outgrowing, reachable_position
 from dsdproto.roles.leader._followers import on_capacity
-from dsdproto.roles.leader._gains import planner_for
+from dsdproto.roles.leader._gains import planner_for, speedup_over_local_drafts
 from dsdproto.wire.messages import Capacity
 from reference_nodes._drafter_status import contributions
 
@@ -151,6 +152,21 @@ def test_status_does_not_credit_a_remote_drafter_for_easier_text():
         pairing.added = Finding.FASTER
     (remote,) = contributions(network.leader, verifier).values()
     assert remote.speedup < 1.3
+
+
+@pytest.mark.parametrize(("step_s", "lowest", "highest"), [(0.09, 0.8, 1.1), (0.007, 1.2, 1.42)])
+def test_status_credits_another_draft_model_only_with_what_its_costs_explain(step_s, lowest, highest):
+    """The costs are those of Granite 8B, where a drafter at 90 ms per step gained nothing but seemed 41% faster."""
+    planner = DraftPlanner()
+    for rows, seconds in [(1, 0.355), (2, 0.36), (3, 0.369), (4, 0.439), (5, 0.54), (6, 0.64)] * 20:
+        planner.forward.observe(rows, seconds)
+    own = Pairing(DrafterEstimate(HitRate(126, 200), step=Duration(0.007, 200)))
+    own.gain = MeasuredGain(alone_s=1.5, seconds=1.0)
+    remote = Pairing(DrafterEstimate(HitRate(164, 200), step=Duration(step_s, 200)))
+    remote.gain = MeasuredGain(alone_s=1.5 * 1.41, seconds=1.0)
+    planner.pairings[b"verifier", "small"] = own
+    speedup, _ = speedup_over_local_drafts(planner, Mock(node_id=b"verifier"), "large", remote)
+    assert lowest < speedup < highest
 
 
 def test_an_idle_cluster_is_probed_only_once():

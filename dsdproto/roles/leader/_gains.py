@@ -74,6 +74,11 @@ def speedup_over_local_drafts(
         same_text = replace(own.drafter, acceptance=pairing.drafter.acceptance, second=pairing.drafter.second)
         baseline = max(baseline, planner.speedup(Option(Mode.TURNS, same_text), planner.rounds()))
     speedup = gain.speedup / baseline
+    if local_model != model and own.drafter.step.samples and pairing.drafter.step.samples:
+        # A gain beyond what their acceptance rates and step times explain comes from the text or the load.
+        remote = planner.speedup(Option(Mode.REMOTE, pairing.drafter), planner.rounds())
+        local = planner.speedup(Option(Mode.TURNS, own.drafter), planner.rounds())
+        speedup = min(speedup, remote / max(local, 1.0))
     return speedup, speedup * hypot(gain.error / gain.speedup, own.gain.error / own.gain.speedup)
 
 
