@@ -61,7 +61,7 @@ vllm: $(VLLM)/.made ## vLLM's CPU build in an environment of its own (2.5 GB), a
 programs: $(PROGRAMS)/.made ## other people's clients and agents, in an environment of their own, against a node
 	PATH="$(CURDIR)/$(PROGRAMS)/ollama/bin:$$PATH" $(PROGRAMS)/bin/python -m pytest -n 0 -m programs \
 		tests/http/test_programs.py tests/http/test_rag.py tests/http/test_agents.py tests/http/test_ollama_differential.py \
-		tests/http/test_reasoning_settings.py $(ARGS)
+		tests/http/test_reasoning_settings.py tests/models/test_family_templates.py $(ARGS)
 
 platforms: $(VENV)/.tests ## ARM, old x86, Windows, newer Pythons and GPUs under emulators, in half an hour (as root; ARGS="-k arm")
 	for each in arm64 windows pythons vulkan actionlint; do tests/platforms/setup/$$each.sh || exit; done

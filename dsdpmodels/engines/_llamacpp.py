@@ -9,7 +9,7 @@ from dsdpmodels.files._gguf.export import export_refusal
 from dsdpmodels.files._gguf.summary import read_summary
 from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.models_store import ModelFiles
-from dsdpmodels.llamacpp._support import NEWER_BUILD_ADVICE, unknown_keys
+from dsdpmodels.llamacpp._support import NEWER_BUILD_ADVICE, is_ignored, unknown_keys
 
 from ._request import LoadRequest
 
@@ -38,7 +38,11 @@ def _lost_setting(files: ModelFiles) -> str:
         if files.refusal:
             advice = f"The built-in engine can't run it either: {files.refusal}. {USE_GGUF_ADVICE}"
         return f"llama.cpp does not follow Ollama's conventions for {summary.ollama_difference}. {advice}"
-    if summary.unread_keys and (unknown := unknown_keys(summary.unread_keys.split())):
+    keys = summary.unread_keys.split()
+    if not keys or files.gguf is None:
+        return ""
+    metadata, _ = header_of(files.gguf)
+    if unknown := unknown_keys(keys) or [key for key in keys if is_ignored(key, metadata)]:
         return f"its key {unknown[0]!r} may change the output, and no engine reads it. {NEWER_BUILD_ADVICE}"
     return ""
 

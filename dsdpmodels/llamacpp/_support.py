@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import os
 import string
 import struct
 import tempfile
@@ -20,6 +21,21 @@ from dsdpmodels.files._unsupported import unsupported_key
 from .library import LibraryError, library_version, load_library, pop_errors
 
 NEWER_BUILD_ADVICE = f"Get a newer build of llama.cpp, and set {OWN_BUILD}=/path/to/libllama.so"
+_GRANITE = ("granite", "granitemoe")
+ARCHITECTURE_KEYS: dict[str, tuple[str, ...]] = {
+    "attention.clamp_kqv": (),
+    "attention.max_alibi_bias": (),
+    "attention.scale": _GRANITE,
+    "attention.sliding_window": ("gemma3", "gemma4", "gpt-oss", "lfm2", "phi3"),
+    "attention.temperature_scale": ("mistral3",),
+    "attn_logit_softcapping": (),
+    "embedding_scale": _GRANITE,
+    "expert_weights_scale": (),
+    "final_logit_softcapping": ("gemma3", "gemma4"),
+    "logit_scale": _GRANITE,
+    "residual_scale": _GRANITE,
+}
+"""Keys that change the output, and those of the built-in engine's architectures for which llama.cpp reads them."""
 
 
 def refusal(metadata: Mapping[str, Any]) -> str:
@@ -67,6 +83,18 @@ def unknown_keys(keys: Sequence[str]) -> list[str]:
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         known = [key for key in ("block_count", *keys) if data.find(f"%s.{key}\0".encode()) >= 0]
     return [key for key in keys if key not in known] if known else []  # Without any, the table is in another file.
+
+
+def is_ignored(key: str, metadata: Mapping[str, Any]) -> bool:
+    """Return whether a key has an effect, but the pinned llama.cpp reads it only for other architectures."""
+    architecture = metadata["general.architecture"]
+    if key not in ARCHITECTURE_KEYS or architecture in ARCHITECTURE_KEYS[key] or os.environ.get(OWN_BUILD):
+        return False
+    value = metadata.get(f"{architecture}.{key}")
+    context = metadata.get(f"{architecture}.context_length")
+    if key == "attention.sliding_window" and isinstance(value, int) and isinstance(context, int):
+        return value < context
+    return not (key in ("embedding_scale", "expert_weights_scale", "residual_scale") and value == 1)
 
 
 def _is_autoregressive(library: ctypes.CDLL, keys: Mapping[str, str | list[str]]) -> bool | None:

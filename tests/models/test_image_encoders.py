@@ -85,7 +85,7 @@ def test_high_detail_stays_within_the_protocol_limit():
     assert 0.95 * MAX_IMAGE_ROWS < tile.width * tile.height / 4 <= MAX_IMAGE_ROWS
 
 
-@pytest.mark.slow
+@pytest.mark.usual("smolvlm")
 @pytest.mark.parametrize("name", NAMES)
 def test_mtmd_matches_pytorch(tiny, name, tmp_path):
     files = with_processor(tiny(name))

@@ -6,15 +6,18 @@ import numpy as np
 import pytest
 import torch
 
+from dsdplab.bench._published import read_entries
 from dsdplab.bench.random_models import VOCABULARY, random_model, write_folder, write_random_model
 from dsdpmodels.base import TreeRequest, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.gguf_files import GgufFile
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import Text, vocabulary
+from dsdpmodels.llamacpp._support import ARCHITECTURE_KEYS
+from dsdpmodels.llamacpp.library import load_library, pop_errors
 from dsdpmodels.loading import load_target
 from tests.models.block_families import FILES, LONGROPE, TEXT
-from tests.models.popular_gguf import contents_of, write_contents
+from tests.models.popular_gguf import contents_of, derived, write_contents
 from tests.models.stacks import logits_of, relative_error, target_of
 
 LONG_FACTORS = np.minimum(1.25 ** np.arange(24), 32).astype(np.float32)
@@ -60,6 +63,24 @@ def test_llama_cpp_takes_over_only_for_keys_that_it_knows(tmp_path):
     assert "llama.cpp" in target_of(known, engine="auto").profile.kernels
     with pytest.raises(UnsupportedModel, match=r"rope\.future_factor"):
         target_of(gguf_with(tmp_path / "unknown.gguf", "granite", {"granite.rope.future_factor": 2.0}), engine="auto")
+
+
+def test_llama_cpp_does_not_take_over_for_a_key_of_another_architecture(tmp_path):
+    with pytest.raises(UnsupportedModel, match="final_logit_softcapping"):
+        target_of(gguf_with(tmp_path / "cap.gguf", "granite", {"granite.final_logit_softcapping": 2.0}), engine="auto")
+    no_effect = gguf_with(tmp_path / "window.gguf", "granite", {"granite.attention.sliding_window": 4096})
+    assert "llama.cpp" in target_of(no_effect, engine="auto").profile.kernels
+
+
+def test_table_of_architecture_keys_matches_llama_cpp(tmp_path):
+    """llama.cpp names a key in its error if it reads the key and finds the wrong type."""
+    library = load_library()
+    for architecture, name in {entry["architecture"]: n for n, entry in read_entries("gguf.jsonl").items()}.items():
+        keys, _ = contents_of(derived(name, "qwen2", range(4)))
+        for key, readers in ARCHITECTURE_KEYS.items():
+            path = write_contents(tmp_path / "m.gguf", keys | {f"{architecture}.{key}": "text"}, {})
+            assert not library.llama_model_load_from_file(bytes(path), library.llama_model_default_params())
+            assert (key in str(pop_errors())) == (architecture in readers), (architecture, key)
 
 
 @pytest.mark.parametrize("engine", ["own", "torch"])
