@@ -177,7 +177,12 @@ class GenerationEndpoint:
 
         async def encode() -> None:
             nonlocal request
-            request = replace(request, messages=(await encode_images(node, target, complete)).messages)
+            encoded = await encode_images(node, target, complete)
+            changes = encoded.unapplied[len(complete.unapplied) :]
+            if changes and sender.begun:  # It is too late for the header that reports them.
+                text = "An earlier image could not be encoded. Repeat the request to continue without it."
+                raise ApiError(500, text, param=changes[0].param, code="encoder_failed")
+            request = replace(request, messages=encoded.messages, unapplied=(*request.unapplied, *changes))
 
         async def keep_alive() -> None:
             while True:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from reference_nodes.http._errors import ApiError, invalid
-from reference_nodes.http._image_parts import is_inline_image
+from reference_nodes.http._image_parts import IMAGE_TYPES, is_inline_image
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import ignored_fields
 from reference_nodes.http.fields import Fields, agreed, checked
@@ -43,6 +43,7 @@ class Translation:
         """Whether this is a text completion rather than a chat."""
         self.logprobs = False
         """Whether the API can return logprobs."""
+        self._after_image_question = False
         self._chat: dict[str, Any] = {}
         self._names: dict[str, str] = {}
         self._reasoning: dict[int, list[str]] = {}
@@ -82,10 +83,13 @@ class Translation:
     ) -> None:
         """Add content ``parts`` (keyed by the client's field paths), tool calls and reasoning to ``role``'s turn.
 
-        These APIs send one turn as several items, so adjacent items of one role form one message.
+        These APIs send one turn as several items, so adjacent items of one role form one message. A user's question
+        about an image stays apart, because it may be a rejected one that the client keeps sending.
         """
-        if not self.messages or self.messages[-1]["role"] != role:
+        if not self.messages or self.messages[-1]["role"] != role or self._after_image_question:
             self.say({"role": role, "content": []}, own)
+        is_image = [isinstance(part, Mapping) and part.get("type") in IMAGE_TYPES for part in parts.values()]
+        self._after_image_question = role == "user" and any(is_image) and not all(is_image)
         message = self.messages[-1]
         for path, part in parts.items():
             self.call(f"messages[{len(self.messages) - 1}].content[{len(message['content'])}]", path)

@@ -13,13 +13,13 @@ from reference_nodes.running import Node
 from reference_nodes.text._domains import cache_domain
 from reference_nodes.text._image_plan import Attachment, apply_plan, attachments_of
 from reference_nodes.text._image_pool import ImagePool
-from reference_nodes.text._images import ImageFile, files_in, images_in, replace_images
+from reference_nodes.text._images import ImageFile, Part, current_question, files_in, images_in, replace_images
 from reference_nodes.text._peer_encoders import PeerEncoders, encoding_peers
 from reference_nodes.text._prompt import TOO_LONG, build_prompt
 from reference_nodes.text._thread_pools import pool_for, run_in_pool, size_of_request
 from reference_nodes.text.catalogue import Target, announced_targets
 from reference_nodes.text.errors import RequestError
-from reference_nodes.text.request import Request
+from reference_nodes.text.request import Request, Unapplied
 
 UNSUPPORTED = "images_unsupported"
 IMAGE_ERRORS = {
@@ -112,8 +112,11 @@ async def _outline(node: Node, target: Target, request: Request, attachment: Att
     if _verifiers_refuse(node, target) or not (attachment.required or await pool.can_open(target.vocabulary)):
         text = f"{target.name} does not read images on this cluster. Remove them, or choose a model with `dsdp models`."
         raise RequestError(text, param=file.name, code=UNSUPPORTED)
+    domain, retention_s = _cache_scope(node, request)
     try:
-        return await pool.outline(target.vocabulary, file, *_cache_scope(node, request))
+        if not attachment.required:
+            pool.check_encodable(target.vocabulary, file, domain)
+        return await pool.outline(target.vocabulary, file, domain, retention_s)
     except (ModelError, BackendError) as error:
         raise _request_error(file, error) from error
 
@@ -121,20 +124,33 @@ async def _outline(node: Node, target: Target, request: Request, attachment: Att
 async def encode_images(node: Node, target: Target, request: Request) -> Request:
     """Plan the request's images, and encode those that truncation keeps. Raises :class:`RequestError`."""
     request = await plan_images(node, target, request)
-    images = images_in(request.messages)
-    while any(image.pending for image in images):
+    while any(image.pending for image in images_in(request.messages)):
         prompt = await run_in_pool(pool_for(size_of_request(request)), partial(build_prompt, target, request))
         needed = {tile.digest for tile in prompt.images if tile.data is None}
         if not needed:
             break
-        for index, image in reversed(list(enumerate(images))):
-            if (file := image.pending) and file.digest in needed:
-                try:
-                    images[index] = await image_pool(node).encode(target.vocabulary, file, *_cache_scope(node, request))
-                except (ModelError, BackendError) as error:
-                    raise _request_error(file, error) from error
-        request = replace(request, messages=replace_images(request.messages, images))
+        request = await _encode_needed(node, target, request, needed)
     return request
+
+
+async def _encode_needed(node: Node, target: Target, request: Request, digests: set[bytes]) -> Request:
+    images = images_in(request.messages)
+    required = images_in(request.messages[index] for index in current_question(request.messages))
+    parts: list[Part] = list(images)
+    unapplied = list(request.unapplied)
+    for index, image in reversed(list(enumerate(images))):
+        file = image.pending
+        if file is None or file.digest not in digests:
+            continue
+        try:
+            parts[index] = await image_pool(node).encode(target.vocabulary, file, *_cache_scope(node, request))
+        except (ModelError, BackendError) as error:
+            if image in required:
+                raise _request_error(file, error) from error
+            parts[index] = file.placeholder
+            text = f"the model does not see an earlier image: {error}"
+            unapplied.append(Unapplied(file.name.partition(".")[0], file.kind, text))
+    return replace(request, messages=replace_images(request.messages, parts), unapplied=tuple(unapplied))
 
 
 def _request_error(file: ImageFile, error: Exception) -> RequestError:

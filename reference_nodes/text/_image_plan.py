@@ -49,7 +49,7 @@ def apply_plan(target: Target, request: Request, attachments: Sequence[Attachmen
     """Replace each file by a pending `PromptImage` or a placeholder, and report changes. Raises RequestError."""
     candidates = {index: _candidate(target, each) for index, each in enumerate(attachments) if each.outline}
     wanted = {index: candidate.chosen for index, candidate in candidates.items()}
-    parts: list[Part] = [each.file.typed_path or f"[{each.file.kind}]" for each in attachments]
+    parts: list[Part] = [each.file.placeholder for each in attachments]
     if candidates:
         text_only = replace(request, messages=replace_images(request.messages, parts))
         _fit(target, text_only, list(candidates.values()))

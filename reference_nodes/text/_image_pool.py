@@ -126,9 +126,20 @@ class ImagePool:
 
         Raises ModelError, BackendError, and :class:`RequestError` if the queue is full.
         """
-        image = await self._get(vocabulary, file, file.detail, domain, retention_s)
+        failure_key = (domain, weakref.ref(vocabulary), "failure", file.digest)
+        try:
+            image = await self._get(vocabulary, file, file.detail, domain, retention_s)
+        except (ModelError, BackendError) as error:
+            self._store(failure_key, ImageError(str(error), "failed"), retention_s)
+            raise
+        self._cache.pop(failure_key, None)
         assert isinstance(image, PromptImage)
         return image
+
+    def check_encodable(self, vocabulary: Vocabulary, file: ImageFile, domain: bytes | None) -> None:
+        """Raise ImageError if the latest attempt to encode this file failed."""
+        if entry := self._cache.get((domain, weakref.ref(vocabulary), "failure", file.digest)):
+            raise ImageError(str(entry.image), "failed")
 
     async def outline(
         self, vocabulary: Vocabulary, file: ImageFile, domain: bytes | None, retention_s: float

@@ -50,6 +50,11 @@ class ImageFile:
             raise ValueError(TOO_LARGE)
         self.digest = sha256(data).digest()
 
+    @property
+    def placeholder(self) -> str:
+        """The text that a model gets if it cannot see the image."""
+        return self.typed_path or f"[{self.kind}]"
+
     def read(self) -> bytes:
         """Return the bytes, which may block."""
         return self.data() if callable(self.data) else self.data

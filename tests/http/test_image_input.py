@@ -36,6 +36,7 @@ from tests.nodes.cli.test_chat import dsdp as command
 from tests.support.http_node import JSON, http_server, run_http_node, write_tool_model
 from tests.support.mock_encoder import (
     CONTEXT,
+    CRASHING,
     DAMAGED,
     NUM_ROWS,
     TEMPLATE,
@@ -229,6 +230,43 @@ def test_only_the_current_question_is_refused_for_a_bad_image(http, contracts, u
     for between in ([ANSWER], []):
         assert ignored_in(chat(http, user(part), *between, image_message(b"good"))) == ["messages[0]:image_url"]
         assert has_images(contracts.pop(), b"good")
+
+
+def test_rejected_question_does_not_block_the_next_in_apis_that_merge_messages(http):
+    for path, field, part in (
+        ("/v1/messages", "messages", anthropic_image_block(DAMAGED)),
+        ("/v1/responses", "input", {"type": "input_image", "image_url": data_url(DAMAGED)}),
+    ):
+        only_image = {"role": "user", "content": [part]}
+        assert http.post(path, json={field: [only_image, user()], "max_tokens": 1}).status_code == 400
+        response = http.post(path, json={field: [user(part), user()], "max_tokens": 1})
+        assert ignored_in(response) == [f"{field}[0]:{part['type']}"]
+
+
+def test_encoder_failure_fails_only_the_current_question(http, encoder, contracts):
+    for _ in range(2):
+        response = chat(http, image_message(CRASHING), ANSWER, image_message(b"next"))
+        assert ignored_in(response) == ["messages[0]:image_url"]
+    assert contracts[0].prompt == contracts[1].prompt and has_images(contracts[0], b"next")
+    assert encoder.files.count(CRASHING) == 1
+    assert chat(http, image_message(CRASHING)).json()["error"]["code"] == "encoder_failed"
+    assert encoder.files.count(CRASHING) == 2
+
+
+def test_stream_that_cannot_report_a_lost_image_fails_once(server, encoder, monkeypatch):
+    monkeypatch.setattr(_generation, "ENCODING_KEEPALIVE_S", 0.01)
+    fields = {"model": "tiny", "messages": [image_message(CRASHING), ANSWER, user()], "max_tokens": 2, "stream": True}
+    fields["extra_body"] = {"cache_salt": "late failure"}
+    encoder.unblocked.clear()
+    with openai.OpenAI(base_url=f"{server.address}/v1", api_key="none") as client:
+        chunks = client.chat.completions.create(**fields)
+        encoder.unblocked.set()
+        with pytest.raises(openai.APIError) as raised:
+            list(chunks)
+        assert raised.value.code == "encoder_failed"
+        chunks = client.chat.completions.create(**fields)
+        assert ignored_in(chunks.response) == ["messages[0]:image_url"]
+        assert list(chunks)[-1].choices[0].finish_reason
 
 
 def test_damaged_tool_image_is_replaced_and_decoded_once(http, encoder):

@@ -19,6 +19,7 @@ FRAME = PLACEHOLDER + 1  # The token before and after each tile's placeholder to
 NUM_ROWS = 16  # Embeddings per image tile.
 CONTEXT = 512
 DAMAGED = b"damaged"
+CRASHING = b"crashing"
 PARTS = "{% for p in m.content %}{{ '<image>' if p.type == 'image' else p.text }}{% endfor %}"
 TEMPLATE = "{% for m in messages %}{{ m.role }}:" + PARTS + "\n\n{% endfor %}"
 """It takes only lists of parts, like SmolVLM's original template."""
@@ -54,6 +55,8 @@ class MockEncoder:
         self.unblocked.wait()
         if data == DAMAGED:
             raise ImageError("the file is not an image", "invalid_image")
+        if data == CRASHING:
+            raise ImageError("the encoder exited", "failed")
         return encode_image(data, detail)
 
     def outline(self, data: bytes) -> ImageOutline:
