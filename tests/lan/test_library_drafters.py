@@ -22,6 +22,7 @@ from reference_nodes.runtime.offers import load_drafter
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.lan.terminals import DSDP, Terminal
 from tests.support.libraries import build, needs_toolchains, readme_programs
+from tests.support.waiting import block_until
 
 TARGET = "HuggingFaceTB/SmolLM2-360M-Instruct"
 FOLDER = snapshot(HubName(TARGET))
@@ -75,6 +76,12 @@ def test_library_drafts_as_well_as_a_node(language, tmp_path, monkeypatch):
             run = dsdp("run", "Why is the sky blue?", "-n48", f"-t{TEMPERATURE}", "--seed=1")
             return json.loads(run.wait_for_output(r"\{.*\}"))
 
+        def has_accepted_drafts():
+            response = ask()
+            print(f"live: {response['accepted']} of {response['drafted']} drafts accepted")
+            assert response["text"] == expected
+            return response["accepted"] > 0
+
         with two.entered():
             server = stack.enter_context(open_llama_server(locate("smollm2"), 1, 2048, threads=1))
         up = ("up", "--roles=leader,verifier", "--threads=1")
@@ -86,9 +93,7 @@ def test_library_drafts_as_well_as_a_node(language, tmp_path, monkeypatch):
             node = dsdp(*up) if restart else node
             node.wait_for_output('"ready"')
             node.wait_for_output('"linked".*drafter')
-            response = ask()
-            print(f"live: {response['accepted']} of {response['drafted']} drafts accepted")
-            assert response["text"] == expected
+            block_until(has_accepted_drafts)  # On a busy machine, all drafts of one response can be late.
             node.interrupt()
 
         # A live session's counts depend on timing, so a sidecar takes the node's place and replays the responses.

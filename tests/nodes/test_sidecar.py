@@ -11,7 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from dsdplab.bench.random_models import write_random_model
+from dsdplab.bench.random_models import random_model, write_folder
 from dsdproto.registry import Role
 from dsdproto.roles._external_verifier import ExternalVerifier
 from reference_nodes.cli.main import main
@@ -185,16 +185,19 @@ def test_command_supplies_drafts_and_survives_its_drafter(start_sidecar):
 @pytest.mark.slow
 def test_documented_engine_keeps_its_greedy_text(start_sidecar, tmp_path):
     torch = pytest.importorskip("torch")
-    transformers = pytest.importorskip("transformers")
-    folder = write_random_model("llama", tmp_path / "model")
+    pytest.importorskip("transformers")
+    folder = tmp_path / "model"
+    # Drafters stop early where they are unsure, as a random model always is without a sharper output layer.
+    model = random_model("llama")
+    model.lm_head.weight.data *= 16
+    write_folder(model, folder)
     _, _, url = start_sidecar(folder, f"{folder}:q4")
     ((_, program),) = BLOCK.findall(section("extend.md", "A complete engine"))
     engine = {"__name__": "engine"}
     exec(program.replace("127.0.0.1:7190", url.split("/")[2]), engine)
-    model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     expected = [5, 6, 7]
     for _ in range(40):
         expected.append(int(model(torch.tensor([expected])).logits[0, -1].argmax()))
-    output, passes = engine["generate"](model, expected[:3], 40, stop_tokens=[], wait_ms=MAX_WAIT_MS)
+    output, passes = engine["generate"](model, expected[:3], 40, stop_tokens=[], wait_ms=MAX_WAIT_MS, min_drafts=3)
     assert output == expected[3:]
-    assert passes < len(output)
+    assert len(output) >= 2 * passes
