@@ -20,6 +20,7 @@ from dsdproto.sampling import CoupledSampler, SamplingParameters
 from dsdproto.testmodel import TestModel, context_of
 from reference_nodes._lifecycle.draining import LEAVE_SECONDS
 from reference_nodes.cli.main import EXAMPLES, make_parser
+from tests.project import family_table
 from tests.support.manual import section
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -173,3 +174,7 @@ def test_the_container_can_be_built_and_runs() -> None:
         assert result.stdout.startswith("dsdp ")
     finally:
         subprocess.run([BUILDER, "rmi", "-f", image], capture_output=True)
+
+
+def test_table_of_families_is_current():
+    assert family_table.PAGE.read_text("utf-8") == family_table.updated_page(), family_table.__doc__
