@@ -79,6 +79,12 @@ def test_background_contrasts_with_the_content(inks, level):
     assert decode(encode_image(picture, "PNG")).getpixel((0, 0)) == (level,) * 3
 
 
+def test_worker_process_survives_a_damaged_file():
+    with decoder() as encoder:
+        assert expect_image_error(encoder.encode, b"damaged").reason == "invalid_image"
+        assert np.allclose(encoder.encode(encode_image(Image.new("RGB", (64, 64), "blue"), "PNG")), (0, 0, 255))
+
+
 def test_avif():
     assert_decodes_to(encode_image(PICTURE, "AVIF", 6, subsampling="4:4:4"), PICTURE.rotate(-90, expand=True))
 

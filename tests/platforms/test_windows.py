@@ -48,6 +48,7 @@ def test_demo_converts_the_default_model_and_matches_linux(tmp_path: Path) -> No
 FILES = [
     "tests/project/test_systems.py",
     "tests/models/test_pull.py",
+    "tests/models/test_image_decoding.py",
     "tests/models/test_hub_layers.py",
     "tests/models/test_hub.py::test_gguf_files_by_quantisation",
     "tests/models/test_hub.py::test_a_client_reads_the_beginning_of_a_gguf_file",
