@@ -19,6 +19,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.support.processes import DSDP
+
 # Before torch is imported anywhere: several threads on two shared cores wait for each other most of the time.
 for _name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ.setdefault(_name, "1")
@@ -184,7 +186,7 @@ def _fetch(config: pytest.Config) -> str:
     source = _model_in(os.environ["DSDP_TESTS_USER_HOME"]) or _model_in(cache)
     if source is None:
         capture = config.pluginmanager.getplugin("capturemanager")
-        command = [sys.executable, "-m", "reference_nodes.cli.main", "pull", MODEL]
+        command = [*DSDP, "pull", MODEL]
         with contextlib.nullcontext() if capture is None else capture.global_and_fixture_disabled():
             done = subprocess.run(command, env=_OUTSIDE | {"DSDP_HOME": cache}, stderr=subprocess.PIPE, text=True)
         if (source := _model_in(cache)) is None:

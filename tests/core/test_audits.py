@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Any
 
@@ -15,27 +15,11 @@ from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.leader._audit_queue import MAX_TOKENS
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.messages import Assign, Followed, Verdict
-from tests.core.test_followers import FollowerCluster, _with_latency, prompt
-from tests.core.test_sessions_parameters import CYCLIC_GRAMMAR, constrained, contract_with
+from tests.core.contracts import CYCLIC_GRAMMAR, constrained, contract_with
+from tests.core.follower_cluster import FollowerCluster, _with_latency, prompt, with_wrong_tokens
 from tests.support.simulated_cluster import contract
 
 AUDIT_ALL = LeaderConfig(audit=1.0)
-
-
-def with_wrong_tokens(run: Callable[[Any], Any], seeds: Collection[int], shift: int = 1) -> Callable[[Any], Any]:
-    """Make a verifier return a wrong token wherever the target chooses one, in sessions with these seeds."""
-
-    def run_with_wrong_tokens(work: Any) -> Any:
-        done = run(work)
-        walks = list(done.walks)
-        for index, item in enumerate(work.score):
-            if item.sampling.seed in seeds and not item.judges:  # It still audits others honestly.
-                tokens = walks[index].tokens
-                other = (tokens[-1] + shift) % 512
-                walks[index] = replace(walks[index], tokens=(*tokens[:-1], other))
-        return replace(done, walks=tuple(walks))
-
-    return run_with_wrong_tokens
 
 
 def make_dishonest(testbed: FollowerCluster, name: str, seeds: Collection[int]) -> None:

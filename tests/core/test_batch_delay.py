@@ -12,7 +12,7 @@ from dsdproto.roles.verifier import BEGIN, Verifier, VerifierConfig
 from dsdproto.roles.work import VerifyDone, Walked
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Assign, Verdict, Verify
-from tests.core.test_followers import FollowerCluster, prompt
+from tests.core.follower_cluster import FollowerCluster, prompt
 from tests.support.simulated_cluster import contract, hello, offer
 
 

@@ -11,7 +11,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.testmodel import TestModel
 from reference_nodes.runtime.executors import VerifyExecutor
-from tests.core.test_followers import NAMES, FollowerCluster, prompt
+from tests.core.follower_cluster import NAMES, FollowerCluster, prompt
 from tests.support.simulated_cluster import TARGET, contract
 
 ROUND_S = 0.014 + 0.002

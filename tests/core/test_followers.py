@@ -15,87 +15,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dsdplab.simulator.world import ALL_FEATURES, SimLink
 from dsdproto.policy._followers import FollowerCandidate, FollowerPolicy
 from dsdproto.registry import CommitProfile, ErrorCode, Role
 from dsdproto.roles.leader import LeaderConfig
-from dsdproto.roles.leader._followers import abreast
-from dsdproto.roles.verifier import Verifier
 from dsdproto.roles.verifier.followers import Followers
-from dsdproto.roles.work import VerifyWork
 from dsdproto.wire.messages import Assign, Assigned, Capacity, Error, Follow, Followed, Release, Verify
+from tests.core.follower_cluster import NAMES, FollowerCluster, _with_latency, prompt
 from tests.support.simulated_cluster import Cluster, contract, target_only
 
 OLD_FEATURES = frozenset({1, 3, 5})
 """Features of a node that was built before FOLLOWERS."""
-ALWAYS_FOLLOW = LeaderConfig(following=FollowerPolicy(least_seconds=0.0))
-NAMES = ("one", "two", "three")
-
-
-class FollowerCluster(Cluster):
-    """A leader without a model, and verifiers on separate machines. Prefill takes 2 ms per position."""
-
-    def __init__(self, *names: str, leader: LeaderConfig = ALWAYS_FOLLOW, **verifier: Any) -> None:
-        super().__init__(leader=leader)
-        self.leader = self.leader_node()
-        self.links_by_name: dict[str, SimLink] = {}
-        for name in names or NAMES[:2]:
-            self.target(name, leads=False, **verifier)
-            self.world.nodes[name].run[Role.VERIFIER] = _with_latency(self.world.nodes[name].run[Role.VERIFIER][0])
-            self.join(name)
-
-    def join(self, name: str, features: frozenset[int] = ALL_FEATURES) -> None:
-        self.links_by_name[name] = self.world.connect("leader", name, 0.001, features=features)
-
-    def verifier(self, name: str) -> Verifier:
-        machine = self.world.nodes[name].machine.roles[Role.VERIFIER]
-        assert isinstance(machine, Verifier)
-        return machine
-
-    def serving(self) -> str:
-        """Return the name of the only session's verifier."""
-        (session,) = self.leader.sessions.values()
-        assert session.verifier is not None
-        return self.at(session.verifier.key[0])
-
-    def at(self, link: int) -> str:
-        """Return the name of the node at the other end of one of the leader's links."""
-        return self.leader.links[link].node_id.rstrip(b"\0").decode()
-
-    def wait_for_follower(self) -> str:
-        """Run until a follower has caught up, and return its name."""
-        (session,) = self.leader.sessions.values()
-        self.finish(until=lambda: abreast(session) is not None)
-        (worker,) = session.followers.values()
-        return self.at(worker.key[0])
-
-    def sent(self, sender: str, *kinds: type) -> list[Any]:
-        return [message for _, name, _, message in self.world.log if name == sender and type(message) in kinds]
-
-    def longest_pause(self, since: float) -> float:
-        """Return the longest gap, in seconds, between VERDICTs at the leader."""
-        times = [since, *(at for at, name, kind, _ in self.world.log if kind == "Verdict" and at >= since)]
-        return max(after - before for before, after in pairwise(times))
-
-
-def _with_latency(run: Any) -> tuple[Any, Any]:
-    """Return an executor's (run, duration) pair: 12 ms per forward pass, plus 2 ms per row."""
-    latest: list[Any] = [None, None]
-
-    def timed(work: Any) -> Any:
-        # The simulator asks for the duration first, which depends on the result.
-        if latest[0] is not work:
-            latest[:] = work, run(work)
-        done = latest[1]
-        if not isinstance(work, VerifyWork) or work.prefill is None:
-            return done
-        return replace(done, rows=done.rows + min(work.prefill.budget, len(work.prefill.prefix)))
-
-    return timed, lambda work: 0.012 + 0.002 * getattr(timed(work), "rows", 0)
-
-
-def prompt(length: int) -> tuple[int, ...]:
-    return tuple((i * 7) % 500 for i in range(length))
 
 
 LONG_REQUEST = contract(prompt(1000), max_tokens=400)

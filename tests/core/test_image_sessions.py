@@ -1,6 +1,5 @@
 """Sessions with images in simulated clusters (spec/images.md)."""
 
-import random
 import struct
 from dataclasses import replace
 from hashlib import sha256
@@ -11,7 +10,7 @@ from hypothesis import strategies as st
 
 from dsdplab.simulator.world import ALL_FEATURES
 from dsdproto._image_transfer import STALL_TIMEOUT_S, WINDOW, ImageTransfer
-from dsdproto._images import make_image, rows_of, with_images, with_rows, without_rows
+from dsdproto._images import rows_of, with_images, with_rows, without_rows
 from dsdproto.commit.ledger import Ledger
 from dsdproto.commit.records import Founded
 from dsdproto.effects import Computed, Received, Refuse, Send
@@ -24,17 +23,8 @@ from dsdproto.state.names import names_from
 from dsdproto.wire.codec import decode_payload, encode_payload
 from dsdproto.wire.messages import Assign, ImageData, ImageRequest, Passed, Rows, Seat, Verdict
 from dsdproto.wire.parameters import Parameters, encode_parameters
-from tests.core.test_sessions_parameters import sent_messages
+from tests.core.contracts import image, sent_messages, with_pictures
 from tests.support.simulated_cluster import TARGET, Cluster, contract, holds, target_only
-
-
-def image(seed, position=2, side=10, hidden=4):
-    data = random.Random(seed).randbytes(2 * side * side * hidden)
-    return make_image(position, side, side, data.translate(bytes(range(64)) * 4))
-
-
-def with_pictures(*images, **options):
-    return replace(contract((7,) * 250, **options), model=f"tm-1:{TARGET}", images=images)
 
 
 def two_verifiers(**link):

@@ -10,79 +10,23 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dsdplab.simulator.world import ALL_FEATURES, SimLink
+from dsdplab.simulator.world import ALL_FEATURES
 from dsdproto.effects import CloseLink, Compute, Computed, LinkUp, Reach, Received, Send
 from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import Feature, Role
-from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.roles.verifier._prefix_cache.downloads import Exchange
 from dsdproto.roles.work import VerifyDone
 from dsdproto.session import chain_of
 from dsdproto.state import _receiver
-from dsdproto.state.names import TM1_LAYOUT, KvFormat, block_names
+from dsdproto.state.names import block_names
 from dsdproto.wire.messages import Assign, Done, Error, Fetch, Grant, Held, Part, Release
-from tests.core.test_followers import ALWAYS_FOLLOW, FollowerCluster, prompt
+from tests.core.follower_cluster import KV_FORMAT, TransferCluster, _timed, prompt
 from tests.support.simulated_cluster import contract, hello, offer
 
-KV_FORMAT = KvFormat(b"\x01" * 32, TM1_LAYOUT, 4096)  # numeric profile, the test model's KV layout, bytes per block
 TRANSFER_MESSAGES = (Fetch, Held, Part, Grant, Done)
 PROMPT_LENGTH = 1500
 OLD_FEATURES = frozenset(ALL_FEATURES - {Feature.STATE})
-
-
-def _timed(run: Any) -> tuple[Any, Any]:
-    """Simulate 12 ms per forward pass, 2 ms per row, and 1 ms per imported or exported KV block."""
-    cost = [0.0]
-
-    def timed(work: Any) -> Any:
-        done = run(work)
-        cost[0] = 0.001 if work.export else 0.012 + 0.002 * done.rows
-        if work.prefill is not None:
-            blocks, whole = len(work.prefill.blocks), min(work.prefill.budget, len(work.prefill.prefix))
-            cost[0] += 0.001 * blocks if blocks else 0.002 * whole
-        return done
-
-    return timed, lambda work: cost[0]
-
-
-class TransferCluster(FollowerCluster):
-    """A cluster with KV transfer. ``intercept`` is called for each message of the state plane."""
-
-    def __init__(self, *names: str, leader: LeaderConfig = ALWAYS_FOLLOW, **verifier: Any) -> None:
-        super().__init__(*names, leader=leader, state=KV_FORMAT, **verifier)
-        self.intercept: Any = None
-        self.state_links: list[SimLink] = []
-        connect = self.world.connect
-
-        def connected(*ends: Any, **more: Any) -> SimLink:
-            link = connect(*ends, **more)
-            if ends[0] != "client" and ends[0] != "leader":  # they have no state
-                link.intercept = self.intercept
-                self.state_links.append(link)
-            return link
-
-        self.world.state_delay = 0.001
-        self.world.connect = connected  # type: ignore[method-assign,assignment]
-        for node in self.world.nodes.values():
-            if Role.VERIFIER in node.run:
-                node.run[Role.VERIFIER] = _timed(node.run[Role.VERIFIER][0])
-
-    def imported_tokens(self, name: str) -> int:
-        return self.verifier(name).exchange.counters.adopted
-
-    def migrate(self, request: Any, features: frozenset[int] = ALL_FEATURES) -> float:
-        """Migrate a session from its only verifier to a new one. Return the seconds until the new one serves it."""
-        session = self.open(request, leader="leader", drafters=0)
-        self.finish(until=lambda: len(self.streams[session]) >= 3)
-        self.join("two", features)
-        begin, machine = self.world.now, self.world.nodes["one"].machine
-        self.world.perform("one", machine.leave(60.0, self.world.now))
-        self.finish(until=lambda: not self.leader.sessions or self.serving() == "two")
-        took = self.world.now - begin
-        self.finish(session)
-        self.check(session, request)
-        return took
 
 
 def make_cluster(**options: Any) -> TransferCluster:

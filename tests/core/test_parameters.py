@@ -8,44 +8,21 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dsdproto.effects import Compute, Computed, Effect, LinkUp, Received, Refuse, Send
+from dsdproto.effects import Compute, Computed, Received, Refuse, Send
 from dsdproto.errors import LocalError, PeerError
 from dsdproto.prefix import extend_digest, short_digest
-from dsdproto.registry import ErrorCode, Feature, GrammarKind, Method, Role
+from dsdproto.registry import ErrorCode
 from dsdproto.roles.verdict_check import check_verdict
-from dsdproto.roles.verifier import Verifier, VerifierConfig
-from dsdproto.roles.work import GrammarDone, GrammarWork, VerifyDone, VerifyWork
+from dsdproto.roles.work import GrammarDone, VerifyDone, VerifyWork
 from dsdproto.sampling import ParameterError
 from dsdproto.sampling.adjust import Adjuster, Counts, parameters_from_floats, penalised
 from dsdproto.sampling.coupled import RowError
 from dsdproto.sampling.grammar import TableEngine
 from dsdproto.session import chain_of, parameters_of
 from dsdproto.trie import Subtree
-from dsdproto.wire.messages import Assign, Assigned, Contract, Followed, Hello, ModelOffer, Release, Sampling, Verdict
+from dsdproto.wire.messages import Assigned, Contract, Followed, Release, Verdict
 from dsdproto.wire.parameters import Parameters, decode_parameters, encode_parameters
-from tests.support.wire_samples import sample
-
-# A one-state grammar that allows every ordinary token, but never the end of the stream.
-NO_STOP_GRAMMAR = Parameters(engine="table/1", kind=GrammarKind.TABLE, grammar=b"\x0f\x00\x00\x00\x00")
-VOCAB_SIZE = 64
-
-
-def contract(parameters: Parameters | None = NO_STOP_GRAMMAR, **changes: Any) -> Contract:
-    """Return the settings of a greedy session with these logit-processing parameters."""
-    values: dict[str, Any] = {
-        "prompt": (5, 6, 7),
-        "sampling": Sampling(method=int(Method.COUPLED), temperature=0, top_k=0, top_p=65536, seed=1),
-        "max_tokens": 900,
-        "stop_tokens": (0,),
-        "vocabulary_size": VOCAB_SIZE,
-        "vocabulary_digest": bytes(32),
-        "model": "",
-        "commit_profile": 0,
-        "parameters": None if parameters is None else encode_parameters(parameters),
-        **changes,
-    }
-    return Contract(**values)
-
+from tests.core.verifier_harness import COMPILED_GRAMMAR, NO_STOP_GRAMMAR, VerifierHarness, contract
 
 # ---------------------------------------------------------------- logits
 
@@ -149,39 +126,6 @@ def test_verdict_is_capped_at_256_tokens() -> None:
 
 
 # ---------------------------------------------------------------- the verifier
-
-OFFER = ModelOffer(
-    role=int(Role.VERIFIER), name="m", vocabulary_size=VOCAB_SIZE, vocabulary_digest=bytes(32), max_context=4096,
-    profile=bytes(32), profile_text="", grammars="table/1",
-)  # fmt: skip
-
-
-class VerifierHarness:
-    """A harness for a verifier and its pending jobs."""
-
-    def __init__(self, **config: Any) -> None:
-        self.machine = Verifier(VerifierConfig(OFFER, **config))
-        hello: Hello = sample(Hello)
-        self.effects: list[Effect] = []
-        self.take(LinkUp(1, hello, frozenset(int(feature) for feature in Feature), True))
-
-    def take(self, event: Any) -> list[Effect]:
-        self.effects = self.machine.handle(event, 1.0)
-        return self.effects
-
-    def assign(self, **more: Any) -> GrammarWork:
-        effects = self.take(Received(1, 2, Assign(session=bytes(16), contract=contract(), committed=(), **more)))
-        (job,) = (effect for effect in effects if isinstance(effect, Compute) and effect.beside)
-        assert isinstance(job.work, GrammarWork)
-        self.job = job.job
-        return job.work
-
-    @property
-    def sent_types(self) -> list[type]:
-        return [type(effect.message) for effect in self.effects if isinstance(effect, Send) and effect.channel]
-
-
-COMPILED_GRAMMAR = GrammarDone(TableEngine(VOCAB_SIZE).open(0, b"\x0f\x00\x00\x00\x00", (0,)))
 
 
 def finish_prefill(harness: VerifierHarness) -> None:

@@ -9,7 +9,7 @@ from dsdproto.effects import Compute, Computed, SetTimer, TimerFired
 from dsdproto.roles.verifier._prefill_tail import GRAMMAR_TIMER, GRAMMAR_WAIT_S
 from dsdproto.roles.work import GrammarDone, PrefillItem, VerifyDone, VerifyWork
 from dsdproto.wire.messages import Assigned
-from tests.core.test_parameters import COMPILED_GRAMMAR, VerifierHarness
+from tests.core.verifier_harness import COMPILED_GRAMMAR, VerifierHarness
 
 PROMPT = (5, 6, 7)
 """The prompt of the session that `VerifierHarness.assign` starts."""

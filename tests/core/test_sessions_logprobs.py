@@ -15,7 +15,7 @@ from dsdproto.sampling.logprobs import logprob_of
 from dsdproto.testmodel import TestModel, context_of
 from dsdproto.wire.logprobs import Logprob
 from dsdproto.wire.messages import Assign, Contract, Verdict
-from tests.core.test_sessions_parameters import (
+from tests.core.contracts import (
     CYCLIC_GRAMMAR,
     add_remote_verifiers,
     constrained,

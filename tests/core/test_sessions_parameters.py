@@ -7,35 +7,26 @@ from typing import Any
 
 import pytest
 
-from dsdproto.registry import CommitProfile, ErrorCode, Feature, Finish, GrammarKind, Role
+from dsdproto.registry import CommitProfile, ErrorCode, Feature, Finish, Role
 from dsdproto.roles.client import Completed, Failed
 from dsdproto.roles.verifier import Verifier
 from dsdproto.roles.work import GrammarWork
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.grammar import GrammarStuck, TableMatcher
 from dsdproto.trie import Waste
-from dsdproto.wire.messages import Assign, Assigned, Attach, Contract, Verdict
-from dsdproto.wire.parameters import Parameters, encode_parameters
+from dsdproto.wire.messages import Assign, Assigned, Attach, Verdict
+from dsdproto.wire.parameters import Parameters
+from tests.core.contracts import (
+    CYCLIC_GRAMMAR,
+    add_remote_verifiers,
+    constrained,
+    contract_with,
+    sent_messages,
+)
 from tests.support import simulated_cluster as made
 from tests.support.simulated_cluster import Cluster, contract, target_only
 
-LOOSE_GRAMMAR = bytes([0b00111, 0, 1, 0, 0, 0b11010, 0, 0, 0, 2, 0b10000, 0, 0, 0, 0])
-"""A table grammar over token ids mod 4: 0s and 2s until a 1; then another 1, or a 3, or the end."""
-CYCLIC_GRAMMAR = bytes([0b00011, 1, 1, 0, 0, 0b00100, 0, 0, 2, 0, 0b01000, 0, 0, 0, 3, 0b10001, 0, 0, 0, 0])
-"""A table grammar over token ids mod 4: 0 or 1, then 2, then 3; then 0 and the same again, or the end."""
 OLD_FEATURES = frozenset(int(feature) for feature in Feature) - {Feature.PARAMETERS}
-
-
-def contract_with(parameters: Parameters, stop: tuple[int, ...] = (0,), **more: Any) -> Contract:
-    return contract(parameters=encode_parameters(parameters), stop=stop, **more)
-
-
-def constrained(table: bytes = LOOSE_GRAMMAR, engine: str = "table/1") -> Parameters:
-    return Parameters(engine=engine, kind=GrammarKind.TABLE, grammar=table)
-
-
-def sent_messages(cluster: Cluster, kind: type) -> list[tuple[str, Any]]:
-    return [(name, message) for _, name, what, message in cluster.world.log if what == kind.__name__]
 
 
 @pytest.mark.parametrize("temperature", [0.0, 1.5])
@@ -88,14 +79,6 @@ def test_drafters_apply_target_constraints(parameters: Parameters, temperature: 
     assert end.stats is not None
     waste = dict(zip(Waste, end.stats.waste))
     assert end.stats.accepted > 30 and not waste[Waste.WRONG], waste
-
-
-def add_remote_verifiers(cluster: Cluster, *verifiers: str, options: str = made.TARGET) -> None:
-    """Put the leader and the verifiers on separate nodes, so that their messages appear in the log."""
-    cluster.leader_node()
-    for name in verifiers:
-        cluster.target(name, leads=False, options=options)
-        cluster.world.connect("leader", name, 0.001)
 
 
 @pytest.fixture

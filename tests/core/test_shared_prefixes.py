@@ -25,8 +25,7 @@ from dsdproto.state import _receiver
 from dsdproto.state._receiver import ABSENT
 from dsdproto.state.names import block_names
 from dsdproto.wire.messages import Assign, Contract, Fetch, Held, Part
-from tests.core.test_followers import prompt
-from tests.core.test_kv_transfer import KV_FORMAT, TransferCluster
+from tests.core.follower_cluster import KV_FORMAT, TransferCluster, prompt
 from tests.support.simulated_cluster import contract, hello, offer
 
 SYSTEM_PROMPT = prompt(1536)

@@ -15,7 +15,7 @@ from dsdpmodels.files.models_store import PULLABLE
 from reference_nodes._lifecycle.draining import leave
 from reference_nodes.http import _generation, _model_selection, serving
 from reference_nodes.text.catalogue import Catalogue, Target
-from tests.http.test_http_programs import CHAT, HELLO, ask, serve_node
+from tests.http.plain_requests import CHAT, HELLO, ask, serve_node
 from tests.support.http_node import ControllerStub
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 from tests.support.scripted_model import write_scripted_model

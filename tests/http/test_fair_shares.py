@@ -21,7 +21,7 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.http.chat import _parser_process
 from reference_nodes.http.connection import MAX_AHEAD, Connection
 from reference_nodes.text._callers import OWNER, Caller, FairThreads, current_caller
-from tests.http.test_guests import guest_server
+from tests.http.guest_server import guest_server
 from tests.support.live_nodes import LiveCluster, in_trio
 
 CLIENT, GUEST, OTHER_GUEST = Caller("client", 1), Caller("guest", 1), Caller("guest", 2)

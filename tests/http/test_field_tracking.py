@@ -13,8 +13,8 @@ from reference_nodes.text.request import Request
 from tests.http.bodies import BODIES, CALL, USER, JsonPath, replace_at, walk_json
 from tests.http.client_types import variants
 from tests.http.parsers import APIS, parse_request
-from tests.http.test_generated_bodies import model as model
-from tests.http.test_generated_bodies import server as server
+from tests.http.scripted_server import model as model
+from tests.http.scripted_server import server as server
 
 SYSTEM = {"role": "system", "content": "Be brief."}
 TOOL = {"name": "abc"}

@@ -7,7 +7,7 @@ import json
 import random
 import time
 import tracemalloc
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -25,40 +25,22 @@ from reference_nodes.http.fields import read_json
 from reference_nodes.http.messages import CountTokensApi, Messages
 from reference_nodes.http.ollama import Ollama, OllamaPrompt
 from reference_nodes.http.responses import Responses
-from reference_nodes.text._infill import FAMILIES
 from reference_nodes.text._prompt import length_of, prompt_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.constraint import parameters_of
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.http.bodies import BODIES, JsonPath, replace_at, walk_json
-from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_model
+from tests.http.scripted_server import model as model
+from tests.http.scripted_server import server as server
+from tests.support.http_node import CONTEXT_LENGTH
 
-TEMPLATE = (
-    "{% if tools %}{{ tools | tojson }} <tool_call>\n{% endif %}"
-    "{% for m in messages %}{{ m.role }}: {{ m.content.split('</think>')[-1] }}\n{% endfor %}"
-)
-"""The template of a model with reasoning and tool calls, which receives earlier calls as text."""
 EDGE_VALUES = (
     None, True, 0, -1, 1.5, 2**32, 2**64, -(10**400), 1e308, "", " ", "a", "-1", "\ud800", "\0", "`a`\r\n", "9" * 5000,
     "</s>", [], [[]], [None], ["a", 1], [[-1, 1]], [{}], {}, {"": ""}, {"type": []}, {"\ud800": 1}, {"9" * 5000: 1},
     json.loads("[" * 150 + "]" * 150), json.loads('{"items":' * 150 + "{}" + "}" * 150),
     json.loads("[" * 800 + "]" * 800),
 )  # fmt: skip
-
-
-@pytest.fixture(scope="module")
-def model(tmp_path_factory: pytest.TempPathFactory) -> str:
-    folder = write_tool_model(tmp_path_factory.mktemp("bodies") / "parrot", ["Hello", " there", *FAMILIES[0][:3]])
-    settings = json.loads((folder / "tokenizer_config.json").read_text("utf-8"))
-    (folder / "tokenizer_config.json").write_text(json.dumps(settings | {"chat_template": TEMPLATE}), "utf-8")
-    return str(folder)
-
-
-@pytest.fixture(scope="module")
-def server(model: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
-    with http_server(tmp_path_factory.mktemp("testbed"), model) as side:
-        yield side
 
 
 # ---------------------------------------------------------------- never a 500

@@ -7,10 +7,7 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 import urllib.request
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,20 +20,19 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader, LeaderConfig
-from dsdproto.sampling import SamplingParameters
 from reference_nodes.cli.main import main
 from reference_nodes.cli.options import Prompt
 from reference_nodes.client import make_contract
 from reference_nodes.config import ConfigError
 from reference_nodes.http import HttpOptions, HttpSide, _asgi, serve_http, server, serving
-from reference_nodes.node import Node, open_node
+from reference_nodes.node import open_node
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.nodes.test_quorum_nodes import open_quorum_cluster
+from tests.http.servers import MESSAGES, STANDALONE_ROLES, client_of, expected_text, first_of, serve_node, start_http
+from tests.nodes.quorum_cluster import open_quorum_cluster
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, drafter, in_trio, target_only
+from tests.support.processes import DSDP
 
-STANDALONE_ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
 ROOT = Path(__file__).resolve().parents[2]
-MESSAGES: Any = [{"role": "system", "content": "Count."}, {"role": "user", "content": "From one."}]
 
 
 pytestmark = pytest.mark.filterwarnings("ignore:deprecated")  # OpenAI has deprecated /v1/completions
@@ -45,35 +41,6 @@ pytestmark = pytest.mark.filterwarnings("ignore:deprecated")  # OpenAI has depre
 @pytest.fixture(scope="module")
 def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
     return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
-
-
-async def start_http(node: Node, **options: Any) -> HttpSide:
-    return await node.nursery.start(serve_http, node, HttpOptions(port=0, **options))
-
-
-@asynccontextmanager
-async def serve_node(testbed: LiveCluster, **options: Any) -> AsyncIterator[tuple[Node, HttpSide]]:
-    """Run a standalone node with its HTTP server."""
-    async with open_node(testbed.config(*STANDALONE_ROLES)) as node:
-        yield node, await start_http(node, **options)
-
-
-def client_of(http: HttpSide, key: str = "none") -> openai.AsyncOpenAI:
-    return openai.AsyncOpenAI(base_url=http.api, api_key=key, max_retries=0, timeout=60)
-
-
-def expected_text(max_tokens: int, temperature: float = 0.0, seed: int = 0, messages: Any = MESSAGES) -> str:
-    """Return the target-only output. The test model renders tokens as their ids."""
-    vocabulary = Vocabulary(TARGET)
-    contract = make_contract(
-        (vocabulary.size, vocabulary.digest),
-        vocabulary.encode_chat(messages),
-        max_tokens=max_tokens,
-        sampling=SamplingParameters.from_floats(temperature),
-        seed=seed,
-        stop_tokens=vocabulary.stop_tokens,
-    )
-    return " ".join(map(str, target_only(contract)))
 
 
 @in_trio
@@ -246,18 +213,6 @@ async def test_quorum_response_survives_its_leader(tmp_path: Path) -> None:
             for gate in gates:
                 gate.resume()
             assert "".join([chunk.choices[0].delta.content or "" async for chunk in stream]) == expected_text(60)
-
-
-async def first_of(*waits: Callable[[], Awaitable[None]]) -> None:
-    """Wait until the first of them completes."""
-    async with trio.open_nursery() as nursery:
-
-        async def wait(until: Callable[[], Awaitable[None]]) -> None:
-            await until()
-            nursery.cancel_scope.cancel()
-
-        for until in waits:
-            nursery.start_soon(wait, until)
 
 
 @in_trio
@@ -478,9 +433,7 @@ async def test_listen_failure_is_reported(testbed: LiveCluster) -> None:
 async def test_command_prints_its_url(testbed: LiveCluster) -> None:
     name = testbed.identity().name
     command = [
-        sys.executable,
-        "-m",
-        "reference_nodes.cli.main",
+        *DSDP,
         "serve",
         "--roles",
         "leader,verifier",

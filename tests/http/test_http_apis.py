@@ -21,8 +21,8 @@ from reference_nodes.http.ollama import Ollama
 from reference_nodes.http.responses import Responses
 from reference_nodes.node import open_node
 from reference_nodes.text._response import Item, ResponseStream
-from tests.http.test_http import STANDALONE_ROLES, expected_text, start_http
-from tests.http.test_http_programs import ask
+from tests.http.plain_requests import ask
+from tests.http.servers import STANDALONE_ROLES, expected_text, start_http
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, in_trio
 from tests.support.scripted_model import write_scripted_model
 

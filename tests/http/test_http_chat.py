@@ -15,7 +15,9 @@ from reference_nodes.http import HttpSide
 from reference_nodes.http.chat._incremental_markdown import units_of
 from reference_nodes.http.requests import read_chat
 from reference_nodes.text._reasoning_setting import reasoning_of
-from tests.support.guest_page import GREEDY
+from tests.http.chat_page import RESPONSE_DONE_JS, ask, texts
+from tests.http.chat_page import chromium as chromium
+from tests.http.chat_page import page as page
 from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_model
 
 pytestmark = pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install")
@@ -27,7 +29,6 @@ RESPONSE_TOKENS = [
     "See [the guide](https://docs.python.org/3/) ", "<script>alert(1)</script> ", "![a cat](https://example.org/c.png)",
 ]  # fmt: skip
 RELEASED = Path(__file__).parents[1] / "released"
-RESPONSE_DONE_JS = "document.querySelector('#now > li.answer:last-child:not(.open)')"
 
 
 @pytest.fixture(scope="module")
@@ -39,46 +40,10 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpSide]:
         yield running
 
 
-@pytest.fixture(scope="module")
-def chromium() -> Iterator[Browser]:
-    path = find_chromium()
-    assert path is not None
-    with Browser(path) as browser:
-        yield browser
-
-
-@pytest.fixture
-def page(server: HttpSide, chromium: Browser) -> Iterator[Browser]:
-    """The web UI as a first-time visitor sees it."""
-    chromium.size(1280, 800)
-    chromium.visit("about:blank")
-    chromium.call("Storage.clearDataForOrigin", origin=server.address, storageTypes="all")
-    chromium.visit(server.page)
-    chromium.until("document.getElementById('model').textContent && document.getElementById('chats').open")
-    chromium.js("document.getElementById('settings').open = true")
-    chromium.js(GREEDY)
-    yield chromium
-    log = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
-    # The page itself displays these errors.
-    log = [entry for entry in log if not re.search("/dsdp/(chat|text)", entry.get("url", ""))]
-    assert [entry["text"] for entry in log if entry["level"] in ("warning", "error")] == []
-    assert [event for event in chromium.events if event["method"] == "Runtime.exceptionThrown"] == []
-
-
-def ask(page: Browser, text: str = "How do I sort?") -> None:
-    page.type("#question", text)
-    page.press("Enter")
-    page.until(RESPONSE_DONE_JS)
-
-
 def click(page: Browser, within: str, text: str) -> None:
     """Click the first button with this text inside ``within``."""
     buttons = f"[...document.querySelectorAll({f'{within} button'!r})]"
     page.js(f"{buttons}.find((button) => button.textContent === {text!r}).click()")
-
-
-def texts(page: Browser, selector: str) -> list[str]:
-    return page.js(f"[...document.querySelectorAll({selector!r})].map((item) => item.textContent)")
 
 
 def test_response_renders_as_markdown(page: Browser) -> None:

@@ -22,8 +22,8 @@ from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.http import _status_stream as live_side
 from reference_nodes.joining.join import join
 from reference_nodes.node import open_node
-from tests.http.test_http import STANDALONE_ROLES, expected_text, first_of, serve_node, start_http
-from tests.nodes.test_quorum_nodes import open_quorum_cluster
+from tests.http.servers import STANDALONE_ROLES, expected_text, first_of, serve_node, start_http
+from tests.nodes.quorum_cluster import open_quorum_cluster
 from tests.support.families import DONE, FAMILIES, serve_scripted_model
 from tests.support.guest_page import GREEDY
 from tests.support.http_node import ControllerStub

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import http.client
 import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -13,45 +10,21 @@ import pytest
 import trio
 
 from dsdproto.registry import Role
-from reference_nodes.http import HttpSide, health
+from reference_nodes.http import health
 from reference_nodes.http.requests import read_chat
 from reference_nodes.node import Node, open_node
-from tests.http.test_http import STANDALONE_ROLES, start_http
+from tests.http.plain_requests import CHAT, HELLO, ask, serve_node
+from tests.http.servers import start_http
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, in_trio
 from tests.support.scripted_model import write_scripted_model
 
 PROGRAMS = [json.loads(line) for line in (Path(__file__).parent / "programs.jsonl").read_text("utf-8").splitlines()]
 """Recorded requests. The optional key `demands` names the field that constrains the response format."""
-HELLO = {"role": "user", "content": "hello"}
-CHAT = "/v1/chat/completions"
 
 
 @pytest.fixture(scope="module")
 def testbed(tmp_path_factory: pytest.TempPathFactory) -> LiveCluster:
     return LiveCluster.create(Path(tmp_path_factory.mktemp("testbed")))
-
-
-@asynccontextmanager
-async def serve_node(
-    testbed: LiveCluster, target: str = TARGET, **options: Any
-) -> AsyncIterator[tuple[Node, HttpSide]]:
-    async with open_node(testbed.config(*STANDALONE_ROLES, target=target)) as node:
-        yield node, await start_http(node, **options)
-
-
-async def ask(server: HttpSide, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any, Any]:
-    """Send one HTTP request. Return the status, the headers, and the body as JSON or text."""
-
-    def send() -> tuple[int, Any, Any]:
-        connection = http.client.HTTPConnection(server.address.removeprefix("http://"), timeout=60)
-        data = json.dumps(body).encode() if isinstance(body, dict) else body
-        connection.request(method, path, data, {name.replace("_", "-"): value for name, value in headers.items()})
-        response = connection.getresponse()
-        text = response.read().decode()
-        connection.close()
-        return response.status, response.headers, json.loads(text) if text.startswith("{") else text
-
-    return await trio.to_thread.run_sync(send)
 
 
 @pytest.mark.parametrize("tools", ["", "{% if tools %}{{ tools | length }}{% endif %}{# tool_calls #}"])

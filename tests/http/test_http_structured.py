@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any, Literal
 
@@ -27,8 +26,9 @@ from reference_nodes.text._structured_output import json_grammar
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.http.test_http import client_of, start_http
+from tests.http.servers import client_of, start_http
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
+from tests.support.processes import DSDP
 
 MODEL = "smollm2"
 
@@ -94,7 +94,7 @@ def _check_python_client_and_cli(testbed: LiveCluster, address: str) -> None:
     schema.write_text(json.dumps(Forecast.model_json_schema()))
     peer_args = ["--peer", address, "--home", str(testbed.home), "--name", testbed.identity().name, "--no-mdns"]
     args = ["run", "What will the weather be in Oslo?", "--schema", str(schema), "--json", "--wait", "900", *peer_args]
-    command = [sys.executable, "-m", "reference_nodes.cli.main", *args]
+    command = [*DSDP, *args]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     assert json.loads(json.loads(done.stdout)["text"]) == json.loads(output)

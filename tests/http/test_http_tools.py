@@ -15,7 +15,7 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat
 from reference_nodes.http.tools import Call, CallReader
 from reference_nodes.node import open_node
-from tests.http.test_http import STANDALONE_ROLES, client_of, start_http
+from tests.http.servers import STANDALONE_ROLES, client_of, start_http
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.scripted_model import write_scripted_model
 

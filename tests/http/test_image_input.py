@@ -31,8 +31,8 @@ from reference_nodes.paths import CLIENT_NAME
 from reference_nodes.text import _image_encoding, _response
 from reference_nodes.text._images import decode_inline, files_in
 from reference_nodes.trust import create_identity
-from tests.http.test_http_chat import ask, chromium, page, texts  # noqa: F401
-from tests.nodes.cli.test_chat import dsdp as command
+from tests.http.chat_page import ask, chromium, page, texts  # noqa: F401
+from tests.nodes.cli.chat_commands import dsdp as command
 from tests.support.http_node import JSON, http_server, run_http_node, write_tool_model
 from tests.support.mock_encoder import (
     CONTEXT,

@@ -10,7 +10,7 @@ import pytest
 
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat
-from tests.http.test_http import MESSAGES, client_of, expected_text, serve_node
+from tests.http.servers import MESSAGES, client_of, expected_text, serve_node
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 
 REQUEST: Any = {"model": TARGET, "messages": MESSAGES, "max_tokens": 20, "temperature": 0.8, "seed": 5, "n": 3}

@@ -9,7 +9,6 @@ import os
 import re
 import shutil
 import subprocess
-import threading
 from contextlib import contextmanager
 
 import httpx
@@ -21,6 +20,7 @@ from reference_nodes.cli.main import main
 from tests.support.embedding_models import write_bert_gguf
 from tests.support.http_node import http_server
 from tests.support.manual import section
+from tests.support.processes import discard_output
 
 pytestmark = [pytest.mark.programs, pytest.mark.model]
 
@@ -197,7 +197,7 @@ def ollama_server(home, modelfiles):
         try:
             matches = (re.search(rb"Listening on (127\.0\.0\.1:\d+)", line) for line in server.stderr)
             env["OLLAMA_HOST"] = next(filter(None, matches))[1].decode()
-            threading.Thread(target=server.stderr.read, daemon=True).start()  # A full pipe would block the server.
+            discard_output(server.stderr)
             for name, text in modelfiles.items():
                 (home / "Modelfile").write_text(f"{text}\nPARAMETER num_thread 1\n")
                 subprocess.run(["ollama", "create", name], env=env, cwd=home, check=True)

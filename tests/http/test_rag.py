@@ -3,7 +3,6 @@
 import os
 import random
 import subprocess
-import sys
 import time
 
 import numpy as np
@@ -21,6 +20,7 @@ from dsdpmodels.embedding._worker import load_encoder
 from dsdpmodels.files._digest_cache import note, read_record
 from tests.support.embedding_models import varied_texts
 from tests.support.http_node import http_server
+from tests.support.processes import DSDP
 
 pytestmark = [pytest.mark.programs, pytest.mark.model]
 
@@ -34,7 +34,7 @@ QUESTION = "What is the name of Ann's dog?"
 def folder(tmp_path_factory):
     cache = str(tmp_path_factory.mktemp("hub"))
     online = os.environ | {"HF_HUB_OFFLINE": "0", "HF_HUB_CACHE": cache}
-    subprocess.run([sys.executable, "-m", "reference_nodes.cli.main", "pull", MODEL], env=online, check=True)
+    subprocess.run([*DSDP, "pull", MODEL], env=online, check=True)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(constants, "HF_HUB_CACHE", cache)
         yield next(str(model.path) for model in stored_models() if model.name == MODEL)

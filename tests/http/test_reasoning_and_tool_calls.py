@@ -5,23 +5,17 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import anthropic
-import httpx
-import ollama
-import openai
 import pytest
 
 from reference_nodes.http import _generation
-from tests.support.families import DONE, FAMILIES, UNKNOWN_FAMILY, Family, ScriptedModel, serve_scripted_model
+from tests.http.official_clients import Clients, Parsed, by_chat, by_messages, by_ollama, by_responses, clients_of
+from tests.support.families import DONE, FAMILIES, UNKNOWN_FAMILY
 from tests.support.random_responses import QUESTION, sample
 
-Parsed = tuple[str, str, list[tuple[str, Any]]]
-"""(reasoning, content, tool calls)."""
 DEFAULT_FAMILIES = ("Qwen 3.5", "gpt-oss")
 """The families of the default tests; `tests/nodes/text/test_output_formats.py` reads all of them without HTTP."""
 WRITE = {"name": "write", "parameters": {"type": "object", "properties": {"text": {"type": "string"}}}}
@@ -31,31 +25,6 @@ RESPONSES = {"input": [QUESTION], "tools": [{"type": "function", **WRITE}]}
 CALL = "<tool_call>\n<function=write>\n<parameter=text>\nOnce upon a time\n</parameter>\n</function>\n</tool_call>"
 
 
-@dataclass
-class Clients:
-    model: ScriptedModel
-    http: httpx.Client
-
-    def post(self, path: str, body: dict[str, Any], **more: Any) -> Any:
-        return self.http.post(path, json={"stream": False, **body, **more}).raise_for_status().json()
-
-    def events(self, path: str, body: dict[str, Any], **more: Any) -> list[Any]:
-        lines = self.http.post(path, json={**body, **more, "stream": True}).raise_for_status().text.split("\n")
-        return [json.loads(line.removeprefix("data: ")) for line in lines if line.startswith(("{", "data: {"))]
-
-    def __post_init__(self) -> None:
-        address = str(self.http.base_url)
-        self.openai = openai.OpenAI(base_url=f"{address}/v1", api_key="none")
-        self.anthropic = anthropic.Anthropic(base_url=address, api_key="none")
-        self.ollama = ollama.Client(host=address)
-
-
-@contextmanager
-def clients_of(folder: Path, family: Family) -> Iterator[Clients]:
-    with serve_scripted_model(folder, family) as model, httpx.Client(base_url=model.side.address, timeout=120) as http:
-        yield Clients(model, http)
-
-
 @pytest.fixture(scope="module")
 def qwen(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clients]:
     with clients_of(tmp_path_factory.mktemp("qwen"), FAMILIES["Qwen 3.5"]) as clients:
@@ -63,57 +32,6 @@ def qwen(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clients]:
 
 
 # ---------------------------------------------------------------- responses as each client parses them
-
-
-def by_chat(clients: Clients, tools: list[Any], stream: bool) -> Parsed:
-    request: Any = {"model": "m", "messages": [QUESTION], "tools": tools}
-    if stream:
-        state = openai.lib.streaming.chat.ChatCompletionStreamState()
-        for chunk in clients.openai.chat.completions.create(**request, stream=True):
-            state.handle_chunk(chunk)
-        choice: Any = state.current_completion_snapshot.choices[0]
-    else:
-        choice = clients.openai.chat.completions.create(**request).choices[0]
-    calls = [(call.function.name, json.loads(call.function.arguments)) for call in choice.message.tool_calls or ()]
-    assert choice.finish_reason == ("tool_calls" if calls else "stop")
-    return getattr(choice.message, "reasoning_content", ""), choice.message.content or "", calls
-
-
-def by_responses(clients: Clients, tools: list[Any], stream: bool) -> Parsed:
-    request: Any = {"model": "m", "input": [QUESTION], "tools": [{"type": "function", **t["function"]} for t in tools]}
-    if stream:
-        with clients.openai.responses.stream(**request) as events:
-            pieces = "".join(event.delta for event in events if event.type == "response.function_call_arguments.delta")
-            response: Any = events.get_final_response()
-        assert pieces == "".join(item.arguments for item in response.output if item.type == "function_call")
-    else:
-        response = clients.openai.responses.create(**request)
-    reasoning = "".join(item.content[0].text for item in response.output if item.type == "reasoning")
-    assert bool(reasoning) == bool(response.usage.output_tokens_details.reasoning_tokens)
-    calls = [(item.name, json.loads(item.arguments)) for item in response.output if item.type == "function_call"]
-    return reasoning, response.output_text, calls
-
-
-def by_messages(clients: Clients, tools: list[Any], stream: bool) -> Parsed:
-    offered = [{"name": tool["function"]["name"], "input_schema": tool["function"]["parameters"]} for tool in tools]
-    request: Any = {"model": "m", "messages": [QUESTION], "tools": offered, "max_tokens": 2000}
-    request["thinking"] = {"type": "adaptive"}
-    if stream:
-        with clients.anthropic.messages.stream(**request) as events:
-            blocks: Any = events.get_final_message().content
-    else:
-        blocks = clients.anthropic.messages.create(**request).content
-    reasoning, text = ("".join(getattr(block, kind, "") for block in blocks) for kind in ("thinking", "text"))
-    return reasoning, text, [(block.name, block.input) for block in blocks if block.type == "tool_use"]
-
-
-def by_ollama(clients: Clients, tools: list[Any], stream: bool) -> Parsed:
-    # The client would strip `anyOf` and `maxLength` from the tools, so it only parses the response here.
-    body = {"messages": [QUESTION], "tools": tools}
-    lines = clients.events("/api/chat", body) if stream else [clients.post("/api/chat", body)]
-    messages = [ollama.ChatResponse(**line).message for line in lines]
-    calls = [(call.function.name, call.function.arguments) for each in messages for call in each.tool_calls or ()]
-    return "".join(each.thinking or "" for each in messages), "".join(each.content or "" for each in messages), calls
 
 
 APIS: tuple[Callable[[Clients, list[Any], bool], Parsed], ...] = (by_chat, by_responses, by_messages, by_ollama)

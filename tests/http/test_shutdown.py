@@ -16,9 +16,10 @@ from reference_nodes.cli.main import main
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.http._generation import OpenAIWriter
 from reference_nodes.node import open_node
-from tests.lan.terminals import DSDP, Terminal
+from tests.lan.terminals import Terminal
 from tests.support.families import DONE, FAMILIES, ScriptedModel
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, in_trio
+from tests.support.processes import DSDP
 from tests.support.waiting import until
 
 ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)

@@ -9,7 +9,7 @@ from dsdproto.sampling.grammar import GrammarError
 from reference_nodes.text._formats import STANDARD
 from reference_nodes.text._structured_output import json_grammar
 from reference_nodes.text.errors import RequestError
-from tests.http.test_reasoning_and_tool_calls import clients_of
+from tests.http.official_clients import clients_of
 from tests.support.families import FAMILIES
 from tests.support.random_responses import QUESTION
 

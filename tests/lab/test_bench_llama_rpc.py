@@ -16,7 +16,7 @@ from dsdpmodels.base import BackendError
 from dsdpmodels.files.models_store import locate
 from reference_nodes.cli.options import Prompt
 from reference_nodes.errors import UsageError
-from tests.lab.test_live_devices import ticking_clock
+from tests.lab.scenarios import ticking_clock
 from tests.support.tiny_hf import write_folder
 from tests.support.tiny_llama import SMALL, write_model
 

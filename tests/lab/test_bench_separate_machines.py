@@ -37,7 +37,7 @@ from reference_nodes.cli.main import main
 from reference_nodes.cli.options import Prompt, UsageError, read_prompts
 from reference_nodes.text._default_prompts import questions
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.lab.test_live_devices import ticking_clock
+from tests.lab.scenarios import ticking_clock
 from tests.support.live_nodes import TARGET, drafter
 from tests.support.tiny_llama import SMALL, config_of, random_weights, write_model
 

@@ -12,7 +12,7 @@ from dsdplab.bench._stage_memory import measure_in_subprocess
 from dsdplab.bench.split import STAGE_OVERHEAD_S, Plan, bench_split, common_layer_ranges, split_layers
 from dsdplab.cli.split_command import split_text
 from reference_nodes.cli.options import Prompt
-from tests.lab.test_live_devices import ticking_clock
+from tests.lab.scenarios import ticking_clock
 from tests.support.live_nodes import TARGET, drafter
 from tests.support.tiny_llama import SMALL, write_model
 

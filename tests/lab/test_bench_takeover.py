@@ -20,7 +20,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.testmodel import TestModel
 from reference_nodes.runtime.offers import load_verifier
-from tests.core.test_followers import FollowerCluster, _with_latency, prompt
+from tests.core.follower_cluster import FollowerCluster, _with_latency, prompt
 from tests.support.simulated_cluster import contract
 
 pytestmark = pytest.mark.slow

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -23,20 +21,11 @@ from dsdpmodels.base import BackendError
 from dsdpmodels.compute import Compute
 from dsdpmodels.tm1 import tm1_target
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.lab.test_plan_run import small_scenario
+from tests.lab.scenarios import FORWARD_S, small_scenario, ticking_clock
 from tests.support.live_nodes import TARGET, drafter
 from tests.support.tiny_llama import SMALL, write_model
 
 pytestmark = pytest.mark.slow
-
-FORWARD_S = 0.01
-"""Seconds per forward pass."""
-
-
-def ticking_clock() -> Callable[[], float]:
-    """Return a clock that advances by :data:`FORWARD_S` on each call."""
-    ticks = count()
-    return lambda: next(ticks) * FORWARD_S
 
 
 def live_scenario(**changes: Any) -> dict[str, Any]:

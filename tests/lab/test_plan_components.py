@@ -26,7 +26,7 @@ from dsdplab.simulator.plan.workload import Request, Workload, read_trace
 from dsdproto.roles.work import ExpandItem, ScoreItem
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Advance, Attach, Block, Open, Propose, Sampling, Verdict, Verify
-from tests.lab.test_plan_run import small_scenario
+from tests.lab.scenarios import small_scenario
 
 # ---------------------------------------------------------------- random draws
 

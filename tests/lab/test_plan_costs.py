@@ -10,7 +10,7 @@ from dsdplab.simulator.plan import ScenarioError, parse, run, text_of
 from dsdplab.simulator.plan.axes import axis_of
 from dsdplab.simulator.plan.cache import Cache
 from dsdplab.simulator.plan.sweep import sweep
-from tests.lab.test_plan_run import small_scenario
+from tests.lab.scenarios import small_scenario
 
 GPU = {"kind": "affine", "base": 0.03, "price": 3.6, "idle_watts": 50.0, "busy_watts": 250.0}
 

@@ -10,7 +10,7 @@ import pytest
 
 from dsdplab.simulator.plan import ScenarioError, parse, run
 from dsdplab.simulator.plan.rows import COLUMNS, RowWriter
-from tests.lab.test_plan_run import small_scenario
+from tests.lab.scenarios import small_scenario
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ import pytest
 from dsdplab.profile.record import RecordError, read_records
 from dsdplab.simulator.plan import ScenarioError, parse, published, run
 from dsdplab.simulator.plan.traces import TraceLine, read_trace
-from tests.lab.test_plan_run import small_scenario
+from tests.lab.scenarios import small_scenario
 
 # The samples are synthetic. Only their columns match the published files.
 TRACES = {

@@ -16,7 +16,7 @@ from dsdplab.simulator.plan.results import numbers
 from dsdplab.simulator.plan.rounds import Cluster
 from dsdplab.simulator.plan.row import Row
 from dsdplab.simulator.plan.scenario import Scenario
-from tests.lab.test_plan_run import small_scenario
+from tests.lab.scenarios import small_scenario
 
 BUSY = """
 duration = 5.0

@@ -22,27 +22,7 @@ from dsdproto.effects import Compute, LinkDown, Received, TimerFired
 from dsdproto.registry import Role
 from dsdproto.roles.work import DraftDone
 from reference_nodes.cli.main import main
-
-
-def small_scenario(**changes: Any) -> dict[str, Any]:
-    """Return a scenario with constant latencies, one target, and one laptop as client and drafter."""
-    table: dict[str, Any] = {
-        "name": "small",
-        "duration": 20.0,
-        "device": {
-            "gpu": {"kind": "affine", "base": 0.03},
-            "cpu": {"kind": "affine", "base": 0.005},
-        },
-        "group": [
-            {"name": "target", "count": 1, "roles": ["leader", "verifier"], "device": "gpu"},
-            {"name": "edge", "count": 1, "roles": ["client", "drafter"], "device": "cpu"},
-        ],
-        "link": [{"between": ["edge", "target"], "rtt": 0.01}],
-        "workload": {"kind": "closed", "clients": 1, "prompt": 32, "output": 100},
-        "acceptance": {"default": {"kind": "iid", "rates": [0.8]}},
-        "drafting": {"width": 1},
-    }
-    return table | changes
+from tests.lab.scenarios import small_scenario
 
 
 def test_same_seed_gives_the_same_report_and_another_seed_another() -> None:

@@ -11,7 +11,7 @@ from dsdplab.simulator.plan import ScenarioError, load, parse
 from dsdplab.simulator.plan.loader import apply, gallery, value_of
 from dsdplab.simulator.plan.scenario import Constant, Scenario, Static
 from dsdplab.simulator.plan.schema import plain, read
-from tests.lab.test_plan_run import small_scenario
+from tests.lab.scenarios import small_scenario
 
 
 @pytest.mark.parametrize(

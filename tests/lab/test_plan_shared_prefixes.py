@@ -11,7 +11,7 @@ from dsdplab.simulator.plan import Report, ScenarioError, parse, run
 from dsdplab.simulator.plan.contracts import SyntheticContracts
 from dsdplab.simulator.plan.memory import KvMemory
 from dsdplab.simulator.plan.workload import Workload
-from tests.lab.test_plan_run import small_scenario
+from tests.lab.scenarios import small_scenario
 
 SHARED_PREFIXES = {"count": 2, "tokens": 1000}
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab.stub_models import write_family
-from tests.project.test_printed_commands import LAB_TEST, runner_of
+from tests.project.command_runners import LAB_TEST, runner_of
 from tests.support.printed_commands import ROOT, Printed, all_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.model]

@@ -14,6 +14,7 @@ from dsdpmodels._cgroups import folders
 from tests.lan.namespaces import NamespaceLan
 from tests.lan.processes import DIE_WITH_PARENT, HANG_TIMEOUT_S
 from tests.lan.terminals import Machines
+from tests.support.processes import spawn
 
 ROOT = Path(__file__).resolve().parents[2]
 MEMORY_LIMIT_FILES = ("memory.max", "memory.limit_in_bytes")
@@ -54,9 +55,8 @@ class FreshMachines(Machines):
             hub_command = sys.executable, "-m", "tests.support.hub_server", str(folder)
             command = [*DIE_WITH_PARENT, *self.lan.command(machine), *hub_command]
             hub = stack.enter_context(
-                subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+                spawn(command, cwd=ROOT, stdin=subprocess.PIPE, text=True)
             )
-            stack.callback(hub.kill)
             assert hub.stdout is not None
             self.environment[machine] |= {
                 "HF_ENDPOINT": hub.stdout.readline().strip(), "HF_HOME": str(self.folder / machine / "hf"),

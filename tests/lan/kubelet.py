@@ -12,7 +12,6 @@ import signal
 import socket
 import stat
 import sys
-import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,10 +19,10 @@ from typing import Any
 
 import httpx
 
+from tests.lan.deployments import container_deployment
 from tests.lan.processes import HANG_TIMEOUT_S
 from tests.lan.sandbox import Sandbox
 from tests.lan.terminals import Machines, Terminal
-from tests.lan.test_deploy import container_deployment
 from tests.support.manifests import (
     KUSTOMIZATION,
     SERVICES,
@@ -34,6 +33,7 @@ from tests.support.manifests import (
     port_of,
     selects,
 )
+from tests.support.waiting import block_until
 
 HOST = "host"
 """The machine that runs the name server and the test. Every other machine is one pod's network."""
@@ -56,11 +56,7 @@ def inside(namespace: str) -> Iterator[None]:
 
 def until(condition: Callable[[], Any], what: str) -> None:
     """Poll a condition, because probes have no change notifications."""
-    for _ in range(round(HANG_TIMEOUT_S / POLL_INTERVAL_S)):
-        if condition():
-            return
-        threading.Event().wait(POLL_INTERVAL_S)
-    raise AssertionError(f"not within {HANG_TIMEOUT_S:g} s: {what}")
+    block_until(condition, HANG_TIMEOUT_S, POLL_INTERVAL_S, what)
 
 
 @dataclass

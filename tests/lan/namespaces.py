@@ -24,6 +24,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.lan.lan import Delay, Lan
+from tests.support.processes import spawn
 
 PREFIX = "dsdp-lan"
 PORT = 7171
@@ -162,9 +163,8 @@ class NamespaceLan(Lan):
         }
         command = ["ip", "netns", "exec", self.switch, sys.executable, "-m", LINK_EMULATOR_MODULE, json.dumps(document)]
         process = stack.enter_context(
-            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+            spawn(command, stdin=subprocess.PIPE, text=True)
         )
-        stack.callback(process.kill)
         assert process.stdout is not None
         if process.stdout.readline().strip() != "ready":
             raise LanError("TAP devices cannot be made here; what the cable said is on stderr")

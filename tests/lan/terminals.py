@@ -9,7 +9,6 @@ import re
 import shlex
 import signal
 import subprocess
-import sys
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
@@ -18,8 +17,7 @@ from typing import Any
 
 from tests.lan.namespaces import NamespaceLan
 from tests.lan.processes import DIE_WITH_PARENT, HANG_TIMEOUT_S, Watch
-
-DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
+from tests.support.processes import DSDP
 
 
 class Terminal:

@@ -16,10 +16,11 @@ import pytest
 from tests.lan.internet import Internet, open_internet
 from tests.lan.lan import why_no_namespaces
 from tests.lan.programs import needs, nginx_of_the_guide
-from tests.lan.terminals import DSDP, Streaming, Terminal
+from tests.lan.terminals import Streaming, Terminal
 from tests.support import manual
 from tests.support.live_nodes import TARGET, drafter
 from tests.support.printed_commands import BLOCK
+from tests.support.processes import DSDP
 
 pytestmark = [
     pytest.mark.slow,

@@ -2,46 +2,21 @@
 
 from __future__ import annotations
 
-import ast
 import os
 import re
 import shlex
 import signal
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
+from tests.lan.deployments import Deployment, container_deployment
 from tests.lan.lan import why_no_namespaces
 from tests.lan.sandbox import ROOT, Sandbox
 from tests.lan.terminals import Machines, Terminal
 from tests.support.live_nodes import TARGET
 
 pytestmark = pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}")
-
-
-@dataclass(frozen=True)
-class Deployment:
-    """How one deployment file runs the program."""
-
-    argv: Sequence[str]
-    environment: Mapping[str, str]
-    data_dir: str
-    stop: signal.Signals
-
-
-def container_deployment() -> Deployment:
-    text = re.sub(r"\\\n", " ", (ROOT / "deploy" / "Containerfile").read_text("utf-8"))
-    steps = dict(line.split(" ", 1) for line in text.splitlines() if line and not line.startswith("#"))
-    assert ast.literal_eval(steps["ENTRYPOINT"]) == ["dsdp"] and steps["USER"] != "root"
-    environment = dict(word.split("=", 1) for word in shlex.split(steps["ENV"]))
-    return Deployment(
-        ast.literal_eval(steps["CMD"]),
-        {"HOME": "/home/node", **environment},
-        steps["VOLUME"],
-        signal.Signals[steps["STOPSIGNAL"]],
-    )
 
 
 def service_deployment() -> Deployment:

@@ -20,7 +20,7 @@ from dsdpmodels.files._store import part_path
 from tests.lan.fresh_machines import FreshMachines
 from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import open_namespaces
-from tests.lan.terminals import DSDP
+from tests.support.processes import DSDP
 from tests.support.scripted_model import make_heavy, write_scripted_model
 
 pytestmark = pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}")

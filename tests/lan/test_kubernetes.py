@@ -23,9 +23,10 @@ from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import open_namespaces
 from tests.lan.processes import HANG_TIMEOUT_S
 from tests.lan.programs import certificate, needs
-from tests.lan.terminals import DSDP, Machines, Terminal
+from tests.lan.terminals import Machines, Terminal
 from tests.support.live_nodes import TARGET, drafter
 from tests.support.manifests import CONFIG_MAPS, FOLDER, GUIDE, ROOT, SERVICES, STEPS, WORKLOADS, of_kind, read
+from tests.support.processes import DSDP
 
 pytestmark = [
     pytest.mark.slow,

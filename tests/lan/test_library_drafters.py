@@ -20,8 +20,9 @@ from dsdpmodels.loading import load_target
 from reference_nodes.cli.output import Progress
 from reference_nodes.runtime.offers import load_drafter
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.lan.terminals import DSDP, Terminal
+from tests.lan.terminals import Terminal
 from tests.support.libraries import build, needs_toolchains, readme_programs
+from tests.support.processes import DSDP
 from tests.support.waiting import block_until
 
 TARGET = "HuggingFaceTB/SmolLM2-360M-Instruct"

@@ -22,8 +22,9 @@ from dsdpmodels.files._hub.cache import HubName, snapshot
 from tests.lan.fresh_machines import FreshMachines
 from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import open_namespaces, run
-from tests.lan.terminals import DSDP, Streaming, Terminal
+from tests.lan.terminals import Streaming, Terminal
 from tests.support.live_nodes import TARGET
+from tests.support.processes import DSDP
 from tests.support.scripted_model import make_heavy, write_scripted_model
 
 pytestmark = pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}")

@@ -12,10 +12,10 @@ import pytest
 
 from dsdplab.simulator.plan._deployment_spec import examples
 from reference_nodes.cli.main import main
+from tests.lan.deployments import token_source
 from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import open_namespaces
 from tests.lan.terminals import Machines
-from tests.lan.test_printed import token_source
 from tests.support.live_nodes import TARGET, drafter
 
 pytestmark = [

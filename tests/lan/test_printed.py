@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import re
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -18,10 +17,11 @@ from reference_nodes.paths import cluster_dir
 from reference_nodes.trust import create_identity, load_cluster
 from reference_nodes.trust.members import Member, remember
 from tests.lan.command_runner import Forked
+from tests.lan.deployments import token_source
 from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import run
-from tests.lan.terminals import Machines, Terminal
-from tests.project.test_printed_commands import VERBATIM_TEST, parts, runner_of, words_of
+from tests.lan.terminals import Machines
+from tests.project.command_runners import VERBATIM_TEST, parts, runner_of, words_of
 from tests.support.live_nodes import TARGET, drafter
 from tests.support.printed_commands import all_lines
 
@@ -116,20 +116,6 @@ def test_commands_work_as_printed(machines: Machines) -> None:
             failures[line] = str(error)[-600:]
     assert failures == {}, json.dumps(failures, indent=1)
     assert node_id_text(LAPTOP).startswith("aebagb")
-
-
-def token_source(first: Terminal) -> Callable[[], str]:
-    """Return a getter for the first machine's latest join token. Tokens are single-use."""
-    used: list[str] = []
-
-    def next_token() -> str:
-        for number in range(len(used) + 1):
-            first.wait_for_output(r"(?s)" + r"dsdp up dsdp-join-.*" * (number + 1))
-        found = re.findall(r"dsdp up (dsdp-join-\S+)", "".join(first.lines))[len(used)]
-        used.append(found)
-        return str(found)
-
-    return next_token
 
 
 def run_line(machines: Machines, line: str, environment: dict[str, str]) -> None:

@@ -17,11 +17,12 @@ import pytest
 
 from dsdplab.bench._vision_files import draw_picture
 from tests.lan.programs import needs
-from tests.lan.terminals import DSDP, Terminal
+from tests.lan.terminals import Terminal
 from tests.support import tiny_hf
 from tests.support.manual import section
 from tests.support.ports import free_ports
 from tests.support.printed_commands import BLOCK
+from tests.support.processes import DSDP
 from tests.support.waiting import HANG_TIMEOUT_S, block_until
 
 SEED = 7

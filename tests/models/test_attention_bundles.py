@@ -12,7 +12,7 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
 from dsdpmodels.own._attention import CHUNK_POSITIONS, MAX_UNSHARED
-from tests.models.test_batch_invariance import SequentialDecoder, path_of, random_tree
+from tests.models.batch_invariance import SequentialDecoder, path_of, random_tree
 from tests.support.tiny_llama import SMALL, write_model
 
 SEED = 3

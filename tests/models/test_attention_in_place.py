@@ -11,17 +11,13 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from dsdplab.bench.random_models import FAMILIES, write_random_model
+from dsdplab.bench.random_models import FAMILIES
 from dsdpmodels.base import ExpandRequest
-from dsdpmodels.compute import EQUAL_BITS, Compute
-from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.compute import EQUAL_BITS
 from dsdpmodels.pytorch import _in_place, devices, load_draft, load_target, loading, model
-from tests.models.popular_folders import KINDS, write
+from tests.models.popular_folders import KINDS
+from tests.models.tree_logits import ONE_THREAD, TEXT, TREE, files_of, tree_logits
 
-ONE_THREAD = Compute(threads=1)
-TEXT = np.random.default_rng(1).integers(20, 200, 300).tolist()
-TREE = range(30, 37), [0, 0, 0, 0, 1, 2, 5], range(8)
-"""The tokens, parents and nodes of a tree with four leaves."""
 DEFAULT_FAMILIES = ("gemma2", "gpt_oss")
 """With windows and capped scores, and with sinks."""
 
@@ -29,17 +25,6 @@ DEFAULT_FAMILIES = ("gemma2", "gpt_oss")
 @pytest.fixture(autouse=True)
 def force_float32(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loading, "precision", lambda stored, device: torch.float32)
-
-
-def files_of(name: str, folder: Path) -> ModelFiles:
-    return ModelFiles("hf", name, write(name, folder / name) if name in KINDS else write_random_model(name, folder))
-
-
-def tree_logits(draft: Any, length: int) -> np.ndarray:
-    """Return the logits of two batched sessions for two passes. The second continues a branch other than the first."""
-    texts = {"a": TEXT[:length], "b": TEXT[5:25]}
-    calls = [[ExpandRequest(key, text + more, *TREE) for key, text in texts.items()] for more in ([], [31])]
-    return np.array([row.logits for call in calls for rows in draft.expand(call) for row in rows])
 
 
 @pytest.mark.parametrize(

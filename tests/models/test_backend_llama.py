@@ -24,6 +24,7 @@ from dsdproto.roles.work import ScoreItem, VerifyWork, Walked
 from dsdproto.wire.messages import Sampling
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.runtime.executors import VerifyExecutor
+from tests.models.reference_logits import transformers_logits
 from tests.support.tiny_llama import ODD, SMALL, write_model
 
 LLAMA3 = {
@@ -40,15 +41,6 @@ def our_logits(path: Path, tokens: list[int]) -> np.ndarray:
     target = load_target(ModelFiles("llama", "model", path), cache_tokens=2048)
     rows = target.score([TreeRequest("s", tokens[:1], tokens[1:], range(len(tokens) - 1))])[0]
     return np.stack([rows.row(j) for j in range(len(tokens))])
-
-
-def transformers_logits(path: Path, tokens: list[int]) -> np.ndarray:
-    torch = pytest.importorskip("torch")
-    transformers = pytest.importorskip("transformers")
-    torch.set_num_threads(1)
-    model = transformers.AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)
-    with torch.inference_mode():
-        return model(torch.tensor([tokens])).logits[0].numpy()
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ from dsdpmodels.llamacpp.devices import PROCESSOR
 from dsdpmodels.llamacpp.engine import Forward
 from dsdpmodels.llamacpp.model import Context, Model
 from dsdpmodels.llamacpp.target import LlamaCppTarget
-from tests.models.test_batch_invariance import check_batch_invariance
+from tests.models.batch_invariance import check_batch_invariance
 
 pytest.importorskip("xllamacpp")
 ONE_THREAD, TWO_THREADS = Compute(threads=1), Compute(threads=2)

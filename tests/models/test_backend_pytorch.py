@@ -30,7 +30,7 @@ from dsdpmodels.base import (
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelError, ModelFiles
 from dsdpmodels.pytorch import attention, devices, load_draft, load_target
-from tests.models.test_batch_invariance import check_batch_invariance
+from tests.models.batch_invariance import check_batch_invariance
 
 ONE_THREAD = Compute(threads=1)
 DEFAULT_FAMILIES = ("qwen3",)

@@ -24,10 +24,10 @@ from dsdpmodels.files.models_store import home, locate
 from dsdpmodels.loading import load_draft, load_target
 from dsdpmodels.own import _loader
 from tests.models import popular_folders
+from tests.models.pipelines import split_target
 from tests.models.popular_gguf import popular_gguf
 from tests.models.random_scenarios import prefill_in_chunks, run_scenario
 from tests.models.stacks import DENSE, FAMILIES, MIXTURE, TEXT, Tiny, logits_of, relative_error, target_of
-from tests.models.test_split_model import LocalPipeline
 
 TinyFactory = Callable[..., Tiny]
 SLOW = pytest.mark.slow
@@ -118,17 +118,6 @@ def test_block_model_as_drafter(tiny: TinyFactory) -> None:
     for length in (40, 71, 68):
         (found,) = draft.expand([ExpandRequest("s", TEXT[:length], TEXT[length:][:4], range(4), range(5))])
         assert relative_error(np.stack([row.logits for row in found]), tiny(DENSE).logits[length - 1 :][:5]) < 3e-3
-
-
-def split_target(files: Any, seed: int) -> tuple[Any, Callable[[], None]]:
-    """Return a four-layer target split three ways, and a function that occasionally drops a stage."""
-    group = LocalPipeline(files, [1, 3], 4, compute=Compute(threads=1, cache_tokens=4096, max_context=600))
-    rng = np.random.default_rng(seed)
-
-    def drop_stage() -> None:
-        group.lost = {int(rng.integers(len(group.stages)))} if rng.random() < 0.2 else set()
-
-    return group.target, drop_stage
 
 
 @pytest.mark.parametrize(

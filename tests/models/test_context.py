@@ -28,6 +28,7 @@ from reference_nodes.text._response import prompt_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
+from tests.support.processes import spawn
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
 
@@ -153,7 +154,7 @@ def test_serve_and_run_report_the_context(capsys: pytest.CaptureFixture[str]) ->
     assert main(["init"]) == 0
     words = ["serve", "--roles", "leader,verifier", "--model", "tm-1", "--max-context", "20", "--host", "127.0.0.1"]
     command = [sys.executable, "-u", "-m", "reference_nodes.cli.main", *words, "--no-mdns", "--until-eof"]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as node:
+    with spawn(command, stdin=subprocess.PIPE, text=True) as node:
         assert node.stdin is not None and node.stdout is not None
         lines = [node.stdout.readline().split() for _ in range(4)]
         code = main(["run", "x" * 30, "--raw", "--peer", f"127.0.0.1:{lines[3][-1]}"])

@@ -18,8 +18,8 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
 from dsdpmodels.own import llama
 from dsdpmodels.own.kernels import compile_forward
-from tests.models.test_backend_llama import transformers_logits
-from tests.models.test_batch_invariance import check_batch_invariance
+from tests.models.batch_invariance import check_batch_invariance
+from tests.models.reference_logits import transformers_logits
 from tests.support.tiny_gguf import TOKENS as GGUF_TOKENS
 from tests.support.tiny_gguf import family_tensors, write_gguf
 

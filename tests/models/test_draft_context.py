@@ -33,7 +33,7 @@ from reference_nodes.client import make_contract, open_session
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.runtime.executors import DraftExecutor
 from reference_nodes.runtime.offers import load_drafter
-from tests.models.test_prefix_cache import MODELS, model, tokens
+from tests.models.cached_models import MODELS, model, tokens
 from tests.support.drafter_driver import DrafterDriver
 from tests.support.live_nodes import in_trio, vocabulary
 from tests.support.simulated_cluster import TARGET, contract, hello

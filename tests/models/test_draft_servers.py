@@ -27,7 +27,7 @@ from reference_nodes.draft_models._local_files import is_here
 from reference_nodes.node import open_node
 from reference_nodes.runtime.offers import load_drafter
 from reference_nodes.status import status_document
-from tests.models.test_translate import server
+from tests.models.completion_server import server
 from tests.support.draft_servers import assert_matches_transformers
 from tests.support.printed_commands import ROOT
 
@@ -303,7 +303,7 @@ def test_llama_server_matches_transformers(tmp_path):
 @pytest.mark.slow
 def test_llama_server_vocabulary_check_with_sentencepiece(tmp_path):
     xllamacpp = pytest.importorskip("xllamacpp")
-    from tests.models.test_gguf_tokenizers import byte_level_file, sentence_piece_file
+    from tests.models.tokenizer_files import byte_level_file, sentence_piece_file
 
     served = str(sentence_piece_file(tmp_path / "served.gguf"))
     other = str(byte_level_file(tmp_path / "other.gguf", "llama-bpe"))

@@ -6,7 +6,6 @@ import json
 import os
 import re
 import subprocess
-import sys
 import tomllib
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from dsdpmodels.files.hf_files import from_bf16, read_weights
 from dsdpmodels.files.tokens import Text
 from reference_nodes.cli.main import main
 from tests.support.manual import section
+from tests.support.processes import DSDP, spawn
 from tests.support.tiny_hf import write_folder
 
 DOCS_SECTION = section("extend.md", "Add an engine")
@@ -45,8 +45,8 @@ def test_the_example_serves_and_drafts(site: Path, capsys: pytest.CaptureFixture
     assert main(["init"]) == 0
     argv = ["serve", "--roles", "leader,verifier,drafter", "--model", str(model), "--draft-model", str(model)]
     argv += ["--engine", "bigram", "--host", "127.0.0.1", "--no-mdns", "--json", "--until-eof"]
-    command = [sys.executable, "-m", "reference_nodes.cli.main", *argv]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
+    command = [*DSDP, *argv]
+    with spawn(command, stdin=subprocess.PIPE) as node:
         assert node.stdin is not None and node.stdout is not None
         ready = json.loads(node.stdout.readline())
         capsys.readouterr()

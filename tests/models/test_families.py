@@ -25,10 +25,10 @@ from dsdpmodels.loading import load_draft, load_stage
 from dsdpmodels.own import _loader
 from reference_nodes.cli.models_command import text_of
 from tests.models.block_families import CASES, FILES, TEXT, Tiny
+from tests.models.pipelines import split_target
 from tests.models.popular_gguf import popular_gguf
 from tests.models.random_scenarios import prefill_in_chunks, run_scenario
 from tests.models.stacks import logits_of, relative_error, target_of
-from tests.models.test_blocks import split_target
 
 TOLERANCE = 3e-3
 BLOCK_CASES = [name for name in CASES if name != "qwen3-yarn"]

@@ -8,7 +8,6 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -29,6 +28,7 @@ from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.files.tokens import Text, vocabulary_of
 from dsdpmodels.loading import load_target
 from tests.support.hub_server import Hub, allow_only, serve_hub
+from tests.support.processes import DSDP
 from tests.support.tiny_gguf import llama_tensors, write_gguf
 from tests.support.tiny_hf import write_folder
 
@@ -257,7 +257,7 @@ def test_the_command_honours_the_environment(hub: Hub, tmp_path: Path) -> None:
         "HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf"), "DSDP_HOME": str(tmp_path / "home"),
         "HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_TELEMETRY": "1", "HF_HUB_DISABLE_UPDATE_CHECK": "1",
     }  # fmt: skip
-    command = [sys.executable, "-m", "reference_nodes.cli.main", "pull", "acme/tiny"]
+    command = [*DSDP, "pull", "acme/tiny"]
     done = subprocess.run(command, env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     announced = r"downloading acme/tiny, which takes 1 MB; \S+/hf/hub has \S+ .B left\ndownloading \.\.\.\n"

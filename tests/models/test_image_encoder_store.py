@@ -28,8 +28,8 @@ from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._sharing import Sharing
 from reference_nodes.control._state import NodeState
-from tests.models.test_store import bytes_in, use_disk
-from tests.nodes.network.test_weight_transfers import run  # noqa: F401
+from tests.models.disks import bytes_in, use_disk
+from tests.nodes.network.weight_cluster import run  # noqa: F401
 from tests.support.hub_server import allow_only, serve_hub
 from tests.support.members import restricted_identity
 from tests.support.tiny_hf import write_folder

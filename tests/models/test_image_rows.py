@@ -23,8 +23,8 @@ from dsdpmodels.parts import split
 from dsdproto._images import ImageToken, make_image
 from tests.models import stacks
 from tests.models.block_families import FILES
+from tests.models.pipelines import LocalPipeline
 from tests.models.popular_gguf import popular_gguf
-from tests.models.test_split_model import LocalPipeline
 from tests.support.cache_tiers import Machine, Network
 from tests.support.vision_models import CASES, HIDDEN, PLACEHOLDER, TinyVision
 

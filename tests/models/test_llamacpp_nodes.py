@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -22,6 +21,7 @@ from reference_nodes.client import make_contract, open_session
 from reference_nodes.node import NodeConfig, open_node
 from tests.models.popular_gguf import POPULAR, VOCAB_SIZE, popular_gguf
 from tests.support.live_nodes import in_trio, vocabulary
+from tests.support.processes import DSDP
 
 pytest.importorskip("xllamacpp")
 
@@ -85,7 +85,7 @@ async def test_recurrent_node_offers_no_trees_and_limits_sessions(
 def test_demo_reports_identical_output(tmp_path: Path, name: str) -> None:
     """The drafter is the same model in another quantization."""
     target, draft = (str(popular_gguf(tmp_path, name, kind)) for kind in ("Q8_0", "Q4_K"))
-    command = [sys.executable, "-m", "reference_nodes.cli.main", "demo", "--model", target, "--drafters", draft]
+    command = [*DSDP, "demo", "--model", target, "--drafters", draft]
     command += ["--engine", "llama.cpp", "--raw", "--prompt", "the rain", "--max-tokens", "40", "--threads", "1"]
     done = subprocess.run(
         [*command, "--repeat", "1", "--no-mdns", "--json"], capture_output=True, text=True, timeout=240

@@ -19,8 +19,8 @@ from dsdpmodels.llamacpp.quantise import quantise
 from dsdpmodels.loading import load_target
 from dsdpmodels.own import _loader, _weight_cache
 from dsdpmodels.own._stage_memory import size_of
-from tests.models.test_backend_gguf import logits, reference_logits, write
-from tests.models.test_batch_invariance import check_batch_invariance
+from tests.models.batch_invariance import check_batch_invariance
+from tests.models.reference_logits import logits, reference_logits, write
 from tests.platforms import rows
 from tests.support.live_nodes import HANG_TIMEOUT_S
 from tests.support.releases import unpack

@@ -37,9 +37,9 @@ from dsdpmodels.pytorch import (
     weight_bytes,
 )
 from dsdpmodels.pytorch.check import probe_batch_sizes
+from tests.models.pipelines import LocalPipeline
 from tests.models.popular_folders import HYBRIDS, KINDS, UNSPLITTABLE, config_of, load_reference_model, write
 from tests.models.random_scenarios import prefill_in_chunks, run_scenario
-from tests.models.test_split_model import LocalPipeline
 
 COMPUTE = Compute(threads=1, engine=TORCH, cache_tokens=9000, max_context=600)
 Folders = Callable[[str], Path]

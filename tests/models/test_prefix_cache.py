@@ -2,13 +2,11 @@
 
 from dataclasses import replace
 
-import numpy as np
 import pytest
 import trio
 
 from dsdpmodels import memory
 from dsdpmodels.base import ExpandRequest, TreeRequest
-from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import Text
 from dsdpmodels.llamacpp import loading
@@ -19,22 +17,9 @@ from dsdproto.registry import Role
 from dsdproto.roles.drafter import CACHE_EXPIRY
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.node import NodeConfig, open_node
-from tests.models.popular_gguf import popular_gguf
+from tests.models.cached_models import MODELS, NUM_CHATS, PROMPT_TOKENS, SYSTEM_TOKENS, model, tokens
 from tests.support.drafter_driver import DrafterDriver
 from tests.support.live_nodes import in_trio, vocabulary
-from tests.support.tiny_hf import write_folder
-
-NUM_CHATS, SYSTEM_TOKENS, PROMPT_TOKENS, CACHE_TOKENS = 4, 300, 2000, 9216
-MODELS = [
-    ("own", "dense"),
-    *(
-        pytest.param(*each.split(), marks=pytest.mark.slow)
-        for each in (
-            "own hybrid", "torch dense", "torch hybrid", "llama.cpp qwen3-8b", "llama.cpp hybrid",
-            "llama.cpp granite-4.0-h", "llama.cpp gemma-4-31b",
-        )
-    ),
-]  # fmt: skip
 
 
 @pytest.fixture(autouse=True)
@@ -46,26 +31,6 @@ def one_state_per_chat(tmp_path, monkeypatch):
         loading, "plan", lambda *args: replace(sizing := plan(*args), sessions=sizing.sessions and NUM_CHATS)
     )
     monkeypatch.setattr(memory, "cache_and_sessions", lambda *args: (sizes(*args)[0], NUM_CHATS))
-
-
-def model(folder, engine, name, capacity=CACHE_TOKENS, context=2304):
-    if engine == "llama.cpp":
-        pytest.importorskip("xllamacpp")
-        capacity *= 2  # Half of its cells are spare, for contexts that grow.
-    if name == "dense":
-        path = write_folder(folder / name, max_position_embeddings=4096)
-    elif name == "hybrid":
-        from tests.models.stacks import DENSE, Tiny
-
-        tiny = Tiny(DENSE, folder, {"max_position_embeddings": 4096})
-        path = tiny.gguf("Q8_0").gguf if engine == "llama.cpp" else tiny.folder.path
-    else:
-        path = popular_gguf(folder, name, "Q8_0")
-    return str(path), Compute(engine, "cpu", 1, cache_tokens=capacity, max_context=context)
-
-
-def tokens(count, seed):
-    return tuple(np.random.default_rng(seed).integers(3, 256, count).tolist())
 
 
 def first_prompts(system=SYSTEM_TOKENS):

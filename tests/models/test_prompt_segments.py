@@ -14,7 +14,7 @@ from reference_nodes.text._prompt import prompt_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.request import Infill, ResponsePrefix
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.models.test_text import CONTENTS, NEXT_ID, hf_tokenizer
+from tests.models.tokenizer_files import CONTENTS, NEXT_ID, hf_tokenizer
 from tests.support.families import DONE, FAMILIES, TURN, write_family
 from tests.support.templates import TEMPLATES
 from tests.support.tiny_hf import config_json, tokenizer_json, write_tokenizer

@@ -31,8 +31,8 @@ from dsdproto.roles.work import (
 from dsdproto.wire.messages import Sampling
 from reference_nodes.runtime._stage_loading import LoadedHead, LoadedStage, load_layer_range
 from reference_nodes.runtime.executors import VerifyExecutor
-from tests.models.test_batch_invariance import check_batch_invariance
-from tests.models.test_split_model import LocalPipeline
+from tests.models.batch_invariance import check_batch_invariance
+from tests.models.pipelines import LocalPipeline
 
 COMPUTE = Compute(threads=1, engine=TORCH, cache_tokens=900, max_context=600)
 GREEDY = Sampling(method=0, temperature=0, top_k=0, top_p=65536, seed=1)

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 from dsdplab.bench.random_models import write_random_model
-from dsdpmodels.base import BadRequest, ContextFull, ModelError, TargetBackend, TreeRequest
-from dsdpmodels.compute import ONE_THREAD, Compute
+from dsdpmodels.base import BadRequest, ContextFull, ModelError, TreeRequest
+from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.files.gguf_files import write_safetensors
 from dsdpmodels.files.layer_names import needs_tensor
 from dsdpmodels.files.models_store import ModelFiles, locate
@@ -21,8 +21,9 @@ from dsdpmodels.loading import load_head, load_stage, load_target
 from dsdpmodels.parts._slots import SlotTable
 from dsdpmodels.parts.split import PartMissing
 from dsdproto.roles.work import RowsGiven, RowsWanted
-from tests.models.test_backend_gguf import quantised
-from tests.models.test_batch_invariance import check_batch_invariance
+from tests.models.batch_invariance import check_batch_invariance
+from tests.models.pipelines import LocalPipeline
+from tests.models.reference_logits import quantised
 from tests.support.tiny_gguf import llama_tensors, write_gguf
 from tests.support.tiny_llama import ODD, SMALL, write_model
 
@@ -30,48 +31,6 @@ from tests.support.tiny_llama import ODD, SMALL, write_model
 @pytest.fixture(autouse=True)
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
-
-
-class LocalPipeline:
-    """All stages of a split target in one process."""
-
-    def __init__(
-        self,
-        files: ModelFiles,
-        split_layers: Sequence[int],
-        layers: int,
-        slots: int = 4096,
-        more: int = 0,
-        compute: Compute | None = None,
-    ) -> None:
-        """Start a stage at each layer index in `split_layers`. Each also loads `more` earlier layers, unused."""
-        layer_ranges = [range(*part) for part in zip(split_layers, [*split_layers[1:], layers])]
-        self.compute = compute or Compute(threads=1, cache_tokens=slots)
-        self.head = load_head(files, split_layers[0], self.compute)
-        self.stages = [load_stage(files, range(part.start - more, part.stop), self.compute) for part in layer_ranges]
-        stage_infos = [self.head.held, *(stage.held for stage in self.stages)]
-        assert len({each.text for each in stage_infos}) == 1
-        self.lost: set[int] = set()
-        """indices of stages that will report a replacement at their next request"""
-        self.work: list[tuple[int, int, bool]] = []
-        """(stage index, rows, whether output was requested)"""
-        self.limits = slots, min(each.max_context for each in stage_infos)
-        for stage, part in zip(self.stages, layer_ranges):
-            stage.make_room(*self.limits, part)  # Allocate its KV cache.
-        digests = [digest for each in stage_infos[1:] for digest in each.digests[more:]]
-        self.target: TargetBackend = self.head.target(digests, len(self.stages), *self.limits, self.ask)
-
-    def ask(self, stage_request: RowsWanted) -> RowsGiven:
-        """Run one stage on a batch of activations, in place of a network request."""
-        stage, work = self.stages[stage_request.part], stage_request.work
-        if stage_request.part in self.lost:
-            self.lost.discard(stage_request.part)
-            stage.make_room(*self.limits)  # reset it to a new stage
-            return RowsGiven(b"", renewed=True)
-        self.work.append((stage_request.part, len(work.slots), work.wanted))
-        extra = {"coordinates": work.coordinates} if work.coordinates else {}
-        rows = stage.compute(work.slots, work.parents, work.rows, **extra)
-        return RowsGiven(rows if work.wanted else b"")
 
 
 def check_split(files: ModelFiles, split_layers: Sequence[int], layers: int, **sizes: int) -> LocalPipeline:

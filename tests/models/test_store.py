@@ -21,6 +21,7 @@ from dsdpmodels.files._hub.cache import BLOB_NOTES, HubName, blob_lock, cache_fo
 from dsdpmodels.files._store import State, remove, resolve, stored
 from dsdpmodels.files.models_store import locate, pull
 from dsdpmodels.loading import load_target
+from tests.models.disks import bytes_in, use_disk
 from tests.support.hub_server import allow_only, serve_hub
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder
@@ -55,11 +56,6 @@ def hub(versions, tmp_path, monkeypatch):
         yield server
 
 
-def use_disk(root, monkeypatch):
-    monkeypatch.setenv("DSDP_HOME", str(root / "home"))
-    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(root / "cache"))
-
-
 def push(hub, version):
     hub.revisions[f"{len(hub.revisions):040x}"] = version
 
@@ -79,10 +75,6 @@ def interrupt_pull(name):
 
 def states():
     return {model.name: model.state for model in stored()}
-
-
-def bytes_in(root):
-    return sum(path.stat().st_size for path in root.rglob("*") if path.is_file() and not path.is_symlink())
 
 
 def logits(name):

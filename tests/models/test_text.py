@@ -14,16 +14,13 @@ from hypothesis import strategies as st
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files.tokens import Text, vocabulary
+from tests.models.tokenizer_files import CONTENTS, NEXT_ID, hf_tokenizer
 from tests.support.tiny_hf import tokenizer_json, write_tokenizer
 
-NEXT_ID = len(tokenizer_json()["model"]["vocab"])
-"""The id that the next added token gets."""
 TURNS = (
     "{% for m in messages %}<s>{{ m['role'] }}\n{{ m['content'] }}</s>{% endfor %}"
     "{% if add_generation_prompt %}<s>a\n{% endif %}"
 )
-CONTENTS = "{% for m in messages %}{{ m.content }}{% endfor %}"
-"""A template that leaves out a message is refused."""
 TEMPLATES = {
     "turns": TURNS,
     "loop controls": "{% for m in messages %}{% if loop.index > 1 %}{% break %}{% endif %}{{ m.content }}{% endfor %}",
@@ -39,11 +36,6 @@ MESSAGES = [
     {"role": "user", "content": " the hello é\n", "name": None},
     {"role": "assistant", "content": "<b> \"a\" & 'b'"},
 ]
-
-
-def hf_tokenizer(directory: Path) -> Any:
-    transformers = pytest.importorskip("transformers")
-    return transformers.AutoTokenizer.from_pretrained(directory)
 
 
 @pytest.mark.parametrize("name", TEMPLATES)

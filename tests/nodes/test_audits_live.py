@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
@@ -21,19 +20,13 @@ from reference_nodes.client import open_session
 from reference_nodes.http.metrics import Metrics
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
-from tests.core.test_audits import with_wrong_tokens
+from tests.nodes.altered_targets import corrupt_verifier
 from tests.support.live_nodes import LiveCluster, contract, in_trio
 
 
 @pytest.fixture
 def testbed(tmp_path: Path) -> LiveCluster:
     return LiveCluster.create(tmp_path)
-
-
-def corrupt_verifier(node: Node, seeds: set[int]) -> None:
-    """Make the node return wrong tokens in sessions with these sampling seeds."""
-    executor: Any = node.host.executors[Role.VERIFIER]
-    executor.run = with_wrong_tokens(executor.run, seeds)
 
 
 async def wait_for_notice(leader: Node, code: str) -> str:

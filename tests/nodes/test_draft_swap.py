@@ -20,7 +20,7 @@ from reference_nodes.control._draft_monitor import fetch_drafter_stats, gain, mo
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.node import Node, open_node
 from reference_nodes.runtime.executors import DraftExecutor
-from tests.nodes.test_local_drafter import add_contended_target, seconds_per_token
+from tests.nodes.altered_targets import add_contended_target, seconds_per_token
 from tests.support.live_nodes import LiveCluster, VerdictGate, contract, drafter, in_trio, target_only
 from tests.support.simulated_cluster import FORWARD_S, Cluster, offer
 

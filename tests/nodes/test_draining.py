@@ -7,7 +7,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -33,6 +32,7 @@ from reference_nodes.client import Session, SessionFailed, end_session, open_ses
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, target_only
+from tests.support.processes import DSDP
 from tests.support.releases import ROOT, unpack
 
 LONG_STREAM = 20_000
@@ -197,7 +197,7 @@ def test_drain_and_locks_hold_beside_a_released_version(
     assert main(["init"]) == 0
     old = unpack("0.3.0", tmp_path / "old")
     node_tree, drain_tree = (old, ROOT) if released == "node" else (ROOT, old)
-    dsdp, pipe = [sys.executable, "-m", "reference_nodes.cli.main"], subprocess.PIPE
+    dsdp, pipe = DSDP, subprocess.PIPE
     serve = [*dsdp, "serve", "--roles", "leader", "--no-mdns", "--host", "127.0.0.1", "--json", "--until-eof"]
     with subprocess.Popen(serve, cwd=node_tree, stdin=pipe, stdout=pipe) as node:
         assert node.stdout is not None and json.loads(node.stdout.readline())["event"] == "ready"

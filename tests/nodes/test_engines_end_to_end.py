@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +13,7 @@ import pytest
 from dsdplab.bench.random_models import write_random_model
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
+from tests.support.processes import DSDP
 from tests.support.tiny_gguf import write_gguf
 
 TIMEOUT_S = 240.0
@@ -44,7 +44,7 @@ def test_the_demo_serves_a_folder_of_another_architecture(tmp_path: Path) -> Non
 
 
 def demo(model: Path) -> dict[str, Any]:
-    command = [sys.executable, "-m", "reference_nodes.cli.main", "demo", "--model", str(model), "--drafters", "ngram"]
+    command = [*DSDP, "demo", "--model", str(model), "--drafters", "ngram"]
     command += ["--max-tokens", "48", "--repeat", "1", "--no-mdns", "--json"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, env=os.environ, check=False)
     assert done.returncode == 0, done.stderr

@@ -19,16 +19,11 @@ from dsdproto.roles.client import Committed
 from dsdproto.sampling import SamplingParameters
 from reference_nodes.client import make_contract, open_session
 from tests.support.live_nodes import BackgroundNode, LiveCluster, VerdictGate, vocabulary
+from tests.support.waiting import until
 
 GATEWAY_ROLES = (Role.CLIENT, Role.LEADER)
 PRETRAINED_MODEL = "HuggingFaceTB/SmolVLM-500M-Instruct"
 COMPUTE = Compute(threads=1)
-
-
-async def wait_until(node, condition):
-    while not condition():
-        with trio.move_on_after(0.05):
-            await node.peers.wait_for_change()
 
 
 async def open_inner_nursery(task_status):
@@ -63,7 +58,7 @@ async def check_same_tokens(home, model, prompt, images, draft):
 
         verifier_nursery = await nursery.start(open_inner_nursery)
         unsplit = await start(Role.VERIFIER, nursery=verifier_nursery)
-        await wait_until(leader, lambda: verifier_offers(leader))
+        await until(lambda: verifier_offers(leader))
         contract = make_contract(
             vocabulary(model),
             prompt,
@@ -87,7 +82,7 @@ async def check_same_tokens(home, model, prompt, images, draft):
         async def fail_over():
             await gate.stopped()
             await start(Role.STAGE, head.node, layers="1:")  # Until now, the head offered no model.
-            await wait_until(leader, lambda: len(verifier_offers(leader)) == 2)
+            await until(lambda: len(verifier_offers(leader)) == 2)
             verifier_nursery.cancel_scope.cancel()
             gate.resume()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,6 +21,7 @@ from reference_nodes.runtime import offers
 from reference_nodes.status import status_document
 from reference_nodes.text._session_stats import Generation
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
+from tests.support.processes import DSDP
 from tests.support.releases import unpack
 
 
@@ -52,7 +52,7 @@ async def test_target_serves_without_a_profile(no_batch_invariance: None, tmp_pa
         run = ["run", "Hi", "-n", "5", "--json", *options]
         assert await trio.to_thread.run_sync(main, [*run, "--receipt", receipt]) == 0
         old = await trio.run_process(
-            [sys.executable, "-m", "reference_nodes.cli.main", *run],
+            [*DSDP, *run],
             cwd=unpack("0.3.0", tmp_path / "old"),
             capture_stdout=True,
         )

@@ -20,6 +20,7 @@ from reference_nodes.client import open_session
 from reference_nodes.node import Node, NodeConfig
 from reference_nodes.status import status_document
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, contract, drafter, in_trio, target_only
+from tests.support.waiting import until
 
 HEAD_ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
 
@@ -33,15 +34,9 @@ def stage_config(testbed: LiveCluster, layers: str, *peers: Node) -> NodeConfig:
     return testbed.config(Role.STAGE, target=TARGET, layers=layers, peers=addresses)
 
 
-async def until(node: Node, condition: Callable[[], bool]) -> None:
-    while not condition():
-        with trio.move_on_after(0.05):
-            await node.peers.wait_for_change()
-
-
 async def wait_for_all_layers(node: Node) -> None:
     """Wait until all layers of the node's target are available."""
-    await until(node, lambda: bool(node.hello.models))
+    await until(lambda: bool(node.hello.models))
 
 
 async def generate_tokens(

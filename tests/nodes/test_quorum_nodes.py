@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -24,56 +21,13 @@ from reference_nodes.node import ConfigError, Node, NodeConfig, open_node
 from reference_nodes.status import status_document
 from reference_nodes.votes import FILE
 from reference_nodes.votes.journal_file import JournalBusy
-from tests.support.live_nodes import BackgroundNode, LiveCluster, VerdictGate, contract, in_trio, target_only
-
-ROLES = (Role.LEADER, Role.VERIFIER, Role.VOTER)
-HEARTBEAT_MS = 5000
-"""A long heartbeat interval, so that a busy machine does not look like a dead peer."""
+from tests.nodes.quorum_cluster import open_quorum_cluster
+from tests.support.live_nodes import LiveCluster, VerdictGate, contract, in_trio, target_only
 
 
 def quorum_contract(max_tokens: int = 60, temperature: float = 0.0):
     request = contract(max_tokens, temperature)
     return dataclasses.replace(request, commit_profile=int(CommitProfile.QUORUM))
-
-
-@dataclass
-class QuorumCluster:
-    """Nodes that lead, verify and vote, and a client of all of them."""
-
-    testbed: LiveCluster
-    client: Node
-    members: list[BackgroundNode]
-    configs: list[NodeConfig]
-
-    @property
-    def nodes(self) -> list[Node]:
-        return [member.node for member in self.members]
-
-    async def wait_until_linked(self) -> None:
-        for node in self.nodes:
-            await node.wait_for(Role.VOTER, len(self.members) - 1)
-        await self.client.wait_for(Role.VOTER, len(self.members))
-
-
-@asynccontextmanager
-async def open_quorum_cluster(tmp_path: Path, voters: int = 3, **more: object) -> AsyncIterator[QuorumCluster]:
-    """Start ``voters`` nodes and a client, and yield the cluster once all are linked."""
-    testbed = LiveCluster.create(tmp_path)
-    configs: list[NodeConfig] = []
-    members: list[BackgroundNode] = []
-    async with AsyncExitStack() as stack:
-        nursery = await stack.enter_async_context(trio.open_nursery())
-        stack.callback(nursery.cancel_scope.cancel)
-        for _ in range(voters):
-            peers = tuple(str(member.node.address) for member in members)
-            configs.append(testbed.config(*ROLES, peers=peers, heartbeat_ms=HEARTBEAT_MS, **more))
-            members.append(await BackgroundNode.start(nursery, configs[-1]))
-        peers = tuple(str(member.node.address) for member in members)
-        config = testbed.config(Role.CLIENT, host=None, peers=peers, heartbeat_ms=HEARTBEAT_MS)
-        client = await stack.enter_async_context(open_node(config))
-        cluster = QuorumCluster(testbed, client, members, configs)
-        await cluster.wait_until_linked()
-        yield cluster
 
 
 def voter_of(node: Node) -> Voter:

@@ -18,6 +18,7 @@ from reference_nodes.cli.output import Painter, WholeAnswer
 from reference_nodes.node import open_node
 from tests.support.families import DONE, FAMILIES, ScriptedModel
 from tests.support.live_nodes import LiveCluster, in_trio
+from tests.support.processes import DSDP
 
 TOOL = {"name": "f", "parameters": {"type": "object", "properties": {"n": {"type": "integer"}}}}
 REASONING, CALL = "<|channel>thought\nHm.\n<channel|>", "<|tool_call>call:f{n:1}<tool_call|>"
@@ -60,7 +61,7 @@ async def test_python_and_dsdp_run(tmp_path: Path) -> None:
                 "--model",
                 model.folder,
             ]
-            command = [sys.executable, "-m", "reference_nodes.cli.main", "run", "Hi", "--json", *options]
+            command = [*DSDP, "run", "Hi", "--json", *options]
             report = json.loads((await trio.run_process(command, capture_stdout=True)).stdout)
             assert (report["thought"], report["text"]) == ("Hm.", "So.")
 

@@ -30,8 +30,7 @@ from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.trust import cluster_id_of
 from reference_nodes.trust._receipt_signer import NodeNotary
-from tests.core.test_image_sessions import image, with_pictures
-from tests.core.test_sessions_parameters import CYCLIC_GRAMMAR, constrained, contract_with, sent_messages
+from tests.core.contracts import CYCLIC_GRAMMAR, constrained, contract_with, image, sent_messages, with_pictures
 from tests.support.live_nodes import TARGET as LIVE
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.live_nodes import contract as asked_live

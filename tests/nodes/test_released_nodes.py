@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from dsdproto.registry import CommitProfile, Role
 from reference_nodes.node import open_node
 from reference_nodes.text.generation import generate
 from tests.support.live_nodes import TARGET, LiveCluster, contract, drafter, target_only
+from tests.support.processes import DSDP
 from tests.support.releases import unpack
 
 ROOT = Path(__file__).parents[2]
@@ -47,9 +47,7 @@ def dsdp(released: Path, testbed: LiveCluster) -> Iterator[Start]:
         testbed.identity()
         process = subprocess.Popen(
             [
-                sys.executable,
-                "-m",
-                "reference_nodes.cli.main",
+                *DSDP,
                 *argv,
                 "--home",
                 str(testbed.home),
@@ -121,7 +119,7 @@ def test_role_limits_apply_to_old_nodes_but_only_new_nodes_enforce_them(
     dsdp: Start, testbed: LiveCluster, released: Path, tmp_path: Path
 ) -> None:
     def run(source: Path, home: Path, *args: str) -> str:
-        command = [sys.executable, "-m", "reference_nodes.cli.main", *args, "--home", str(home)]
+        command = [*DSDP, *args, "--home", str(home)]
         return subprocess.run(command, cwd=source, capture_output=True, text=True, check=True).stdout.strip()
 
     new, address = serve(dsdp, NEW, "leader")

@@ -26,6 +26,7 @@ from reference_nodes.receipts import Receipt
 from reference_nodes.text.generation import generate
 from reference_nodes.trust import load_cluster, load_identity
 from tests.support.live_nodes import HANG_TIMEOUT_S, TARGET, LiveCluster, contract, in_trio, target_only
+from tests.support.processes import DSDP
 from tests.support.releases import unpack
 
 SAMPLES = Path(__file__).parents[1] / "released"
@@ -51,7 +52,7 @@ async def test_contract_and_receipt_are_compatible_with_old_check(tmp_path: Path
         assert await trio.to_thread.run_sync(main, ["run", *RUN_ARGS, "--receipt", str(file), *options]) == 0
     old, new = (json.loads(each.read_text("utf-8")) for each in (RECEIPT, file))
     assert (new["contract"], new["tokens"]) == (old["contract"], old["tokens"])
-    check = [sys.executable, "-m", "reference_nodes.cli.main", "check", str(file), "--home", str(tmp_path)]
+    check = [*DSDP, "check", str(file), "--home", str(tmp_path)]
     await trio.run_process(check, cwd=unpack("0.3.0", tmp_path / "old"), capture_stdout=True)
 
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 from huggingface_hub import constants
@@ -23,6 +21,7 @@ from reference_nodes.runtime._stage_loading import LoadedHead, load_layer_range,
 from tests.support import simulated_cluster
 from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.live_nodes import LiveCluster
+from tests.support.processes import DSDP, read_event, spawn
 from tests.support.releases import ROOT, unpack
 from tests.support.tiny_hf import write_folder
 
@@ -89,18 +88,12 @@ def test_machines_are_upgraded_one_at_a_time(hub: Hub, tmp_path: Path, old: str)
         testbed.identity()
         source, disk = released if name == old else ROOT, str(tmp_path / name / "data")
         env = {"HF_ENDPOINT": hub.url, "HF_HUB_OFFLINE": "0", "HF_HOME": disk, "DSDP_HOME": disk}
-        command = [sys.executable, "-m", "reference_nodes.cli.main", *args, "--model", NAME, "--no-mdns", "--json"]
-        process = subprocess.Popen(
+        command = [*DSDP, *args, "--model", NAME, "--no-mdns", "--json"]
+        process = spawn(
             [*command, "--home", str(testbed.home), "--name", f"node{testbed.num_identities}"],
             cwd=source, env=os.environ | env, stdout=subprocess.PIPE, text=True,
         )  # fmt: skip
-        nodes.enter_context(process)
-        nodes.callback(process.kill)
-        return process
-
-    def until(process: subprocess.Popen[str], event: str) -> dict[str, Any]:
-        assert process.stdout is not None
-        return next(line for line in map(json.loads, process.stdout) if line["event"] == event)
+        return nodes.enter_context(process)
 
     def tokens(client_name: str, peer: str) -> list[int]:
         client = start(client_name, "run", "hello", "--raw", "--max-tokens", "20", "--peer", peer)
@@ -108,9 +101,9 @@ def test_machines_are_upgraded_one_at_a_time(hub: Hub, tmp_path: Path, old: str)
 
     with nodes:
         head = start("head", "serve", "--layers", "0:1", "--host", "127.0.0.1")
-        address = f"127.0.0.1:{until(head, 'ready')['port']}"
+        address = f"127.0.0.1:{read_event(head, 'ready')['port']}"
         push_revision(hub, 0)
         start("stage", "serve", "--layers", "1:", "--host", "127.0.0.1", "--peer", address)
-        until(head, "serves")
+        read_event(head, "serves")
         whole = start("whole", "serve", "--roles", "leader,verifier", "--host", "127.0.0.1")
-        assert tokens("one", address) == tokens("two", f"127.0.0.1:{until(whole, 'ready')['port']}") != []
+        assert tokens("one", address) == tokens("two", f"127.0.0.1:{read_event(whole, 'ready')['port']}") != []

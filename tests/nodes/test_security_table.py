@@ -34,8 +34,8 @@ from reference_nodes.cli.asking import ask_status, open_asker
 from reference_nodes.client import open_session
 from reference_nodes.errors import NodeError
 from reference_nodes.node import open_node
-from tests.http.test_guests import chat, guest_server
-from tests.nodes.test_audits_live import corrupt_verifier
+from tests.http.guest_server import chat, guest_server
+from tests.nodes.altered_targets import corrupt_verifier
 from tests.support.live_nodes import TARGET, LiveCluster, ScriptedPeer, VerdictGate, contract, in_trio, target_only
 from tests.support.members import join, restricted_identity
 from tests.support.scripted_model import write_scripted_model

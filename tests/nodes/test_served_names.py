@@ -26,7 +26,7 @@ from reference_nodes.http import HttpSide
 from reference_nodes.node import Node
 from reference_nodes.text import catalogue
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.http.test_http import client_of, start_http
+from tests.http.servers import client_of, start_http
 from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.live_nodes import BackgroundNode, LiveCluster, in_trio
 from tests.support.scripted_model import write_scripted_model

@@ -1,8 +1,6 @@
 """`dsdp sidecar`: drafts for another engine, over HTTP."""
 
 import json
-import subprocess
-import sys
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 
@@ -24,6 +22,7 @@ from reference_nodes.node import open_node
 from tests.support.live_nodes import TARGET, contract, drafter, in_trio, vocabulary
 from tests.support.manual import section
 from tests.support.printed_commands import BLOCK
+from tests.support.processes import DSDP, read_events, spawn
 from tests.support.simulated_cluster import target_only
 
 IDLE_TIMEOUT_S = 100
@@ -138,15 +137,10 @@ def start_sidecar(tmp_path):
     with ExitStack() as stack:
 
         def start(*arguments, until):
-            command = [sys.executable, "-m", "reference_nodes.cli.main", *arguments, "--home", str(tmp_path)]
+            command = [*DSDP, *arguments, "--home", str(tmp_path)]
             command += ["--interface", "127.0.0.1", "--no-mdns", "--json"]
-            process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
-            stack.callback(process.kill)
-            events = {}
-            while not {"ready", until} <= events.keys():
-                event = json.loads(process.stdout.readline())
-                events[event["event"]] = event
-            return process, events["ready"]
+            process = stack.enter_context(spawn(command))
+            return process, read_events(process, "ready", until)["ready"]
 
         def start_both(target, draft):
             assert main(["init", "--home", str(tmp_path)]) == 0

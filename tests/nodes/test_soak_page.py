@@ -12,9 +12,7 @@ import json
 import os
 import random
 import signal
-import socket
 import subprocess
-import sys
 import threading
 import time
 from dataclasses import dataclass, field
@@ -24,9 +22,11 @@ from typing import Any, ClassVar
 import pytest
 
 from dsdplab.bench.chromium import Browser, find_chromium
-from tests.http.test_http import expected_text
+from tests.http.servers import expected_text
 from tests.support.guest_page import GREEDY
 from tests.support.live_nodes import TARGET, LiveCluster, drafter
+from tests.support.ports import free_ports
+from tests.support.processes import DSDP
 from tests.support.releases import unpack
 
 SECONDS = float(os.environ.get("DSDP_SOAK_SECONDS", "3600"))
@@ -72,7 +72,7 @@ class Machine:
         self._ready.clear()
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "reference_nodes.cli.main", *self._argv],
+                [*DSDP, *self._argv],
                 cwd=source,  # first on sys.path
                 env={name: value for name, value in os.environ.items() if name != "PYTHONPATH"},
                 stdin=subprocess.PIPE,
@@ -130,15 +130,6 @@ class Soak:
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The released source, from this checkout's history."""
     return unpack("0.2.0", tmp_path_factory.mktemp("released"))
-
-
-def free_ports(count: int) -> list[int]:
-    """Return currently free ports. A machine keeps its port across upgrades."""
-    holders = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [holder.getsockname()[1] for holder in holders]
-    for holder in holders:
-        holder.close()
-    return ports
 
 
 def machines(testbed: LiveCluster) -> tuple[Machine, list[Machine]]:

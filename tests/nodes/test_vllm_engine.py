@@ -24,6 +24,7 @@ from dsdplab.bench.vllm import DraftNode, draft_nodes
 from dsdplab.bench.vllm_engine import ARGUMENTS, ENVIRONMENT, Engine, dsdp_arguments
 from reference_nodes.cli.main import main
 from tests.support.draft_servers import assert_matches_transformers
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.vllm
 
@@ -200,8 +201,7 @@ def test_vllm_as_a_draft_server_matches_transformers(
 ) -> None:
     # vLLM may compile again for a new batch size.
     monkeypatch.setattr("dsdpmodels.translate._server_draft.REQUEST_TIMEOUT_S", TIMEOUT_S)
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    (port,) = free_ports(1)
     arguments = {"model": str(model), "port": port, "max_model_len": 256, "dtype": "float32", "enforce_eager": True}
     with server(arguments, tmp_path):
         assert_matches_transformers(f"http://127.0.0.1:{port}/v1", model, top_k=20, seed=SEED)

@@ -15,8 +15,8 @@ from dsdpmodels.base import TreeRequest
 from dsdpmodels.compute import EQUAL_BITS, Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.pytorch import load_draft, load_target, loading
-from tests.models.test_attention_in_place import ONE_THREAD, TEXT, TREE, files_of, tree_logits
-from tests.models.test_split_model import LocalPipeline
+from tests.models.pipelines import LocalPipeline
+from tests.models.tree_logits import ONE_THREAD, TEXT, TREE, files_of, tree_logits
 
 pytestmark = pytest.mark.platforms
 HYBRIDS = ("qwen3.6-35b-a3b", "lfm2.5-8b-a1b", "nemotron-3-nano", "inkling-2-mini", "qwen3.8-flash-next")

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from itertools import takewhile
 from pathlib import Path
@@ -20,11 +18,12 @@ from dsdpmodels.llamacpp import library, loading, open_target
 from dsdpmodels.llamacpp._offload import COMPUTE_BUFFER_BYTES, layers_fitting
 from reference_nodes.control._benchmark import forward_here
 from tests.platforms.locations import PLATFORMS
+from tests.support.ports import free_ports
+from tests.support.processes import DSDP, spawn
 from tests.support.tiny_gguf import write_gguf
 
 pytestmark = pytest.mark.platforms
 BUILD = PLATFORMS / "llama"
-DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
 TEXT = [(7 * i * i + 3 * i + 1) % 200 for i in range(24)]
 
 
@@ -90,16 +89,12 @@ def test_a_joining_machine_times_the_device(model: Path) -> None:
 
 
 def test_up_warns_that_output_is_not_bit_identical(model: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
+    port, _, _ = free_ports(3)
     options = ["--device", "cuda", "--roles", "leader,verifier", "--no-http", "--no-mdns", "--unattended"]
     command = [*DSDP, "up", "--model", str(model), *options, "--interface", "127.0.0.1", "--port", str(port)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as node:
-        try:
-            assert node.stdout is not None
-            lines = takewhile(lambda line: not line.startswith("Press Ctrl-C"), node.stdout)
-            output = dict(line.split(maxsplit=1) for line in lines)
-        finally:
-            node.kill()
+    with spawn(command, text=True) as node:
+        assert node.stdout is not None
+        lines = takewhile(lambda line: not line.startswith("Press Ctrl-C"), node.stdout)
+        output = dict(line.split(maxsplit=1) for line in lines)
     assert output["engine"].startswith("llama.cpp: you chose the device cuda; the model fits on the GPU Vulkan0")
     assert "not guaranteed to be bit-identical" in output["note"] and "`--device cpu`" in output["note"]

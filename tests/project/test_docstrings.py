@@ -3,7 +3,7 @@
 import ast
 import re
 
-from tests.project.test_imports import CORE, LAB, MODELS, NODES, ROOT, SUITE, SYSTEM
+from tests.project.packages import CORE, LAB, MODELS, NODES, ROOT, SUITE, SYSTEM
 
 
 def unknown_parameters(source):

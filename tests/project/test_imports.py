@@ -16,15 +16,8 @@ from pathlib import Path
 import pytest
 
 from dsdproto import old_paths
+from tests.project.packages import CORE, LAB, MODELS, NODES, ROOT, SUITE, SYSTEM
 from tests.support.aliases import MOVED, OLD_NAMES
-
-ROOT = Path(__file__).resolve().parents[2]
-CORE = sorted((ROOT / "dsdproto").rglob("*.py"))
-SUITE = sorted((ROOT / "conformance").rglob("*.py"))
-SYSTEM = sorted((ROOT / "dsdpsystem").rglob("*.py"))
-MODELS = sorted((ROOT / "dsdpmodels").rglob("*.py"))
-NODES = sorted((ROOT / "reference_nodes").rglob("*.py"))
-LAB = sorted((ROOT / "dsdplab").rglob("*.py"))
 
 CORE_DEPENDENCIES = {"cbor2", "cryptography", "numpy", "dsdproto"}
 # Modules with I/O or nondeterminism: sockets, clocks, threads, processes, files, randomness and logging.
@@ -631,3 +624,14 @@ def test_core_checks_detect_violations(line: str) -> None:
 )
 def test_core_checks_accept_valid_code(line: str) -> None:
     assert core_faults(ast.parse(line)) == []
+
+
+def test_tests_share_code_only_through_helper_modules() -> None:
+    exempt = (ROOT / ".ci/untyped").read_text("utf-8").split()
+    found = []
+    for path in (ROOT / "tests").rglob("*.py"):
+        imported = re.findall(r"(?m)^ *(?:from|import) tests[\w.]*(?:\.| import )(test_\w+)", path.read_text("utf-8"))
+        # A test may import itself in a subprocess.
+        if set(imported) - {path.stem} and path.relative_to(ROOT).as_posix() not in exempt:
+            found.append(path)
+    assert not found

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,6 +13,9 @@ from pathlib import Path
 from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
+
+from tests.support.ports import free_ports
+from tests.support.processes import read_event
 
 pytestmark = pytest.mark.slow
 
@@ -86,13 +88,13 @@ def user(tmp_path: Path, install_sources: Path) -> Iterator[User]:
 
 def check_demo_and_up(user: User) -> None:
     assert json.loads(user.run("dsdp demo --max-tokens 8 --json"))["identical"] is True
-    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
-        ports = f"--port {one.getsockname()[1]} --http {two.getsockname()[1]}"
+    port, _, _, http_port = free_ports(4)
+    ports = f"--port {port} --http {http_port}"
     command = f"dsdp up --json --unattended --interface lo --no-mdns {ports}".split()
     with subprocess.Popen(command, cwd=user.home, env=user.environment, stdout=subprocess.PIPE, text=True) as node:
         try:
             assert node.stdout is not None
-            ready = next(event for event in map(json.loads, node.stdout) if event["event"] == "ready")
+            ready = read_event(node, "ready")
             fetch = build_opener(ProxyHandler({})).open
             assert b"<title>" in fetch(ready["page"]).read()
             body = json.dumps({"messages": [{"role": "user", "content": "Say hi"}], "max_tokens": 4}).encode()

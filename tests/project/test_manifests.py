@@ -12,7 +12,7 @@ import pytest
 from dsdproto.registry import Role
 from reference_nodes.cli.main import make_parser
 from reference_nodes.http import parse_place
-from tests.http.test_http_programs import ask, serve_node
+from tests.http.plain_requests import ask, serve_node
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.manifests import (
     CONFIG_MAPS,

@@ -27,6 +27,7 @@ from reference_nodes.cli import drain_command
 from reference_nodes.cli.main import main
 from reference_nodes.network.interfaces import list_interfaces
 from reference_nodes.paths import publish_directory, replace_file, sync_directory
+from tests.support.processes import DSDP, spawn
 
 MB = 1 << 20
 TIMEOUT_S = 240.0
@@ -132,7 +133,7 @@ def test_a_file_is_extended_with_zeros(tmp_path: Path) -> None:
 def test_a_process_is_killed_with_its_children() -> None:
     child = "import time; print(flush=True); time.sleep(3600)"
     parent = f"import subprocess, sys; subprocess.run([sys.executable, '-S', '-c', {child!r}], stdout=sys.stdout)"
-    with subprocess.Popen(
+    with spawn(
         [sys.executable, "-S", "-c", parent], stdout=subprocess.PIPE, **_processes.NEW_PROCESS_GROUP
     ) as process:
         assert process.stdout is not None and process.stdout.readline()
@@ -163,7 +164,7 @@ def test_a_node_is_drained_without_a_signal(tmp_path: Path, monkeypatch: pytest.
     assert main(["init"]) == 0
     words = ["serve", "--roles", "leader", "--no-mdns", "--host", "127.0.0.1", "--json", "--until-eof"]
     pipe = subprocess.PIPE
-    with subprocess.Popen([sys.executable, "-m", "reference_nodes.cli.main", *words], stdin=pipe, stdout=pipe) as node:
+    with spawn([*DSDP, *words], stdin=pipe, stdout=pipe) as node:
         assert node.stdout is not None and json.loads(node.stdout.readline())["event"] == "ready"
         monkeypatch.setattr(drain_command, "TAKEN_WITHIN", TIMEOUT_S)
         monkeypatch.setattr(drain_command, "os", None)

@@ -16,7 +16,7 @@ from conformance.wirelog import MAX_ENTRIES, WireLog
 from dsdproto.registry import ErrorCode
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Advance, Attach, Attached, Close, Ping, Propose, Resume
-from tests.suite.test_suite_nodejs import EXAMPLE, needs_node
+from tests.suite.nodejs_example import EXAMPLE, needs_node
 
 
 @pytest.fixture(scope="module")

@@ -1,9 +1,8 @@
 """The Go and JavaScript libraries, used from outside the checkout by the programs in their READMEs."""
 
 import json
-import socket
 import threading
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -15,10 +14,12 @@ from dsdproto.identity import JoinToken
 from dsdproto.sampling import SamplingParameters
 from dsdproto.testmodel import TestModel, context_of
 from reference_nodes.client import make_contract
-from tests.lan.terminals import DSDP, Terminal
+from tests.lan.terminals import Terminal
 from tests.support.libraries import build, needs_toolchains, readme_programs
 from tests.support.live_nodes import TARGET, vocabulary
+from tests.support.ports import free_ports
 from tests.support.printed_commands import ROOT
+from tests.support.processes import DSDP
 from tests.support.simulated_cluster import target_only
 
 pytestmark = needs_toolchains
@@ -48,18 +49,9 @@ def start(tmp_path, monkeypatch):
         yield start
 
 
-def free_port_pair():
-    """Return a free port whose successor is also free, because `dsdp up` accepts joins there."""
-    while True:
-        with socket.create_server(("127.0.0.1", 0)) as first, suppress(OSError, OverflowError):
-            port = first.getsockname()[1]
-            socket.create_server(("127.0.0.1", port + 1)).close()
-            return port
-
-
 def start_cluster(start):
     """Return a running `dsdp up`, its port and its join token."""
-    port = free_port_pair()
+    port, _, _ = free_ports(3)
     node = start("dsdp", "up", f"--model={TARGET}", "--roles=leader,verifier", f"--port={port}", "--no-http")
     node.wait_for_output('"ready"')
     return node, port, node.wait_for_output(r"dsdp-join-[\w-]+")

@@ -9,7 +9,7 @@ from conformance import cli
 from conformance.report.model import Report
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
-from tests.suite.test_suite_nodejs import EXAMPLE, needs_node
+from tests.suite.nodejs_example import EXAMPLE, needs_node
 
 pytestmark = needs_node
 ROLES = [role.name.lower() for role in Role]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -21,21 +20,8 @@ from conformance.mutants.planted.nodes import build_example
 from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
+from tests.suite.go_example import EXAMPLE, needs_go
 from tests.support.example_adapters import ROOT, passed_except, run_suite
-
-EXAMPLE = ROOT / "conformance" / "examples" / "go"
-
-
-def go_version() -> tuple[int, int]:
-    """Return the installed Go version, or (0, 0)."""
-    if shutil.which("go") is None:
-        return 0, 0
-    output = subprocess.run(["go", "version"], capture_output=True, text=True, check=True).stdout
-    found = re.search(r"go(\d+)\.(\d+)", output)
-    return (int(found[1]), int(found[2])) if found else (0, 0)
-
-
-needs_go = pytest.mark.skipif(go_version() < (1, 19), reason="there is no Go 1.19 or later here")
 
 
 def go(*args: str) -> str:

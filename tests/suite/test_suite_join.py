@@ -28,6 +28,7 @@ from dsdproto.errors import LocalError
 from dsdproto.registry import Role
 from reference_nodes.paths import cluster_dir
 from reference_nodes.trust import init_cluster
+from tests.support.processes import spawn
 
 SCRIPT = Path(__file__).with_name("broken_joining.py")
 MAIN = "import sys; from reference_nodes.cli.main import main; sys.exit(main(sys.argv[1:]))"
@@ -162,13 +163,10 @@ def test_tokenless_renewal_is_checked(fault, warned, tmp_path):
     home = ["--home", str(tmp_path)]
     subprocess.run([*program, "init", *home], check=True)
     serve = [*program, "serve", *home, "--roles", "leader", "--host", "127.0.0.1", "--port", "0", "--no-mdns", "--json"]
-    with subprocess.Popen(serve, stdout=subprocess.PIPE, text=True) as node:
-        try:
-            port = next(event["port"] for event in map(json.loads, node.stdout) if "port" in event)
-            token = shlex.join([*program, "token", *home, "--roles", "drafter", "--advertise", f"127.0.0.1:{port}"])
-            results = run_cases(JoinAdapter(token, None), [case for case in join_cases() if "/tokenless-" in case.id])
-        finally:
-            node.kill()
+    with spawn(serve, text=True) as node:
+        port = next(event["port"] for event in map(json.loads, node.stdout) if "port" in event)
+        token = shlex.join([*program, "token", *home, "--roles", "drafter", "--advertise", f"127.0.0.1:{port}"])
+        results = run_cases(JoinAdapter(token, None), [case for case in join_cases() if "/tokenless-" in case.id])
     verdicts = {result.case.id.rpartition("-")[2]: result.outcome.verdict for result in results}
     expected = {name: Verdict.WARN if name in warned else Verdict.PASS for name in ("renewal", "refused")}
     assert verdicts == expected, not_passed(results)

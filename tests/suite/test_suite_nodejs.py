@@ -4,29 +4,14 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.suite.node_processes import all_cases, some_cases
-from tests.support.example_adapters import ROOT, passed_except, run_suite
-
-EXAMPLE = ROOT / "conformance" / "examples" / "node"
-
-
-def node_version() -> int:
-    """Major version of the Node.js that is installed; 0: none."""
-    if shutil.which("node") is None:
-        return 0
-    output = subprocess.run(["node", "--version"], capture_output=True, text=True, check=True).stdout
-    found = re.match(r"v(\d+)\.", output)
-    return int(found.group(1)) if found else 0
-
-
-needs_node = pytest.mark.skipif(node_version() < 20, reason="there is no Node.js 20 or later here")
-
+from tests.suite.nodejs_example import EXAMPLE, needs_node
+from tests.support.example_adapters import passed_except, run_suite
 
 EXAMPLE_COMMAND = f"node '{EXAMPLE / 'testee.mjs'}'"
 

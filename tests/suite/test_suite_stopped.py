@@ -24,11 +24,11 @@ from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.runner import Options, Runner
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Ping, Pong
+from tests.suite.go_example import EXAMPLE as GO
+from tests.suite.go_example import needs_go
 from tests.suite.node_processes import faults
-from tests.suite.test_suite_go import EXAMPLE as GO
-from tests.suite.test_suite_go import needs_go
-from tests.suite.test_suite_nodejs import EXAMPLE as NODE
-from tests.suite.test_suite_nodejs import needs_node
+from tests.suite.nodejs_example import EXAMPLE as NODE
+from tests.suite.nodejs_example import needs_node
 
 PYTHON = [sys.executable, "-m", "conformance.examples.python"]
 

@@ -4,7 +4,6 @@ import json
 import os
 import re
 import shlex
-import socket
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -13,10 +12,12 @@ import pytest
 
 from dsdpmodels.files.models_store import home
 from reference_nodes._drafter_status import REASONS
+from tests.support.ports import free_ports
 from tests.support.printed_commands import BLOCK, ROOT
+from tests.support.processes import DSDP
 
 TEXT = (ROOT / "conformance" / "TUTORIAL.md").read_text("utf-8")
-PROGRAMS = {"dsdp": [sys.executable, "-m", "reference_nodes.cli.main"], "python": [sys.executable]}
+PROGRAMS = {"dsdp": DSDP, "python": [sys.executable]}
 
 
 def blocks(language):
@@ -55,8 +56,7 @@ def test_its_drafter_gets_drafts_accepted_by_dsdp_up(tmp_path, transport):
             stack.callback(process.terminate)
             return process.stdout
 
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1]
+        port, _, _ = free_ports(3)
         events = {}
         for line in start(*up, "--interface", "127.0.0.1", "--port", str(port), "--no-mdns", "--no-http", "--json"):
             event = json.loads(line)

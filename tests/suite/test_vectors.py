@@ -10,16 +10,11 @@ import numpy as np
 import pytest
 
 from conformance.clauses import known
-from conformance.examples.python.__main__ import answer
-from conformance.reach.process import Answer, read_answer
 from conformance.static import vectors
 from conformance.static.compare import difference
 from dsdproto import testmodel
 from dsdproto.sampling import CoupledSampler, RowError, SamplingParameters, fixed, philox
-
-
-def call_example(request: dict[str, Any]) -> Answer:
-    return read_answer(json.dumps({"id": 1, **answer(request)}).encode() + b"\n", 1)
+from tests.suite.python_example import call_example
 
 
 def parse_float32(bits: str) -> float:

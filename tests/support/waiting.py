@@ -16,10 +16,10 @@ async def until(condition, timeout_s=HANG_TIMEOUT_S):
     return value
 
 
-def block_until(condition, timeout_s=HANG_TIMEOUT_S):
+def block_until(condition, timeout_s=HANG_TIMEOUT_S, interval_s=POLL_INTERVAL_S, what="the condition holds"):
     """Like :func:`until`, outside Trio."""
     deadline = time.monotonic() + timeout_s
     while not (value := condition()):
-        assert time.monotonic() < deadline, f"the condition did not hold within {timeout_s:g} s"
-        time.sleep(POLL_INTERVAL_S)
+        assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {what}"
+        time.sleep(interval_s)
     return value

@@ -16,6 +16,7 @@ from dsdproto.effects import LinkDown, Received
 from dsdproto.registry import Feature, Role
 from dsdproto.testmodel import TestModel
 from dsdproto.wire.messages import Attach, Contract
+from tests.support.processes import spawn
 
 DRAFT = TestModel.parse("tm-1:v=4096,s=7,a=52429,d=1")  # the deterministic test model, with 80% agreement
 FEATURES = tuple(map(int, (Feature.TREES, Feature.SCORES, Feature.PARAMETERS)))
@@ -30,7 +31,7 @@ def command(script: str) -> list[str]:
 @contextmanager
 def node_process() -> Iterator[subprocess.Popen[str]]:
     """Run the script that controls the drafter's clock and socket. It exits when its stdin closes."""
-    with subprocess.Popen(command("puppet.mjs"), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    with spawn(command("puppet.mjs"), stdin=subprocess.PIPE, text=True) as process:
         yield process
 
 

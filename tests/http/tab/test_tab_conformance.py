@@ -22,8 +22,8 @@ from dsdproto.wire import cbor
 from dsdproto.wire.frames import encode_frame
 from tests.http.tab.node_driver import command
 from tests.suite.node_processes import cases_of
-from tests.suite.test_suite_nodejs import needs_node
-from tests.suite.test_vectors import call_example
+from tests.suite.nodejs_example import needs_node
+from tests.suite.python_example import call_example
 
 pytestmark = needs_node
 

@@ -23,7 +23,7 @@ from dsdproto.testmodel import context_of
 from dsdproto.wire.messages import Advance, Attached, Contract, Detach, Propose
 from dsdproto.wire.parameters import Parameters, encode_parameters
 from tests.http.tab.node_driver import DRAFT, FEATURES, Tab, attach, contract, node_process
-from tests.suite.test_suite_nodejs import needs_node
+from tests.suite.nodejs_example import needs_node
 
 pytestmark = needs_node
 Process = subprocess.Popen[str]

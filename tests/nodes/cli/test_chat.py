@@ -7,60 +7,17 @@ import json
 import os
 import pty
 import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 
 import pytest
 
 from reference_nodes._local.text_files import TextError
 from reference_nodes.cli.chat_command import piped, question
-from reference_nodes.cli.main import main
-from reference_nodes.client import make_contract
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.live_nodes import TARGET, target_only
-
-DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
-TIMEOUT_S = 120.0
-MAX_TOKENS = 12
-
-
-@pytest.fixture(scope="module")
-def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The address of a one-node cluster, whose data directory is set in the environment."""
-    home = tmp_path_factory.mktemp("home")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("DSDP_HOME", str(home))
-        dsdp("init").check_returncode()
-        serve = ["serve", "--roles", "leader,verifier", "--model", TARGET, "--host", "127.0.0.1", "--no-mdns", "--json"]
-        with subprocess.Popen([*DSDP, *serve, "--until-eof"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
-            assert node.stdin is not None and node.stdout is not None
-            ready = json.loads(node.stdout.readline())
-            yield f"{ready['host']}:{ready['port']}"
-            node.stdin.close()
-            assert node.wait(TIMEOUT_S) == 0
-
-
-def dsdp(*argv: str, text: str = "") -> subprocess.CompletedProcess[str]:
-    """Run a command in this process, because starting another takes far longer than the response."""
-    out, err = io.StringIO(), io.StringIO()
-    with pytest.MonkeyPatch.context() as patch, redirect_stdout(out), redirect_stderr(err):
-        patch.setattr(sys, "stdin", io.TextIOWrapper(Pipe(text.encode())))
-        try:
-            code = main(argv)
-        except SystemExit as refusal:
-            code = int(refusal.code or 0)
-    return subprocess.CompletedProcess(argv, code, out.getvalue(), err.getvalue())
-
-
-def expected_text(*messages: str, tokens: int = MAX_TOKENS) -> str:
-    """Return the output without speculation. The test model renders tokens as their ids."""
-    vocabulary = Vocabulary(TARGET)
-    prompt = vocabulary.encode_chat([{"role": "user", "content": text} for text in messages])
-    return " ".join(
-        map(str, target_only(make_contract((vocabulary.size, vocabulary.digest), prompt, max_tokens=tokens)))
-    )
+from tests.nodes.cli.chat_commands import MAX_TOKENS, TIMEOUT_S, Pipe, dsdp, expected_text
+from tests.nodes.cli.chat_commands import address as address
+from tests.support.live_nodes import TARGET
+from tests.support.processes import DSDP, spawn
 
 
 def test_system_prompt_stop_string_and_quiet(address: str) -> None:
@@ -128,17 +85,12 @@ def test_missing_response_is_a_failure(address: str) -> None:
 def test_run_without_a_prompt_is_a_chat_on_a_terminal(address: str) -> None:
     keyboard, terminal = pty.openpty()
     command = [*DSDP, "run", "-t", "0", "-n", str(MAX_TOKENS), "--peer", address]
-    with subprocess.Popen(command, stdin=terminal, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as chat:
+    with spawn(command, stdin=terminal, stderr=subprocess.STDOUT, text=True) as chat:
         os.close(terminal)
         os.write(keyboard, b"Hi\n/quit\n")
         out, _ = chat.communicate(timeout=TIMEOUT_S)
     os.close(keyboard)
     assert chat.returncode == 0 and expected_text("Hi") in out and "/help" in out
-
-
-class Pipe(io.BytesIO):
-    def seekable(self) -> bool:
-        return False
 
 
 @pytest.mark.parametrize("kind", [io.BytesIO, Pipe])

@@ -10,7 +10,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
@@ -23,9 +22,9 @@ from reference_nodes.cli.network import loopback_fault
 from reference_nodes.cli.processes import ChildFailed
 from reference_nodes.text.generation import generate
 from tests.support.live_nodes import TARGET, contract, drafter, target_only
+from tests.support.processes import DSDP
 
 TIMEOUT_S = 240.0
-DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
 LOOPBACK_OPTIONS = ("--host", "127.0.0.1", "--no-mdns", "--json", "--until-eof")
 
 Start = Callable[..., subprocess.Popen[str]]

@@ -31,7 +31,7 @@ from reference_nodes.node import open_node
 from reference_nodes.text._on_demand import full_name, loadable
 from reference_nodes.text.errors import RequestError
 from reference_nodes.trust import create_identity
-from tests.http.test_http_programs import ask
+from tests.http.plain_requests import ask
 from tests.support.embedding_models import write_bert_gguf
 from tests.support.http_node import ControllerStub
 from tests.support.live_nodes import LiveCluster, in_trio

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import fcntl
 import io
 import logging
 import os
-import pty
 import random
 import re
-import struct
 import subprocess
 import sys
-import termios
 import unicodedata
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
@@ -25,9 +21,9 @@ from reference_nodes.cli._response_display import report_stall
 from reference_nodes.cli.output import WholeAnswer, say
 from reference_nodes.text._session_stats import Stall
 from reference_nodes.text._wait_status import WaitingLine
+from tests.nodes.cli.chat_commands import ROWS, open_terminal
 
 WORDS = ("a", " sky", " is", " blue.", "\n", "\n\n", " naïve", "\t", "空", "e\u0301", " " + "long" * 9, "")
-ROWS = 4
 
 
 class Emulator:
@@ -105,12 +101,6 @@ class Stream(io.StringIO):
         if self._terminal is not None:
             self._terminal.feed(text)
         return super().write(text)
-
-
-def open_terminal(width: int) -> tuple[int, int]:
-    ours, theirs = pty.openpty()
-    fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("4H", ROWS, width, 0, 0))
-    return ours, theirs
 
 
 @contextmanager

@@ -5,28 +5,25 @@ from __future__ import annotations
 import math
 import os
 import re
-import socket
 import subprocess
 import sys
 
 import pytest
 
+from tests.support.ports import free_ports
+from tests.support.processes import DSDP
 from tests.support.tiny_hf import write_folder
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs a pseudo-terminal")]
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
-
-
 def test_the_start_screen_fits_and_its_commands_work(tmp_path):
     model = write_folder(tmp_path / "tiny")
-    dsdp = [sys.executable, "-m", "reference_nodes.cli.main"]
+    dsdp = DSDP
     env = os.environ | {"DSDP_HOME": str(tmp_path), "COLUMNS": "80", "HF_HUB_OFFLINE": "1"}
     options = ["--model", str(model), "--draft-model", "ngram", "--no-mdns", "--interface", "127.0.0.1"]
-    options += ["--port", str(free_port()), "--http", str(free_port()), "--public-url", "https://chat.example"]
+    port, _, _, http_port = free_ports(4)
+    options += ["--port", str(port), "--http", str(http_port), "--public-url", "https://chat.example"]
 
     def run(*words):
         return subprocess.run([*dsdp, *words], env=env, capture_output=True, text=True, check=True).stdout

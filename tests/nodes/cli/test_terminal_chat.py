@@ -3,7 +3,6 @@
 import os
 import re
 import socket
-import subprocess
 import sys
 from contextlib import contextmanager
 
@@ -15,10 +14,10 @@ from dsdpsystem._stdin import has_unread_input
 from reference_nodes.cli._word_wrap import WordWrapper
 from reference_nodes.cli.main import main
 from reference_nodes.network._known_addresses import KnownAddresses, save_known
-from tests.nodes.cli.test_chat import DSDP, MAX_TOKENS, dsdp, expected_text
-from tests.nodes.cli.test_chat import address as address
-from tests.nodes.cli.test_screen import open_terminal
+from tests.nodes.cli.chat_commands import MAX_TOKENS, dsdp, expected_text, open_terminal
+from tests.nodes.cli.chat_commands import address as address
 from tests.support.live_nodes import LiveCluster
+from tests.support.processes import DSDP, spawn
 
 PROMPT_READY = "\x1b[?2004h"
 WIDTH = 30
@@ -37,7 +36,7 @@ def terminal_chat(*options):
             output += os.read(keyboard, 1)
         return output.decode().rpartition("\x1b[?2004l")[2].replace("\r", "")
 
-    with subprocess.Popen([*DSDP, "chat", *options], env=env, stdin=terminal, stdout=terminal, stderr=terminal) as chat:
+    with spawn([*DSDP, "chat", *options], env=env, stdin=terminal, stdout=terminal, stderr=terminal) as chat:
         os.close(terminal)
         try:
             type_keys("")

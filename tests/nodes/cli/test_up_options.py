@@ -24,7 +24,7 @@ from reference_nodes.control._membership import enter
 from reference_nodes.control._options import FILE, change_options
 from reference_nodes.errors import UsageError
 from reference_nodes.paths import cluster_dir, node_dir
-from tests.nodes.trust.test_join import open_join_offer
+from tests.nodes.trust.join_offers import open_join_offer
 from tests.support.live_nodes import in_trio
 
 SAMPLE_OPTIONS = {

@@ -18,7 +18,7 @@ from reference_nodes.joining.join import JoinError
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, AlreadyThere, cluster_dir
 from reference_nodes.runtime._progress import still
 from reference_nodes.trust.members import FILE, Member, members, remember
-from tests.nodes.trust.test_join import open_join_offer
+from tests.nodes.trust.join_offers import open_join_offer
 from tests.support.live_nodes import TARGET, in_trio
 
 

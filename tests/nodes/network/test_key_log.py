@@ -25,6 +25,7 @@ from reference_nodes.network.transport import TlsTransport
 from reference_nodes.node import open_node
 from reference_nodes.status import status_document
 from tests.support.live_nodes import LiveCluster, in_trio
+from tests.support.processes import DSDP
 
 
 @pytest.fixture
@@ -100,7 +101,7 @@ async def test_status_reports_key_logging(testbed: LiveCluster, keys: Path, monk
 
 
 def test_command_warns_of_key_logging(keys: Path, tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "reference_nodes.cli.main", "join", "no-token"]
+    command = [*DSDP, "join", "no-token"]
     done = subprocess.run(command, env={**os.environ, "DSDP_HOME": str(tmp_path)}, capture_output=True, text=True)
     assert done.stderr.startswith(f"WARNING: {VARIABLE} is set") and not done.stdout and not open_to_others(keys)
 

@@ -8,7 +8,7 @@ import json
 import logging
 import shutil
 import socket
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -45,6 +45,7 @@ from reference_nodes.network._known_addresses import (
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import create_identity, init_cluster
 from tests.support.live_nodes import LiveCluster, in_trio
+from tests.support.waiting import until
 
 RELEASED = Path(__file__).parents[2] / "released"
 
@@ -62,11 +63,6 @@ async def open_node_with_address_exchange(config: NodeConfig) -> AsyncIterator[N
     async with open_node(config) as node:
         node.nursery.start_soon(maintain_addresses, node, config.identity.directory, config.peers, ())
         yield node
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await trio.sleep(0.005)
 
 
 @asynccontextmanager

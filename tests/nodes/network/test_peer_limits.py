@@ -2,9 +2,7 @@
 
 import json
 import re
-import subprocess
 import sys
-import threading
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -39,7 +37,7 @@ from reference_nodes.runtime.executors import DraftExecutor
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.text.catalogue import Catalogue
 from reference_nodes.trust import create_identity
-from tests.http.test_guests import guest_server
+from tests.http.guest_server import guest_server
 from tests.support.http_node import JSON
 from tests.support.live_nodes import (
     TARGET,
@@ -52,6 +50,7 @@ from tests.support.live_nodes import (
     vocabulary,
 )
 from tests.support.members import join, restricted_identity
+from tests.support.processes import discard_output, read_event, spawn
 
 ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
 
@@ -219,10 +218,9 @@ async def test_a_leader_is_no_larger_after_5000_drafters_than_after_500(testbed,
     command = f"serve --roles leader,verifier --model {target} --interface 127.0.0.1 --no-mdns --port 0 --http 0 --json"
     program = [sys.executable, "-c", "from reference_nodes.cli.main import main; main()", *command.split()]
     async with AsyncExitStack() as outer:
-        leader = outer.enter_context(subprocess.Popen(program, stdout=subprocess.PIPE))
-        outer.callback(leader.kill)
-        ready = next(event for event in map(json.loads, leader.stdout) if event["event"] == "ready")
-        threading.Thread(target=leader.stdout.read, daemon=True).start()
+        leader = outer.enter_context(spawn(program))
+        ready = read_event(leader, "ready")
+        discard_output(leader.stdout)
         address, api, sizes = f"127.0.0.1:{ready['port']}", ready["api"].removesuffix("/v1"), []
         http = await outer.enter_async_context(httpx.AsyncClient(base_url=api, trust_env=False, timeout=60))
         port, drafted = SimpleNamespace(port=ready["port"]), 0

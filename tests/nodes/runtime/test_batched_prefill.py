@@ -8,7 +8,7 @@ import pytest
 from dsdpmodels.compute import ONE_THREAD
 from dsdproto.roles.work import PrefillItem, VerifyWork, Walked
 from reference_nodes.runtime.offers import load_verifier
-from tests.nodes.runtime.test_executors import item, sampling
+from tests.nodes.runtime.harness import item, sampling
 from tests.support.tiny_llama import SMALL, write_model
 
 

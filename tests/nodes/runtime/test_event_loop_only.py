@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dsdproto.effects import Compute, Computed, Deliver, Received
-from tests.nodes.runtime.test_host import PROPOSAL, ROLE, HostHarness, Work, run_until_failure, run_with_host
+from tests.nodes.runtime.harness import PROPOSAL, ROLE, HostHarness, Work, run_until_failure, run_with_host
 
 JOBS = 50
 

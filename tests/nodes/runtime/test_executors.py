@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 import pytest
@@ -12,21 +11,18 @@ import pytest
 from dsdpmodels.base import Candidates, ExpandRequest, TreeRequest
 from dsdpmodels.ngram import NgramDraft
 from dsdpmodels.tm1 import Tm1Target, tm1_draft, tm1_target
-from dsdproto.registry import GrammarKind, Method
+from dsdproto.registry import GrammarKind
 from dsdproto.roles.work import DraftWork, ExpandItem, GrammarWork, PrefillItem, ScoreItem, VerifyWork, Walked
 from dsdproto.sampling import CoupledSampler, SamplingParameters
 from dsdproto.testmodel import TestModel, advance, context_of
 from dsdproto.wire.messages import Sampling
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
+from tests.nodes.runtime.harness import item, sampling
 
 MODEL_OPTIONS = "v=64,s=3"  # Vocabulary size and seed of TM-1, the deterministic test model.
 MODEL = TestModel.parse(f"tm-1:{MODEL_OPTIONS}")
 PROMPT = (5, 9, 2)
-
-
-def sampling(temperature: float = 0.0, seed: int = 7) -> Sampling:
-    return Sampling(method=int(Method.COUPLED), temperature=round(temperature * 65536), top_k=0, top_p=65536, seed=seed)
 
 
 def reference_tokens(prompt: tuple[int, ...], count: int, params: Sampling) -> list[int]:
@@ -37,13 +33,6 @@ def reference_tokens(prompt: tuple[int, ...], count: int, params: Sampling) -> l
         tokens.append(sampler.choose(MODEL.row(context), position).token)
         context = advance(context, tokens[-1])
     return tokens
-
-
-def item(
-    session: str, prompt: tuple[int, ...], tokens: Sequence[int], parents: Sequence[int], **more: Any
-) -> ScoreItem:
-    values = {"sampling": sampling(), "stop_tokens": (), "limit": 100, **more}
-    return ScoreItem(session=session, prefix=prompt, tokens=tuple(tokens), parents=tuple(parents), **values)
 
 
 def verify(executor: VerifyExecutor, *items: ScoreItem) -> tuple[Walked | str, ...]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
@@ -14,7 +14,6 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from dsdproto._testing import hello
 from dsdproto.effects import (
     CancelTimer,
     CloseLink,
@@ -22,7 +21,6 @@ from dsdproto.effects import (
     Computed,
     Deliver,
     Effect,
-    Event,
     LinkDown,
     LinkUp,
     Persist,
@@ -34,107 +32,19 @@ from dsdproto.effects import (
 )
 from dsdproto.errors import LocalError, PeerError
 from dsdproto.node import NodeMachine
-from dsdproto.registry import ErrorCode, Role
-from dsdproto.wire.messages import Propose
+from dsdproto.registry import ErrorCode
 from reference_nodes.engine import process
 from reference_nodes.runtime.actor import Actor, Timers
-from reference_nodes.runtime.host import Host, HostFailed
 from reference_nodes.votes.journal import MemoryJournal, Record
-
-HELLO = hello("", [Role.DRAFTER])
-ROLE = Role.DRAFTER
-PROPOSAL = Received(1, 2, Propose(position=1, base=bytes(16), tokens=(1,)))
-
-
-@dataclass
-class ScriptedRole:
-    """A role machine that answers each kind of event with the effects that the test gave."""
-
-    answers: dict[type, Callable[[Any], list[Effect]]] = field(default_factory=dict)
-    events: list[Event] = field(default_factory=list)
-
-    def handle(self, event: Event, now: float) -> list[Effect]:
-        self.events.append(event)
-        answer = self.answers.get(type(event))
-        return answer(event) if answer else []
-
-
-@dataclass
-class RecordingLink:
-    done: list[Any] = field(default_factory=list)
-
-    def send(self, channel: int, message: Any) -> None:
-        self.done.append(("send", channel, message))
-
-    def refuse(self, channel: int, error: PeerError) -> None:
-        self.done.append(("refuse", channel, error.code))
-
-    def close(self, reason: str) -> None:
-        self.done.append(("close", reason))
-
-
-class HostHarness:
-    """A host with one scripted role on one link."""
-
-    def __init__(self, **options: Any) -> None:
-        self.script = ScriptedRole()
-        self.port = RecordingLink()
-        self.items: list[Any] = []
-        self.delivered = trio.Event()
-        machine = NodeMachine(HELLO, {ROLE: self.script})
-        machine.owners[(1, 2)] = ROLE
-        self.host = Host(machine, deliver=self._deliver, **options)
-
-    def _deliver(self, item: Any) -> None:
-        self.items.append(item)
-        self.delivered.set()
-        self.delivered = trio.Event()
-
-    async def up(self) -> None:
-        await self.host.link_up(self.port, LinkUp(1, HELLO, frozenset(), False))
-
-    async def until(self, count: int) -> list[Any]:
-        """Wait until ``count`` items have been delivered, and return them."""
-        while len(self.items) < count:
-            await self.delivered.wait()
-        return self.items
-
-
-def run_with_host(test: Callable[[HostHarness], Any], **options: Any) -> None:
-    async def main() -> None:
-        harness = HostHarness(**options)
-        with trio.fail_after(1000):
-            async with trio.open_nursery() as nursery:
-                await nursery.start(harness.host.run)
-                await harness.up()
-                await test(harness)
-                nursery.cancel_scope.cancel()
-
-    trio.run(main)
-
-
-def run_until_failure(test: Callable[[HostHarness], Any], **options: Any) -> HostFailed:
-    """Run a test that makes the host fail, and return the single exception that its caller sees."""
-    caught: list[HostFailed] = []
-
-    async def main() -> None:
-        harness = HostHarness(**options)
-
-        async def host() -> None:
-            try:
-                await harness.host.run()
-            except HostFailed as error:
-                caught.append(error)
-
-        with trio.fail_after(60):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(host)
-                await harness.up()
-                await test(harness)
-
-    trio.run(main)
-    (error,) = caught
-    return error
+from tests.nodes.runtime.harness import (
+    HELLO,
+    PROPOSAL,
+    ROLE,
+    HostHarness,
+    Work,
+    run_until_failure,
+    run_with_host,
+)
 
 
 def test_effects_are_performed_in_order_and_for_live_links_alone() -> None:
@@ -261,19 +171,6 @@ def test_old_deadlines_do_not_pile_up() -> None:
         timers.set("two", 2e9 + at)
     assert len(timers._heap) < 100 and len(timers) == 2
     assert timers.due(1e9 + 9999) == ["one"] and timers.next() == 2e9 + 9999
-
-
-@dataclass
-class Work:
-    """A scripted executor that records which thread runs it."""
-
-    function: Callable[[Any], Any]
-    inline: bool = False
-    threads: list[int] = field(default_factory=list)
-
-    def run(self, work: Any) -> Any:
-        self.threads.append(threading.get_ident())
-        return self.function(work)
 
 
 @pytest.mark.parametrize("inline", [False, True])

@@ -19,7 +19,7 @@ from reference_nodes.text._prompt import prompt_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.nodes.network.test_weight_transfers import run as run
+from tests.nodes.network.weight_cluster import run as run
 from tests.support.http_node import http_server
 from tests.support.tiny_gguf import write_gguf
 

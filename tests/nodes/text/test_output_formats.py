@@ -27,7 +27,7 @@ from reference_nodes.text.errors import RequestError
 from reference_nodes.text.parsing import CALLS, Kind
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.nodes.text.test_schema_enforcement import random_schema, random_string
+from tests.nodes.text.random_schemas import random_schema, random_string
 from tests.support.families import DONE, FAMILIES, UNKNOWN_FAMILY, Family, RandomTokenizer, write_family
 from tests.support.random_responses import QUESTION, Sample, sample
 

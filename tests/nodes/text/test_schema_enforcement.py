@@ -20,81 +20,18 @@ from hypothesis import strategies as st
 from dsdproto.sampling.grammar import GrammarError
 from reference_nodes.text._formats import ZOD_DURATION
 from reference_nodes.text._patterns import Unenforceable, translate_pattern
-from reference_nodes.text._strict_schemas import COUNTS
 from reference_nodes.text._structured_output import schema_text
 from reference_nodes.text.errors import RequestError
-from tests.models.test_grammars import GrammarFixture, accepts, grammars, matches_schema
+from tests.models.grammar_fixtures import GrammarFixture, accepts, grammars, matches_schema
+from tests.nodes.text.random_schemas import (
+    VALUES,
+    random_schema,
+    random_string,
+)
 
 __all__ = ["grammars"]  # The fixture for a grammar engine with a tiny vocabulary.
 
-JSON_TYPES = ("null", "boolean", "integer", "number", "string", "array", "object")
-VALUES = (None, True, 0, 1, -7, 2.5, "", "a", "ab", "a;b|c", "-", "é", "a..b", " ", [], [1], ["a", "a"], {}, {"k": "a"},
-          {"k": "b", "a": 1}, {"a": "x"}, {"ab": None}, 2**53, 1e-7)  # fmt: skip
-BOUNDS = (-(2**63), -3.4e38, -7, -0.5, 0, 0.1, 1, 2.5, 100, 2**53 + 1, 2**60, 2**63 - 1, 2**64 - 1, 1.79e308)
 EDGE_VALUES = (*VALUES, 0.1, -0.5, 100, 101, 2**53 + 2, 2**60 + 1, 2**63, -(2**63) - 1)
-REGEX_ATOMS = ("a", "b", r"\.", "-", r"\-", "]", "{", r"\<", "é", ".", r"\d", r"\w", r"\s", r"\S", "[ab]", "[^a]",
-         "[^|&&;]",
-         "[+--]", "[a~~b]", "[[:a]", r"[a[\]]", "[^]]", r"[\d.-]", r"[^\s]", r"[^\S]", r"\x2f", "(a|b;)",
-         "(?:ab)")  # fmt: skip
-LOOKAHEADS = (
-    "(?!-)",
-    "(?!ab)",
-    r"(?!.*\.\.)",
-    "(?!.*b)",
-    r"(?!\s*$)",
-    "(?!^[-+.]*$)",
-    "(?=.{1,3}$)",
-    "(?=.*a)",
-    "(?=a|b)",
-)
-
-
-def random_pattern(rng: random.Random) -> str:
-    repeats = ("", "", "*", "+", "?", "{2}", "{1,2}", "+?")
-    body = "".join(rng.choice(REGEX_ATOMS) + rng.choice(repeats) for _ in range(rng.randint(1, 3)))
-    begin = rng.choice(("", "^", "^", "^" + rng.choice(LOOKAHEADS), "^" + "".join(rng.sample(LOOKAHEADS, 2))))
-    return begin + body + rng.choice(("", "$", "$", "$|^b$"))
-
-
-def random_schema(rng: random.Random, depth: int = 0) -> Any:
-    def inner() -> Any:
-        return random_schema(rng, depth + 1)
-
-    def tagged(word: str) -> dict[str, Any]:
-        more = rng.choice(({}, {"type": "object"}, {"required": ["k"]}, {"type": ["object", "null"]}))
-        return {"properties": {"k": {"const": word}, "a": inner()}, **more}
-
-    plain = {
-        "type": lambda: rng.choice((rng.choice(JSON_TYPES), rng.sample(JSON_TYPES, 2))),
-        "enum": lambda: rng.sample(VALUES, 3),
-        "pattern": lambda: random_pattern(rng),
-        "multipleOf": lambda: rng.choice((2, 5, 0.5)),
-        "required": lambda: rng.sample(("a", "k", "ab"), rng.randint(1, 2)),
-        **dict.fromkeys(("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"), lambda: rng.choice(BOUNDS)),
-        **dict.fromkeys(COUNTS, lambda: rng.randint(0, 2)),
-    }
-    names = ({"enum": ["a", "k"]}, {"maxLength": 1}, {"type": "string"}, {"pattern": "^a"}, True)
-    nested = {
-        "properties": lambda: {name: inner() for name in rng.sample(("a", "k", "ab"), 2)},
-        "patternProperties": lambda: {rng.choice(("^a", "b$", "^[^|&&;]+$")): inner()},
-        "propertyNames": lambda: rng.choice(names),
-        "prefixItems": lambda: [inner()],
-        "oneOf": lambda: rng.choice(([inner(), inner()], [tagged("a"), tagged("b")])),
-        "$ref": lambda: rng.choice(("#/$defs/d", "#/components/schemas/A%20B", "#/components/schemas/A B/anyOf/0")),
-        **dict.fromkeys(("items", "additionalProperties"), inner),
-        **dict.fromkeys(("anyOf", "allOf"), lambda: [inner(), inner()]),
-    }
-    if depth and rng.random() < 0.1:
-        return rng.random() < 0.7
-    schema = {"type": rng.choice(JSON_TYPES)} if rng.random() < 0.5 else {}
-    for _ in range(rng.randint(1, 3)):
-        makers = nested if depth < 2 and rng.random() < 0.5 else plain
-        keyword = rng.choice(list(makers))
-        schema[keyword] = makers[keyword]()
-    if not depth:
-        far = {"anyOf": [{"oneOf": [random_schema(rng, 2), random_schema(rng, 2)]}]}
-        schema |= {"$defs": {"d": random_schema(rng, 2)}, "components": {"schemas": {"A B": far}}}
-    return schema
 
 
 def check_against_jsonschema(grammars: GrammarFixture, seeds: range, make: Any = random_schema) -> None:
@@ -114,10 +51,6 @@ def check_against_jsonschema(grammars: GrammarFixture, seeds: range, make: Any =
                 assert matches_schema(text, schema), f"seed {seed}: {text} does not fit {json.dumps(schema)}"
         counts["schemas"] += 1
     assert counts["schemas"] > len(seeds) // 2 and counts["texts"] > 2 * len(seeds)
-
-
-def random_string(rng: random.Random) -> dict[str, Any]:
-    return {"type": "string", "pattern": random_pattern(rng)}
 
 
 @pytest.mark.parametrize("make", [random_schema, random_string])

@@ -13,8 +13,7 @@ from reference_nodes.text._structured_output import json_grammar
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.exclusive import Exclusion
 from reference_nodes.text.keywords import schemas_in
-from tests.models.test_grammars import GrammarFixture, grammars
-from tests.nodes.text.test_structured_output import accepted_texts
+from tests.models.grammar_fixtures import GrammarFixture, accepted_texts, grammars
 
 __all__ = ["grammars"]  # The fixture for a grammar engine with a tiny vocabulary.
 

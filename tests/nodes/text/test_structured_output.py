@@ -29,7 +29,7 @@ from reference_nodes.text._tool_grammars import (
     tool_call_grammar,
     with_tools_in_prompt,
 )
-from tests.models.test_grammars import STOP_TOKEN, GrammarFixture, grammars
+from tests.models.grammar_fixtures import GrammarFixture, accepted_texts, grammars
 
 __all__ = ["grammars"]  # The fixture for a grammar engine with a tiny vocabulary.
 
@@ -52,18 +52,6 @@ TIME_CALL = '{"name": "time", "arguments": {}}'
 
 def in_call_tags(call: str) -> str:
     return f"<tool_call>\n{call}\n</tool_call>"
-
-
-def accepted_texts(engine: GrammarFixture, grammar: OutputGrammar, texts: Iterable[str]) -> list[str]:
-    """Return the texts that the grammar accepts as complete responses."""
-    matcher, found = engine.engine.open(grammar.kind, grammar.text.encode(), (STOP_TOKEN,)), []
-    for text in texts:
-        try:
-            if matcher.allowed(engine.tokenizer(text))[STOP_TOKEN]:
-                found.append(text)
-        except GrammarError:
-            continue
-    return found
 
 
 def test_vacuous_keywords_are_accepted(grammars: GrammarFixture) -> None:

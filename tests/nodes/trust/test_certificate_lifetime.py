@@ -8,8 +8,8 @@ import pytest
 
 from reference_nodes.trust._home import local_identities
 from reference_nodes.trust.certificates import utc_now
-from tests.nodes.control.test_up_processes import machine as machine
-from tests.nodes.control.test_up_processes import until
+from tests.nodes.control.up_processes import machine as machine
+from tests.nodes.control.up_processes import until
 from tests.support.live_nodes import TARGET
 
 LIBRARIES = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")

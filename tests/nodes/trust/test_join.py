@@ -6,7 +6,6 @@ import contextlib
 import dataclasses
 import secrets
 import socket
-from contextlib import asynccontextmanager
 
 import pytest
 import trio
@@ -39,10 +38,7 @@ from reference_nodes.joining.join_wire import receive_message
 from reference_nodes.network import tls
 from reference_nodes.paths import AlreadyThere, BadName, cluster_dir, node_dir
 from reference_nodes.trust.members import members
-
-HOST = "127.0.0.1"
-TIMEOUT_S = 30
-"""seconds until a test gives up; no outcome depends on it"""
+from tests.nodes.trust.join_offers import HOST, open_join_offer
 
 
 @pytest.fixture
@@ -80,30 +76,6 @@ def request(token: JoinToken, key=None, **changes) -> Join:
         "name": "new",
     }
     return Join(**(fields | changes))
-
-
-@asynccontextmanager
-async def open_join_offer(cluster, *, used=True, **options):
-    """Run :func:`offer`, and yield its token and a container for the outcome. `used` means that one is expected."""
-    outcome: list = []
-    send, receive = trio.open_memory_channel(1)
-
-    async def run():
-        try:
-            outcome.append(await offer(cluster, [HOST], on_token=send.send_nowait, **options))
-        except JoinError as fault:
-            outcome.append(fault)
-
-    with trio.fail_after(TIMEOUT_S):
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(run)
-            yield await receive.receive(), outcome
-            # Without an admission or a final rejection, the offer would stay open.
-            if used and not outcome:
-                with trio.move_on_after(5):
-                    while not outcome:
-                        await trio.testing.wait_all_tasks_blocked(0.001)
-            nursery.cancel_scope.cancel()
 
 
 # ---------------------------------------------------------------- token validation

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 import time
 from dataclasses import replace
 from functools import partial
@@ -35,6 +34,7 @@ from reference_nodes.trust.members import denied, members
 from reference_nodes.trust.revoked import revoke
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.membership import fleet_machine, join_machine, new_fleet
+from tests.support.processes import DSDP, spawn
 from tests.support.releases import RELEASES, unpack
 
 SAMPLES = json.loads((Path(__file__).parents[2] / "released/trust.json").read_text("utf-8"))
@@ -42,7 +42,6 @@ SAMPLES = json.loads((Path(__file__).parents[2] / "released/trust.json").read_te
 STORES = json.loads((Path(__file__).parents[2] / "released/trust-0.5.0.json").read_text("utf-8"))
 """Files of 0.5.0: a CA backup without its key (the scalar 1), and a later store with revocation lists of two epochs."""
 CERTIFICATES = {name: x509.load_pem_x509_certificate(pem.encode()) for name, pem in STORES["certificates"].items()}
-DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
 
 
 def create_released_homes(version, root):
@@ -57,7 +56,7 @@ def create_released_homes(version, root):
 
     run("init", *first)
     token_command = [*DSDP, "token", "--host", "127.0.0.1", "--ttl", "120", *first]
-    with subprocess.Popen(token_command, cwd=source, stdout=subprocess.PIPE) as token_server:
+    with spawn(token_command, cwd=source) as token_server:
         token = json.loads(token_server.stdout.readline())["token"]
         run("join", token, "--name", "lost", "--home", str(root / "lost"), "--json")
         token_server.communicate()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -35,6 +34,7 @@ from reference_nodes.trust.members import Member, members
 from reference_nodes.trust.revoked import FILE, Revoked, genuine, read_revoked, revoke
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 from tests.support.membership import fleet_machine, join_machine, new_fleet
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -46,11 +46,6 @@ def testbed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LiveCluster:
 def remote_identity(testbed: LiveCluster, machine: str) -> NodeIdentity:
     """An identity on a machine without the authority."""
     return create_identity(testbed.cluster, testbed.home / machine, machine)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():
-        await trio.sleep(0.005)
 
 
 @pytest.fixture
