@@ -1,6 +1,8 @@
 """`dsdp sidecar`: drafts for another engine, over HTTP."""
 
 import json
+import statistics
+import time
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 
@@ -10,6 +12,7 @@ import trio
 from trio.testing import MockClock
 
 from dsdplab.bench.random_models import random_model, write_folder
+from dsdpmodels.files._hub.cache import HubName, snapshot
 from dsdproto.registry import Role
 from dsdproto.roles._external_verifier import ExternalVerifier
 from reference_nodes.cli.main import main
@@ -20,13 +23,15 @@ from reference_nodes.engine.process import leader_config, offer_of
 from reference_nodes.http.access import Access
 from reference_nodes.node import open_node
 from tests.support.live_nodes import TARGET, contract, drafter, in_trio, vocabulary
-from tests.support.manual import section
+from tests.support.manual import DOCS, section
 from tests.support.printed_commands import BLOCK
 from tests.support.processes import DSDP, read_events, spawn
 from tests.support.simulated_cluster import target_only
 
 IDLE_TIMEOUT_S = 100
 CONTEXT = 64
+TRAINED = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
+TRAINED_FOLDER = snapshot(HubName(TRAINED))
 BEGIN = {"prompt": [1, 2, 3], "max_tokens": 100}
 
 
@@ -176,6 +181,14 @@ def test_command_supplies_drafts_and_survives_its_drafter(start_sidecar):
     assert sidecar.wait() == 0
 
 
+def documented_engine(url):
+    """Return the globals of the manual's program."""
+    ((_, program),) = BLOCK.findall(section("extend.md", "A complete engine"))
+    engine = {"__name__": "engine"}
+    exec(program.replace("127.0.0.1:7190", url.split("/")[2]), engine)
+    return engine
+
+
 @pytest.mark.slow
 def test_documented_engine_keeps_its_greedy_text(start_sidecar, tmp_path):
     torch = pytest.importorskip("torch")
@@ -186,12 +199,49 @@ def test_documented_engine_keeps_its_greedy_text(start_sidecar, tmp_path):
     model.lm_head.weight.data *= 16
     write_folder(model, folder)
     _, _, url = start_sidecar(folder, f"{folder}:q4")
-    ((_, program),) = BLOCK.findall(section("extend.md", "A complete engine"))
-    engine = {"__name__": "engine"}
-    exec(program.replace("127.0.0.1:7190", url.split("/")[2]), engine)
+    engine = documented_engine(url)
     expected = [5, 6, 7]
     for _ in range(40):
         expected.append(int(model(torch.tensor([expected])).logits[0, -1].argmax()))
     output, passes = engine["generate"](model, expected[:3], 40, stop_tokens=[], wait_ms=MAX_WAIT_MS, min_drafts=3)
     assert output == expected[3:]
     assert len(output) >= 2 * passes
+
+
+def timed(function, *arguments, **options):
+    start = time.perf_counter()
+    return function(*arguments, **options), time.perf_counter() - start
+
+
+@pytest.mark.campaign
+@pytest.mark.model
+@pytest.mark.skipif(TRAINED_FOLDER is None, reason=f"needs `dsdp pull {TRAINED}`")
+def test_sidecar_with_a_trained_model(start_sidecar):
+    """It also prints the figures of docs/benchmarks.md."""
+    torch = pytest.importorskip("torch")
+    _, _, url = start_sidecar(TRAINED_FOLDER, "smollm2:q4")
+    engine = documented_engine(url)
+    tokenizer = engine["AutoTokenizer"].from_pretrained(TRAINED_FOLDER)
+    model = engine["AutoModelForCausalLM"].from_pretrained(TRAINED_FOLDER, dtype=torch.float32)
+    alone = partial(model.generate, do_sample=False)
+    alone(torch.tensor([[1, 2]]), max_new_tokens=2)
+    num_tokens = num_passes = 0
+    speedups = []
+    for line in (DOCS / "benchmark-prompts.jsonl").read_text("utf-8").splitlines()[:3]:
+        chat = [{"role": "user", "content": json.loads(line)["prompt"]}]
+        prompt = tokenizer.apply_chat_template(chat, add_generation_prompt=True)["input_ids"]
+        expected, alone_s = timed(alone, torch.tensor([prompt]), max_new_tokens=48)
+        engine["sidecar"].close()  # The server closes idle connections.
+        stop = [tokenizer.eos_token_id]
+        (output, passes), seconds = timed(engine["generate"], model, prompt, 48, stop, wait_ms=100, min_drafts=3)
+        assert output == expected[0, len(prompt) :].tolist()
+        print(f"{len(output)} tokens in {passes} passes: {seconds:.1f} s, and {alone_s:.1f} s without drafts")
+        num_tokens += len(output)
+        num_passes += passes
+        speedups.append(alone_s / seconds)
+    request = engine["call"]("begin", prompt=prompt, max_tokens=100)["id"]
+    updates = [{"id": request, "position": n, "tokens": [token]} for n, token in enumerate(output[:-1], len(prompt))]
+    call_s = statistics.median(timed(engine["call"], "step", requests=[update])[1] for update in updates)
+    print(f"{num_tokens / num_passes:.2f} tokens per pass; {1000 * call_s:.2f} ms per call")
+    print(f"speedup {statistics.geometric_mean(speedups):.2f} with {torch.get_num_threads()} threads")
+    assert num_tokens >= 2 * num_passes
