@@ -391,6 +391,7 @@ class Connection:
             text = f"{kind.__name__.upper()} ({spec.plane} plane) is not allowed on channel {channel}"
             raise PeerError(ErrorCode.MESSAGE_UNEXPECTED, "CH-3", text, message_type=spec.type)
         if channel == 0:
+            self._judge_features(message)
             return
         if kind in OPENING:
             self.channels.check_number(channel, sender_is_me)

@@ -492,7 +492,7 @@ def test_fields_of_features_that_were_not_negotiated(cls: type) -> None:
     without = (int(FEATURE_MESSAGES[cls]),) if cls in FEATURE_MESSAGES else ()  # or there would be no such message
     plane = SPECS[cls].plane
     wire = Wire(node(1, features=without), node(2), alpn=protocol_of(plane)).up()
-    number = open_channel(wire, plane, answered=cls is not m.Assigned)
+    number = 0 if cls is m.Offers else open_channel(wire, plane, answered=cls is not m.Assigned)
     from_opener = cls in (m.Verify, m.Rows, *OPENING)
     sender = wire.dialer if from_opener else wire.acceptor
     number += 2 * (cls in OPENING)

@@ -149,6 +149,11 @@ def _repair_hello(draw: st.DrawFn, values: dict[str, Any]) -> None:
         values[name] = tuple(sorted(set(values[name])))
 
 
+def _repair_offers(draw: st.DrawFn, values: dict[str, Any]) -> None:
+    if values.get("roles"):
+        values["roles"] = tuple(sorted(set(values["roles"])))
+
+
 def _repair_contract(draw: st.DrawFn, values: dict[str, Any]) -> None:
     values["stop_tokens"] = tuple(sorted(set(values["stop_tokens"])))
     values["vocabulary_size"] = max(values["prompt"] + values["stop_tokens"]) + 1
@@ -232,6 +237,7 @@ _REPAIRS = {
     m.Seat: _repair_seat,
     m.Rows: _repair_rows,
     m.Hello: _repair_hello,
+    m.Offers: _repair_offers,
     m.Contract: _repair_contract,
     m.Attach: _repair_session,
     m.Assign: _repair_assign,
