@@ -229,6 +229,10 @@ def contents_of(layout: Layout) -> tuple[dict[str, Any], dict[str, np.ndarray]]:
             tensors[prefix + tensor + "weight" * tensor.endswith(".")] = _random_tensor(rng, tensor, shape)
     if layout.family == "gemma4":  # It does not scale scores, so random weights would magnify rounding errors.
         tensors |= {name: value / 8 for name, value in tensors.items() if "q_norm" in name}
+    if layout.family == "llama" and "rope_freqs.weight" in tensors:  # Llama 3.1's scaling.
+        turns = 8192 / (2 * np.pi * own["rope.freq_base"] ** (np.arange(32) / 32))
+        smooth = np.clip((turns - 1) / 3, 0, 1)
+        tensors["rope_freqs.weight"] = (1 / ((1 - smooth) / 8 + smooth)).astype(np.float32)
     return {"general.architecture": layout.family} | keys, tensors
 
 
@@ -240,6 +244,14 @@ def write_contents(path: Path, keys: Mapping[str, Any], tensors: Mapping[str, np
     matrices = [name for name, value in tensors.items() if value.ndim > 1 and value.shape[-1] % block == 0]
     types = {name: kind for name in matrices if not any(word in name for word in ("bias", "gate_inp", "norm"))}
     return write_file(path, keys, tensors, types)
+
+
+def dequantized(path: Path, keys: Mapping[str, Any]) -> Path:
+    """Copy a file in float32, as a reference: llama.cpp rounds the inputs of quantized matrices to 8 bits."""
+    from gguf import GGUFReader, dequantize
+
+    tensors = {each.name: dequantize(each.data, each.tensor_type) for each in GGUFReader(path).tensors}
+    return write_file(path.with_suffix(".f32.gguf"), keys, tensors)
 
 
 def _random_tensor(rng: np.random.Generator, tensor: str, shape: list[int]) -> np.ndarray:

@@ -25,7 +25,7 @@ from dsdpmodels.loading import load_draft, load_target
 from dsdpmodels.own import _loader
 from tests.models import popular_folders
 from tests.models.pipelines import split_target
-from tests.models.popular_gguf import popular_gguf
+from tests.models.popular_gguf import LAYOUTS, contents_of, dequantized, popular_gguf
 from tests.models.random_scenarios import prefill_in_chunks, run_scenario
 from tests.models.stacks import DENSE, FAMILIES, MIXTURE, TEXT, Tiny, logits_of, relative_error, target_of
 
@@ -86,9 +86,9 @@ def test_quantized_files_match_llama_cpp(tiny: TinyFactory, tmp_path: Path, kind
     files = locate(str(popular_gguf(tmp_path, "qwen3.6-35b-a3b", kind)))
     builtin = target_of(files)
     assert f"layers: {bits}-bit weights" in builtin.profile.dtype and f"head: {bits}-bit" in builtin.profile.dtype
-    assert (
-        relative_error(logits_of(builtin, TEXT[:24]), logits_of(target_of(files, engine="llama.cpp"), TEXT[:24])) < 0.15
-    )
+    keys, _ = contents_of(LAYOUTS["qwen3.6-35b-a3b"])
+    reference = target_of(locate(str(dequantized(files.gguf, keys))), engine="llama.cpp")
+    assert relative_error(logits_of(builtin, TEXT[:24]), logits_of(reference, TEXT[:24])) < 0.15
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from gguf import GGML_QUANT_SIZES, GGMLQuantizationType, GGUFReader, dequantize
+from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
 
 from dsdplab.bench._gguf_writer import write_file
 from dsdplab.bench._published import Header, by_tensor, read_entries
@@ -24,7 +24,7 @@ from dsdpmodels.files.hf_files import parse_config
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.own._loader import _by_layer
 from dsdpmodels.own._stage_memory import size_of
-from tests.models.popular_gguf import contents_of, derived
+from tests.models.popular_gguf import contents_of, dequantized, derived
 from tests.models.stacks import TEXT, logits_of, relative_error, target_of
 
 GGUF = read_entries("gguf.jsonl")
@@ -104,9 +104,7 @@ def test_mixed_types_match_llama_cpp(name, tmp_path):
         types |= {tensor.replace(prefix, f"blk.{n}."): kind for tensor, kind in published.items() if prefix in tensor}
     keys, tensors = contents_of(derived(name, "qwen35", range(first, first + 4)))
     mixed = write_file(tmp_path / "mixed.gguf", keys, tensors, types)
-    # llama.cpp rounds the inputs of quantized matrices to 8 bits, so it gets the same weights in float32.
-    exact = {each.name: dequantize(each.data, each.tensor_type) for each in GGUFReader(mixed).tensors}
-    reference = target_of(locate(str(write_file(tmp_path / "exact.gguf", keys, exact))), engine="llama.cpp")
+    reference = target_of(locate(str(dequantized(mixed, keys))), engine="llama.cpp")
     assert relative_error(logits_of(target_of(locate(str(mixed)))), logits_of(reference)) < 0.05
 
 

@@ -72,15 +72,18 @@ def test_llama_cpp_does_not_take_over_for_a_key_of_another_architecture(tmp_path
     assert "llama.cpp" in target_of(no_effect, engine="auto").profile.kernels
 
 
+@pytest.mark.slow
 def test_table_of_architecture_keys_matches_llama_cpp(tmp_path):
-    """llama.cpp names a key in its error if it reads the key and finds the wrong type."""
+    """llama.cpp fails to load a file if it reads a key and finds the wrong type."""
     library = load_library()
     for architecture, name in {entry["architecture"]: n for n, entry in read_entries("gguf.jsonl").items()}.items():
-        keys, _ = contents_of(derived(name, "qwen2", range(4)))
+        keys, tensors = contents_of(derived(name, "qwen2", range(4)))
         for key, readers in ARCHITECTURE_KEYS.items():
-            path = write_contents(tmp_path / "m.gguf", keys | {f"{architecture}.{key}": "text"}, {})
-            assert not library.llama_model_load_from_file(bytes(path), library.llama_model_default_params())
-            assert (key in str(pop_errors())) == (architecture in readers), (architecture, key)
+            path = write_contents(tmp_path / "m.gguf", keys | {f"{architecture}.{key}": "text"}, tensors)
+            model = library.llama_model_load_from_file(bytes(path), library.llama_model_default_params())
+            library.llama_model_free(model)
+            errors = pop_errors()
+            assert bool(model) != (architecture in readers), (architecture, key, errors)
 
 
 @pytest.mark.parametrize("engine", ["own", "torch"])
