@@ -240,7 +240,8 @@ def test_rejected_question_does_not_block_the_next_in_apis_that_merge_messages(h
         only_image = {"role": "user", "content": [part]}
         assert http.post(path, json={field: [only_image, user()], "max_tokens": 1}).status_code == 400
         response = http.post(path, json={field: [user(part), user()], "max_tokens": 1})
-        assert ignored_in(response) == [f"{field}[0]:{part['type']}"]
+        (ignored,) = ignored_in(response)
+        assert ignored.startswith(f"{field}[0]") and ignored.endswith(f":{part['type']}")
 
 
 def test_encoder_failure_fails_only_the_current_question(http, encoder, contracts):

@@ -159,7 +159,7 @@ async def test_unsplit_verifier_takes_over_from_the_head(tmp_path: Path) -> None
         config = dataclasses.replace(testbed.config(Role.VERIFIER, layers="0:8"), peers=at_leader)
         target = await BackgroundNode.start(nursery, config)
         await BackgroundNode.start(nursery, stage_config(testbed, "8:16", target.node))
-        await wait_for_all_layers(target.node)
+        await until(lambda: any(link.peer.models for link in leader.links_to(Role.VERIFIER)))
         left = []
 
         async def on_progress(count: int) -> None:

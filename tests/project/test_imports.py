@@ -70,6 +70,7 @@ reference_nodes._lifecycle reference_nodes._local
 reference_nodes._moved reference_nodes.about reference_nodes.addresses reference_nodes.errors
 reference_nodes._drafter_status reference_nodes._polling reference_nodes._problems reference_nodes._local.locks
 reference_nodes.paths reference_nodes._local.pid_file reference_nodes._local.text_files
+reference_nodes._local.drain_files reference_nodes._requests
 reference_nodes._disk_cache reference_nodes._display reference_nodes.trust reference_nodes.votes
 reference_nodes.runtime
 reference_nodes.draft_models
@@ -123,7 +124,7 @@ conformance.mutants._drafts conformance.mutants._access conformance.mutants._lin
     conformance.mutants.broken_receipts conformance.mutants.broken_stages conformance.mutants.broken_state
     conformance.mutants.broken_workers conformance.mutants.odd_nodes
 conformance.mutants._bytes conformance.mutants._guests conformance.mutants._prefill
-    conformance.mutants._disk conformance.mutants._response_history
+    conformance.mutants._disk conformance.mutants._role_changes conformance.mutants._response_history
     conformance.mutants._images conformance.mutants._probes conformance.mutants._retention conformance.mutants._weights
 conformance.mutants.table
 conformance.requirements

@@ -145,7 +145,9 @@ async def test_status_follows_placement_changes(swarm: Swarm) -> None:
     assert status().startswith("Not ready") and "dsdp serve" not in status()
     await swarm.up(room=capacity)
     await swarm.until(lambda: status().startswith("All is well"), 2 * GRACE)
-    assert "node2  runs layers 8 to 15" in status() and status().endswith("this cluster has 2.")
+    assert "node2  runs layers 8 to 15" in status()
+    # The line about failures follows with the controller's next snapshot.
+    await swarm.until(lambda: status().endswith("this cluster has 2."), 2.0)
 
 
 @in_trio

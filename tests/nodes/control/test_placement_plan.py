@@ -266,9 +266,9 @@ def test_a_machine_that_takes_other_layers_is_not_lost() -> None:
     assert first_change(controller, [replace(HEAD, ready=False), me])[0] == AGREE
 
 
-def test_standby_loads_only_while_idle_and_is_never_urgent() -> None:
+def test_standby_loads_even_in_a_busy_cluster_and_is_never_urgent() -> None:
     machines, change = [FIRST, machine("b"), machine("c")], Change(Share(ALL_LAYERS, STANDBY), urgent=False)
-    assert first_change(PlacementController("b"), machines, quiet=False) is None
+    assert first_change(PlacementController("b"), machines, quiet=False) == (AGREE, change)
     assert first_change(PlacementController("b"), machines) == (AGREE, change)
     assert first_change(PlacementController("b"), [replace(FIRST, ready=False), *machines[1:]]) == (AGREE, change)
 

@@ -39,7 +39,7 @@ def test_each_field_needs_its_role() -> None:
     assert authorized(full, None) == full
     for role, field in ((Role.DRAFTER, None), (Role.CLIENT, "wanted"), (Role.VERIFIER, "head"), (Role.LEADER, "load")):
         expected = m.PeerReport(addresses=m.Addresses(), **({field: getattr(full, field)} if field else {}))
-        expected = replace(expected, keep_alive=full.keep_alive if role is Role.CLIENT else ())
+        expected = replace(expected, keep_alive=full.keep_alive if role is Role.CLIENT else (), leaving=full.leaving)
         assert authorized(full, {role}) == expected
     assert authorized(replace(full, voter_stopped=1), {Role.VOTER}).voter_stopped == 1
 

@@ -317,7 +317,7 @@ def test_revocation_closes_an_idle_connection(run, folder, monkeypatch):
         node = cluster.share("my", folder)
 
         async def wait_for_the_end():
-            async with client._connect(cluster.identity, ("127.0.0.1", node.port)) as (_, stream):
+            async with client.connect(cluster.identity, ("127.0.0.1", node.port)) as (_, stream):
                 await stream.send(ManifestRequest(model="my", weights=0))
                 await stream.receive(Manifest)
                 node.identity.trust_store.add(revoke(cluster.testbed.cluster, cluster.identity.node_id))
