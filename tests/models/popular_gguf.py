@@ -195,7 +195,7 @@ POPULAR = {
     "qwen3-coder-30b": derived("qwen3-30b-a3b", "qwen2", range(4)),
     "qwen3-8b": derived("ollama:qwen3:8b", "qwen2", range(4)),
     "qwen2.5-coder-7b": derived("ollama:minicpm-v:8b", "qwen2", range(4)),  # Its text model is Qwen2 7B.
-    "llama-3.1-8b": derived("llama-3.1-8b", "llama-bpe", range(4)),
+    "llama-3.1-8b": derived("ollama:mistral:7b", "llama-bpe", range(4)),  # The same, without RoPE scaling.
 }
 LAYOUTS = POPULAR | {
     # No attention at all; and a recurrent state beside a sliding window.
@@ -229,10 +229,6 @@ def contents_of(layout: Layout) -> tuple[dict[str, Any], dict[str, np.ndarray]]:
             tensors[prefix + tensor + "weight" * tensor.endswith(".")] = _random_tensor(rng, tensor, shape)
     if layout.family == "gemma4":  # It does not scale scores, so random weights would magnify rounding errors.
         tensors |= {name: value / 8 for name, value in tensors.items() if "q_norm" in name}
-    if layout.family == "llama" and "rope_freqs.weight" in tensors:  # Llama 3.1's scaling.
-        turns = 8192 / (2 * np.pi * own["rope.freq_base"] ** (np.arange(32) / 32))
-        smooth = np.clip((turns - 1) / 3, 0, 1)
-        tensors["rope_freqs.weight"] = (1 / ((1 - smooth) / 8 + smooth)).astype(np.float32)
     return {"general.architecture": layout.family} | keys, tensors
 
 
