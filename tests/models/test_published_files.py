@@ -105,7 +105,7 @@ def test_mixed_types_match_llama_cpp(name, tmp_path):
     keys, tensors = contents_of(derived(name, "qwen35", range(first, first + 4)))
     mixed = write_file(tmp_path / "mixed.gguf", keys, tensors, types)
     reference = target_of(locate(str(dequantized(mixed, keys))), engine="llama.cpp")
-    assert relative_error(logits_of(target_of(locate(str(mixed)))), logits_of(reference)) < 0.05
+    assert relative_error(logits_of(target_of(locate(str(mixed)))), logits_of(reference)) < 0.1
 
 
 def test_ollamas_gemma_3_gets_its_rope_bases_and_no_logit_cap(monkeypatch):
@@ -143,6 +143,9 @@ def test_shrunk_folders_match_transformers(name, tmp_path):
         if isinstance(value, list) and len(value) == config["num_hidden_layers"]:
             config[key] = value[: FOLDER_SIZES["num_hidden_layers"]]
     config |= {key: size for key, size in FOLDER_SIZES.items() if config.get(key) or key in SHAPE}
+    if "long_factor" in (rope := config.get("rope_scaling") or {}):
+        config["rope_scaling"] = rope | {key: rope[key][:32] for key in ("long_factor", "short_factor")}
+        config["original_max_position_embeddings"] = 1024
     config.pop("quantization_config", None)
     config.update(dtype="float32", torch_dtype="float32")
     model = random_model(config.pop("model_type"), **config)

@@ -77,7 +77,7 @@ def test_table_of_architecture_keys_matches_llama_cpp(tmp_path):
     """llama.cpp fails to load a file if it reads a key and finds the wrong type."""
     library = load_library()
     for architecture, name in {entry["architecture"]: n for n, entry in read_entries("gguf.jsonl").items()}.items():
-        keys, tensors = contents_of(derived(name, "qwen2", range(4)))
+        keys, tensors = contents_of(derived(name, "qwen2", range(6)))
         for key, readers in ARCHITECTURE_KEYS.items():
             path = write_contents(tmp_path / "m.gguf", keys | {f"{architecture}.{key}": "text"}, tensors)
             model = library.llama_model_load_from_file(bytes(path), library.llama_model_default_params())

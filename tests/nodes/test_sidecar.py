@@ -1,5 +1,6 @@
 """`dsdp sidecar`: drafts for another engine, over HTTP."""
 
+import copy
 import json
 import statistics
 import time
@@ -196,9 +197,12 @@ def test_documented_engine_keeps_its_greedy_text(start_sidecar, tmp_path):
     folder = tmp_path / "model"
     # Drafters stop early where they are unsure, as a random model always is without a sharper output layer.
     model = random_model("llama")
-    model.lm_head.weight.data *= 16
+    model.lm_head.weight.data *= 64
     write_folder(model, folder)
-    _, _, url = start_sidecar(folder, f"{folder}:q4")
+    draft = copy.deepcopy(model)
+    draft.lm_head.weight.data[::8] = 0  # It never proposes these tokens, so some drafts are rejected.
+    write_folder(draft, tmp_path / "draft")
+    _, _, url = start_sidecar(folder, tmp_path / "draft")
     engine = documented_engine(url)
     expected = [5, 6, 7]
     for _ in range(40):
