@@ -90,7 +90,9 @@ def test_reference_nodes_pass_level_3(part: slice) -> None:
         # The test model has no draft head here, so VERIFY cannot request its drafts.
         # The variant "verifier-guessing" covers them.
         others = {("Verify", "guesses"), ("Renewed", "certificate"), ("Passed", "compute_us")}
-        uncovered = never_sent(results) - {*audit_fields, *probe_fields, *others, *JOIN_FIELDS}
+        # The test model has no image encoder (EN-2 in excused.json).
+        encoder_fields = {field for field in never_sent([]) if field[0] in ("EncodeRequest", "Encoded")}
+        uncovered = never_sent(results) - {*audit_fields, *probe_fields, *encoder_fields, *others, *JOIN_FIELDS}
         assert not uncovered, "no case sends these fields"
 
 
@@ -104,7 +106,6 @@ def test_a_sample_through_dial(role: Role, tmp_path: Path) -> None:
     assert faults(results) == []
 
 
-@pytest.mark.slow
 def test_the_largest_report_has_every_optional_field():
     cases = [each for each in load() if each.id.endswith("/largest-report")]
     with ExecAdapter([sys.executable, "-m", "reference_nodes.door"]) as adapter:
