@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from dsdpmodels.files.scratch import scratch
+from tests.support.processes import spawn
 
 HOLD_SCRATCH_SCRIPT = """
 import sys
@@ -30,20 +31,14 @@ def test_folder_is_removed_on_context_exit(tmp_path: Path) -> None:
 
 
 def test_cleanup_removes_only_abandoned_folders(tmp_path: Path) -> None:
-    others = [
-        subprocess.Popen(
-            [sys.executable, "-c", HOLD_SCRATCH_SCRIPT, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-        )
-        for _ in range(2)
-    ]
-    for process in others:
-        assert process.stdout is not None and process.stdout.readline() == b"here\n"
-    others[0].kill()
-    others[0].wait()
-    assert len(list(tmp_path.glob("*/half"))) == 2
-    with scratch(tmp_path):
-        assert len(list(tmp_path.glob("*/half"))) == 1
-    others[1].communicate(b"")
+    command = [sys.executable, "-c", HOLD_SCRATCH_SCRIPT, str(tmp_path)]
+    with spawn(command, stdin=subprocess.PIPE) as survivor:
+        with spawn(command, stdin=subprocess.PIPE) as killed:
+            assert survivor.stdout.readline() == killed.stdout.readline() == b"here\n"
+        assert len(list(tmp_path.glob("*/half"))) == 2
+        with scratch(tmp_path):
+            assert len(list(tmp_path.glob("*/half"))) == 1
+        survivor.communicate(b"")
     assert list(tmp_path.iterdir()) == []
 
 

@@ -32,7 +32,7 @@ from reference_nodes.client import Session, SessionFailed, end_session, open_ses
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, target_only
-from tests.support.processes import DSDP
+from tests.support.processes import DSDP, spawn
 from tests.support.releases import ROOT, unpack
 
 LONG_STREAM = 20_000
@@ -199,10 +199,11 @@ def test_drain_and_locks_hold_beside_a_released_version(
     node_tree, drain_tree = (old, ROOT) if released == "node" else (ROOT, old)
     dsdp, pipe = DSDP, subprocess.PIPE
     serve = [*dsdp, "serve", "--roles", "leader", "--no-mdns", "--host", "127.0.0.1", "--json", "--until-eof"]
-    with subprocess.Popen(serve, cwd=node_tree, stdin=pipe, stdout=pipe) as node:
+    with spawn(serve, cwd=node_tree, stdin=pipe) as node:
         assert node.stdout is not None and json.loads(node.stdout.readline())["event"] == "ready"
-        with subprocess.Popen(serve, cwd=drain_tree, stdin=pipe, stdout=pipe) as second:
+        with spawn(serve, cwd=drain_tree, stdin=pipe) as second:
             assert second.stdout is not None and b"journal-busy" in second.stdout.readline()
+            second.communicate()
         subprocess.run([*dsdp, "drain"], cwd=drain_tree, check=True, timeout=240)
         assert node.wait(240) == 0
     assert not list(tmp_path.rglob("node.drain"))

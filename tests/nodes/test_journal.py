@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import signal
 import sqlite3
 import subprocess
 import sys
@@ -36,6 +35,7 @@ from reference_nodes.votes.journal_mark import Mark
 from reference_nodes.votes.journal_sqlite import SPARE_PAGES, SqliteJournal
 from reference_nodes.votes.journal_wal import FRAME, HEADER, examine
 from tests.nodes.journal_stubs import NODE, Gone, Noted, append, noted, open_journal, session
+from tests.support.processes import spawn
 
 PAGE_BYTES = 4096
 
@@ -288,14 +288,11 @@ def test_acknowledged_records_survive_sigkill(path):
     acknowledged = 0
     for acknowledgements in (1, 40, 150):
         command = [sys.executable, "-c", WRITER, str(path)]
-        writer = subprocess.Popen(command, cwd=Path(__file__).parents[2], stdout=subprocess.PIPE, text=True)
-        assert writer.stdout is not None
-        for _ in range(acknowledgements):
-            acknowledged = int(writer.stdout.readline())
-        # Kill it at an arbitrary point.
-        writer.send_signal(signal.SIGKILL)
-        rest = writer.stdout.read().split()
-        writer.wait()
+        with spawn(command, cwd=Path(__file__).parents[2], text=True) as writer:
+            for _ in range(acknowledgements):
+                acknowledged = int(writer.stdout.readline())
+            writer.kill()  # At an arbitrary point.
+            rest = writer.stdout.read().split()
         acknowledged = int(rest[-1]) if rest else acknowledged
         records = read_records(path)
         assert len(records) >= acknowledged

@@ -6,6 +6,7 @@ import dataclasses
 import json
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,7 @@ from dsdproto.registry import CommitProfile, Role
 from reference_nodes.node import open_node
 from reference_nodes.text.generation import generate
 from tests.support.live_nodes import TARGET, LiveCluster, contract, drafter, target_only
-from tests.support.processes import DSDP
+from tests.support.processes import DSDP, spawn
 from tests.support.releases import unpack
 
 ROOT = Path(__file__).parents[2]
@@ -41,11 +42,10 @@ def testbed(tmp_path: Path) -> LiveCluster:
 @pytest.fixture
 def dsdp(released: Path, testbed: LiveCluster) -> Iterator[Start]:
     """Start a command of one of the versions, with an identity of its own; whatever still runs at the end is killed."""
-    running: list[subprocess.Popen[str]] = []
 
     def start(version: str, *argv: str) -> subprocess.Popen[str]:
         testbed.identity()
-        process = subprocess.Popen(
+        process = spawn(
             [
                 *DSDP,
                 *argv,
@@ -56,17 +56,13 @@ def dsdp(released: Path, testbed: LiveCluster) -> Iterator[Start]:
             ],
             cwd=released if version == OLD else ROOT,  # first on sys.path
             stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
         )
-        running.append(process)
-        return process
+        return running.enter_context(process)
 
-    yield start
-    for process in running:
-        process.kill()
-        process.communicate()
+    with ExitStack() as running:
+        yield start
 
 
 def wait_for_event(process: subprocess.Popen[str], event: str) -> dict[str, object]:

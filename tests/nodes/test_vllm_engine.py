@@ -10,7 +10,6 @@ import json
 import os
 import signal
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -25,6 +24,7 @@ from dsdplab.bench.vllm_engine import ARGUMENTS, ENVIRONMENT, Engine, dsdp_argum
 from reference_nodes.cli.main import main
 from tests.support.draft_servers import assert_matches_transformers
 from tests.support.ports import free_ports
+from tests.support.processes import spawn
 
 pytestmark = pytest.mark.vllm
 
@@ -173,9 +173,8 @@ def server(arguments: dict[str, Any], folder: Path) -> Iterator[Path]:
         else:
             command += [f"--{flag}", json.dumps(value) if isinstance(value, dict) else str(value)]
     log = folder / "server.log"
-    with log.open("wb") as file:
-        process = subprocess.Popen(command, stdout=file, stderr=file, env=os.environ | ENVIRONMENT)
-    try:
+    env = os.environ | ENVIRONMENT
+    with log.open("wb") as file, spawn(command, graceful=True, stdout=file, stderr=file, env=env) as process:
         end = time.monotonic() + TIMEOUT_S
         while not _healthy(
             http.client.HTTPConnection("127.0.0.1", port, TIMEOUT_S) if port else Unix(folder / "socket")
@@ -183,9 +182,6 @@ def server(arguments: dict[str, Any], folder: Path) -> Iterator[Path]:
             assert process.poll() is None and time.monotonic() < end, log.read_text()[-3000:]
             time.sleep(0.5)
         yield folder / "socket"
-    finally:
-        process.terminate()
-        process.wait(60)
 
 
 def _healthy(connection: http.client.HTTPConnection) -> bool:

@@ -15,7 +15,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 
 from tests.support.ports import free_ports
-from tests.support.processes import read_event
+from tests.support.processes import read_event, spawn
 
 pytestmark = pytest.mark.slow
 
@@ -91,17 +91,14 @@ def check_demo_and_up(user: User) -> None:
     port, _, _, http_port = free_ports(4)
     ports = f"--port {port} --http {http_port}"
     command = f"dsdp up --json --unattended --interface lo --no-mdns {ports}".split()
-    with subprocess.Popen(command, cwd=user.home, env=user.environment, stdout=subprocess.PIPE, text=True) as node:
-        try:
-            assert node.stdout is not None
-            ready = read_event(node, "ready")
-            fetch = build_opener(ProxyHandler({})).open
-            assert b"<title>" in fetch(ready["page"]).read()
-            body = json.dumps({"messages": [{"role": "user", "content": "Say hi"}], "max_tokens": 4}).encode()
-            request = Request(f"{ready['api']}/chat/completions", body, {"Content-Type": "application/json"})
-            assert json.load(fetch(request))["choices"][0]["message"]["content"]
-        finally:
-            node.terminate()
+    with spawn(command, graceful=True, cwd=user.home, env=user.environment, text=True) as node:
+        assert node.stdout is not None
+        ready = read_event(node, "ready")
+        fetch = build_opener(ProxyHandler({})).open
+        assert b"<title>" in fetch(ready["page"]).read()
+        body = json.dumps({"messages": [{"role": "user", "content": "Say hi"}], "max_tokens": 4}).encode()
+        request = Request(f"{ready['api']}/chat/completions", body, {"Content-Type": "application/json"})
+        assert json.load(fetch(request))["choices"][0]["message"]["content"]
     assert (user.home / ".local/share/dsdp/cluster").is_dir() and (user.home / ".local/share/dsdp/models").is_dir()
 
 

@@ -14,7 +14,7 @@ from dsdpmodels.files.models_store import home
 from reference_nodes._drafter_status import REASONS
 from tests.support.ports import free_ports
 from tests.support.printed_commands import BLOCK, ROOT
-from tests.support.processes import DSDP
+from tests.support.processes import DSDP, spawn
 
 TEXT = (ROOT / "conformance" / "TUTORIAL.md").read_text("utf-8")
 PROGRAMS = {"dsdp": DSDP, "python": [sys.executable]}
@@ -52,9 +52,7 @@ def test_its_drafter_gets_drafts_accepted_by_dsdp_up(tmp_path, transport):
     with ExitStack() as stack:
 
         def start(*command):
-            process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, **options))
-            stack.callback(process.terminate)
-            return process.stdout
+            return stack.enter_context(spawn(command, graceful=True, **options)).stdout
 
         port, _, _ = free_ports(3)
         events = {}

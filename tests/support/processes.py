@@ -4,18 +4,25 @@ import json
 import subprocess
 import sys
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 DSDP = [sys.executable, "-m", "reference_nodes.cli.main"]
 
 
 @contextmanager
-def spawn(command, **options):
-    """Yield a process with a pipe from its stdout, and kill it at the end. ``options`` are those of `Popen`."""
+def spawn(command, *, graceful=False, **options):
+    """Yield a process with a pipe from its stdout, and kill it at the end. ``options`` are those of `Popen`.
+
+    ``graceful`` first gives it a minute after SIGTERM, to stop its own children.
+    """
     with subprocess.Popen(command, **{"stdout": subprocess.PIPE, **options}) as process:
         try:
             yield process
         finally:
+            if graceful:
+                process.terminate()
+                with suppress(subprocess.TimeoutExpired):
+                    process.wait(60)
             process.kill()
 
 

@@ -11,6 +11,7 @@ import signal
 import socket
 import subprocess
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -22,7 +23,7 @@ from reference_nodes.cli.network import loopback_fault
 from reference_nodes.cli.processes import ChildFailed
 from reference_nodes.text.generation import generate
 from tests.support.live_nodes import TARGET, contract, drafter, target_only
-from tests.support.processes import DSDP
+from tests.support.processes import DSDP, spawn
 
 TIMEOUT_S = 240.0
 LOOPBACK_OPTIONS = ("--host", "127.0.0.1", "--no-mdns", "--json", "--until-eof")
@@ -38,27 +39,20 @@ def quiet(text: str) -> None:
 def dsdp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """Start a command as a process; whatever still runs at the end is killed."""
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
-    running: list[subprocess.Popen[str]] = []
 
     def start(*argv: str) -> subprocess.Popen[str]:
-        process = subprocess.Popen(
+        process = spawn(
             [*DSDP, *argv],
             stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
             # A shell that runs the tests in the background lets its children ignore Ctrl-C.
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
         )
-        running.append(process)
-        return process
+        return running.enter_context(process)
 
-    yield start
-    for process in running:
-        process.kill()
-        for stream in (process.stdin, process.stdout, process.stderr):
-            stream.close()
-        process.wait()
+    with ExitStack() as running:
+        yield start
 
 
 async def with_timeout(scenario: Callable[[], Awaitable[None]]) -> None:

@@ -7,7 +7,6 @@ import logging
 import os
 import random
 import re
-import subprocess
 import sys
 import unicodedata
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ from reference_nodes.cli.output import WholeAnswer, say
 from reference_nodes.text._session_stats import Stall
 from reference_nodes.text._wait_status import WaitingLine
 from tests.nodes.cli.chat_commands import ROWS, open_terminal
+from tests.support.processes import spawn
 
 WORDS = ("a", " sky", " is", " blue.", "\n", "\n\n", " naïve", "\t", "空", "e\u0301", " " + "long" * 9, "")
 
@@ -203,7 +203,7 @@ def test_screen_on_a_real_terminal() -> None:
     """Here stdout and stderr are buffered separately."""
     ours, theirs = open_terminal(12)
     output = b""
-    with subprocess.Popen([sys.executable, "-c", PROGRAM], stdout=theirs, stderr=theirs, cwd=Path(__file__).parents[3]):
+    with spawn([sys.executable, "-c", PROGRAM], stdout=theirs, stderr=theirs, cwd=Path(__file__).parents[3]):
         os.close(theirs)
         with suppress(OSError):  # how Linux reports that the other end is closed
             while more := os.read(ours, 4096):

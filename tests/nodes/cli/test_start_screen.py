@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from tests.support.ports import free_ports
-from tests.support.processes import DSDP
+from tests.support.processes import DSDP, spawn
 from tests.support.tiny_hf import write_folder
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs a pseudo-terminal")]
@@ -29,9 +29,8 @@ def test_the_start_screen_fits_and_its_commands_work(tmp_path):
         return subprocess.run([*dsdp, *words], env=env, capture_output=True, text=True, check=True).stdout
 
     reader, terminal = os.openpty()
-    node = subprocess.Popen([*dsdp, "up", *options], env=env, stdout=terminal, stderr=subprocess.DEVNULL)
-    os.close(terminal)
-    try:
+    with spawn([*dsdp, "up", *options], env=env, stdout=terminal, stderr=subprocess.DEVNULL) as node:
+        os.close(terminal)
         with open(reader, encoding="utf-8") as output:
             lines = []
             while not lines or not lines[-1].startswith("Press Ctrl-C"):
@@ -46,6 +45,3 @@ def test_the_start_screen_fits_and_its_commands_work(tmp_path):
             assert re.search(r"(?m)^tiny .* verifier ", run("ps", "--no-mdns"))
             run("stop", "tiny", "--no-mdns")
             assert node.wait() == 0
-    finally:
-        node.kill()
-        node.wait()
