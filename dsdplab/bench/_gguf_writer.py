@@ -1,4 +1,4 @@
-"""The one writer of generated GGUF files, for benchmarks and tests."""
+"""The one writer of generated GGUF and mmproj files, for benchmarks and tests."""
 
 from __future__ import annotations
 
@@ -7,6 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+
+from dsdpmodels.files._encoder_names import VISION_TENSOR
+from dsdpmodels.files.hf_weights import weight_files
+from dsdpmodels.files.safetensors_files import from_bf16, read_json, read_safetensors
 
 
 def prefixed(architecture: str, keys: Mapping[str, Any]) -> dict[str, Any]:
@@ -55,3 +59,47 @@ def write_file(
     writer.write_tensors_to_file()
     writer.close()
     return path
+
+
+def export_projector(folder: Path, path: Path, longest_edge: int = 2048) -> None:
+    """Write a SmolVLM folder's encoder in F16. Pictures are scaled to `longest_edge` pixels, and then tiled."""
+    config = read_json(folder / "config.json")
+    tower = config["vision_config"]
+    tensors = {
+        name: from_bf16(bits)
+        for file in weight_files(folder)
+        for name, bits in read_safetensors(file).items()
+        if VISION_TENSOR.match(name)
+    }
+    sizes = {"projector.scale_factor": config["scale_factor"], "projection_dim": config["text_config"]["hidden_size"]}
+    write_projector(path, "idefics3", tower, tensors, sizes | {"preproc_image_size": longest_edge})
+
+
+def write_projector(
+    path: Path, kind: str, tower: Mapping[str, Any], tensors: Mapping[str, np.ndarray], sizes: Mapping[str, int]
+) -> None:
+    """Write an mmproj file. `tower`: the vision configuration. `tensors`: float32, by Hugging Face or GGUF name."""
+    import gguf
+
+    layers = tower.get("num_hidden_layers", 12)
+    vision = {
+        "block_count": layers,
+        "image_size": tower["image_size"],
+        "patch_size": tower["patch_size"],
+        "embedding_length": tower.get("hidden_size", 1152),
+        "feed_forward_length": tower.get("intermediate_size", 3072),
+        "attention.head_count": tower.get("num_attention_heads", 16),
+        "attention.layer_norm_epsilon": 1e-6,
+        "image_mean": [tower.get("image_mean", 0.5)] * 3,
+        "image_std": [tower.get("image_std", 0.5)] * 3,
+        **sizes,
+    }
+    keys = {f"vision.{key}": value for key, value in vision.items()}
+    keys |= {"projector_type": kind, "has_vision_encoder": True, "use_gelu": True}
+    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH.MMPROJ, layers)
+    converted = {}
+    for name, tensor in tensors.items():
+        name = names.get_name(name, (".weight", ".bias")) or name
+        half = tensor.ndim == 2 and "embd" not in name
+        converted[name] = np.ascontiguousarray(tensor, np.float16 if half else np.float32)
+    write_file(path, prefixed("clip", keys), converted)

@@ -13,7 +13,7 @@ from typing import Any
 import trio
 
 from dsdplab.bench import _mix, llamacpp
-from dsdplab.bench._random_qwen import Widths, write_qwen
+from dsdplab.bench._random_families import Widths, write_qwen
 from dsdplab.bench._temporary_home import temporary_home
 from dsdplab.bench.cluster import contracts, shortened, stream
 from dsdplab.bench.cluster import open_bench as open_cluster

@@ -16,11 +16,12 @@ from typing import Any
 
 import trio
 
+from dsdplab.bench._gguf_writer import export_projector
 from dsdplab.bench._machine_load import LoadMeter
+from dsdplab.bench._pictures import draw_picture
 from dsdplab.bench._servers import SETTLE_S, Runner, Server
 from dsdplab.bench._temporary_home import temporary_home
 from dsdplab.bench._up_cluster import DSDP, _free_ports, cores, start_machine
-from dsdplab.bench._vision_files import draw_picture, export_projector
 from dsdpmodels._vision._config import processor_settings
 from dsdpmodels.files._encoder_names import PROCESSOR_FILES
 from dsdpmodels.files._gguf.export import write_gguf

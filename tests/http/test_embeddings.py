@@ -23,14 +23,15 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.node import open_node
 from reference_nodes.status import status_document
 from reference_nodes.text._on_demand import unload
-from tests.support.embedding_models import CONTEXT, WIDTH, WORDS, write_bert_gguf, write_modules
+from tests.support.embedding_models import write_modules
 from tests.support.http_node import JSON, http_server
 from tests.support.live_nodes import LiveCluster, in_trio
+from tests.support.tiny_gguf import BERT_CONTEXT, BERT_WIDTH, BERT_WORDS, write_bert_gguf
 from tests.support.tiny_hf import write_folder
 
 pytest.importorskip("xllamacpp")
 
-OVERLONG = " ".join(WORDS)
+OVERLONG = " ".join(BERT_WORDS)
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +80,7 @@ def test_endpoints_agree(client):
 
 
 def test_truncation_keeps_the_final_special_token(client):
-    np.testing.assert_array_equal(embed(client, OVERLONG), embed(client, " ".join(WORDS[: CONTEXT - 2])))
+    np.testing.assert_array_equal(embed(client, OVERLONG), embed(client, " ".join(BERT_WORDS[: BERT_CONTEXT - 2])))
     assert "28 tokens" in post(client, "/api/embed", 400, input=OVERLONG, truncate=False)["error"]
 
 
@@ -92,7 +93,7 @@ def test_truncation_keeps_the_final_special_token(client):
         ({"input": [[1, 2]]}, 400, "input", "unsupported_value"),
         ({"input": ["a", None]}, 400, "input[1]", "invalid_type"),
         ({"input": ["a"] * (MAX_TEXTS + 1)}, 400, "input", "too_large"),
-        ({"dimensions": WIDTH + 1}, 400, "dimensions", "invalid_value"),
+        ({"dimensions": BERT_WIDTH + 1}, 400, "dimensions", "invalid_value"),
         ({"model": "none"}, 404, "model", "model_not_found"),
     ],
 )
@@ -134,8 +135,9 @@ def test_keep_alive_and_ollama_stop(client):
 def test_loaded_model_is_described_and_protected(client, capsys):
     embed(client, "a", model="BERT")
     info = post(client, "/api/show")["model_info"]
-    assert (info["dsdp.embedding_length"], info["dsdp.context_length"]) == (WIDTH, CONTEXT)
-    assert {each["name"]: each["context_length"] for each in client.get("/api/ps").json()["models"]}["bert"] == CONTEXT
+    assert (info["dsdp.embedding_length"], info["dsdp.context_length"]) == (BERT_WIDTH, BERT_CONTEXT)
+    contexts = {each["name"]: each["context_length"] for each in client.get("/api/ps").json()["models"]}
+    assert contexts["bert"] == BERT_CONTEXT
     assert main(["rm", "Bert"]) == 1
     assert "is using Bert" in capsys.readouterr().err
 
@@ -149,7 +151,7 @@ async def test_ps_shows_the_model_until_a_peer_unloads_it(client, tmp_path):
         async with httpx.AsyncClient(base_url=server.address, timeout=120, trust_env=False) as http:
             await http.post("/api/embed", json={"model": "brief"})
         (row,) = loaded_models([status_document(node)])
-        assert (row.model, row.role, row.max_context) == ("brief", "embedding", CONTEXT)
+        assert (row.model, row.role, row.max_context) == ("brief", "embedding", BERT_CONTEXT)
         async with open_node(testbed.config(Role.CLIENT, peers=[node.address])) as peer:
             await peer.leader_link(None, 60)
             while not await unload(peer, "brief"):

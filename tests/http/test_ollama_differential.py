@@ -17,10 +17,10 @@ import pytest
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.llamacpp.exported import export_for_other_programs
 from reference_nodes.cli.main import main
-from tests.support.embedding_models import write_bert_gguf
 from tests.support.http_node import http_server
 from tests.support.manual import section
-from tests.support.processes import discard_output
+from tests.support.processes import discard_output, spawn
+from tests.support.tiny_gguf import write_bert_gguf
 
 pytestmark = [pytest.mark.programs, pytest.mark.model]
 
@@ -193,17 +193,14 @@ def ollama_server(home, modelfiles):
         pytest.skip("not installed: ollama")
     env = {"PATH": os.environ["PATH"], "HOME": str(home), "OLLAMA_HOST": "127.0.0.1:0", "OLLAMA_NO_CLOUD": "1"}
     command = ["ollama", "serve"]
-    with subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as server:
-        try:
-            matches = (re.search(rb"Listening on (127\.0\.0\.1:\d+)", line) for line in server.stderr)
-            env["OLLAMA_HOST"] = next(filter(None, matches))[1].decode()
-            discard_output(server.stderr)
-            for name, text in modelfiles.items():
-                (home / "Modelfile").write_text(f"{text}\nPARAMETER num_thread 1\n")
-                subprocess.run(["ollama", "create", name], env=env, cwd=home, check=True)
-            yield f"http://{env['OLLAMA_HOST']}"
-        finally:
-            server.terminate()
+    with spawn(command, graceful=True, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as server:
+        matches = (re.search(rb"Listening on (127\.0\.0\.1:\d+)", line) for line in server.stderr)
+        env["OLLAMA_HOST"] = next(filter(None, matches))[1].decode()
+        discard_output(server.stderr)
+        for name, text in modelfiles.items():
+            (home / "Modelfile").write_text(f"{text}\nPARAMETER num_thread 1\n")
+            subprocess.run(["ollama", "create", name], env=env, cwd=home, check=True)
+        yield f"http://{env['OLLAMA_HOST']}"
 
 
 @pytest.fixture(scope="module")

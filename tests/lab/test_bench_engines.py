@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dsdplab.bench import _engine_adapters, _head, _random_qwen, engines, random_llama
+from dsdplab.bench import _engine_adapters, _head, _random_families, engines, random_llama
 from dsdplab.bench._engine_adapters import (
     BUILTIN_4BIT,
     BUILTIN_16BIT,
@@ -114,7 +114,7 @@ def test_both_engines_run_each_family_at_real_widths(monkeypatch, tmp_path, name
 def test_synthetic_head_has_75_percent_acceptance(monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
     """Also runs `dsdp bench head`. A round yields 1.75 tokens with one draft, and up to 4 with more."""
     for name, layers in (("TARGET_WIDTHS", 48), ("DRAFTER_WIDTHS", 4)):
-        monkeypatch.setattr(_head, name, _random_qwen.Widths(layers, 256, 2, 1, 1, 2, 2048, 2048))
+        monkeypatch.setattr(_head, name, _random_families.Widths(layers, 256, 2, 1, 1, 2, 2048, 2048))
     assert main(["bench", "head", "--rounds", "2", "--threads", "1", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     assert (

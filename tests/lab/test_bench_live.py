@@ -11,7 +11,7 @@ from dsdplab.bench import _live, _machine_load, _prefill_live
 from dsdplab.bench._emulated_hosts import can_emulate
 from dsdplab.bench._live import Setup, decode_rate, summarize
 from dsdplab.bench._machine_load import LoadMeter, load_text
-from dsdplab.bench._random_qwen import Widths, write_qwen
+from dsdplab.bench._random_families import Widths, write_qwen
 from dsdplab.bench._scaling import scaling_text
 from dsdplab.bench._scaling_conditions import conditions_text, speedup_of
 from dsdplab.bench._up_cluster import DSDP, cores, open_up_cluster

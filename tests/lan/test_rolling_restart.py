@@ -15,7 +15,7 @@ import ollama
 import openai
 import pytest
 
-from dsdplab.bench._vision_files import draw_picture
+from dsdplab.bench._pictures import draw_picture
 from tests.lan.programs import needs
 from tests.lan.terminals import Terminal
 from tests.support import tiny_hf

@@ -1,4 +1,4 @@
-"""Tiny random GGUF files of popular architectures, with the keys and shapes of llama.cpp's converter.
+"""Tiny GGUF layouts of popular architectures, with the keys and shapes of llama.cpp's converter.
 
 The built-in engine's families are derived from published headers. For the others, tensors are specified as
 "name:shape", with the row length last. A name that ends with a dot denotes a weight.
@@ -13,9 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from dsdplab.bench._gguf_writer import write_file
 from dsdplab.bench._published import Header
-from tests.support.tiny_gguf import byte_letters
+from tests.support.tiny_gguf import byte_letters, write_contents
 
 VOCAB_SIZE = 512
 
@@ -230,24 +229,6 @@ def contents_of(layout: Layout) -> tuple[dict[str, Any], dict[str, np.ndarray]]:
     if layout.family == "gemma4":  # It does not scale scores, so random weights would magnify rounding errors.
         tensors |= {name: value / 8 for name, value in tensors.items() if "q_norm" in name}
     return {"general.architecture": layout.family} | keys, tensors
-
-
-def write_contents(path: Path, keys: Mapping[str, Any], tensors: Mapping[str, np.ndarray], kind: str = "F32") -> Path:
-    """Write what `contents_of` returns, with matrices of the type `kind`. Keys that are None are left out."""
-    from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
-
-    block = max(32, GGML_QUANT_SIZES[GGMLQuantizationType[kind]][0])
-    matrices = [name for name, value in tensors.items() if value.ndim > 1 and value.shape[-1] % block == 0]
-    types = {name: kind for name in matrices if not any(word in name for word in ("bias", "gate_inp", "norm"))}
-    return write_file(path, keys, tensors, types)
-
-
-def dequantized(path: Path, keys: Mapping[str, Any]) -> Path:
-    """Copy a file in float32, as a reference: llama.cpp rounds the inputs of quantized matrices to 8 bits."""
-    from gguf import GGUFReader, dequantize
-
-    tensors = {each.name: dequantize(each.data, each.tensor_type) for each in GGUFReader(path).tensors}
-    return write_file(path.with_suffix(".f32.gguf"), keys, tensors)
 
 
 def _random_tensor(rng: np.random.Generator, tensor: str, shape: list[int]) -> np.ndarray:

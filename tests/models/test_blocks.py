@@ -25,9 +25,10 @@ from dsdpmodels.loading import load_draft, load_target
 from dsdpmodels.own import _loader
 from tests.models import popular_folders
 from tests.models.pipelines import split_target
-from tests.models.popular_gguf import LAYOUTS, contents_of, dequantized, popular_gguf
+from tests.models.popular_gguf import LAYOUTS, contents_of, popular_gguf
 from tests.models.random_scenarios import prefill_in_chunks, run_scenario
 from tests.models.stacks import DENSE, FAMILIES, MIXTURE, TEXT, Tiny, logits_of, relative_error, target_of
+from tests.support.tiny_gguf import dequantized
 
 TinyFactory = Callable[..., Tiny]
 SLOW = pytest.mark.slow

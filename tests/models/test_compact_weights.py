@@ -21,9 +21,10 @@ from dsdpmodels.own.kernels import compile_product
 from dsdpmodels.own.packing import compact_packing
 from reference_nodes.receipts._compute import compute_for
 from tests.models.block_families import FILES
-from tests.models.popular_gguf import LAYOUTS, contents_of, popular_gguf, write_contents
+from tests.models.popular_gguf import LAYOUTS, contents_of, popular_gguf
 from tests.models.products import run_gemm
 from tests.models.stacks import logits_of, relative_error, target_of
+from tests.support.tiny_gguf import write_contents
 
 
 def random_blocks(kind, rows):

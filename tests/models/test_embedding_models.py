@@ -19,8 +19,9 @@ from dsdpmodels.files._embedding import EmbeddingOnly
 from dsdpmodels.files.models_store import locate
 from reference_nodes.cli.main import main
 from tests.support import tiny_gguf
-from tests.support.embedding_models import CONTEXT, write_bert_gguf, write_modules
+from tests.support.embedding_models import write_modules
 from tests.support.hub_server import allow_only, serve_hub
+from tests.support.tiny_gguf import BERT_CONTEXT, write_bert_gguf
 from tests.support.tiny_hf import write_folder
 
 
@@ -58,11 +59,11 @@ def test_pooling_ignores_padding(pooling, reduce, tmp_path):
     folder = write_modules(write_folder(tmp_path / "model"), pooling)
     encoder = load_encoder(folder, ONE_THREAD)
     reference = AutoModel.from_pretrained(folder, dtype=torch.float32)
-    texts = ["a b", "a long text " * CONTEXT, "c d e"]
+    texts = ["a b", "a long text " * BERT_CONTEXT, "c d e"]
     result = encode(encoder, texts, truncate=True)
     assert result.normalize is False
     for text, vector in zip(texts, result.vectors, strict=True):
-        tokens = encoder.tokenize(text, truncate=False)[:CONTEXT]
+        tokens = encoder.tokenize(text, truncate=False)[:BERT_CONTEXT]
         rows = reference(torch.tensor([tokens])).last_hidden_state[0].detach().numpy()
         np.testing.assert_allclose(vector, reduce(rows), atol=1e-4)
 
@@ -98,7 +99,7 @@ def update(path, settings):
 def test_unsupported_setting_is_refused_by_name(file, name, value, tmp_path):
     folder = write_modules(write_folder(tmp_path / "model"), {}, "Dense", "Normalize")
     update(folder / "2_Dense/config.json", {"in_features": 8, "out_features": 4})
-    assert EmbeddingModel.at("model", folder).limits[:2] == (4, CONTEXT)
+    assert EmbeddingModel.at("model", folder).limits[:2] == (4, BERT_CONTEXT)
     update(folder / file, {name: value})
     with pytest.raises(UnsupportedModel, match=name):
         EmbeddingModel.at("model", folder).check_engine()
@@ -135,7 +136,7 @@ def test_huge_text_is_cut_before_tokenizing(side, tmp_path, monkeypatch):
         return tokenize(text, truncate)
 
     monkeypatch.setattr(encoder, "tokenize", bounded)
-    short, huge = (f"first {'é ' * count}last" for count in (CONTEXT, MAX_TEXT_BYTES))
+    short, huge = (f"first {'é ' * count}last" for count in (BERT_CONTEXT, MAX_TEXT_BYTES))
     np.testing.assert_allclose(*encode(encoder, [short, huge], True).vectors, atol=1e-6)
     with pytest.raises(InputError):
         encode(encoder, [huge], False)

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from PIL import ExifTags, Image, ImageOps
 
-from dsdplab.bench._vision_files import draw_picture
+from dsdplab.bench._pictures import draw_picture
 from dsdpmodels._vision import MAX_FILE_BYTES, ImageEncoder, ImageError, _encoder
 from dsdpmodels._vision._config import BICUBIC, QWEN, Geometry
 from dsdpmodels._vision._decode import READABLE, decode

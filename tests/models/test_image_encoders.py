@@ -17,7 +17,8 @@ import transformers
 from PIL import Image
 from safetensors.torch import load_file, save_file
 
-from dsdplab.bench._vision_files import draw_picture, export_projector
+from dsdplab.bench._gguf_writer import export_projector
+from dsdplab.bench._pictures import draw_picture
 from dsdpmodels._vision import ImageEncoder, ImageError, _worker, open_encoder
 from dsdpmodels._vision._config import BICUBIC, QWEN, Geometry, family_of, folder_geometry, projector_geometry
 from dsdpmodels._vision._files import EncoderFiles, find_encoder

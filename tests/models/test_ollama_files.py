@@ -18,8 +18,9 @@ from dsdpmodels.files.tokens import Text
 from dsdpmodels.own._loader import open_model
 from reference_nodes.text.vocabulary import dialect_in
 from tests.models.block_families import FILES
-from tests.models.popular_gguf import LAYOUTS, contents_of, write_contents
+from tests.models.popular_gguf import LAYOUTS, contents_of
 from tests.models.stacks import target_of
+from tests.support.tiny_gguf import write_contents
 
 ALL_LAYOUTS = LAYOUTS | FILES
 VISION = {"vision.block_count": 16, "vision.attention.head_count": 8}

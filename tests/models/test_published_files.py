@@ -24,8 +24,9 @@ from dsdpmodels.files.hf_files import parse_config
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.own._loader import _by_layer
 from dsdpmodels.own._stage_memory import size_of
-from tests.models.popular_gguf import contents_of, dequantized, derived
+from tests.models.popular_gguf import contents_of, derived
 from tests.models.stacks import TEXT, logits_of, relative_error, target_of
+from tests.support.tiny_gguf import dequantized
 
 GGUF = read_entries("gguf.jsonl")
 FOLDERS = read_entries("folders.jsonl")

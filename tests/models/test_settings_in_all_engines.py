@@ -17,8 +17,9 @@ from dsdpmodels.llamacpp._support import ARCHITECTURE_KEYS
 from dsdpmodels.llamacpp.library import load_library, pop_errors
 from dsdpmodels.loading import load_target
 from tests.models.block_families import FILES, LONGROPE, TEXT
-from tests.models.popular_gguf import contents_of, derived, write_contents
+from tests.models.popular_gguf import contents_of, derived
 from tests.models.stacks import logits_of, relative_error, target_of
+from tests.support.tiny_gguf import write_contents
 
 LONG_FACTORS = np.minimum(1.25 ** np.arange(24), 32).astype(np.float32)
 

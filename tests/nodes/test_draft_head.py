@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dsdplab.bench._random_qwen import Widths, write_qwen
+from dsdplab.bench._random_families import Widths, write_qwen
 from dsdpmodels.compute import Compute
 from dsdproto.registry import Role
 from dsdproto.sampling import SamplingParameters

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from dsdplab.bench._vision_files import draw_picture
+from dsdplab.bench._pictures import draw_picture
 from dsdpmodels._vision import open_encoder
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._hub.cache import HubName, is_whole

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import string
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from dsdplab.bench._gguf_writer import write_file
+from dsdplab.bench._gguf_writer import prefixed, write_file
+from dsdplab.bench._published import Header
 
 HIDDEN, HEADS, KV_HEADS, HEAD, INNER = 128, 2, 1, 64, 256
+LLAMA_KEYS = {
+    "context_length": 4096, "embedding_length": HIDDEN, "block_count": 1, "feed_forward_length": INNER,
+    "attention.head_count": HEADS, "attention.head_count_kv": KV_HEADS, "attention.layer_norm_rms_epsilon": 1e-5,
+    "rope.freq_base": 500000.0, "rope.dimension_count": HEAD,
+}  # fmt: skip
+(LLAMA_LAYER,) = Header.published("ollama:mistral:7b").select([0]).resize(LLAMA_KEYS, 0).layers
 
 
 def byte_letters() -> list[str]:
@@ -36,11 +44,8 @@ def llama_tensors(seed: int = 0, layers: int = 1, rows: int = len(TOKENS)) -> di
     """Return float32 tensors that are exact in bfloat16, keyed by llama.cpp's names."""
     rng = np.random.default_rng(seed)
     found = {"token_embd.weight": bfloat(rng, rows, HIDDEN), "output_norm.weight": np.ones(HIDDEN, np.float32)}
-    shapes = {
-        "attn_q": (HEADS * HEAD, HIDDEN), "attn_k": (KV_HEADS * HEAD, HIDDEN), "attn_v": (KV_HEADS * HEAD, HIDDEN),
-        "attn_output": (HIDDEN, HEADS * HEAD), "ffn_gate": (INNER, HIDDEN), "ffn_up": (INNER, HIDDEN),
-        "ffn_down": (HIDDEN, INNER),
-    }  # fmt: skip
+    matrices = ("attn_q", "attn_k", "attn_v", "attn_output", "ffn_gate", "ffn_up", "ffn_down")
+    shapes = {name: LLAMA_LAYER[f"{name}.weight"] for name in matrices}  # Stored samples depend on this order.
     for layer in range(layers):
         found |= {f"blk.{layer}.{name}.weight": bfloat(rng, *shape) for name, shape in shapes.items()}
         found |= {f"blk.{layer}.{name}.weight": np.ones(HIDDEN, np.float32) for name in ("attn_norm", "ffn_norm")}
@@ -61,11 +66,7 @@ def family_tensors(family: str, seed: int = 0, layers: int = 1) -> dict[str, np.
 
 def llama_fields(family: str = "llama", layers: int = 1, rows: int = len(TOKENS)) -> dict[str, Any]:
     """Keys that each file of this shape has."""
-    sizes = {
-        "context_length": 4096, "embedding_length": HIDDEN, "block_count": layers, "feed_forward_length": INNER,
-        "attention.head_count": HEADS, "attention.head_count_kv": KV_HEADS, "attention.layer_norm_rms_epsilon": 1e-5,
-        "rope.freq_base": 500000.0, "rope.dimension_count": HEAD, "vocab_size": rows,
-    }  # fmt: skip
+    sizes = LLAMA_KEYS | {"block_count": layers, "vocab_size": rows}
     return {f"{family}.{name}": value for name, value in sizes.items()}
 
 
@@ -96,3 +97,53 @@ def write_gguf(
     tensors = {**llama_tensors(seed, layers), **(tensors or {})}
     kept = {name: tensor for name, tensor in tensors.items() if name not in without}
     return write_file(path, keys, kept, {name: kind.name for name, kind in (raw or {}).items()})
+
+
+def write_contents(path: Path, keys: Mapping[str, Any], tensors: Mapping[str, np.ndarray], kind: str = "F32") -> Path:
+    """Write float32 tensors, with matrices of the type `kind`. Keys that are None are left out."""
+    from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
+
+    block = max(32, GGML_QUANT_SIZES[GGMLQuantizationType[kind]][0])
+    matrices = [name for name, value in tensors.items() if value.ndim > 1 and value.shape[-1] % block == 0]
+    types = {name: kind for name in matrices if not any(word in name for word in ("bias", "gate_inp", "norm"))}
+    return write_file(path, keys, tensors, types)
+
+
+def dequantized(path: Path, keys: Mapping[str, Any]) -> Path:
+    """Copy a file in float32, as a reference: llama.cpp rounds the inputs of quantized matrices to 8 bits."""
+    from gguf import GGUFReader, dequantize
+
+    tensors = {each.name: dequantize(each.data, each.tensor_type) for each in GGUFReader(path).tensors}
+    return write_file(path.with_suffix(".f32.gguf"), keys, tensors)
+
+
+BERT_WIDTH = 32
+BERT_CONTEXT = 16
+BERT_WORDS = list(string.ascii_lowercase)
+MEAN_POOLING = 1
+
+
+def write_bert_gguf(path, seed=0, pooling=MEAN_POOLING):
+    """Write a one-layer BERT in which each letter is a word."""
+    rng = np.random.default_rng(seed)
+    width = BERT_WIDTH
+    special = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]"]
+    tokens = [*special, *(f"▁{word}" for word in BERT_WORDS)]
+    settings = {
+        "block_count": 1, "context_length": BERT_CONTEXT, "embedding_length": width, "feed_forward_length": width,
+        "attention.head_count": 1, "attention.layer_norm_epsilon": 1e-12, "attention.causal": False,
+        "pooling_type": int(pooling),
+    }  # fmt: skip
+    tokenizer = {"model": "bert", "tokens": tokens, "token_type": [3] * len(special) + [1] * len(BERT_WORDS)}
+    tokenizer["token_type_count"] = 2
+    for number, name in enumerate(("padding", "unknown", "bos", "seperator", "mask")):  # As GGUF spells them.
+        tokenizer[f"{name}_token_id"] = number
+    keys = prefixed("bert", settings) | {f"tokenizer.ggml.{key}": value for key, value in tokenizer.items()}
+    tables = {"token_embd": len(tokens), "token_types": 2, "position_embd": BERT_CONTEXT}
+    shapes = {f"{name}.weight": (rows, width) for name, rows in tables.items()}
+    for name in ("attn_q", "attn_k", "attn_v", "attn_output", "ffn_up", "ffn_down"):
+        shapes |= {f"blk.0.{name}.weight": (width, width), f"blk.0.{name}.bias": width}
+    tensors = {name: rng.normal(0, 0.2, shape).astype(np.float32) for name, shape in shapes.items()}
+    for name in ("token_embd_norm", "blk.0.attn_output_norm", "blk.0.layer_output_norm"):
+        tensors |= {f"{name}.weight": np.ones(width, np.float32), f"{name}.bias": np.zeros(width, np.float32)}
+    return write_file(path, keys, tensors)

@@ -32,10 +32,9 @@ from reference_nodes.text._on_demand import full_name, loadable
 from reference_nodes.text.errors import RequestError
 from reference_nodes.trust import create_identity
 from tests.http.plain_requests import ask
-from tests.support.embedding_models import write_bert_gguf
 from tests.support.http_node import ControllerStub
 from tests.support.live_nodes import LiveCluster, in_trio
-from tests.support.tiny_gguf import write_gguf
+from tests.support.tiny_gguf import write_bert_gguf, write_gguf
 from tests.support.tiny_hf import write_folder
 
 # Ways to name a model: a hub repository, a built-in alias, a GGUF file on the hub, a local folder or a local GGUF file.
