@@ -77,11 +77,11 @@ def test_library_drafts_as_well_as_a_node(language, tmp_path, monkeypatch):
             run = dsdp("run", "Why is the sky blue?", "-n48", f"-t{TEMPERATURE}", "--seed=1")
             return json.loads(run.wait_for_output(r"\{.*\}"))
 
-        def has_accepted_drafts():
+        def has_drafts():
             response = ask()
             print(f"live: {response['accepted']} of {response['drafted']} drafts accepted")
             assert response["text"] == expected
-            return response["accepted"] > 0
+            return response["drafted"] > 0
 
         with two.entered():
             server = stack.enter_context(open_llama_server(locate("smollm2"), 1, 2048, threads=1))
@@ -94,7 +94,7 @@ def test_library_drafts_as_well_as_a_node(language, tmp_path, monkeypatch):
             node = dsdp(*up) if restart else node
             node.wait_for_output('"ready"')
             node.wait_for_output('"linked".*drafter')
-            block_until(has_accepted_drafts)  # On a busy machine, all drafts of one response can be late.
+            block_until(has_drafts)  # On a busy machine they can all be late, and the leader then pauses the drafter.
             node.interrupt()
 
         # A live session's counts depend on timing, so a sidecar takes the node's place and replays the responses.

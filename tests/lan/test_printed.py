@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import shutil
 from pathlib import Path
 
@@ -126,9 +127,9 @@ def run_line(machines: Machines, line: str, environment: dict[str, str]) -> None
             machines.shell("two", part, environment).wait_for_exit()
             continue
         if words[1] == "drain":
-            fork(
-                machines, ["serve", "--roles", "voter", "--peer", "10.77.0.1:7171", *words[2:]], environment
-            ).wait_for_output(READY_MESSAGES["serve"])
+            selection = re.sub(r"--timeout \d+", "", shlex.join(words[2:]))  # The other options select the node.
+            serve = shlex.split(f"serve --roles voter --peer 10.77.0.1:7171 {selection}")
+            fork(machines, serve, environment).wait_for_output(READY_MESSAGES["serve"])
         terminal = fork(machines, words[1:], environment)
         if words[1] in READY_MESSAGES and "--fleet" not in words:
             terminal.wait_for_output(READY_MESSAGES[words[1]])

@@ -76,8 +76,8 @@ def query_adapter(requests: list[dict[str, Any]]) -> list[Answer]:
 
 
 def applies(case: Case) -> bool:
-    """TLS is handled by the bridge here and by the browser in a tab. A guest has no placement or prefix cache."""
-    excluded = case.clauses[0].startswith(("T-", "RC-", "PL-", "RT-"))
+    """TLS is handled by the bridge here and by the browser in a tab. A guest has no placement, cache or images."""
+    excluded = case.clauses[0].startswith(("T-", "RC-", "PL-", "RT-")) or case.id == "drafter/images"
     return not excluded and case.id.partition("/")[2] not in CERTIFICATE_CASES + DUPLICATE_LINK_CASES + HISTORY_CASES
 
 

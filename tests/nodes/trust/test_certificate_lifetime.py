@@ -18,28 +18,33 @@ LIBRARIES = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
 @pytest.mark.slow
 @pytest.mark.skipif(not LIBRARIES, reason="needs libfaketime")
 def test_commands_work_after_two_years_of_http_only_use(machine, tmp_path, monkeypatch):
-    def set_day(day):
+    def set_day(clock, day):
         (tmp_path / "next").write_text(f"+{day}d\n")
-        (tmp_path / "next").replace(tmp_path / "clock")
+        (tmp_path / "next").replace(tmp_path / clock)
 
     def serve_on(day, running):
-        set_day(day)
         now = utc_now() + timedelta(day)
         for each in running:
+            # Processes cache their clock. If the issuer's moved last, it would renew with the old date.
+            set_day("issuer-clock" if each is first else "clock", day)
             until(lambda each=each: not any(one.expires_soon(now) for one in local_identities(each.home)))
             assert until(each.answer) == expected
 
     def run(where, *words):
         subprocess.run(**where.command(*words), stdin=subprocess.DEVNULL, timeout=120, check=True)
 
-    set_day(0)
+    set_day("issuer-clock", 0)
+    set_day("clock", 0)
     monkeypatch.setenv("LD_PRELOAD", LIBRARIES[0])
-    monkeypatch.setenv("FAKETIME_TIMESTAMP_FILE", str(tmp_path / "clock"))
+    monkeypatch.setenv("FAKETIME_TIMESTAMP_FILE", str(tmp_path / "issuer-clock"))
     monkeypatch.setenv("FAKETIME_FORCE_MONOTONIC_FIX", "0")
     for name in ("FAKETIME_CACHE_DURATION", "FAKETIME_DONT_FAKE_MONOTONIC", "NO_FAKE_STAT"):
         monkeypatch.setenv(name, "1")
-    machines = [machine("--model", TARGET, "--draft-model", "ngram").start(), machine().start(), machine().start()]
-    first, second, laptop = machines
+    first = machine("--model", TARGET, "--draft-model", "ngram").start()
+    monkeypatch.setenv("FAKETIME_TIMESTAMP_FILE", str(tmp_path / "clock"))
+    second = machine().start()
+    laptop = machine().start()
+    machines = [first, second, laptop]
     expected = until(first.answer)
     serve_on(340, machines)
     run(laptop, "stop")  # It is off when its certificates expire, on day 705.
