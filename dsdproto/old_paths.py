@@ -178,6 +178,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     "dsdproto.roles.leader.workers": {
         "AS_GOOD": "COMPARISON_RATIO",
         "NEWS_EVERY": "PROGRESS_INTERVAL_S",
+        "Seat": "ChannelOwner",
         "UNHEARD": "TIMEOUT_PER_POSITION_S",
         "open_up": "send_opened",
         "resting": "all_paused",
