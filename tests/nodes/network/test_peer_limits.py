@@ -247,4 +247,4 @@ async def test_a_leader_is_no_larger_after_5000_drafters_than_after_500(testbed,
     print(f"{drafted} drafted; bytes of status, metrics and memory: {sizes}")
     assert drafted > 2500
     assert [len(each.drafters) for each in _store.load(identity.directory / _store.FILE).values()] == [MAX_DRAFTERS]
-    assert sizes[1] == pytest.approx(sizes[0], rel=0.1)
+    assert all(after <= 1.1 * before for before, after in zip(*sizes)), sizes
