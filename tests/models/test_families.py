@@ -18,6 +18,7 @@ from dsdpmodels import _model_info
 from dsdpmodels.base import ExpandRequest, ModelError, TreeRequest, UnsupportedModel, state_form
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import _families
+from dsdpmodels.files._families._architecture import IMAGE_FIELDS
 from dsdpmodels.files._families._blocks import Rope
 from dsdpmodels.files.hf_files import function_digest, parse_config, read_config
 from dsdpmodels.files.models_store import locate
@@ -107,12 +108,13 @@ def variants(stack):
         return replace(stack, layers=tuple(tuple(map(change, layer)) for layer in stack.layers))
 
     # Without these, the tensors would have other names or shapes.
-    structural = ("norm", "shares_kv", "kv_layer", "layer", "shared", "interleaved", "values_from_keys")
+    excluded = ("norm", "shares_kv", "kv_layer", "layer", "shared", "interleaved", "values_from_keys")
+    excluded += IMAGE_FIELDS  # These need images, and test_image_rows.py compares them.
     used = {
         (type(block), each.name): each.default
         for block in stack.all_blocks()
         for each in fields(block)
-        if hasattr(type(block), each.name) and getattr(block, each.name) != each.default and each.name not in structural
+        if hasattr(type(block), each.name) and getattr(block, each.name) != each.default and each.name not in excluded
     }
     for (kind, name), default in used.items():
         reset = {name: default} | ({"selection_bias": False} if name == "sigmoid" else {})
