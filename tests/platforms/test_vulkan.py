@@ -85,7 +85,7 @@ def test_software_device_is_benchmarked_once_and_not_used(model: Path) -> None:
 def test_a_joining_machine_times_the_device(model: Path) -> None:
     output: list[str] = []
     found = forward_here(str(model), Compute(device="cuda", threads=1), output.append)
-    assert 0 < found.seconds < np.inf and "100% of it on Vulkan0" in output[-1]
+    assert 0 < found.seconds < np.inf and "100% of the model on Vulkan0" in output[-1]
 
 
 def test_up_warns_that_output_is_not_bit_identical(model: Path) -> None:
