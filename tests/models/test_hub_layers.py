@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import gguf
 import numpy as np
 import pytest
 from huggingface_hub import constants
 
+from dsdplab.bench import _gguf_writer
 from dsdpmodels import _model_info
 from dsdpmodels._download import obtain_layers
 from dsdpmodels.base import ModelError
@@ -153,9 +156,13 @@ def test_whole_files_are_used_where_they_are(hub: Hub) -> None:
 def test_layers_of_a_gguf_file_are_fetched_alone(hub: Hub, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setattr(_gguf_layers, "HEADER_SIZES", (1000, 16_000))
     (hub.folder / "acme" / "some-GGUF").mkdir()
-    path = popular_gguf(hub.folder / "acme" / "some-GGUF", name)
+    kind = "Q4_K"
+    if sys.platform == "win32":  # It has no llama.cpp, which alone writes K-quants.
+        kind = "Q4_0"
+        monkeypatch.setattr(_gguf_writer, "quantize", lambda value, _: gguf.Q4_0.quantize(value))
+    path = popular_gguf(hub.folder / "acme" / "some-GGUF", name, kind)
     tensors, whole = read_gguf(path)[1], locate(str(path))
-    files = obtain_layers("acme/some-GGUF:Q4_K", lambda files: layer_range(1))
+    files = obtain_layers(f"acme/some-GGUF:{kind}", lambda files: layer_range(1))
     own = sum(tensor.data.nbytes for each, tensor in tensors.items() if each.startswith(("blk.1.", "rope_freqs")))
     assert hub.sent[path.name] == 16_000 + own and files.name == f"acme/some-GGUF:{path.name}"
     assert (

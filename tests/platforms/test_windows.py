@@ -53,7 +53,7 @@ FILES = [
     "tests/models/test_hub.py::test_gguf_files_by_quantisation",
     "tests/models/test_hub.py::test_a_client_reads_the_beginning_of_a_gguf_file",
     "tests/models/test_weight_cache.py::test_a_file_is_known_by_more_than_its_size_and_date",
-    "tests/models/test_grammar_workers.py::test_workers_are_reused_and_extra_idle_ones_exit",
+    "tests/models/test_grammar_workers.py::test_grammar_over_its_limit_mid_response_fails_alone",
 ]
 
 
