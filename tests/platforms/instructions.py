@@ -43,6 +43,21 @@ SYSCALLS = {
     "x86_64": ("4889c8 0f05 c3", 1, 60),  # mov rax, rcx; syscall; ret
 }
 """Machine code for a Linux syscall (llvmlite has no ARM assembler here), and the numbers of write and exit."""
+MEMSET = """
+define ptr @memset(ptr %start, i32 %zero, i64 %size) {
+entry:
+    br label %loop
+loop:
+    %offset = phi i64 [0, %entry], [%next, %loop]
+    %at = getelementptr i8, ptr %start, i64 %offset
+    store volatile <32 x i8> zeroinitializer, ptr %at, align 1
+    %next = add i64 %offset, 32
+    %more = icmp ult i64 %next, %size
+    br i1 %more, label %loop, label %done
+done:
+    ret ptr %start
+}"""
+"""There is no C library, and LLVM may call this to clear the accumulators, which are whole vectors."""
 
 
 class CrossCompiledGemm:
@@ -105,6 +120,7 @@ class CrossCompiledGemm:
             @scratch = global [{scratch_bytes(depth)} x i8] zeroinitializer, align 64
             declare void @gemm(ptr, i64, i64, ptr, i64, i64, ptr, i64, i64, ptr)
             define i32 @dsdp_offer() {{ ret i32 0 }}
+            {MEMSET}
             define void @_start() "stackrealign" {{
                 {calls}
                 call void @system(i64 0, ptr null, i64 0, i64 {exit_call})
