@@ -98,7 +98,7 @@ async def largest_report(t: LiveHarness) -> None:
     )
     keep_alive = (m.KeepAlive(name=name, request=m.U32, seconds=m.U32),) * m.MAX_MODELS
     await peer.send(m.PeerReport(node=node_report, voter_stopped=1, keep_alive=keep_alive))
-    # Fields added in draft 7.
+    # Fields added in draft 8.
     node_report = replace(BASE_REPORT, models=(replace(failed, private=1),))
     await peer.send(m.PeerReport(node=node_report, leaving=1))
     await _alive(peer, "PL-1")
