@@ -6,6 +6,7 @@ these check the fast code instead of repeating it. The tables come from 50-digit
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from decimal import ROUND_FLOOR, Decimal, localcontext
 from functools import cache, lru_cache
 from hashlib import sha256
@@ -184,11 +185,16 @@ def logprob(bits: dict[int, int], size: int, token: int, count: int) -> tuple[in
 
 def legal(table: bytes, vocabulary: int, stops: list[int], stream: list[int]) -> list[int]:
     """Tokens that may follow a stream by a grammar of ``table/1`` (S-PAR-7, S-PAR-4)."""
+    return legal_among(table, range(vocabulary), stops, stream)
+
+
+def legal_among(table: bytes, tokens: Iterable[int], stops: list[int], stream: list[int]) -> list[int]:
+    """Return the ``tokens`` that :func:`legal` would list."""
     state = 0
     for token in stream:
         state = table[5 * state + 1 + token % 4]
     first = table[5 * state]
-    return [v for v in range(vocabulary) if (first & 16 if v in stops else first >> v % 4 & 1)]
+    return [v for v in tokens if (first & 16 if v in stops else first >> v % 4 & 1)]
 
 
 def constrained(bits: dict[int, int], allowed: list[int]) -> dict[int, int]:

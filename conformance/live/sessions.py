@@ -223,10 +223,12 @@ class Session:
         return {name: value for name, value in pairs if value not in (None, ())}
 
     def _adjusted(self, row: dict[int, int], prefix: tuple[int, ...]) -> dict[int, int]:
+        stream = list(prefix[len(self.prompt) :])
         if "grammar" in self.asked:
-            row = reference.constrained(row, self.legal(prefix))
-        prompt = list(self.prompt)
-        return reference.adjusted(row, self.asked, prompt, list(prefix[len(prompt) :]))
+            # Scanning the whole vocabulary for each token would stall the event loop. A row has at most five tokens.
+            allowed = reference.legal_among(self.asked["grammar"], row, list(self.contract.stop_tokens), stream)
+            row = reference.constrained(row, allowed or self.legal(prefix))
+        return reference.adjusted(row, self.asked, list(self.prompt), stream)
 
     def legal(self, prefix: tuple[int, ...]) -> list[int]:
         """Tokens that the contract's grammar, a table, allows after ``prefix`` (clause S-PAR-7)."""

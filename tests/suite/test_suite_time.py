@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
 
 import pytest
 import trio
+from hypothesis import given
+from hypothesis import strategies as st
 
 from conformance import reference
 from conformance.case import ALONE, Case, Registry, case
 from conformance.case import Rung as SuiteLevel
 from conformance.lanes import lanes
+from conformance.live.cases_leader_parameters import ENDLESS
+from conformance.live.cases_parameters import GRAMMAR, contract_with
+from conformance.live.sessions import WARM, Model, make_session
 from conformance.runner import Options, Runner
 from conformance.slowness import MOST as MAX_SLOWDOWN
 from conformance.slowness import WINDOW as WINDOW_S
@@ -211,3 +217,23 @@ def test_tables_are_built_before_the_first_case() -> None:
 
     Runner(FakeAdapter(), Options(seed=1)).run([make_case(check)])
     assert ready == [1]
+
+
+def test_constrained_stream_does_not_scan_the_vocabulary(monkeypatch):
+    """Vocabularies grow during a run, so a late case would stall the suite for seconds, and again in its retry."""
+    session = make_session(random.Random(1), Model(4096), **contract_with(ENDLESS, max_tokens=400))
+    monkeypatch.setattr(reference, "legal", lambda *args: pytest.fail("scanned the vocabulary"))
+    tokens, _ = session.stream()
+    assert len(tokens) == 400
+
+
+@given(st.integers(0, 2**32), st.sampled_from([GRAMMAR, ENDLESS]), st.sampled_from([8, 64]))
+def test_constrained_stream_matches_the_full_mask(seed, grammar, vocabulary_size):
+    model = Model(vocabulary_size, e=8000)
+    session = make_session(random.Random(seed), model, **contract_with(grammar))
+    sampling = {"temperature": WARM, "top_k": 0, "top_p": 65536}
+    prefix = session.prompt
+    for token in session.stream()[0]:
+        row = reference.constrained(model.row(prefix), session.legal(prefix))
+        assert token == reference.choose(row, sampling, session.contract.sampling.seed, len(prefix))["token"]
+        prefix += (token,)
