@@ -7,7 +7,9 @@ real bug.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import gc
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 from conformance.stalls import NOTABLE as MIN_STALL_S
 from conformance.trial import Trial
@@ -47,3 +49,19 @@ def timing_explanation(trial: Trial, error: BaseException | None, findings: Sequ
     if trial.delays and (trial.stood_still >= MIN_STALL_S or trial.slowness >= BUSY_SLOWDOWN):
         return f"the machine was busy, and {trial.delays[0]}"
     return ""
+
+
+@contextmanager
+def without_gc_pauses(trial: Trial) -> Iterator[None]:
+    """Postpone garbage collection during a retry, which runs alone and is the case's last attempt.
+
+    Late in a run, one collection can stall the suite for longer than a node waits.
+    """
+    postpone = trial.again and gc.isenabled()
+    if postpone:
+        gc.disable()
+    try:
+        yield
+    finally:
+        if postpone:
+            gc.enable()

@@ -218,7 +218,7 @@ class Runner:
         self._finish(case, trial, error, lack is None)
 
     async def _check(self, case: Case, trial: Trial) -> None:
-        with trial.scope as scope:
+        with _retry.without_gc_pauses(trial), trial.scope as scope:
             scope.deadline = trio.current_time() + trial.limit
             async with self.door.live_trial(trial) as testee:
                 await case.check(testee)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import gc
 import random
 from collections.abc import Callable
 from itertools import pairwise
@@ -294,3 +295,15 @@ def test_failures_after_waits_are_marked_as_timed() -> None:
                     if statement.startswith("raise Failed(") and "timed=" not in statement:
                         unmarked.append(f"{path.name}:{after.lineno}")
     assert unmarked == []
+
+
+def test_garbage_collection_is_postponed_only_during_a_retry():
+    enabled = []
+
+    def record(trial):
+        enabled.append(gc.isenabled())
+        TIMES_OUT(trial)
+
+    Harness().add("slow", record, record).run()
+    assert enabled == [True, False]
+    assert gc.isenabled()
