@@ -105,6 +105,7 @@ async def bench_disk_tier(model: str, max_tokens: int, pairs: int, folder: Path)
     """Return the ``--json`` report. Raises UsageError, ChildFailed and NoAnswer."""
     if not can_emulate():
         raise UsageError("this benchmark needs Linux, iproute2 and root to emulate hosts; or pass a server's URL")
+    split_cores()  # Only the last measurement needs two cores, so refuse before the others.
     first_draft(model)  # Emulated hosts cannot download it.
     load = await sample_load()
     again = first_turn("", TASK)

@@ -42,6 +42,7 @@ def bench_live_prefill(models: Sequence[str], tokens: int, megabits: int, rounds
     """Return the ``--json`` report. Raises UsageError, ModelError, ChildFailed."""
     if not can_emulate():
         raise UsageError("this benchmark needs Linux, iproute2 and root to emulate a link; or omit --live")
+    cores = len(split_cores()[0])
     link = LinkShape(megabits * 1e6, ETHERNET.rtt_s)
     results = []
     for name in models:
@@ -55,7 +56,7 @@ def bench_live_prefill(models: Sequence[str], tokens: int, megabits: int, rounds
     return {
         "tokens": tokens,
         "megabits": megabits,
-        "cores": len(split_cores()[0]),
+        "cores": cores,
         "models": results,
         "identical": all(each["identical"] for each in results),
     }

@@ -87,7 +87,7 @@ def split_cores() -> tuple[list[int], list[int]]:
     """Return the CPUs of the two machines. Raises UsageError."""
     cpus = cores()
     if not (half := len(cpus) // 2):
-        raise UsageError("--scaling needs at least two cores, one for each machine")
+        raise UsageError("this benchmark needs two cores, one for each machine. Unset OMP_NUM_THREADS if it is 1")
     return cpus[:half], cpus[half : 2 * half]
 
 

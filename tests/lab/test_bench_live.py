@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dsdplab.bench import _live, _machine_load, _prefill_live
+from dsdplab.bench import _disk_tier, _live, _machine_load, _prefill_live
 from dsdplab.bench._emulated_hosts import can_emulate
 from dsdplab.bench._live import Setup, decode_rate, summarize
 from dsdplab.bench._machine_load import LoadMeter, load_text
@@ -141,3 +141,13 @@ def test_cluster_prints_a_table_for_a_running_node(monkeypatch, tmp_path):
     assert "2 questions" in lines[0] and "other work took" in lines[-1]
     baseline, drafted = (next(line for line in lines if name in line) for name in ("target alone", "with drafts"))
     assert baseline.split()[-2:] == ["yes", "-"] and "yes" in drafted and "tm-1" in drafted
+
+
+def test_two_machine_benchmarks_refuse_one_core_before_loading_a_model(monkeypatch, tmp_path):
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    for module in (_disk_tier, _prefill_live):
+        monkeypatch.setattr(module, "can_emulate", lambda: True)
+    with pytest.raises(UsageError, match="OMP_NUM_THREADS"):
+        _prefill_live.bench_live_prefill(["missing-model"], 300, 1000, 1)
+    with pytest.raises(UsageError, match="OMP_NUM_THREADS"):
+        trio.run(_disk_tier.bench_disk_tier, "missing-model", 8, 1, tmp_path)

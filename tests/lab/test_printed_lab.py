@@ -18,6 +18,7 @@ import pytest
 from tests.lab.stub_models import write_family
 from tests.project.command_runners import LAB_TEST, runner_of
 from tests.support.printed_commands import ROOT, Printed, all_lines
+from tests.support.processes import spawn
 
 pytestmark = [pytest.mark.slow, pytest.mark.model]
 
@@ -90,17 +91,19 @@ class Workspace:
                 writer = min(writers, key=lambda each: (page_of(each) != page, "--quick" not in each.line))
                 code, output = self.run(writer, page, whole=True)
                 assert code == 0, output
-        process = subprocess.Popen(
-            ["bash", "-c", f"exec {line}"], cwd=folder, env=self._environment, text=True, start_new_session=True,
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, preexec_fn=_restore_sigint,
-        )  # fmt: skip
-        first_line = ""
-        if LONG_RUNNING.search(line) and not whole:
-            assert process.stdout is not None
-            first_line = process.stdout.readline()
-            if process.poll() is None and MISSING_REQUIREMENT not in first_line:
-                os.killpg(process.pid, signal.SIGINT)
-        output, _ = process.communicate()
+        environment = dict(self._environment)
+        if "--live" in line:
+            del environment["OMP_NUM_THREADS"]  # Each of two machines needs a core.
+        with spawn(
+            ["bash", "-c", f"exec {line}"], cwd=folder, env=environment, text=True, start_new_session=True,
+            stderr=subprocess.STDOUT, preexec_fn=_restore_sigint,
+        ) as process:  # fmt: skip
+            first_line = ""
+            if LONG_RUNNING.search(line) and not whole:
+                first_line = process.stdout.readline()
+                if process.poll() is None and MISSING_REQUIREMENT not in first_line:
+                    os.killpg(process.pid, signal.SIGINT)
+            output, _ = process.communicate()
         return process.returncode, first_line + output
 
 
