@@ -19,6 +19,7 @@ from conformance.runner import Options, Result, Runner
 from conformance.verdict import Verdict
 from dsdproto.commit.records import Forgotten, Promised
 from dsdproto.registry import Role
+from tests.support.processes import spawn
 
 EXAMPLE_COMMAND = [sys.executable, "-m", "conformance.examples.python"]
 SAMPLE_CASES = {
@@ -99,8 +100,6 @@ def test_nodes_of_one_implementation_interoperate(tmp_path: Path) -> None:
     """A client, a leader with verifier and voter, and a drafter, all started through the exec adapter."""
     authority = Authority.new(tmp_path)
     lines = iter(_start_requests(authority, tmp_path))
-    child = subprocess.Popen(EXAMPLE_COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-    assert child.stdin is not None and child.stdout is not None
 
     def ask(request: dict) -> dict:
         assert child.stdin is not None and child.stdout is not None
@@ -110,7 +109,7 @@ def test_nodes_of_one_implementation_interoperate(tmp_path: Path) -> None:
         assert "ok" in answer, answer
         return answer["ok"]
 
-    try:
+    with spawn(EXAMPLE_COMMAND, stdin=subprocess.PIPE) as child:
         target = ask(next(lines))
         drafter, client = next(lines), next(lines)
         for request in (drafter, client):
@@ -121,7 +120,6 @@ def test_nodes_of_one_implementation_interoperate(tmp_path: Path) -> None:
         assert [each.get("finish") for each in sessions] == [2]
         assert len(sessions[0]["tokens"]) == 6
         ask({"verb": "reset"})
-    finally:
         child.stdin.close()
         assert child.wait(20) == 0
     kinds = [type(record).__name__ for record in Store(tmp_path / "store").records()]

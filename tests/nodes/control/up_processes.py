@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -17,6 +16,7 @@ from reference_nodes.cli.asking import ask_status
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
 from reference_nodes.trust import begin, create_identity, load_identity
 from tests.support.live_nodes import TARGET
+from tests.support.ports import free_ports
 from tests.support.releases import ROOT
 from tests.support.waiting import block_until
 
@@ -39,8 +39,7 @@ class Machine:
     def __init__(self, home: Path, *options: str) -> None:
         self.home, self.process = home, None
         self.program = ["-m", "reference_nodes.cli.main"]
-        with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
-            port, self.http = one.getsockname()[1], two.getsockname()[1]
+        self.http, port, *_ = free_ports(4)
         self.address = f"127.0.0.1:{port}"
         self.options = ["--no-mdns", "--interface", "127.0.0.1", "--port", str(port), "--unattended", *options]
         self.options += [] if "--no-http" in options else ["--http", str(self.http)]
