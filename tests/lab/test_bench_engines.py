@@ -85,7 +85,7 @@ def test_forward_computes_the_requested_rows(monkeypatch: pytest.MonkeyPatch) ->
         return make_counted
 
     monkeypatch.setitem(random_llama.SIZES, "tiny", TINY)
-    for name in ("_scoring", "_drafting"):
+    for name in ("_target_forward", "_drafting"):
         monkeypatch.setattr(_engine_adapters, name, with_row_counts(getattr(_engine_adapters, name)))
     rounds = 3
     found = bench_engines(["tiny"], rounds, [1])
