@@ -34,7 +34,7 @@ core: $(VENV)/.core ## the tests of the protocol's core alone, in under two minu
 	$(PYTEST) tests/core $(ARGS)
 
 # Both parts run, unless the first is interrupted (2). ARGS may leave one of them without a test (5), but not both.
-slow: $(VENV)/.tests ## long tests, and the other cases of those that `make test` samples; about three hours on two cores
+slow: $(VENV)/.tests ## long tests, and the other cases of those that `make test` samples; over four hours on two cores
 	$(PYTEST) -m 'slow and not alone' $(ARGS); first=$$?; [ $$first != 2 ] || exit 2; \
 	$(PYTEST) -m 'slow and alone' -n 0 $(ARGS); case $$first$$? in 00|05|50) ;; *) exit 1;; esac
 
@@ -63,7 +63,7 @@ programs: $(PROGRAMS)/.made ## other people's clients and agents, in an environm
 		tests/http/test_programs.py tests/http/test_rag.py tests/http/test_agents.py tests/http/test_ollama_differential.py \
 		tests/http/test_reasoning_settings.py tests/models/test_family_templates.py $(ARGS)
 
-platforms: $(VENV)/.tests ## ARM, old x86, Windows, newer Pythons and GPUs under emulators, in half an hour (as root; ARGS="-k arm")
+platforms: $(VENV)/.tests ## ARM, old x86, Windows, newer Pythons and GPUs under emulators, in an hour or more (as root; ARGS="-k arm")
 	for each in arm64 windows pythons vulkan actionlint; do tests/platforms/setup/$$each.sh || exit; done
 	$(PYTEST) -n 2 -m platforms tests/platforms $(ARGS)
 
