@@ -27,7 +27,7 @@ from reference_nodes.network import tls
 from reference_nodes.network._known_addresses import KnownAddresses, save_known
 from reference_nodes.node import open_node
 from reference_nodes.trust import NodeIdentity, create_identity, init_cluster
-from reference_nodes.trust._backup import back_up, restore
+from reference_nodes.trust._backup import REMINDER_FILE, back_up, restore
 from reference_nodes.trust._limits import fleet_of
 from reference_nodes.trust._store import NodeRevoked
 from reference_nodes.trust.members import Member, members
@@ -206,6 +206,8 @@ async def test_a_backup_is_suggested_once_when_a_second_machine_connects(testbed
         for identity, notes in ((testbed.identity(), 0), (remote_identity(testbed, "two"), 1)):
             async with open_node(testbed.config(Role.CLIENT, identity=identity, peers=(first.address,))):
                 await until(partial(first.link_to, identity.node_id))
+                if notes:  # A link is up before its watchers run, so stay connected.
+                    await until((testbed.cluster.directory / REMINDER_FILE).exists)
             assert capsys.readouterr().err.count("dsdp backup") == notes
         await suggest_backup(testbed.cluster, first)
         assert not capsys.readouterr().err
