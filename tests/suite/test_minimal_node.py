@@ -47,6 +47,12 @@ def test_client_is_judged_by_its_open_and_not_by_its_configuration(tmp_path):
     }
 
 
+@pytest.mark.parametrize(("seed", "verdict"), [(1, "SKIP"), (5, "PASS")], ids=["unlimited", "short"])
+def test_stream_is_filled_only_up_to_a_limit(seed, verdict, tmp_path):
+    """With seed 1, the client requests 2**32 - 1 tokens, which would take all memory."""
+    assert run("client", seed, tmp_path, "--case=client/block-behind-length").summary == {verdict: 1}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["client", "drafter", "leader", "verifier"])
 def test_missing_extensions_are_unsupported(role, tmp_path):

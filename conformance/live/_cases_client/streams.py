@@ -16,6 +16,9 @@ from conformance.verdict import Skipped
 from dsdproto.registry import ErrorCode
 from dsdproto.wire.messages import Block, Close
 
+MAX_FILLED_TOKENS = 1 << 16
+"""The longest stream that a case sends in full. A client may request up to 2**32 - 1 tokens."""
+
 
 def _block(server: MockServer, *tokens: int) -> Block:
     """Return the next BLOCK with these tokens. A client cannot tell that the target would choose others."""
@@ -91,6 +94,8 @@ async def block_after_stop(t: LiveHarness, after: Recovery | None = None) -> Non
 )
 async def block_after_max_tokens(t: LiveHarness, after: Recovery | None = None) -> None:
     server = await (serve_resumable(t) if after else serve(t))
+    if server.session.contract.max_tokens > MAX_FILLED_TOKENS:
+        raise Skipped(f"this case needs an OPEN with max_tokens of at most {MAX_FILLED_TOKENS}")
     await server.start()
     while remaining := server.session.contract.max_tokens - len(server.session.committed):
         await _send_valid(server, *[_non_stop_token(server)] * min(remaining, 256))
