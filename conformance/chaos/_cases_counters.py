@@ -22,7 +22,7 @@ from conformance.live.serving import model_of, serve
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.reach._responses import outcomes_of
-from conformance.verdict import Skipped
+from conformance.verdict import Skipped, Unsupported
 from dsdproto.registry import CommitProfile, ErrorCode, Finish, Role
 from dsdproto.wire import messages as m
 
@@ -43,6 +43,8 @@ async def _serve(t: LiveHarness, count: int, *, quorum: bool = False) -> MockSer
     channel, message = await peer.opening(m.Open, "S-1")
     contract = message.contract
     stream = filler(count + 1)
+    if quorum and contract.commit_profile == CommitProfile.SOLO:
+        raise Unsupported("the client does not request the commit profile `quorum`")
     if contract.max_tokens < count or set(stream) & set(contract.stop_tokens):
         raise Skipped(f"the client's OPEN does not allow a stream of {count} tokens")
     if quorum != (contract.commit_profile == CommitProfile.QUORUM):

@@ -137,6 +137,8 @@ def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result], vote
         or case.role in (Role.VOTER, Role.STAGE)
         or (name == "quorum" and (case.role is Role.CLIENT or (case.role is Role.LEADER and votes)))
     ]
+    # Some rows of a covering array run under `solo`, so they pass without the extension.
+    indicators = [case for case in indicators if case.family != "pairs"]
     verdicts = {found[case.id].outcome.verdict for case in indicators if case.id in found}
     return bool(indicators) and verdicts != {Verdict.UNSUPPORTED}
 
