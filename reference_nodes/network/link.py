@@ -147,6 +147,8 @@ class Link:
         # No more answers come than were asked for: the connection sees to it.
         self.status_requests = 0
         """times that the peer was told this node's status"""
+        self._num_deferred = 0
+        """STATUS_REQUEST messages that are answered once the queue is empty"""
         self._statuses, self._answers = trio.open_memory_channel[str](math.inf)
 
     # ------------------------------------------------------------ for the core task and status
@@ -354,9 +356,12 @@ class Link:
 
     def _emptied(self) -> None:
         """Tell those who waited for it, if nothing is queued any more."""
-        if self._after_sent and not self.queued:
+        if (self._after_sent or self._num_deferred) and not self.queued:
             self._events.extend([TimerFired(key) for key in self._after_sent])
             self._after_sent.clear()
+            if self._num_deferred:
+                self._num_deferred -= 1
+                self._events.append(Received(self.number, 0, StatusRequest()))
             self._kick.set()
 
     def _take(self) -> bool:
@@ -403,12 +408,20 @@ class Link:
             self._turn.release()
 
     def _tell_status(self) -> None:
-        """One document for all requests that came together: nobody else is served while it is made."""
-        self.status_requests += 1
-        answer = Status(document=self._document())
-        self.send(0, answer)
+        """One document for all requests that came together: nobody else is served while it is made.
+
+        The responses to a legal burst (clause C-11) can exceed the queue's limit, so they take at most half of it.
+        """
+        self._num_deferred += 1
         while self._events and getattr(self._events[0], "message", None) == StatusRequest():
             self._events.popleft()
+            self._num_deferred += 1
+        answer = None
+        while self._num_deferred and self.queued <= self._max_outbound // 2:
+            if answer is None:
+                self.status_requests += 1
+                answer = Status(document=self._document())
+            self._num_deferred -= 1
             self.send(0, answer)
 
     def _place(self) -> str:

@@ -5,6 +5,7 @@ Past versions are frozen as draft-1, draft-2 and so on. Each case's ``since`` is
 
 from __future__ import annotations
 
+import re
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -29,8 +30,13 @@ RELEASE_BY_SPEC = {release.specification: version for version, release in RELEAS
 """The package version that was released with each version of the specification."""
 KNOWN_FAILURES = {"announcement/roles-that-descend"}
 """Ids of the cases in which the first release violates its own specification."""
-FLAKY_SUFFIX = "-link/error-arrives"
-"""Cases that it fails on a busy machine, because it closes connections with unread data."""
+KNOWN_LIVE_FAILURES = {
+    # On a busy machine, it closes connections with unread data.
+    "draft-1": ".*-link/error-arrives",
+    # Once it holds many sessions, its STATUS responses overflow its send queue.
+    "draft-7": "transitions/(leader|voter)-volume",
+}
+"""Patterns of the cases that a release's nodes sometimes fail through their own fault."""
 
 
 def make_case(**options: Any) -> Case:
@@ -113,6 +119,6 @@ def test_release_conforms_to_its_specification(name: str, tmp_path: Path) -> Non
 @pytest.mark.parametrize("name", RELEASE_BY_SPEC)
 def test_released_nodes_pass_the_live_cases_of_their_spec(name: str, tmp_path: Path) -> None:
     results = run_suite([*release_command(name, tmp_path), "--nodes", "reference_nodes.door"], name, SuiteLevel.LIVE)
-    failed = {case for case in failed_case_ids(results) if not (name == "draft-1" and case.endswith(FLAKY_SUFFIX))}
+    failed = {case for case in failed_case_ids(results) if not re.fullmatch(KNOWN_LIVE_FAILURES.get(name, ""), case)}
     assert not failed, [result.outcome for result in results if result.case.id in failed]
     assert count_passed(results) > 800

@@ -33,6 +33,7 @@ from dsdproto.wire.messages import (
 from reference_nodes.network.link import Link, LinkOptions
 from reference_nodes.network.meter import FrameMeter
 from reference_nodes.network.transport import Opened, WireCount
+from reference_nodes.status import MAX_DOCUMENT
 from tests.support.live_nodes import contract
 
 HEARTBEAT_S = 1.0
@@ -114,11 +115,12 @@ class LinkHarness:
             self.document,
         )
         self.documents = 0
+        self.status = '{"fine":1}'
         self.peer = Connection(Side.DIALER, hello("far", Role.DRAFTER), None, bytes(32), trio.current_time())
 
     def document(self) -> str:
         self.documents += 1
-        return '{"fine":1}'
+        return self.status
 
     async def pump(self) -> list[Event]:
         """Feed received bytes to the remote connection, and send its replies."""
@@ -311,6 +313,21 @@ async def test_requests_that_come_together_cost_one_document(bench: LinkHarness)
         answers += await bench.pump()
     assert {event.message for event in answers if isinstance(event, Received)} == {Status(document='{"fine":1}')}
     assert len(answers) == 100 and bench.documents == 1
+
+
+@with_link_harness()
+async def test_burst_of_large_status_responses_keeps_the_link(bench: LinkHarness) -> None:
+    """Clause C-11 allows 64 requests at once. Their responses can be four times as large as the send queue."""
+    bench.status = "x" * MAX_DOCUMENT
+    await bench.up()
+    for _ in range(64):
+        bench.peer.send(0, StatusRequest())
+    await bench.far.send_all(bench.peer.data_to_send())
+    answers: list[Event] = []
+    while len(answers) < 64 and bench.peer.open:
+        answers += await bench.pump()
+    assert bench.peer.open
+    assert [event.message == Status(document=bench.status) for event in answers] == [True] * 64
 
 
 @with_link_harness()
