@@ -12,6 +12,7 @@ from typing import Any
 
 from dsdplab.bench.chromium import Browser
 from tests.lan.processes import DIE_WITH_PARENT, HANG_TIMEOUT_S
+from tests.support.processes import spawn
 
 RELAY = "until exec 3<>/dev/tcp/127.0.0.1/2828; do sleep 0.2; done 2>/dev/null; cat <&3 & exec cat >&3"
 """Relays stdin and stdout to Marionette, which listens in the machine's namespace."""
@@ -33,9 +34,7 @@ class Firefox(contextlib.ExitStack):
         self.call("WebDriver:NewSession", timeouts={"script": 600_000})
 
     def _start(self, command: Sequence[str], **more: Any) -> Any:
-        process = self.enter_context(subprocess.Popen([*DIE_WITH_PARENT, *command], **more))
-        self.callback(process.terminate)
-        return process
+        return self.enter_context(spawn([*DIE_WITH_PARENT, *command], graceful=True, **more))
 
     def call(self, method: str, **parameters: Any) -> Any:
         """Send a Marionette command. Raise RuntimeError if it fails."""

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from dsdpmodels.browser import KINDS, Image
+from tests.support.processes import spawn
 
 Call = tuple[Any, ...]
 """A method of `engine_calls.js`, and its arguments."""
@@ -95,9 +96,8 @@ def in_firefox(folder: Path) -> Any:
     with ThreadingHTTPServer(("127.0.0.1", 0), partial(Handler, directory=str(folder))) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         address = f"http://127.0.0.1:{server.server_port}/"
-        with subprocess.Popen([firefox, "--headless", "--no-remote", "--profile", profile, address]) as browser:
+        with spawn([firefox, "--headless", "--no-remote", "--profile", profile, address], graceful=True, stdout=None):
             try:
                 return json.loads(reports.get(timeout=TIMEOUT_S))
             finally:
-                browser.terminate()
                 server.shutdown()

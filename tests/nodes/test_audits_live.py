@@ -6,7 +6,6 @@ import argparse
 from pathlib import Path
 
 import pytest
-import trio
 
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
@@ -22,6 +21,7 @@ from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from tests.nodes.altered_targets import corrupt_verifier
 from tests.support.live_nodes import LiveCluster, contract, in_trio
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -31,8 +31,7 @@ def testbed(tmp_path: Path) -> LiveCluster:
 
 async def wait_for_notice(leader: Node, code: str) -> str:
     """Wait for a notice with this code, and return its text."""
-    while not (found := [notice.text for notice in notices(leader) if notice.code == code]):
-        await trio.sleep(0.01)
+    found = await until(lambda: [notice.text for notice in notices(leader) if notice.code == code])
     return found[0]
 
 
@@ -56,8 +55,7 @@ async def test_a_verifier_that_lies_is_named_to_people_and_monitors(testbed: Liv
                     text = await wait_for_notice(leader, "verifier-says-other-tokens")
                     assert f"the verifier {name} " in text
                     auditor = leader.host.machine.roles[Role.LEADER].audits  # type: ignore[attr-defined]
-                    while auditor.waiting or auditor.running:
-                        await trio.sleep(0.01)
+                    await until(lambda: not (auditor.waiting or auditor.running))
                     document = status_document(leader)
                     metrics = Metrics(leader).text().decode()
     audits = document["leader"]["audits"]

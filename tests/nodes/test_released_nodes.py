@@ -17,7 +17,7 @@ from dsdproto.registry import CommitProfile, Role
 from reference_nodes.node import open_node
 from reference_nodes.text.generation import generate
 from tests.support.live_nodes import TARGET, LiveCluster, contract, drafter, target_only
-from tests.support.processes import DSDP, spawn
+from tests.support.processes import DSDP, read_event, spawn
 from tests.support.releases import unpack
 
 ROOT = Path(__file__).parents[2]
@@ -65,19 +65,10 @@ def dsdp(released: Path, testbed: LiveCluster) -> Iterator[Start]:
         yield start
 
 
-def wait_for_event(process: subprocess.Popen[str], event: str) -> dict[str, object]:
-    """The next JSON line with this event."""
-    assert process.stdout is not None
-    for text in process.stdout:
-        if (found := json.loads(text))["event"] == event:
-            return dict(found)
-    raise AssertionError(f"the process ended without {event!r}: {process.communicate()[1]}")
-
-
 def serve(dsdp: Start, version: str, roles: str, *more: str) -> tuple[subprocess.Popen[str], str]:
     """A node, and its address."""
     process = dsdp(version, "serve", "--roles", roles, "--model", TARGET, *LOCAL_OPTIONS, *more)
-    ready = wait_for_event(process, "ready")
+    ready = read_event(process, "ready")
     return process, f"{ready['host']}:{ready['port']}"
 
 
@@ -101,7 +92,7 @@ def test_roles_of_both_versions_make_one_cluster(
         leader, address = serve(dsdp, leader_version, "leader", "--peer", f"127.0.0.1:{relay.port}")
         serve(dsdp, drafter_version, "drafter", "--draft-model", drafter(1), "--peer", address)
         for _ in range(2):
-            wait_for_event(leader, "linked")
+            read_event(leader, "linked")
         request = ("run", "hello", "--model", TARGET, "--peer", address, "--no-mdns", "--max-tokens", "200", "--json")
         found = read_json_result(dsdp(client_version, *request))
         relay.rtt = 0.0
@@ -126,9 +117,9 @@ def test_role_limits_apply_to_old_nodes_but_only_new_nodes_enforce_them(
     run(released, tmp_path / "old", "join", token)
     limited = "--identity", str(tmp_path / "old/nodes/default"), "--peer", address, "--peer", old_address
     serve(dsdp, OLD, "verifier", *limited)
-    assert wait_for_event(old, "linked")["roles"] == ["verifier"]
+    assert read_event(old, "linked")["roles"] == ["verifier"]
     serve(dsdp, OLD, "drafter", "--draft-model", drafter(1), *limited)
-    assert wait_for_event(new, "linked")["roles"] == ["drafter"]
+    assert read_event(new, "linked")["roles"] == ["drafter"]
 
 
 @pytest.mark.slow
@@ -136,9 +127,9 @@ def test_old_leader_uses_a_split_target(dsdp: Start) -> None:
     """It supports neither stages nor OFFERS, so the head closes the link and offers the target in its next HELLO."""
     _, head = serve(dsdp, NEW, "verifier", "--layers", "0:6")
     leader, address = serve(dsdp, OLD, "leader", "--peer", head)
-    wait_for_event(leader, "linked")
+    read_event(leader, "linked")
     dsdp(NEW, "serve", "--model", TARGET, "--layers", "6:", *LOCAL_OPTIONS, "--peer", head)
-    wait_for_event(leader, "linked")
+    read_event(leader, "linked")
     request = ("run", "hello", "--model", TARGET, "--peer", address, "--no-mdns", "--max-tokens", "40", "--json")
     split = read_json_result(dsdp(OLD, *request))
     _, whole = serve(dsdp, OLD, "leader,verifier")
@@ -156,7 +147,7 @@ def test_a_quorum_of_both_versions_outlives_its_leader(dsdp: Start, testbed: Liv
         known += ("--peer", address)
     process, address = serve(dsdp, leads, "leader,verifier", *known)
     for _ in range(2):
-        wait_for_event(process, "linked")
+        read_event(process, "linked")
     request = dataclasses.replace(contract(1500, 0.8), commit_profile=CommitProfile.QUORUM)
 
     async def scenario() -> None:

@@ -15,6 +15,7 @@ import signal
 import subprocess
 import threading
 import time
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar
@@ -26,7 +27,7 @@ from tests.http.servers import expected_text
 from tests.support.guest_page import GREEDY
 from tests.support.live_nodes import TARGET, LiveCluster, drafter
 from tests.support.ports import free_ports
-from tests.support.processes import DSDP
+from tests.support.processes import DSDP, spawn
 from tests.support.releases import unpack
 
 SECONDS = float(os.environ.get("DSDP_SOAK_SECONDS", "3600"))
@@ -53,7 +54,7 @@ READ_SAVED_CHATS = """(async () => {
 class Machine:
     """A node that keeps its identity and port across upgrades."""
 
-    started: ClassVar[set[Machine]] = set()
+    processes: ClassVar[ExitStack] = ExitStack()
 
     def __init__(self, testbed: LiveCluster, port: int, *args: str) -> None:
         testbed.identity()
@@ -71,16 +72,15 @@ class Machine:
         """Run it from this source; returns once it listens."""
         self._ready.clear()
         with self._log.open("ab") as log:
-            self._process = subprocess.Popen(
+            process = spawn(
                 [*DSDP, *self._argv],
                 cwd=source,  # first on sys.path
                 env={name: value for name, value in os.environ.items() if name != "PYTHONPATH"},
                 stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
                 stderr=log,
                 text=True,
             )
-        self.started.add(self)
+            self._process = self.processes.enter_context(process)
         threading.Thread(target=self._read, args=(self._process,), daemon=True).start()
         assert self._ready.wait(TIMEOUT_S) and self._process.poll() is None, self._log.read_text("utf-8")[-2000:]
 
@@ -265,12 +265,8 @@ def test_nothing_is_lost_and_nothing_grows(tmp_path: Path, released: Path) -> No
     path = find_chromium()
     assert path is not None
     testbed = LiveCluster.create(tmp_path)
-    with Browser(path) as browser:
-        try:
-            run = soak(browser, testbed, released)
-        finally:
-            for machine in Machine.started:
-                machine.die()
+    with Browser(path) as browser, Machine.processes:
+        run = soak(browser, testbed, released)
     warm, last = run.samples[len(run.samples) // 6 + 1], run.samples[-1]
     assert run.done["interrupted"] or not run.done.get("replace"), "no fault interrupted a response"
     for what in ("page_heap", "server"):

@@ -25,6 +25,7 @@ from reference_nodes.cli.main import main
 from tests.support.draft_servers import assert_matches_transformers
 from tests.support.ports import free_ports
 from tests.support.processes import spawn
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.vllm
 
@@ -175,12 +176,13 @@ def server(arguments: dict[str, Any], folder: Path) -> Iterator[Path]:
     log = folder / "server.log"
     env = os.environ | ENVIRONMENT
     with log.open("wb") as file, spawn(command, graceful=True, stdout=file, stderr=file, env=env) as process:
-        end = time.monotonic() + TIMEOUT_S
-        while not _healthy(
-            http.client.HTTPConnection("127.0.0.1", port, TIMEOUT_S) if port else Unix(folder / "socket")
-        ):
-            assert process.poll() is None and time.monotonic() < end, log.read_text()[-3000:]
-            time.sleep(0.5)
+
+        def is_ready():
+            assert process.poll() is None, log.read_text()[-3000:]
+            connection = http.client.HTTPConnection("127.0.0.1", port, TIMEOUT_S) if port else Unix(folder / "socket")
+            return _healthy(connection)
+
+        block_until(is_ready, TIMEOUT_S, interval_s=0.5, what=f"vLLM is healthy; see {log}")
         yield folder / "socket"
 
 

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from tests.platforms.locations import PLATFORMS, ROOT
+from tests.support import processes
 from tests.support.tiny_llama import SMALL, write_model
 
 WINDOWS, ARM, OLD_X86 = (str(PLATFORMS / "bin" / f"python-{name}") for name in ("windows", "arm64", "x86"))
@@ -37,16 +38,12 @@ def spawn(python: str, *args: str) -> Iterator[Any]:
         for name in ("DSDP_HOME", "HF_HUB_CACHE")
         if name in os.environ
     }
-    pipe = subprocess.PIPE
-    with subprocess.Popen(
-        [python, *args], cwd=ROOT, env=os.environ | moved, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT,
-        encoding="utf-8", errors="replace",
-    ) as process:  # fmt: skip
-        try:
-            yield process
-        except BaseException:
-            process.kill()
-            raise
+    streams = {"stdin": subprocess.PIPE, "stderr": subprocess.STDOUT, "encoding": "utf-8", "errors": "replace"}
+    with processes.spawn([python, *args], cwd=ROOT, env=os.environ | moved, **streams) as process:
+        yield process
+        process.stdout.close()
+        process.stdin.close()
+        process.wait(TIMEOUT_S)
 
 
 def run(python: str, *args: str) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,6 +20,7 @@ from conformance.reach.pki import issue
 from conformance.runner import Options, Result, Runner
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
+from tests.support.processes import discard_output, spawn
 
 ROLES = {Role.LEADER: "leader,voter", Role.VOTER: "leader,voter"}
 """What a node runs when a role is under test; by default that role alone."""
@@ -34,18 +34,15 @@ def reference_node(role: Role, directory: Path, *, listen: tuple[tuple[str, int]
     roles = ROLES.get(role, role.name.lower())
     program = [sys.executable, "-m", "reference_nodes.door.testee"]
     command = [*program, "--roles", roles, "--identity", str(identity), *more]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    with spawn(command, stdin=subprocess.PIPE, text=True) as process:
         assert process.stdin is not None and process.stdout is not None
         try:
             port = json.loads(process.stdout.readline())["port"]
-            # A full pipe would block the node.
-            reader = threading.Thread(target=process.stdout.read, daemon=True)
-            reader.start()
+            discard_output(process.stdout)
             yield Dial("127.0.0.1", port, authority)
         finally:
             process.stdin.close()
             process.wait(20)
-            reader.join()
 
 
 def cases_of(role: Role, *names: str) -> list[Case]:

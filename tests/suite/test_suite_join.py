@@ -29,6 +29,7 @@ from dsdproto.registry import Role
 from reference_nodes.paths import cluster_dir
 from reference_nodes.trust import init_cluster
 from tests.support.processes import spawn
+from tests.support.waiting import until
 
 SCRIPT = Path(__file__).with_name("broken_joining.py")
 MAIN = "import sys; from reference_nodes.cli.main import main; sys.exit(main(sys.argv[1:]))"
@@ -239,8 +240,7 @@ def test_hung_command_is_killed(tmp_path: Path) -> None:
     async def start() -> int | None:
         trial = Trial(load()["join-authority/once"], seed=1)
         async with running(TOKEN_COMMAND, [sys.executable, "-c", code], trial) as command:
-            while not command.lines:
-                await trio.sleep(0.01)
+            await until(lambda: command.lines)
         return command.process.returncode
 
     assert trio.run(start) == -9

@@ -31,7 +31,9 @@ def read_events(process, *names):
     events = {}
     while missing := set(names) - events.keys():
         line = process.stdout.readline()
-        assert line, f"{process.args} ended without {missing}, after {events}"
+        if not line:
+            errors = process.stderr.read() if process.stderr else ""
+            raise AssertionError(f"{process.args} ended without {missing}, after {events}\n{errors}")
         event = json.loads(line)
         events[event["event"]] = event
     return events

@@ -16,6 +16,7 @@ from reference_nodes.node import open_node
 from reference_nodes.trust import create_identity
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 from tests.support.tiny_gguf import write_gguf
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -51,8 +52,7 @@ async def running(testbed, target):
         with hold_pid_file(identity.directory):
             async with open_node(config) as node:
                 task_status.started(node)
-                while not take_request(identity.directory):
-                    await trio.sleep(0.01)
+                await until(lambda: take_request(identity.directory))
 
     async with trio.open_nursery() as nursery:
         yield f"--peer={(await nursery.start(serve)).address}"

@@ -119,7 +119,7 @@ def test_node_recovers_from_a_failed_load_and_a_crash(machine) -> None:
 def test_serve_restarts_after_an_internal_error(machine) -> None:
     one = machine("--model", TARGET, "--roles", "leader,verifier")
     one.program = ["-c", FAIL_ONCE.format("serving._report_links", "KeyError")]
-    one.process = subprocess.Popen(**one.command("serve", *one.options))
+    one.spawn("serve")
     until(partial(one.is_healthy, ["restarted"]))
     assert one.answer() and one.stop() == 0
 

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import httpx
@@ -17,6 +18,7 @@ from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
 from reference_nodes.trust import begin, create_identity, load_identity
 from tests.support.live_nodes import TARGET
 from tests.support.ports import free_ports
+from tests.support.processes import spawn
 from tests.support.releases import ROOT
 from tests.support.waiting import block_until
 
@@ -38,6 +40,7 @@ class Machine:
 
     def __init__(self, home: Path, *options: str) -> None:
         self.home, self.process = home, None
+        self.cleanup = ExitStack()
         self.program = ["-m", "reference_nodes.cli.main"]
         self.http, port, *_ = free_ports(4)
         self.address = f"127.0.0.1:{port}"
@@ -48,9 +51,13 @@ class Machine:
         env = os.environ | {"DSDP_HOME": str(self.home), "HF_HOME": str(self.home / "hf"), "HF_HUB_OFFLINE": "1"}
         return {"args": [sys.executable, *self.program, *argv], "cwd": source, "env": env}
 
+    def spawn(self, *argv: str, source: Path = ROOT, stdout=None) -> None:
+        options = self.command(*argv, *self.options, source=source)
+        self.process = self.cleanup.enter_context(spawn(options.pop("args"), stdout=stdout, **options))
+
     def start(self, source: Path = ROOT) -> Machine:
         with (self.home / "log").open("w") as log:
-            self.process = subprocess.Popen(**self.command("up", "--json", *self.options, source=source), stdout=log)
+            self.spawn("up", "--json", source=source, stdout=log)
         until(lambda: '"event": "ready"' in (self.home / "log").read_text() or self.process.poll() is not None)
         assert self.process.poll() is None
         return self
@@ -101,6 +108,4 @@ def machine(tmp_path: Path):
 
     yield make
     for each in made:
-        if each.process is not None:
-            each.process.kill()
-            each.process.wait()
+        each.cleanup.close()

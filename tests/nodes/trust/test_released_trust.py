@@ -36,6 +36,7 @@ from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.membership import fleet_machine, join_machine, new_fleet
 from tests.support.processes import DSDP, spawn
 from tests.support.releases import RELEASES, unpack
+from tests.support.waiting import until
 
 SAMPLES = json.loads((Path(__file__).parents[2] / "released/trust.json").read_text("utf-8"))
 """By release: an already used join token, and the files of :func:`create_released_homes` that hold no private key."""
@@ -141,8 +142,7 @@ async def test_fleet_revocation_on_an_old_node(version, tmp_path, capsys):
         with pytest.raises(NodeError):
             await ask_status(address, listed)
         async with open_node(testbed.config(Role.CLIENT, identity=new, host=None, peers=(address,))):
-            while not new.trust_store.is_revoked(unlisted.certificate):
-                await trio.sleep(0.01)
+            await until(lambda: new.trust_store.is_revoked(unlisted.certificate))
 
 
 def revoked_names(store):

@@ -34,6 +34,7 @@ from reference_nodes.trust.members import founded_alone
 from reference_nodes.trust.revoked import read_revoked
 from tests.support.live_nodes import LiveCluster, contract, drafter, in_trio
 from tests.support.membership import join_request as request
+from tests.support.waiting import until
 
 DRAFTER = frozenset({Role.DRAFTER})
 # A reusable token for up to two drafters, whose certificates last 900 s.
@@ -74,8 +75,7 @@ async def test_drafter_token_works_once_and_renewal_keeps_the_role(tmp_path: Pat
             await open_node(testbed.config(Role.VERIFIER, identity=identity)).__aenter__()
         old = reissue(testbed, identity, roles=DRAFTER, lifetime=timedelta(days=3))
         async with open_node(testbed.config(Role.DRAFTER, identity=old, draft=drafter(1), peers=(address,))) as node:
-            while node.identity is old:
-                await trio.sleep(0.01)
+            await until(lambda: node.identity is not old)
             assert node.identity.roles == DRAFTER and not node.identity.expires_soon()
 
 
@@ -158,8 +158,7 @@ async def test_fleet_machine_renews_rejoins_and_is_revoked_with_its_token(
         due = reissue(testbed, identity, now=utc_now() - timedelta(seconds=500), **options)
         config = testbed.config(Role.DRAFTER, identity=due, draft=drafter(1), peers=(str(first.address),))
         async with open_node(config) as node:
-            while node.identity is due:
-                await trio.sleep(0.01)
+            await until(lambda: node.identity is not due)
             assert node.identity.renew_before == timedelta(seconds=450) and node.identity.roles == DRAFTER
             listed = await dsdp("revoke")
             assert [(each["id"], each["joined"]) for each in listed["fleets"]] == [(made["fleet"], 1)]
