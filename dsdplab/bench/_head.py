@@ -25,7 +25,7 @@ from dsdproto.wire.messages import Contract
 from reference_nodes._display.fetching import ensure_model
 from reference_nodes.cli.local import LocalCluster
 from reference_nodes.cli.options import Prompt, UsageError
-from reference_nodes.cli.output import Progress, table
+from reference_nodes.cli.output import Progress, say, table
 from reference_nodes.text.vocabulary import Vocabulary
 
 TARGET_WIDTHS = Widths(64, 1280, 6, 1, 4, 12, 4352, 248320 // 4)
@@ -54,6 +54,7 @@ async def bench_head(
         if model is None:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dsdp-head-")))
             stack.enter_context(temporary_home(folder))
+            say("writing a model with random weights")
             model = str(write_qwen(folder / "random-qwen.gguf", TARGET_WIDTHS, head=True))
             drafter = drafter or str(write_qwen(folder / "random-drafter.gguf", DRAFTER_WIDTHS, drafter=True))
         gguf = ensure_model(model).gguf
@@ -62,6 +63,7 @@ async def bench_head(
         vocabulary, modes, clusters = Vocabulary(model), dict[str, RunRequest](), []
         # Do the slow work before starting the nodes, which would otherwise miss this process's heartbeats.
         requests = _make_requests(vocabulary, is_random, rounds + 1, tokens)
+        say("llama.cpp: looking for its fastest settings")
         flash = llamacpp.flash_attention_is_faster(gguf, threads, requests[0].prompt)
         servers = [
             llamacpp.Engine(name, gguf, threads, vocabulary, flash_attention=flash)

@@ -34,7 +34,7 @@ from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.files.tokens import vocabulary_of
 from reference_nodes._display.fetching import ensure_model
 from reference_nodes.cli.options import UsageError
-from reference_nodes.cli.output import Progress, table
+from reference_nodes.cli.output import Progress, say, table
 
 ROWS = (1, 4, 8, 16)
 """Numbers of new tokens (rows) per forward pass to time."""
@@ -110,6 +110,7 @@ def _bench_model(
     name: str, scratch: Path, rounds: int, thread_counts: Sequence[int], groups: Sequence[Sequence[str]]
 ) -> dict[str, Any]:
     if name in FAMILY_SLICES:
+        say(f"writing {name} with random weights")
         kind = SLICE_TYPES.get(name, QUANT_TYPE)
         files = locate(str(write_slice(scratch / f"{name}.gguf", FAMILY_SLICES[name], kind)))
     else:

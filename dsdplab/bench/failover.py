@@ -84,6 +84,7 @@ async def bench_failover(args: argparse.Namespace, prompts: list[Prompt], logs: 
     drafters = draft_names(args.drafters, args.model) if args.drafters != "0" else []
     backend = await trio.to_thread.run_sync(load_target, locate(args.model))
     solo = contracts(vocabulary, prompts, args.max_tokens, args.temperature, args.seed)
+    say("generating the reference responses")
     expected = [await trio.to_thread.run_sync(decode_alone, backend, contract) for contract in solo]
     asked = [with_quorum(contract) for contract in solo]
     chance = random.Random(args.seed)
