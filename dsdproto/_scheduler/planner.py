@@ -146,9 +146,10 @@ class DraftPlanner(VerifierEstimate):
         for option, expected in scores if explore else ():
             if option is None or option.mode is self.mode:
                 continue
-            if option.mode is Mode.REMOTE and best is not None and not _is_near(option, rounds):
-                continue  # Its trial would pause the node's own drafter for several rounds without drafts.
             loss = tuning.TRIAL_ROUNDS * max(1.0 - expected / speedup, self._worst_loss(option, rounds))
+            if option.mode is Mode.REMOTE and best is not None and not _is_near(option, rounds):
+                # The trial pauses the node's own drafter, and may end before any draft has arrived.
+                loss += (tuning.TRIAL_ROUNDS + option.costs.rtt / rounds[0]) * (1.0 - 1.0 / speedup)
             loss = max(loss + self._prefill(option) / rounds[0], tuning.MIN_TRIAL_COST)
             # Reserve half a pass of the budget for timing the baseline. Skip gains below the measurement error.
             if loss + 0.5 <= self.budget.balance and score(option, 1.0) > exp(self.forward.error) * score_to_beat:

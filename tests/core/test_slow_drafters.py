@@ -86,6 +86,17 @@ def test_distant_drafter_does_not_pause_the_local_one(one_core: bool, guest: boo
     assert local_seconds_per_token(one_core) / home.seconds_per_token(200, "far") > 0.98
 
 
+@pytest.mark.parametrize("seed", [11, 12, 13])
+def test_better_distant_drafter_replaces_the_local_one(seed):
+    """A laptop joins a cloud machine later. Alone, the local drafter gives a speedup of 1.1, and the laptop 1.7."""
+    target = Device(0.040, 0.002, 0.0025)
+    local = Device(0.006, 0.0, 0.0002, rates=(0.3,))
+    home = HomeCluster(target, local, one_core=True, luck=seed)
+    home.seconds_per_token(32)
+    home.join("laptop", replace(local, step=0.001, rates=(0.8,)), 0.040, guest=False)
+    assert any(target.step / home.seconds_per_token(200) > 1.4 for _ in range(5))
+
+
 @pytest.mark.parametrize("remote", [NATIVE, SLOW_BROWSER])
 def test_redundant_local_drafter_is_paused_unless_faster(remote: Device) -> None:
     home = HomeCluster(FAST_LARGE_TARGET, NATIVE, one_core=True).join("near", remote, guest=False)
