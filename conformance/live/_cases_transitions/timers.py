@@ -37,10 +37,10 @@ from dsdproto.registry import DismissReason, ErrorCode, Role
 from dsdproto.wire import messages as m
 
 MAX_TIMEOUT_S = 30.0
-OUTAGE_FRACTION = 0.5
-"""The length of the first outage, as a fraction of the timeout."""
+OUTAGE_FRACTIONS = (0.5, 0.4)
+"""Lengths of the first outage, as fractions of the timeout. The second is tried only if the first fails."""
 MIN_RATIO = 0.7
-"""Lowest passing ratio of the second timeout to the first. A timer that does not restart gives 1 - OUTAGE_FRACTION."""
+"""Lowest passing ratio of the second timeout to the first. A timer that does not restart gives 1 - fraction."""
 Outage = Callable[[LiveHarness, float | None], Awaitable[float]]
 """Causes an outage of the given seconds (None: skip it), then a permanent one. Returns the measured timeout."""
 
@@ -127,13 +127,19 @@ async def _silent_voter(t: LiveHarness, outage_s: float | None) -> float:
 
 
 async def timeout_restarts(t: LiveHarness, *, outage: Outage, clause: str) -> None:
-    """Measure a timeout without and with an earlier outage, and fail if the outage shortens it."""
+    """Measure a timeout without and with an earlier outage, and fail if the outage shortens it.
+
+    If a node checks its timeout periodically, the result also depends on when in that period the failure begins.
+    An outage of another length shifts that moment, while a timer that does not restart is short after both.
+    """
     first_s = await outage(t, None)
-    t.forget_own_model()
-    second_s = await outage(t, OUTAGE_FRACTION * first_s)
-    if second_s < MIN_RATIO * first_s:
-        reason = "the timeout does not restart after a recovery"
-        raise Failed(clause, reason, f"about {first_s:.1f} s, as without one", f"{second_s:.1f} s", timed=True)
+    for fraction in OUTAGE_FRACTIONS:
+        t.forget_own_model()
+        second_s = await outage(t, fraction * first_s)
+        if second_s >= MIN_RATIO * first_s:
+            return
+    reason = "the timeout does not restart after a recovery"
+    raise Failed(clause, reason, f"about {first_s:.1f} s, as without one", f"{second_s:.1f} s", timed=True)
 
 
 async def enlist_timeout(t: LiveHarness) -> None:
