@@ -130,9 +130,13 @@ class Referee:
             or restart
             or (view is not None and (view > leader_state.view or leader_state.stood_in_vain))
         ):
-            if leader_state is not None:
-                leader_state.end(event.at, "the leader has moved to a later view")
+            previous = leader_state
             leader_state = self.leads[key] = LeaderSession(leader, stream, self.slowness, view or 0)
+            if previous is not None:
+                previous.end(event.at, "the leader has moved to a later view")
+                if not restart and view == previous.view:
+                    # Links are observed in any order, so the previous state may hold channels of this attempt.
+                    leader_state.count = previous.count
             # A link that is no longer checked may also carry messages about this session.
             leader_state.void = any(link.spoiled and not link.ended and leader.run in link.runs for link in self.links)
         return leader_state

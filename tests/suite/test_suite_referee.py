@@ -465,6 +465,25 @@ def test_rejected_leader_may_retry_with_another_profile(refused: bool, clauses: 
     assert cluster.clauses == clauses
 
 
+@pytest.mark.parametrize("abandoned_view", [3, 6])
+@pytest.mark.parametrize(("voters", "clauses"), [("y", []), ("x", []), ("", ["Q-34"])])
+def test_votes_count_when_an_abandoned_takeover_is_observed_late(abandoned_view, voters, clauses):
+    """The link to `y` lags, so its part of the first attempt is seen after the second attempt has reached `x`."""
+    cluster = Cluster()
+    report = replace(ENLISTED, height=1, position=5, digest=FIRST_PREPARE.digest, tokens=(10, 11))
+    for name in "xy":
+        cluster.send(f">{name}", replace(ENLIST, view=abandoned_view))
+        cluster.send(f">{name}", m.Dismiss(reason=DismissReason.RESIGNED))
+        cluster.send(f">{name}", replace(ENLIST, view=6), 4)
+    for name in "xy":
+        cluster.send(name, report, 4)
+        cluster.send(f">{name}", replace(FIRST_PREPARE, view=6, height=2), 4)
+    for name in voters:
+        cluster.send(name, replace(VOTE, view=6, height=2), 4)
+    cluster.send(">y" if voters == "x" else ">x", replace(COMMIT, view=6, height=2), 4)
+    assert cluster.clauses == clauses
+
+
 def test_view_may_be_requested_again_after_crash_before_promise() -> None:
     assert not Cluster().play(*ENLIST_VIEW_3, ("", restart_leader), *ENLIST_VIEW_3).clauses
 
