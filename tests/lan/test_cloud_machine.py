@@ -151,6 +151,7 @@ def ask_across_outage(internet: Internet, question: str, text: str) -> str:
     return whole
 
 
+@pytest.mark.alone
 @needs("nginx", "openssl", "tinyproxy", "wg", "wg-quick", "wireguard-go")
 def test_response_survives_a_dropped_link(tmp_path: Path) -> None:
     """The connection methods run concurrently, because they mostly wait."""
