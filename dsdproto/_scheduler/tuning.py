@@ -66,7 +66,7 @@ HEAD_DECAY = 0.99  # decay per draft token of a draft (multi-token prediction) h
 HEAD_SIGMAS = 1.0  # standard deviations subtracted from its acceptance, so that luck does not keep a useless one on
 
 # Routing, migration, probes and shared prefill. On 500 simulated clusters, test_home_network.py requires 0.95 of the
-# first machine's speed. docs/benchmarks.md has the results for 500 others, and for emulated links.
+# first machine's speed. docs/benchmarks.md has the results for an emulated link.
 ROUTING_SIGMAS = 1.6  # standard deviations by which a verifier must beat the default one
 LOAD_SIGMA = 0.15  # standard deviation of the logarithm of a pass time that unobserved changes of load add
 LOAD_CHANGE_S = 30.0  # seconds over which that uncertainty builds up

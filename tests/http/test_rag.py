@@ -47,7 +47,7 @@ def address(folder, tmp_path_factory):
 
 
 def test_vectors_match_sentence_transformers(address, folder):
-    """With ``-s``, this also prints the figures of docs/benchmarks.md."""
+    """With ``-s``, this also prints the speed, memory and similarity."""
     import ollama
     from sentence_transformers import SentenceTransformer
 
