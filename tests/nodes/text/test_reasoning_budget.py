@@ -111,7 +111,9 @@ async def test_text_json_and_tool_calls_follow_truncated_reasoning(tmp_path, fam
             assert usage["completion_tokens"] == len(model.vocabulary.encode_more(expected))
             assert usage["completion_tokens_details"]["reasoning_tokens"] == 45
             assert answer.stats.accepted == answer.accepted
-            assert answer.stats.rounds + answer.accepted >= 45 + len(text)
+            # The grammar forces the colon after a key, which therefore needs neither a round nor a draft.
+            num_forced = text.count(":")
+            assert answer.stats.rounds + answer.accepted >= 45 + len(text) - num_forced
             assert set(answer.done.origins) <= {0, *answer.done.drafters}
         model.queue_responses(sample.written(model.vocabulary), f"Not JSON{DONE}")
         assert (await ask(request_with(3, **schema, max_tokens=40))).done.text.startswith("{")
