@@ -102,6 +102,7 @@ async def _without_vote(t: LiveHarness, outage_s: float | None) -> float:
     if outage_s is not None:
         await trio.sleep(outage_s)
         await voter.vote(prepare)
+        await trio.sleep(outage_s / 2)  # Otherwise the next PREPARE can come just before a periodic check.
         verifier.allow(2)
         await voter.expect(m.Prepare, "Q-33")
     seconds = await _measure_seconds(voter.expect(m.Error, "Q-44"))
