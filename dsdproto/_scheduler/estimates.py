@@ -60,9 +60,13 @@ class Duration:
         if self.samples > tuning.CHANGE_SAMPLES:
             self.best = min(self.best, self.seconds)
 
-    def age(self) -> None:
-        """Drift back toward the best value while no samples arrive, so that a machine that was busy is tried again."""
-        if self.seconds > self.best:
+    def age(self, prior: float) -> None:
+        """Drift back toward the best value while no samples arrive, so that a machine that was busy is tried again.
+
+        :param prior: seconds to drift toward if the average has never settled. One slow sample can pause a drafter.
+        """
+        floor = prior if self.best == inf else self.best
+        if self.seconds > floor:
             self.seconds *= 0.995
             self.samples = min(self.samples, tuning.CHANGE_SAMPLES - 1)
 

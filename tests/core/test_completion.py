@@ -202,8 +202,17 @@ def test_a_duration_follows_a_lasting_change_and_drifts_back():
         step.observe(seconds)
     assert step.seconds == pytest.approx(0.1)
     for _ in range(1000):
-        step.age()
+        step.age(prior=0.001)
     assert step.seconds == pytest.approx(0.01, rel=0.02)
+
+
+@pytest.mark.parametrize(("sample", "expected"), [(0.1, 0.01), (0.005, 0.005)])
+def test_an_unsettled_duration_drifts_down_to_the_prior(sample, expected):
+    step = Duration()
+    step.observe(sample)
+    for _ in range(1000):
+        step.age(prior=0.01)
+    assert step.seconds == pytest.approx(expected, rel=0.02)
 
 
 @pytest.mark.parametrize(

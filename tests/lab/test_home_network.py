@@ -96,6 +96,20 @@ def test_drafting_returns_to_a_machine_that_recovers(busy_from):
     assert steps[2] > 50 and min(steps[-2:]) < 10, steps
 
 
+def test_a_drafter_that_was_busy_when_it_joined_is_tried_again():
+    """Placement is off, so no speed probe shows the recovery. A machine that only drafts has none either."""
+    second = Machine(rtt=0.0005, drafts=True, loads=((0, 0.0, 0.15), (2, 0.0, 1.0)))
+    network = HomeNetwork([replace(FIRST, drafts=True), second], verifier=0)
+    remote = network.nodes["1"].machine.roles[Role.DRAFTER].counters
+    steps = []
+    for _ in range(4):
+        network.wait(5.0)
+        before = remote.forwards
+        network.ask(Request(tokens=100))
+        steps.append(remote.forwards - before)
+    assert steps[1] == 0 and steps[3] > 100, steps
+
+
 @pytest.mark.parametrize("speeds", [(1.0, 0.11), (0.11, 1.0)], ids=["other", "own"])
 def test_a_slow_machine_only_stands_by(speeds):
     """The slow machine runs no more passes than one speed probe takes."""

@@ -130,7 +130,8 @@ def time_forward(
 
 def record_contributions(leader: LeaderState, session: Session, seat: VerifierHandle, added: Counter[int]) -> None:
     """Record what each drafter adds to the others (L-21). ``added``: tokens that it alone proposed, by its number."""
-    remote = _remote(session) if planner_of(leader, session).forward.single_row >= tuning.MIN_PASS_S else []
+    forward_s = planner_of(leader, session).forward.single_row
+    remote = _remote(session) if forward_s >= tuning.MIN_PASS_S else []
     active = [each for each in remote if not each.rests and each.rounds and each.lag.missed < MAX_MISSED_ROUNDS]
     update_redundancy(
         [(each.pairing, added[each.entry.number]) for each in active if not each.pairing.redundant],
@@ -141,7 +142,7 @@ def record_contributions(leader: LeaderState, session: Session, seat: VerifierHa
         if drafter.rests:  # Growing uncertainty is what earns a paused drafter another trial.
             drafter.costs.acceptance.age(0.999)
             if _contender(session, drafter) is Contender.REMOTE:
-                drafter.costs.step.age()
+                drafter.costs.step.age(tuning.PRIOR_STEP * forward_s)
         if session.guest_seat is None:
             leader.links[drafter.key[0]].worth = MarginalGain(resting=drafter.rests)
 
