@@ -167,7 +167,9 @@ class Nursery:
                             raise child.fault("ended")
                     await self._changed.wait()
             return
-        raise next(child for child in children if not done(child)).fault(f"{what} after {seconds:g} s")
+        for child in children:
+            if not done(child):  # Its event may have arrived together with the deadline.
+                raise child.fault(f"{what} after {seconds:g} s")
 
     async def _read(self, child: Child) -> None:
         """Follow a child's JSON lines until it closes its stdout."""

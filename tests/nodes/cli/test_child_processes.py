@@ -31,3 +31,17 @@ def test_only_a_child_that_is_loading_gets_more_time(tmp_path: Path, event: str,
         return trio.current_time() - begun
 
     assert trio.run(wait, clock=MockClock(autojump_threshold=0)) == periods * READY_SECONDS
+
+
+def test_a_child_that_is_ready_at_the_deadline_is_accepted(tmp_path):
+    """After Ctrl-Z and `fg`, the deadline and the child's output arrive together."""
+    child = Child("node", None, tmp_path / "log", ready={"event": "ready"})
+    missing = Child("missing", None, tmp_path / "log")
+
+    async def main():
+        children = Nursery(tmp_path, tmp_path, None)
+        await children.wait_ready(child, seconds=0)
+        with pytest.raises(ChildFailed, match=r"^missing is not ready"):
+            await children.wait_ready(child, missing, seconds=0)
+
+    trio.run(main)
