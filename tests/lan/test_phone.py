@@ -188,6 +188,7 @@ def test_phone_drafts_with_real_models(tmp_path_factory: pytest.TempPathFactory)
         (folder / "hub" / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / "hub" / name).symlink_to(str(snapshot(HubName(name))))
     with open_home(folder) as home:
+        home.type("server", "dsdp pull smollm2:q4").wait_for_exit()  # Only a node that drafts downloads it by itself.
         home.up(f"--model smollm2-360m {NO_OWN_DRAFTER}")
         with drafting_guest(home) as phone:
             assert_drafts_losslessly(home, phone, "Why is the sky blue?")
