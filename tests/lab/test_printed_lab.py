@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from dsdplab.bench._random_families import Widths, write_qwen
 from tests.lab.stub_models import write_family
 from tests.project.command_runners import LAB_TEST, runner_of
 from tests.support.printed_commands import ROOT, Printed, all_lines
@@ -39,6 +40,8 @@ LONG_RUNNING = re.compile(r"dsdp (bench|profile|sim (swarm|explore|mutants))\b|t
 """These take minutes, so they get Ctrl-C after starting. Other tests run short versions to completion."""
 MISSING_REQUIREMENT = "this benchmark needs"
 """The error with which a benchmark exits when a requirement is missing."""
+ERROR_LINE = re.compile(r"dsdp \w+: |usage: |Traceback ")
+"""A command that starts with an error gets no Ctrl-C, which would replace its exit status."""
 OUTPUT_OPTION = r"(?:-o|--out|--rows|--over-time|>) "
 QUESTIONS = '{"prompt": "Why is the sky blue?"}\n{"prompt": "Name three kinds of fruit."}\n'
 SETUP_COMMANDS = [Printed(f"dsdp sim run lan-laptops --json > {name}.json", "") for name in ("before", "after")]
@@ -70,6 +73,7 @@ class Workspace:
             assert scenario is not None
             (folder / "my.toml").write_text(scenario[1])
             (folder / "questions.jsonl").write_text(QUESTIONS)
+            write_qwen(folder / "my-model.gguf", Widths(4, 256, 2, 1, 1, 2, 256, 1024), head=True)
             shutil.copy(plan / "plan" / "machines" / "office.toml", folder / "my-machines.toml")
         return folder
 
@@ -101,7 +105,7 @@ class Workspace:
             first_line = ""
             if LONG_RUNNING.search(line) and not whole:
                 first_line = process.stdout.readline()
-                if process.poll() is None and MISSING_REQUIREMENT not in first_line:
+                if process.poll() is None and not ERROR_LINE.match(first_line):
                     os.killpg(process.pid, signal.SIGINT)
             output, _ = process.communicate()
         return process.returncode, first_line + output
