@@ -9,11 +9,13 @@ from __future__ import annotations
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
 from typing import Any, TypeVar
+
+import trio
 
 from dsdpmodels.base import BackendError
 from dsdpmodels.files._gguf.export import fits_four_bits, write_gguf
@@ -177,6 +179,7 @@ def open_llamacpp(
             write_gguf(folder / f"{kind}.gguf", config, weights, target.path, kind)
         for files in map(locate, drafters):
             if draft is None and files.path is not None:
+                _check_cancelled()
                 draft = folder / "draft.gguf"
                 write_gguf(draft, *read_draft(files, target), target.path, DRAFT_TYPE)
         kind, count = fastest(
@@ -218,9 +221,16 @@ def fastest(engines: Mapping[T, Engine], prompt: Sequence[int], reads: bool) -> 
     best_s = dict.fromkeys(engines, inf)
     for _ in range(TRIALS):
         for name, engine in engines.items():
+            _check_cancelled()
             found = engine.answer(prompt, 1 if reads else TRIAL_TOKENS)
             best_s[name] = min(best_s[name], found.seconds if reads else found.seconds_per_token)
     return min(best_s, key=lambda name: best_s[name])
+
+
+def _check_cancelled() -> None:
+    """Let Ctrl-C stop the search for settings, which can take minutes in a worker thread."""
+    with suppress(RuntimeError):  # The caller is not a Trio worker thread.
+        trio.from_thread.check_cancelled()
 
 
 def kinds_of(weights: Any) -> tuple[str, ...]:
