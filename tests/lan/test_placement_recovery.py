@@ -130,7 +130,8 @@ def test_response_survives_first_machine_and_model_can_change(
         for name in (model, other):
             assert runner.machines.ask("two", API, name, 4)[0]
             assert runner.machines.run("one", *DSDP, "chat", "-n", "4", "-m", name, text="Hello\n").strip()
-        assert re.match(f"All is well: .*{re.escape(other)}", runner.machines.run("two", *DSDP, "status"))
+        status = runner.machines.run("two", *DSDP, "status")
+        assert re.match(f"All is well: .*{re.escape(other)}", status), status
 
 
 @pytest.mark.slow

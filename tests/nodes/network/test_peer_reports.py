@@ -7,8 +7,11 @@ from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
+import pytest
+import trio
 from hypothesis import given
 from hypothesis import strategies as st
+from trio.testing import MockClock
 
 from dsdproto._placement import authorized
 from dsdproto.registry import Feature, ModelState, Role
@@ -93,3 +96,29 @@ def test_a_brief_report_keeps_the_last_addresses_and_load():
     reports.take(link, full)
     reports.take(link, m.PeerReport())
     assert reports.of(link) == m.PeerReport(addresses=full.addresses, load=full.load)
+
+
+@pytest.mark.parametrize(
+    ("delays_s", "waited_s", "num_reports"),
+    [([3.5], 3.5, 1), ([3.5, 60], 3.5, 1), ([0, 60], 1, 1), ([60], 10, 0)],
+    ids=["late", "late and silent", "prompt and silent", "silent"],
+)
+def test_gather_waits_longer_only_for_the_first_report(delays_s, waited_s, num_reports):
+    """A machine that is loading a new model can report late, while it still offers the old one."""
+    hello = replace(HELLO, roles=(Role.LEADER,), features=(Feature.PLACEMENT,))
+    links = [Mock(since=0.0, features=hello.features, peer=hello) for _ in delays_s]
+    reports = PeerReports(Mock(links=dict(enumerate(links))), m.PeerReport)
+
+    async def report(link, delay_s):
+        await trio.sleep(delay_s)
+        reports.take(link, m.PeerReport())
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            for link, delay_s in zip(links, delays_s):
+                nursery.start_soon(report, link, delay_s)
+            peers = await reports.gather()
+            assert trio.current_time() == waited_s
+            assert sum(peer.report is not None for peer in peers) == num_reports
+
+    trio.run(main, clock=MockClock(autojump_threshold=0))
