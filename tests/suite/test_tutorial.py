@@ -77,5 +77,5 @@ def test_its_drafter_gets_drafts_accepted_by_dsdp_up(tmp_path, transport):
             run(*export)
             assert start(*drafter[:-1], address).readline() == "connected\n"
             assert f"drafts; {REASONS['unused']}" in run(*status, *there)
-        assert "quick brown fox" in run(*ask, *there)
+        assert run(*ask, *there).count("do re mi") > 10
         assert re.search(r"drafts.*: [1-9]\d* % of the text", shown := run(*status, *there)), shown
