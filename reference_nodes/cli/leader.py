@@ -37,7 +37,13 @@ from reference_nodes.node import open_node
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.text._image_encoding import IMAGE_ERRORS, encode_images
 from reference_nodes.text._images import ImageFile, content_of
-from reference_nodes.text._on_demand import cluster_model, full_name, load_on_demand, not_draining
+from reference_nodes.text._on_demand import (
+    cluster_model,
+    full_name,
+    load_on_demand,
+    not_draining,
+    require_leader_report,
+)
 from reference_nodes.text._peer_access import download_from_peers
 from reference_nodes.text._reasons import explain
 from reference_nodes.text._response import open_answer, prompt_of
@@ -190,6 +196,7 @@ async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: 
     if name and name not in ready:
         name = await load_on_demand(node, name, served, _silent if args.quiet else say)
     if not name:
+        require_leader_report(node)
         return link, served(link)
     leaders = node.nearest(Role.LEADER, *([Role.VOTER] if voting else []))
     leaders.sort(key=lambda each: (node.is_draining(each), each is not link))

@@ -27,7 +27,7 @@ RECHECK_S = 1.0
 """Seconds between checks for changes to the report. Polling is needed because nothing signals a new address."""
 GATHER_TIMEOUT_S = 1.0
 FIRST_REPORT_TIMEOUT_S = 10.0
-"""Seconds after a link has opened for which its report is awaited, if no other peer has sent one."""
+"""Seconds after a link to a leader has opened for which its report is awaited, if no other leader has sent one."""
 KEEP_ALIVE_TTL_S = 3.0
 """Seconds for which a keep-alive request stays in the report (clause PL-12)."""
 
@@ -67,8 +67,7 @@ class PeerReports:
     async def gather(self) -> tuple[Peer, ...]:
         """Return :meth:`peers` once every serving peer has a current report, or after :data:`GATHER_TIMEOUT_S`.
 
-        Without any report it waits longer. Callers would conclude that the cluster has no default model, and use
-        whichever one is loaded.
+        It waits longer for :meth:`awaited_leaders`, because a client needs a report to choose a model.
         """
         links = [link for link in self._links() if not _is_client(link)]
         with trio.move_on_after(GATHER_TIMEOUT_S):
@@ -77,16 +76,17 @@ class PeerReports:
                     nursery.start_soon(_legacy.request_report, link, self.take)
             while any(link.up and self.of(link) is None for link in links):
                 await self._arrived.wait()
-        while self._awaits_first_report(links):
+        while any(trio.current_time() < link.since + FIRST_REPORT_TIMEOUT_S for link in self.awaited_leaders()):
             with trio.move_on_after(GATHER_TIMEOUT_S):
                 await self._arrived.wait()
         return self.peers()
 
-    def _awaits_first_report(self, links: Collection[Link]) -> bool:
-        if any(link in self._received for link in links):
-            return False
-        oldest = trio.current_time() - FIRST_REPORT_TIMEOUT_S
-        return any(link.up and Feature.PLACEMENT in link.features and link.since > oldest for link in links)
+    def awaited_leaders(self) -> list[Link]:
+        """Return the links to leaders that owe a report (clause PL-1), or none once any leader has sent one."""
+        leaders = [link for link in self._links() if link.peer and Role.LEADER in link.peer.roles]
+        if any(link in self._received for link in leaders):
+            return []
+        return [link for link in leaders if Feature.PLACEMENT in link.features]
 
     def take(self, link: Link, report: PeerReport) -> None:
         """Store a report that has passed :func:`dsdproto._placement.authorized`."""

@@ -47,6 +47,18 @@ async def cluster_model(node: Node) -> str | None:
     return next(iter(names(await model_states(node), "model")), None)
 
 
+def require_leader_report(node: Node) -> None:
+    """Raise :class:`RequestError` if the node depends on other leaders, and none has reported its models.
+
+    Call this before falling back to a loaded model. During a model change, that is the previous one.
+    """
+    if node.upkeep is not None or Role.LEADER in node.hello.roles:
+        return
+    if links := node.reports.awaited_leaders():
+        why = f"The leader at {links[0].address} has not reported its models. Try again, or name a loaded model."
+        raise RequestError(why, param="model", code="model_unavailable", retry=UNREPORTED_TIMEOUT_S)
+
+
 async def loadable(node: Node) -> list[str]:
     """Return the models that some machine has on disk and would load on demand."""
     return _distinct(await model_states(node), "loadable")

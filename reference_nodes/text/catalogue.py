@@ -34,6 +34,7 @@ from reference_nodes.text._on_demand import (
     loadable,
     not_draining,
     offered_spelling,
+    require_leader_report,
 )
 from reference_nodes.text._peer_access import download_from_peers
 from reference_nodes.text.errors import RequestError
@@ -234,7 +235,10 @@ class Catalogue:
 
     async def _cluster_model(self) -> str | None:
         if self._node.upkeep is not None or trio.current_time() > self._default[1]:
-            self._default = await cluster_model(self._node), trio.current_time() + DEFAULT_MODEL_TTL_S
+            name = await cluster_model(self._node)
+            if name is None:
+                require_leader_report(self._node)
+            self._default = name, trio.current_time() + DEFAULT_MODEL_TTL_S
         return self._default[0]
 
     async def _vocabulary(self, offer: ModelOffer) -> Vocabulary | None:

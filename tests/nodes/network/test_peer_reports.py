@@ -99,14 +99,21 @@ def test_a_brief_report_keeps_the_last_addresses_and_load():
 
 
 @pytest.mark.parametrize(
-    ("delays_s", "waited_s", "num_reports"),
-    [([3.5], 3.5, 1), ([3.5, 60], 3.5, 1), ([0, 60], 1, 1), ([60], 10, 0)],
-    ids=["late", "late and silent", "prompt and silent", "silent"],
+    ("first_role", "delays_s", "waited_s", "num_reports"),
+    [
+        pytest.param(Role.LEADER, [3.5], 3.5, 1, id="late"),
+        pytest.param(Role.LEADER, [3.5, 60], 3.5, 1, id="late and silent"),
+        pytest.param(Role.LEADER, [0, 60], 1, 1, id="prompt and silent"),
+        pytest.param(Role.LEADER, [60], 10, 0, id="silent"),
+        pytest.param(Role.DRAFTER, [60], 1, 0, id="silent drafter"),
+        pytest.param(Role.DRAFTER, [0, 3.5], 3.5, 2, id="prompt drafter and late leader"),
+    ],
 )
-def test_gather_waits_longer_only_for_the_first_report(delays_s, waited_s, num_reports):
+def test_gather_waits_longer_only_for_the_first_leader(first_role, delays_s, waited_s, num_reports):
     """A machine that is loading a new model can report late, while it still offers the old one."""
     hello = replace(HELLO, roles=(Role.LEADER,), features=(Feature.PLACEMENT,))
     links = [Mock(since=0.0, features=hello.features, peer=hello) for _ in delays_s]
+    links[0].peer = replace(hello, roles=(first_role,))
     reports = PeerReports(Mock(links=dict(enumerate(links))), m.PeerReport)
 
     async def report(link, delay_s):
