@@ -38,6 +38,7 @@ from reference_nodes.sessions import SessionFailed
 from reference_nodes.text._image_encoding import IMAGE_ERRORS, encode_images
 from reference_nodes.text._images import ImageFile, content_of
 from reference_nodes.text._on_demand import (
+    chosen_model,
     cluster_model,
     full_name,
     load_on_demand,
@@ -167,8 +168,6 @@ async def open_leader(args: argparse.Namespace) -> AsyncIterator[Leader]:
                 say("note: this machine's node rejects clients that use its own identity; rejoin to get a separate one")
             raise
         link, offers = await _with_model(args, node, link, quorum)
-        if not offers and not args.model:
-            offers = await _model_behind(node, link)
         offered = tuple(offers)
         with download_from_peers(node):
             vocabulary = await trio.to_thread.run_sync(vocabulary_for, args.model, offered, offers)
@@ -181,8 +180,8 @@ async def open_leader(args: argparse.Namespace) -> AsyncIterator[Leader]:
 async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: bool) -> tuple[Link, dict[str, bytes]]:
     """Return the leader to use, and the vocabulary digests of the candidate target models, by name.
 
-    The target is ``--model``, or else the cluster's model, wherever it is served or can be loaded. If no machine knows
-    that model, the candidates are the targets of the leader at ``link``.
+    The target is ``--model``, or else the cluster's model, wherever it is served or can be loaded. Without either, or
+    if no machine knows ``--model``, the candidates are the targets of the leader at ``link``.
     """
 
     def served(*links: Link) -> dict[str, bytes]:
@@ -197,7 +196,10 @@ async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: 
         name = await load_on_demand(node, name, served, _silent if args.quiet else say)
     if not name:
         require_leader_report(node)
-        return link, served(link)
+        default = chosen_model(node)
+        if args.model or (served(link) and default is None):
+            return link, served(link)
+        return link, await _model_behind(node, link, default)
     leaders = node.nearest(Role.LEADER, *([Role.VOTER] if voting else []))
     leaders.sort(key=lambda each: (node.is_draining(each), each is not link))
     having = [each for each in leaders if name in served(each)]
@@ -212,21 +214,21 @@ def _served_name(model: str) -> str:
     return model
 
 
-async def _model_behind(node: Node, link: Link) -> dict[str, bytes]:
-    """Return the name and vocabulary digest of the target of a leader that has no verifier of its own.
+async def _model_behind(node: Node, link: Link, model: str | None) -> dict[str, bytes]:
+    """Return the name and vocabulary digest of ``model``, or of any target, on a verifier that only the leader sees.
 
-    A client learns these only by opening a session, for which it needs a vocabulary: that of the default model is
+    A client learns these only by opening a session, for which it needs a vocabulary: that of ``DEFAULT_MODEL`` is
     tried. Raises SessionFailed if the leader has no such target.
     """
     known = await trio.to_thread.run_sync(read_vocabulary, DEFAULT_MODEL)
-    probe = make_contract((known.size, known.digest), known.stop_tokens, max_tokens=1)
+    probe = make_contract((known.size, known.digest), known.stop_tokens, max_tokens=1, model=model or "")
     try:
         async with open_session(node, probe, max_drafters=0, leader=link.peer_id) as session:
             started = await anext(session)
     except SessionFailed as error:
         if error.failure.code == ErrorCode.VOCABULARY_MISMATCH:
             raise UsageError("specify the leader's model with --model; `dsdp status` shows it") from error
-        await explain(node, error, None)
+        await explain(node, error, model)
         raise
     assert isinstance(started, Started)
     return {started.model: known.digest}

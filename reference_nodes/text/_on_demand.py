@@ -47,6 +47,13 @@ async def cluster_model(node: Node) -> str | None:
     return next(iter(names(await model_states(node), "model")), None)
 
 
+def chosen_model(node: Node) -> str | None:
+    """Return the default model in the peers' latest reports, unless it is only one machine's guess (clause PL-4)."""
+    members = [peer.report.node for peer in node.reports.peers() if peer.report and peer.report.node]
+    choices = [member.desired for member in members if member.desired and member.desired.stamp]
+    return max(choices, key=lambda choice: choice.stamp).name if choices else None
+
+
 def require_leader_report(node: Node) -> None:
     """Raise :class:`RequestError` if the node depends on other leaders, and none has reported its models.
 
@@ -156,8 +163,7 @@ async def load_on_demand(
 
     Raises :class:`RequestError` if the model cannot be loaded, or on timeout.
     """
-    sections = await model_states(node)
-    name = match_model_name(text, names(sections, "loadable", "loading", "refused", "served"))
+    name, sections = await _find_reported(node, text)
     if name is None:
         return None
     if name in names(sections, "loadable", "loading"):
@@ -183,6 +189,22 @@ async def load_on_demand(
         node.asks.remove(name)
         node.reports.publish()
     return name
+
+
+async def _find_reported(node: Node, text: str) -> tuple[str | None, list[StatusView]]:
+    """Return the model that ``text`` refers to, or None if no machine has it, and the :func:`model_states`.
+
+    After a model change, a client may first reach a machine that has only the previous model. It then waits for its
+    other links.
+    """
+    deadline = trio.current_time() + UNREPORTED_TIMEOUT_S
+    while True:
+        sections = await model_states(node)
+        name = match_model_name(text, names(sections, "loadable", "loading", "refused", "served"))
+        is_expected = node.upkeep is None and names(sections, "served") and text == chosen_model(node)
+        if name or not is_expected or trio.current_time() >= deadline:
+            return name, sections
+        await trio.sleep(POLL_INTERVAL_S)
 
 
 def names(sections: list[StatusView], *keys: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""A client does not guess the default model while its leader's report is missing."""
+"""A client with an incomplete view of the cluster never substitutes another model for the default."""
 
 from argparse import Namespace
 from contextlib import asynccontextmanager
@@ -6,13 +6,24 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from dsdproto.registry import Role
+from dsdproto.registry import ErrorCode, Role
 from reference_nodes.cli.leader import _with_model
+from reference_nodes.control.placement import AGREE, ModelCapacity
 from reference_nodes.node import open_node
+from reference_nodes.sessions import SessionFailed
 from reference_nodes.text.catalogue import Catalogue
 from reference_nodes.text.errors import RequestError
 from tests.nodes.control.up_cluster import in_swarm
 from tests.support.live_nodes import TARGET
+
+OTHER_MODEL = "tm-1:v=512,s=4"
+
+
+async def candidates(node, model):
+    """Return the targets that `dsdp run` would choose from."""
+    link, *_ = await node.wait_for(Role.LEADER)
+    _, offers = await _with_model(Namespace(model=model, quiet=True), node, link, voting=False)
+    return list(offers)
 
 
 @asynccontextmanager
@@ -44,23 +55,52 @@ async def test_api_request_without_a_model_is_refused_until_the_report(swarm, mo
 @in_swarm
 async def test_command_uses_only_a_named_and_loaded_model_until_the_report(swarm, monkeypatch: pytest.MonkeyPatch):
     async with open_with_silent_leader(swarm, monkeypatch, Role.CLIENT) as (node, resume):
-        (link,) = node.links_to(Role.LEADER)
-
-        async def candidates(model):
-            _, offers = await _with_model(Namespace(model=model, quiet=True), node, link, voting=False)
-            return list(offers)
-
-        for model in (None, "tm-1:v=512,s=4"):
+        for model in (None, OTHER_MODEL):
             with pytest.raises(RequestError) as caught:
-                await candidates(model)
+                await candidates(node, model)
             assert caught.value.code == "model_unavailable"
-        assert await candidates(TARGET) == [TARGET]
+        assert await candidates(node, TARGET) == [TARGET]
         resume()
         await node.reports.wait_for_report()
-        assert await candidates(None) == [TARGET]
+        assert await candidates(node, None) == [TARGET]
 
 
 @in_swarm
 async def test_silent_peer_does_not_block_another_leader(swarm, monkeypatch: pytest.MonkeyPatch):
     async with open_with_silent_leader(swarm, monkeypatch, Role.CLIENT, Role.LEADER, Role.VERIFIER) as (node, _):
         assert (await Catalogue(node).find(None)).name == TARGET
+
+
+@asynccontextmanager
+async def open_with_other_model(swarm, monkeypatch):
+    """Yield a client whose only peer lacks the default model but serves another, and the machine that has it."""
+    monkeypatch.setattr("reference_nodes.cli.leader.DEFAULT_MODEL", TARGET)
+    one = await swarm.up()
+    two = await swarm.up(room=ModelCapacity(), sources={OTHER_MODEL: OTHER_MODEL})
+    await trio.sleep(AGREE)
+    await Catalogue(two.node).find(OTHER_MODEL)
+    async with open_node(swarm.testbed.config(Role.CLIENT, host=None, peers=(two.node.address,))) as client:
+        await client.wait_for(Role.LEADER)
+        yield client, one
+
+
+@in_swarm
+async def test_command_requests_the_default_model_through_its_leader(swarm, monkeypatch: pytest.MonkeyPatch):
+    async with open_with_other_model(swarm, monkeypatch) as (client, one):
+        assert await candidates(client, None) == [TARGET]
+        await swarm.kill(one)
+        with pytest.raises(SessionFailed) as caught:
+            await candidates(client, None)
+        assert caught.value.failure.code == ErrorCode.MODEL_UNAVAILABLE
+
+
+@in_swarm
+async def test_client_waits_for_its_link_to_the_default_model(swarm, monkeypatch: pytest.MonkeyPatch):
+    async with open_with_other_model(swarm, monkeypatch) as (client, one):
+
+        async def connect_late():
+            await trio.sleep(3)
+            client.peers.dial_known([("127.0.0.1", one.node.port)])
+
+        swarm.nursery.start_soon(connect_late)
+        assert (await Catalogue(client).find(None)).name == TARGET
