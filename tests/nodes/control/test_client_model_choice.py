@@ -2,6 +2,7 @@
 
 from argparse import Namespace
 from contextlib import asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -11,6 +12,7 @@ from reference_nodes.cli.leader import _with_model
 from reference_nodes.control.placement import AGREE, ModelCapacity
 from reference_nodes.node import open_node
 from reference_nodes.sessions import SessionFailed
+from reference_nodes.text._on_demand import chosen_model
 from reference_nodes.text.catalogue import Catalogue
 from reference_nodes.text.errors import RequestError
 from tests.nodes.control.up_cluster import in_swarm
@@ -104,3 +106,12 @@ async def test_client_waits_for_its_link_to_the_default_model(swarm, monkeypatch
 
         swarm.nursery.start_soon(connect_late)
         assert (await Catalogue(client).find(None)).name == TARGET
+
+
+@pytest.mark.parametrize(("stamps", "expected"), [((), None), ((0,), None), ((0, 5, 1), "model-5")])
+def test_default_is_the_latest_choice_and_never_a_guess(stamps, expected):
+    """Stamp 0 marks a machine's own guess, which must not override the model of a `dsdp serve` leader."""
+    members = [Mock(desired=Namespace(stamp=stamp, name=f"model-{stamp}")) for stamp in stamps]
+    node = Mock()
+    node.reports.peers.return_value = [Mock(report=Mock(node=member)) for member in members]
+    assert chosen_model(node) == expected
