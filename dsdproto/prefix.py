@@ -9,7 +9,7 @@ The draft plane carries the first 16 bytes (the short digest); votes and signatu
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import sha256
 from struct import Struct
 
@@ -43,6 +43,24 @@ def extend_digest(digest: bytes, token: int) -> bytes:
 def short_digest(digest: bytes) -> bytes:
     """The 16 bytes that name a prefix on the draft plane."""
     return digest[:SHORT_SIZE]
+
+
+def common_prefix_length(one: Sequence[int], other: Sequence[int]) -> int:
+    """Return how many leading tokens two sequences share. They may be of different types.
+
+    It compares slices, so no Python loop runs over the tokens. Two lists or two tuples are the fastest.
+    """
+    shorter, longer = (one, other) if len(one) <= len(other) else (other, one)
+    low, high = 0, len(shorter)
+    longer = longer[:high]
+    if not (isinstance(shorter, list) and isinstance(longer, list)):
+        shorter, longer = tuple(shorter), tuple(longer)  # a list never equals a tuple
+    if shorter == longer:
+        return high
+    while low < high - 1:
+        middle = (low + high) // 2
+        low, high = (middle, high) if shorter[low:middle] == longer[low:middle] else (low, middle)
+    return low
 
 
 def _check_token(token: int) -> None:

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from hashlib import sha256
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dsdproto.prefix import PrefixChain, PrefixError, contract_digest, extend_digest, short_digest
+from dsdproto._images import with_images
+from dsdproto.prefix import PrefixChain, PrefixError, common_prefix_length, contract_digest, extend_digest, short_digest
+from dsdproto.wire.messages import Image
 
 TOKENS = st.lists(st.integers(0, 2**32 - 1), max_size=12)
+SEQUENCE_TYPES = st.sampled_from([list, tuple, np.array])
 
 
 def naive(contract: bytes, tokens: list[int]) -> bytes:
@@ -88,3 +92,20 @@ def test_last_and_copy():
     twin.append(6)
     assert (chain.last, twin.last) == (5, 6) and list(chain) == [5]
     assert twin.digest == extend_digest(chain.digest, 6)
+
+
+@settings(deadline=None, derandomize=True)
+@given(TOKENS, TOKENS, TOKENS, SEQUENCE_TYPES, SEQUENCE_TYPES)
+def test_common_prefix_length_of_any_sequence_types(shared, tail, other_tail, kind, other_kind):
+    one, other = shared + tail, shared + other_tail
+    expected = max(n for n in range(min(len(one), len(other)) + 1) if one[:n] == other[:n])
+    assert common_prefix_length(kind(one), other_kind(other)) == expected
+
+
+def test_common_prefix_ends_at_a_different_image():
+    def prompt(digest):
+        return with_images(range(9), [Image(position=3, height=2, width=2, hidden=8, digest=digest * 32)])
+
+    assert common_prefix_length(prompt(b"a"), list(prompt(b"a"))) == 9
+    assert common_prefix_length(prompt(b"a"), prompt(b"b")) == 3
+    assert common_prefix_length(prompt(b"a"), range(9)) == 3
