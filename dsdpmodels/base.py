@@ -24,6 +24,7 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 
 from dsdproto.errors import DsdpError
+from dsdproto.policy.batching import PREFILL_CHUNK
 from dsdproto.registry import MAX_GUESSES as MAX_GUESSES
 from dsdproto.roles.work import CacheLayout as CacheLayout
 
@@ -286,6 +287,19 @@ class BatchesPrefill(Protocol):
 
     batches_prefill: bool
     """True if `score` on a part of a prompt leaves the same state as `prefill`, and costs no more per position"""
+
+
+@runtime_checkable
+class SetsPrefillChunk(Protocol):
+    """A target that is fastest with a prefill chunk of another size than 64, as on a GPU."""
+
+    prefill_chunk: int
+    """the most positions to pass to `prefill` at once"""
+
+
+def prefill_chunk_of(backend: object) -> int:
+    """See :class:`SetsPrefillChunk`."""
+    return backend.prefill_chunk if isinstance(backend, SetsPrefillChunk) else PREFILL_CHUNK
 
 
 @runtime_checkable

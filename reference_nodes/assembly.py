@@ -17,6 +17,7 @@ from dsdpmodels.base import (
     capacity_of,
     checkpoint_bytes_of,
     keeps_prefixes,
+    prefill_chunk_of,
     prefix_cache_of,
     promises_bits,
     remembers_rows,
@@ -252,6 +253,7 @@ def _verifying(
         notary=notary,
         cache_layout=cache_layout_of(backend),
         disk=config.identity is not None and config.disk_cache != 0,
+        prefill_chunk=prefill_chunk_of(backend),
     )
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from dsdpmodels.base import BackendError, BadRequest, ContextFull, Counters, TreeRequest, check_tree
+from dsdproto.policy.batching import PREFILL_CHUNK
 
 from .model import MAX_SEQUENCES, Context, Row
 from .sessions import Session, Sessions
@@ -80,6 +81,11 @@ class Engine:
     def max_sessions(self) -> int | None:
         """Maximum concurrent sessions, if each needs a fixed amount of memory; otherwise None."""
         return self._sessions.most
+
+    @property
+    def prefill_chunk(self) -> int:
+        """The most positions to prefill in one call."""
+        return self._forward.bulk or PREFILL_CHUNK
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
         """Return how many leading positions of `prefix` are cached."""

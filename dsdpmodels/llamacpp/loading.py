@@ -153,7 +153,8 @@ def _invariant_forward(
         floor = None  # a recurrent state would have to roll back over the padding in every round
     model.batch_invariant = floor is not None
     model.reference_kernels &= model.batch_invariant
-    forward = Forward(floor or MIN_ROWS, max_rows, single_row_limit, BULK if model.offloaded and not floor else 0)
+    min_rows = floor or (1 if model.offloaded else MIN_ROWS)
+    forward = Forward(min_rows, max_rows, single_row_limit, BULK if model.offloaded and not floor else 0)
     if not model.offloaded and is_large(model):
         say(cost_note(model, gguf, threads, 1 if single_row_limit else forward.least, key))
     return forward, probed
@@ -257,7 +258,8 @@ def _engine(
     def open_context(positions: int) -> Context:
         return model.open(positions, threads, forward.most, forward.bulk, budget.snapshots if budget.marks else None)
 
-    sessions = Sessions(open_context, budget.cells, counters, budget.sessions, budget.context + memory.DRAFT_POSITIONS)
+    max_contexts = budget.sessions or (8 if model.offloaded else None)  # Each has its own compute buffers.
+    sessions = Sessions(open_context, budget.cells, counters, max_contexts, budget.context + memory.DRAFT_POSITIONS)
     shared = (sessions, forward, size, budget.context, counters, budget.cells // CELLS_PER_POSITION)
     # With checkpoints (marks), trees run one branch at a time. A target computes only those that it `walks` into.
     return ChainEngine(*shared, marks=budget.marks, walks=probed is not None) if budget.marks else Engine(*shared)

@@ -47,6 +47,7 @@ class LlamaCppTarget:
         self.name, self.vocab_size, self.max_context, self.max_rows = name, vocab_size, max_context, max_rows
         self.profile, self.counters, self._engine = profile, engine.counters, engine
         self.cache_layout = CacheLayout(max_sequences=engine.max_sessions)
+        self.prefill_chunk = engine.prefill_chunk
 
     @property
     def capacity(self) -> int | None:

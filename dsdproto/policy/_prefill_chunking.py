@@ -30,6 +30,8 @@ class ChunkSizer:
     """chunk size to use instead of ``size`` when there are no other sessions"""
     position_s: float | None = None
     """seconds per position in the last chunk of at least :data:`MIN_CHUNK` positions"""
+    limit: int = PREFILL_CHUNK
+    """the model's largest chunk. Chunks grow beyond their initial size only after a measurement"""
 
     def most(self, others: bool) -> int:
         """Return the next chunk size. ``others``: whether there are sessions besides the one being prefilled."""
@@ -48,7 +50,7 @@ class ChunkSizer:
     def _resize(self, size: int, positions: int, share: float) -> int:
         """Return the new chunk size after a chunk that used the fraction ``share`` of its time budget."""
         # A small chunk takes longer per position than a large one, so this extrapolation is conservative.
-        fitting = int(positions / share) if share > 0.0 else PREFILL_CHUNK
+        fitting = int(positions / share) if share > 0.0 else self.limit
         if fitting < positions or not self.known:
-            return max(min(fitting, PREFILL_CHUNK), MIN_CHUNK)
-        return max(size, min(fitting, PREFILL_CHUNK))
+            return max(min(fitting, self.limit), MIN_CHUNK)
+        return max(size, min(fitting, self.limit))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from dsdproto.policy.batching import Batching, Fifo
+from dsdproto.policy.batching import PREFILL_CHUNK, Batching, Fifo
 from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import MAX_RETENTION_S
 from dsdproto.roles.signing import Notary
@@ -56,6 +56,8 @@ class VerifierConfig:
     """upper limit on the seconds for which a prefix stays cached, whatever its client asked for (clause RT-2)"""
     disk: bool = False
     """whether the node can store the state of consenting sessions (clause DK-2); that also needs ``state``"""
+    prefill_chunk: int = PREFILL_CHUNK
+    """maximum positions that one job prefills"""
 
 
 @dataclass(slots=True)

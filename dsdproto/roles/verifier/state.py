@@ -80,6 +80,7 @@ class VerifierState(Speaker):
     def __post_init__(self) -> None:
         config = self.config
         self.batching = config.batching(config.max_rows)
+        self.pieces.limit = config.prefill_chunk
         self.exchange = Exchange(config.state, config.transferring)
         self.tiers = Tiers(config, self.memory, self.exchange)
         admission: Admission[Session] = Admission(config.max_sessions, config.positions)
