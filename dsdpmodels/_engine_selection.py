@@ -57,14 +57,22 @@ class Choice:
         """Return the settings to pass to the engine."""
         return replace(asked, device="cpu") if self.gpu_left else asked
 
+    def shares_context(self, asked: Compute) -> bool:
+        """Return whether llama.cpp runs the target without batch invariance, with all sessions in one context."""
+        return self.engine == LLAMA_CPP and (self.on_gpu > 0 or not asked.batch_invariant)
+
+    def reads_images(self, asked: Compute) -> bool:
+        """Return whether the engine takes images, provided that the model does."""
+        return self.engine == OWN or self.shares_context(asked)
+
 
 def choose(
     files: ModelFiles, compute: Compute, weights: Mapping[str, int] | None = None, in_part: bool = False
 ) -> Choice:
     """Choose the engine for a model on the device in `compute`.
 
-    With the device "auto", use a GPU that has enough memory and is faster than the CPU. The first measurement takes a
-    few seconds.
+    With the device "auto", use a GPU that has enough memory. An integrated one must also be faster than the CPU,
+    and its first measurement takes a few seconds.
 
     :param weights: the number of weights by type, for a model that is not downloaded yet.
     :param in_part: choose for some of the model's layers, as a pipeline stage.
@@ -72,10 +80,18 @@ def choose(
     Raises UnsupportedModel if the requested engine cannot run the model, and ModelError if it is not installed.
     """
     choice = _choose(files, compute, weights or {}, in_part)
-    if choice.engine == OWN or compute.engine != "auto" or not _has_image_encoder(files):
+    if choice.reads_images(compute) or compute.engine != "auto" or not _has_image_encoder(files):
         return choice
     advice = "" if files.refusal else f": use `--engine {OWN} --device cpu` for them"
     return replace(choice, why=f"{choice.why}; this engine does not read images{advice}")
+
+
+def choose_for_drafter(files: ModelFiles, compute: Compute) -> Choice:
+    """Like :func:`choose`, but a draft model that does not fit on the GPU as a whole runs on the CPU."""
+    choice = choose(files, replace(compute, max_context=None))  # Its context may be shorter than the target's.
+    if compute.device == "auto" and 0 < choice.on_gpu < 1:
+        return replace(choose(files, replace(compute, device="cpu")), gpu_left=True)
+    return choice
 
 
 def _has_image_encoder(files: ModelFiles) -> bool:
@@ -117,9 +133,11 @@ def check_target_engine(name: str, compute: Compute) -> None:
 
 
 def gpu_engines(files: ModelFiles) -> tuple[str, ...]:
-    """Return the engines that can run the model on a GPU. For a directory, llama.cpp is last, as it needs an export."""
+    """Return the engines that can run the model on a GPU. For a directory, llama.cpp needs an export."""
     if files.gguf is not None or files.options:
         return (LLAMA_CPP,)
+    if files.dense and _has_image_encoder(files):
+        return (LLAMA_CPP, TORCH)  # PyTorch reads no images.
     return (TORCH, LLAMA_CPP) if files.kind == "llama" else (TORCH,)
 
 

@@ -33,6 +33,8 @@ OVERHEAD, OVERHEAD_4BIT = 1.15, 1.3
 """Peak memory relative to the weights' size. It is higher for four-bit weights, which are made from larger ones."""
 Q4_K_M = 5 / 8
 """Approximate bytes per weight of a GGUF file in that quantization."""
+DRAFTER_CACHE_BYTES = 1 << 29
+"""GPU memory for a draft model's KV cache and compute buffers."""
 KNOWN = {"smollm2-1.7b": 1_711_376_384, "smollm2-360m": 361_821_120, "smollm2": 134_515_008}
 """Parameter counts of the models that have short names, best first."""
 
@@ -111,6 +113,16 @@ def estimate_from_headers(
     weights = {} if files.path is None else read_metadata(files.path).get("contents") or contents(files.path)
     counts = {kind: int(share * count) for kind, count in weights.items()}
     return ModelToLoad(files, counts, typed, option, compute, in_part=share < 1.0)
+
+
+def with_room_for_drafter(compute: Compute, draft: ModelFiles | None) -> Compute:
+    """Return the settings for a target that shares its GPU with this draft model, or with none."""
+    size = 0
+    if draft is not None and compute.drafter_gpu_bytes is None:
+        model = estimate_from_headers(draft, draft.name, compute=compute)
+        if model.weights and model.choice().on_gpu:
+            size = llama_cpp_bytes(draft, model.weights) + DRAFTER_CACHE_BYTES
+    return replace(compute, drafter_gpu_bytes=compute.drafter_gpu_bytes or size)
 
 
 def estimate_from_listing(

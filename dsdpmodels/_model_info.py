@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ._engine_selection import OWN, checked_engine, choose
+from ._engine_selection import OWN, Choice, checked_engine, choose
 from .base import BackendError, ModelError
 from .compute import Compute
 from .engines import LLAMA_CPP, TORCH
 from .files._context import max_context_of
-from .files._gguf.conversion_cache import read_metadata
+from .files._gguf.conversion_cache import header_of, read_metadata
 from .files._gguf.reader import parts_of
 from .files._hub.partial_download import sparse_bytes
 from .files._store import Stored, remove, stored
@@ -63,9 +64,26 @@ def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
         state = {"bytes_per_position": position, "bytes_per_session": session}
         if files.kind != "draft":
             found["lacks"] = missing_features(files, choice.engine)
+        if choice.shares_context(compute):
+            found |= _in_shared_context(files, compute, choice)
         return found | {"engine": choice.engine, "why": choice.why, "on_gpu": choice.on_gpu} | state
     except (BackendError, ModelError) as error:
         return found | {"engine": None, "why": str(error)}
+
+
+def _in_shared_context(files: ModelFiles, compute: Compute, choice: Choice) -> dict[str, Any]:
+    """Return the fields of :func:`about` that differ for llama.cpp without batch invariance."""
+    from ._vision._files import encoder_gpu_bytes
+    from .llamacpp._support import exports_blocks
+    from .llamacpp.loading import _expected_placement
+
+    found: dict[str, Any] = {}
+    if files.gguf is None or exports_blocks(header_of(files.gguf)[0]):
+        found["lacks"] = dict.fromkeys(("shared prefill", "KV transfer"), "no numeric profile")
+    if choice.on_gpu and files.gguf is not None and not files.options:
+        with suppress(BackendError):  # The file may be only a header, for which `why` has an estimate.
+            found["placement"] = _expected_placement(files.gguf, compute, encoder_gpu_bytes(files))
+    return found
 
 
 def missing_features(files: ModelFiles, engine: str) -> dict[str, str]:

@@ -273,6 +273,22 @@ class SharesPrefixes(Protocol):
 
 
 @runtime_checkable
+class SwapsPrefixes(Protocol):
+    """A target or drafter that can move cached prefixes out of its KV cache. See `CacheLayout.swap_positions`."""
+
+    def mark_idle(self, key: Hashable) -> None:
+        """The session has ended, and stays only as a cached prefix until it is renamed or released."""
+
+
+@runtime_checkable
+class ReportsPlacement(Protocol):
+    """A target that tells users which devices hold its weights and its KV cache."""
+
+    placement: str
+    """one line; empty if everything is on the CPU"""
+
+
+@runtime_checkable
 class HasCacheLayout(Protocol):
     """A backend that says what cached prefixes cost. Others are charged each prefix's full length."""
 

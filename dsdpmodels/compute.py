@@ -25,10 +25,14 @@ PACKING_CLASS = "dsdp-packing-2"
 """Added to the kernels of a numeric profile if packing version 2 changes the logits."""
 NO_BATCH_INVARIANCE = "--no-batch-invariance"
 """The command-line option that clears :attr:`Compute.batch_invariant`."""
+KV_CACHE_TYPES = ("f16", "q8_0", "q4_0")
+NO_KV_CACHE_TYPE = (
+    f"note: --kv-cache-type has no effect on this model; it needs llama.cpp, on a GPU or with {NO_BATCH_INVARIANCE}"
+)
 PINNED = "2026.10.11549"
 """The version of `xllamacpp` that the extra `gguf` installs. It ends with llama.cpp's own build number."""
 PINNED_BUILD = int(PINNED.rpartition(".")[2])
-_DEVICE = re.compile(r"auto|cpu|mps|cuda(:\d+)?")
+_DEVICE = re.compile(r"auto|cpu|mps|cuda(:\d+(,\d+)*)?")
 
 
 def added_engines() -> dict[str, EntryPoint]:
@@ -45,7 +49,7 @@ class Compute:
     engine: str = "auto"
     """One of :data:`ENGINES` or :func:`added_engines`."""
     device: str = "auto"
-    """``cpu``, ``cuda``, ``cuda:N``, ``mps`` or ``auto``"""
+    """``cpu``, ``cuda``, ``cuda:N``, ``mps`` or ``auto``. llama.cpp uses all of ``cuda:N,M``, and PyTorch the first."""
     threads: int | None = None
     """CPU threads. None: OMP_NUM_THREADS, or else the performance cores that this process may use."""
     cache_tokens: int | None = None
@@ -58,12 +62,20 @@ class Compute:
     batch_invariant: bool = True
     """False: llama.cpp uses its fastest settings, skips the probe and claims no numeric profile (clause S-16).
     The built-in engine and PyTorch are unaffected."""
+    kv_cache_type: str | None = None
+    """One of :data:`KV_CACHE_TYPES`, wherever llama.cpp claims no numeric profile. None: ``f16``."""
+    drafter_gpu_bytes: int | None = None
+    """GPU memory that a llama.cpp target leaves for a draft model, if its own weights still fit. None: 1 GiB."""
 
     def __post_init__(self) -> None:
         if self.engine not in ENGINES and self.engine not in (added := added_engines()):
             raise ValueError(f"no engine {self.engine!r}; there are: {', '.join([*ENGINES, *sorted(added)])}")
         if not _DEVICE.fullmatch(self.device):
-            raise ValueError(f"no device {self.device!r}; there are: auto, cpu, cuda, cuda:N, mps")
+            raise ValueError(f"no device {self.device!r}; there are: auto, cpu, cuda, cuda:N, cuda:N,M, mps")
+        if self.kv_cache_type not in (None, *KV_CACHE_TYPES):
+            raise ValueError(f"no KV cache type {self.kv_cache_type!r}; there are: {', '.join(KV_CACHE_TYPES)}")
+        if (self.drafter_gpu_bytes or 0) < 0:
+            raise ValueError(f"drafter_gpu_bytes is {self.drafter_gpu_bytes}; it must not be negative")
         if self.threads is not None and self.threads < 1:
             raise ValueError(f"cannot compute with {self.threads} threads; at least one is needed")
         for name in ("cache_tokens", "max_context"):

@@ -7,9 +7,10 @@ from dataclasses import replace
 
 import numpy as np
 
+from ._engine_selection import choose_for_drafter
 from .base import DraftBackend, TargetBackend, UnsupportedModel
 from .choice import OWN, TORCH, check_target_engine, choose
-from .compute import CONTEXT, NO_BATCH_INVARIANCE, Compute
+from .compute import CONTEXT, NO_BATCH_INVARIANCE, NO_KV_CACHE_TYPE, Compute
 from .engines import Engine, LoadRequest, SplitsModels, engine_for
 from .files._shipped_draft import read_shipped
 from .files.hf_files import LlamaConfig, from_bf16, read_config, read_json, read_weights
@@ -60,8 +61,6 @@ def load_target(
             "model; omit --engine and --device"
         )
     engine, request = _chosen(_request(files, compute, say, cache_tokens, max_context))
-    if not compute.batch_invariant and choose(files, compute).engine in (OWN, TORCH):
-        say(NO_EFFECT)
     with context_asked_for(request.compute.max_context is not None):
         return engine.load_target(replace(request, layers_times=layers_times))
 
@@ -103,10 +102,23 @@ def load_stage(files: ModelFiles, part: range, compute: Compute = DEFAULT, say: 
     return engine.load_stage(request, part)
 
 
-def _chosen(request: LoadRequest) -> tuple[Engine, LoadRequest]:
+def _chosen(request: LoadRequest, drafter: bool = False) -> tuple[Engine, LoadRequest]:
     """The engine, and the request with the device that it is to take."""
-    choice = choose(request.files, request.compute)
+    choice = (choose_for_drafter if drafter else choose)(request.files, request.compute)
+    if not drafter:
+        _note_unused_options(request, choice.engine)
+    if choice.on_gpu and (target := request.target if drafter else request.files):
+        from ._vision._files import encoder_gpu_bytes
+
+        request = replace(request, encoder_bytes=encoder_gpu_bytes(target))
     return engine_for(request.files, choice.engine), replace(request, compute=choice.compute(request.compute))
+
+
+def _note_unused_options(request: LoadRequest, engine: str) -> None:
+    if engine in (OWN, TORCH) and not request.compute.batch_invariant:
+        request.say(NO_EFFECT)
+    if engine in (OWN, TORCH) and request.compute.kv_cache_type:
+        request.say(NO_KV_CACHE_TYPE)
 
 
 def _splitting(files: ModelFiles) -> SplitsModels:
@@ -132,8 +144,7 @@ def _for_layers(request: LoadRequest, part: range) -> tuple[SplitsModels, LoadRe
         raise ModelError(
             f"{files.name} cannot be split by layers: {NO_PARTS}, but {chosen} was chosen: omit --engine and --device"
         )
-    if not request.compute.batch_invariant and chosen in (OWN, TORCH):
-        request.say(NO_EFFECT)
+    _note_unused_options(request, chosen)
     return engine, replace(request, compute=choice.compute(request.compute))
 
 
@@ -163,7 +174,8 @@ def load_draft(
             f"the draft server {files.options} needs the target's vocabulary: "
             "set --model to a target model that has a tokenizer"
         )
-    engine, request = _chosen(replace(_request(files, compute, say, cache_tokens, max_context), target=target))
+    request = replace(_request(files, compute, say, cache_tokens, max_context), target=target)
+    engine, request = _chosen(request, drafter=True)
     if target is None or target.path is None or not speaks_otherwise(files, target):
         return engine.load_draft(request)
     from .translate import ServerError

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from dsdpmodels._memory_check import with_room_for_drafter
 from dsdpmodels.base import (
     TargetBackend,
     cache_layout_of,
@@ -116,7 +117,7 @@ async def _load_target(config: NodeConfig, say: Say) -> tuple[Role, LoadedTarget
     if config.layers is None:
         if Role.STAGE in config.roles:
             raise ConfigError("the stage role needs a range of layers.", "Set it with --layers, for example 12:24.")
-        target = await _load(config.target, say, load_verifier, config.target, say, 1, config.compute)
+        target = await _load(config.target, say, _load_beside_drafter, config.target, config, say)
         return Role.VERIFIER, target
     some = await _load(config.target, say, load_some, config.target, config.layers, say, config.compute)
     role, other = Role.VERIFIER, Role.STAGE
@@ -129,6 +130,11 @@ async def _load_target(config: NodeConfig, say: Say) -> tuple[Role, LoadedTarget
             "Omit --roles.",
         )
     return role, some
+
+
+def _load_beside_drafter(name: str, config: NodeConfig, say: Say) -> LoadedTarget:
+    draft = locate(config.draft) if config.draft and Role.DRAFTER in config.roles else None
+    return load_verifier(name, say, 1, with_room_for_drafter(config.compute, draft))
 
 
 async def _load(name: str, say: Say, function: Callable[..., T], *arguments: Any) -> T:
@@ -254,7 +260,16 @@ def _verifying(
         cache_layout=cache_layout_of(backend),
         disk=config.identity is not None and config.disk_cache != 0,
         prefill_chunk=prefill_chunk_of(backend),
+        local_state=_local_form(backend),
     )
+
+
+def _local_form(backend: TargetBackend) -> Form | None:
+    """Return the format in which a target without a numeric profile stores its own state (clause DK-6)."""
+    form = state_form(backend)
+    if form is None or backend.profile.identical:
+        return None
+    return Form(backend.profile.digest, *form, checkpoint_bytes_of(backend))
 
 
 def _head(config: NodeConfig, head: LoadedHead, machine: NodeMachine, notary: Notary | None) -> Head:

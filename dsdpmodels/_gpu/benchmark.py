@@ -1,4 +1,4 @@
-"""Benchmark this machine's GPU against its CPU, once per engine, GPU and model width.
+"""Benchmark an integrated GPU against this machine's CPU, once per engine, GPU and model width.
 
 The benchmark runs in a subprocess, so that a crashing driver cannot kill the node, a slow software driver cannot block
 it, and the GPU's memory is freed afterwards.

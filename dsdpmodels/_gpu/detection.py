@@ -21,7 +21,7 @@ VULKAN = "/dev/dri"
 
 @dataclass(frozen=True, slots=True)
 class Card:
-    """A GPU as an engine sees it."""
+    """The GPUs that an engine would use for one model."""
 
     name: str
     free: int
@@ -30,6 +30,11 @@ class Card:
     """Whether the GPU uses system memory."""
     build: str
     """The engine's version."""
+
+    @property
+    def is_integrated(self) -> bool:
+        """Whether it may be slower than the CPU: it uses system memory, and is not Apple's."""
+        return self.shared and not self.name.startswith(("Metal", "MTL", "mps"))
 
 
 @cache
@@ -70,19 +75,16 @@ def torch_card(wanted: str) -> Card | None:
 
 
 def llama_cpp_card(wanted: str) -> Card | None:
-    """Return the GPU that `wanted` (see `Compute.device`) selects in llama.cpp, or None."""
-    from dsdpmodels.llamacpp.devices import choose_device, free_bytes_of
+    """Return the GPUs that `wanted` (see `Compute.device`) selects in llama.cpp, or None."""
+    from dsdpmodels.llamacpp.devices import choose_gpus, free_bytes_of
     from dsdpmodels.llamacpp.library import library_version, load_library
 
     try:
-        device = choose_device(library := load_library(), wanted)
+        gpus = choose_gpus(library := load_library(), wanted)
     except BackendError:
         return None
-    return (
-        None
-        if device.handle is None
-        else Card(device.name, free_bytes_of(library, device), device.shared, library_version())
-    )
+    free = sum(free_bytes_of(library, gpu) for gpu in gpus)
+    return Card(" and ".join(gpu.name for gpu in gpus), free, gpus[0].shared, library_version()) if gpus else None
 
 
 def _may_have_device(*paths: str) -> bool:

@@ -1,4 +1,7 @@
-"""Decide whether to run a model on an engine's GPU, based on free GPU memory and measured speed."""
+"""Decide whether to run a model on an engine's GPU.
+
+This estimate needs no weights, and only chooses the engine. llama.cpp decides what goes where when it loads a model.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +25,10 @@ from .detection import Card, llama_cpp_card, torch_card
 
 GPU_FINDERS = {LLAMA_CPP: llama_cpp_card, TORCH: torch_card}
 """For each engine, the function that returns its GPU's name and free memory as a `Card`."""
-MIN_TORCH_POSITIONS = 2048
-"""KV cache positions to reserve for PyTorch on a GPU. PyTorch cannot offload only part of a model, and a short context
-is better than falling back to the CPU."""
+MIN_POSITIONS = 4096
+"""KV cache positions to reserve on a GPU. A short context is better than moving weights to the CPU."""
+MIN_SHARE = 0.1
+"""With less of a model on the GPU, the built-in engine is preferred, whose CPU code is faster than llama.cpp's."""
 LOW_BIT_THRESHOLD = 6.5
 """Models with fewer bits per weight than this are timed with four-bit weights."""
 
@@ -47,7 +51,7 @@ def place(
     :param weights: the number of weights by type, used if the files do not provide it.
     :param builtin_on_cpu: whether the built-in engine would run the model on the CPU.
     """
-    from dsdpmodels.llamacpp._offload import COMPUTE_BUFFER_BYTES
+    from dsdpmodels.llamacpp._fit import COMPUTE_BUFFER_BYTES
 
     try:
         config = read_json(files.path / "config.json") if files.path and (files.path / "config.json").is_file() else {}
@@ -68,8 +72,10 @@ def place(
     # The built-in engine can split a model across machines, which is better than paging it from disk.
     if not share or (share < 1 and (engine == TORCH or (builtin_on_cpu and (1 - share) * size > memory.free_bytes()))):
         return GpuPlacement(0.0, memory_note)
+    if builtin_on_cpu and share < MIN_SHARE:
+        return GpuPlacement(0.0, memory_note)
     hidden = (config.get("text_config") or config).get("hidden_size")
-    if compute.device == "auto" and isinstance(hidden, int):
+    if compute.device == "auto" and card.is_integrated and isinstance(hidden, int):
         four_bits = engine == LLAMA_CPP and 8 * size < LOW_BIT_THRESHOLD * sum(weights.values())
         # Timings on the GPU, on the CPU and in the built-in engine, for a dummy model of the nearest benchmark width.
         times = race(engine, f"{card.name} {card.build}", hidden, four_bits)
@@ -77,8 +83,7 @@ def place(
         if slowdown > 1:
             how = "failed a trial" if math.isinf(slowdown) else f"was measured to take {slowdown:.1f} times as long"
             part = "" if share == 1 else f" with {share:.0%} of the model on it"
-            flag = "mps" if card.name.startswith(("Metal", "MTL", "mps")) else "cuda"
-            return GpuPlacement(0.0, f"the GPU {card.name} {how}{part} (`--device {flag}` uses it anyway)")
+            return GpuPlacement(0.0, f"the GPU {card.name} {how}{part} (`--device cuda` uses it anyway)")
     if share == 1:
         return GpuPlacement(1.0, f"the model fits on the GPU {card.name}", card)
     return GpuPlacement(share, f"the GPU {card.name} takes about {share:.0%} of the model: {memory_note}", card)
@@ -99,18 +104,23 @@ def _bytes(
     files: ModelFiles, engine: str, compute: Compute, config: Mapping[str, object], weights: Mapping[str, int]
 ) -> tuple[int, int]:
     """Return the bytes of the weights and the bytes reserved for the KV cache; 0 if unknown."""
-    from dsdpmodels.llamacpp._offload import cache_bytes
-
+    positions = compute.cache_tokens or compute.max_context or MIN_POSITIONS
     if engine == TORCH:
         from dsdpmodels.pytorch import state_bytes, weight_bytes
 
         if not config:
             return 0, 0
-        return weight_bytes(config, compute), cache_bytes(*state_bytes(config, compute), compute, MIN_TORCH_POSITIONS)
+        position, session = state_bytes(config, compute)
+        if compute.max_context and not compute.cache_tokens:
+            positions *= 2  # Its cache gets only a share of the free memory.
+        return weight_bytes(config, compute), positions * position + session
+    from dsdpmodels.llamacpp._shape import CACHE_TYPES
+
     state = 0, 0
     if files.gguf is not None and files.gguf.is_file():
         state = engine_for(files, engine).state_bytes(files)
     elif config and files.kind == "llama":
         c = read_config(files.directory)
         state = 4 * c.layers * c.kv_heads * c.head_dim, 0
-    return llama_cpp_bytes(files, weights), cache_bytes(*state, compute)
+    scale = CACHE_TYPES[compute.kv_cache_type or "f16"][1] / 2
+    return llama_cpp_bytes(files, weights), int(positions * state[0] * scale) + state[1]

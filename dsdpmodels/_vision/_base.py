@@ -8,6 +8,8 @@ from typing import Literal
 from dsdpmodels.base import ModelError
 from dsdproto.wire.messages import Image
 
+GPU_BUFFER_BYTES = 1 << 28
+"""Estimated GPU memory of an encoder, without its weights."""
 MAX_FILE_BYTES = 32_000_000
 MAX_PIXELS = 80_000_000
 MAX_JPEG_PIXELS = 250_000_000

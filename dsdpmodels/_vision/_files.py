@@ -30,6 +30,7 @@ from dsdpmodels.files.models_store import ModelFiles, quiet
 from dsdpmodels.files.safetensors_files import tensor_places, tensor_types
 from dsdpmodels.files.scratch import check_space, silent
 
+from ._base import GPU_BUFFER_BYTES
 from ._config import Family, family_of, processor_settings, projector_fields
 
 SETTINGS_FILES = ("config.json", INDEX, *PROCESSOR_FILES)
@@ -80,6 +81,12 @@ def find_encoder(files: ModelFiles) -> EncoderFiles | None:
             if (fields.get("projector_type"), fields.get("projection_dim")) == (family.projector, hidden):
                 return EncoderFiles(path)
     return None
+
+
+def encoder_gpu_bytes(files: ModelFiles) -> int:
+    """Return the GPU memory that a model's encoder takes once it runs, or 0 if it is not on this machine."""
+    found = find_encoder(files)
+    return found.loaded_bytes() + GPU_BUFFER_BYTES if found else 0
 
 
 def shared_encoder(files: ModelFiles) -> dict[str, Path]:

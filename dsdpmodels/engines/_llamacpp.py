@@ -55,8 +55,12 @@ def state_bytes(files: ModelFiles) -> tuple[int, int]:
 def load_target(request: LoadRequest) -> TargetBackend:
     if why := _lost_setting(request.files):
         raise UnsupportedModel(f"{request.files.name}: {why}")
-    return llamacpp.load_target(request.files, request.compute, request.cache_tokens, request.max_context, request.say)
+    return llamacpp.load_target(
+        request.files, request.compute, request.cache_tokens, request.max_context, request.say, request.encoder_bytes
+    )
 
 
 def load_draft(request: LoadRequest) -> DraftBackend:
-    return llamacpp.load_draft(request.files, request.compute, request.cache_tokens, request.max_context, request.say)
+    return llamacpp.load_draft(
+        request.files, request.compute, request.cache_tokens, request.max_context, request.say, request.encoder_bytes
+    )

@@ -26,3 +26,5 @@ class LoadRequest:
     """for a draft model: the model that it drafts for"""
     layers_times: int = 1
     """multiplies the layer count, for benchmarks; always 1 except for the built-in engine"""
+    encoder_bytes: int = 0
+    """GPU memory to leave for the target's image encoder, which is loaded later"""

@@ -2,6 +2,8 @@
 
 By default llama.cpp selects kernels by batch size, so a row's logits would depend on the rest of the batch. Flags and
 padding prevent that (see :mod:`.loading`), a startup probe checks it, and the numeric profile records the result.
+That takes one context for each session (:mod:`.sessions`). On a GPU, and wherever else no profile is claimed, all
+sessions share one (:mod:`._shared`). The engines for trees and chains work with both layouts.
 """
 
 from ._footprint import state_bytes

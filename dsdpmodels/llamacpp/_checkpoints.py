@@ -27,6 +27,15 @@ class Checkpoints:
     """A pinned checkpoint position near the prompt's end, after which a chat's next turn will diverge."""
     fork: int = 0
     """A pinned checkpoint position near where a sequence diverged before, such as the end of a system prompt."""
+    branches: tuple[int, ...] = ()
+    """Pinned checkpoint positions that the disk cache asked for."""
+    accepted: int = 0
+    """The length that the next round is expected to keep. The rest are drafts."""
+
+    @property
+    def pinned(self) -> tuple[int, ...]:
+        """The positions that get a checkpoint, which is evicted last."""
+        return self.prompt, self.fork, *self.branches
 
     def before(self, length: int) -> int:
         """Return the last checkpoint at or before `length`, or 0 for the empty sequence."""
@@ -53,10 +62,11 @@ class Checkpoints:
         if len(self.states) < limit:
             return
         positions = [0, *sorted(self.states), length]
-        pinned = {self.prompt, self.fork, max(at for at in positions if at <= committed)}
+        needed = {self.prompt, self.fork, max(at for at in positions if at <= committed)}
 
-        def eviction_cost(index: int) -> tuple[bool, float]:
+        def eviction_cost(index: int) -> tuple[bool, bool, float]:
             before, at, after = positions[index - 1 : index + 2]
-            return at in pinned, (length - before + DIVERGENCE_MARGIN) / (length - after + DIVERGENCE_MARGIN)
+            gap = (length - before + DIVERGENCE_MARGIN) / (length - after + DIVERGENCE_MARGIN)
+            return at in needed, at in self.branches, gap
 
         del self.states[positions[min(range(1, len(positions) - 1), key=eviction_cost)]]

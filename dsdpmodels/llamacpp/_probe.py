@@ -20,14 +20,12 @@ from dsdpmodels.files.scratch import Say, silent
 
 from ._footprint import MAX_SAVED_STATES
 from ._probe_cache import cached
-from .model import MAX_SEQUENCES, Model, Row
+from .model import Model, Row
 
 PREFIX_TOKENS = 16
 """Positions before the rows that are compared."""
 MIN_COMPARED_ROWS = 12
 """Minimum rows to compare per batch size, because a different kernel can produce identical bits for some rows."""
-ATTENTION_STEP_CELLS = 256
-"""llama.cpp pads the attended part of the KV cache to a multiple of this many cells (token slots)."""
 REPEAT_STRIDE = 3
 """Every n-th row repeats the same token, so that mixture-of-experts models compute groups of unequal sizes."""
 MIN_CACHED_MODEL_BYTES = 1 << 28
@@ -64,8 +62,6 @@ def probe(model: Model, threads: int, most: int, name: str = "", say: Say = sile
 
     def run(report: Say) -> ProbeResult:
         floor = _min_invariant_batch(tester, most, report)
-        if floor and model.offloaded and isinstance(tester, _TreeProbe) and not tester.agrees_in_a_fuller_cache():
-            floor = None
         return ProbeResult(floor, isinstance(tester, _ChainProbe) and tester.can_roll_back(floor), digest)
 
     if not name or not is_large(model):
@@ -140,13 +136,6 @@ class _TreeProbe:
                 if self._known.setdefault(path, row.tobytes()) != row.tobytes():
                     return False
         return True
-
-    def agrees_in_a_fuller_cache(self) -> bool:
-        """Repeat the test with more cells in use. A GPU splits attention by used cells, so drafts can change a row."""
-        max_rows = len(self._tokens)
-        for start in range(0, ATTENTION_STEP_CELLS, max_rows):
-            self.context.decode([Row(0, at, (MAX_SEQUENCES - 1,), False) for at in range(start, start + max_rows)])
-        return self.agrees(max_rows)
 
 
 class _ChainProbe:

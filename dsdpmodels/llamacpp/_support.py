@@ -72,6 +72,11 @@ def refusal(metadata: Mapping[str, Any]) -> str:
     return ""
 
 
+def exports_blocks(metadata: Mapping[str, Any]) -> bool:
+    """Return whether a part of a sequence can be copied. With a sparse-attention indexer, llama.cpp would abort."""
+    return not any(".indexer." in key for key in metadata)
+
+
 def unknown_keys(keys: Sequence[str]) -> list[str]:
     """Return those keys, given without the architecture's prefix, that this build would ignore. Raises LibraryError.
 

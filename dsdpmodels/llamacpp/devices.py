@@ -1,4 +1,4 @@
-"""Choose the llama.cpp device that holds the layers. Tested only on software Vulkan, never on a real GPU."""
+"""Choose the llama.cpp devices that hold the layers. Tested only on mock GPUs and software Vulkan."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from .library import LibraryError, library_version
 
 _GPU, _INTEGRATED_GPU = 1, 2  # values of ggml_backend_dev_type
 _METAL = ("Metal", "MTL")
+_SOFTWARE = ("llvmpipe", "SwiftShader")  # Vulkan drivers that run on the CPU, which ggml reports as dedicated GPUs
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,19 +27,27 @@ PROCESSOR = Device(None, "CPU")
 
 
 def choose_device(library: ctypes.CDLL, wanted: str) -> Device:
-    """Return the device that `wanted` (see `Compute.device`) selects. Raises LibraryError if there is no such device.
+    """Return the first of :func:`choose_gpus`, or the CPU. Raises LibraryError if there is no such device."""
+    return next(iter(choose_gpus(library, wanted)), PROCESSOR)
 
-    "cuda" means any non-Apple GPU. "auto" means the first GPU, preferring a discrete one to an integrated one.
+
+def choose_gpus(library: ctypes.CDLL, wanted: str) -> tuple[Device, ...]:
+    """Return the GPUs that `wanted` (see `Compute.device`) selects. Raises LibraryError if one does not exist.
+
+    "cuda" means non-Apple GPUs. Without numbers, the result is all dedicated GPUs, or else the first integrated one.
     """
     if wanted == "cpu":
-        return PROCESSOR
+        return ()
     found = _gpus(library)
-    if wanted == "auto":
-        return min(found, key=lambda device: device.shared, default=PROCESSOR)
-    family, _, number = wanted.partition(":")
-    fitting = [device for device in found if device.name.startswith(_METAL) == (family == "mps")]
-    if int(number or 0) < len(fitting):
-        return fitting[int(number or 0)]
+    family, _, listed = wanted.partition(":")
+    fitting = [each for each in found if family == "auto" or each.name.startswith(_METAL) == (family == "mps")]
+    numbers = [int(number) for number in listed.split(",") if number]
+    if numbers and max(numbers) < len(fitting):
+        return tuple(fitting[number] for number in dict.fromkeys(numbers))
+    if not numbers and (fitting or family == "auto"):
+        dedicated = [each for each in fitting if not each.shared]
+        # A build with two backends, such as CUDA and Vulkan, lists each card twice.
+        return tuple([each for each in dedicated if _backend(each) == _backend(dedicated[0])] or fitting[:1])
     seen = ", ".join(device.name for device in found) or "CPUs only"
     raise LibraryError(
         f"{library_version()} has no device {wanted!r}; it was built for {seen}. "
@@ -54,6 +63,10 @@ def free_bytes_of(library: ctypes.CDLL, device: Device) -> int:
     return free.value
 
 
+def _backend(device: Device) -> str:
+    return device.name.partition(" ")[0].rstrip("0123456789")
+
+
 def _gpus(library: ctypes.CDLL) -> list[Device]:
     found = []
     for number in range(library.ggml_backend_dev_count()):
@@ -61,5 +74,6 @@ def _gpus(library: ctypes.CDLL) -> list[Device]:
         if (kind := library.ggml_backend_dev_type(handle)) in (_GPU, _INTEGRATED_GPU):
             words = library.ggml_backend_dev_name(handle), library.ggml_backend_dev_description(handle)
             name = b" ".join(words).decode(errors="replace")
-            found.append(Device(handle, name, kind == _INTEGRATED_GPU or name.startswith(_METAL)))
+            shared = kind == _INTEGRATED_GPU or name.startswith(_METAL) or any(each in name for each in _SOFTWARE)
+            found.append(Device(handle, name, shared))
     return found

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 
-from dsdpmodels.base import CacheLayout, Candidates, ExpandRequest, TreeRequest
+from dsdpmodels.base import Candidates, ExpandRequest, TreeRequest
 
+from ._chains import ChainEngine
 from .engine import Engine
 
 
@@ -15,7 +16,7 @@ class LlamaCppDraft:
     def __init__(self, name: str, engine: Engine, vocab_size: int, max_context: int) -> None:
         self.name, self.vocab_size, self.max_context = name, vocab_size, max_context
         self.counters, self._engine = engine.counters, engine
-        self.cache_layout = CacheLayout(max_sequences=engine.max_sessions)
+        self.cache_layout = engine.cache_layout
         self._started: set[Hashable] = set()
 
     @property
@@ -31,7 +32,7 @@ class LlamaCppDraft:
     def expand(self, requests: Sequence[ExpandRequest]) -> list[list[Candidates]]:
         """Return the candidates for each requested node, with logits for the whole vocabulary."""
         for request in requests:
-            if self.max_sessions is not None and request.key not in self._started:
+            if isinstance(self._engine, ChainEngine) and request.key not in self._started:
                 # Only a prefill saves the recurrent state near the end of the prompt, which the next turn needs.
                 self._engine.prefill(request.key, request.prefix, len(request.prefix))
                 self._started.add(request.key)
@@ -50,6 +51,10 @@ class LlamaCppDraft:
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
         """See `SharesPrefixes`."""
         self._engine.share(key, source, length)
+
+    def mark_idle(self, key: Hashable) -> None:
+        """See `SwapsPrefixes`."""
+        self._engine.mark_idle(key)
 
     def release(self, key: Hashable) -> None:
         """Release the session's cache."""

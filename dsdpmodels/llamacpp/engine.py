@@ -1,6 +1,6 @@
-"""Compute the uncached rows of draft trees in llama.cpp, using only batch sizes that give bit-identical logits.
+"""Compute the uncached rows of draft trees in llama.cpp. Sessions that share a context share a forward pass.
 
-A session's cached tokens are llama.cpp's sequence 0. The deepest branch of a tree extends that sequence and stays
+A session's cached tokens are one llama.cpp sequence. The deepest branch of a tree extends that sequence and stays
 cached. The other branches use one temporary sequence per leaf; see :mod:`.trees`.
 """
 
@@ -12,16 +12,21 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from dsdpmodels.base import BackendError, BadRequest, ContextFull, Counters, TreeRequest, check_tree
+from dsdpmodels._image_tokens import as_token, check_spans
+from dsdpmodels.base import BackendError, BadRequest, CacheLayout, ContextFull, Counters, TreeRequest, check_tree
+from dsdproto._images import ImageToken
 from dsdproto.policy.batching import PREFILL_CHUNK
+from dsdproto.registry import MAX_IMAGE_ROWS
 
+from ._images import ImageMode
+from ._shape import MAX_LEAVES
+from ._shared import SharedSessions
 from .model import MAX_SEQUENCES, Context, Row
 from .sessions import Session, Sessions
-from .trees import closure, lay_out, split
+from .trees import Layout, closure, lay_out, split
 
 PADDING = MAX_SEQUENCES - 1
-"""The sequence id of padding rows."""
-MAX_LEAVES = MAX_SEQUENCES - 2  # all except sequence 0 and the padding sequence
+"""The sequence id of padding rows. Only a session's own context has any."""
 MAX_COPY_RATIO = 32
 """Maximum positions that a fork may copy for each position that it avoids recomputing."""
 
@@ -37,17 +42,35 @@ class Forward:
     lone: int = 0
     """The position up to which a single row is bit-identical without padding."""
     bulk: int = 0
-    """Maximum rows in a long prefill, if it may exceed `most`; otherwise 0."""
+    """Without batch invariance: the maximum rows, of which `most` may have logits. Otherwise 0."""
     multiple: int = 1
     """Prefill chunks are rounded down to a multiple of this many rows, except for the last."""
 
+    def holds(self, rows: Sequence[Row]) -> bool:
+        """Return whether these rows fit into one batch."""
+        return len(next(self.pieces(rows))) == len(rows)
+
     def pieces(self, rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
-        """Split rows into batches of about equal size, which avoids a small remainder."""
-        first_with_logits = next((number for number, row in enumerate(rows) if row.wanted), len(rows))
-        if self.bulk > self.most and first_with_logits > self.most:
-            yield from _split_evenly(rows[:first_with_logits], self.bulk)
-            rows = rows[first_with_logits:]
-        yield from _split_evenly(rows, self.most)
+        """Split rows into batches: full ones with `bulk`, or else of about equal size, which avoids padding."""
+        if not self.bulk:
+            yield from _split_evenly(rows, self.most)
+            return
+        start = outputs = 0
+        for end, row in enumerate(rows):
+            is_full = end - start == self.bulk or outputs + row.wanted > self.most
+            if end and (is_full or not _can_follow(row, rows[end - 1])):
+                yield rows[start:end]
+                start, outputs = end, 0
+            outputs += row.wanted
+        if rows:
+            yield rows[start:]
+
+
+def _can_follow(row: Row, previous: Row) -> bool:
+    """Return whether two rows can be in one batch, which has either text or one session's image."""
+    if isinstance(row.token, ImageToken):
+        return row.token.index > 0 and row.sequences[0] == previous.sequences[0]
+    return not isinstance(previous.token, ImageToken)
 
 
 def _split_evenly(rows: Sequence[Row], max_rows: int) -> Iterator[Sequence[Row]]:
@@ -56,12 +79,26 @@ def _split_evenly(rows: Sequence[Row], max_rows: int) -> Iterator[Sequence[Row]]
         yield rows[index * len(rows) // num_batches : (index + 1) * len(rows) // num_batches]
 
 
+@dataclass(slots=True)
+class _Subtree:
+    """The part of a request that one forward pass computes."""
+
+    request: TreeRequest
+    session: Session[Context]
+    layout: Layout
+    wanted: Collection[int]
+    found: dict[int, np.ndarray]
+    """Receives the request's logits, by node."""
+    leaves: range
+    """The sequence ids of its leaves."""
+
+
 class Engine:
     """Runs the sessions of one model. Synchronous; one call at a time."""
 
     def __init__(
         self,
-        sessions: Sessions[Context],
+        sessions: Sessions[Context] | SharedSessions,
         forward: Forward,
         vocab_size: int,
         max_context: int,
@@ -71,6 +108,16 @@ class Engine:
         """`capacity`: the total positions that `sessions` can hold, however they are distributed among sessions."""
         self.counters, self._sessions, self._forward = counters, sessions, forward
         self.vocab_size, self.max_context, self.capacity = vocab_size, max_context, capacity
+        self.shared = sessions.context if isinstance(sessions, SharedSessions) else None
+        """The context of all sessions, or None if each has its own."""
+        self._images = self.shared.model.images if self.shared else None
+        self.image_hidden = self.shared.model.hidden_size if self.shared and self._images else None
+        """See `ReadsImages`."""
+
+    @property
+    def cache_layout(self) -> CacheLayout:
+        """What cached prefixes cost."""
+        return self._sessions.layout
 
     @property
     def free_slots(self) -> int:
@@ -97,6 +144,16 @@ class Engine:
         session = self._sessions.get(key)
         return None if session is None else session.context
 
+    def session(self, key: Hashable) -> Session[Context] | None:
+        """Return a session's state, or None. A swapped-out session is brought back."""
+        if self._sessions.get(key) is not None:
+            self._sessions.admit({key: 0})
+        return self._sessions.get(key)
+
+    def mark_idle(self, key: Hashable) -> None:
+        """See `SwapsPrefixes`."""
+        self._sessions.mark_idle(key)
+
     def release(self, key: Hashable) -> None:
         """Release a session's cache."""
         self._sessions.drop(key)
@@ -108,8 +165,8 @@ class Engine:
         if session is None or length is None or length >= len(session.chain):
             return
         with suppress(BackendError), self._guarded(new):  # After a failure, the next request prefills again.
+            self._sessions.admit({new: 0})
             self._rewind(session, length)
-            session.logits = {at: row for at, row in session.logits.items() if at < len(session.chain)}
             self._sessions.shrink(session, length + self._forward.least)
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
@@ -124,37 +181,53 @@ class Engine:
 
     def _rewind(self, session: Session[Context], length: int) -> None:
         """Truncate a session to at most `length` positions."""
-        session.context.cut(0, length)
-        del session.chain[length:]
+        if length < len(session.chain):
+            session.context.cut(session.sequence, length)
+            session.truncate(length)
 
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
         """Compute at most `budget` more positions of `prefix`; returns how many are computed."""
         num_cached = self.cached(key, prefix)
-        check_tree(prefix, (), (), self.vocab_size, num_cached)
+        self._check_tokens(TreeRequest(key, prefix), num_cached)
         if budget < 0:
             raise BadRequest(f"negative budget {budget}")
         self._check_length(len(prefix))
         if self._forward.multiple < budget < len(prefix) - num_cached:
             budget -= budget % self._forward.multiple
         end = min(len(prefix), num_cached + budget)
-        if end > num_cached:
-            self._read(key, prefix, num_cached, end)
-        return end
+        return self._read(key, prefix, num_cached, end) if end > num_cached else end
 
     def logits(
         self, requests: Sequence[TreeRequest], wanted: Sequence[Collection[int]]
     ) -> list[Mapping[int, np.ndarray]]:
         """Return the logits of each request's wanted nodes: float32 [vocab_size] each, read-only."""
         sessions = self._sessions.reserve(self._needs(requests, wanted))
-        return [self._score(session, request, nodes) for session, request, nodes in zip(sessions, requests, wanted)]
+        found: list[dict[int, np.ndarray]] = [{} for _ in requests]
+        batch: list[_Subtree] = []
+        for session, request, nodes, logits in zip(sessions, requests, wanted, found):
+            spare = session.context.spare
+            for subtree in split(request.parents, nodes, MAX_LEAVES):
+                layout = lay_out(request.parents, subtree)
+                if batch and not _can_join(batch[-1], session, len(layout.forks)):
+                    self._score(batch)
+                    batch = []
+                first = batch[-1].leaves.stop if batch else spare.start
+                batch.append(_Subtree(request, session, layout, nodes, logits, range(first, first + len(layout.forks))))
+        if batch:
+            self._score(batch)
+        return [*found]
 
-    def _read(self, key: Hashable, prefix: Sequence[int], num_cached: int, end: int) -> None:
-        """Prefill the positions of `prefix` from `num_cached` up to `end`."""
+    def _read(self, key: Hashable, prefix: Sequence[int], num_cached: int, end: int) -> int:
+        """Prefill the positions of `prefix` from `num_cached` up to `end`, and return how many are computed."""
         (session,) = self._sessions.reserve({key: end + self._forward.least})
+        start = min(num_cached, len(session.chain))  # A session that could not be swapped in is empty.
         last = len(prefix) - 1  # the next request needs this position's logits
-        self._extend(
-            key, session, num_cached, [Row(int(prefix[at]), at, (0,), at == last) for at in range(num_cached, end)]
-        )
+        rows = [Row(as_token(prefix[at]), at, (session.sequence,), at == last) for at in range(start, end)]
+        with self._guarded(key):
+            self._rewind(session, start)
+            session.logits = dict(zip([last], self._compute(session.context, rows)))
+        session.extend(row.token for row in rows)
+        return end
 
     def _needs(self, requests: Sequence[TreeRequest], wanted: Sequence[Collection[int]]) -> dict[Hashable, int]:
         """Validate the requests, and return the cache cells that each session needs."""
@@ -168,8 +241,7 @@ class Engine:
 
     def _check(self, request: TreeRequest, wanted: Collection[int]) -> list[int]:
         """Validate a request, and return the nodes to compute."""
-        known = self.cached(request.key, request.prefix)
-        check_tree(request.prefix, request.tokens, request.parents, self.vocab_size, known)
+        self._check_tokens(request, self.cached(request.key, request.prefix))
         for node in wanted:
             if not 0 <= node <= len(request.tokens):
                 raise BadRequest(f"node {node} is not in the tree: it has nodes 0..{len(request.tokens)}")
@@ -179,71 +251,70 @@ class Engine:
         self._check_length(len(request.prefix) + max(depth.values()))
         return needed
 
+    def _check_tokens(self, request: TreeRequest, known: int) -> None:
+        """Validate the tree, and the prefix after its first `known` positions."""
+        new = request.prefix[max(0, known - 1) :]
+        if self.image_hidden is not None and ImageToken in map(type, new):
+            max_rows = self._forward.bulk if self._images is ImageMode.BIDIRECTIONAL else MAX_IMAGE_ROWS
+            following = [*request.prefix[known:], *request.tokens[:1]]
+            check_spans(following, new[0] if known else 0, self.image_hidden, max_rows)
+            new = [0 if isinstance(token, ImageToken) else token for token in new]
+        check_tree(new, request.tokens, request.parents, self.vocab_size)
+
     def _check_length(self, length: int) -> None:
         if length > self.max_context:
             raise ContextFull(f"a path of {length} positions exceeds max_context {self.max_context}")
 
-    def _score(self, session: Session[Context], request: TreeRequest, wanted: Collection[int]) -> dict[int, np.ndarray]:
-        found: dict[int, np.ndarray] = {}
-        for nodes in split(request.parents, wanted, MAX_LEAVES):
-            found |= self._score_subtree(session, request, nodes, set(wanted) & set(nodes))
-        return found
-
-    def _score_subtree(
-        self, session: Session[Context], request: TreeRequest, nodes: Sequence[int], wanted: Collection[int]
-    ) -> dict[int, np.ndarray]:
-        """Compute a subtree whose leaves each get a sequence, and return the logits of its wanted nodes."""
-        layout, end = lay_out(request.parents, nodes), len(request.prefix) - 1
-        # The prefix and the deepest branch form sequence 0.
-        chain = [*map(int, request.prefix), *(int(request.tokens[node - 1]) for node in layout.trunk[1:])]
-        logits_at = {end + depth for depth, node in enumerate(layout.trunk) if node in wanted}
-        num_cached = min([session.matching(chain), *(at for at in logits_at if at not in session.logits)])
-
-        depth = {node: index for index, node in enumerate(layout.trunk)}
-        reach = [end + fork for fork in layout.forks]  # how many positions of the chain each leaf sees
-        rows = [
-            Row(chain[at], at, (0, *(leaf for leaf, visible in enumerate(reach, 1) if at < visible)), at in logits_at)
-            for at in range(num_cached, len(chain))
-        ]
-        for node in layout.twigs:  # nodes off the deepest branch
-            depth[node] = depth[request.parents[node - 1]] + 1
-            leaves = [leaf + 1 for leaf in layout.seen_by[node]]
-            rows.append(Row(int(request.tokens[node - 1]), end + depth[node], leaves, node in wanted))
-        trunk_logits = {at: logits for at, logits in session.logits.items() if end <= at < num_cached}
-        if rows:
-            with self._rewriting(request.key, session, num_cached) as context:
-                for leaf, visible in enumerate(reach, 1):
-                    context.share(0, leaf, min(num_cached, visible))
-                computed = iter(self._compute(context, rows))
-                for leaf in range(1, len(reach) + 1):
+    def _score(self, batch: Sequence[_Subtree]) -> None:
+        """Compute subtrees of different sessions in one context, and store the logits of their wanted nodes."""
+        context = batch[0].session.context
+        with self._guarded(*(tree.request.key for tree in batch)):
+            try:
+                rows = [self._prepare_subtree(tree) for tree in batch]
+                computed = iter(self._compute(context, [row for trunk, twigs in rows for row in (*trunk, *twigs)]))
+            finally:
+                for leaf in range(context.spare.start, batch[-1].leaves.stop):
                     context.cut(leaf)
-            session.chain = chain
-            trunk_logits |= {at: next(computed) for at in range(num_cached, len(chain)) if at in logits_at}
-            session.logits = trunk_logits
-        found = {node: trunk_logits[end + index] for index, node in enumerate(layout.trunk) if node in wanted}
-        return found | {node: next(computed) for node in layout.twigs if node in wanted}
+        for tree, (trunk, _) in zip(batch, rows):
+            session, layout, end = tree.session, tree.layout, len(tree.request.prefix) - 1
+            session.extend(row.token for row in trunk)
+            session.logits = {at: logits for at, logits in session.logits.items() if at >= end}
+            session.logits |= {row.position: next(computed) for row in trunk if row.wanted}
+            tree.found |= {node: session.logits[at] for at, node in enumerate(layout.trunk, end) if node in tree.wanted}
+            tree.found |= {node: next(computed) for node in layout.twigs if node in tree.wanted}
 
-    def _extend(self, key: Hashable, session: Session[Context], num_cached: int, rows: Sequence[Row]) -> None:
-        """Append rows to sequence 0 after its first `num_cached` positions."""
-        with self._rewriting(key, session, num_cached) as context:
-            computed = self._compute(context, rows)
-        session.chain += [row.token for row in rows]
-        session.logits = {row.position: logits for row, logits in zip([row for row in rows if row.wanted], computed)}
+    def _prepare_subtree(self, tree: _Subtree) -> tuple[list[Row], list[Row]]:
+        """Roll the session back and start its leaves. Return the rows that extend its sequence, and the other rows."""
+        request, session, layout = tree.request, tree.session, tree.layout
+        end = len(request.prefix) - 1
+        drafts = [int(request.tokens[node - 1]) for node in layout.trunk[1:]]
+        position = {node: at for at, node in enumerate(layout.trunk, end)}
+        logits_at = {at for node, at in position.items() if node in tree.wanted}
+        start = min([session.matching(request.prefix, drafts), *(logits_at - session.logits.keys())])
+        visible = {leaf: end + fork for leaf, fork in zip(tree.leaves, layout.forks)}  # positions of the sequence
+        trunk = [
+            Row(token, at, (session.sequence, *(leaf for leaf in visible if at < visible[leaf])), at in logits_at)
+            for at, token in enumerate(_tokens_from(start, request.prefix, drafts), start)
+        ]
+        twigs = []
+        for node in layout.twigs:
+            position[node] = position[request.parents[node - 1]] + 1
+            leaves = [tree.leaves[leaf] for leaf in layout.seen_by[node]]
+            twigs.append(Row(int(request.tokens[node - 1]), position[node], leaves, node in tree.wanted))
+        if trunk or twigs:
+            self._rewind(session, start)
+        for leaf, length in visible.items():
+            session.context.share(session.sequence, leaf, min(start, length))
+        return trunk, twigs
 
     @contextmanager
-    def _rewriting(self, key: Hashable, session: Session[Context], num_cached: int) -> Iterator[Context]:
-        """Yield the session's context, truncated to `num_cached` positions."""
-        with self._guarded(key):
-            self._rewind(session, num_cached)
-            yield session.context
-
-    @contextmanager
-    def _guarded(self, key: Hashable) -> Iterator[None]:
-        """Drop the session if the block raises, because the state of its cache is then unknown."""
+    def _guarded(self, *keys: Hashable) -> Iterator[None]:
+        """Drop these sessions if the block raises, because the state of their cache is then unknown."""
         try:
             yield
         except BaseException:
-            self._sessions.drop(key)
+            for key in keys:
+                self._sessions.drop(key)
             raise
 
     def _least(self, rows: Sequence[Row]) -> int:
@@ -266,6 +337,17 @@ class Engine:
             found += [context.logits(number) for number, row in enumerate(batch) if row.wanted]
             self._count(batch)
         return found
+
+
+def _can_join(last: _Subtree, session: Session[Context], leaves: int) -> bool:
+    """Return whether a session's subtree can be in the pass that so far ends with `last`."""
+    is_neighbor = session is not last.session and session.context is last.session.context
+    return is_neighbor and last.leaves.stop + leaves <= session.context.spare.stop
+
+
+def _tokens_from(start: int, prefix: Sequence[int], drafts: Sequence[int]) -> list[int]:
+    """Return the tokens of `prefix` followed by `drafts`, from position `start` on."""
+    return [*map(as_token, prefix[start:]), *drafts[max(0, start - len(prefix)) :]]
 
 
 def padded(rows: Sequence[Row], least: int) -> list[Row]:

@@ -1,37 +1,45 @@
 """Load a .gguf file as a target or draft backend, and determine its batch sizes and numeric profile.
 
-A target should be batch-invariant: a row's logits must not depend on the rest of the batch. A startup probe finds the
+On a CPU, a target should be batch-invariant: a row's logits must not depend on its batch. A startup probe finds the
 smallest batch size from which that holds, and smaller batches are padded to it. The *numeric profile*
 identifies everything that the exact logits depend on, so that nodes can tell whether they compute the same results.
+All other targets, and drafters, claim no profile and run all sessions in one context.
 """
 
 from __future__ import annotations
 
+import logging
 import struct
 from pathlib import Path
 
 from dsdpmodels import memory
 from dsdpmodels._invariance_probe import Probed
 from dsdpmodels.base import BackendError, Counters, DraftBackend, NumericProfile, TargetBackend, UnsupportedModel
-from dsdpmodels.compute import Compute
+from dsdpmodels.compute import CONTEXT, NO_KV_CACHE_TYPE, Compute
 from dsdpmodels.cores import usable_processors, usual_threads
 from dsdpmodels.files._generation_config import digest_with_suppressed, suppressed_tokens
 from dsdpmodels.files._gguf.conversion_cache import header_of, read_metadata, sha256_of
 from dsdpmodels.files._gguf.reader import parts_of
 from dsdpmodels.files._gguf.weight_types import FLOATS
+from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.models_store import ModelFiles
-from dsdpmodels.files.scratch import Say, silent
+from dsdpmodels.files.scratch import Say, silent, size_text
 from dsdpmodels.files.tokens import vocabulary
 
 from ._chains import ChainEngine
 from ._draft_head import has_heads, use_head
 from ._footprint import CELLS_PER_POSITION, plan
+from ._images import ImageMode, image_mode
 from ._invariance_cost import cost_note
 from ._longrope import choose_longrope
-from ._offload import layers_fitting
+from ._memory_plan import Demand, GpuPlan, free_system_bytes, open_context, plan_gpus, plan_swap
 from ._probe import ProbeResult, is_large, probe, probe_rollback
 from ._reference_kernels import has_reference_kernels
-from .devices import PROCESSOR, choose_device, free_bytes_of
+from ._shape import BATCH_ROWS, OUTPUT_ROWS
+from ._shared import SharedSessions
+from ._state_blocks import state_blocks
+from ._support import exports_blocks
+from .devices import PROCESSOR, choose_gpus
 from .draft import LlamaCppDraft
 from .engine import Engine, Forward
 from .exported import gguf_of
@@ -42,12 +50,10 @@ from .target import ChainTarget, LlamaCppTarget
 
 TARGET_ROWS = 32
 """Maximum batch size of a target. On a CPU it must be below 64, where flash attention changes its summation order."""
-DRAFT_ROWS = 64
-"""Maximum batch size without batch invariance. A verifier's prefill chunks are no larger."""
+DRAFT_ROWS, BULK = OUTPUT_ROWS, BATCH_ROWS
+"""Without batch invariance: the maximum rows with logits in a batch, and the maximum of all rows."""
 TILE_ROWS = 16
 """A multiple of the rows that the fastest CPU kernels compute together. A leftover row takes over twice as long."""
-BULK = 512
-"""Prefill batch size on a GPU, which smaller batches leave idle. Used only without batch invariance."""
 MIN_ROWS = 2
 """Minimum batch size on a CPU, even if the probe finds that a single row is bit-identical: see `SINGLE_ROW_LIMIT`."""
 SINGLE_ROW_LIMIT = 256
@@ -55,29 +61,44 @@ SINGLE_ROW_LIMIT = 256
 unless it uses the reference kernels."""
 MAX_PADDING = 4
 """Largest batch size worth padding to for batch invariance. A CPU takes about as long for four rows as for two."""
-DEVICE_SHARE = 2
-"""Multiplier for a target's share of free memory on a GPU, where only a drafter needs the rest."""
+MARGIN_SCALES = (1, 3)
+"""The margins on GPUs in each attempt to load a model. A driver may report more free memory than it grants."""
+log = logging.getLogger("dsdp.models")
 
 
 def load_target(
-    files: ModelFiles, compute: Compute, cache_tokens: int | None, max_context: int, say: Say = silent
+    files: ModelFiles,
+    compute: Compute,
+    cache_tokens: int | None,
+    max_context: int,
+    say: Say = silent,
+    encoder_bytes: int = 0,
 ) -> TargetBackend:
     """Load a target from a .gguf file, or from a Llama-family directory, which is exported to GGUF first.
 
-    Raises LibraryError, UnsupportedModel, BackendError.
+    `encoder_bytes`: GPU memory to leave for its image encoder. Raises LibraryError, UnsupportedModel, BackendError.
     """
     gguf = gguf_of(files, say)
     sha256 = read_metadata(files.directory if gguf == files.gguf else gguf.parent).get("gguf_sha256")  # hashed earlier
     size = _vocab_size(files)
     suppressed = suppressed_tokens(files.directory)
-    return open_target(gguf, files.name, compute, cache_tokens, max_context, size, sha256, say, suppressed)
+    images = files.gguf is not None or read_config(files.directory).reads_images
+    return open_target(
+        gguf, files.name, compute, cache_tokens, max_context, size, sha256, say, suppressed, images, encoder_bytes
+    )
 
 
 def load_draft(
-    files: ModelFiles, compute: Compute, cache_tokens: int | None, max_context: int, say: Say = silent
+    files: ModelFiles,
+    compute: Compute,
+    cache_tokens: int | None,
+    max_context: int,
+    say: Say = silent,
+    encoder_bytes: int = 0,
 ) -> DraftBackend:
     """Load a draft model from the same kinds of files as :func:`load_target`."""
-    return open_draft(gguf_of(files, say), files.name, compute, cache_tokens, max_context, _vocab_size(files))
+    gguf = gguf_of(files, say)
+    return open_draft(gguf, files.name, compute, cache_tokens, max_context, _vocab_size(files), encoder_bytes)
 
 
 def _vocab_size(files: ModelFiles) -> int:
@@ -95,83 +116,93 @@ def open_target(
     sha256: str | None = None,
     say: Say = silent,
     suppressed: tuple[int, ...] = (),
+    images: bool = True,
+    encoder_bytes: int = 0,
 ) -> LlamaCppTarget:
     """Open the file `gguf` as a target.
 
     `vocab_size`: the tokenizer's size, if the file's vocabulary is padded. `sha256`: the file's hex digest, if known.
     `say`: receives the probe's progress and the cost of batch invariance. `suppressed`: ids never to generate.
+    `images`: False if the model is known to read only text. `encoder_bytes`: GPU memory to leave for an image encoder.
 
     Raises LibraryError, UnsupportedModel, BackendError.
     """
-    draft_head = _has_head(gguf) and has_heads(load_library())
+    demand = Demand(compute, cache_tokens, max_context, True, _has_head(gguf), encoder_bytes)
     longrope = choose_longrope(gguf, max_context)
-    model = _model(gguf, compute, fast=not compute.batch_invariant, head=draft_head, overrides=longrope.overrides)
-    threads = thread_count(compute)
-    draft_head = draft_head and use_head(model, name)  # before the probe, so that it tests the final configuration
-    on_cpu = model.offloaded < model.layers  # at least one layer runs on the CPU
+    model, gpu_plan = _model(gguf, demand, longrope.overrides)
+    size, threads = _checked_vocab_size(model, vocab_size), thread_count(compute)
+    draft_head = demand.head and use_head(model, name)  # before the probe, so that it tests the final configuration
     weights = sha256 or sha256_of(gguf)
-    hardware = processor_features(model.library) if on_cpu else model.device.name
-    if on_cpu and model.offloaded:
-        hardware = f"{model.offloaded} of {model.layers} layers on {model.device.name}; {hardware}"
+    hardware = ", ".join(gpu.name for gpu in model.placement.devices) or processor_features(model.library)
     library = f"llama.cpp in {library_version()}; {hardware}"
     if longrope.factors:
         library += f"; LongRoPE {longrope.factors}"
-    if compute.batch_invariant:
+    forward, blocks, placement, cache_type = None, None, "", "F16"
+    if model.batch_invariant:
         forward, probed = _invariant_forward(model, gguf, threads, max_context, f"{weights} {library}", say)
-        attention = "flash attention" if model.batch_invariant else "flash attention not forced"
-        settings = (
-            f"{attention}, not repacked, {TILED}=0, {forward.least} to {forward.most} rows; answers {probed.answers}"
-        )
     else:
-        forward = _fast_forward(model)
         probed = probe_rollback(model, threads)
-        settings = "fastest settings"
-    engine = _engine(model, threads, forward, cache_tokens, max_context, vocab_size, probed)
+    if forward is not None:
+        if compute.kv_cache_type not in (None, "f16"):
+            say(NO_KV_CACHE_TYPE)
+        rows = f"{forward.least} to {forward.most} rows"
+        settings = f"flash attention, not repacked, {TILED}=0, {rows}; answers {probed.answers}"
+        engine = _invariant_engine(model, demand, forward, size, probed.snapshots)
+    else:
+        keys = header_of(gguf)[0]
+        mode = image_mode(keys)
+        # Only the engine for checkpoints keeps an image whole.
+        model.images = mode if images and (mode is ImageMode.CAUSAL or model.needs_checkpoints) else None
+        settings, cache_type = "fastest settings", (compute.kv_cache_type or "f16").upper()
+        engine, sessions, cache_bytes = _shared_engine(model, demand, gpu_plan, size, probed.snapshots)
+        blocks = state_blocks(sessions, name) if exports_blocks(keys) else None
+        if gpu_plan is not None:
+            placement = f"{gpu_plan.text}; {size_text(cache_bytes)} of KV cache for {engine.capacity:,} tokens"
     model.suppressed = [token for token in suppressed if token < model.vocab_size]  # The probe needs finite logits.
     weights = digest_with_suppressed(weights, suppressed)
-    profile = NumericProfile(
-        weights, f"{model.description}, F16 cache", f"{library}; {settings}", identical=model.batch_invariant
-    )
+    dtype = f"{model.description}, {cache_type} cache"
+    profile = NumericProfile(weights, dtype, f"{library}; {settings}", identical=model.batch_invariant)
     kind = ChainTarget if isinstance(engine, ChainEngine) else LlamaCppTarget
-    return kind(name, engine, engine.vocab_size, engine.max_context, forward.most, profile, draft_head)
+    max_rows = OUTPUT_ROWS if forward is None else forward.most
+    return kind(name, engine, size, engine.max_context, max_rows, profile, draft_head, blocks, placement)
+
+
+def _expected_placement(gguf: Path, compute: Compute, encoder_bytes: int) -> str:
+    """Return what would be where if a target were loaded now, or "" without a GPU. Raises as `open_target` does."""
+    library = load_library()
+    if not (gpus := choose_gpus(library, compute.device)):
+        return ""
+    demand = Demand(compute, compute.cache_tokens, compute.max_context or CONTEXT, True, _has_head(gguf), encoder_bytes)
+    gpu_plan = plan_gpus(library, gguf, gpus, demand)
+    return f"{gpu_plan.text}; a context of {min(demand.max_context, gpu_plan.cells - memory.DRAFT_POSITIONS):,} tokens"
 
 
 def _invariant_forward(
     model: Model, gguf: Path, threads: int, max_context: int, key: str, say: Say
-) -> tuple[Forward, ProbeResult]:
-    """Probe the model, configure it according to the result, and return its batch sizes. `key`: the cache key."""
-    on_cpu = model.offloaded < model.layers
-    single_rows = not model.offloaded and not _has_float_matrices(gguf)
+) -> tuple[Forward | None, ProbeResult]:
+    """Probe a model on the CPU, and return its batch sizes, or None if it is not invariant. `key`: the cache key."""
+    single_rows = not _has_float_matrices(gguf)
     model.reference_kernels = single_rows and has_reference_kernels(model.library)
     max_rows, probed = _probe_max_rows(model, threads, f"{key} {model.reference_kernels}", say)
-    floor, single_row_limit = probed.floor, 0
-    if floor is not None and on_cpu:
-        if floor == 1 and single_rows:
-            single_row_limit = max_context if model.reference_kernels or threads == 1 else SINGLE_ROW_LIMIT
-        floor = max(floor, MIN_ROWS)
-    if floor is not None and floor > MAX_PADDING and (on_cpu or model.recurrent):
-        floor = None  # a recurrent state would have to roll back over the padding in every round
-    model.batch_invariant = floor is not None
-    model.reference_kernels &= model.batch_invariant
-    min_rows = floor or (1 if model.offloaded else MIN_ROWS)
-    forward = Forward(min_rows, max_rows, single_row_limit, BULK if model.offloaded and not floor else 0)
-    if not model.offloaded and is_large(model):
+    if probed.floor is None or probed.floor > MAX_PADDING:
+        model.batch_invariant = model.reference_kernels = False
+        return None, probed
+    single_row_limit = 0
+    if probed.floor == 1 and single_rows:
+        single_row_limit = max_context if model.reference_kernels or threads == 1 else SINGLE_ROW_LIMIT
+    forward = Forward(max(probed.floor, MIN_ROWS), max_rows, single_row_limit)
+    if is_large(model):
         say(cost_note(model, gguf, threads, 1 if single_row_limit else forward.least, key))
     return forward, probed
 
 
-def _fast_forward(model: Model) -> Forward:
-    """Return the batch sizes of a model that need not be batch-invariant."""
-    return Forward(1, DRAFT_ROWS, bulk=BULK) if model.offloaded else Forward(1, DRAFT_ROWS, multiple=TILE_ROWS)
-
-
 def _has_head(gguf: Path) -> bool:
-    """Return whether the file has draft head tensors. Some files keep the head's layer count key but omit them."""
+    """Return whether the file has a draft head that this build runs. Some have its key, but not its tensors."""
     try:
         tensors = [name for part in parts_of(gguf) for name in header_of(part)[1]]
     except (OSError, ValueError, struct.error):
         return False  # llama.cpp reports the error when it loads the file.
-    return any(".nextn.eh_proj." in name for name in tensors)
+    return any(".nextn.eh_proj." in name for name in tensors) and has_heads(load_library())
 
 
 def _has_float_matrices(gguf: Path) -> bool:
@@ -189,19 +220,26 @@ def _has_float_matrices(gguf: Path) -> bool:
 def _probe_max_rows(model: Model, threads: int, name: str, say: Say) -> tuple[int, ProbeResult]:
     """Return the maximum batch size and the probe's result for it."""
     probed = probe(model, threads, TARGET_ROWS, name, say)
-    # From 32 rows on, matmuls of CPU layers go to BLAS or the GPU, if the build has either.
-    if probed.floor == TARGET_ROWS and model.offloaded < model.layers:
+    # From 32 rows on, matmuls go to BLAS, if the build has it.
+    if probed.floor == TARGET_ROWS:
         return TARGET_ROWS - 1, probe(model, threads, TARGET_ROWS - 1, name, say)
     return TARGET_ROWS, probed
 
 
 def open_draft(
-    gguf: Path, name: str, compute: Compute, cache_tokens: int | None, max_context: int, vocab_size: int | None = None
+    gguf: Path,
+    name: str,
+    compute: Compute,
+    cache_tokens: int | None,
+    max_context: int,
+    vocab_size: int | None = None,
+    encoder_bytes: int = 0,
 ) -> LlamaCppDraft:
     """Open the file `gguf` as a draft model. Drafters need no batch invariance, so this uses the fastest kernels."""
-    model = _model(gguf, compute, fast=True, overrides=choose_longrope(gguf, max_context).overrides)
-    forward = Forward(1, DRAFT_ROWS, bulk=0 if model.device.handle is None else BULK)
-    engine = _engine(model, thread_count(compute), forward, cache_tokens, max_context, vocab_size)
+    demand = Demand(compute, cache_tokens, max_context, is_target=False, encoder_bytes=encoder_bytes)
+    model, gpu_plan = _model(gguf, demand, choose_longrope(gguf, max_context).overrides)
+    # Snapshots undo only the last pass, and a drafter takes one for each token.
+    engine, _, _ = _shared_engine(model, demand, gpu_plan, _checked_vocab_size(model, vocab_size), snapshots=False)
     return LlamaCppDraft(name, engine, engine.vocab_size, engine.max_context)
 
 
@@ -210,59 +248,72 @@ def thread_count(compute: Compute) -> int:
     return min(compute.threads or usual_threads(), len(usable_processors()))
 
 
-def _model(gguf: Path, compute: Compute, fast: bool = False, head: bool = False, overrides: bytes = b"") -> Model:
-    library = load_library()
-    if select_tiled_matmul(not compute.batch_invariant) and not fast:
+def _model(gguf: Path, demand: Demand, overrides: bytes) -> tuple[Model, GpuPlan | None]:
+    """Load the weights. The plan is None if all of them are on the CPU."""
+    library, compute = load_library(), demand.compute
+    tiled = select_tiled_matmul(not compute.batch_invariant)
+    gpus = choose_gpus(library, compute.device)
+    for scale in MARGIN_SCALES if gpus else ():
+        gpu_plan = plan_gpus(library, gguf, gpus, demand, scale)
+        if not gpu_plan.placement.devices:
+            break
+        try:
+            return Model(library, gguf, PROCESSOR, True, None, demand.head, overrides, gpu_plan.placement), gpu_plan
+        except UnsupportedModel as error:  # llama.cpp has no error code for a lack of memory.
+            if scale == MARGIN_SCALES[-1]:
+                raise
+            log.info("%s; trying again with less on the GPU", error)
+    invariant = demand.is_target and compute.batch_invariant
+    if tiled and invariant:
         raise BackendError(
             "llama.cpp already runs without batch invariance in this process, and cannot switch back; "
             "load this model in another process"
         )
-    device, layers = choose_device(library, compute.device), None
-    if device.handle is not None:
-        layers = layers_fitting(gguf, free_bytes_of(library, device), compute)
-        if layers == 0:  # try an explicitly requested device anyway, so that it works or reports an error
-            device, layers = (PROCESSOR, None) if compute.device == "auto" else (device, 1)
-    return Model(library, gguf, device, fast, layers, head, overrides)
+    return Model(library, gguf, PROCESSOR, not invariant, None, demand.head, overrides), None
 
 
-def _free_bytes(model: Model, gpu_factor: int) -> int:
-    """Return the bytes free for KV caches, which are split across devices like the layers. GPU bytes are scaled."""
-    gpu_share, limits = model.offloaded / model.layers, []
-    if gpu_share < 1:  # the OS counts the mapped file as free, although every forward pass reads all of it
-        limits.append(max(0, memory.free_bytes() - (1 - gpu_share) * model.size) / (1 - gpu_share))
-    if gpu_share > 0:
-        limits.append(gpu_factor * free_bytes_of(model.library, model.device) / gpu_share)
-    return int(min(limits))
-
-
-def _engine(
-    model: Model,
-    threads: int,
-    forward: Forward,
-    cache_tokens: int | None,
-    max_context: int,
-    vocab_size: int | None,
-    probed: ProbeResult | None = None,
-) -> Engine:
-    """Create the engine. `probed` is a target's probe result; None for a drafter, whose steps snapshots cannot undo."""
+def _checked_vocab_size(model: Model, vocab_size: int | None) -> int:
     size = model.vocab_size if vocab_size is None else vocab_size
     if size > model.vocab_size:
         raise UnsupportedModel(
             f"{model.description}: the tokenizer has {size} entries but the model only {model.vocab_size}; "
             "they don't belong together"
         )
-    free = _free_bytes(model, 1 if probed is None else DEVICE_SHARE)
-    context, counters = min(max_context, model.trained_context), Counters()
-    budget = plan(model.footprint(threads), context, cache_tokens, free, probed is not None and probed.snapshots)
+    return size
 
-    def open_context(positions: int) -> Context:
-        return model.open(positions, threads, forward.most, forward.bulk, budget.snapshots if budget.marks else None)
 
-    max_contexts = budget.sessions or (8 if model.offloaded else None)  # Each has its own compute buffers.
-    sessions = Sessions(open_context, budget.cells, counters, max_contexts, budget.context + memory.DRAFT_POSITIONS)
-    shared = (sessions, forward, size, budget.context, counters, budget.cells // CELLS_PER_POSITION)
-    # With checkpoints (marks), trees run one branch at a time. A target computes only those that it `walks` into.
-    return ChainEngine(*shared, marks=budget.marks, walks=probed is not None) if budget.marks else Engine(*shared)
+def _invariant_engine(model: Model, demand: Demand, forward: Forward, vocab_size: int, snapshots: bool) -> Engine:
+    """Create a target's engine with one context for each session."""
+    threads, counters = thread_count(demand.compute), Counters()
+    context = min(demand.max_context, model.trained_context)
+    budget = plan(model.footprint(threads), context, demand.cache_tokens, free_system_bytes(model), snapshots)
+
+    def open_session(positions: int) -> Context:
+        return model.open(positions, threads, forward.most, snapshots=budget.snapshots if budget.marks else None)
+
+    sessions = Sessions(open_session, budget.cells, counters, budget.sessions, budget.context + memory.DRAFT_POSITIONS)
+    common = (sessions, forward, vocab_size, budget.context, counters, budget.cells // CELLS_PER_POSITION)
+    return ChainEngine(*common, marks=budget.marks, walks=True) if budget.marks else Engine(*common)
+
+
+def _shared_engine(
+    model: Model, demand: Demand, gpu_plan: GpuPlan | None, vocab_size: int, snapshots: bool
+) -> tuple[Engine, SharedSessions, int]:
+    """Create an engine with one context for all sessions. Also return those, and the bytes of their cache."""
+    threads, counters = thread_count(demand.compute), Counters()
+    footprint = model.footprint(threads)
+    context = open_context(model, footprint, demand, gpu_plan, snapshots, threads)
+    shape = context.shared
+    assert shape is not None
+    swap, checkpoints = plan_swap(shape, footprint, demand, free_system_bytes(model, gpu_plan))
+    sessions = SharedSessions(context, swap, counters)
+    max_context = min(demand.max_context, model.trained_context)
+    if demand.cache_tokens is None:
+        max_context = min(max_context, shape.cells - memory.DRAFT_POSITIONS)
+    forward = Forward(1, OUTPUT_ROWS, bulk=BATCH_ROWS, multiple=1 if model.offloaded else TILE_ROWS)
+    common = (sessions, forward, vocab_size, max_context, counters, shape.cells)
+    engine = ChainEngine(*common, checkpoints, demand.is_target) if model.needs_checkpoints else Engine(*common)
+    return engine, sessions, shape.bytes(footprint)
 
 
 def find_floor(model: Model, threads: int) -> Probed:

@@ -1,28 +1,32 @@
-"""Wrappers for a llama.cpp model (the shared weights) and its contexts (KV cache and compute buffers)."""
+"""Wrappers for a llama.cpp model (the weights) and its contexts (KV cache and compute buffers)."""
 
 from __future__ import annotations
 
 import ctypes
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from dsdpmodels.base import BackendError, UnsupportedModel
 from dsdpmodels.files._gguf.config import why_not_generative
+from dsdproto._images import ImageToken
 
 from ._footprint import WINDOW_SLACK_CELLS, Footprint
+from ._images import GridImage, ImageMode, embeddings, grid_positions, position_of
+from ._placement import Placement
 from ._reference_kernels import reference_switch
+from ._shape import MAX_LEAVES, OUTPUT_ROWS, SharedShape
 from .devices import Device
 from .library import pop_errors
-from .structs import FLASH_ATTENTION_AUTO, FLASH_ATTENTION_OFF, FLASH_ATTENTION_ON, INT, SPLIT_NONE, Batch
+from .structs import FLASH_ATTENTION_AUTO, FLASH_ATTENTION_OFF, FLASH_ATTENTION_ON, INT, Batch
 
-MAX_SEQUENCES = 34
-"""Maximum sequences per context. The library allows 256, but reserves a row of logits for each."""
+MAX_SEQUENCES = MAX_LEAVES + 2
+"""Sequences in a session's own context: its tokens, the leaves and the padding. Each reserves a row of logits."""
 _PARTIAL = 1  # LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY: recurrent state and sliding windows
 _ALL_SEQUENCES = -1  # the sequence id that selects all sequences
-_ALL_LAYERS = 1 << 16  # n_gpu_layers for all layers; older builds do not accept -1
 
 
 class Row(NamedTuple):
@@ -34,6 +38,19 @@ class Row(NamedTuple):
     """Ids of the sequences that the token belongs to; at least one."""
     wanted: bool
     """Whether to compute the token's logits."""
+
+
+@dataclass(frozen=True, slots=True)
+class SavedSequence:
+    """A copy of a sequence in system memory. It has no snapshots, and only the current sliding window."""
+
+    data: np.ndarray
+    """llama.cpp's serialization: uint8."""
+    images: tuple[GridImage, ...] = ()
+
+    @property
+    def nbytes(self) -> int:
+        return self.data.nbytes
 
 
 class Model:
@@ -48,24 +65,25 @@ class Model:
         layers: int | None = None,
         head: bool = False,
         overrides: bytes = b"",
+        placement: Placement | None = None,
     ) -> None:
         """`fast`: repack weights on the CPU, which makes a row's logits depend on the batch size. `layers`: how many
         to offload to the GPU, counting the output head as one (None: all). `head`: also load the file's draft head.
-        `overrides`: an array of llama_model_kv_override.
+        `overrides`: an array of llama_model_kv_override. `placement`: replaces `device` and `layers`.
 
         Raises UnsupportedModel if llama.cpp cannot load the file, or if it is not a text generation model.
         """
-        self.library, self.device, self._handle = library, device, None
-        params = library.llama_model_default_params()
-        chosen = (ctypes.c_void_p * 2)(device.handle, None)  # null-terminated; an empty list means CPU only
-        params.devices = ctypes.cast(chosen, ctypes.c_void_p)
-        params.n_gpu_layers = 0 if device.handle is None else _ALL_LAYERS if layers is None else layers
-        params.split_mode = SPLIT_NONE if device.handle is not None else params.split_mode
+        self.library, self._handle = library, None
+        self.placement = placement or Placement(() if device.handle is None else (device,), layers)
+        self.device = next(iter(self.placement.devices), device)
+        params = self._params = self.placement.params(library)
         params.use_extra_bufts, params.load_mtp = fast, head
         self._overrides = ctypes.create_string_buffer(overrides)
         params.kv_overrides = ctypes.addressof(self._overrides) if overrides else None
         self.suppressed: list[int] = []
         """Token ids whose logits are minus infinity."""
+        self.images: ImageMode | None = None
+        """How contexts compute image rows; None if they take none."""
         self.contexts: type[Context] = Context
         """The class that `open` instantiates."""
         self.batch_invariant = not fast
@@ -85,6 +103,7 @@ class Model:
         self.offloaded: int = min(params.n_gpu_layers, self.layers)
         """How many of the `layers` are on a GPU."""
         self.vocab_size: int = library.llama_vocab_n_tokens(library.llama_model_get_vocab(self._handle))
+        self.hidden_size: int = library.llama_model_n_embd(self._handle)
         self.trained_context: int = library.llama_model_n_ctx_train(self._handle)
         self.size: int = library.llama_model_size(self._handle)
         """Size of the weights in bytes."""
@@ -94,6 +113,11 @@ class Model:
         """Whether any layer is recurrent."""
         self.window: int = library.llama_model_n_swa(self._handle)
         """Sliding window size in positions, or 0 if there is none."""
+
+    @property
+    def needs_checkpoints(self) -> bool:
+        """Whether a sequence in a shared context cannot be truncated at any position."""
+        return self.recurrent or self.window > 0
 
     @property
     def flash_attention(self) -> int:
@@ -146,6 +170,10 @@ class Model:
         """Return a context with an empty cache. See `Context` for the arguments."""
         return self.contexts(self, self._handle, positions, threads, rows, bulk, snapshots)
 
+    def open_shared(self, shape: SharedShape, threads: int) -> Context:
+        """Return an empty context for many sessions. Raises BackendError if there is not enough memory."""
+        return self.contexts(self, self._handle, shape.cells, threads, OUTPUT_ROWS, 0, shape.snapshots, shape)
+
 
 class Context:
     """A llama.cpp context: a KV cache and compute buffers. Freed when the last reference is gone."""
@@ -162,11 +190,12 @@ class Context:
         rows: int,
         bulk: int,
         snapshots: int | None = None,
+        shared: SharedShape | None = None,
     ) -> None:
         """`positions`: cache size in cells, a multiple of 256. `rows`: maximum batch size. `bulk`: maximum size of a
         batch without logits, if larger. `snapshots`: the number of recurrent state snapshots. With a number, the
         context has one sequence and keeps little more than the sliding window. With None it supports trees, unless the
-        model is recurrent.
+        model is recurrent. `shared`: replaces these sizes, for a context that holds many sessions.
 
         Raises BackendError if there is not enough memory.
         """
@@ -186,6 +215,13 @@ class Context:
         params.flash_attn_type = model.flash_attention
         params.swa_full = trees  # otherwise rolling back past the window's cells succeeds, then computes garbage
         params.offload_kqv = params.op_offload = model.device.handle is not None
+        self.shared = shared
+        self.spare = range(1, 1 + MAX_LEAVES)
+        """Ids of the sequences that are empty between calls of the engine."""
+        if shared is not None:
+            shared.apply(params)
+            self.spare = range(shared.sessions, shared.sessions + shared.spare)
+        self._images: dict[int, tuple[GridImage, ...]] = {}
         pop_errors()
         self._handle = library.llama_init_from_model(handle, params)
         if not self._handle:
@@ -211,25 +247,51 @@ class Context:
     def decode(self, rows: Sequence[Row], hidden: np.ndarray | None = None) -> None:
         """Run a forward pass over `rows`. A draft head also needs `hidden`, float32 [rows, width].
 
-        Raises BackendError, after which the state of the cache is unknown.
+        The rows are either all text, or adjacent rows of one image. Raises BackendError, after which the state of their
+        sequences is unknown.
         """
-        count = len(rows)
-        sequences = [(INT * len(row.sequences))(*row.sequences) for row in rows]
+        count, first = len(rows), rows[0].token
+        if isinstance(first, ImageToken):
+            hidden = embeddings(first, count)
+        positions = self._positions(rows)
+        sequences: list[Any] = [(INT * len(row.sequences))(*row.sequences) for row in rows]
         batch = Batch(
             n_tokens=count,
-            token=(INT * count)(*(row.token for row in rows)),
+            token=None if isinstance(first, ImageToken) else (INT * count)(*(row.token for row in rows)),
             embd=None if hidden is None else hidden.ctypes.data,
-            pos=(INT * count)(*(row.position for row in rows)),
+            pos=(INT * len(positions))(*positions),
             n_seq_id=(INT * count)(*map(len, sequences)),
-            seq_id=(ctypes.POINTER(INT) * count)(*(ctypes.cast(ids, ctypes.POINTER(INT)) for ids in sequences)),
+            seq_id=(ctypes.POINTER(INT) * count)(*sequences),
             logits=(ctypes.c_int8 * count)(*(row.wanted for row in rows)),
         )
         if self._use_reference is not None:
             self._use_reference(count == 1)
         pop_errors()
+        bidirectional = isinstance(first, ImageToken) and self.model.images is ImageMode.BIDIRECTIONAL
+        if bidirectional:
+            self._library.llama_set_causal_attn(self._handle, False)
         code = self._library.llama_decode(self._handle, batch)
+        if bidirectional:
+            self._library.llama_set_causal_attn(self._handle, True)
         if code:
             raise BackendError(f"llama.cpp failed to compute {count} rows (code {code}): {pop_errors()}")
+        self._library.llama_synchronize(self._handle)  # A GPU returns early, and callers time this pass.
+
+    def _positions(self, rows: Sequence[Row]) -> list[int]:
+        """Return llama.cpp's positions for a batch, and record an M-RoPE image that starts in it."""
+        token, index, (sequence, *_), _ = rows[0]
+        if self.model.images is not ImageMode.GRID:
+            return [row.position for row in rows]
+        if not isinstance(token, ImageToken):
+            return [position_of(row.position, self.grid_images(row.sequences[0])) for row in rows]
+        if token.index == 0:
+            skipped = len(token.image.span) - max(token.image.height, token.image.width)
+            self._images[sequence] = (*self.grid_images(sequence), GridImage(index, skipped))
+        return grid_positions(token, len(rows), position_of(index - token.index, self.grid_images(sequence)))
+
+    def grid_images(self, sequence: int) -> tuple[GridImage, ...]:
+        """Return the M-RoPE images of a sequence, in order."""
+        return self._images.get(sequence, ())
 
     def logits(self, row: int) -> np.ndarray:
         """Return the logits of a wanted row of the last batch, by index: float32 [model.vocab_size], read-only."""
@@ -242,12 +304,18 @@ class Context:
 
     def cut(self, sequence: int, start: int = 0) -> None:
         """Remove a sequence's positions from `start` on."""
-        if not self._library.llama_memory_seq_rm(self._memory, sequence, start, -1):
+        if images := self.grid_images(sequence):
+            self._images[sequence] = tuple(image for image in images if image.start < start)
+        if not self._library.llama_memory_seq_rm(self._memory, sequence, position_of(start, images), -1):
             raise BackendError(f"{self.model.description}: its cache can't roll back to position {start}")
 
-    def share(self, source: int, target: int, end: int) -> None:
-        """Add the positions 0..end - 1 of sequence `source` to sequence `target`, without copying data."""
-        self._library.llama_memory_seq_cp(self._memory, source, target, 0, end)
+    def share(self, source: int, target: int, end: int, start: int = 0) -> None:
+        """Add the positions `start` to `end` - 1 of sequence `source` to sequence `target`, without copying data."""
+        self._library.llama_memory_seq_cp(self._memory, source, target, start, end)
+
+    def first_position(self, sequence: int) -> int:
+        """Return the oldest position that a sequence still has in its sliding-window layers."""
+        return self._library.llama_memory_seq_pos_min(self._memory, sequence)
 
     def clear(self) -> None:
         """Empty the cache."""
@@ -269,13 +337,22 @@ class Context:
         self.decode([Row(0, end, (spare,), False)])
         self.cut(spare)
 
-    def mark(self) -> np.ndarray:
-        """Return a checkpoint: a uint8 copy of the recurrent state and sliding window of sequence 0."""
-        return self._state(0, _PARTIAL)
+    def mark(self, sequence: int = 0) -> np.ndarray:
+        """Return a checkpoint: a uint8 copy of a sequence's recurrent state and sliding window."""
+        return self._state(sequence, _PARTIAL)
 
-    def restore(self, mark: np.ndarray) -> None:
-        """Restore a checkpoint, with the window at the front of its cache. Other keys and values are unchanged."""
-        self._put(mark, 0, _PARTIAL)
+    def restore(self, mark: np.ndarray, sequence: int = 0) -> None:
+        """Restore a checkpoint, with the window in the first free cells. Other keys and values are unchanged."""
+        self._put(mark, sequence, _PARTIAL)
+
+    def save(self, sequence: int) -> SavedSequence:
+        """Copy a sequence to system memory. Raises BackendError."""
+        return SavedSequence(self._state(sequence, 0), self.grid_images(sequence))
+
+    def load(self, saved: SavedSequence, sequence: int) -> None:
+        """Fill an empty sequence from a copy. Raises BackendError."""
+        self._put(saved.data, sequence, 0)
+        self._images[sequence] = saved.images
 
     def state_sizes(self) -> tuple[int, int]:
         """Return the size in bytes of sequence 0's full state, and of a checkpoint."""
@@ -284,7 +361,10 @@ class Context:
 
     def _state(self, sequence: int, flags: int) -> np.ndarray:
         library = self._library
-        data = np.empty(library.llama_state_seq_get_size_ext(self._handle, sequence, flags), np.uint8)
+        try:
+            data = np.empty(library.llama_state_seq_get_size_ext(self._handle, sequence, flags), np.uint8)
+        except MemoryError as error:
+            raise BackendError(f"not enough free memory to copy a cache: {error}") from error
         written = library.llama_state_seq_get_data_ext(self._handle, data.ctypes.data, len(data), sequence, flags)
         if written != len(data):
             raise BackendError(f"llama.cpp can't copy a cache: {pop_errors()}")

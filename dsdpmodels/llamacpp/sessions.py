@@ -1,18 +1,19 @@
-"""Allocate, grow and evict per-session KV caches.
+"""A session's cached state, and the batch-invariant layout: one KV cache for each session.
 
-Each session has its own llama.cpp context, because attention sums in cell order. Sessions that shared a context would
-fill each other's gaps, which changes that order.
+Attention sums in cell order. Sessions that share a context (see :mod:`._shared`) fill each other's gaps, which changes
+that order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Generic, Protocol, Self, TypeVar
 
 import numpy as np
 
-from dsdpmodels.base import CacheFull, Counters
+from dsdpmodels.base import CacheFull, CacheLayout, Counters
+from dsdproto.prefix import common_prefix_length
 
 from ._checkpoints import Checkpoints
 
@@ -40,18 +41,33 @@ class Session(Generic[C]):
 
     context: C
     chain: list[int] = field(default_factory=list)
-    """The tokens in sequence 0. Token i is at position i, in cell i."""
+    """The tokens in its sequence. Change them through `truncate` and `extend`."""
     logits: dict[int, np.ndarray] = field(default_factory=dict)
     """Cached logits by position."""
     marks: Checkpoints = field(default_factory=Checkpoints)
     """Rollback checkpoints, for models whose cache cannot be truncated at any position."""
+    sequence: int = 0
+    """Its sequence id in the context."""
+    _compared: tuple[Sequence[int], int] = field(default=((), 0), repr=False)
+    """The last argument and result of `matching`, which a round calls several times."""
 
-    def matching(self, path: Sequence[int]) -> int:
-        """Return how many leading tokens of `path` match the chain."""
-        for index, (cached, token) in enumerate(zip(self.chain, path)):
-            if cached != token:
-                return index
-        return min(len(self.chain), len(path))
+    def matching(self, path: Sequence[int], tail: Sequence[int] = ()) -> int:
+        """Return how many leading tokens of `path`, followed by `tail`, match the chain."""
+        if path is not self._compared[0] or not isinstance(path, tuple):
+            self._compared = path, common_prefix_length(self.chain, path)
+        length = self._compared[1]
+        return length + common_prefix_length(self.chain[length:], tail) if tail and length == len(path) else length
+
+    def truncate(self, length: int) -> None:
+        """Record that the sequence ends after `length` tokens."""
+        del self.chain[length:]
+        self.logits = {at: row for at, row in self.logits.items() if at < length}
+        self._compared = (), 0
+
+    def extend(self, tokens: Iterable[int]) -> None:
+        """Record that these tokens were computed."""
+        self.chain += tokens
+        self._compared = (), 0
 
 
 class Sessions(Generic[C]):
@@ -78,6 +94,17 @@ class Sessions(Generic[C]):
     def free(self) -> int:
         """Positions that no session holds."""
         return self._cells - sum(session.context.positions for session in self._live.values())
+
+    @property
+    def layout(self) -> CacheLayout:
+        """What cached prefixes cost."""
+        return CacheLayout(max_sequences=self.most)
+
+    def before_pass(self, sessions: Collection[Session[C]]) -> None:
+        """Do nothing, because no session's pass affects another."""
+
+    def mark_idle(self, key: Hashable) -> None:
+        """Do nothing, because an idle session slows no other down."""
 
     def get(self, key: Hashable) -> Session[C] | None:
         """Return the session, or None if it has no cache."""

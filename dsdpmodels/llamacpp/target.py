@@ -9,10 +9,11 @@ from collections.abc import Hashable, Mapping, Sequence
 
 import numpy as np
 
-from dsdpmodels.base import CacheLayout, Choose, NumericProfile, Rows, TreeRequest
+from dsdpmodels.base import BadRequest, Choose, NumericProfile, Rows, TreeRequest
 
 from ._chains import ChainEngine
 from ._draft_head import HeadedContext
+from ._state_blocks import StateBlocks
 from .engine import Engine
 
 
@@ -42,12 +43,27 @@ class LlamaCppTarget:
         max_rows: int,
         profile: NumericProfile,
         has_head: bool = False,
+        blocks: StateBlocks | None = None,
+        placement: str = "",
     ) -> None:
         self.has_head = has_head
         self.name, self.vocab_size, self.max_context, self.max_rows = name, vocab_size, max_context, max_rows
         self.profile, self.counters, self._engine = profile, engine.counters, engine
-        self.cache_layout = CacheLayout(max_sequences=engine.max_sessions)
+        self.cache_layout = engine.cache_layout
         self.prefill_chunk = engine.prefill_chunk
+        self.image_hidden = engine.image_hidden
+        self.batches_prefill = engine.shared is not None and not has_head and not isinstance(engine, ChainEngine)
+        self.placement = placement
+        """See `ReportsPlacement`."""
+        self._blocks = blocks
+        self.layout = blocks.layout if blocks else ""
+        self.block_bytes = blocks.block_bytes if blocks else 0
+        self.checkpoint_bytes = blocks.checkpoint_bytes if blocks else 0
+
+    @property
+    def max_sessions(self) -> int | None:
+        """Maximum sessions that the cache holds at one time, or None if only `capacity` limits them."""
+        return self._engine.max_sessions
 
     @property
     def capacity(self) -> int | None:
@@ -66,24 +82,67 @@ class LlamaCppTarget:
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
         """Compute at most `budget` more positions of `prefix`; returns how many are now computed."""
         computed = self._engine.prefill(key, prefix, budget)
-        if isinstance(context := self._engine.context_of(key), HeadedContext):
-            context.read(prefix[:computed])  # The model has a draft head, so prefill that too.
+        if head := self._head_of(key):
+            context, sequence = head
+            context.read(prefix[:computed], sequence)
         return computed
+
+    def _head_of(self, key: Hashable) -> tuple[HeadedContext, int] | None:
+        """Return a session's context and sequence id, if it is cached and the model has a draft head."""
+        if not isinstance(context := self._engine.context_of(key), HeadedContext):
+            return None
+        session = self._engine.session(key)
+        return None if session is None else (context, session.sequence)
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
         """Return up to `count` tokens from the draft head, each picked by `choose`; none without one. See `Guesses`."""
-        if not isinstance(context := self._engine.context_of(key), HeadedContext):
+        if not (head := self._head_of(key)):
             return []
+        context, sequence = head
         count = min(count, self.max_context - len(prefix))
-        return context.guess(prefix, count, lambda logits, before: choose(logits[: self.vocab_size], before))
+        return context.guess(prefix, sequence, count, lambda logits, before: choose(logits[: self.vocab_size], before))
 
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
-        """Score all nodes of all requests, in a separate forward pass for each session."""
+        """Score all nodes of all requests. A batch-invariant target takes a separate forward pass for each."""
         found = self._engine.logits(requests, [range(len(request.tokens) + 1) for request in requests])
         for request in requests:
-            if isinstance(context := self._engine.context_of(request.key), HeadedContext) and context.behind:
-                context.read(request.prefix)  # Let the draft head process its backlog of hidden states.
+            if head := self._head_of(request.key):
+                context, sequence = head
+                if context.is_behind(sequence):
+                    context.read(request.prefix, sequence)
         return [TreeRows(logits, self.vocab_size) for logits in found]
+
+    @property
+    def _state(self) -> StateBlocks:
+        if self._blocks is None:
+            raise BadRequest(f"{self.name}: llama.cpp cannot export this target's KV cache")
+        return self._blocks
+
+    def export(self, key: Hashable, prefix: Sequence[int], start: int) -> bytes:
+        """See `StateBackend`. Only this node can read the block (clause DK-6)."""
+        return self._state.export(key, prefix, start)
+
+    def export_checkpoint(self, key: Hashable, prefix: Sequence[int]) -> bytes:
+        """See `HasCheckpoints`. The state includes the last position, which is not computed again (clause DK-6)."""
+        return self._state.export_checkpoint(key, prefix)
+
+    def keep_checkpoints(self, key: Hashable, positions: Sequence[int]) -> None:
+        """See `HasCheckpoints`."""
+        self._state.keep_checkpoints(key, positions)
+
+    def adopt(
+        self, key: Hashable, prefix: Sequence[int], start: int, blocks: Sequence[bytes], checkpoint: bytes = b""
+    ) -> int:
+        """Import blocks that this target exported, and return how many positions are cached. See `HasCheckpoints`."""
+        end = self._state.adopt(key, prefix, start, blocks, checkpoint)
+        if head := self._head_of(key):
+            context, sequence = head
+            context.skip(prefix[:end], sequence)
+        return end
+
+    def mark_idle(self, key: Hashable) -> None:
+        """See `SwapsPrefixes`."""
+        self._engine.mark_idle(key)
 
     def rename(self, key: Hashable, new: Hashable, length: int | None = None) -> None:
         """Transfer the cache of session `key` to session `new`, and free all positions from `length` on."""
@@ -104,8 +163,3 @@ class ChainTarget(LlamaCppTarget):
     _engine: ChainEngine
     trees = False
     """Chains are more efficient: each branch of a tree needs its own forward pass when verification reaches it."""
-
-    @property
-    def max_sessions(self) -> int | None:
-        """Maximum sessions whose state fits in memory, including finished ones that are still cached."""
-        return self._engine.max_sessions

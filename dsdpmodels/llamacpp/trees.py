@@ -1,6 +1,6 @@
 """Map a draft tree onto llama.cpp's KV cache, in which each cell belongs to a set of sequence ids.
 
-The tree's longest path belongs to sequence 0 like the prefix. It is computed first, so it directly follows
+The tree's longest path belongs to the session's sequence like the prefix. It is computed first, so it directly follows
 the prefix and can stay when its tokens are committed. Attention sums in cell order, so only cells in position order may
 stay. Every other leaf gets its own sequence, which is removed at the end of the request.
 """
@@ -22,7 +22,7 @@ class Layout:
     forks: list[int]
     """For each leaf off the longest path, how many of its ancestors are on that path."""
     seen_by: dict[int, list[int]]
-    """For each node off the longest path, the indices of the leaves at or below it. Leaf i is sequence i + 1."""
+    """For each node off the longest path, the indices of the leaves at or below it."""
 
 
 def closure(parents: Sequence[int], wanted: Collection[int]) -> list[int]:
@@ -38,7 +38,7 @@ def closure(parents: Sequence[int], wanted: Collection[int]) -> list[int]:
 def lay_out(parents: Sequence[int], nodes: Sequence[int]) -> Layout:
     """Assign sequence ids to `nodes`, which must be sorted and include all their ancestors, as from `closure`.
 
-    Sequence 0 gets the longest path (on a tie, the earliest child), because a drafter extends its likeliest branch.
+    The session keeps the longest path (on a tie, the earliest child), since a drafter extends its likeliest branch.
     """
     height = dict.fromkeys(nodes, 0)
     deepest_child: dict[int, int] = {}  # the child through which the deepest branch continues

@@ -15,13 +15,13 @@ from typing import cast
 
 import numpy as np
 
+from dsdpmodels._image_tokens import as_token, check_spans, detach_rows, rest_of_span, rows_after, whole_spans
 from dsdpmodels.base import BadRequest, CacheFull, ContextFull, Counters, StateDiffers, check_tree, image_hidden_of
 from dsdpmodels.parts._coordinates import Coordinates
 from dsdproto._images import ImageToken
 from dsdproto.registry import MAX_IMAGE_ROWS, STATE_BLOCK
 
 from ._exportable_cache import ExportableCache
-from ._image_tokens import as_token, check_spans, detach_rows, rest_of_span, rows_after, whole_spans
 from ._layer_caches import Entry, SlotCache, join_arrays
 from ._state_layout import StateLayout
 from ._trail import Advice, Recurs

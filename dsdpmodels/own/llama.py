@@ -14,13 +14,13 @@ from functools import cached_property
 
 import numpy as np
 
+from dsdpmodels._image_tokens import embed_with_images
 from dsdpmodels.compute import LATEST_PACKING, PACKING_CLASS
 from dsdpmodels.cores import usual_threads
 from dsdpmodels.files.gguf_blocks import Matrix, floats
 from dsdpmodels.files.hf_files import LlamaConfig, rope_tables
 from dsdpmodels.parts._coordinates import Coordinates
 
-from ._image_tokens import embed_with_images
 from ._layer_caches import KvLayer
 from ._state_layout import StateLayout
 from .jit import Library, aligned

@@ -23,7 +23,7 @@ def find_device(compute: Compute) -> torch.device:
     """Return the requested or best available device, without changing any settings. Raises ModelError."""
     available = {"cuda": torch.cuda.is_available(), "mps": torch.backends.mps.is_available(), "cpu": True}
     wanted = next(name for name, found in available.items() if found) if compute.device == "auto" else compute.device
-    device = torch.device(wanted)
+    device = torch.device(wanted.partition(",")[0])
     if not available[device.type]:
         found = ", ".join(name for name, usable in available.items() if usable)
         raise ModelError(f"device {wanted}: PyTorch {torch.__version__} finds only {found} here")

@@ -18,6 +18,7 @@ from ..base import (
     KeepsPrefixes,
     LimitsSessions,
     SharesPrefixes,
+    SwapsPrefixes,
     cache_layout_of,
     capacity_of,
     check_tree,
@@ -106,6 +107,11 @@ class MappedDraft:
             self._backend.rename(key, new)
         else:
             self._backend.release(key)
+
+    def mark_idle(self, key: Hashable) -> None:
+        """See `SwapsPrefixes`."""
+        if isinstance(self._backend, SwapsPrefixes):
+            self._backend.mark_idle(key)
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
         """See `SharesPrefixes`. `length` is in target tokens, so share everything; the model finds the divergence."""

@@ -6,7 +6,15 @@ from collections.abc import Hashable
 
 from dsdpmodels.files.tokens import Text
 
-from ..base import BackendError, DraftBackend, ExpandRequest, KeepsPrefixes, SharesPrefixes, cache_layout_of
+from ..base import (
+    BackendError,
+    DraftBackend,
+    ExpandRequest,
+    KeepsPrefixes,
+    SharesPrefixes,
+    SwapsPrefixes,
+    cache_layout_of,
+)
 from .draft import TranslatingDraft
 
 
@@ -57,6 +65,11 @@ class LocalTranslatingDraft(TranslatingDraft):
         if isinstance(self._backend, KeepsPrefixes):
             self._backend.rename(key, new)
         self.release(key)
+
+    def mark_idle(self, key: Hashable) -> None:
+        """See `SwapsPrefixes`."""
+        if isinstance(self._backend, SwapsPrefixes):
+            self._backend.mark_idle(key)
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
         """See `SharesPrefixes`. `length` is in target tokens, so share everything; the model finds the divergence."""

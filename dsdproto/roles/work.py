@@ -22,6 +22,8 @@ class CacheLayout:
     """positions that sequences share are stored once"""
     max_sequences: int | None = None
     """running sessions and cached prefixes together; None: only positions limit them"""
+    swap_positions: int = 0
+    """further positions of cached prefixes, which the model moves to system memory and back by itself"""
 
 
 # ---------------------------------------------------------------- verifier
@@ -164,6 +166,8 @@ class VerifyWork:
     export: ExportItem | None = None
     lengths: tuple[tuple[Hashable, int], ...] = ()
     """(session, the most positions that it may still hold), after the forks"""
+    ended: tuple[Hashable, ...] = ()
+    """sessions that have become cached prefixes"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ def context_of(node: Node) -> int | None:
     return next((offer.max_context for offer in node.hello.models if offer.role == Role.VERIFIER), None)
 
 
-def context_text(node: Node) -> str:
+def context_text(node: Node, on_gpu: bool = False) -> str:
     """Describe the context length and its limit; empty if :func:`context_of` returns None."""
     from dsdpmodels.files._context import max_context_of
     from dsdpmodels.files.models_store import locate_some
@@ -38,6 +38,9 @@ def context_text(node: Node) -> str:
         return f"{text}, limited by --cache-tokens; raise or omit that option"
     if config.layers is not None:
         return f"{text}, limited by the stages' memory; with `--max-context {wanted}`, each takes fewer layers"
+    if on_gpu:
+        smaller = "" if config.compute.kv_cache_type else "`--kv-cache-type q8_0` nearly doubles it, and "
+        return f"{text}, limited by GPU memory; {smaller}`--max-context {wanted}` moves weights to the CPU"
     if requested:
         return f"{text}, limited by free memory; use a smaller model, or override the limit with --cache-tokens"
     return f"{text}, limited by the KV cache's share of free memory; `--max-context {wanted}` raises that share"

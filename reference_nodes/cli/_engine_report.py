@@ -32,6 +32,22 @@ def engine_rows(model: str | None, compute: Compute, in_part: bool = False) -> d
     return {"engine": f"{choice.engine}: {choice.why}"} | ({"gpu": gpu} if gpu else {})
 
 
+def loaded_rows(node: Node) -> dict[str, str]:
+    """Return the start screen's rows about a running node's memory: ``placement`` and ``cache``, if they apply."""
+    from dsdpmodels.base import ReportsPlacement, state_form
+
+    rows = {}
+    target = getattr(node.host.executors.get(Role.VERIFIER), "backend", None)
+    if isinstance(target, ReportsPlacement) and target.placement:
+        rows["placement"] = target.placement
+    if node.config.allows_disk:
+        stored = "long prompts stay on disk, encrypted"
+        if target is not None and state_form(target) is None:
+            stored = "this engine has no disk cache, but other machines may store prompts"
+        rows["cache"] = f"{stored}; to disable: --disk-cache off"
+    return rows
+
+
 def determinism_warning(node: Node) -> str:
     """Return a warning if the node's target does not guarantee bit-identical output, or else an empty string."""
     from dsdpmodels.base import promises_bits

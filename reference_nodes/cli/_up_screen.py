@@ -12,7 +12,7 @@ from dsdpsystem._processes import quoted
 from reference_nodes._local.terminal_output import echo, one_line
 from reference_nodes.cli._advertise import print_vpn_hint, unused_vpns
 from reference_nodes.cli._context import context_text
-from reference_nodes.cli._engine_report import determinism_warning
+from reference_nodes.cli._engine_report import determinism_warning, loaded_rows
 from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line, json_ready
 from reference_nodes.control._assignment import RoleAssignment
@@ -67,10 +67,9 @@ def print_ready(
     better = advice and advice.better
     name_option = "" if args.name == DEFAULT_NAME else f" --name {args.name}"
     command = f"dsdp up{name_option} --model {better.name}" if better else None
+    rows = rows | loaded_rows(node)
     if warning := determinism_warning(node):
         rows = rows | {"promise": warning}
-    if node.config.allows_disk:
-        rows = rows | {"cache": "long prompts stay on disk, encrypted; to disable: --disk-cache off"}
     if args.json:
         more = {} if server is None else {"page": ui_url}
         more |= {} if advice is None else {"expect": advice.expect, "better": command}
@@ -95,7 +94,7 @@ def print_ready(
         rows = rows | {"engine": f"built-in: {why}" if "gpu" in rows else "built-in, on the CPU"}
     for name, text in rows.items():
         print_row({"gpu": "GPU", "promise": "note"}.get(name, name), text)
-    if context := context_text(node):
+    if context := context_text(node, "placement" in rows):
         print_row("context", context)
     if advice is not None:
         print_row("good for", advice.expect)

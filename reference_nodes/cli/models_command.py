@@ -150,6 +150,7 @@ def describe_model(name: str, compute: Compute) -> dict[str, Any]:
 def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]:
     """Return a model's details. `files.path` has its configuration and tokenizer even if it is not ``fetched``."""
     from dsdpmodels import _model_info
+    from dsdpmodels._engine_selection import choose
     from dsdpmodels._gpu.advice import gpu_text
     from dsdpmodels._vision import ImageSupport, image_support
     from reference_nodes.draft_models import size_of_files
@@ -160,8 +161,10 @@ def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]
     if found.get("chat_template"):
         found |= _output_formats(files)
         images = image_support(files)
-        if images.state != "unsupported_model" and found.get("engine") != "own":
-            images = ImageSupport("unsupported_model", "only the built-in engine reads images (--engine own)")
+        engine_reads = found.get("engine") and choose(files, compute).reads_images(compute)
+        if images.state != "unsupported_model" and not engine_reads:
+            advice = "only llama.cpp on a GPU and the built-in engine read images (--engine own)"
+            images = ImageSupport("unsupported_model", advice)
         found["images"] = images._asdict()
     if fetched:
         return found
@@ -229,6 +232,8 @@ def text_of(found: dict[str, Any]) -> str:
         rows["images"] = "yes" if images["state"] == "ready" else f"{verdict}: {images['advice']}"
     if "engine" in found:
         rows["engine"] = f"{found['engine']}: {found['why']}" if found["engine"] else f"none: {found['why']}"
+    if "placement" in found:
+        rows["placement"] = found["placement"]
     if lacks := found.get("lacks"):
         rows["lacks"] = f"{', '.join(lacks)}: it has {' and '.join(dict.fromkeys(lacks.values()))}"
     if "gpu" in found:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dsdpmodels.compute import CONTEXT, ENGINES, NO_BATCH_INVARIANCE, Compute
+from dsdpmodels.compute import CONTEXT, ENGINES, KV_CACHE_TYPES, NO_BATCH_INVARIANCE, Compute
 from dsdpmodels.disk import as_home
 from dsdpmodels.memory import ROOM
 from dsdproto.errors import LocalError
@@ -143,7 +143,7 @@ def add_compute(parser: argparse._ActionsContainer) -> None:
         "--device",
         default="auto",
         metavar="D",
-        help="device to run the model on: cpu, cuda, cuda:N or mps (default: auto)",
+        help="device to run the model on: cpu, mps, cuda, or some cards as in cuda:0,2 (default: auto)",
     )
     parser.add_argument(
         "--threads",
@@ -158,6 +158,14 @@ def add_compute(parser: argparse._ActionsContainer) -> None:
         help="run llama.cpp with its fastest settings; output may then depend on drafts, and receipts cannot be "
         "checked (no effect on the built-in engine or PyTorch)",
     )
+    parser.add_argument(
+        "--kv-cache-type",
+        choices=KV_CACHE_TYPES,
+        default=None,
+        metavar="T",
+        help=f"type of llama.cpp's KV cache on a GPU or with {NO_BATCH_INVARIANCE}: {', '.join(KV_CACHE_TYPES)}; q8_0 "
+        "holds nearly twice the context (default: f16)",
+    )
 
 
 def add_room(parser: Any) -> None:
@@ -167,7 +175,7 @@ def add_room(parser: Any) -> None:
         type=count(2 * ROOM),
         default=None,
         metavar="N",
-        help="KV cache size in tokens, shared by all sessions (default: what fits in a third of the free memory)",
+        help="KV cache size in tokens, shared by all sessions (default: derived from the free memory)",
     )
     parser.add_argument(
         "--max-context",

@@ -10,6 +10,7 @@ from dsdpmodels.base import (
     DraftBackend,
     KeepsPrefixes,
     SharesPrefixes,
+    SwapsPrefixes,
     TargetBackend,
 )
 from dsdproto.roles.work import (
@@ -45,7 +46,10 @@ class Samplers:
 
 
 def update_cache(backend: TargetBackend | DraftBackend, work: VerifyWork | DraftWork) -> None:
-    """Release, rename and fork KV caches, in that order."""
+    """Mark KV caches as idle, then release, rename and fork them, in that order."""
+    if work.ended and isinstance(backend, SwapsPrefixes):
+        for key in work.ended:
+            backend.mark_idle(key)
     for key in work.release:
         backend.release(key)
     for old, new in work.adopt:

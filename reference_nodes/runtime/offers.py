@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from dsdpmodels.base import DraftBackend, TargetBackend, capacity_of, has_head, image_hidden_of
-from dsdpmodels.choice import PROCESSOR, choose
+from dsdpmodels.choice import PROCESSOR, choose_for_drafter
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._weights_guard import WeightsGuard
 from dsdpmodels.files.models_store import ModelFiles, locate, locate_text
@@ -128,7 +128,7 @@ def load_drafter(
 
 def _is_cpu_model(files: ModelFiles, compute: Compute) -> bool:
     """Return whether a drafter has weights that will run on the CPU, where a long context is expensive."""
-    return files.path is not None and compute.device in PROCESSOR and not choose(files, compute).on_gpu
+    return files.path is not None and compute.device in PROCESSOR and not choose_for_drafter(files, compute).on_gpu
 
 
 def _context(backend: TargetBackend | DraftBackend) -> int:

@@ -24,7 +24,6 @@ from dsdpmodels.files._gguf.conversion_cache import sha256_of
 from dsdpmodels.files._gguf.reader import read_gguf
 from dsdpmodels.llamacpp import _probe, library, loading, open_draft, open_target, state_bytes
 from dsdpmodels.llamacpp.devices import PROCESSOR
-from dsdpmodels.llamacpp.engine import Forward
 from dsdpmodels.llamacpp.model import Context, Model
 from dsdpmodels.llamacpp.target import LlamaCppTarget
 from tests.models.batch_invariance import check_batch_invariance
@@ -219,17 +218,6 @@ def test_a_single_row_in_a_long_context_is_padded_only_without_reference_kernels
         (single,) = target.score([TreeRequest("single", text[: 600 + node])])
         assert single.row(0).tobytes() == batched.row(node).tobytes()
     assert sizes == [rows] * 8
-
-
-def test_a_long_prefill_in_bulk(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Simulate an accelerator without batch invariance."""
-    path, prompt = write(folder, "qwen3", "F16"), tokens(500)
-    usual = target_of(path)
-    monkeypatch.setattr(loading, "Forward", lambda least, most, *others: Forward(least, most, bulk=loading.BULK))
-    target = open_target(path, "bulk", ONE_THREAD, 4096, 4096)
-    assert target.prefill("s", prompt, 499) == 499 and target.counters.forwards == 1
-    (one,), (other,) = (each.score([TreeRequest("s", prompt)]) for each in (target, usual))
-    assert np.allclose(one.row(0), other.row(0), atol=0.05)
 
 
 def test_a_drafter_expands_the_nodes_it_is_asked_for(folder: Path) -> None:

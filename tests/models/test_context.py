@@ -86,7 +86,8 @@ def test_suggested_option_fixes_low_memory(engine: str, tmp_path: Path, monkeypa
     largest, text = offered_context(model, engine=engine, max_context=131072)
     assert largest == pytest.approx(2 * context, rel=0.02) and "limited by free memory" in text
     drafts = load_drafter(model, compute=Compute(engine, threads=1, max_context=131072)).offer.max_context
-    assert drafts == pytest.approx(context, rel=0.02), "a drafter uses a third of the memory"
+    factor = 2 if engine == "llama.cpp" else 1  # Only a batch-invariant target budgets for caches that double.
+    assert drafts == pytest.approx(factor * context, rel=0.02), "a drafter uses a third of the memory"
 
 
 def test_a_window_below_the_default_stays_with_the_own_engine(tmp_path: Path) -> None:

@@ -25,10 +25,9 @@ from dsdpmodels.compute import NO_GPU, Compute
 from dsdpmodels.engines import _llamacpp, _own
 from dsdpmodels.files._gguf.conversion_cache import write_metadata
 from dsdpmodels.files._gguf.export import write_gguf as export
-from dsdpmodels.files._gguf.reader import read_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights, weights_digest
 from dsdpmodels.files.models_store import ModelFiles, locate
-from dsdpmodels.llamacpp._offload import COMPUTE_BUFFER_BYTES, layers_fitting
+from dsdpmodels.llamacpp._fit import COMPUTE_BUFFER_BYTES
 from dsdpmodels.llamacpp.exported import gguf_of
 from dsdpmodels.loading import load_stage, load_target
 from dsdproto.registry import Role
@@ -48,7 +47,7 @@ LARGE = {"Q8_0": 8 * GB}
 @pytest.fixture(autouse=True)
 def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[SimpleNamespace]:
     """A mock llama.cpp GPU: 4 times as fast as the built-in engine, and 10 times as fast as llama.cpp on the CPU."""
-    gpu = SimpleNamespace(free=16 * GB, shared=False, times=Times(1, 10, 4), engines={LLAMA_CPP}, races=[])
+    gpu = SimpleNamespace(name="G", free=16 * GB, shared=False, times=Times(1, 10, 4), engines={LLAMA_CPP}, races=[])
     monkeypatch.delenv(NO_GPU)
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "home"))
     monkeypatch.setattr(memory, "free_bytes", lambda: 64 * GB)
@@ -56,7 +55,7 @@ def gpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[SimpleNames
     monkeypatch.setattr(_gpu_placement, "race", lambda *args: gpu.races.append(args) or gpu.times)
     for engine in (LLAMA_CPP, TORCH):
         monkeypatch.setitem(_engine_selection.FINDS_GPU, engine, lambda engine=engine: engine in gpu.engines)
-        monkeypatch.setitem(_gpu_placement.GPU_FINDERS, engine, lambda device: Card("G", gpu.free, gpu.shared, "1"))
+        monkeypatch.setitem(_gpu_placement.GPU_FINDERS, engine, lambda _: Card(gpu.name, gpu.free, gpu.shared, "1"))
     yield gpu
     _gpu_benchmark._cached_times.cache_clear()
 
@@ -73,13 +72,27 @@ def remote(folder: ModelFiles) -> ModelFiles:
     return replace(folder, gguf=Path("elsewhere.gguf"))
 
 
-def test_a_gpu_choice_says_that_images_are_lost(tmp_path):
-    files = locate(str(write_gguf(tmp_path / "m.gguf")))
-    text_only = choose(files, AUTO)
+def test_a_gpu_keeps_images_and_a_cpu_choice_says_that_they_are_lost(tmp_path):
+    files = replace(locate(str(write_gguf(tmp_path / "m.gguf"))), kind="gguf", refusal="it is no Llama")
+    on_gpu, on_cpu = choose(files, AUTO), choose(files, Compute(device="cpu"))
     (tmp_path / "mmproj-F16.gguf").touch()
-    note = "; this engine does not read images: use `--engine own --device cpu` for them"
-    assert choose(files, AUTO) == replace(text_only, why=text_only.why + note)
-    assert choose(files, Compute("own", "cpu")).engine == OWN
+    assert choose(files, AUTO) == on_gpu and on_gpu.reads_images(AUTO)
+    assert choose(files, Compute(device="cpu")).why == f"{on_cpu.why}; this engine does not read images"
+
+
+@pytest.mark.parametrize(("name", "shared"), [("CUDA0 RTX 3060", False), ("MTL0 Apple M4", True)])
+def test_a_dedicated_gpu_or_metal_is_used_without_a_benchmark(remote, gpu, name, shared):
+    gpu.name, gpu.shared, gpu.free, gpu.times = name, shared, 4 * GB, Times(20, 10, 1)
+    assert choose(remote, AUTO, LARGE).engine == LLAMA_CPP and not gpu.races
+    gpu.free = GB
+    assert choose(remote, AUTO, LARGE).engine == OWN, "hardly any of it fits"
+
+
+def test_a_drafter_uses_the_gpu_only_if_all_of_it_fits(remote, gpu):
+    write_metadata(remote.directory, {"contents": LARGE})
+    assert _engine_selection.choose_for_drafter(remote, AUTO).on_gpu == 1
+    gpu.free = 8 * GB
+    assert _engine_selection.choose_for_drafter(remote, AUTO).engine == OWN
 
 
 def test_a_file_that_llama_cpp_would_misread_stays_on_the_cpu(tmp_path):
@@ -88,6 +101,7 @@ def test_a_file_that_llama_cpp_would_misread_stays_on_the_cpu(tmp_path):
 
 
 def test_every_llama_format_is_offloaded(folder: ModelFiles, tmp_path: Path, gpu: Any) -> None:
+    gpu.shared = True
     for files in (folder, replace(folder, options="q4"), locate(str(write_gguf(tmp_path / "m.gguf")))):
         found = choose(files, AUTO)
         assert (found.engine, found.on_gpu, found.why) == (LLAMA_CPP, 1.0, "the model fits on the GPU G")
@@ -109,10 +123,10 @@ def test_model_unsupported_by_llama_cpp_stays_on_cpu(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("seconds", "message"), [(20, "was measured to take 5.0 times as long"), (math.inf, "failed")])
-def test_slow_gpu_is_not_used(
+def test_slow_integrated_gpu_is_not_used(
     folder: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch, seconds: float, message: str
 ) -> None:
-    gpu.times = Times(seconds, 10, 4)
+    gpu.shared, gpu.times = True, Times(seconds, 10, 4)
     found = choose(folder, AUTO)
     assert found.engine == OWN and f"the GPU G {message}" in found.why and "`--device cuda`" in found.why
     monkeypatch.setattr(_llamacpp, "load_target", lambda request: request.compute.device)
@@ -121,6 +135,7 @@ def test_slow_gpu_is_not_used(
 
 
 def test_partial_offload_is_used_when_faster(remote: ModelFiles, gpu: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    gpu.shared = True
     other = replace(remote, kind="gguf", refusal="it is no Llama")
     for free, files, engine, share in (
         (8 * GB, remote, LLAMA_CPP, 0.88),
@@ -177,16 +192,6 @@ def test_gpu_benchmark_is_cached_unless_it_crashes(monkeypatch: pytest.MonkeyPat
     for file in (tmp_path / "home" / "probes").iterdir():
         file.write_text('{"gpu": "fast"}')
     assert gpu_time_after_restart("G", 4096) == 4
-
-
-def test_layers_are_counted_from_the_head_back(tmp_path: Path) -> None:
-    path, small = write_gguf(tmp_path / "m.gguf", layers=3), Compute(cache_tokens=2)
-    sizes = {name: tensor.data.nbytes for name, tensor in read_gguf(path)[1].items()}
-    head = sizes.get("output.weight", sizes["token_embd.weight"])
-    layer = sum(size for name, size in sizes.items() if name.startswith("blk.0.")) + 1024
-    frees = [0, COMPUTE_BUFFER_BYTES + head - 1, *(COMPUTE_BUFFER_BYTES + head + count * layer for count in range(4))]
-    assert [layers_fitting(path, free, small) for free in frees] == [0, 0, 1, 2, 3, None]
-    assert layers_fitting(path, frees[-1], Compute(max_context=4096)) == 1, "the KV cache needs memory too"
 
 
 def test_the_file_for_llama_cpp_is_made_once_listed_and_removed(folder: ModelFiles, tmp_path: Path) -> None:

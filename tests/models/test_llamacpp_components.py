@@ -83,7 +83,7 @@ def test_rows_are_split_into_batches(num_prefill: int, num_outputs: int, max_row
     batches = list(Forward(1, max_rows, bulk=max_prefill_rows).pieces(rows))
     assert [row for batch in batches for row in batch] == rows and all(batches)
     for batch in batches:
-        assert len(batch) <= (max_rows if any(row.wanted for row in batch) else max(max_rows, max_prefill_rows))
+        assert len(batch) <= (max_prefill_rows or max_rows) and sum(row.wanted for row in batch) <= max_rows
     if not max_prefill_rows:
         sizes = [len(batch) for batch in batches]
         assert len(sizes) == -(-len(rows) // max_rows) and max(sizes, default=0) - min(sizes, default=0) <= 1

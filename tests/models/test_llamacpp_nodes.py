@@ -65,6 +65,7 @@ async def test_recurrent_node_offers_no_trees_and_limits_sessions(
 ) -> None:
     path = str(popular_gguf(tmp_path, "mamba2", "Q8_0"))
     monkeypatch.setattr(loading, "plan", lambda *given: replace(plan(*given), sessions=2))
+    monkeypatch.setattr("dsdpmodels.llamacpp._memory_plan._enlarged", lambda shape, *_: replace(shape, sessions=2))
     roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER, Role.DRAFTER)
     config = NodeConfig(roles, target=path, draft=path, plain_loopback=True, compute=Compute(threads=1))
     async with open_node(config) as node, trio.open_nursery() as nursery:

@@ -14,9 +14,7 @@ import pytest
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.llamacpp import _probe, loading, open_target
-from dsdpmodels.llamacpp.devices import PROCESSOR
-from dsdpmodels.llamacpp.library import load_library
-from dsdpmodels.llamacpp.model import Context, Model, Row
+from dsdpmodels.llamacpp.model import Context, Row
 from dsdpmodels.llamacpp.target import LlamaCppTarget
 from tests.models.popular_gguf import popular_gguf
 from tests.support.tiny_gguf import write_gguf
@@ -112,11 +110,3 @@ def test_state_that_cannot_be_restored_is_rejected(files: dict[str, Path], monke
     monkeypatch.setattr(Context, "restore", faulty_restore)
     with pytest.raises(UnsupportedModel, match=r"cannot restore the model's recurrent state.* DSDP_LIBLLAMA"):
         target_of(files["hybrid"])
-
-
-def test_gpu_is_also_probed_with_a_fuller_kv_cache(files: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    model, long_context = Model(load_library(), files["dense"], PROCESSOR), list[bool]()
-    model.offloaded = model.layers
-    assert _probe.probe(model, 1, 16).floor is not None  # Invariant from some batch size upward.
-    record_passes(monkeypatch, lambda rows: long_context.append(rows[-1].position > 200) or any(long_context))
-    assert _probe.probe(model, 1, 16).floor is None

@@ -62,6 +62,7 @@ conformance._moved dsdplab._moved dsdpmodels._moved dsdpsystem
 dsdpmodels.disk dsdpmodels._cgroups dsdpmodels.shipped
 dsdpmodels.base dsdpmodels.compute dsdpmodels.cores dsdpmodels.memory dsdpmodels._ngram_index
 dsdpmodels.files dsdpmodels.parts
+dsdpmodels._image_tokens
 dsdpmodels.own
 dsdpmodels
 

@@ -12,13 +12,13 @@ from typing import Any
 
 import numpy as np
 
+from dsdpmodels._image_tokens import detach_rows, text_ids
 from dsdpmodels.files._families import Architecture, Attention
 from dsdpmodels.files._gguf.blocks import Matrix
 from dsdpmodels.files._tensors import Tensors
 from dsdpmodels.files.hf_files import LlamaConfig
 from dsdpmodels.memory import MAX_CONTEXTS
 from dsdpmodels.own._exportable_cache import ExportableCache
-from dsdpmodels.own._image_tokens import detach_rows, text_ids
 from dsdpmodels.own._recurrent_cache import CheckpointHints, RecurrentCache, Route
 from dsdpmodels.own._state_layout import StateLayout
 from dsdpmodels.own._windows import Windows

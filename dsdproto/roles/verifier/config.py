@@ -55,9 +55,11 @@ class VerifierConfig:
     max_retention_s: float = MAX_RETENTION_S
     """upper limit on the seconds for which a prefix stays cached, whatever its client asked for (clause RT-2)"""
     disk: bool = False
-    """whether the node can store the state of consenting sessions (clause DK-2); that also needs ``state``"""
+    """whether the node can store the state of consenting sessions (clause DK-2); that also needs a format"""
     prefill_chunk: int = PREFILL_CHUNK
     """maximum positions that one job prefills"""
+    local_state: KvFormat | None = None
+    """instead of ``state``: the format of a target without a numeric profile, for its own disk only (clause DK-6)"""
 
 
 @dataclass(slots=True)

@@ -208,6 +208,7 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
             prefill.key, tokens, budget, start, tuple(blocks), job.pipeline, checkpoint, prefill.branches
         )
     lengths = tuple(verifier.memory.lengths.items())
+    ended = verifier.memory.newly_cached()
     release, adopt, share = verifier.memory.errands()  # Take the pending KV cache operations.
     forgotten: tuple[Hashable, ...] = (PIPELINE,) if verifier.pipeline.abandoned else ()
     verifier.pipeline.abandoned = False
@@ -219,5 +220,6 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
         share=share,
         export=task.export,
         lengths=lengths,
+        ended=ended,
     )
     verifier.out.append(Compute(verifier.jobs, work))

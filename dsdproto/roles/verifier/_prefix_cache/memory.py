@@ -115,7 +115,7 @@ class PrefixReuse:
     def reserved(self, layout: CacheLayout) -> int:
         """Return the part of :meth:`used` that standby sessions and audits must not displace."""
         useful = sum([len(entry.tokens) for entry in self.cache.kept if not (entry.superseded or entry.stale)])
-        return max(0, min(useful, self.used(layout)))
+        return max(0, min(useful, self.used(layout)) - layout.swap_positions)
 
     def trim(self, free: int | None, running: int, layout: CacheLayout, now: float) -> None:
         """Evict prefixes that have expired, or do not fit beside the ``running`` sessions.
@@ -124,6 +124,11 @@ class PrefixReuse:
         """
         for key in self.cache.shrink(None, now):
             self._evict(key)
+        if layout.swap_positions and free is not None:
+            free += layout.swap_positions
+            # Otherwise each turn of a chat would copy the whole chat.
+            while any(entry.superseded for entry in self.cache.kept):
+                self._evict(self.cache.evict())
         while self.cache.kept:
             too_many = layout.max_sequences is not None and running + len(self.cache.kept) > layout.max_sequences
             if not too_many and (free is None or self.cache.positions <= free or self.used(layout) <= free):
@@ -212,6 +217,10 @@ class PrefixReuse:
         """Return whether a pending cache operation modifies one of ``sessions``."""
         changed = {*self.release, *[key for pair in self.adopt for key in pair], *[new for _, new, _ in self.share]}
         return any(key in changed or key in self.lengths for key in sessions)
+
+    def newly_cached(self) -> tuple[Key, ...]:
+        """Return the prefixes that :meth:`keep` has cached since the last call of :meth:`errands`."""
+        return tuple([entry.key for entry in self.cache.kept if entry.key in self.lengths]) if self.lengths else ()
 
     def errands(self) -> CacheOperations:
         """Return and clear the pending cache operations, which the model must apply before any other work.

@@ -75,6 +75,11 @@ class Save:
         expensive = positions >= MIN_POSITIONS and positions * position_s >= MIN_COMPUTE_S
         return expensive and self._present is not None and not self.failed
 
+    def chunk_size(self, size: int) -> int:
+        """Limit a prefill chunk to the end of its window, for a model that can export only its current checkpoint."""
+        stride = self.window * STATE_BLOCK
+        return min(size, stride - self.session.cached % stride) if self.disk.form.checkpoint_bytes else size
+
     def next_checkpoint(self, key: Hashable, computed: int, position_s: float) -> ExportItem | None:
         """Return a checkpoint that is due, given that the model has ``computed`` positions under ``key``."""
         if not self.disk.form.checkpoint_bytes:

@@ -18,7 +18,7 @@ from dsdproto.roles.verifier._prefix_cache.disk import DiskQueue
 from dsdproto.roles.verifier._prefix_cache.downloads import Exchange
 from dsdproto.roles.verifier._prefix_cache.entries import RETENTION_S, RETURN_SECONDS, TEMPLATE_TAIL
 from dsdproto.roles.verifier._prefix_cache.memory import PrefixReuse
-from dsdproto.roles.verifier._prefix_cache.saving import Save
+from dsdproto.roles.verifier._prefix_cache.saving import MIN_POSITIONS, Save
 from dsdproto.roles.verifier._prefix_cache.uploads import Prefix
 from dsdproto.roles.verifier.config import VerifierConfig
 from dsdproto.roles.verifier.session import CacheJob, Session
@@ -32,7 +32,7 @@ MAX_QUEUED_BYTES = 32 << 20
 MAX_QUEUED_CHECKPOINTS = 2
 """Checkpoints that may be queued on top of that. They cannot wait, because the model soon drops them."""
 EXPORTS_PER_PASS = 2
-"""Blocks that are exported for the disk between two forward passes, which is more than a pass computes."""
+"""Blocks that are exported for the disk between two forward passes, and one more for each further block in a pass."""
 
 Locate = Callable[[Session], tuple[Hashable, int]]
 """Returns the key under which the model has a session's state, and its number of positions."""
@@ -44,7 +44,8 @@ class _Lookup:
 
     session: Session
     confirmed: bool
-    """whether ``session.cached`` is exact. A model with checkpoints may resume before the end of a match in memory"""
+    """whether ``session.cached`` is exact. A model with checkpoints may resume before the end of a match in memory,
+    and one that swaps may have run out of memory for it"""
     on_disk: bool
     """whether the disk may have more of the prefix"""
     asked_peers: bool = False
@@ -66,16 +67,17 @@ class Tiers:
     _saves: dict[Key, Save] = field(default_factory=dict)
     _position_s: Ratio = field(default_factory=Ratio)
     _exports: int = 0
-    """blocks exported for the disk since the last forward pass"""
+    """blocks exported for the disk since the last forward pass, less the further blocks that it computed"""
 
     def __post_init__(self) -> None:
-        form = self.memory.cache.form = self.config.state
+        form = self.memory.cache.form = self.config.state or self.config.local_state
         if form is not None and self.config.disk:
             self.disk = DiskQueue(self.config.offer.name, form)
 
     @property
     def _has_checkpoints(self) -> bool:
-        return self.config.state is not None and self.config.state.checkpoint_bytes > 0
+        form = self.memory.cache.form
+        return form is not None and form.checkpoint_bytes > 0
 
     def _window(self, disk: DiskQueue) -> int:
         return max(1, self.config.transferring.most_bytes // disk.form.block_bytes)
@@ -88,12 +90,13 @@ class Tiers:
     def start(self, session: Session, running: Iterable[Session], now: float) -> None:
         """Begin the lookup for a session that was just admitted or readmitted."""
         self.memory.go_on(session, running if self.config.shares else None)
-        if self._has_checkpoints:
+        if self._has_checkpoints and (self.config.state or len(session.contract.prompt) >= MIN_POSITIONS):
             prompt = len(session.contract.prompt)
             hints = sorted([at for at in session.hints if STATE_BLOCK <= at < prompt])
             session.branches = _boundaries([*hints[:1], *hints[-1:], prompt - TEMPLATE_TAIL])
         self._begin_save(session, now)
-        lookup = _Lookup(session, not (self._has_checkpoints and session.covered), session.key in self._saves)
+        may_have_less = self._has_checkpoints or self.config.cache_layout.swap_positions > 0
+        lookup = _Lookup(session, not (may_have_less and session.covered), session.key in self._saves)
         if lookup.on_disk or not lookup.confirmed:
             self._lookups[session.key] = lookup
         else:
@@ -134,11 +137,13 @@ class Tiers:
 
     def chunk_size(self, session: Session, size: int, now: float) -> int:
         """Return a prefill chunk size of at most ``size``. A pass cannot be interrupted when a peer's state arrives."""
+        if self.config.local_state and (save := self._saves.get(session.key)):
+            size = save.chunk_size(size)
         return min(size, MIN_CHUNK) if session.disk and self.peers.is_imminent(session, now) else size
 
     def observe(self, positions: int, seconds: float) -> None:
         """Record a forward pass, to estimate what a prefix costs."""
-        self._exports = 0
+        self._exports = -(max(0, positions - 1) // STATE_BLOCK)
         if positions >= MIN_CHUNK:
             self._position_s.observe(seconds / positions)
 

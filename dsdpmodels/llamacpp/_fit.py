@@ -1,0 +1,118 @@
+"""Fit a model and its KV cache into the free memory of GPUs.
+
+The pinned build exports the function with which llama-server does this. It is not part of the C API, so other builds
+get an estimate from the file's header. Both shorten the cache first, then move experts to the CPU, and then layers.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import re
+import threading
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from ._footprint import estimate
+from ._placement import EXPERTS, Override, Placement, Weights, buffer_type
+from ._shape import SharedShape
+from .devices import PROCESSOR, Device, free_bytes_of
+from .library import pop_errors
+from .sessions import STEP
+from .structs import FLOAT, INT, POINTER, UINT
+
+FIT_SYMBOL = (
+    "_Z17common_fit_paramsPKcP18llama_model_paramsP20llama_context_paramsPfP32llama_model_tensor_buft_override"
+    "PmjPK22common_fit_extra_model14ggml_log_level"
+)
+"""The name includes the signature, so a build with another one does not have it."""
+COMPUTE_BUFFER_BYTES = 1 << 29
+"""The estimated size of a GPU's compute buffers."""
+_LOG_ERRORS = 4  # GGML_LOG_LEVEL_ERROR
+_fitting = threading.Lock()  # The function replaces the library's logger while it runs.
+
+
+@dataclass(frozen=True, slots=True)
+class FitRequest:
+    """A model to place."""
+
+    gguf: Path
+    weights: Weights
+    margins: Mapping[Device, int]
+    """The GPUs to use, and the bytes to leave free on each."""
+    shape: SharedShape
+    """The cache, with the most cells that are useful."""
+    min_cells: int
+    """The cells that are more important than weights."""
+    head: bool = False
+    """Whether the file's draft head is loaded."""
+
+
+def fit(library: ctypes.CDLL, request: FitRequest) -> tuple[Placement, int]:
+    """Return where the weights go, and how many cells fit beside them. No weights are read."""
+    found = _library_fit(library, request) if hasattr(library, FIT_SYMBOL) else None
+    if found is None:
+        free = [free_bytes_of(library, gpu) - margin for gpu, margin in request.margins.items()]
+        found = estimate_fit(request, [each - min(COMPUTE_BUFFER_BYTES, each // 2) for each in free])
+    return found
+
+
+def _library_fit(library: ctypes.CDLL, request: FitRequest) -> tuple[Placement, int] | None:
+    gpus, most = tuple(request.margins), request.shape.cells
+    trained = request.weights.number("context_length")
+    model, context = Placement(gpus).params(library), library.llama_context_default_params()
+    model.n_gpu_layers = library.llama_model_default_params().n_gpu_layers  # It changes only default values.
+    model.load_mtp = request.head
+    request.shape.apply(context)
+    chooses_cells = request.min_cells < min(most, trained)
+    context.n_ctx = 0 if chooses_cells else request.min_cells
+    split = (FLOAT * library.llama_max_devices())()
+    overrides = (Override * library.llama_max_tensor_buft_overrides())()
+    margins = (ctypes.c_size_t * len(split))(*request.margins.values())
+    function = getattr(library, FIT_SYMBOL)
+    function.restype, function.argtypes = INT, [ctypes.c_char_p, *[POINTER] * 5, UINT, POINTER, INT]
+    outputs = ctypes.byref(model), ctypes.byref(context), split, overrides
+    with _fitting:
+        failed = function(bytes(request.gguf), *outputs, margins, request.min_cells, None, _LOG_ERRORS)
+    pop_errors()
+    if failed:
+        return None
+    devices = {buffer_type(library, gpu): gpu for gpu in gpus}
+    moved = []
+    for each in overrides:
+        if not each.pattern:
+            break
+        moved.append((each.pattern.decode(), devices.get(each.buffer_type, PROCESSOR)))
+    shares = split[: len(gpus)] if any(split) else [max(1, free_bytes_of(library, gpu)) for gpu in gpus]
+    placement = Placement(gpus, None if model.n_gpu_layers < 0 else model.n_gpu_layers, tuple(shares), tuple(moved))
+    # It stops at the trained length. The margin holds the few further cells for drafts.
+    return placement, most if context.n_ctx == 0 or context.n_ctx >= trained else min(most, context.n_ctx)
+
+
+def estimate_fit(request: FitRequest, free: Sequence[int]) -> tuple[Placement, int]:
+    """Like :func:`fit`, from the bytes that each GPU has for weights and cache."""
+    layers, footprint = request.weights.layers, estimate(request.weights.keys)
+    sizes = [sum(layer.values()) for layer in layers]
+
+    def place(cells: int) -> list[int]:
+        """Fill the GPUs from the last layer back, and return how many layers each gets."""
+        cache = replace(request.shape, cells=cells).bytes(footprint) // max(1, len(layers) - 1)
+        left, counts = [*(size + cache for size in sizes[:-1]), sizes[-1]], [0] * len(free)
+        for number, capacity in reversed([*enumerate(free)]):
+            while left and left[-1] <= capacity:
+                capacity -= left.pop()
+                counts[number] += 1
+        return counts
+
+    cells = request.shape.cells
+    while cells > request.min_cells and sum(place(cells)) < len(layers):
+        cells = max(request.min_cells, cells - STEP)
+    overrides = []
+    for number, layer in enumerate(layers):
+        experts = sum(size for name, size in layer.items() if re.search(EXPERTS, name))
+        if experts and sum(place(cells)) < len(layers):
+            sizes[number] -= experts
+            overrides.append((rf"^blk\.{number}{EXPERTS}", PROCESSOR))
+    counts = place(cells)
+    offloaded = None if sum(counts) == len(layers) else sum(counts)
+    return Placement(tuple(request.margins), offloaded, tuple(counts), tuple(overrides)), cells

@@ -1,0 +1,209 @@
+"""Divide memory among a model's weights, its shared context, and the other models of its node.
+
+In order of priority: a short context, the weights, an agent's context, the draft model, a full context, snapshots, and
+cells for more users.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from dsdpmodels import memory
+from dsdpmodels.base import BackendError, UnsupportedModel
+from dsdpmodels.compute import Compute
+
+from ._fit import COMPUTE_BUFFER_BYTES, FitRequest, fit
+from ._footprint import MAX_SAVED_STATES, MIN_SAVED_STATES, PREFERRED_SESSIONS, Footprint, estimate
+from ._placement import Placement, Weights
+from ._shape import MAX_LEAVES, SharedShape
+from ._shared import SwapSpace
+from .devices import Device, free_bytes_of
+from .model import Context, Model
+from .sessions import STEP
+
+MARGIN_BYTES = 1 << 30
+"""What stays free on each GPU, as with llama-server, unless that is over a quarter of its free memory."""
+DRAFTER_BYTES = 1 << 30
+"""What a target leaves for a draft model that is not chosen yet."""
+MIN_CONTEXT = 4096
+"""The context for which weights move to the CPU, unless the user sets one."""
+MIXTURE_CACHE_BYTES = 3 << 28
+"""The cache for which a mixture's experts move to the CPU. That costs little, since a token reads few of them."""
+MIN_CELLS = 2 * STEP
+USEFUL_CELLS = 16384
+"""Enough for an agent's prompt, or for many short requests."""
+MAX_SWAP_BYTES = 8 << 30
+"""System memory for swapped-out sessions, as with llama-server."""
+log = logging.getLogger("dsdp.models")
+
+
+@dataclass(frozen=True, slots=True)
+class Demand:
+    """What a model is loaded for."""
+
+    compute: Compute
+    cache_tokens: int | None
+    max_context: int
+    is_target: bool
+    head: bool = False
+    """Whether its draft head is loaded."""
+    encoder_bytes: int = 0
+    """GPU memory for the target's image encoder, which starts later in another process."""
+
+    def full_cells(self, trained_context: int) -> int:
+        """Return the cells that the user asked for, or else those of one full context."""
+        cells = self.cache_tokens or min(self.max_context, trained_context or self.max_context) + memory.DRAFT_POSITIONS
+        return max(MIN_CELLS, -(-cells // STEP) * STEP)
+
+    def smallest_shape(self, cells: int, needs_checkpoints: bool, recurrent: bool) -> SharedShape:
+        """Return the cheapest shape with these cells. Only a window or a recurrent state makes a sequence costly."""
+        cache_type = self.compute.kv_cache_type or "f16"
+        if not needs_checkpoints:
+            return SharedShape(cells, memory.MAX_CONTEXTS, MAX_LEAVES, 0, cache_type)
+        snapshots = MIN_SAVED_STATES[0] if recurrent and self.head else 0  # A head drafts in every round.
+        return SharedShape(cells, PREFERRED_SESSIONS, int(self.is_target), snapshots, cache_type)
+
+
+@dataclass(frozen=True, slots=True)
+class GpuPlan:
+    """The result of fitting a model, before it is loaded."""
+
+    placement: Placement
+    cells: int
+    reserved_bytes: int
+    """What must stay free on all GPUs together."""
+    cpu_bytes: int
+    """Weights that did not fit."""
+    text: str
+    """What is where."""
+
+
+def margin_of(free: int) -> int:
+    """Return the bytes to leave on a GPU that has `free` bytes, for its driver and for other programs."""
+    return min(MARGIN_BYTES, free // 4)
+
+
+def plan_gpus(library: ctypes.CDLL, gguf: Path, gpus: Sequence[Device], demand: Demand, scale: int = 1) -> GpuPlan:
+    """Place a model on `gpus`, with `scale` times the usual margins. Raises UnsupportedModel and ModelError."""
+    weights, compute = Weights.read(gguf), demand.compute
+    try:
+        footprint = estimate(weights.keys)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise UnsupportedModel(f"{gguf}: a key has the wrong type: {error}") from error
+    full = demand.full_cells(weights.number("context_length"))
+    shape = demand.smallest_shape(full, bool(footprint.state or footprint.window), bool(footprint.state))
+    position = shape.position_bytes(footprint)
+    min_cells = full
+    if not (demand.cache_tokens or (demand.is_target and compute.max_context)):
+        cheap = _whole_steps(MIXTURE_CACHE_BYTES // position) if weights.number("expert_count") else 0
+        min_cells = min(full, max(MIN_CONTEXT + memory.DRAFT_POSITIONS, cheap))
+    margins = {gpu: scale * margin_of(free_bytes_of(library, gpu)) for gpu in gpus}
+    margins[gpus[0]] += demand.encoder_bytes
+    if demand.head:
+        margins[gpus[-1]] += COMPUTE_BUFFER_BYTES // 2 + full * position // _attention_layers(weights)
+    request = FitRequest(gguf, weights, margins, shape, min_cells, demand.head)
+    placement, cells = fit(library, request)
+    drafter = DRAFTER_BYTES if compute.drafter_gpu_bytes is None else compute.drafter_gpu_bytes
+    if demand.is_target and drafter and not placement.cpu_bytes(weights):
+        wider = {gpu: margin + drafter // len(gpus) for gpu, margin in margins.items()}
+        beside, fewer = fit(library, replace(request, margins=wider))
+        if not beside.cpu_bytes(weights) and fewer >= min(cells, USEFUL_CELLS):
+            placement, cells, margins = beside, fewer, wider
+    if placement.layers == 0:  # Try a device that the user named anyway, so that it works or reports an error.
+        placement = Placement() if compute.device == "auto" else Placement((gpus[0],), 1)
+    return GpuPlan(placement, cells, sum(margins.values()), placement.cpu_bytes(weights), placement.describe(weights))
+
+
+def _attention_layers(weights: Weights) -> int:
+    return max(1, sum(any(".attn_output." in name for name in layer) for layer in weights.layers) - 1)
+
+
+def _whole_steps(cells: int) -> int:
+    return cells - cells % STEP
+
+
+def free_system_bytes(model: Model, plan: GpuPlan | None = None) -> int:
+    """Return the free system memory. The OS counts a mapped file as free, although every pass reads all of it."""
+    mapped = model.size if plan is None or model.device.shared else plan.cpu_bytes
+    return max(0, memory.free_bytes() - mapped)
+
+
+def open_context(
+    model: Model, footprint: Footprint, demand: Demand, plan: GpuPlan | None, snapshots: bool, threads: int
+) -> Context:
+    """Allocate the shared context of a loaded model. If that fails, try smaller ones. Raises BackendError.
+
+    :param plan: None for a model on the CPU.
+    :param snapshots: whether llama.cpp's snapshots work for this model.
+    """
+    full = demand.full_cells(model.trained_context)
+    least = demand.smallest_shape(full, model.needs_checkpoints, snapshots)
+    available = int(free_system_bytes(model, plan) * memory.CACHE_SHARE)
+    if plan is None:
+        least = _within_system_memory(least, footprint, demand, free_system_bytes(model))
+    else:
+        least = replace(least, cells=plan.cells)
+        free = sum(free_bytes_of(model.library, gpu) - COMPUTE_BUFFER_BYTES for gpu in plan.placement.devices)
+        free = 0 if plan.cpu_bytes else free - plan.reserved_bytes
+        available = min(available, free) if model.device.shared else free
+    shape = _enlarged(least, footprint, available, snapshots, None if demand.cache_tokens else full)
+    while True:
+        try:
+            return model.open_shared(shape, threads)
+        except UnsupportedModel:
+            raise
+        except BackendError as error:
+            if shape == least:
+                least = replace(least, cells=_whole_steps(least.cells * 3 // 4))
+                if demand.cache_tokens or least.cells < MIN_CELLS:
+                    advice = "Free some memory, or change --cache-tokens or --kv-cache-type"
+                    raise BackendError(f"{error}. {advice}") from None
+            log.info("%s; trying %d positions", error, least.cells)
+            shape = least
+
+
+def _within_system_memory(shape: SharedShape, footprint: Footprint, demand: Demand, free: int) -> SharedShape:
+    """Reduce the sessions until their states take at most half of the cache's share, and then the cells."""
+    position = shape.position_bytes(footprint)
+    while (fixed := shape.bytes(footprint) - shape.cells * position) > free * memory.CACHE_SHARE / 2:
+        if shape.sessions == 1:
+            break
+        shape = replace(shape, sessions=shape.sessions - 1)
+    if demand.cache_tokens:
+        return shape
+    fitting = memory.cache_tokens(position, shape.cells, max(0, free - fixed))
+    return replace(shape, cells=min(shape.cells, _whole_steps(fitting)))
+
+
+def _enlarged(
+    least: SharedShape, footprint: Footprint, available: int, snapshots: bool, full_cells: int | None
+) -> SharedShape:
+    """Spend memory that the smallest shape leaves. `full_cells`: those of a context; None keeps the cells."""
+    shape = least
+    if snapshots and (larger := replace(shape, snapshots=MIN_SAVED_STATES[0])).bytes(footprint) <= available:
+        shape = larger
+    # The rest matters less, so half of the memory stays free for further models.
+    budget = (available + shape.bytes(footprint)) // 2
+    if snapshots and (larger := replace(shape, snapshots=MAX_SAVED_STATES[0])).bytes(footprint) <= budget:
+        shape = larger
+    if (larger := replace(shape, sessions=max(shape.sessions, 2 * PREFERRED_SESSIONS))).bytes(footprint) <= budget:
+        shape = larger
+    if full_cells is None:
+        return shape
+    more = _whole_steps(max(0, budget - shape.bytes(footprint)) // shape.position_bytes(footprint))
+    return replace(shape, cells=min(shape.cells + more, max(USEFUL_CELLS, PREFERRED_SESSIONS * full_cells)))
+
+
+def plan_swap(shape: SharedShape, footprint: Footprint, demand: Demand, free: int) -> tuple[SwapSpace, int]:
+    """Return the swap space and the checkpoints per session, given the `free` bytes of system memory."""
+    budget = min(MAX_SWAP_BYTES, int(free * memory.CACHE_SHARE))
+    if not demand.is_target:
+        budget //= 4
+    checkpoint = shape.checkpoint_bytes(footprint)
+    is_plentiful = shape.sessions * MAX_SAVED_STATES[1] * checkpoint <= budget
+    checkpoints = MAX_SAVED_STATES[1] if is_plentiful else MIN_SAVED_STATES[1]
+    return SwapSpace(budget, shape.position_bytes(footprint), checkpoint), checkpoints

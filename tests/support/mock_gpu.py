@@ -1,0 +1,155 @@
+"""Mock GPUs for the pinned llama.cpp: copies of its CPU device, with a memory limit.
+
+llama.cpp offloads to them, fits models across them, and gets an error when one is full. They are not registered with
+the library, so other tests in the process never see them. `python -m tests.support.mock_gpu BYTES ARGUMENTS...` runs
+`dsdp` with one.
+"""
+
+import ctypes
+import os
+import sys
+from ctypes import c_bool, c_int, c_size_t, c_void_p
+from enum import IntEnum
+
+import numpy as np
+import pytest
+
+from dsdpmodels import _engine_selection
+from dsdpmodels.compute import NO_GPU
+from dsdpmodels.llamacpp.library import load_library
+
+GIB, MIB = 1 << 30, 1 << 20
+DEDICATED, INTEGRATED = 1, 2
+
+# Offsets in ggml's structs, in pointers. They belong to the pinned build.
+DeviceField = IntEnum("DeviceField", {
+    "NAME": 0, "DESCRIPTION": 1, "MEMORY": 2, "TYPE": 3, "PROPERTIES": 4, "BACKEND": 5, "BUFFER_TYPE": 6,
+    "SUPPORTS_BUFFER_TYPE": 10, "REGISTRY": 15, "END": 17,
+})  # fmt: skip
+TypeField = IntEnum("TypeField", {"NAME": 0, "ALLOCATE": 1, "IS_HOST": 7, "DEVICE": 8, "END": 10})
+BufferField = IntEnum("BufferField", {"FREE": 0, "TYPE": 11, "END": 12})
+BUFFER_WRITERS = (3, 4, 8, 9)
+BackendField = IntEnum("BackendField", {"COMPUTE": 13, "DEVICE": 17, "END": 18})
+
+
+def call(name, *arguments, result=c_void_p):
+    function = load_library()[name]
+    function.restype = result
+    return function(*[c_void_p(each) if isinstance(each, int) else each for each in arguments])
+
+
+def _fields(address, count):
+    return (c_void_p * count).from_address(address)
+
+
+def _leak(value):
+    """Return the address of a ctypes object that is never freed, since the library may use it at exit."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(value))
+    return ctypes.cast(value, c_void_p).value
+
+
+def _callback(function, result, count):
+    return _leak(ctypes.CFUNCTYPE(result, *[c_void_p] * count)(function))
+
+
+class MockGpu:
+    """With `computes` False it counts memory without touching it, so full-size models cost nothing."""
+
+    def __init__(self, size, name="CUDA0", computes=True, kind=DEDICATED):
+        self.size, self.computes, self.kind = int(size), computes, kind
+        self.used = self.allocations = self.refused = self.passes = 0
+        self.hidden = 0
+        """Bytes that it reports as free, but does not grant."""
+        self.failing_passes = 0
+        """How many of the next passes run out of memory."""
+        self._name = _leak(ctypes.create_string_buffer(name.encode()))
+        description = _leak(ctypes.create_string_buffer(b"mock"))
+        cpu, self._cpu_type = call("ggml_backend_dev_by_type", 0), call("ggml_backend_cpu_buffer_type")
+        device = (c_void_p * DeviceField.END)(*_fields(cpu, DeviceField.END))
+        buffer_type = (c_void_p * TypeField.END)(*_fields(self._cpu_type, TypeField.END))
+        assert device[DeviceField.REGISTRY] == call("ggml_backend_dev_backend_reg", cpu), "update the offsets"
+        self.handle, self._type = _leak(device), _leak(buffer_type)
+        device[DeviceField.NAME] = buffer_type[TypeField.NAME] = _callback(lambda _: self._name, c_void_p, 1)
+        device[DeviceField.DESCRIPTION] = _callback(lambda _: description, c_void_p, 1)
+        device[DeviceField.MEMORY] = _callback(self._memory, None, 3)
+        device[DeviceField.TYPE] = _callback(lambda _: kind, c_int, 1)
+        device[DeviceField.PROPERTIES] = _callback(self._properties, None, 2)
+        device[DeviceField.BACKEND] = _callback(self._backend, c_void_p, 2)
+        device[DeviceField.BUFFER_TYPE] = _callback(lambda _: self._type, c_void_p, 1)
+        device[DeviceField.SUPPORTS_BUFFER_TYPE] = _callback(lambda _, other: other == self._type, c_bool, 2)
+        buffer_type[TypeField.ALLOCATE] = _callback(self._allocate, c_void_p, 2)
+        buffer_type[TypeField.IS_HOST] = None
+        buffer_type[TypeField.DEVICE] = self.handle
+
+    @property
+    def free(self):
+        return self.size - self.used
+
+    def _memory(self, _, free, total):
+        c_size_t.from_address(free).value = self.free
+        c_size_t.from_address(total).value = self.size
+
+    def _properties(self, _, out):
+        _fields(out, 5)[:] = [self._name, self._name, self.free, self.size, self.kind]
+
+    def _allocate(self, _, size):
+        if size > self.free - self.hidden:
+            self.refused += 1
+            return None
+        self.used += size
+        self.allocations += 1
+        address = call("ggml_backend_buft_alloc_buffer", self._cpu_type, size)
+        buffer = _fields(address, BufferField.END)
+        release = ctypes.CFUNCTYPE(None, c_void_p)(buffer[BufferField.FREE])
+
+        def free(_):
+            self.used -= size
+            release(address)
+
+        buffer[BufferField.FREE] = _callback(free, None, 1)
+        buffer[BufferField.TYPE] = self._type
+        for writer in () if self.computes else BUFFER_WRITERS:
+            buffer[writer] = ctypes.cast(load_library()["llama_max_devices"], c_void_p).value  # It has no effect.
+        return address
+
+    def _backend(self, *_):
+        address = call("ggml_backend_cpu_init")
+        backend = _fields(address, BackendField.END)
+        on_cpu = ctypes.CFUNCTYPE(c_int, c_void_p, c_void_p)(backend[BackendField.COMPUTE])
+
+        def compute(_, graph):
+            if self.failing_passes:
+                self.failing_passes -= 1
+                return -2  # GGML_STATUS_ALLOC_FAILED
+            last = call("ggml_graph_node", graph, c_int(-1))
+            is_last_split = call("ggml_get_name", last, result=ctypes.c_char_p) == b"result_output"
+            self.passes += is_last_split
+            if self.computes:
+                return on_cpu(address, graph)
+            if is_last_split and (count := call("ggml_nelements", last)):
+                logits = np.frombuffer((ctypes.c_float * count).from_address(call("ggml_get_data", last)), np.float32)
+                logits[:] = np.arange(count) % 64 == 33
+            return 0
+
+        backend[BackendField.COMPUTE] = _callback(compute, c_int, 2)
+        backend[BackendField.DEVICE] = self.handle
+        return address
+
+
+def install(patch, *gpus):
+    """Make these the only devices that DSDP finds, until `patch` is undone. Returns them."""
+    library = load_library()
+    patch.setattr(library, "ggml_backend_dev_count", lambda: len(gpus))
+    patch.setattr(library, "ggml_backend_dev_get", lambda number: gpus[number].handle)
+    patch.setitem(_engine_selection.FINDS_GPU, _engine_selection.LLAMA_CPP, lambda: True)
+    patch.delenv(NO_GPU, raising=False)
+    return gpus
+
+
+if __name__ == "__main__":
+    from reference_nodes.cli.main import main
+
+    install(pytest.MonkeyPatch(), MockGpu(float(sys.argv.pop(1))))
+    code = main()
+    sys.stdout.flush()
+    os._exit(code or 0)  # The callbacks must not run while the interpreter shuts down.
