@@ -85,8 +85,22 @@ def _library_fit(library: ctypes.CDLL, request: FitRequest) -> tuple[Placement, 
         moved.append((each.pattern.decode(), devices.get(each.buffer_type, PROCESSOR)))
     shares = split[: len(gpus)] if any(split) else [max(1, free_bytes_of(library, gpu)) for gpu in gpus]
     placement = Placement(gpus, None if model.n_gpu_layers < 0 else model.n_gpu_layers, tuple(shares), tuple(moved))
-    # It stops at the trained length. The margin holds the few further cells for drafts.
-    return placement, most if context.n_ctx == 0 or context.n_ctx >= trained else min(most, context.n_ctx)
+    if not chooses_cells:
+        return placement, request.min_cells
+    if not 0 < context.n_ctx < trained:
+        return placement, most  # It stops at the trained length. The margin holds the few further cells for drafts.
+    return placement, min(most, _corrected_cells(request, context.n_ctx, trained))
+
+
+def _corrected_cells(request: FitRequest, cells: int, trained: int) -> int:
+    """The library interpolates between the shortest and the longest cache, but a sliding window's grows earlier."""
+    footprint, least = estimate(request.weights.keys), request.min_cells
+
+    def size(cells: int) -> int:
+        return replace(request.shape, cells=cells).bytes(footprint)
+
+    budget = size(least) + (size(trained) - size(least)) * (cells - least) // (trained - least)
+    return next((each for each in range(cells, least, -STEP) if size(each) <= budget), least)
 
 
 def estimate_fit(request: FitRequest, free: Sequence[int]) -> tuple[Placement, int]:

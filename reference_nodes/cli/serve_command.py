@@ -14,6 +14,7 @@ import trio
 from dsdproto.registry import MAX_GROUP, Role
 from reference_nodes.cli._cache_option import add_disk_cache, cache_settings
 from reference_nodes.cli._context import context_text
+from reference_nodes.cli._engine_report import loaded_rows
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
     UsageError,
@@ -437,7 +438,9 @@ def tell_ready(node: Node, side: HttpSide | None, as_json: bool, unattended: boo
     echo(f"  roles      {', '.join(names)}{': ' if models else ''}{', '.join(models)}")
     if config.layers is not None:
         echo(f"  layers     {config.layers} of {config.target}")
-    if context := context_text(node):
+    if placement := loaded_rows(node).get("placement"):
+        echo(f"  placement  {placement}")
+    if context := context_text(node, bool(placement)):
         echo(f"  context    {context}")
     places = ", ".join(dict.fromkeys((config.host or "", *config.hosts)))
     echo(f"  listening  {places}, port {node.port}")

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from packaging.requirements import Requirement
 
 from dsdpmodels.compute import PINNED, Compute
 from dsdpmodels.llamacpp import _builds, library, open_target, refusal, structs
@@ -117,3 +118,19 @@ def test_functions_of_ggml_are_found_beside_the_library(tmp_path: Path) -> None:
 def test_pinned_version_matches_the_extra() -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text("utf-8"))["project"]
     assert any(each.startswith(f"xllamacpp=={PINNED};") for each in project["optional-dependencies"]["gguf"])
+
+
+@pytest.mark.parametrize(
+    ("system", "machine", "kernel", "included"),
+    [
+        ("darwin", "arm64", "Darwin Kernel Version 22.1.0: root:xnu-8792.41.9~2/RELEASE_ARM64_T6000", True),
+        ("darwin", "arm64", "Darwin Kernel Version 21.6.0: root:xnu-8020.141.5~2/RELEASE_ARM64_T8101", False),
+        ("darwin", "x86_64", "Darwin Kernel Version 22.1.0: root:xnu-8792.41.9~2/RELEASE_X86_64", False),
+        ("linux", "aarch64", "#1 SMP", False),
+    ],
+)
+def test_the_plain_install_has_llama_cpp_where_its_metal_wheel_runs(system, machine, kernel, included):
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text("utf-8"))["project"]
+    (found,) = [Requirement(each) for each in project["dependencies"] if each.startswith(f"xllamacpp=={PINNED};")]
+    environment = {"sys_platform": system, "platform_machine": machine, "platform_version": kernel}
+    assert found.marker.evaluate(environment) == included

@@ -14,10 +14,12 @@ import pytest
 
 from dsdpmodels.base import TreeRequest
 from dsdpmodels.compute import NO_GPU, OWN_BUILD, Compute
-from dsdpmodels.llamacpp import library, loading, open_target
-from dsdpmodels.llamacpp._offload import COMPUTE_BUFFER_BYTES, layers_fitting
+from dsdpmodels.llamacpp import _fit, _memory_plan, library, open_target
 from reference_nodes.control._benchmark import forward_here
+from tests.models.popular_gguf import popular_gguf
+from tests.models.shared_context import RandomSessions, open_shared
 from tests.platforms.locations import PLATFORMS
+from tests.support.gpu_nodes import check_four_users, check_picture
 from tests.support.ports import free_ports
 from tests.support.processes import DSDP, spawn
 from tests.support.tiny_gguf import write_gguf
@@ -58,20 +60,32 @@ def logits(target: Any) -> np.ndarray:
 
 
 @pytest.mark.parametrize(
-    ("layers", "hardware"), [(None, "; Vulkan0 llvmpipe"), (2, "; 2 of 4 layers on Vulkan0"), (0, "SSE3")]
+    ("free", "on_gpu", "on_cpu"), [(1 << 30, True, False), (3 << 19, True, True), (0, False, False)]
 )
-def test_layers_that_fit_are_offloaded_to_the_device(
-    model: Path, monkeypatch: pytest.MonkeyPatch, layers: int | None, hardware: str
-) -> None:
-    compute = Compute(threads=1, cache_tokens=1024)
-    frees = (COMPUTE_BUFFER_BYTES + (size << 14) for size in range(1000))
-    free = next(free for free in frees if layers_fitting(model, free, compute) == layers)
-    monkeypatch.setattr(loading, "free_bytes_of", lambda library, device: free)
+def test_layers_that_fit_are_offloaded_to_the_device(model, monkeypatch, free, on_gpu, on_cpu):
+    for module in (_fit, _memory_plan):
+        monkeypatch.setattr(module, "free_bytes_of", lambda library, device: free)
     wanted = logits(open_target(model, "m", Compute(device="cpu", threads=1), 1024, 256))
-    target = open_target(model, "m", compute, 1024, 256)
+    target = open_target(model, "m", Compute(threads=1), 1024, 256)
     found = logits(target)
-    assert hardware in target.profile.kernels and np.array_equal(found, wanted) == (layers == 0)
+    assert ("on Vulkan0 llvmpipe" in target.placement, "layers on the CPU" in target.placement) == (on_gpu, on_cpu)
+    assert np.array_equal(found, wanted) == target.profile.identical == (not on_gpu)
     assert np.abs(found - wanted).max() < 0.05 * np.abs(wanted).max()
+
+
+@pytest.mark.parametrize("name", ["llama-3.1-8b", "gemma-3-12b", "qwen3.8-27b"])
+def test_this_build_keeps_the_sessions_of_one_context_apart(tmp_path, name):
+    """On its CPU backend, which has the same cache code and is much faster."""
+    sessions = RandomSessions(open_shared(popular_gguf(tmp_path, name, "F32"), swap_positions=320), seed=1)
+    assert sessions.run(30).max() < 0.01 and sessions.events["restore"]
+
+
+def test_smollm2_serves_four_users_with_drafts(tmp_path):
+    check_four_users([*DSDP, "up", "--device", "cuda"], tmp_path, "Vulkan0", tokens=8)
+
+
+def test_smolvlm_reads_a_picture(tmp_path):
+    check_picture([*DSDP, "up", "--device", "cuda"], tmp_path, "Vulkan0")
 
 
 def test_software_device_is_benchmarked_once_and_not_used(model: Path) -> None:

@@ -19,6 +19,7 @@ from dsdpmodels.compute import NO_GPU
 from dsdpmodels.llamacpp.library import load_library
 
 GIB, MIB = 1 << 30, 1 << 20
+DSDP_ON_MOCK_GPU = [sys.executable, "-m", "tests.support.mock_gpu", str(4 * GIB)]
 DEDICATED, INTEGRATED = 1, 2
 
 # Offsets in ggml's structs, in pointers. They belong to the pinned build.
