@@ -27,6 +27,8 @@ _SMALL = 48
 _FIELD = 8
 # Enough candidates to bound the winner's score from below.
 _SAMPLE = 1024
+# Top-k samples one in this many logits of a long row.
+_STRIDE = 64
 # Bound on the relative error of float32 weights, and of their sums: five times what rounding can add up to. It holds
 # from this temperature on, and up to this magnitude of the best logit.
 _FLOAT_ERROR = 4e-5
@@ -118,7 +120,8 @@ class CoupledSampler:
                 return self._top_small(_pairs(logits, ids), position, width)
             logits = np.array(logits, np.float32)
         logits, ids = _arrays(logits, ids)
-        peak = float(logits.item(logits.argmax()))  # Unlike max(), this needs no ufunc, which is slow to start.
+        # max() needs a ufunc, which is slow to start, but argmax() copies a read-only row.
+        peak = float(logits.max() if len(logits) > _SAMPLE else logits.item(logits.argmax()))
         if peak != peak:
             raise RowError(f"logit {int(np.isnan(logits).argmax())} of the row at position {position} is NaN")
         if peak == -_INF:
@@ -346,8 +349,12 @@ def ranked_first(logits: np.ndarray, count: int) -> list[int]:
 
 def _top_k(logits: np.ndarray, k: int) -> np.ndarray:
     """Indices (ascending) of the k highest logits; the lower id goes first among equals."""
-    bar = np.partition(logits, len(logits) - k)[len(logits) - k]
+    # Partitioning a whole vocabulary is slow. The k-th highest of a sample is a lower bound that few logits exceed.
+    sample = logits[::_STRIDE] if len(logits) > _STRIDE * max(4 * k, _STRIDE) else logits
+    bar = np.partition(sample, -k)[-k]
     above = np.flatnonzero(logits > bar)
+    if len(above) >= k:
+        return above[_top_k(logits[above], k)]
     equal = np.flatnonzero(logits == bar)[: k - len(above)]
     return np.sort(np.concatenate((above, equal)))
 

@@ -23,6 +23,28 @@ def test_random_rows_match_the_scalar_sampler(monkeypatch, size):
         assert sampler.ranked(logits, position, 9) == expected, f"seed {SEED}, position {position}"
 
 
+@pytest.mark.parametrize("size", [4097, 20_000, 151_936])
+def test_top_k_of_a_long_row_matches_a_stable_sort(size):
+    rng = np.random.default_rng([SEED, size])
+    for case in range(30):
+        logits = rng.normal(0, rng.choice([0.1, 5]), size).round(rng.choice([0, 1, 9])).astype(np.float32)
+        logits[:: coupled._STRIDE] += rng.choice([-100, 0, 0, 100])  # The sample may be unrepresentative.
+        logits[1:][rng.random(size - 1) < rng.choice([0, 0.5, 0.9999])] = -np.inf
+        k = int(rng.choice([1, 2, 8, 40, 500]))
+        best = np.argsort(-logits, kind="stable")[:k]
+        assert coupled.ranked_first(logits, k) == best.tolist(), f"seed {SEED}, case {case}"
+        sampler = CoupledSampler(SamplingParameters(52_429, k, 62_259), SEED)
+        assert sampler.choose(logits, case) == sampler.choose(logits[best], case, best), f"seed {SEED}, case {case}"
+
+
+@pytest.mark.parametrize("index", [0, 1, 19_999])
+def test_nan_in_a_long_row_is_refused(index):
+    logits = np.zeros(20_000, np.float32)
+    logits[index] = np.nan
+    with pytest.raises(coupled.RowError, match=f"logit {index} "):
+        CoupledSampler(SamplingParameters(52_429, 40, 62_259), SEED).choose(logits, 0)
+
+
 @pytest.mark.parametrize(("tail", "nucleus"), [(-np.inf, {0}), (-20, {0, 1})])
 def test_a_distant_tail_can_extend_the_nucleus(tail, nucleus):
     logits = np.array([0, 0] + [tail] * 100, np.float32)
