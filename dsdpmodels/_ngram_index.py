@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from dsdproto.prefix import common_prefix_length
+
 LONGEST, SHORTEST = 4, 2  # lengths of the n-grams looked up; a single token recurs too often to mean much
 
 
@@ -16,9 +18,12 @@ class Index:
         self._next: dict[tuple[int, ...], list[int]] = {}
 
     def follow(self, prefix: Sequence[int]) -> Index:
-        """Index `prefix` and return self. If `prefix` extends the previous one, only the new tokens are indexed."""
-        if list(prefix[: len(self.tokens)]) != self.tokens:
+        """Index `prefix` and return self. What it shares with the previous one is not indexed again."""
+        common = common_prefix_length(self.tokens, prefix)
+        if 2 * common < len(self.tokens):  # Starting over is less work.
             self.tokens, self._next = [], {}
+        while len(self.tokens) > common:
+            self._pop()
         for token in prefix[len(self.tokens) :]:
             self._append(int(token))
         return self
@@ -28,6 +33,15 @@ class Index:
             if len(self.tokens) >= size:
                 self._next.setdefault(tuple(self.tokens[-size:]), []).append(token)
         self.tokens.append(token)
+
+    def _pop(self) -> None:
+        self.tokens.pop()
+        for size in self.sizes:
+            if len(self.tokens) >= size:
+                ngram = tuple(self.tokens[-size:])
+                self._next[ngram].pop()
+                if not self._next[ngram]:
+                    del self._next[ngram]
 
     def lookup(self, path: Sequence[int]) -> Iterator[tuple[int, list[int]]]:
         """Yield (n, tokens), longest n-gram first: the tokens that followed the last n tokens of the sequence plus

@@ -10,6 +10,8 @@ from collections.abc import Hashable, Sequence
 
 import numpy as np
 
+from dsdproto.prefix import common_prefix_length
+
 from .base import BadRequest, Candidates, Counters, ExpandRequest, check_tree, path_to
 from .repeats import LONGEST, SHORTEST, Index
 
@@ -40,8 +42,10 @@ class NgramDraft:
         self.counters.forwards += 1
         self.counters.rows += sum(len(request.nodes) for request in requests)
         for request in requests:
-            check_tree(request.prefix, request.tokens, request.parents, self.vocab_size)
-            index = self._sessions.setdefault(request.key, Index(self._longest, self._shortest)).follow(request.prefix)
+            index = self._sessions.get(request.key) or Index(self._longest, self._shortest)
+            known = common_prefix_length(index.tokens, request.prefix)
+            check_tree(request.prefix, request.tokens, request.parents, self.vocab_size, known)
+            self._sessions[request.key] = index.follow(request.prefix)
             answers.append([self._candidates(index, path_to(request, node)) for node in request.nodes])
         return answers
 
@@ -52,7 +56,9 @@ class NgramDraft:
     def _candidates(self, index: Index, path: list[int]) -> Candidates:
         scores: dict[int, float] = {}
         for size, followers in index.lookup(path):
-            for age, token in enumerate(reversed(followers)):
+            newest_first = followers[::-1]
+            for token in dict.fromkeys(newest_first):
+                age = newest_first.index(token)
                 # One more matching token outweighs any count; a count outweighs age.
                 scores.setdefault(token, 10.0 * size + math.log(followers.count(token)) - age / (len(followers) + 1))
                 if len(scores) == self._choices:

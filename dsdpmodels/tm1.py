@@ -7,6 +7,7 @@ from collections.abc import Hashable, Sequence
 import numpy as np
 
 from dsdproto._images import ImageToken, with_placeholders
+from dsdproto.prefix import common_prefix_length
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.sampling.parameters import Q16
 from dsdproto.state.names import TM1_LAYOUT
@@ -49,11 +50,7 @@ class _Contexts:
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
         """How many leading positions of ``prefix`` are known."""
-        tokens = self._known.get(key, ([], []))[0]
-        asked = list(prefix[: len(tokens)])
-        if asked == tokens:
-            return len(tokens)
-        return next((at for at, (one, other) in enumerate(zip(asked, tokens)) if one != other), len(asked))
+        return common_prefix_length(self._known.get(key, ([], []))[0], prefix)
 
     def of(self, key: Hashable, prefix: Sequence[int], budget: int | None = None) -> int:
         """The context after at most `budget` more tokens of `prefix` than are known."""

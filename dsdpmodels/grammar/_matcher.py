@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dsdproto.prefix import common_prefix_length
 from dsdproto.registry import MAX_FORCED, MAX_GRAMMAR, GrammarKind
 from dsdproto.sampling.grammar import GrammarError, GrammarStuck
 
@@ -100,9 +101,7 @@ class LibraryMatcher:
 
     def _seek(self, stream: Sequence[int]) -> None:
         """Move the matcher to the end of `stream`: roll back to the common prefix, then consume the rest."""
-        common = min(len(self._stream), len(stream))
-        if self._stream[:common] != list(stream[:common]):
-            common = next(at for at in range(common) if self._stream[at] != stream[at])
+        common = common_prefix_length(self._stream, stream)
         num_undone = len(self._stream) - common
         if num_undone and not self._matcher.rollback(num_undone):
             self._reset()  # some grammars do not support rollback

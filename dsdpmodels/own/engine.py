@@ -176,7 +176,7 @@ class Engine:
         if self.image_hidden is not None and ImageToken in map(type, prefix[max(0, known - 1) :]):
             previous = prefix[known - 1] if known else 0
             check_spans([*prefix[known:], *tokens[:1]], previous, self.image_hidden, self._max_span)
-            prefix = [0 if isinstance(token, ImageToken) else token for token in prefix]
+            prefix = [*prefix[:known], *[0 if isinstance(token, ImageToken) else token for token in prefix[known:]]]
         check_tree(prefix, tokens, parents, self.vocab_size, known)
 
     def path(self, key: Hashable, prefix: Sequence[int]) -> np.ndarray:

@@ -11,6 +11,8 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 import numpy as np
 
+from dsdproto.prefix import common_prefix_length
+
 from .slots import NOWHERE, Slots
 
 
@@ -70,7 +72,7 @@ class SessionCache:
 
     def match(self, prefix: Sequence[int]) -> int:
         """How many leading positions of `prefix` are computed, along the chain and then down the tree."""
-        common = self._common(prefix)
+        common = common_prefix_length(self.tokens, prefix)
         if common == len(self.tokens):
             node = self.root
             while common < len(prefix) and (child := node.children.get(prefix[common])) is not None:
@@ -87,20 +89,14 @@ class SessionCache:
 
     def holds(self, prefix: Sequence[int]) -> bool:
         """Whether the chain begins with all of `prefix`."""
-        return self._common(prefix) == len(prefix)
-
-    def _common(self, prefix: Sequence[int]) -> int:
-        length = min(len(prefix), len(self.tokens))
-        if list(prefix[:length]) == self.tokens[:length]:
-            return length
-        return next(i for i in range(length) if prefix[i] != self.tokens[i])
+        return common_prefix_length(self.tokens, prefix) == len(prefix)
 
     def follow(self, prefix: Sequence[int]) -> int:
         """Make the chain a leading part of `prefix`, as long as computed tokens allow; returns its length.
 
         What leaves the path is given back; what a rollback takes off the chain stays as a branch.
         """
-        common = self._common(prefix)
+        common = common_prefix_length(self.tokens, prefix)
         if common < len(self.tokens):
             self._roll_back(common)
         node = self.root

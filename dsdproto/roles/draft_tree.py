@@ -109,7 +109,7 @@ class DraftTree:
     @classmethod
     def below(cls, chain: PrefixChain, end: int, stop_tokens: tuple[int, ...]) -> DraftTree:
         """Nothing but the verified prefix yet."""
-        return cls(DraftNode(chain.tokens[-1], None, chain.digest, chain.position), end, stop_tokens)
+        return cls(DraftNode(chain.last, None, chain.digest, chain.position), end, stop_tokens)
 
     def add(self, node: DraftNode) -> None:
         """A new node, whose parent is the root or a live node."""

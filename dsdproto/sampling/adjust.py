@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
+from dsdproto.prefix import common_prefix_length
 from dsdproto.registry import MAX_BIASED
 from dsdproto.sampling import fixed
 from dsdproto.sampling.coupled import RowError
@@ -21,6 +22,8 @@ UNIT_SHIFT = fixed.FRACTION_BITS - 16
 """Left shift that converts units of 1/65536 to units of 2^-24."""
 MAX_LOGIT = fixed.LOGIT_MAX << fixed.FRACTION_BITS
 """Largest magnitude of an adjusted logit, in units of 2^-24."""
+_MAX_UNDONE = 64
+"""Longest rollback, such as that of rejected drafts, after which the tokens are not all counted again."""
 MASKED = np.float32(-np.inf)
 Masked = Callable[[int, np.ndarray], np.ndarray | None]
 """Function from a tree node and a mask, bool [vocabulary], to the node's logits with -inf where the mask is False. It
@@ -41,16 +44,18 @@ class Counts:
         self.seen = np.zeros(vocabulary_size, np.int32)
         """occurrences in the window, prompt included, for the repetition penalty"""
         self.ever = np.zeros(vocabulary_size, np.bool_)
-        """whether the token occurs anywhere in the sequence, even outside the window"""
+        """true for every token of the sequence, even outside the window, and perhaps for some that were rolled back"""
         self._prompt, self._window = prompt, window
 
     def go(self, text: Sequence[int]) -> None:
-        """Update the counts to the token ids in ``text``: incrementally if they extend the previous sequence."""
-        before = len(self.text)
-        if list(text[:before]) != self.text:
+        """Update the counts to the token ids in ``text``: incrementally if only the end has changed."""
+        before = common_prefix_length(self.text, text)
+        if len(self.text) - before > _MAX_UNDONE:
             self.text, before = [], 0
             for counts in (self.said, self.seen, self.ever):
                 counts[:] = 0
+        while len(self.text) > before:
+            self._undo()
         if len(text) - before < 8:
             for token in text[before:]:
                 self.take(token)
@@ -73,6 +78,14 @@ class Counts:
         self.ever[token] = True
         if self._window is not None and at >= self._window:
             self.seen[self.text[at - self._window]] -= 1
+
+    def _undo(self) -> None:
+        token = self.text.pop()
+        at = len(self.text)
+        self.said[token] -= at >= self._prompt
+        self.seen[token] -= 1
+        if self._window is not None and at >= self._window:
+            self.seen[self.text[at - self._window]] += 1
 
 
 def _occurrences(tokens: Sequence[int], size: int) -> np.ndarray:

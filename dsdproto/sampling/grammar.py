@@ -12,6 +12,7 @@ from typing import Protocol
 import numpy as np
 
 from dsdproto.errors import DsdpError
+from dsdproto.prefix import common_prefix_length
 from dsdproto.registry import MAX_FORCED, GrammarKind
 
 
@@ -99,12 +100,15 @@ class TableEngine:
 
 
 class TableMatcher:
-    """Matcher for a ``table/1`` grammar. It replays the whole stream on every call."""
+    """Matcher for a ``table/1`` grammar."""
 
     def __init__(self, table: bytes, vocabulary_size: int, stop_tokens: Sequence[int]) -> None:
         self._table = table
         self._residues = np.arange(vocabulary_size) % RESIDUES
         self._stops = list(stop_tokens)
+        self._stream: list[int] = []
+        self._states = [0]
+        """the state after each prefix of ``_stream``"""
 
     def allowed(self, stream: Sequence[int]) -> np.ndarray:
         return self._mask(self._state(stream))
@@ -123,11 +127,15 @@ class TableMatcher:
         return found
 
     def _state(self, stream: Sequence[int]) -> int:
-        state = 0
-        for at, token in enumerate(stream):
+        common = common_prefix_length(self._stream, stream)
+        del self._stream[common:], self._states[common + 1 :]
+        state = self._states[-1]
+        for at, token in enumerate(stream[common:], common):
             if token in self._stops or not self._table[STATE_BYTES * state] >> token % RESIDUES & 1:
                 raise GrammarError(f"token {token} at output index {at} is not allowed in grammar state {state}")
             state = self._after(state, token)
+            self._stream.append(token)
+            self._states.append(state)
         return state
 
     def _after(self, state: int, token: int) -> int:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import takewhile
 
 from dsdpmodels.base import promises_bits
 from dsdproto._images import check_images, with_images
 from dsdproto.errors import PeerError
+from dsdproto.prefix import common_prefix_length
 from dsdproto.registry import Method
 from dsdproto.roles.work import GrammarWork, PrefillItem, ScoreItem, VerifyWork, Walked
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
@@ -126,7 +126,7 @@ def replay(receipt: Receipt, target: LoadedTarget, progress: Callable[[int], Non
     try:
         while at < len(response):
             target_tokens = verify(at, max_drafts).tokens
-            same = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(target_tokens, response[at:])))
+            same = common_prefix_length(target_tokens, response[at:])
             at += same
             if same < len(target_tokens) and at < len(response):
                 return Difference(at + 1, response[at], target_tokens[same], verify(at, 0).margin)

@@ -46,8 +46,8 @@ WIRE_LAYERS = (
 ORDER = """
 dsdproto.old_paths dsdproto.registry
 dsdproto.errors
-dsdproto.wire
-dsdproto.channels dsdproto.effects dsdproto.grease dsdproto.identity dsdproto.phases dsdproto.prefix dsdproto.sampling
+dsdproto.prefix dsdproto.wire
+dsdproto.channels dsdproto.effects dsdproto.grease dsdproto.identity dsdproto.phases dsdproto.sampling
     dsdproto.versions dsdproto._coordinates dsdproto._images dsdproto._placement dsdproto._weights
 dsdproto.connection dsdproto._testing dsdproto.session dsdproto.testmodel dsdproto.trie_types dsdproto._image_transfer
 dsdproto.commit dsdproto.node dsdproto.state dsdproto.trie
