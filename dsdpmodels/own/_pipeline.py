@@ -14,6 +14,7 @@ from dsdpmodels.parts.split import Ask, SplitModel
 
 from ._blocks import open_draft_head
 from ._loader import Opened
+from ._sampler import CompiledSampler
 from .kernels import KERNEL_CLASSES
 from .llama import Head, Llama
 from .scoring import TreeTarget
@@ -55,4 +56,6 @@ class LlamaHead:
             if self._draft_head is not None:
                 self._draft_head.make_room()
         split, profile = SplitModel(model, parts, ask), profile_of(model, self._head, weights)
-        return TreeTarget(self._name, split, self._head, self._size, profile, MAX_ROWS, self._draft_head)
+        target = TreeTarget(self._name, split, self._head, self._size, profile, MAX_ROWS, self._draft_head)
+        target.sampler_class = CompiledSampler
+        return target

@@ -38,6 +38,10 @@ _TABLES = {
 class CompiledSampler(CoupledSampler):
     """A faster `CoupledSampler` with identical results."""
 
+    def _prefers_scalars(self, size: int, candidates: int) -> bool:
+        # The kernel is faster even for few candidates, but rows that are short to begin with need no compilation.
+        return super()._prefers_scalars(size, size)
+
     def _top_of_nucleus(
         self, logits: np.ndarray, ids: np.ndarray | None, peak: float, position: int, width: int
     ) -> list[tuple[int, int]]:

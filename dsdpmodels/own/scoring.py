@@ -11,6 +11,7 @@ from typing import Protocol, runtime_checkable
 import numpy as np
 
 from dsdpmodels.base import CacheLayout, Choose, NumericProfile, Rows, TreeRequest
+from dsdproto.sampling import CoupledSampler
 
 from ._head_drafting import ComputesDrafts, DraftHeadRunner
 from .engine import Engine, Tree
@@ -80,6 +81,7 @@ class TreeTarget:
     """The built-in engine's implementation of `TargetBackend`."""
 
     cache_layout = CacheLayout(zero_copy=True)
+    sampler_class: type[CoupledSampler] = CoupledSampler
 
     def __init__(
         self,

@@ -129,6 +129,7 @@ class CoupledSampler:
         p = self.parameters
         if p.greedy:
             return _top_greedy(logits, ids, width)
+        size = len(logits)
         if self._deepest < fixed.DROP_MAX:
             keep = np.flatnonzero(logits >= self._reach(peak, self._deepest / fixed.ONE))
             keep = keep[self._drops(logits[keep], peak) <= self._deepest]
@@ -136,10 +137,14 @@ class CoupledSampler:
         if p.top_k and p.top_k < len(logits):
             keep = _top_k(logits, p.top_k)
             logits, ids = logits[keep], keep if ids is None else ids[keep]
-        if len(logits) <= _SMALL:
+        if self._prefers_scalars(size, len(logits)):
             row = _pairs(logits.tolist(), None if ids is None else ids.tolist())
             return self._top_small(row, position, width)
         return self._top_of_nucleus(logits, ids, peak, position, width)
+
+    def _prefers_scalars(self, size: int, candidates: int) -> bool:
+        """Whether plain Python is faster for the `candidates` that min-p and top-k left of `size` logits."""
+        return candidates <= _SMALL
 
     def _top_of_nucleus(
         self, logits: np.ndarray, ids: np.ndarray | None, peak: float, position: int, width: int
