@@ -18,7 +18,7 @@ from llvmlite import ir
 from dsdproto.sampling import CoupledSampler, fixed, philox
 from dsdproto.sampling.parameters import Q16
 
-from ._selection import SCRATCH_WORDS, Expression, first_key, logit_of, select, sort_key
+from ._selection import SCRATCH_WORDS, Expression, first_key, logit_of, select, sort_key, top_k
 from .jit import LANES, Emitter, Library, f32, f32p, i32, i32p, i64, i64p
 
 i64x8 = ir.VectorType(i64, LANES)
@@ -27,6 +27,8 @@ NO_SCORE = -(1 << 62)
 """Marks an unused entry of the result."""
 _CHUNK = 4 * LANES
 """Tokens whose random words are generated together."""
+_MAX_NUMPY_TOP_K = 4096
+"""Longest row for which top-k is not worth compiling."""
 _TABLES = {
     "log2": fixed.LOG2_TABLE,
     "tail": fixed.TAIL_TABLE,
@@ -37,6 +39,12 @@ _TABLES = {
 
 class CompiledSampler(CoupledSampler):
     """A faster `CoupledSampler` with identical results."""
+
+    def _top_k(self, logits: np.ndarray, k: int) -> np.ndarray:
+        # The kernel filters by the maxima of k columns. That is slow if they are few, or if a grammar masks one.
+        if k < 2 * LANES or len(logits) <= _MAX_NUMPY_TOP_K or -np.inf in logits[:k].tolist():
+            return super()._top_k(logits, k)
+        return top_k(logits, k)
 
     def _prefers_scalars(self, size: int, candidates: int) -> bool:
         # The kernel is faster even for few candidates, but rows that are short to begin with need no compilation.

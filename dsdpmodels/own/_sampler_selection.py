@@ -15,9 +15,11 @@ def fastest_sampler() -> type[CoupledSampler]:
         from llvmlite.binding import check_jit_execution
 
         from ._sampler import CompiledSampler, compile_sampler
+        from ._selection import compile_top_k
 
         check_jit_execution()
         compile_sampler()
+        compile_top_k()
     except (ImportError, OSError) as error:  # llvmlite is missing, or the system forbids executable memory.
         log.debug("sampling with NumPy: %s", error)
         return CoupledSampler

@@ -10,6 +10,7 @@ from dsdpmodels.base import CacheLayout, Candidates, ExpandRequest, check_tree, 
 from dsdpmodels.repeats import Index
 
 from ._sampler import CompiledSampler, compile_sampler
+from ._selection import compile_top_k
 from .engine import Engine, Tree
 from .heads import SHORTEST, CandidatesOf, Met
 from .rows import ComputesRows
@@ -36,6 +37,7 @@ class LlamaDraft:
         self.counters = self._engine.counters
         if vocab_size > SHORTEST:  # A leader would count compilation during the first step as a cost of drafting.
             compile_sampler()
+            compile_top_k()
 
     @property
     def capacity(self) -> int:

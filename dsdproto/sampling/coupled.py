@@ -135,12 +135,15 @@ class CoupledSampler:
             keep = keep[self._drops(logits[keep], peak) <= self._deepest]
             logits, ids = logits[keep], keep if ids is None else ids[keep]
         if p.top_k and p.top_k < len(logits):
-            keep = _top_k(logits, p.top_k)
+            keep = self._top_k(logits, p.top_k)
             logits, ids = logits[keep], keep if ids is None else ids[keep]
         if self._prefers_scalars(size, len(logits)):
             row = _pairs(logits.tolist(), None if ids is None else ids.tolist())
             return self._top_small(row, position, width)
         return self._top_of_nucleus(logits, ids, peak, position, width)
+
+    def _top_k(self, logits: np.ndarray, k: int) -> np.ndarray:
+        return _top_k(logits, k)
 
     def _prefers_scalars(self, size: int, candidates: int) -> bool:
         """Whether plain Python is faster for the `candidates` that min-p and top-k left of `size` logits."""

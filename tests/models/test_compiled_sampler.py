@@ -13,7 +13,7 @@ from dsdproto.sampling import CoupledSampler, SamplingParameters, fixed, philox
 SEED = 11
 
 
-@pytest.mark.parametrize("size", [49, 256, 3001, pytest.param(49_152, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("size", [49, 256, 3001, 5003, pytest.param(49_152, marks=pytest.mark.slow)])
 def test_random_rows_match_the_reference(size):
     rng = np.random.default_rng([SEED, size])
     for case in range(200):
