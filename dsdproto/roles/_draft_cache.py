@@ -14,8 +14,9 @@ from typing import NamedTuple
 
 from dsdproto.effects import Key
 from dsdproto.policy._draft_context import positions_to_skip_when_idle
+from dsdproto.prefix import common_prefix_length
 from dsdproto.roles._draft_session import DraftSession
-from dsdproto.roles.verifier._prefix_cache.entries import MIN_PREFIX, CachedPrefix, common
+from dsdproto.roles.verifier._prefix_cache.entries import MIN_PREFIX, CachedPrefix
 from dsdproto.roles.verifier._prefix_cache.memory import PrefixReuse
 from dsdproto.roles.work import CacheLayout, DraftWork, ExpandItem
 
@@ -47,7 +48,9 @@ class DraftCache:
         if domain is None:
             return
         others = {other.key: other for other in running if other.cache_domain == domain}
-        matches = [(min(common(other.tokens, tokens), other.cached), key) for key, other in others.items()]
+        matches = [
+            (min(common_prefix_length(other.tokens, tokens), other.cached), key) for key, other in others.items()
+        ]
         length, source = max(matches, default=(0, session.key))
         cached_length, prefix = self.memory.cache.source_for(domain, tokens)
         if length >= MIN_PREFIX and length > cached_length:

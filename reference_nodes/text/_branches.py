@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
+from dsdproto.prefix import common_prefix_length
 from dsdproto.registry import STATE_BLOCK
-from dsdproto.roles.verifier._prefix_cache.entries import common
 from reference_nodes.text._prompt import build_prompt
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -34,5 +34,5 @@ def branch_points(target: Target, request: Request, prompt: tuple[int, ...], lef
     for turn in {first, last}:
         other = replace(request, messages=(*messages[:turn], {"role": "user", "content": "?"}), prefix=None)
         with suppress(RequestError):
-            points.add(common(tuple(build_prompt(target, replace(other, truncate=False)).tokens), prompt))
+            points.add(common_prefix_length(tuple(build_prompt(target, replace(other, truncate=False)).tokens), prompt))
     return tuple(sorted(point for point in points if point >= STATE_BLOCK))

@@ -14,6 +14,7 @@ from math import inf
 
 from dsdproto.effects import Key
 from dsdproto.policy._bounds import largest_holder
+from dsdproto.prefix import common_prefix_length
 from dsdproto.registry import DEFAULT_RETENTION_S, STATE_BLOCK
 from dsdproto.state.names import KvFormat, names_from, root_name
 
@@ -156,7 +157,7 @@ class PrefixCache:
         """Compare ``tokens`` with the entries that have most of its blocks, since a match can end inside a block."""
         known = [*takewhile(self._index.__contains__, self._names(domain, tokens))]
         candidates = self.holding(known[-1:]) or self.kept
-        return [(common(left.tokens, tokens), left) for left in candidates if left.domain == domain]
+        return [(common_prefix_length(left.tokens, tokens), left) for left in candidates if left.domain == domain]
 
     def forked(self, left: CachedPrefix, length: int) -> None:
         """Record that a session branches off ``left`` after ``length`` tokens.
@@ -211,15 +212,5 @@ class PrefixCache:
         return evicted
 
 
-def common(one: tuple[int, ...], other: tuple[int, ...]) -> int:
-    """Return the length of the common prefix of two token sequences."""
-    low, high = 0, min(len(one), len(other))
-    if one[:high] == other[:high]:
-        return high
-    while low < high - 1:  # slices compare at the speed of C
-        middle = (low + high) // 2
-        low, high = (middle, high) if one[low:middle] == other[low:middle] else (low, middle)
-    return low
-
-
+common = common_prefix_length  # its earlier name
 Shelf = PrefixCache  # its earlier name

@@ -13,7 +13,8 @@ from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from dsdproto.effects import Key
-from dsdproto.roles.verifier._prefix_cache.entries import MIN_FORK, MIN_PREFIX, PrefixCache, common
+from dsdproto.prefix import common_prefix_length
+from dsdproto.roles.verifier._prefix_cache.entries import MIN_FORK, MIN_PREFIX, PrefixCache
 from dsdproto.roles.verifier._prefix_cache.overlap import Overlap
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.work import CacheLayout
@@ -65,7 +66,7 @@ class PrefixReuse:
         length, source = 0, None
         for other in beside or ():
             if other is not session and other.domain == domain and other.shared is None:
-                matched = min(common(other.inputs, tokens), other.chain.position - 1)
+                matched = min(common_prefix_length(other.inputs, tokens), other.chain.position - 1)
                 length, source = (matched, other) if matched > length else (length, source)
         if source is not None and length >= MIN_PREFIX and length > self.cache.nearest(domain, tokens)[0]:
             session.shared = (source.key, length)
