@@ -48,13 +48,16 @@ def short_digest(digest: bytes) -> bytes:
 def common_prefix_length(one: Sequence[int], other: Sequence[int]) -> int:
     """Return how many leading tokens two sequences share. They may be of different types.
 
-    It compares slices, so no Python loop runs over the tokens. Two lists or two tuples are the fastest.
+    It compares slices, so no Python loop runs over the tokens.
     """
     shorter, longer = (one, other) if len(one) <= len(other) else (other, one)
     low, high = 0, len(shorter)
-    longer = longer[:high]
-    if not (isinstance(shorter, list) and isinstance(longer, list)):
-        shorter, longer = tuple(shorter), tuple(longer)  # a list never equals a tuple
+    # A list never equals a tuple. Copies cost more than the comparison, so only the longer one is converted.
+    if isinstance(shorter, list):
+        longer = list(longer)
+        del longer[high:]
+    else:
+        shorter, longer = tuple(shorter), tuple(longer[:high])
     if shorter == longer:
         return high
     while low < high - 1:
