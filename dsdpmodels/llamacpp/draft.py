@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 
 from dsdpmodels.base import Candidates, ExpandRequest, TreeRequest
+from dsdpmodels.own._sampler_selection import fastest_sampler
 
 from ._chains import ChainEngine
 from .engine import Engine
@@ -17,6 +18,7 @@ class LlamaCppDraft:
         self.name, self.vocab_size, self.max_context = name, vocab_size, max_context
         self.counters, self._engine = engine.counters, engine
         self.cache_layout = engine.cache_layout
+        self.sampler_class = fastest_sampler()
         self._started: set[Hashable] = set()
 
     @property

@@ -10,6 +10,7 @@ from collections.abc import Hashable, Mapping, Sequence
 import numpy as np
 
 from dsdpmodels.base import BadRequest, Choose, NumericProfile, Rows, TreeRequest
+from dsdpmodels.own._sampler_selection import fastest_sampler
 
 from ._chains import ChainEngine
 from ._draft_head import HeadedContext
@@ -47,6 +48,7 @@ class LlamaCppTarget:
         placement: str = "",
     ) -> None:
         self.has_head = has_head
+        self.sampler_class = fastest_sampler()
         self.name, self.vocab_size, self.max_context, self.max_rows = name, vocab_size, max_context, max_rows
         self.profile, self.counters, self._engine = profile, engine.counters, engine
         self.cache_layout = engine.cache_layout
