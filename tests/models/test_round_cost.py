@@ -11,6 +11,7 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import Text
 from dsdpmodels.grammar._matcher import LibraryMatcher, build
+from dsdpmodels.llamacpp import library
 from dsdpmodels.loading import load_draft, load_target
 from dsdpmodels.own._recurrent_cache import RecurrentCache
 from dsdpmodels.translate._server_draft import TextDraft, TokenDraft
@@ -21,6 +22,7 @@ from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.grammar import TableEngine
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
 from tests.models.pipelines import LocalPipeline
+from tests.models.popular_gguf import popular_gguf
 from tests.models.state_models import model_files  # noqa: F401
 from tests.support.line_counts import LineCounts, assert_no_growth
 from tests.support.live_nodes import contract
@@ -129,6 +131,18 @@ def test_prompt_lookup():
 
 def test_test_model():
     check_target(load_target(locate("tm-1:v=512")))
+
+
+@pytest.mark.usual("shared-llama-3.1-8b")
+@pytest.mark.parametrize("name", ["llama-3.1-8b", "gemma-4-31b", "qwen3.8-27b"])
+@pytest.mark.parametrize("batch_invariant", [False, True], ids=["shared", "invariant"])
+def test_llamacpp(tmp_path, monkeypatch, name, batch_invariant):
+    pytest.importorskip("xllamacpp")
+    monkeypatch.setattr(library, "_tiled", False)  # Other tests in this process need batch invariance.
+    files = locate(str(popular_gguf(tmp_path, name, "Q8_0")))
+    settings = compute("llama.cpp", batch_invariant=batch_invariant)
+    check_target(load_target(files, compute=settings))
+    check_drafter(load_draft(files, compute=settings))
 
 
 def test_draft_server(files_of):
