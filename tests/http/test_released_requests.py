@@ -65,7 +65,7 @@ JUSTIFIED = {
         r"responses (include|input\[]\S+|tools\[]\S+|tool_choice\.tools\[]) (invalid_type|missing_required_parameter)"
     ),
 }
-"""Why 0.6.0 should not have answered, and a pattern for the API, field and error code. 0.7.0 has no exceptions."""
+"""Why 0.6.0 should not have answered, and a pattern for the API, field and error code. Later ones have none."""
 
 
 def generate_requests():
@@ -90,7 +90,7 @@ def requests():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["0.6.0", "0.7.0"])
+@pytest.mark.parametrize("version", ["0.6.0", "0.7.0", "0.8.0"])
 def test_every_new_refusal_is_justified(version, requests, tmp_path):
     accepted = subprocess.run(
         [sys.executable, "-c", ACCEPTED_BY_RELEASE],

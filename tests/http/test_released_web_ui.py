@@ -1,6 +1,6 @@
-"""The web UI reads the storage and the export that 0.7.0 wrote.
+"""The web UI reads the storage and the export that 0.7.0 and 0.8.0 wrote.
 
-Both hold one chat with two images. The server rejected the second image.
+Both samples of 0.7.0 hold one chat with two images. The server rejected the second image.
 """
 
 import json
@@ -77,3 +77,14 @@ def test_export_with_images(server, page):
     page.until("document.getElementById('model').textContent && document.getElementById('chats').open")
     page.js(f"{IMPORT_JS}({json.dumps(text)})")
     check_chats(page, json.loads(text)["chats"])
+
+
+def test_stored_warning_and_image_detail(server, page):
+    sample = json.loads((SAMPLES / "page-0.8.0.json").read_text("utf-8"))
+    page.visit(f"{server.address}/page/icon.svg")
+    page.js(f"{LOAD_STORAGE_JS}({json.dumps(sample)})")
+    page.visit(server.page)
+    page.until("document.querySelector('#chat-list .name')")
+    page.js("document.querySelector('#chat-list .name').click()")
+    page.until("[...document.querySelectorAll('.note')].some((note) => note.textContent.includes('not see image 1'))")
+    assert page.js("document.getElementById('image_detail').value") == "high"
