@@ -77,6 +77,8 @@ def start(state: NodeState, unix_time: float) -> Steps[ModelRequested | None]:
         state.saved = replace(state.saved, keeps=is_permanent)
     if assignment.model is not None and (runs_target or (model and not resumes)):
         yield from _record_model(state, assignment.model, "model" in changed, unix_time)
+    elif model and assignment.forward_s:  # It only votes for now, but can run these files as a standby.
+        yield from _record_model(state, model, "model" in changed, unix_time)
     best = state.saved.found and state.saved.found.best()  # the best of the known draft models
     state.draft_model = assignment.draft_model or (best.name if best and best.expected >= MIN_SPEEDUP else None)
     state.draft_target = assignment.model

@@ -73,8 +73,16 @@ CASES: dict[str, tuple[list[Machine], dict[str, tuple[Span, Reason]]]] = {
         {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, STANDBY)},
     ),
     "an 8x slower machine gets no layers": (
-        [FIRST, machine("b", stored=True, seconds=8.0)],
+        [FIRST, machine("b", seconds=8.0)],
         {"a": (ALL_LAYERS, PERMANENT)},
+    ),
+    "a 20x slower machine that has the files is a standby": (
+        [FIRST, machine("b", stored=True, seconds=20.0)],
+        {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, STANDBY)},
+    ),
+    "a slow machine that has the files is not a third copy": (
+        [FIRST, machine("b"), machine("c", stored=True, seconds=20.0)],
+        {"a": (ALL_LAYERS, PERMANENT), "b": (ALL_LAYERS, STANDBY)},
     ),
     "a busy standby keeps the model": (
         [FIRST, machine("b", ALL_LAYERS, seconds=50.0)],

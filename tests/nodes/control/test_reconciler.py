@@ -46,6 +46,15 @@ def actions_for(peers: list[Peer]) -> list[e.Action]:
     return actions
 
 
+def test_machine_that_only_votes_remembers_where_its_model_is() -> None:
+    reconciler = Reconciler(id_text(LOCAL_HELLO.node_id), UpSettings("/models/m.gguf", joining=True), SavedState())
+    (choose,) = reconciler.handle(e.Start(), 0.0)
+    too_slow = RoleAssignment((Role.VOTER,), None, None, "it votes", forward_s=9.0)
+    (identify,) = reconciler.handle(e.Done(choose, (too_slow, None)), 0.0)
+    reconciler.handle(e.Done(identify, e.Source("/models/m.gguf", "m")), 0.0)
+    assert reconciler.state.location("m") == "/models/m.gguf"
+
+
 @given(st.lists(instances(m.PeerReport), min_size=1, max_size=2))
 @example([m.PeerReport()])
 def test_arbitrary_reports_cause_no_crash_and_drafter_reports_are_ignored(reports: list[m.PeerReport]) -> None:

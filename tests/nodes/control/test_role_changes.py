@@ -22,6 +22,7 @@ from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._local_models import identify
 from reference_nodes.control._model_request import write_request
 from reference_nodes.control._options import read_options
+from reference_nodes.control._runner import Runner
 from reference_nodes.control._saved_state import load_state
 from reference_nodes.control.placement import AGREE, GRACE, SETTLE, ModelCapacity
 from reference_nodes.network import _keep_alive
@@ -133,6 +134,26 @@ async def test_head_restarts_for_a_stage_with_less_context(swarm: Swarm) -> None
     await swarm.check_generation(three)
 
 
+@pytest.fixture
+def not_downloaded(monkeypatch):
+    """The test model has no files, so it would count as stored on every machine."""
+    probe = Runner._probe
+
+    def without_files(*arguments):
+        capacity, layers, _, weights = probe(*arguments)
+        return capacity, layers, False, weights
+
+    monkeypatch.setattr(Runner, "_probe", without_files)
+
+
+@in_swarm
+async def test_slow_machine_that_has_the_files_becomes_a_standby(swarm: Swarm) -> None:
+    await swarm.up(seconds=0.1)
+    slow = await swarm.up(seconds=2.0)
+    await swarm.until(lambda: slow.serves, RECOVERY_S)
+
+
+@pytest.mark.usefixtures("not_downloaded")
 @in_swarm
 async def test_slow_machine_is_benchmarked_only_before_it_opens(swarm: Swarm) -> None:
     one, two = await swarm.up(seconds=0.1), await swarm.up(seconds=2.0)
