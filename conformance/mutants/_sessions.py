@@ -142,7 +142,7 @@ def _successor_if(condition: str) -> Patch:
     """Replace the condition under which the ASSIGNED of a replacement verifier is refused."""
     return Patch(
         SELECTION,
-        "if began is not None and not same_target(began, TargetInfo(message.model, message.profile, message.profile_text)):",
+        "if began is not None and not _is_same_target(session, began, target):",
         f"if began is not None and ({condition}):",
     )
 

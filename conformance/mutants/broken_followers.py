@@ -44,7 +44,7 @@ MUTANTS = (
            (Patch(FOLLOWERS, Unchecked(within="failed", about="follows")),)),
     Mutant("leader-follower-of-any-profile", "has a session followed by a target of another numeric profile", "L-5", "leader",
            ("leader/follower-of-another-profile",),
-           (Patch(FOLLOWERS, "            check_assigned(session, message)\n", ""),)),
+           (Patch(FOLLOWERS, "            check_assigned(session, message, leader.links[seat.key[0]].offers(Role.VERIFIER))\n", ""),)),
     Mutant("leader-assigns-to-who-leaves", "assigns sessions to a draining verifier", "L-17", "leader", ("leader/verifier-is-to-leave",),
            (Patch(WORKER_SELECTION, "            avoided = neighbour.leaves or link in session.doubted_verifiers\n", "            avoided = not neighbour.leaves\n"),)),
 )  # fmt: skip

@@ -32,7 +32,7 @@ MUTANTS = (
     Mutant("chaos-refuses-resume", "refuses clients that resume, as if they had read another stream", "Q-50", CHAOS, ("chaos/client-stays-away",),
            (Patch(READERS, "if not ledger.chain.names(reader.position, reader.digest):", "if True:"),)),
     Mutant("chaos-any-model", "goes on with a verifier of another model", "L-5", CHAOS, ("chaos/verifier-of-another-model",),
-           (Patch("dsdproto.roles.leader.choosing", "    return began.model == answers.model if any_profile else same_target(began, answers)\n", "    return True\n"),
+           (Patch("dsdproto.roles.leader.choosing", "    return session.model == offer.name if any_profile else may_continue(session, offer)\n", "    return True\n"),
             Patch("dsdproto.roles.leader.choosing", "    return (one.model, one.profile) == (other.model, other.profile)\n", "    return True\n"),
             Patch("dsdproto.roles.leader.choosing", "model=session.answers.model if session.answers else None,", "model=None,"))),
     Mutant("chaos-loss-is-an-end", "ends the stream as complete when its verifier is killed", "E-4", CHAOS, ("chaos/verifier-gone",),

@@ -162,7 +162,7 @@ MUTANTS = (
            ("voter/takeover-without-drafters", "voter/takeover-one-drafter"),
            (Patch(OPENING, "chain, event.max_drafters)", "chain, 8)"),), LEADS),
     Mutant("voter-any-profile", "goes on with another numeric profile than the contract names", "Q-45", "voter", ("voter/takeover-same-profile",),
-           (Patch(OPENING, Unchecked(within="take_over", about="profile")),), LEADS),
+           (Patch(OPENING, Unchecked(within="take_over", about="contract")),), LEADS),
     Mutant("voter-enlists-no-profile", "does not say in ENLIST whose profile the tokens come from", "Q-45", "voter", ("voter/takeover-same-profile",),
            (Patch(COMMIT, "            profile=session.answers.profile,\n", "            profile=bytes(32),\n"),), LEADS),
     Mutant("voter-serves-the-prompt", "serves clients from within the prompt", "Q-52", "voter", ("voter/resume-in-prompt",),

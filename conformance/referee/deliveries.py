@@ -79,16 +79,23 @@ class ClientChannel(ObservedChannel):
         sources = [
             (channel.assigned.model, channel.assigned.profile) for channel in verifiers if channel.assigned is not None
         ]
-        if session.watched and (opened.model, opened.profile) not in sources:
+        checked = session.watched and not self._may_claim_no_profile(opened, verifiers)
+        if checked and (opened.model, opened.profile) not in sources:
             problem = "OPENED names a target model (name and numeric profile) that none of the session's verifiers runs"
             raise Broken("S-14", event.by, problem, sources, (opened.model, opened.profile))
         texts = [channel.assigned.profile_text for channel in verifiers if channel.assigned is not None]
-        if session.watched and not self.quorum and opened.profile_text not in texts:
+        if checked and not self.quorum and opened.profile_text not in texts:
             problem = (
                 "OPENED describes the weights, dtype and kernels (`profile_text`) differently than the verifier did"
             )
             raise Broken("S-16", event.by, problem, texts, opened.profile_text)
         session.opened, session.opened_at, session.target = opened, event.at, (opened.model, opened.profile)
+
+    def _may_claim_no_profile(self, opened: Opened, verifiers: list[VerifyChannel]) -> bool:
+        """Return whether OPENED describes the replicas of a verifier's target, as clause RP-3 allows."""
+        for_replicas = opened.profile_text.splitlines()[1:4] == ["dtype=any", "kernels=any", "threads=any"]
+        same_model = any(each.assigned and each.assigned.model == opened.model for each in verifiers)
+        return for_replicas and same_model and not any(opened.profile)
 
     def _check_block(self, block: Block, event: Observation) -> None:
         """Check that the tokens continue the stream, are verified and, under `quorum`, are committed."""

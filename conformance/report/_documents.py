@@ -132,6 +132,7 @@ def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result], vote
         for case in cases
         if case.joining
         or name == "websocket"
+        or case.id == "leader/replica-failover"
         or WELCOME in case.needs
         or any(need.isupper() for need in case.needs)
         or case.role in (Role.VOTER, Role.STAGE)

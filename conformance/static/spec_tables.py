@@ -27,7 +27,7 @@ LATER = {
     "Stretch": (),
     "JOIN": ("client_key", "client_proof", "certificate"),
     "JOINED": ("client_certificate",),
-    "ModelOffer": ("grammars", "layers", "digests", "slots", "guesses", "image_hidden"),
+    "ModelOffer": ("grammars", "layers", "digests", "slots", "guesses", "image_hidden", "source"),
     "VERIFY": ("guesses",),
     "VERDICT": ("forced", "logprobs", "signed_at", "signature", "cached", "guesses", "guess_scores", "guess_us"),
     "Stats": ("cached",),

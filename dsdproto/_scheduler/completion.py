@@ -46,6 +46,8 @@ class Route:
     """whether it may split this prefill with other verifiers that have this flag (clause PF-6)"""
     age: float = 0.0
     """time since the verifier's speed was last measured"""
+    profiles: frozenset[bytes] = frozenset()
+    """its numeric profiles for this model. Only verifiers with the same ones share a prefill"""
 
     @property
     def measured(self) -> bool:
@@ -104,7 +106,8 @@ def choose_route(routes: Sequence[Route], response: Response) -> int:
     sharing = [index for index, route in enumerate(routes) if route.measured and route.shares_prefill]
     rates = {index: 1.0 / routes[index].position_seconds(response) for index in sharing if not routes[index].sessions}
     for index, own_rate in rates.items():
-        combined_rate = own_rate + tuning.HELPER_EFFICIENCY * (sum(rates.values()) - own_rate)
+        group_rate = sum([rate for other, rate in rates.items() if routes[other].profiles == routes[index].profiles])
+        combined_rate = own_rate + tuning.HELPER_EFFICIENCY * (group_rate - own_rate)
         costs[index] -= routes[index].uncached * (1.0 / own_rate - 1.0 / combined_rate)
     for index, route in enumerate(routes[1:], start=1):
         # Penalize alternatives by a margin for measurement error and staleness.

@@ -90,6 +90,8 @@ class ModelOffer:
     """the most that a verifier's own draft head gives in one VERDICT; absent: the target has none (clause GS-1)"""
     image_hidden: int | None = uint(21, min=1, max=U16, default=None)
     """values in each image row that a verifier's target reads; absent: it reads no images (clause IM-2)"""
+    source: bytes | None = bstr(23, size=DIGEST_BYTES, default=None)
+    """identifies the files that a target was loaded from, whatever its engine (clause RP-1)"""
 
 
 @record

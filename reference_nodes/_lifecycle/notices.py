@@ -13,11 +13,12 @@ from dataclasses import asdict, dataclass
 import trio
 
 from dsdpmodels.base import promises_bits
+from dsdproto._replicas import weight_ids
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
-from dsdproto.roles.leader._worker_selection import weights_in_use, weights_of
+from dsdproto.roles.leader._worker_selection import replicas_in_use
 from dsdproto.roles.leader.audits import is_auditor
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes._display.names import machine_name, with_names
@@ -194,19 +195,23 @@ def _mixed_weights(node: Node) -> Iterable[Notice]:
     leader = node.host.machine.roles.get(Role.LEADER)
     if not isinstance(leader, Leader):
         return
-    in_use = weights_in_use(leader)
+    in_use = replicas_in_use(leader)
     offers = [(each, offer) for each in leader.links.values() for offer in each.offers(Role.VERIFIER)]
     for (model, digest), weights in in_use.items():
         holders: dict[bool, list[str]] = {True: [], False: []}
+        has_sources = True
         for each, offer in offers:
             if (offer.name, offer.vocabulary_digest) == (model, digest) and not each.leaves:
-                holders[weights_of(offer) == weights].append(machine_name(node, each.node_id))
+                holders[bool(weight_ids(offer) & weights)].append(machine_name(node, each.node_id))
+                has_sources &= offer.source is not None
         if holders[False]:
+            difference = "its weights" if has_sources else "its weights or its engine"
+            upgrade = "" if has_sources else " Nodes up to version 0.8.0 also need the same --engine, or an upgrade."
             yield Notice(
                 "different-weights",
-                f"{model} on {' and '.join(holders[False])} is not used: its weights or its engine differ from those "
+                f"{model} on {' and '.join(holders[False])} is not used: {difference} differ from those "
                 f"on {' and '.join(holders[True])}, so it would answer differently.",
-                "Serve the same files with the same --engine on each machine, or rename one model's file or folder.",
+                f"Serve the same files on each machine, or rename one model's file or folder.{upgrade}",
             )
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 from dsdpmodels.base import ModelError, TargetBackend, promises_bits
 from dsdpmodels.compute import Compute
-from dsdpmodels.files._revision import weights_id
+from dsdpmodels.files._revision import source_id, weights_id
 from dsdpmodels.files._weights_guard import WeightsGuard
 from dsdpmodels.files.models_store import ModelFiles, locate_some
 from dsdpmodels.files.tokens import vocabulary_of
@@ -74,7 +74,7 @@ class LoadedHead:
         assert self.own.layers is not None
         others = layout.digests[self.own.layers[1] :]
         backend = self.executor.assemble(others, len(layout.parts), layout.slots, layout.max_context)
-        return backend, offer_of(self.files, backend, self.executor.grammars)
+        return backend, replace(offer_of(self.files, backend, self.executor.grammars), source=self.plan.source)
 
 
 def load_layer_range(name: str, layers: str, say: Say, compute: Compute) -> LoadedHead | LoadedStage:
@@ -93,7 +93,7 @@ def load_layer_range(name: str, layers: str, say: Say, compute: Compute) -> Load
     own = _stage_offer(files, head.held)
     executor = GuardedHead(guard, head, inline=inline, grammars=engines_of(files))
     plan = replace(own, role=int(Role.VERIFIER), profile=None, profile_text=None, layers=None, digests=None, slots=None)
-    return LoadedHead(files, executor, own, head.held.total, plan)
+    return LoadedHead(files, executor, own, head.held.total, replace(plan, source=source_id(files)))
 
 
 def pipeline_of(target: LoadedTarget, open_channel: Callable[[int], int]) -> Pipeline:

@@ -6,11 +6,12 @@ Everything here reads files and may take seconds: call it in a worker thread.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dsdpmodels.base import DraftBackend, TargetBackend, capacity_of, has_head, image_hidden_of
 from dsdpmodels.choice import PROCESSOR, choose_for_drafter
 from dsdpmodels.compute import Compute
+from dsdpmodels.files._revision import source_id
 from dsdpmodels.files._weights_guard import WeightsGuard
 from dsdpmodels.files.models_store import ModelFiles, locate, locate_text
 from dsdpmodels.files.tokens import speaks_otherwise, vocabulary_of
@@ -66,7 +67,8 @@ def load_verifier(
     backend = load_target(files, layers_times=layers_times, compute=compute, say=say)
     inline = files.kind in INLINE and not files.device
     executor = GuardedVerifier(guard, backend, inline=inline, grammars=engines_of(files))
-    return LoadedTarget(files, backend, executor, offer_of(files, backend, executor.grammars))
+    offer = replace(offer_of(files, backend, executor.grammars), source=source_id(files))
+    return LoadedTarget(files, backend, executor, offer)
 
 
 def engines_of(files: ModelFiles) -> list[GrammarEngine]:

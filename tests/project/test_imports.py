@@ -49,6 +49,7 @@ dsdproto.errors
 dsdproto.prefix dsdproto.wire
 dsdproto.channels dsdproto.effects dsdproto.grease dsdproto.identity dsdproto.phases dsdproto.sampling
     dsdproto.versions dsdproto._coordinates dsdproto._images dsdproto._placement dsdproto._weights
+    dsdproto._replicas
 dsdproto.connection dsdproto._testing dsdproto.session dsdproto.testmodel dsdproto.trie_types dsdproto._image_transfer
 dsdproto.commit dsdproto.node dsdproto.state dsdproto.trie
 dsdproto.policy
@@ -127,6 +128,7 @@ conformance.mutants._drafts conformance.mutants._access conformance.mutants._lin
 conformance.mutants._bytes conformance.mutants._guests conformance.mutants._prefill
     conformance.mutants._disk conformance.mutants._role_changes conformance.mutants._response_history
     conformance.mutants._images conformance.mutants._probes conformance.mutants._retention conformance.mutants._weights
+    conformance.mutants._replicas
 conformance.mutants.table
 conformance.requirements
 conformance.referee

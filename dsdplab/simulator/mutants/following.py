@@ -12,7 +12,7 @@ from typing import Any
 
 from dsdplab.simulator.mutants._injection import mutant
 from dsdproto.effects import Refuse
-from dsdproto.roles.leader import Leader, _failover, _followers, _worker_selection, workers
+from dsdproto.roles.leader import Leader, _failover, _worker_selection, workers
 from dsdproto.roles.leader.session import ALL_TOKENS_SENT, Session, TargetInfo, VerifierHandle
 from dsdproto.roles.verifier import requests
 from dsdproto.roles.verifier.checks import SessionView
@@ -51,7 +51,7 @@ def silent_verifier_is_not_let_go(original: Callable[..., None]) -> Callable[...
     return on_verdict_timeout
 
 
-@mutant("L-5", (_followers, "same_target"), (_worker_selection, "same_target"), followers=True)
+@mutant("L-5", (_worker_selection, "same_target"), followers=True)
 def another_profile_is_good_enough(original: Callable[..., bool]) -> Callable[..., Any]:
     """A verifier with a different numeric profile (weights, dtype, kernels) becomes a standby, and takes over."""
 

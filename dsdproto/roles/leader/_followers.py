@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
 from dsdproto.effects import Send, SetTimer
-from dsdproto.errors import PeerError
 from dsdproto.policy._followers import FollowerCandidate
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.roles.leader._context_limits import last_position, reachable_position
@@ -27,19 +26,17 @@ from dsdproto.roles.leader._failover import (
     is_draining,
     release_all,
 )
-from dsdproto.roles.leader._scheduling import is_too_busy_to_follow
+from dsdproto.roles.leader._scheduling import is_too_busy_to_follow, is_too_slow_to_follow
 from dsdproto.roles.leader._worker_selection import (
     assign_for,
     check_assigned,
-    check_features,
-    same_target,
+    may_continue,
     sources_of,
-    target_info_of,
+    supports_session,
 )
-from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.leader.session import ALL_TOKENS_SENT, Session, VerifierHandle
 from dsdproto.roles.leader.state import ChannelOwner, LeaderState, unexpected
-from dsdproto.wire.messages import Assigned, Capacity, Error, Followed, ModelOffer, Progress
+from dsdproto.wire.messages import Assigned, Capacity, Error, Followed, Progress
 
 FOLLOW_BATCH_TOKENS, FOLLOW_BATCH_S = 16, 1.0
 """Tokens to batch into one FOLLOW, and the maximum seconds to wait for them."""
@@ -124,6 +121,7 @@ def find(leader: LeaderState, session: Session, now: float, moving: bool = False
         links = [link for link in links if link not in followers]
         if not is_draining(leader, session.verifier.key[0]):
             links = [link for link in links if not is_too_busy_to_follow(leader, session, link)]
+            links = [link for link in links if not is_too_slow_to_follow(leader, session, link)]
     machine = leader.links[session.verifier.key[0]].up.place
     others = [leader.links[link] for link in links]
     candidates = [
@@ -154,19 +152,9 @@ def destinations(leader: LeaderState, session: Session, now: float) -> list[int]
             continue
         offers = [o for o in each.offers(Role.VERIFIER) if o.max_context > session.chain.position + MAX_STANDBY_LAG]
         offers = [o for o in offers if reachable_position(session, o.max_context, max_context) >= needed]
-        if any(
-            same_target(session.answers, target_info_of(offer)) and _supports(session, each, offer) for offer in offers
-        ):
+        if any(may_continue(session, offer) and supports_session(session, each, offer) for offer in offers):
             links.append(link)
     return links
-
-
-def _supports(session: Session, peer: Peer, offer: ModelOffer) -> bool:
-    try:
-        check_features(session, peer, offer)
-    except PeerError:
-        return False
-    return True
 
 
 def _load_fraction(load: Capacity | None, moving: bool) -> float:
@@ -216,7 +204,7 @@ def from_follower(leader: LeaderState, session: Session, seat: VerifierHandle, m
     """Handle a message from a follower. Raises PeerError for a protocol violation."""
     match message:
         case Assigned() if not seat.ready:
-            check_assigned(session, message)
+            check_assigned(session, message, leader.links[seat.key[0]].offers(Role.VERIFIER))
             seat.take(message)
             seat.told_at = now
         case Followed() if seat.owed and message.position <= seat.told:
@@ -225,7 +213,8 @@ def from_follower(leader: LeaderState, session: Session, seat: VerifierHandle, m
             if not seat.step:  # the answer to ASSIGN
                 leader.followed += 1
                 leader.followed_after += now - seat.since
-            if message.differs is not None:
+            # Unlike replicas may both be right (clause RP-2).
+            if message.differs is not None and seat.target and session.profiles <= {seat.target.profile}:
                 _report_mismatch(leader, session, seat, message.differs)
             elif abreast(session) is seat:  # With a standby ready, the verifier gets a shorter timeout.
                 leader.out.append(SetTimer(("answer", session.id), now + MIN_TIMEOUT_S))

@@ -19,6 +19,7 @@ from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
 from dsdproto.policy.batching import PREFILL_CHUNK
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.leader.config import _Scheduled
+from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.leader.session import Session, TargetInfo
 from dsdproto.roles.leader.state import LeaderState
 
@@ -69,14 +70,16 @@ def route_of(leader: LeaderState, session: Session, link: int, model: str) -> Ro
     """Return the speed, load and cache state that ``session`` has, or would have, on the verifier on ``link``."""
     others = [each for each in leader.served_at(link) if each is not session]
     planner = leader.planner_at(link, model)
+    profiles = _profiles(leader.links[link], model)
     return Route(
         planner,
         uncached=uncached(leader, session, link),
         sessions=len(others) + leader.links[link].foreign_sessions,
         queued=sum([uncached(leader, each, link) for each in others]),
         drafts=_draft_options(leader, session, link, planner),
-        shares_prefill=session.max_followers > 0 and leader.links[link].has(Feature.ASSIST),
+        shares_prefill=bool(profiles) and session.max_followers > 0 and leader.links[link].has(Feature.ASSIST),
         age=leader.now - planner.measured_at,
+        profiles=profiles,
     )
 
 
@@ -160,12 +163,31 @@ def is_too_busy_to_follow(leader: LeaderState, session: Session, link: int) -> b
     return (session.chain.position + response.tokens) * standby.position_seconds(response) > 0.5 * left_s
 
 
+def is_too_slow_to_follow(leader: LeaderState, session: Session, link: int) -> bool:
+    """Return whether a standby could never catch up, because it prefills slower than the verifier generates."""
+    assert session.verifier is not None
+    active, standby = [Route(leader.planner_at(each, session.model)) for each in (session.verifier.key[0], link)]
+    if not active.measured or not standby.planner.knows_prefill:
+        return False
+    response = response_of(session, [active])
+    return standby.position_seconds(response) > active.token_seconds(response)
+
+
+def _profiles(peer: Peer, model: str) -> frozenset[bytes]:
+    """Return the numeric profiles of a verifier's targets with this name, or of all if it is empty."""
+    return frozenset([each.profile for each in peer.offers(Role.VERIFIER) if each.profile and model in ("", each.name)])
+
+
+def shares_state(session: Session, one: Peer, other: Peer) -> bool:
+    """Return whether two verifiers compute the same KV cache for a session, which needs one profile (clause ST-14)."""
+    model = session.model or session.contract.model
+    return bool(_profiles(one, model) & _profiles(other, model))
+
+
 def may_assist(leader: LeaderState, session: Session, link: int) -> bool:
     """Return whether the verifier behind ``link`` may be helping with the session's prefill (clause PF-6)."""
     if session.rounds or not session.max_followers or session.verifier is None or session.verifier.key[0] == link:
         return False
     own = leader.links[session.verifier.key[0]]
     other = leader.links[link]
-    profiles = {offer.profile for offer in own.offers(Role.VERIFIER)} - {None}
-    same_target = any(offer.profile in profiles for offer in other.offers(Role.VERIFIER))
-    return same_target and own.has(Feature.ASSIST) and other.has(Feature.ASSIST)
+    return shares_state(session, own, other) and own.has(Feature.ASSIST) and other.has(Feature.ASSIST)

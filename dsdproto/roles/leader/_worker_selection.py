@@ -1,6 +1,7 @@
 """Select a session's verifier and drafters, and validate the verifier's ASSIGNED (SPEC.md, "Leader").
 
 A target is identified by its model name and numeric profile, a digest of everything that determines its exact logits.
+A session that claims no profile may also run on replicas, which have the same weights (spec/replicas.md).
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from dsdproto._images import check_images
+from dsdproto._replicas import replica_ids, shared_profile_text, weight_ids, weights_of
 from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
 from dsdproto.errors import PeerError
 from dsdproto.policy.routing import Candidate, ShortestQueue
@@ -17,6 +19,7 @@ from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import MAX_GROUP, ErrorCode, Feature, Role
 from dsdproto.roles.leader import _scheduling
 from dsdproto.roles.leader._context_limits import reachable_position
+from dsdproto.roles.leader._scheduling import shares_state
 from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.leader.session import Session, TargetInfo
 from dsdproto.roles.leader.state import LeaderState
@@ -35,11 +38,12 @@ class _Eligible(NamedTuple):
     """A verifier's offer that could serve a session."""
 
     drawbacks: tuple[bool, bool, bool]
-    """(has another profile, context too short for the prefix, draining or disagreed with the session's verifier)"""
+    """(has another profile, context too short for the prefix, to be avoided while another verifier remains)"""
     link: int
     answers: TargetInfo
     """the offered target"""
     context: int
+    source: bytes | None
 
 
 def choose_verifier(
@@ -47,7 +51,7 @@ def choose_verifier(
 ) -> tuple[int, TargetInfo]:
     """Return the link of the best verifier for ``session``, and the target that it offers (clauses L-1, L-5, L-9).
 
-    Unless the session is bound to a profile, only verifiers with the :func:`weights_in_use` of their model qualify.
+    Unless the session is bound to a profile, only verifiers with the :func:`replicas_in_use` of their model qualify.
     In order of priority, prefer one that has a matching profile, has enough context for the prefix, is not draining and
     has not disagreed with the session's verifier, and fits the response. The scheduler or router breaks ties.
 
@@ -61,7 +65,7 @@ def choose_verifier(
     feature_error: PeerError | None = None  # Error from a verifier that has the model, which is the most informative.
     eligible: list[_Eligible] = []
     names: list[str] = []
-    in_use = weights_in_use(leader)
+    in_use = replicas_in_use(leader)
     for link, neighbour in leader.links.items():
         if link in session.failed_verifiers or not neighbour.does(Role.VERIFIER):
             continue  # A peer that offers a model but lacks the role cannot be sent ASSIGN (clause C-9).
@@ -76,7 +80,7 @@ def choose_verifier(
             except PeerError as error:
                 refusal = error
                 continue
-            if not _is_bound_to(session, offer) and weights_of(offer) != in_use[offer.name, offer.vocabulary_digest]:
+            if not _is_bound_to(session, offer) and not weight_ids(offer) & in_use[offer.name, offer.vocabulary_digest]:
                 continue
             try:
                 check_features(session, neighbour, offer)
@@ -84,15 +88,23 @@ def choose_verifier(
                 feature_error = error
                 continue
             answers = target_info_of(offer)
-            if (began := session.answers) is not None and not _may_replace(began, answers, any_profile):
+            if (began := session.answers) is not None and not _may_replace(session, offer, any_profile):
                 continue
             other_profile = contract.profile not in (None, offer.profile)
-            other_profile |= began is not None and not same_target(began, answers)
+            other_profile |= began is not None and not may_continue(session, offer)
             avoided = neighbour.leaves or link in session.doubted_verifiers
+            avoided |= session.receipt and offer.profile is None  # Nobody could replay its receipt.
             drawbacks = other_profile, offer.max_context <= session.chain.position, avoided
-            eligible.append(_Eligible(drawbacks, link, answers, offer.max_context))
+            eligible.append(_Eligible(drawbacks, link, answers, offer.max_context, offer.source))
     if not (fit := _best_ranked(session, eligible, without)):
         raise feature_error or refusal
+    return _schedule(leader, session, fit, any_profile)
+
+
+def _schedule(
+    leader: LeaderState, session: Session, fit: list[tuple[int, TargetInfo]], any_profile: bool
+) -> tuple[int, TargetInfo]:
+    """Choose among equally ranked verifiers: the default, unless another would finish sooner."""
     if preferred := [each for node in leader.preferred for each in fit if leader.links[each[0]].node_id == node]:
         # The leader's own verifier is the default: with it, other machines cannot make the response slower.
         fit = sorted(preferred, key=lambda each: each[0] != LOCAL_LINK)
@@ -106,10 +118,17 @@ def choose_verifier(
 
 def _best_ranked(session: Session, eligible: list[_Eligible], without: Set[int]) -> list[tuple[int, TargetInfo]]:
     """Return link and target of the verifiers that share the best rank; see :func:`choose_verifier`."""
+    # The models for which `bind_target` lets the session move between all eligible verifiers.
+    movable = {each.answers.model for each in eligible if each.source or session.replica_ids}
+
+    def can_move(one: TargetInfo, other: TargetInfo) -> bool:
+        if one.model in movable and not _needs_one_profile(session):
+            return one.model == other.model
+        return same_target(one, other)
 
     def end_position(one: _Eligible) -> int:
         contexts = [
-            each.context for each in eligible if not any(each.drawbacks) and same_target(one.answers, each.answers)
+            each.context for each in eligible if not any(each.drawbacks) and can_move(one.answers, each.answers)
         ]
         return reachable_position(session, one.context, max(contexts, default=0))
 
@@ -121,33 +140,81 @@ def _best_ranked(session: Session, eligible: list[_Eligible], without: Set[int])
     return sorted([(each.link, each.answers) for each in ranks if ranks[each] == best], key=lambda each: each[0])
 
 
-def weights_of(offer: ModelOffer) -> str:
-    """Return the identifier of a target's weights (clause S-16), or an empty string if its offer has none."""
-    first = (offer.profile_text or "").partition("\n")[0]
-    if first.startswith("weights=") and first != "weights=none":
-        return first.removeprefix("weights=")
-    return "" if offer.profile is None else offer.profile.hex()
+def _verifier_offers(leader: LeaderState) -> list[tuple[Peer, ModelOffer]]:
+    peers = [peer for peer in leader.links.values() if peer.does(Role.VERIFIER)]
+    return [(peer, offer) for peer in peers for offer in peer.offers(Role.VERIFIER)]
+
+
+def replicas_in_use(leader: LeaderState) -> dict[tuple[str, bytes], frozenset[str]]:
+    """Return the ids of the weights that serve new sessions, by model name and vocabulary digest."""
+    return {model: replica_ids(offers[0], offers) for model, offers in _ranked_offers(leader).items()}
 
 
 def weights_in_use(leader: LeaderState) -> dict[tuple[str, bytes], str]:
-    """Return the weights that serve new sessions, by model name and vocabulary digest.
+    """Like :func:`replicas_in_use`, with only the first verifier's id. For callers of earlier versions."""
+    return {model: weights_of(offers[0]) for model, offers in _ranked_offers(leader).items()}
+
+
+def _ranked_offers(leader: LeaderState) -> dict[tuple[str, bytes], list[ModelOffer]]:
+    """Return the verifiers' offers by model name and vocabulary digest.
 
     If verifiers have different weights, a response must not depend on load balancing. The first verifier's weights win:
     non-draining verifiers come first, then preferred ones, then the one that connected first.
     """
     ranks = {node: rank for rank, node in enumerate(dict.fromkeys(leader.preferred))}
-    verifiers = [each for each in leader.links.values() if each.does(Role.VERIFIER)]
-    found: dict[tuple[str, bytes], str] = {}
-    for neighbour in sorted(verifiers, key=lambda each: (each.leaves, ranks.get(each.node_id, len(ranks)))):
-        for offer in neighbour.offers(Role.VERIFIER):
-            found.setdefault((offer.name, offer.vocabulary_digest), weights_of(offer))
-    return found
+    ranked = sorted(_verifier_offers(leader), key=lambda each: (each[0].leaves, ranks.get(each[0].node_id, len(ranks))))
+    by_model: dict[tuple[str, bytes], list[ModelOffer]] = {}
+    for _, offer in ranked:
+        by_model.setdefault((offer.name, offer.vocabulary_digest), []).append(offer)
+    return by_model
+
+
+def bind_target(leader: LeaderState, session: Session, link: int, target: TargetInfo) -> None:
+    """Fix the target that OPENED and ENLIST name, given that of the session's first verifier, which is on ``link``.
+
+    A stream with a numeric profile can never leave it (clause L-5). So the session claims none if an unlike replica
+    could serve it too (clause RP-3).
+    """
+    session.answers, session.replica_ids = target, frozenset()
+    own = next((each for each in leader.links[link].offers(Role.VERIFIER) if target_info_of(each) == target), None)
+    if own is None or _needs_one_profile(session):
+        return
+    model = own.name, own.vocabulary_digest
+    offers = [(peer, each) for peer, each in _verifier_offers(leader) if (each.name, each.vocabulary_digest) == model]
+    ids = replica_ids(own, [each for _, each in offers]) - {""}
+    replicas = [(peer, each) for peer, each in offers if ids & weight_ids(each)]
+    source = own.source or next((each.source for _, each in replicas if each.source), None)
+    unlike = [(peer, each) for peer, each in replicas if not same_target(target, target_info_of(each))]
+    if source and any(not peer.leaves and supports_session(session, peer, each) for peer, each in unlike):
+        session.answers = TargetInfo(target.model, NO_PROFILE, shared_profile_text(source))
+    if session.answers.profile == NO_PROFILE:
+        session.replica_ids = ids
+
+
+def _needs_one_profile(session: Session) -> bool:
+    """Return whether the client's request rules out a move to an unlike replica (clause RP-4)."""
+    return session.receipt or session.contract.profile is not None
+
+
+def may_continue(session: Session, offer: ModelOffer) -> bool:
+    """Return whether a session that has a target may continue on the offered one (clauses L-5, RP-2, RP-4)."""
+    began = session.answers
+    assert began is not None
+    if _is_same_target(session, began, target_info_of(offer)):
+        return True
+    same_model = (offer.name, offer.vocabulary_digest) == (began.model, session.contract.vocabulary_digest)
+    return same_model and bool(session.replica_ids & weight_ids(offer))
+
+
+def _is_same_target(session: Session, began: TargetInfo, target: TargetInfo) -> bool:
+    """Like :func:`same_target`, but all signatures of a receipt must cover the same profile, even if it is zeros."""
+    return same_target(began, target) and (not session.receipt or began.profile == target.profile)
 
 
 def _is_bound_to(session: Session, offer: ModelOffer) -> bool:
-    """Return whether the output so far, or else the contract, requires exactly this target."""
+    """Return whether the output so far, or else the contract, requires this target or a replica."""
     if session.answers is not None:
-        return same_target(session.answers, target_info_of(offer))
+        return may_continue(session, offer)
     return session.contract.profile is not None and session.contract.profile == offer.profile
 
 
@@ -171,6 +238,15 @@ def check_features(session: Session, neighbour: Peer, offer: ModelOffer) -> None
         text = f"the session sets extended sampling parameters, which the verifier of {offer.name!r} does not support"
         raise PeerError(ErrorCode.PARAMETERS_UNSUPPORTED, "S-PAR-1", text)
     check_engine(parameters_of(contract, applies=False), offer)
+
+
+def supports_session(session: Session, peer: Peer, offer: ModelOffer) -> bool:
+    """Return whether :func:`check_features` passes."""
+    try:
+        check_features(session, peer, offer)
+    except PeerError:
+        return False
+    return True
 
 
 def supports_contract(contract: Contract, features: Collection[int]) -> bool:
@@ -212,9 +288,9 @@ def target_info_of(offer: ModelOffer) -> TargetInfo:
     return TargetInfo(offer.name, offer.profile or NO_PROFILE, offer.profile_text or "")
 
 
-def _may_replace(began: TargetInfo, answers: TargetInfo, any_profile: bool) -> bool:
-    """Return whether a session that began on the first target may continue on the second."""
-    return began.model == answers.model if any_profile else same_target(began, answers)
+def _may_replace(session: Session, offer: ModelOffer, any_profile: bool) -> bool:
+    """Like :func:`may_continue`, but with ``any_profile`` the model's name is enough."""
+    return session.model == offer.name if any_profile else may_continue(session, offer)
 
 
 def same_target(one: TargetInfo, other: TargetInfo) -> bool:
@@ -233,7 +309,7 @@ def sources_of(session: Session, links: Mapping[int, Peer], link: int) -> bytes 
     handles += sorted(session.followers.values(), key=lambda handle: -handle.computed)
     candidates = [*[handle.key[0] for handle in handles], *session.full_verifiers, *sorted(session.failed_verifiers)]
     known = [links[each] for each in dict.fromkeys(candidates) if each != link and each in links]
-    nodes = [peer.node_id for peer in known if peer.has(Feature.STATE)]
+    nodes = [peer.node_id for peer in known if peer.has(Feature.STATE) and shares_state(session, peer, links[link])]
     nodes += [node for node in _prefix_holders(session, links, link) if node not in nodes]
     return b"".join(nodes[:MAX_GROUP]) or None
 
@@ -250,13 +326,8 @@ def _prefix_holders(session: Session, links: Mapping[int, Peer], link: int) -> l
     known = [
         each for each in known if _cached_positions(session, each) >= enough or (on_disk and each.has(Feature.DISK))
     ]
-    known = [each for each in known if _profiles(each) & _profiles(receiver)]
+    known = [each for each in known if shares_state(session, each, receiver)]
     return [each.node_id for each in sorted(known, key=lambda each: -_cached_positions(session, each))]
-
-
-def _profiles(peer: Peer) -> set[bytes]:
-    """Return a verifier's numeric profiles. KV state is transferable only between equal ones (clause ST-14)."""
-    return {offer.profile for offer in peer.offers(Role.VERIFIER) if offer.profile is not None}
 
 
 def build_assign(
@@ -296,8 +367,11 @@ def assign_for(
     )
 
 
-def check_assigned(session: Session, message: Assigned) -> None:
-    """Raise PeerError if ASSIGNED conflicts with the contract or the output so far (clauses S-6, S-14, L-5)."""
+def check_assigned(session: Session, message: Assigned, offers: Iterable[ModelOffer] = ()) -> None:
+    """Raise PeerError if ASSIGNED conflicts with the contract or the output so far (clauses S-6, S-14, L-5).
+
+    :param offers: the sender's offers, which show whether its target is a replica.
+    """
     model, profile = session.contract.model, session.contract.profile
     reported = (
         f"a verifier answered with model {message.model!r} and numeric profile (ID of its "
@@ -311,8 +385,10 @@ def check_assigned(session: Session, message: Assigned) -> None:
         raise PeerError(ErrorCode.PROFILE_MISMATCH, "S-6", text)
     if model not in ("", message.model):
         raise PeerError(ErrorCode.MODEL_UNAVAILABLE, "S-14", f"{reported}, but the client asked for model {model!r}")
-    began = session.answers
-    if began is not None and not same_target(began, TargetInfo(message.model, message.profile, message.profile_text)):
+    began, target = session.answers, TargetInfo(message.model, message.profile, message.profile_text)
+    if session.replica_ids and any(target_info_of(each) == target and may_continue(session, each) for each in offers):
+        return
+    if began is not None and not _is_same_target(session, began, target):
         text = (
             f"the target model must not change mid-stream: {reported}, but the stream began with "
             f"{began.model!r}, profile {began.profile.hex()[:16]}"

@@ -46,12 +46,14 @@ def record_span(leader: LeaderState, session: Session, seat: VerifierHandle, tok
     """
     if not leader.config.audit or not session.max_followers:
         return
+    if (target := seat.target) is None or not any(target.profile):
+        return  # The verifier claims no numeric profile, so results are not comparable (clause S-16).
     node, end = leader.links[seat.key[0]].node_id, session.chain.position
     start = end - tokens
-    # Spans are (node id, start, end). Merge with the previous one if the same verifier continues it.
-    if session.said and session.said[-1][0] == node and session.said[-1][2] == start:
+    # Spans are (node id, start, end, target). Merge with the previous one if the same verifier continues it.
+    if session.said and session.said[-1][0] == node and session.said[-1][2:] == (start, target):
         start = session.said.pop()[1]
-    session.said.append((node, start, end))
+    session.said.append((node, start, end, target))
 
 
 def ended(leader: LeaderState, session: Session) -> None:
@@ -59,11 +61,9 @@ def ended(leader: LeaderState, session: Session) -> None:
 
     The random number depends on the leader's secret, so peers cannot predict it.
     """
-    queue, target, prompt_length = leader.audits, session.answers, len(session.contract.prompt)
-    if not session.said or target is None or session.contract.sampling.method != Method.COUPLED:
+    queue, prompt_length = leader.audits, len(session.contract.prompt)
+    if not session.said or session.contract.sampling.method != Method.COUPLED:
         return
-    if not any(target.profile):
-        return  # The target claims no numeric profile, so results are not comparable (clause S-16).
     queue.seen += 1
     number = queue.seen.to_bytes(8, "big")
     random_bytes = sha256(leader.config.secret + b"audit" + number + session.id + session.chain.digest).digest()
@@ -71,7 +71,7 @@ def ended(leader: LeaderState, session: Session) -> None:
     if draw >= leader.config.audit:
         return
     queue.drawn += 1
-    for node, start, end in session.said:
+    for node, start, end, target in session.said:
         tokens = session.chain.tokens[prompt_length:end]
         queue.add(AuditSpan(session.id, session.contract, target, tokens, start, node, draw, frozenset((node,))))
     queue.looks = 0.0  # Search for an idle verifier without waiting for the next poll.

@@ -162,6 +162,8 @@ def _move(leader: LeaderState, session: Session, to: int) -> Move | None:
         return None
     destination = leader.links[to]
     transfers = destination.has(Feature.STATE) and TransferPolicy().pays(_scheduling.uncached(leader, session, to))
+    assert session.verifier is not None
+    transfers &= _scheduling.shares_state(session, leader.links[session.verifier.key[0]], destination)
     transfer = destination.migration.estimate(tuning.PRIOR_TRANSFER) if transfers and session.rounds else 1.0
     return plan_move(
         leader.config.placement,

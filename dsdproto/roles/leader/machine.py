@@ -402,6 +402,8 @@ class Leader(OldNames):
         cost = sender.cost_of(session.model)
         outcome = take_verdict(session, seat, flight, verdict, cost, now)
         _draft_head.add_drafts(sender, session, seat, outcome.block.tokens, verdict, flight.guesses)
+        if seat.target is not None:
+            session.profiles.add(seat.target.profile)
         audits.record_span(self, session, seat, len(outcome.block.tokens))
         if outcome.computed:
             _autoscaling.record_verdict(self, session, seat, verdict, now)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from hashlib import sha256
 
+from dsdproto._replicas import weights_in_text
 from dsdproto.effects import LOCAL_FAR, LOCAL_NEAR, Key
 from dsdproto.errors import PeerError
 from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
@@ -69,7 +70,8 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     link, answers = _worker_selection.choose_verifier(leader, session)
     if contract.commit_profile == CommitProfile.QUORUM:
         group = commit.form_group(leader.links, leader.met, leader.config.group_size, contract)
-        session.answers = answers  # Fix the target model now, because the voters are sent its identity.
+        # Fix the target model now, because the voters are sent its identity.
+        _worker_selection.bind_target(leader, session, link, answers)
         _register(leader, session)
         commit.begin(leader, session, 0, group, now)
     else:
@@ -113,15 +115,21 @@ def take_over(leader: LeaderState, event: TakeOver, now: float) -> None:
     # A voter that crashed before it stored its first promise does not know which target the session started with.
     session.answers, session.opened = event.answers if event.answers.model else None, True
     if not event.finished:
+        if not any(event.answers.profile):  # Prefer replicas to other weights with the same name.
+            session.replica_ids = frozenset({weights_in_text(event.answers.profile_text)}) - {""}
         try:
-            _, session.answers = _worker_selection.choose_verifier(leader, session, any_profile=True)
+            link, answers = _worker_selection.choose_verifier(leader, session, any_profile=True)
         except PeerError as error:
             leader.note(f"not taking over: {error.text}", event.session)
             return
-        if event.contract.profile not in (None, session.answers.profile):
+        if event.contract.profile not in (None, answers.profile):
             text = "not taking over: no verifier here has the numeric profile of the contract"
             leader.note(text, event.session)
             return
+        if any(answers.profile) and answers.profile == event.answers.profile:
+            session.answers = answers  # The stream stays bit-identical.
+        else:
+            _worker_selection.bind_target(leader, session, link, answers)
     _register(leader, session)
     leader.totals.takeovers += 1
     commit.begin(leader, session, event.view, event.group, now)

@@ -249,12 +249,15 @@ class VerifierHandle:
     """draft head tokens from its last verdict"""
     position_s: float = 0.0
     """seconds per position of its prefill, between its last two reports; 0 if unknown"""
+    target: TargetInfo | None = None
+    """the target in its ASSIGNED. It may have a numeric profile that the session does not claim (clause RP-3)"""
 
     def take(self, answer: Assigned) -> None:
         """Record the verifier's ASSIGNED and the limits in it."""
         self.ready, self.place, self.certificate = True, 0, answer.certificate
         self.max_nodes, self.max_context = answer.max_nodes, answer.max_context
         self.computed = answer.computed or 0
+        self.target = TargetInfo(answer.model, answer.profile, answer.profile_text)
 
 
 @dataclass(slots=True)
@@ -314,8 +317,8 @@ class Session:
     """the domain under which drafters may store the response; None if they may not (clause RM-1)"""
     stretches: list[tuple[Key, Stretch]] = field(default_factory=list)
     """signed spans of the output, in order, each with its verifier's channel"""
-    said: list[tuple[bytes, int, int]] = field(default_factory=list)
-    """(verifier's node id, start, exclusive end) of each verified span, for audits (clause L-22)"""
+    said: list[tuple[bytes, int, int, TargetInfo]] = field(default_factory=list)
+    """(verifier's node id, start, exclusive end, its target) of each verified span, for audits (clause L-22)"""
     held: dict[bytes, int] = field(default_factory=dict)
     """leading positions that each verifier had cached for this domain when the session opened, by node id"""
     noted: float = -inf
@@ -323,7 +326,7 @@ class Session:
     lost: str = ""
     """why it lost its last verifier"""
     answers: TargetInfo | None = None
-    """the session's target; once it is set, only a verifier with the same one may continue (clause L-5)"""
+    """the session's target; once it is set, only the same one or a replica may continue (clause L-5)"""
     opened: bool = False
     """OPENED was sent, now or in an earlier view"""
     ballot: Ballot | None = None
@@ -374,6 +377,10 @@ class Session:
     """whether verifiers may store its prefix on disk (clause DK-1)"""
     branches: tuple[int, ...] | None = None
     """the ``branches`` field of OPEN"""
+    replica_ids: frozenset[str] = frozenset()
+    """weight ids of the replicas that may continue it; empty if it is bound to one target (clauses RP-2, RP-4)"""
+    profiles: set[bytes] = field(default_factory=set)
+    """numeric profiles of the verifiers that have generated its tokens under this leader"""
 
     def retention_for(self, features: frozenset[int]) -> int | None:
         """Return the ``retention_s`` to send on a link with these features (clauses RT-1, RT-3)."""

@@ -22,6 +22,7 @@ from dsdproto.roles.leader._gains import compare as compare  # Version 0.3.0 had
 from dsdproto.roles.leader._gains import planner_for
 from dsdproto.roles.leader._worker_selection import (
     assign_for,
+    bind_target,
     check_assigned,
     choose_verifier,
     drafter_offer,
@@ -85,14 +86,15 @@ def assigned(leader: LeaderState, session: Session, seat: VerifierHandle, messag
 
     Raises PeerError if the verifier's target is not allowed for this session.
     """
-    check_assigned(session, message)
+    check_assigned(session, message, leader.links[seat.key[0]].offers(Role.VERIFIER))
     seat.take(message)  # Mark the verifier as ready, and store its limits.
     leader.latest_target = message.model
     session.verified_at = now
     session.orphan_since = None
     leader.out.append(CancelTimer(("verifier", session.id)))
     if not session.opened and session.client is not None:
-        session.answers = TargetInfo(message.model, message.profile, message.profile_text)
+        if session.answers is None:  # Under `quorum`, ENLIST has fixed it already.
+            bind_target(leader, session, seat.key[0], TargetInfo(message.model, message.profile, message.profile_text))
         send_opened(leader, session)
     leader.mark_due(session)
 
