@@ -264,6 +264,7 @@ async def _outlast_cuts(
 ) -> None:
     """As long as a `solo` session lasts: after each cut, the rest of it in a session of its own."""
     received, reconnects = 0, 0
+    offers = [offer for each in node.links_to() if each.peer and each.peer_id == leader for offer in each.peer.models]
     with scope, suppress(trio.BrokenResourceError):  # The node has ended, which is told by whoever ended it.
         while not session.over:
             if (failure := session.cut) is None:
@@ -276,7 +277,8 @@ async def _outlast_cuts(
             seconds = min(patience, cut_for) if session.silent_since is None else cut_for
             old, contract, link = session.client, session.contract, None
             with trio.move_on_after(seconds):
-                link = await node.leader_again(leader, session.opened, _needed(contract, old.logprobs, old.receipt))
+                features = _needed(contract, old.logprobs, old.receipt)
+                link = await node.leader_again(leader, session.opened, features, offers)
             if session.cut is None:  # Its reader wants no more.
                 return
             if link is None:

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 import trio
 
+from dsdproto._replicas import replica_ids, weights_in_text
 from dsdproto._verifiers import Verifiers
 from dsdproto.node import LOCAL_NEAR
 from dsdproto.registry import Feature, Role
@@ -18,7 +19,7 @@ from dsdproto.roles.client import Started
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.signing import Notary
 from dsdproto.roles.verifier import Verifier
-from dsdproto.wire.messages import Hello, NodeReport
+from dsdproto.wire.messages import Hello, ModelOffer, NodeReport
 from reference_nodes._drafter_status import UsesDraftServer
 from reference_nodes._problems import Problem, disk_is_full
 from reference_nodes._requests import AcceptedRequests
@@ -197,14 +198,24 @@ class Node:
             "Is `dsdp up` running on a machine with the model? If so, run `dsdp doctor`, or pass --peer HOST:PORT.",
         )
 
-    async def leader_again(self, lost: bytes, started: Started | None, features: Collection[Feature]) -> int:
-        """Wait for the link to the leader ``lost``, or to one with a bit-identical target, and return its number."""
+    async def leader_again(
+        self, lost: bytes, started: Started | None, features: Collection[Feature], known: Collection[ModelOffer] = ()
+    ) -> int:
+        """Wait for the link to the leader ``lost``, or to one whose target can continue, and return its number.
+
+        That is a target with the stream's numeric profile or, if it has none, with the same weights.
+
+        :param known: the lost leader's offers, which identify its weights for other engines.
+        """
 
         def same_target(hello: Hello | None) -> bool:
-            if hello is None or started is None or not any(started.profile) or Role.LEADER not in hello.roles:
+            if hello is None or started is None or Role.LEADER not in hello.roles:
                 return False
-            wanted = Role.VERIFIER, started.model, started.profile
-            return any((offer.role, offer.name, offer.profile) == wanted for offer in hello.models)
+            offers = [offer for offer in hello.models if (offer.role, offer.name) == (Role.VERIFIER, started.model)]
+            if any(started.profile):
+                return any(offer.profile == started.profile for offer in offers)
+            weights = weights_in_text(started.profile_text)
+            return bool(weights) and any(weights in replica_ids(offer, known) for offer in offers)
 
         while True:
             for link in self.nearest(Role.LEADER):

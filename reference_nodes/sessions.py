@@ -25,6 +25,7 @@ from dsdproto.roles.client import (
     Started,
     Waiting,
 )
+from dsdproto.session import parameters_of
 from dsdproto.wire.messages import Contract, DrafterEntry
 from reference_nodes.errors import NodeError
 
@@ -37,12 +38,14 @@ RESUMABLE = (DownCause.TIMED_OUT, DownCause.RESET, DownCause.REPLACED)
 def continuation_contract(contract: Contract, started: Started, tokens: tuple[int, ...], signed: bool) -> Contract:
     """Return the request (prompt, sampling parameters and limits) that resumes a lost session after ``tokens``.
 
-    The stream depends only on the request and the position, so the new session yields the same tokens as the old one.
+    With a numeric profile, the stream depends only on the request and the position, so the new session yields the same
+    tokens as the old one. Without one, only a request that does not start over is sure to agree with ``tokens``.
 
     :param signed: whether the client wants a receipt, a signed record of the response.
     """
-    # Grammars and penalties count from the end of the prompt, and a receipt covers the whole stream of one contract.
-    if signed or contract.parameters is not None:
+    # These parameters count from the end of the prompt, and a receipt covers the whole stream of one contract.
+    extra = parameters_of(contract, applies=False)
+    if signed or (extra is not None and (extra.grammar, extra.frequency, extra.presence) != (None, None, None)):
         return contract
     if tokens and (len(tokens) == contract.max_tokens or tokens[-1] in contract.stop_tokens):
         tokens = tokens[:-1]  # Only END was lost. Generating the last token again produces it.
@@ -94,6 +97,8 @@ class Session:
         """when the link timed out, on Trio's clock; None if tokens have arrived since"""
         self.opened: Started | None = None
         """like :attr:`started`, but set on arrival, even if the iterator has not been read"""
+        self.last_opened: Started | None = None
+        """like :attr:`opened`, but replaced on a reconnect, which may change the numeric profile"""
         self._contract = client.contract
         self._earlier: tuple[int, ...] = ()
         """tokens received before the last disconnect"""
@@ -171,7 +176,9 @@ class Session:
     def push(self, item: Item | Waiting | Failed | None) -> None:
         """Handle an item from the client state machine."""
         self.waiting = item if isinstance(item, Waiting) else None
-        if isinstance(item, Committed):
+        if isinstance(item, Started):
+            self.last_opened = item
+        elif isinstance(item, Committed):
             self.silent_since = None
         elif isinstance(item, Interrupted) and item.cause is DownCause.TIMED_OUT:
             self.silent_since = self.silent_since or trio.current_time()

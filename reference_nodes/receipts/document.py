@@ -122,7 +122,8 @@ def receipt_of(session: Session, authority: x509.Certificate | None) -> Receipt:
 
     :param authority: the cluster's CA certificate.
     """
-    result, started = session.result, session.started
+    # After a reconnect, the new session has generated and signed the whole stream.
+    result, started = session.result, session.last_opened
     if result is None or started is None or result.receipt is None or authority is None:
         raise NoReceipt("the leader returned no receipt for this response.")
     return Receipt(

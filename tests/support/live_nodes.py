@@ -73,6 +73,12 @@ def target_only(contract: Contract, name: str = TARGET) -> tuple[int, ...]:
     return tuple(tokens)
 
 
+def reset(node: Node) -> None:
+    """Close the node's links as a proxy restart or a killed peer would."""
+    for link in list(node.peers.links.values()):
+        link._abandon(link._connection.eof())
+
+
 def in_trio(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     """Run an async test in Trio, with a timeout."""
 

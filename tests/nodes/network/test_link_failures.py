@@ -14,7 +14,7 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.messages import Contract
-from dsdproto.wire.parameters import encode_parameters
+from dsdproto.wire.parameters import Parameters, encode_parameters
 from reference_nodes.client import (
     MAX_RECONNECTS,
     Committed,
@@ -28,6 +28,7 @@ from reference_nodes.client import (
 from reference_nodes.node import Node, open_node
 from reference_nodes.receipts import check_signatures, receipt_of
 from reference_nodes.sessions import continuation_contract
+from tests.support import simulated_cluster
 from tests.support.live_nodes import (
     PROMPT,
     BackgroundNode,
@@ -36,6 +37,7 @@ from tests.support.live_nodes import (
     contract,
     drafter,
     in_trio,
+    reset,
     target_only,
 )
 
@@ -48,12 +50,6 @@ def fall_silent(node: Node) -> None:
     for link in list(node.peers.links.values()):
         link._after(link._connection.tick(trio.current_time() + 100))
         link._after(link._connection.tick(trio.current_time() + 200))
-
-
-def reset(node: Node) -> None:
-    """Close the node's links as a proxy restart or a killed peer would."""
-    for link in list(node.peers.links.values()):
-        link._abandon(link._connection.eof())
 
 
 @pytest.mark.usual("asked2-True-fall_silent", "asked0-False-reset")
@@ -191,12 +187,42 @@ async def test_a_leader_that_is_back_with_other_weights_does_not_continue(tmp_pa
     assert caught.value.failure.code == ErrorCode.PROFILE_MISMATCH
 
 
+@in_trio
+async def test_receipt_names_the_profile_that_signed_after_a_reconnect(tmp_path: Path) -> None:
+    testbed = LiveCluster.create(tmp_path)
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
+        gate = VerdictGate(leader, wait_for_drafts=False)
+        gate.stop(len(PROMPT) + 8)
+        async with (
+            open_node(testbed.config(Role.CLIENT, peers=(str(leader.address),))) as laptop,
+            open_session(laptop, SAMPLED, receipt=True, cut_for=600) as session,
+        ):
+            await gate.stopped()
+            await anext(session)
+            (verifier,) = leader.verifiers
+            verifier.config = replace(verifier.config, offer=replace(verifier.config.offer, profile=None))
+            reset(laptop)
+            await gate.until(lambda: not gate.leader.sessions)
+            gate.resume()
+            await session.finish()
+    receipt = receipt_of(session, testbed.cluster.certificate)
+    assert receipt.profile == bytes(32) and check_signatures(receipt)
+
+
 @pytest.mark.parametrize("whole", [SAMPLED, replace(SAMPLED, stop_tokens=(target_only(SAMPLED)[9],))])
 def test_stream_resumes_at_any_position(whole: Contract) -> None:
     text = target_only(whole)
     for count in range(len(text) + 1):
         rest = continuation_contract(whole, Started("tm-1", bytes(32), ""), text[:count], False)
         assert rest.max_tokens > 0 and rest.prompt + target_only(rest) == whole.prompt + text
+
+
+@pytest.mark.parametrize(("name", "starts_over"), [("repetition", False), ("frequency", True), ("presence", True)])
+def test_only_penalties_that_skip_the_prompt_restart_a_stream(name, starts_over) -> None:
+    whole = simulated_cluster.contract(parameters=encode_parameters(Parameters(**{name: 3 << 16})))
+    text = simulated_cluster.target_only(whole)
+    rest = continuation_contract(whole, Started("tm-1", bytes(32), ""), text[:30], False)
+    assert simulated_cluster.target_only(rest) == (text if starts_over else text[30:])
 
 
 @pytest.mark.parametrize(
