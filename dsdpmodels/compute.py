@@ -66,6 +66,8 @@ class Compute:
     """One of :data:`KV_CACHE_TYPES`, wherever llama.cpp claims no numeric profile. None: ``f16``."""
     drafter_gpu_bytes: int | None = None
     """GPU memory that a llama.cpp target leaves for a draft model, if its own weights still fit. None: 1 GiB."""
+    draft_head: bool = True
+    """False: no draft head is loaded, whether it is a separate file or part of the model."""
 
     def __post_init__(self) -> None:
         if self.engine not in ENGINES and self.engine not in (added := added_engines()):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 
@@ -12,6 +13,7 @@ from .base import DraftBackend, TargetBackend, UnsupportedModel
 from .choice import OWN, TORCH, check_target_engine, choose
 from .compute import CONTEXT, NO_BATCH_INVARIANCE, NO_KV_CACHE_TYPE, Compute
 from .engines import Engine, LoadRequest, SplitsModels, engine_for
+from .files._heads import head_file, head_mismatch
 from .files._shipped_draft import read_shipped
 from .files.hf_files import LlamaConfig, from_bf16, read_config, read_json, read_weights
 from .files.hub_layers import missing
@@ -36,9 +38,11 @@ def load_target(
     layers_times: int = 1,
     compute: Compute = DEFAULT,
     say: Say = silent,
+    head: Path | None = None,
 ) -> TargetBackend:
     """The target behind `files`; with `layers_times` as costly as one of so many times its layers (see `idle_layers`).
     `cache_tokens` and `max_context` go before those of `compute`. `say` takes lines about what takes long.
+    `head`: a draft head to use instead of the one that comes with the model.
 
     Raises UnsupportedModel or ModelError.
     """
@@ -61,6 +65,8 @@ def load_target(
             "model; omit --engine and --device"
         )
     engine, request = _chosen(_request(files, compute, say, cache_tokens, max_context))
+    if head and compute.draft_head and (found := head_file(head)) and not head_mismatch(found, files):
+        request = replace(request, head=found)
     with context_asked_for(request.compute.max_context is not None):
         return engine.load_target(replace(request, layers_times=layers_times))
 

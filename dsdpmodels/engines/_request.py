@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dsdpmodels.compute import Compute
+from dsdpmodels.files._heads import HeadFile
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.scratch import Say, silent
 
@@ -28,3 +29,6 @@ class LoadRequest:
     """multiplies the layer count, for benchmarks; always 1 except for the built-in engine"""
     encoder_bytes: int = 0
     """GPU memory to leave for the target's image encoder, which is loaded later"""
+    head: HeadFile | None = None
+    """a separate draft head that fits the target and replaces an embedded one; if the engine cannot load it, it
+    reports that through `say` and loads the target without it"""
