@@ -12,12 +12,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from ._engine_selection import check_target_engine, checked_engine
+from ._head_selection import fetch_head
 from ._memory_check import DEFAULT, check_memory, estimate_from_headers, estimate_from_listing
 from ._vision import fetch_from_peers
 from .base import ModelError, UnsupportedModel
 from .compute import Compute
 from .files import _peers
 from .files._gguf.conversion_cache import read_metadata
+from .files._heads import HeadOnly
 from .files._hub import partial_download as hub_layers
 from .files._hub.cache import HubName, cache_folder, parse_name
 from .files._hub.download import PreDownloadCheck, cached_tokenizer, hub_errors
@@ -68,8 +70,11 @@ def obtain(
         return locate_text(name, progress)
     if option == "--model":
         check_target_engine(name, compute)
+    new = False
     try:
         files = locate(name)
+    except HeadOnly:
+        raise
     except (ModelError, UnsupportedModel):
         _peers.fetch_headers(name.removesuffix(Q4), progress)
         if not can_be_fetched(name):
@@ -100,10 +105,12 @@ def obtain(
             header_check(name, check_files)(hub, wanted_files, listing)
 
         download(name, progress, say, precheck)
-        files, say = locate(name), silent
+        files, new = locate(name), True
     checked_engine(files, compute)
     if not in_part:
-        check_memory([estimate_from_headers(files, name, option, compute)], say)
+        check_memory([estimate_from_headers(files, name, option, compute)], silent if new else say)
+        if option == "--model":
+            fetch_head(files, compute, progress, say, new=new)
     return files
 
 
@@ -190,6 +197,8 @@ def obtain_layers(
             return obtain(name, progress, say, compute=compute, in_part=True)
         _peers.fetch_layers(files.path, layers, progress, say)
         hub_layers.download_layers(files.path, layers, progress, say)
+        if layers.start == 0:
+            fetch_head(files, compute, progress, say, split=True)
     return files
 
 

@@ -15,9 +15,10 @@ from ._gpu.placement import place
 from .base import UnsupportedModel
 from .compute import NO_GPU, OWN_BUILD, PINNED_BUILD, Compute
 from .engines import LLAMA_CPP, OWN, TORCH, Engine, engine_for
+from .files._companion_names import ENCODER
 from .files._digest_cache import read_record
 from .files._gguf.summary import read_summary
-from .files._store import projectors_of
+from .files._store import companions_of
 from .files.dense import FAMILIES
 from .files.models_store import Q4, ModelError, ModelFiles
 
@@ -98,7 +99,7 @@ def _has_image_encoder(files: ModelFiles) -> bool:
     if files.path is None:
         return False
     if files.gguf is not None:
-        return bool(projectors_of(files.name.removesuffix(Q4), files.gguf))
+        return bool(companions_of(ENCODER, files.name.removesuffix(Q4), files.gguf))
     return bool(read_record(files.path / "config.json").get("vision_config"))
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from ._engine_selection import OWN, Choice, checked_engine, choose
+from ._head_selection import describe_head
 from .base import BackendError, ModelError
 from .compute import Compute
 from .engines import LLAMA_CPP, TORCH
@@ -64,6 +65,7 @@ def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
         state = {"bytes_per_position": position, "bytes_per_session": session}
         if files.kind != "draft":
             found["lacks"] = missing_features(files, choice.engine)
+            found["draft_head"] = describe_head(files, compute, choice.engine)
         if choice.shares_context(compute):
             found |= _in_shared_context(files, compute, choice)
         return found | {"engine": choice.engine, "why": choice.why, "on_gpu": choice.on_gpu} | state

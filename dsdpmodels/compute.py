@@ -25,6 +25,7 @@ PACKING_CLASS = "dsdp-packing-2"
 """Added to the kernels of a numeric profile if packing version 2 changes the logits."""
 NO_BATCH_INVARIANCE = "--no-batch-invariance"
 """The command-line option that clears :attr:`Compute.batch_invariant`."""
+NO_DRAFT_HEAD = "--no-draft-head"
 KV_CACHE_TYPES = ("f16", "q8_0", "q4_0")
 NO_KV_CACHE_TYPE = (
     f"note: --kv-cache-type has no effect on this model; it needs llama.cpp, on a GPU or with {NO_BATCH_INVARIANCE}"
@@ -68,6 +69,8 @@ class Compute:
     """GPU memory that a llama.cpp target leaves for a draft model, if its own weights still fit. None: 1 GiB."""
     draft_head: bool = True
     """False: no draft head is loaded, whether it is a separate file or part of the model."""
+    head_path: str | None = None
+    """A draft head to prefer over the one that comes with the model: a GGUF file or a folder."""
 
     def __post_init__(self) -> None:
         if self.engine not in ENGINES and self.engine not in (added := added_engines()):

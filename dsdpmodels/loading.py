@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 
 from ._engine_selection import choose_for_drafter
+from ._head_selection import head_to_load
 from .base import DraftBackend, TargetBackend, UnsupportedModel
 from .choice import OWN, TORCH, check_target_engine, choose
 from .compute import CONTEXT, NO_BATCH_INVARIANCE, NO_KV_CACHE_TYPE, Compute
 from .engines import Engine, LoadRequest, SplitsModels, engine_for
-from .files._heads import head_file, head_mismatch
 from .files._shipped_draft import read_shipped
 from .files.hf_files import LlamaConfig, from_bf16, read_config, read_json, read_weights
 from .files.hub_layers import missing
@@ -64,9 +64,8 @@ def load_target(
             f"{files.name}: only the built-in engine multiplies layers to emulate a larger "
             "model; omit --engine and --device"
         )
+    compute = replace(compute, head_path=str(head)) if head else compute
     engine, request = _chosen(_request(files, compute, say, cache_tokens, max_context))
-    if head and compute.draft_head and (found := head_file(head)) and not head_mismatch(found, files):
-        request = replace(request, head=found)
     with context_asked_for(request.compute.max_context is not None):
         return engine.load_target(replace(request, layers_times=layers_times))
 
@@ -113,6 +112,7 @@ def _chosen(request: LoadRequest, drafter: bool = False) -> tuple[Engine, LoadRe
     choice = (choose_for_drafter if drafter else choose)(request.files, request.compute)
     if not drafter:
         _note_unused_options(request, choice.engine)
+        request = replace(request, head=head_to_load(request.files, request.compute, choice.engine, request.say))
     if choice.on_gpu and (target := request.target if drafter else request.files):
         from ._vision._files import encoder_gpu_bytes
 
@@ -151,6 +151,9 @@ def _for_layers(request: LoadRequest, part: range) -> tuple[SplitsModels, LoadRe
             f"{files.name} cannot be split by layers: {NO_PARTS}, but {chosen} was chosen: omit --engine and --device"
         )
     _note_unused_options(request, chosen)
+    if part.start == 0:
+        share = len(part) / engine.layers_of(files)
+        request = replace(request, head=head_to_load(files, request.compute, chosen, request.say, share))
     return engine, replace(request, compute=choice.compute(request.compute))
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from dsdpmodels.files._encoder_names import VISION_TENSOR
+from dsdpmodels.files._companion_names import VISION_TENSOR
 from dsdpmodels.files.hf_weights import weight_files
 from dsdpmodels.files.safetensors_files import from_bf16, read_json, read_safetensors
 

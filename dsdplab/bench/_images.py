@@ -23,7 +23,7 @@ from dsdplab.bench._servers import SETTLE_S, Runner, Server
 from dsdplab.bench._temporary_home import temporary_home
 from dsdplab.bench._up_cluster import DSDP, _free_ports, cores, start_machine
 from dsdpmodels._vision._config import processor_settings
-from dsdpmodels.files._encoder_names import PROCESSOR_FILES
+from dsdpmodels.files._companion_names import PROCESSOR_FILES
 from dsdpmodels.files._gguf.export import write_gguf
 from dsdpmodels.files.dense import MULTIMODAL
 from dsdpmodels.files.hf_files import read_config, read_json, read_weights

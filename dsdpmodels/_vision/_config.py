@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.files._companion_names import PROCESSOR_FILES
 from dsdpmodels.files._digest_cache import read_record
-from dsdpmodels.files._encoder_names import PROCESSOR_FILES
 from dsdpmodels.files._gguf.conversion_cache import header_of
 from dsdpmodels.files.safetensors_files import read_json
 from dsdpsystem._files import changed

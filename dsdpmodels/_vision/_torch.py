@@ -12,7 +12,7 @@ from transformers.initialization import no_init_weights
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.compute import Compute
-from dsdpmodels.files._encoder_names import VISION_TENSOR
+from dsdpmodels.files._companion_names import VISION_TENSOR
 from dsdpmodels.files.hf_weights import weight_files
 from dsdpmodels.pytorch.devices import device_for
 

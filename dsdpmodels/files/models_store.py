@@ -18,6 +18,7 @@ from dsdpmodels.disk import home
 
 from ._embedding import EmbeddingOnly, is_embedding
 from ._families import BLOCK_ARCHITECTURES
+from ._heads import HeadOnly, head_file
 from ._names import name_key, spellings
 from ._store import PART_OF, PULLABLE, TEXT_OF, Manifest, Origin, find_part, peer_copy, resolve, resolve_hub
 from .converted import FORMAT, build, is_pulled, mark_of, open_gguf
@@ -46,7 +47,7 @@ class ModelFiles:
     kind: str
     """"llama": the own engine computes it; "gguf" and "hf": another engine has to, from a .gguf file or a Hugging Face
     directory; "draft": the own format of drafters; "tm-1"; "ngram"; "server": its address is in ``options``;
-    "embedding": only from `locate_any`, and ``path`` may be a .gguf file"""
+    "embedding" and "head": only from `locate_any`, and ``path`` may be a .gguf file"""
     name: str  # short name for people and announcements
     path: Path | None = None
     """its directory; None where the model has no files. Of a .gguf file: config.json and the tokenizer; weights (kind
@@ -181,13 +182,13 @@ def locate(name_or_path: str) -> ModelFiles:
 
 
 def locate_any(name: str) -> ModelFiles:
-    """Like `locate`, but also accept an embedding model."""
+    """Like `locate`, but also accept an embedding model or a draft head."""
     try:
         return locate(name)
-    except EmbeddingOnly:
+    except (EmbeddingOnly, HeadOnly) as error:
         if (manifest := resolve(name)) is None:
             raise
-        return ModelFiles("embedding", manifest.served_name, manifest.path)
+        return ModelFiles("head" if isinstance(error, HeadOnly) else "embedding", manifest.served_name, manifest.path)
 
 
 def _ollama_has(name: str) -> bool:
@@ -319,6 +320,8 @@ def _files(path: Path, name: str) -> ModelFiles:
                 raise EmbeddingOnly(name) from error
             raise
         return judged(ModelFiles("gguf", name, directory, gguf=path), why)
+    if head := head_file(path):
+        raise HeadOnly(name, head)
     if is_embedding(path):
         raise EmbeddingOnly(name)
     if "dsdp_draft" in read_json(path / "config.json"):

@@ -23,6 +23,7 @@ from reference_nodes.cli._advertise import advertised
 from reference_nodes.cli._cache_option import cache_settings
 from reference_nodes.cli._engine_report import engine_rows
 from reference_nodes.cli._enrolling import token_in_environment
+from reference_nodes.cli._head_option import with_draft_head
 from reference_nodes.cli._supervisor import supervise
 from reference_nodes.cli._up_phone import GuestUrls
 from reference_nodes.cli._up_running import talk_to_node
@@ -56,6 +57,7 @@ from reference_nodes.trust._limits import check_roles
 def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[], None]) -> int:
     """Serve until stopped, and return the exit code. ``took`` is called once the options are known to work."""
     directory = node_dir(home_of(args), args.name)
+    args = with_draft_head(args)
     settings = settings_of(args)
     if not settings.joining and _is_running(directory):
         if args.token is not None:  # A valid token renews the certificate.

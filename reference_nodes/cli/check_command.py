@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -55,7 +56,7 @@ def run(args: argparse.Namespace) -> int:
     from reference_nodes.receipts._compute import compute_for
     from reference_nodes.runtime.offers import load_verifier
 
-    compute = compute_of(args)
+    compute = replace(compute_of(args), draft_head=False)
     if not compute.batch_invariant:
         raise UsageError(f"checking a receipt needs bit-identical output; omit {NO_BATCH_INVARIANCE}")
     try:

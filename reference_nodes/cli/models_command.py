@@ -232,6 +232,8 @@ def text_of(found: dict[str, Any]) -> str:
         rows["images"] = "yes" if images["state"] == "ready" else f"{verdict}: {images['advice']}"
     if "engine" in found:
         rows["engine"] = f"{found['engine']}: {found['why']}" if found["engine"] else f"none: {found['why']}"
+    if "draft_head" in found:
+        rows["draft head"] = found["draft_head"]["text"]
     if "placement" in found:
         rows["placement"] = found["placement"]
     if lacks := found.get("lacks"):

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dsdpmodels.compute import CONTEXT, ENGINES, KV_CACHE_TYPES, NO_BATCH_INVARIANCE, Compute
+from dsdpmodels.compute import CONTEXT, ENGINES, KV_CACHE_TYPES, NO_BATCH_INVARIANCE, NO_DRAFT_HEAD, Compute
 from dsdpmodels.disk import as_home
 from dsdpmodels.memory import ROOM
 from dsdproto.errors import LocalError
@@ -166,6 +166,7 @@ def add_compute(parser: argparse._ActionsContainer) -> None:
         help=f"type of llama.cpp's KV cache on a GPU or with {NO_BATCH_INVARIANCE}: {', '.join(KV_CACHE_TYPES)}; q8_0 "
         "holds nearly twice the context (default: f16)",
     )
+    parser.add_argument(NO_DRAFT_HEAD, action="store_true", help="do not download or load the model's draft head")
 
 
 def add_room(parser: Any) -> None:
@@ -190,6 +191,7 @@ def add_room(parser: Any) -> None:
 def compute_of(args: argparse.Namespace) -> Compute:
     """What is not among the arguments is left open. Raises :class:`UsageError`."""
     given = {field.name: getattr(args, field.name) for field in dataclasses.fields(Compute) if field.name in args}
+    given["draft_head"] = not getattr(args, "no_draft_head", False)
     try:
         return Compute(**given, batch_invariant=not getattr(args, "no_batch_invariance", False))
     except ValueError as error:
@@ -199,7 +201,8 @@ def compute_of(args: argparse.Namespace) -> Compute:
 def compute_options(args: argparse.Namespace) -> tuple[str, ...]:
     """The same options for another process. Raises :class:`UsageError`."""
     chosen = dataclasses.asdict(compute_of(args))
-    flags = () if chosen.pop("batch_invariant") else (NO_BATCH_INVARIANCE,)
+    switches = {"batch_invariant": NO_BATCH_INVARIANCE, "draft_head": NO_DRAFT_HEAD}
+    flags = tuple(flag for name, flag in switches.items() if not chosen.pop(name))
     given = ((f"--{name.replace('_', '-')}", str(value)) for name, value in chosen.items() if value is not None)
     return tuple(word for option in given for word in option) + flags
 

@@ -37,15 +37,18 @@ def add(parsers: Any) -> None:
         help="model to download: smollm2, or ORG/NAME[:FILE] (default: %(default)s)",
     )
     parser.add_argument("--force", action="store_true", help="download the model even if no engine here can run it")
+    parser.add_argument("--no-draft-head", action="store_true", help="do not download the model's draft head")
     add_json(parser)
 
 
 def run(args: argparse.Namespace) -> int:
+    from dsdpmodels._head_selection import fetch_head
     from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
     from dsdpmodels.choice import served_by
     from dsdpmodels.compute import Compute
     from dsdpmodels.embedding import EmbeddingModel
     from dsdpmodels.files._embedding import MODULES, EmbeddingOnly
+    from dsdpmodels.files._heads import HeadOnly
     from dsdpmodels.files.models_store import pull
     from dsdpmodels.obtaining import judge_download
 
@@ -58,12 +61,13 @@ def run(args: argparse.Namespace) -> int:
 
     def look(hub: Any, names: Any, listing: Any) -> None:
         if not args.force and MODULES not in names:
-            with suppress(EmbeddingOnly):
+            with suppress(EmbeddingOnly, HeadOnly):
                 judge_download(args.model, judge)(hub, names, listing)
 
     progress = Progress()
     try:
         files = _register(args.model) or pull(args.model, progress, say, look)
+        fetch_head(files, Compute(draft_head=not getattr(args, "no_draft_head", False)), progress, say, new=True)
     finally:
         progress.finish()
     place = files.gguf or files.path
@@ -77,6 +81,8 @@ def run(args: argparse.Namespace) -> int:
                 raise UnsupportedModel(f"this model is not supported, so requests for it will fail: {model.refusal}")
             say("This is an embedding model. A node on this machine serves it at /v1/embeddings and /api/embed.")
             model.check_engine()
+        elif files.kind == "head":
+            say("This is a draft head. Pass it to --draft-model on the machine that runs its model.")
         else:
             served_by(files, Compute())
     except (ModelError, BackendError) as error:
@@ -99,7 +105,7 @@ def _register(model: str) -> ModelFiles | None:
     files = locate_any(manifest.name)
     if manifest.is_ready():
         register(manifest)
-    if files.kind in ("draft", "embedding"):
+    if files.kind in ("draft", "embedding", "head"):
         return files
     if read_modelfile(files.name).has_template:
         say("note: the GGUF file's chat template is used, not the Modelfile's TEMPLATE")

@@ -77,7 +77,7 @@ def add(parsers: Any) -> None:
     parser.add_argument(
         "--model", "-m", metavar="MODEL", help="target model, which a verifier runs and a drafter drafts for"
     )
-    parser.add_argument("--draft-model", metavar="MODEL", help="draft model to run (default: chosen by a benchmark)")
+    parser.add_argument("--draft-model", metavar="MODEL", help="draft model or head (default: chosen by a benchmark)")
     parser.add_argument(
         "--layers",
         metavar="A:B",
@@ -271,6 +271,7 @@ def odd(text: str) -> int:
 def run(args: argparse.Namespace) -> int:
     begin_log(args.log.upper(), "%(asctime)s %(levelname)s %(name)s: %(message)s")
     from reference_nodes._display.fetching import ensure_models
+    from reference_nodes.cli._head_option import with_draft_head
     from reference_nodes.cli._supervisor import supervise
 
     identity = None
@@ -292,6 +293,7 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError("--audit requires the leader role, because the leader schedules audits")
     http = http_options(args)
     identity = identity or _identity(args)
+    args = with_draft_head(args)
     ensure_models(args.roles, args.model, args.draft_model, compute_of(args), layers=args.layers)
     return supervise(lambda again: run_trio(_serve, args, http, _identity(args) if again else identity, again))
 

@@ -102,7 +102,7 @@ def add(parsers: Any) -> None:
         "automatically)",
     )
     placement.add_argument(
-        "--draft-model", metavar="MODEL", help="draft model to run on this machine (default: chosen by a benchmark)"
+        "--draft-model", metavar="MODEL", help="draft model or draft head to run here (default: chosen by a benchmark)"
     )
     placement.add_argument(
         "--assist-prefill",

@@ -12,10 +12,12 @@ from pathlib import Path
 import trio
 
 from dsdpmodels._download import is_from_peers
+from dsdpmodels._head_selection import shared_head
 from dsdpmodels._vision import shared_encoder
 from dsdpmodels.base import ModelError
+from dsdpmodels.compute import Compute
+from dsdpmodels.files._companion_names import HEAD, without_companion
 from dsdpmodels.files._digest_cache import note, read_record
-from dsdpmodels.files._encoder_names import ENCODER_SUFFIX
 from dsdpmodels.files._modelfile import shared_modelfile
 from dsdpmodels.files._peers import Source, shared_files
 from dsdpmodels.files._store import resolve
@@ -149,7 +151,7 @@ class Sharing:
         if (desired := state.model) and (location := state.saved.sources.get(desired) or state.disk.get(desired)):
             served.append((desired, location, TARGET))
         models = {model.removesuffix(Q4): (location.removesuffix(Q4), use) for model, location, use in served}
-        if (found := meant(name.removesuffix(ENCODER_SUFFIX), models)) is None:
+        if (found := meant(without_companion(name), models)) is None:
             return None
         location, use = models[found]
         try:
@@ -161,8 +163,10 @@ class Sharing:
         is_target = use == TARGET or found == (desired or "").removesuffix(Q4)
         if files.path is None:
             return None
-        if name.endswith(ENCODER_SUFFIX):
-            encoder = shared_encoder(files) if use == TARGET else {}
-            return SharedModel(name, encoder, is_target=True) if encoder else None
+        if name != without_companion(name):
+            # Consent for the model does not cover a head from elsewhere on the disk.
+            compute = state.settings.compute if state.settings.share_weights == "on" else Compute()
+            companion = shared_head(files, compute) if name.endswith(HEAD.suffix) else shared_encoder(files)
+            return SharedModel(name, companion, is_target=True) if companion and use == TARGET else None
         modelfile = shared_modelfile(found, files.path) if is_target else {}
         return SharedModel(found, shared_files(files.path, files.gguf) | modelfile, is_target)

@@ -13,7 +13,7 @@ from dsdpmodels._vision._encoder import WORKER_BYTES
 from dsdpmodels._vision._files import find_encoder
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import _peers
-from dsdpmodels.files._encoder_names import PROCESSOR_FILES, VISION_TENSOR, projectors_for
+from dsdpmodels.files._companion_names import PROCESSOR_FILES, VISION_TENSOR, projectors_for
 from dsdpmodels.files._gguf.export import write_gguf
 from dsdpmodels.files._hub import partial_download as hub_layers
 from dsdpmodels.files._served_names import recall, remember
@@ -23,13 +23,8 @@ from dsdpmodels.files.models_store import locate, locate_text, pull
 from dsdpmodels.files.ollama_models import MEDIA_TYPE
 from dsdproto.registry import Role
 from reference_nodes.cli.models_command import _about, text_of
-from reference_nodes.control import _events as e
-from reference_nodes.control._saved_state import SavedState
-from reference_nodes.control._settings import UpSettings
-from reference_nodes.control._sharing import Sharing
-from reference_nodes.control._state import NodeState
 from tests.models.disks import bytes_in, use_disk
-from tests.nodes.network.weight_cluster import run  # noqa: F401
+from tests.nodes.network.weight_cluster import run, share_as_up  # noqa: F401
 from tests.support.hub_server import allow_only, serve_hub
 from tests.support.members import restricted_identity
 from tests.support.tiny_hf import write_folder
@@ -146,20 +141,13 @@ def test_missing_encoder_comes_from_the_hub(hub, source, name, get, tmp_path):
     assert_removed_together(name, tmp_path)
 
 
-def share(cluster, name, path, tmp_path):
-    """Share a model as `dsdp up` does."""
-    state = NodeState("me", UpSettings(str(path), share_weights="on"), SavedState())
-    state.models = [e.Model(e.Source(str(path), name), Role.VERIFIER, e.ALL, 0, b"")]
-    Sharing(tmp_path, ()).attach(cluster.share(name, path), state)
-
-
 @pytest.mark.usual("folder-obtain")
 @pytest.mark.parametrize("get", [locate_text, obtain])
 @pytest.mark.parametrize("kind", ["folder", "gguf"])
 def test_encoder_comes_from_peers(run, source, kind, get, tmp_path):  # noqa: F811
     @run
     def _(cluster):
-        share(cluster, "my", getattr(source, kind), tmp_path)
+        share_as_up(cluster, "my", getattr(source, kind), tmp_path)
         files = get("my")
         if get is locate_text:
             open_encoder(files).close()

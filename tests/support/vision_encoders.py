@@ -11,7 +11,7 @@ import transformers
 from tokenizers import Tokenizer
 
 from dsdplab.bench._gguf_writer import write_projector
-from dsdpmodels.files._encoder_names import VISION_TENSOR
+from dsdpmodels.files._companion_names import VISION_TENSOR
 from dsdpmodels.files.models_store import ModelFiles
 from tests.support.vision_models import HIDDEN, PATCH, SIDE, TinyVision
 

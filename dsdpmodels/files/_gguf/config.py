@@ -12,6 +12,7 @@ import numpy as np
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files import _families
 from dsdpmodels.files._families import GgufContents, family_of_gguf, sizes_from_gguf
+from dsdpmodels.files._heads import gguf_head_kind, not_a_model
 from dsdpmodels.files._settings import MALFORMED, Settings
 from dsdpmodels.files.dense import FAMILIES, IN_GGUF
 from dsdpmodels.files.dense import TENSORS as TENSORS
@@ -190,13 +191,12 @@ def why_not_generative(fields: Mapping[str, Any]) -> str:
         return "it is the vision or audio part (mmproj) of a model. Use the file without 'mmproj' in its name"
     if kind != "model" or not family:
         return f"it holds {kind!r} of architecture {family!r}, not a whole model. Use the main model file"
+    if head := gguf_head_kind(fields):
+        return not_a_model(head)
     if get("pooling_type") in POOLINGS:
         return f"it is an embedding or reranking model ({family}, with pooling). {MODEL_HINT}"
     if not get("attention.causal", True):
         return f"it is an encoder ({family}), which does not generate tokens. {MODEL_HINT}"
-    borrowed = (get("nextn_predict_layers"), get("attention.shared_kv_layers"))
-    if get("target_layers") or get("block_count", -1) in borrowed:
-        return f"it is a draft head ({family}), which runs only inside its target model. Use the target model's file"
     return ""
 
 

@@ -17,6 +17,7 @@ from typing import Any
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._digest_cache import DigestEntry, note, read_record
+from dsdpmodels.files._heads import HeadOnly, head_file
 from dsdpmodels.files.gguf_files import GgufFile, Progress, describe, write_safetensors
 from dsdpmodels.files.scratch import scratch
 from dsdpsystem._files import changed, replace
@@ -25,7 +26,7 @@ from .reader import parts_of, read_gguf
 
 FORMAT = 3  # format version of a folder derived from a GGUF file; increment when the conversion changes
 PULLED_FORMATS = (1, 2, FORMAT)  # format versions in which a pulled model is still up to date
-JUDGED = 7
+JUDGED = 8
 """Version of the rules that derive refusals, stop tokens and sampling from a file's keys. Increment it on a change."""
 METADATA_FILE = "dsdp-model.json"
 WEIGHTS = "model.safetensors"
@@ -79,6 +80,8 @@ def open_gguf(gguf: Path, models: Path) -> tuple[Path, str]:
     if metadata.get("format") != FORMAT or metadata.get("gguf_sha256") != digest or metadata.get("judged") != JUDGED:
 
         def fill(work: Path) -> dict[str, Any]:
+            if head := head_file(gguf):
+                raise HeadOnly(gguf, head)
             file = GgufFile(gguf)
             describe(file, work)
             if metadata.get("gguf_sha256") == digest and not file.refusal and (target / WEIGHTS).is_file():

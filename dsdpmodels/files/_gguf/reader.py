@@ -75,6 +75,16 @@ class Tensor:
 
 def read_gguf(path: Path) -> tuple[dict[str, Any], dict[str, Tensor], int]:
     """Return (keys, tensors by name, byte offset of the weights). Raises ValueError, struct.error and OSError."""
+    fields, table, begin = read_table(path)
+    whole = np.asarray(np.memmap(path, np.uint8, "r"))
+    found = {name: _mapped(whole, name, kind, shape, begin + offset) for name, shape, kind, offset in table}
+    if len(found) != len(table):
+        raise ValueError("duplicate tensor name")
+    return fields, found, begin
+
+
+def read_table(path: Path) -> tuple[dict[str, Any], list[tuple[str, tuple[int, ...], int, int]], int]:
+    """Like `read_gguf`, but return each tensor's (name, shape, type, offset). The weights may be truncated."""
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         if data[:4] != MAGIC:
             raise ValueError("the file does not begin with GGUF")
@@ -92,12 +102,7 @@ def read_gguf(path: Path) -> tuple[dict[str, Any], dict[str, Tensor], int]:
         alignment = int(fields.get("general.alignment", 32))
         if alignment <= 0 or alignment & (alignment - 1):
             raise ValueError(f"general.alignment is {alignment}")
-        begin = reader.at + -reader.at % alignment
-    whole = np.asarray(np.memmap(path, np.uint8, "r"))
-    found = {name: _mapped(whole, name, kind, shape, begin + offset) for name, shape, kind, offset in table}
-    if len(found) != len(table):
-        raise ValueError("duplicate tensor name")
-    return fields, found, begin
+        return fields, table, reader.at + -reader.at % alignment
 
 
 class _Reader:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import replace_file
+from dsdpmodels.files._companion_names import HEAD_FILE
 from dsdpmodels.files._digest_cache import read_record
 from dsdpmodels.files._gguf.reader import parts_of
 from dsdpmodels.files._names import existing_spelling
@@ -34,7 +35,7 @@ Q4 = ":q4"  # model name suffix that selects the four-bit copy
 BRANCH = "main"
 BLOB_NOTES = ".dsdp"
 """Subfolder of a repository with a JSON note per blob that dsdp downloads: its `file` name and its full `size`."""
-_COMPANION = re.compile(r"mmproj|imatrix|(^|/)(mtp|dspark|dflash|eagle3)-[^/]*$|(^|/)(mtp|dspark)/", re.IGNORECASE)
+_COMPANION = re.compile(f"mmproj|imatrix|{HEAD_FILE.pattern}", re.IGNORECASE)
 """Matches files that accompany a model: vision projectors, draft heads and importance matrices."""
 
 
@@ -110,7 +111,8 @@ def snapshots_with(name: HubName, file: str) -> list[Path]:
 
 def cached_models(name: HubName) -> dict[str, Path]:
     """Return the latest complete copy of each model in a repository, or else its latest one. Keys: see `model_of`."""
-    ggufs = model_files(path.relative_to(each).as_posix() for each in snapshots(name) for path in each.rglob("*.gguf"))
+    files = (path.relative_to(each).as_posix() for each in snapshots(name) for path in each.rglob("*.gguf"))
+    ggufs = selectable_files(name, files)
     found = {}
     for file in sorted({"", *map(model_of, ggufs)}):
         if copies := [each / file for each in snapshots_with(name, file or "config.json")]:
@@ -210,9 +212,16 @@ def model_files(files: Iterable[str]) -> list[str]:
     return [file for file in found if not _COMPANION.search(file)]
 
 
+def selectable_files(name: HubName, files: Iterable[str]) -> list[str]:
+    """Like `model_files`, but include companions if `name` asks for a draft head, by its file or its repository."""
+    if HEAD_FILE.search(name.file) or HEAD_FILE.search(name.repository):
+        return sorted(file for file in files if file.endswith(".gguf"))
+    return model_files(files)
+
+
 def pick_gguf(name: HubName, files: Iterable[str]) -> str:
     """Return the .gguf file (or first shard) that `name` selects. Raises UnsupportedModel unless just one matches."""
-    candidates = model_files(files)
+    candidates = selectable_files(name, files)
     found = matching_files(name.file, candidates)
     if not name.file and len(found) > 1:
         found = matching_files(DEFAULT_QUANTIZATION, candidates) or found

@@ -18,11 +18,12 @@ from typing import Any
 import numpy as np
 
 from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpmodels.files._companion_names import HEAD_FILE, encoder_files_of
 from dsdpmodels.files._digest_cache import note
 from dsdpmodels.files._embedding import EmbeddingOnly, is_embedding
-from dsdpmodels.files._encoder_names import encoder_files_of
 from dsdpmodels.files._gguf.config import config_of
 from dsdpmodels.files._gguf.conversion_cache import describe_into, is_described
+from dsdpmodels.files._heads import HeadOnly, head_file
 from dsdpmodels.files._store import TEXT_OF, find_part
 from dsdpmodels.files.gguf_files import GgufFile, Progress
 from dsdpmodels.files.scratch import Say, check_space, scratch, silent
@@ -70,8 +71,9 @@ def fetch(name: HubName, progress: Progress, say: Say = silent, look: PreDownloa
     with hub_errors(name):
         listing, files = plan_download(name)
         look(name, files, listing)
-        files = encoder_files_of(files[-1], listing.sizes, listing.gguf_architecture) + files
-        _download(name, listing.commit, {file: listing.sizes[file] for file in files}, progress, say)
+        if not HEAD_FILE.search(files[-1]):
+            files = encoder_files_of(files[-1], listing.sizes, listing.gguf_architecture) + files
+        download_files(name, listing.commit, {file: listing.sizes[file] for file in files}, progress, say)
 
 
 def cached_tokenizer(name: HubName) -> Path | None:
@@ -106,13 +108,13 @@ def fetch_text(name: HubName, models: Path, progress: Progress, try_peers: Calla
             with scratch(models) as work:
                 head = read_head(name, wanted[0], listing, work, progress)
                 return describe_into(head, _text_folder(name, models), str(name))
-        _download(name, listing.commit, {file: listing.sizes[file] for file in wanted}, progress)
+        download_files(name, listing.commit, {file: listing.sizes[file] for file in wanted}, progress)
     folder = snapshot(name)
     assert folder is not None
     return folder
 
 
-def _download(name: HubName, commit: str, sizes: Mapping[str, int], progress: Progress, say: Say = silent) -> None:
+def download_files(name: HubName, commit: str, sizes: Mapping[str, int], progress: Progress, say: Say = silent) -> None:
     """Download files from one commit, even if newer ones are pushed meanwhile, then make that commit current."""
     blobs, folder = cache_folder(name) / "blobs", cache_folder(name) / "snapshots" / commit
     remotes = {
@@ -238,6 +240,8 @@ def read_head(name: HubName, file: str, listing: Listing, folder: Path, progress
         with head.open("wb") as out:
             remote.read(out, end, DownloadProgress(progress, end).show, or_all=True)
             extend(out, size)
+        if found := head_file(head):
+            raise HeadOnly(name, found)
         try:
             with np.errstate(all="ignore"):
                 gguf = GgufFile(head, alone=True)

@@ -65,11 +65,17 @@ def plan_download(name: HubName, text_only: bool = False) -> tuple[Listing, list
 
     Raises UnsupportedModel and the errors of `Remote`.
     """
-    listing = listing_of(name)
-    if listing.commit == BRANCH and listing.sizes:  # some mirrors report the commit only in file responses
-        listing = replace(listing, commit=Remote(name, next(iter(listing.sizes)), BRANCH).commit)
+    listing = pinned_listing(name)
     indexed = _indexed(name, listing) if INDEX in listing.sizes and not (name.file or text_only) else None
     return listing, files_of(name, listing.sizes, text_only, indexed)
+
+
+def pinned_listing(name: HubName) -> Listing:
+    """Like `listing_of`, but always with a commit. Some mirrors report it only in file responses."""
+    listing = listing_of(name)
+    if listing.commit == BRANCH and listing.sizes:
+        return replace(listing, commit=Remote(name, next(iter(listing.sizes)), BRANCH).commit)
+    return listing
 
 
 def _indexed(name: HubName, listing: Listing) -> set[str]:

@@ -10,6 +10,7 @@ from pathlib import Path
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._embedding import EmbeddingOnly
 from dsdpmodels.files._gguf.conversion_cache import write_metadata
+from dsdpmodels.files._heads import HeadOnly, head_file
 from dsdpmodels.files.gguf_files import Progress, describe
 from dsdpmodels.files.models_store import ModelFiles, quiet
 from dsdpmodels.files.models_store import judged as with_engine_support
@@ -30,7 +31,7 @@ def previewed(name: HubName, file: str, listing: Listing, progress: Progress = q
     with scratch(cache_folder(name).parent) as work:
         try:
             yield _download_preview(work, name, file, listing, progress)
-        except EmbeddingOnly:
+        except (EmbeddingOnly, HeadOnly):
             raise
         except UnsupportedModel as error:  # the temporary path means nothing to the user
             raise UnsupportedModel(str(error).replace(str(work), name.repository)) from error
@@ -47,5 +48,7 @@ def _download_preview(work: Path, name: HubName, file: str, listing: Listing, pr
     else:
         with (work / file).open("w+b") as out:
             Remote(name, file, listing.commit, listing.sizes[file]).read_all(out, lambda offset: None)
+        if head := head_file(work):
+            raise HeadOnly(name, head)
         files = with_engine_support(ModelFiles("hf", str(name), work))
     return replace(files, refusal=files.refusal.replace(str(work), name.repository))

@@ -19,13 +19,14 @@ from typing import Any
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
+from dsdpmodels.files._companion_names import COMPANIONS
 from dsdpmodels.files._digest_cache import DigestEntry
 from dsdpmodels.files._generation_config import FILE as GENERATION_CONFIG
 from dsdpmodels.files._gguf import layer_offsets as _gguf_layers
 from dsdpmodels.files._gguf.conversion_cache import DIGESTS_FILE, FORMAT, build_folder, read_metadata, write_metadata
 from dsdpmodels.files._hub import partial_download as hub_layers
 from dsdpmodels.files._hub.cache import parse_name
-from dsdpmodels.files._store import COPY_OF, PART_OF, TEXT_OF, encoder_path, find_part, part_path, peer_copy
+from dsdpmodels.files._store import COPY_OF, PART_OF, TEXT_OF, companion_path, find_part, part_path, peer_copy
 from dsdpmodels.files.gguf_files import Progress
 from dsdpmodels.files.hf_weights import INDEX, weight_files
 from dsdpmodels.files.ollama_models import PREFIX
@@ -124,7 +125,8 @@ def _create_folder(name: str, files: Mapping[str, PeerFile], progress: Progress)
     folder = part_path(name)
     check_space(name, sum(files[file].known_size() for file in files.keys() - weights), folder.parent)
     build_folder(folder, fill)
-    shutil.rmtree(encoder_path(name), ignore_errors=True)  # It may belong to another version.
+    for kind in COMPANIONS:  # They may belong to another version.
+        shutil.rmtree(companion_path(kind, name), ignore_errors=True)
 
 
 def _fetch_ranges(

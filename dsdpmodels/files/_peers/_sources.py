@@ -12,7 +12,7 @@ from math import inf
 from time import monotonic, sleep
 from typing import BinaryIO
 
-from dsdpmodels.files._encoder_names import ENCODER_SUFFIX, PROCESSOR_FILES
+from dsdpmodels.files._companion_names import PROCESSOR_FILES, without_companion
 from dsdpmodels.files._hub.cache import matching_files, parse_name
 from dsdpmodels.files._hub.client import OffsetCallback
 from dsdpmodels.files._hub.listing import TEXT_FILES
@@ -77,7 +77,7 @@ def find_model(
     name: str, progress: Progress, accept: Callable[[Manifest], bool] = lambda manifest: True, *, weights: bool = True
 ) -> tuple[str, dict[str, PeerFile]] | None:
     """Return a model's full name and its files by name, or None if no trusted peer has an acceptable manifest."""
-    on_hub = name in PULLABLE or parse_name(name.removesuffix(ENCODER_SUFFIX)) is not None
+    on_hub = name in PULLABLE or parse_name(without_companion(name)) is not None
     deadline = monotonic() + (HASH_WAIT_S if on_hub else PRIVATE_HASH_WAIT_S)
     while True:
         sources = [source for find in _finders for source in find(ManifestRequest(model=name, weights=int(weights)))]

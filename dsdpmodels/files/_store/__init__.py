@@ -6,13 +6,13 @@ Everything is derived from the files themselves, because other programs and earl
 """
 
 from ._inventory import Stored, find, remove, stored
-from ._manifest import Manifest, Origin, State, projectors_of, served_name, weights_in
-from ._parts import COPY_OF, ENCODER_OF, PART_OF, TEXT_OF, encoder_path, find_part, part_path, peer_copy
+from ._manifest import Manifest, Origin, State, companions_of, served_name, weights_in
+from ._parts import COPY_OF, PART_OF, TEXT_OF, companion_path, find_part, part_path, peer_copy
 from ._records import PULLABLE, own_models, path_of, recorded_folder, register
 from ._resolve import absolute_name, resolve, resolve_hub
 
 __all__ = [
-    "COPY_OF", "ENCODER_OF", "PART_OF", "PULLABLE", "TEXT_OF", "Manifest", "Origin", "State", "Stored", "absolute_name",
-    "encoder_path", "find", "find_part", "own_models", "part_path", "path_of", "peer_copy", "projectors_of",
+    "COPY_OF", "PART_OF", "PULLABLE", "TEXT_OF", "Manifest", "Origin", "State", "Stored", "absolute_name",
+    "companion_path", "companions_of", "find", "find_part", "own_models", "part_path", "path_of", "peer_copy",
     "recorded_folder", "register", "remove", "resolve", "resolve_hub", "served_name", "stored", "weights_in",
 ]  # fmt: skip

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpmodels.files._companion_names import COMPANIONS, HEAD, HEAD_FILE
 from dsdpmodels.files._embedding import is_embedding
-from dsdpmodels.files._encoder_names import projectors_for
 from dsdpmodels.files._gguf.conversion_cache import read_metadata
 from dsdpmodels.files._hub import cache as hub_cache
 from dsdpmodels.files._hub.cache import Q4, HubName, cache_folder, parse_name
@@ -19,13 +19,14 @@ from dsdpmodels.files._names import spellings
 from dsdpmodels.files.ollama_models import PREFIX
 
 from . import _hub_files
-from ._manifest import Manifest, Origin, State, local_name, projectors_of
-from ._parts import COPY_OF, ENCODER_OF, TEXT_OF, part_path, peer_copy
+from ._manifest import Manifest, Origin, State, companions_of, local_name
+from ._parts import COPY_OF, TEXT_OF, part_path, peer_copy
 from ._records import Record, records
 from ._resolve import resolve
 
 ENTRY_ERRORS = (ModelError, UnsupportedModel, OSError, ValueError)
 """What a broken entry may raise. It must not affect the other entries."""
+_NAMED_AS_TYPED = (TEXT_OF, *(kind.field for kind in COMPANIONS))
 
 
 @dataclass(frozen=True)
@@ -112,14 +113,16 @@ def _scan() -> dict[str, _Entry]:
     for repository in hub_cache.repositories():
         with suppress(*ENTRY_ERRORS):
             entries |= {each.manifest.name: each for each in _scan_repository(repository)}
-    # Tokenizers and encoders come last: they are named as the user typed, so they have to be matched with the others.
-    for record in sorted(records(), key=lambda each: each.kind in (TEXT_OF, ENCODER_OF)):
+    # Tokenizers and companions come last: they are named as the user typed, so they must be matched with the others.
+    for record in sorted(records(), key=lambda each: each.kind in _NAMED_AS_TYPED):
         name = record.model.removesuffix(Q4)
         hub = parse_name(name)
         entry = _lookup(name, entries) if hub or name.startswith(PREFIX) else entries.get(name)
-        if hub and (hub.file or record.kind in (TEXT_OF, ENCODER_OF)):
+        if hub and (hub.file or record.kind in _NAMED_AS_TYPED):
             with suppress(UnsupportedModel):
                 entry = _match_hub(hub, entries)
+        if entry is None and record.kind == HEAD.field:  # A user's model is listed by its path.
+            entry = next((each for each in entries.values() if each.manifest.served_name == name), None)
         if entry is None:
             entry = entries[name] = _Entry(_manifest_of(name))
         if record.kind == COPY_OF and not entry.manifest.is_ready():
@@ -131,13 +134,18 @@ def _scan() -> dict[str, _Entry]:
 def _scan_repository(repository: HubName) -> Iterator[_Entry]:
     models = hub_cache.cached_models(repository)
     files = _hub_files.files_by_model(repository)
-    projectors = {model: projectors_for(model, files) for model in hub_cache.model_files(files)}
-    for projector in sorted(set().union(*projectors.values())):
-        users = [model for model in projectors if projector in projectors[model]]
-        paths = files.pop(projector)
-        if len(users) == 1:  # Quantizations share a projector, so it is removed with the last one.
+    companions = {
+        model: [file for kind in COMPANIONS for file in kind.candidates(model, files)]
+        for model in hub_cache.model_files(files)
+    }
+    for companion in sorted(set().union(*companions.values())):
+        users = [model for model in companions if companion in companions[model]]
+        paths = files.pop(companion)
+        if len(users) == 1:  # Quantizations share a companion, so it is removed with the last one.
             files[users[0]] += paths
     for file, paths in files.items():
+        if HEAD_FILE.search(file):  # It was pulled without its model.
+            models |= hub_cache.cached_models(HubName(repository.repository, file))
         path = models.get(file)
         manifest = Manifest(str(HubName(repository.repository, file)), Origin.HUB, path)
         unfinished = any(map(_hub_files.written_by_dsdp, paths)) and not manifest.is_ready()
@@ -192,7 +200,7 @@ def _describe(entry: _Entry) -> Iterator[Stored]:
     if entry.listed or entry.records:
         paths = [*(each.path for each in entry.records), *entry.hub_files]
         if manifest.path and manifest.path.is_file():
-            paths += projectors_of(manifest.name, manifest.path)[:1]
+            paths += [path for kind in COMPANIONS for path in companions_of(kind, manifest.name, manifest.path)[:1]]
         sizes = _sizes(paths) | {file.path.resolve(): file.size for file in manifest.files()}
         yield Stored(manifest.name, sum(sizes.values()), manifest.path or paths[0], in_part, ready, manifest.external)
     if paths := [each.path for each in entry.q4]:

@@ -9,9 +9,10 @@ from pathlib import Path
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
-from dsdpmodels.files._encoder_names import projectors_for
+from dsdpmodels.files._companion_names import HEAD, HEAD_FILE, Companion
 from dsdpmodels.files._gguf.conversion_cache import known_sha256
 from dsdpmodels.files._gguf.reader import parts_of
+from dsdpmodels.files._heads import head_file
 from dsdpmodels.files._hub.cache import Q4, etag_of, is_intact, name_at, snapshots, snapshots_with
 from dsdpmodels.files._hub.listing import TEXT_FILES
 from dsdpmodels.files._tokenizer.loader import TEMPLATES
@@ -97,17 +98,21 @@ def weights_in(model: Path) -> list[ManifestFile]:
     return [ManifestFile(path, path.stat().st_size) for path in paths]
 
 
-def projectors_of(name: str, gguf: Path) -> list[Path]:
-    """Return the projectors that accompany a GGUF model, best first: in Ollama, its repository or its folder."""
+def companions_of(kind: Companion, name: str, gguf: Path) -> list[Path]:
+    """Return the companions of a GGUF model, best first: in Ollama, its repository or its folder."""
     if name.startswith(PREFIX):
         with suppress(ModelError):  # A copy from peers is unknown to Ollama.
-            return [path for kind, path in ollama_layers(name.removeprefix(PREFIX)) if kind == f"{MEDIA_TYPE}projector"]
+            layers = ollama_layers(name.removeprefix(PREFIX))
+            return [path for media_type, path in layers if media_type == MEDIA_TYPE + kind.ollama_layer]
     if hub := name_at(gguf):
         files = {path.relative_to(each).as_posix() for each in snapshots(hub) for path in each.rglob("*.gguf")}
-        paths = [each / file for file in projectors_for(hub.file, files) for each in snapshots_with(hub, file)]
+        paths = [each / file for file in kind.candidates(hub.file, files) for each in snapshots_with(hub, file)]
         return list(filter(is_intact, paths))
-    files = {path.name for path in gguf.parent.glob("*.gguf") if path.is_file()}
-    return [gguf.parent / file for file in projectors_for(gguf.name, files, same_repository=False)]
+    folder = gguf.parent
+    paths = [*folder.glob("*.gguf"), *folder.glob("[Mm][Tt][Pp]/*.gguf")]
+    files = {path.relative_to(folder).as_posix() for path in paths if path.is_file()}
+    found = kind.candidates(gguf.name, files, same_repository=False)
+    return [folder / file for file in found if kind is not HEAD or HEAD_FILE.search(file) or head_file(folder / file)]
 
 
 def served_name(model: str) -> str:

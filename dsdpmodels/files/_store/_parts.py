@@ -12,9 +12,9 @@ from pathlib import Path
 
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.disk import home
-from dsdpmodels.files._encoder_names import ENCODER_SUFFIX
+from dsdpmodels.files._companion_names import Companion
 from dsdpmodels.files._gguf.conversion_cache import read_metadata
-from dsdpmodels.files._hub.cache import as_requested, parse_name, pick_gguf
+from dsdpmodels.files._hub.cache import Q4, as_requested, parse_name, pick_gguf
 from dsdpmodels.files._names import name_key
 from dsdpmodels.files.ollama_models import PREFIX
 
@@ -26,8 +26,6 @@ PART_OF = "part_of"
 """Sparse weight files, from the hub or from peers."""
 COPY_OF = "copy_of"
 """All files, from peers."""
-ENCODER_OF = "encoder_of"
-"""Marks a second folder, which has only the image encoder."""
 
 
 def part_path(name: str) -> Path:
@@ -35,9 +33,9 @@ def part_path(name: str) -> Path:
     return home() / "models" / f"part-{hashlib.sha256(os.fsencode(name)).hexdigest()[:16]}"
 
 
-def encoder_path(name: str) -> Path:
-    """Return the folder for the image encoder of a model's served name. It may not exist."""
-    return part_path(name + ENCODER_SUFFIX)
+def companion_path(kind: Companion, name: str) -> Path:
+    """Return the folder for a companion of a model's served name. It may not exist."""
+    return part_path(name.removesuffix(Q4) + kind.suffix)
 
 
 def find_part(name: str, field: str) -> Path | None:

@@ -34,9 +34,9 @@ PULLABLE = {
     )
 }
 """The models that are downloaded into the data directory, by alias."""
-SOURCE_KEYS = ("gguf", "text_of", "packed_of", "part_of", "copy_of", "encoder_of", "registered")
+SOURCE_KEYS = ("gguf", "text_of", "packed_of", "part_of", "copy_of", "encoder_of", "head_of", "registered")
 """The metadata fields that name a folder's source model. In order, they mark: a GGUF conversion, only the tokenizer
-and config, packed weights, a partial download, a full copy from peers, an image encoder, and a model stored elsewhere.
+and config, packed weights, a partial download, a full copy from peers, two companions, and a model stored elsewhere.
 """
 
 

@@ -7,6 +7,11 @@ from huggingface_hub import constants
 from dsdpmodels.files import _peers
 from dsdpmodels.files._gguf.conversion_cache import open_gguf
 from dsdproto.registry import Role
+from reference_nodes.control import _events as e
+from reference_nodes.control._saved_state import SavedState
+from reference_nodes.control._settings import UpSettings
+from reference_nodes.control._sharing import Sharing
+from reference_nodes.control._state import NodeState
 from reference_nodes.network._weights import server
 from reference_nodes.network._weights.client import find_sources
 from reference_nodes.node import open_node
@@ -63,3 +68,10 @@ def run(tmp_path, monkeypatch):
             nursery.cancel_scope.cancel()
 
     return lambda scenario: main(scenario=scenario)
+
+
+def share_as_up(cluster, name, path, tmp_path):
+    """Share a model as `dsdp up` does."""
+    state = NodeState("me", UpSettings(str(path), share_weights="on"), SavedState())
+    state.models = [e.Model(e.Source(str(path), name), Role.VERIFIER, e.ALL, 0, b"")]
+    Sharing(tmp_path, ()).attach(cluster.share(name, path), state)
