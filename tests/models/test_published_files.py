@@ -1,5 +1,6 @@
 """The built-in engine runs the headers and configurations in `dsdplab/bench/published`."""
 
+import json
 from collections import Counter
 from dataclasses import replace
 from itertools import chain
@@ -10,10 +11,10 @@ import pytest
 import torch
 from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
 
-from dsdplab.bench._gguf_writer import write_file
+from dsdplab.bench._gguf_writer import prefixed, write_file
 from dsdplab.bench._published import Header, by_tensor, read_entries
 from dsdplab.bench.random_models import SHAPE, random_model, write_folder
-from dsdpmodels.files import gguf_files
+from dsdpmodels.files import _heads, gguf_files
 from dsdpmodels.files._block_weights import weights_in_gguf
 from dsdpmodels.files._families import Attention, family_of_config, from_folder
 from dsdpmodels.files._generation_config import SETTINGS
@@ -21,7 +22,7 @@ from dsdpmodels.files._gguf.blocks import read_blocks
 from dsdpmodels.files._gguf.reader import Tensor
 from dsdpmodels.files._gguf.tokenizer import tokenizer_refusal
 from dsdpmodels.files.hf_files import parse_config
-from dsdpmodels.files.models_store import locate
+from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.own._loader import _by_layer
 from dsdpmodels.own._stage_memory import size_of
 from tests.models.popular_gguf import contents_of, derived
@@ -30,6 +31,7 @@ from tests.support.tiny_gguf import dequantized
 
 GGUF = read_entries("gguf.jsonl")
 FOLDERS = read_entries("folders.jsonl")
+HEADS = read_entries("heads.jsonl")
 NEW_FORMATS = {
     "Q4_K_M": {"gemma-3-1b", "gemma-4-26b-a4b", "ollama:gemma3:1b"},
     "Q5_K_M": {"gemma-3-1b"},
@@ -125,6 +127,27 @@ def test_folders_fit_the_built_in_engine(name):
     if config.stack:
         family = family_of_config(entry["config"])
         assert config.stack.unread_tensors([from_folder(family, each) for each in entry.get("tensors", ())]) == []
+
+
+@pytest.mark.parametrize("name", HEADS)
+def test_heads_are_recognized_and_fit_only_their_targets(monkeypatch, name, tmp_path):
+    entry = HEADS[name]
+    path = tmp_path / "head"
+    if "config" in entry:
+        path.mkdir()
+        (path / "config.json").write_text(json.dumps(entry["config"]), "utf-8")
+    else:
+        path.touch()
+        fields = prefixed(entry["architecture"], entry["keys"]) | {"tokenizer.ggml.tokens": range(entry["vocabulary"])}
+        for reader in ("read_gguf", "read_table"):
+            monkeypatch.setattr(_heads, reader, lambda _: (fields, by_tensor(entry["shapes"]).items(), 0))
+    head = _heads.head_file(path)
+    assert head.kind.name == entry["kind"]
+    for target in filter(None, (each["target"] for each in HEADS.values() if head.kind in _heads.SUPPORTED)):
+        config = open_header(monkeypatch, target, next(iter(GGUF[target]["types"]))).config
+        (tmp_path / "config.json").write_text(json.dumps(config), "utf-8")
+        why = _heads.head_mismatch(head, ModelFiles("llama", target, tmp_path))
+        assert why == "" if target == entry["target"] else "another model" in why
 
 
 FOLDER_SIZES = SHAPE | {
