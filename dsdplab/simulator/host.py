@@ -191,7 +191,9 @@ class SimNode:
         # What the real executor took has no place in a virtual world, nor in what machines learn from it.
         result = execute(effect.work)
         if hasattr(result, "seconds"):
-            result = replace(result, seconds=took)
+            # A verifier reports its draft head's time apart from that of the forward pass.
+            head_s = sum(getattr(walk, "guessing", 0.0) for walk in getattr(result, "walks", ()))
+            result = replace(result, seconds=took - head_s)
         self.world.compute(self, effect.job, result, took)
 
     def _deliver(self, effect: Deliver) -> None:
