@@ -110,34 +110,41 @@ class DraftPlanner(VerifierEstimate):
     def _prefill(self, option: Option) -> float:
         return option.costs.prefill_seconds(self.forward.single_row, option.unread)
 
-    def decide(self, options: Sequence[Option], tokens: int, sessions: int = 1, explore: bool = True) -> Decision:
+    def decide(
+        self, options: Sequence[Option], tokens: int, sessions: int = 1, explore: bool = True, head: float = 1.0
+    ) -> Decision:
         """Return the fastest mode for the next ``tokens`` tokens, or a trial that the budget affords.
 
         :param sessions: number of sessions that share the verifier's forward passes.
+        :param head: expected speedup from the target's draft head alone, which an option has to beat.
         """
         rounds = self.rounds(sessions=sessions)
 
         def score(option: Option | None, sigmas: float) -> float:
             if option is None:
-                return 1.0
+                return head
             speedup = self.net_speedup(option, rounds, tokens, sigmas, sessions)
             return speedup / tuning.CONCURRENT_MARGIN if option.mode is Mode.CONCURRENT else speedup
 
         def rank(scored: tuple[Option | None, float]) -> float:
             option, speedup = scored
-            if option is None or speedup < tuning.SWITCH_MARGIN:
-                return float(option is None)
+            if option is None or speedup < head * tuning.SWITCH_MARGIN:
+                return head * (option is None)
             if option.mode is Mode.REMOTE and (own := [each for each in options if each.mode is Mode.TURNS]):
                 # Uncertainty favors a nearby drafter, which frees the target's cores, and counts against a far one.
                 if _is_near(option, rounds):
                     common = score(own[0], 1.5) / score(own[0], 0.0)
                     return max(score(option, 1.5) / common, speedup) * tuning.NEAR_MARGIN
-                return speedup if score(option, -1.0) > score(own[0], 1.5) else tuning.SWITCH_MARGIN
+                return speedup if score(option, -1.0) > score(own[0], 1.5) else head * tuning.SWITCH_MARGIN
             return speedup * tuning.SWITCH_MARGIN if option.mode is self.mode else speedup
 
         scores = [(option, score(option, 0.0)) for option in (None, *options)]
         best, speedup = max(scores, key=rank)
         self.mode = best.mode if best else Mode.NONE
+        # A remote drafter costs the verifier next to nothing, so it runs beside a head until it is clearly weaker.
+        remote = [each for each in options if each.mode is Mode.REMOTE and best is None and head > tuning.MIN_GAIN]
+        if any(score(each, tuning.BESIDE_HEAD_SIGMAS) > head for each in remote):
+            self.mode = Mode.REMOTE
         if explore and self._baseline_due(speedup):
             return BASELINE
         score_to_beat = rank((best, speedup))

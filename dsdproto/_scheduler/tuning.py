@@ -64,6 +64,9 @@ MIN_UNIQUE = 0.12  # a drafter pauses below this many accepted tokens per round 
 RETRY_UNIQUE = 0.3  # it resumes when that estimate, which decays toward its prior, is back at this value
 HEAD_DECAY = 0.99  # decay per draft token of a draft (multi-token prediction) head's acceptance statistics
 HEAD_SIGMAS = 1.0  # standard deviations subtracted from its acceptance, so that luck does not keep a useless one on
+HEAD_TRIALS = 80  # trials after which a head is compared with drafters without optimism
+HEAD_MARGIN = 1.1  # speedup over the head at which a remote drafter replaces it; closer ones complement each other
+BESIDE_HEAD_SIGMAS = 2.0  # standard deviations by which a remote drafter or a new head must trail to be paused
 
 # Routing, migration, probes and shared prefill. On 500 simulated clusters, test_home_network.py requires 0.95 of the
 # first machine's speed. docs/benchmarks.md has the results for an emulated link.

@@ -9,16 +9,18 @@ import pytest
 
 from dsdplab.simulator.world import SimNode
 from dsdpmodels.base import BackendError
-from dsdpmodels.tm1 import tm1_target
-from dsdproto._scheduler.estimates import ExplorationBudget
+from dsdpmodels.tm1 import tm1_draft, tm1_target
+from dsdproto._scheduler.estimates import ExplorationBudget, Finding
 from dsdproto.node import NodeMachine
 from dsdproto.registry import MAX_GUESSES, Feature, Role
+from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.roles.work import ScoreItem, VerifyWork, Walked
 from dsdproto.wire.messages import Contract
 from dsdproto.wire.parameters import Parameters
-from reference_nodes.runtime.executors import VerifyExecutor
+from reference_nodes._drafter_status import contributions
+from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
 from tests.support.simulated_cluster import TARGET, Cluster, contract, hello, offer
 
 LONG_REQUEST = contract(max_tokens=300, temperature=0.8)
@@ -28,28 +30,40 @@ FORWARD_S = 0.1
 FEATURES = (1, 3, 5, int(Feature.GUESSES))
 
 
-def cluster_with_head(acceptance: float, costs: tuple[float, float] = DENSE) -> Cluster:
-    """Return a one-node cluster whose target has a draft head with this acceptance rate and these costs."""
+def cluster_with_head(acceptance: float | None, costs: tuple[float, float] = DENSE, local: str = "") -> Cluster:
+    """Return a one-node cluster whose target has a draft head with this acceptance rate and these costs.
+
+    `local`: the TM-1 options of a drafter on the same node.
+    """
     cluster, model = Cluster(), replace(offer(Role.VERIFIER, f"tm-1:{TARGET}"), guesses=MAX_GUESSES)
-    machine = NodeMachine(replace(hello("target", [Role.VERIFIER, Role.LEADER], [model]), features=FEATURES))
+    model = replace(model, guesses=None) if acceptance is None else model
+    models = [model, offer(Role.DRAFTER, f"tm-1:{local}")] if local else [model]
+    roles = [Role.LEADER, *(Role(each.role) for each in models)]
+    machine = NodeMachine(replace(hello("target", roles, models), features=FEATURES))
     machine.roles[Role.VERIFIER] = Verifier(VerifierConfig(model))
     machine.roles[Role.LEADER] = Leader(LeaderConfig(), machine.channel)
-    executor = VerifyExecutor(tm1_target(f"{TARGET},a={round(acceptance * 65536)},d=9"))
+    executor = VerifyExecutor(tm1_target(f"{TARGET},a={round((acceptance or 0) * 65536)},d=9"))
 
     def forward(work: VerifyWork) -> float:
-        return FORWARD_S * (1 + costs[0] * sum(len(item.tokens) for item in work.score))
+        drafters = [x for each in machine.roles[Role.LEADER].sessions.values() for x in each.drafters.values()]
+        slowdown = 2 if local and any(not (each.rests or each.takes_turns) for each in drafters) else 1
+        return slowdown * FORWARD_S * (1 + costs[0] * sum(len(item.tokens) for item in work.score))
 
     def run(work: VerifyWork) -> Any:
         done = executor.run(work)
         # Report the simulated time that the head spent drafting.
         walks = [replace(walk, guessing=FORWARD_S * costs[1] * len(walk.guesses)) for walk in done.walks]
-        return replace(done, walks=tuple(walks), seconds=forward(work))
+        # TM-1 counts the last round's accepted drafts as rows again, which real engines do not.
+        return replace(done, walks=tuple(walks), rows=1 + sum(len(item.tokens) for item in work.score))
 
     node = SimNode("target", machine)
     node.run[Role.VERIFIER] = (
         run,
         lambda work: forward(work) + FORWARD_S * costs[1] * sum(i.guesses for i in work.score),
     )
+    if local:
+        machine.roles[Role.DRAFTER] = Drafter(DrafterConfig(models[1]))
+        node.run[Role.DRAFTER] = DraftExecutor(tm1_draft(local)).run, lambda work: 0.1 * FORWARD_S
     cluster.world.add(node)
     return cluster
 
@@ -62,9 +76,14 @@ def speedup(cluster: Cluster, request: Contract = LONG_REQUEST, **options: Any) 
     return FORWARD_S * request.max_tokens / (cluster.world.now - began)
 
 
-def planned_drafts(cluster: Cluster, costs: tuple[float, float]) -> int:
+def head_stats(cluster: Cluster):
     leader = cluster.world.nodes["target"].machine.roles[Role.LEADER]
-    (policy,) = [policy for each in leader.links.values() for policy in each.heads.values()]
+    (stats,) = [stats for each in leader.links.values() for stats in each.heads.values()]
+    return stats
+
+
+def planned_drafts(cluster: Cluster, costs: tuple[float, float]) -> int:
+    policy = head_stats(cluster)
     return policy.count([FORWARD_S * (1 + costs[0] * drafts) for drafts in range(16)], 0.0, ExplorationBudget(0.0))
 
 
@@ -102,7 +121,35 @@ def test_drafter_adds_to_the_head_and_a_perfect_one_pauses_it() -> None:
     perfect.drafter("one", 1.0)
     assert speedup(both) > 1.2 * speedup(head_only)
     assert {*next(iter(both.origins.values()))} == {0, 1, 2}
-    assert speedup(perfect) > 2.3 and not planned_drafts(perfect, MOE)
+    assert speedup(perfect) > 2.3 and head_stats(perfect).paused
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("local", [False, True])
+@pytest.mark.parametrize(("drafter", "errors"), [(0.65, 9), (0.8, 1), (0.9, 9)])
+@pytest.mark.parametrize(("head", "costs"), [(0.75, (0.05, 0.03)), (0.5, (0.05, 0.1)), (0.75, (0.3, 0.03))])
+def test_head_with_a_drafter_matches_the_better_one(head, costs, drafter, errors, local):
+    """With `errors` 9, the weaker of the two is right only where the stronger is."""
+
+    def speed(head, drafter):
+        options = f"{TARGET},a={round(drafter * 65536)},d={errors}"
+        cluster = cluster_with_head(head, costs, options if local and drafter else "")
+        if drafter and not local:
+            cluster.drafter("one", drafter, number=errors, step=0.06 * FORWARD_S)
+        requests = [replace(contract(max_tokens=500, temperature=0.0), prompt=(1, 2, n)) for n in range(3, 6)]
+        return 1 / sum(1 / speedup(cluster, request) for request in requests)
+
+    assert speed(head, drafter) >= 0.97 * max(speed(head, 0), speed(None, drafter))
+
+
+@pytest.mark.parametrize(("drafter", "faster"), [(0.7, False), (0.99, True)])
+def test_status_credits_a_drafter_only_beyond_the_head(drafter, faster):
+    cluster = cluster_with_head(0.75)
+    cluster.drafter("one", drafter, number=9, step=0.06 * FORWARD_S)
+    speedup(cluster, contract(max_tokens=500, temperature=0.0))
+    leader = cluster.world.nodes["target"].machine.roles[Role.LEADER]
+    (verifier,) = [each for each in leader.links.values() if each.heads]
+    assert (Finding.FASTER in [each.finding for each in contributions(leader, verifier).values()]) == faster
 
 
 def test_head_stays_active_while_drafters_are_paused() -> None:

@@ -5,8 +5,11 @@ A draft head is a small predictor built into the target model. Its tokens arrive
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from dsdproto._scheduler import tuning
 from dsdproto._scheduler.draft_head import DraftHeadStats
-from dsdproto._scheduler.planner import DraftPlanner
+from dsdproto._scheduler.planner import DraftPlanner, Mode
 from dsdproto.errors import PeerError
 from dsdproto.policy.acceptance import UNSCORED
 from dsdproto.registry import ErrorCode, Feature, Role
@@ -35,7 +38,18 @@ def drafts_to_request(verifier: Peer, session: Session, seat: VerifierHandle, pl
     if not limit or not session.max_drafters or not _drafter_number(verifier, session):
         return 0
     cost, stats = verifier.cost_of(session.model), verifier.heads.setdefault(session.model, DraftHeadStats())
-    return stats.count(planner.rounds(limit), cost.price, planner.budget)
+    decision, rival = session.drafting.decision, 1.0
+    if decision is not None and decision.mode is Mode.TURNS and decision.trial:
+        return 0  # Beside the head's drafts, the drafter would get no turn in which to be measured.
+    if decision is not None and decision.mode is not Mode.NONE and not decision.trial:
+        rival = decision.speedup / (1.0 if decision.mode is Mode.TURNS else tuning.HEAD_MARGIN)
+    return stats.count(planner.rounds(limit), cost.price, planner.budget, rival)
+
+
+def speedup(verifier: Peer, model: str, rounds: Sequence[float]) -> float:
+    """Return the expected speedup from a verifier's draft head alone, or 1. Drafters are compared with this."""
+    stats = verifier.heads.get(model)
+    return stats.speedup(rounds) if stats and stats.step.samples else 1.0
 
 
 def _drafter_number(verifier: Peer, session: Session) -> int:
@@ -77,7 +91,7 @@ def add_drafts(
         return
     # The target's own token is as informative as a verified draft, so score the head even if no draft was verified.
     for depth, (draft, token) in enumerate(zip(earlier, tokens)):
-        stats.observe(depth, draft.score, draft.token == token, alone=len(draft.sources) == 1)
+        stats.observe(depth, draft.score, draft.token == token)
         if draft.token != token:
             break
     if not verdict.guesses:

@@ -21,6 +21,7 @@ from dsdproto.policy._drafter_backoff import MarginalGain
 from dsdproto.policy.lag import GIVE_UP as MAX_MISSED_ROUNDS
 from dsdproto.policy.windows import Adaptive
 from dsdproto.registry import Role
+from dsdproto.roles.leader import _draft_head
 from dsdproto.roles.leader._scheduling import may_assist, uncached
 from dsdproto.roles.leader.session import DrafterHandle, Session, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
@@ -184,11 +185,14 @@ def plan(leader: LeaderState, session: Session) -> None:
         horizon = min(max(end - session.chain.position, 1), tuning.HORIZON_TOKENS)
         explore = session.rounds > 0 and state.sessions == 1 and horizon > 2 * tuning.TRIAL_ROUNDS
         options = _options(session, planner)
-        state.decision = planner.decide(options, horizon, state.sessions, explore)
+        head = 1.0
+        if verifier and session.heads:
+            head = _draft_head.speedup(verifier, session.model, planner.rounds(sessions=state.sessions))
+        state.decision = planner.decide(options, horizon, state.sessions, explore, head)
         # The local drafter runs between forward passes while the remote ones are prefilling, or silent.
         waiting = state.mode is Mode.REMOTE and all(each.costs.behind for each in _useful_remote(session))
         turns = [each for each in options if waiting and each.mode is Mode.TURNS]
-        state.stands_in = any(planner.net_speedup(each, planner.rounds(), horizon) > 1.0 for each in turns)
+        state.stands_in = any(planner.net_speedup(each, planner.rounds(), horizon) > head for each in turns)
 
 
 def _options(session: Session, planner: DraftPlanner) -> list[Option]:

@@ -11,6 +11,7 @@ from dsdproto._scheduler.estimates import Finding
 from dsdproto._scheduler.planner import DraftPlanner, Mode, Option
 from dsdproto.policy._draft_speedup import Mean, Pace
 from dsdproto.registry import Role
+from dsdproto.roles.leader import _draft_head
 from dsdproto.roles.leader.links import Peer
 from dsdproto.roles.leader.session import Session, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
@@ -36,7 +37,7 @@ def compare(
         return
     baseline_token_s = planner.forward.single_row + planner.overhead
     gain = planner.gain
-    if session.drafters:
+    if session.drafters or session.heads:
         seconds = max(session.pace - waited, 0.0)  # Time since the previous verdict.
         gain.observe(tokens, baseline_token_s, seconds)
         speed.resting = session.drafting.mode is Mode.NONE  # All drafters are paused.
@@ -64,11 +65,13 @@ def speedup_over_local_drafts(
 ) -> tuple[float, float]:
     """Return a drafter's measured speedup over the verifier with its own drafts, if any, and the standard error."""
     gain = pairing.gain
-    if not verifier.offers(Role.DRAFTER):
-        return gain.speedup, gain.error
+    head = _draft_head.speedup(verifier, verifier.default_target, planner.rounds())
     local_drafters = [(name, each) for (node, name), each in planner.pairings.items() if node == verifier.node_id]
     local_model, own = local_drafters[-1] if local_drafters else (None, Pairing())
-    baseline = max(own.gain.speedup, 1.0)
+    # Beside a draft head, the verifier's own drafter may never run.
+    if not verifier.offers(Role.DRAFTER) or (head > 1.0 and own.gain.error == inf):
+        return gain.speedup / head, gain.error / head
+    baseline = max(own.gain.speedup, head)
     if local_model == model:
         # The two were timed on different responses. On easier ones, the verifier's own drafter would gain more too.
         same_text = replace(own.drafter, acceptance=pairing.drafter.acceptance, second=pairing.drafter.second)

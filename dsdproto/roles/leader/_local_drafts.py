@@ -103,7 +103,7 @@ def look_up(leader: LeaderState, session: Session) -> None:
     decision = state.decision
     if decision is None or decision is BASELINE or decision.mode in (Mode.TURNS, Mode.CONCURRENT):
         return
-    if decision.speedup >= tuning.MIN_MODEL_SPEEDUP:
+    if decision.mode is Mode.REMOTE and decision.speedup >= tuning.MIN_MODEL_SPEEDUP:
         return
     if state.lookup is None:
         own = next((each for each in session.drafters.values() if each.key[0] == LOCAL_LINK), None)
