@@ -113,6 +113,12 @@ def status_document(node: Node) -> dict[str, Any]:
                 {"node": node_id_text(drafter), "code": code, "reason": REASONS[code]}
                 for drafter, code in unused_drafters(leader, totals).items()
             ],
+            "draft_heads": [
+                {"node": node_id_text(each.node_id), "model": offer.name, "paused": each.heads[offer.name].paused}
+                for each in leader.links.values()
+                for offer in each.offers(Role.VERIFIER)
+                if offer.name in each.heads
+            ],
             "totals": _totals(node, totals),
             "audits": _audits(leader),
         }

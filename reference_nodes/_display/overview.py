@@ -14,6 +14,7 @@ from reference_nodes._display.status_view import StatusView, is_limited, knows_c
 
 NO_NODES_HINT = "Run `dsdp up` on a machine of the cluster. If it is already running, run `dsdp doctor` to diagnose."
 NO_LEADER = "No leader is reachable. Run `dsdp up` on a machine that has the model."
+DRAFT_HEAD = "its draft head"
 GETTING_READY = "The machines that hold its layers are still starting. Try again in a moment."
 RECOVERING = "A machine with enough free memory will load it automatically. Try again in a minute."
 EMPTY_VIEW = StatusView(None)
@@ -220,9 +221,12 @@ class Overview:
             yield f"{'runs' if stage['head'] else 'holds'} {_layers(stage['layers'])} of {stage['model'].text}"
         elif "stage" in machine.roles:
             yield "holds layers of a model"
-        heads = ["its draft head"] * any(offer["draft_head"] for offer in document["models"])
+        heads = [DRAFT_HEAD] * any(offer["draft_head"] for offer in document["models"])
         if "drafter" in machine.roles or heads:
             yield self._drafts(machine, heads + _offered(document, "drafter"), share)
+        reports = [entry for each in self._documents for entry in each["leader"]["draft_heads"]]
+        if {bool(entry["paused"]) for entry in reports if entry["node"].text == machine.node} == {True}:
+            yield "its draft head is paused because it would add no speed"
         if "voter" in machine.roles and machine.roles <= {"voter", "client"}:
             yield "replicates responses in progress"
         yield from _disk_cache(document["disk_cache"])
@@ -238,7 +242,8 @@ class Overview:
         unused = [{entry["node"].text: entry for entry in each["unused_drafters"]} for each in leaders]
         entries = [each[machine.node] for each in unused if machine.node in each]
         if entries and len(entries) == len(leaders):  # One leader that uses the drafter is enough.
-            return f"{text}; {min(entries, key=_vagueness)['reason'].text}"
+            subject = f"as for {models[-1]}, " if DRAFT_HEAD in models else ""
+            return f"{text}; {subject}{min(entries, key=_vagueness)['reason'].text}"
         reports = [entry for each in self._documents for entry in each["leader"]["drafters"]]
         paused = [bool(entry["resting"]) for entry in reports if entry["node"].text == machine.node]
         return text + (", and is paused because it would add no speed" if paused and all(paused) else "")

@@ -66,7 +66,7 @@ class Costs:
     crowd: float = 0.0
     """fraction of the cluster's verifier that other sessions use"""
     baseline: float = 1.0
-    """speedup that the target already gets from the draft model on its own machine"""
+    """speedup that the target already gets from the draft head or model on its own machine"""
 
 
 def gains_of(costs: Costs) -> Mapping[str, float]:

@@ -33,6 +33,7 @@ from reference_nodes.draft_models import (
 )
 from reference_nodes.draft_models._local_files import canonical_name
 from reference_nodes.draft_models.forecast import choice_for
+from reference_nodes.draft_models.gains import head_speedup
 from reference_nodes.draft_models.sizes import Size
 from reference_nodes.runtime.offers import Say
 from reference_nodes.text._session_stats import Generation
@@ -134,6 +135,8 @@ def combine_costs(
     own = [each for each in tried if each.name not in cluster.drafting]
     others = [each for each in tried if each.name in cluster.drafting]
     baseline = _local_gain(cluster.local_drafter, tried, known, there, rows)
+    if cluster.draft_head:
+        baseline = max(baseline, head_speedup(rows))
     added: Mapping[str, float] = {}
     if cluster.drafting:
         before = max(_gain(others or own[:1], there, rows), baseline)

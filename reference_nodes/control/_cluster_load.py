@@ -24,6 +24,8 @@ class ClusterLoad:
     """relative time of the target's forward pass with 0, 1, 2, ... draft tokens; empty if unknown"""
     local_drafter: str = ""
     """the draft model that shares the leader's machine with the target, if any"""
+    draft_head: bool = False
+    """whether the target runs with a draft head"""
 
 
 @dataclass(frozen=True, slots=True)

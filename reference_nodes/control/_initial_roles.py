@@ -144,7 +144,8 @@ class Preparation:
         elif Role.VERIFIER in roles:
             await _blocking(ensure_model, model, compute=compute)
         if Role.DRAFTER in roles and draft is None:
-            draft, drafts = await _blocking(first_draft, model, None if layers is None else draft_budget(), compute)
+            room = None if layers is None else draft_budget()
+            draft, drafts = await _blocking(first_draft, model, room, compute, split=layers is not None)
         if settings.roles is not None:
             return manual_assignment(roles, model, draft), drafts
         if layers is None:

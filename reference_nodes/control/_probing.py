@@ -15,6 +15,7 @@ from typing import Any
 import trio
 
 from dsdpmodels._download import is_from_peers
+from dsdpmodels._head_selection import has_usable_head
 from dsdpmodels._memory_check import DEFAULT, OVERHEAD_4BIT, InsufficientMemory, check_memory, estimate_from_headers
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
@@ -144,7 +145,7 @@ async def explore(
         await node.reports.gather()
         cluster = _from_load((node.reports.of(link) or PeerReport()).load, served)
         drafters = (offer.name for offer in link.peer.models if offer.role == Role.DRAFTER)
-        cluster = replace(cluster, local_drafter=next(drafters, ""))
+        cluster = replace(cluster, local_drafter=next(drafters, ""), draft_head=bool(offered and offered[0].guesses))
     sample = SampleResponse(contract, tuple(done.tokens))
     # A leader with limited roles does not choose which weights this machine loads (clause PL-3).
     weights_unavailable = model is None and (name != served or link.certified is not None)
@@ -231,7 +232,7 @@ class _Downloads:
 
     def __call__(self, name: str, **options: Any) -> ModelFiles:
         try:
-            return ensure_model(name, **options)
+            return ensure_model(name, option="--draft-model", **options)
         except ModelError as error:
             if not (isinstance(error, InsufficientMemory) or is_here(name)):
                 self.missing = self.missing or name
@@ -312,7 +313,7 @@ def read_text(model: str | None, offered: Sequence[ModelOffer]) -> tuple[Vocabul
 
 
 def first_draft(
-    target: str, room: int | None = None, compute: Compute = DEFAULT, *, apart: bool = False
+    target: str, room: int | None = None, compute: Compute = DEFAULT, *, apart: bool = False, split: bool = False
 ) -> tuple[str, DraftResults]:
     """Choose and download the initial draft model by estimate. Return it, and estimates for the local alternatives.
 
@@ -321,26 +322,29 @@ def first_draft(
     :param room: bytes of memory available for it; None means whatever the whole target leaves free.
     :param compute: the engine and device settings. Models that the chosen engine does not support are skipped.
     :param apart: the target runs on another machine rather than this one.
+    :param split: this machine runs only some of the target's layers.
     """
     fetch_tokenizers(target)
     rows = () if apart or not is_large(target) else _usable_cost_curve(target, compute)
     found = {each.name: each for each in candidates(target, rows=rows)}
     known = {name: each.expected if apart else each.shared for name, each in found.items() if _fits(each.size, room)}
     whole = [estimate_from_headers(locate(target), target, compute=compute)] if room is None else []
+    head = not apart and has_usable_head(target, compute, split)
     failed: list[str] = []
     download = _Downloads()
-    while name := next(iter(usual(target, apart=apart, without=failed, rows=rows)), None):
+    while name := next(iter(usual(target, apart=apart, without=failed, rows=rows, head=head)), None):
         failed.append(name)
         if name not in known:
             say(f"note: no drafts from {name}: it does not fit in memory next to the target model's layers")
             continue
         try:
-            files = download(name, compute=compute, option="--draft-model")
+            files = download(name, compute=compute)
             check_memory([*whole, estimate_from_headers(files, name, "--draft-model", compute)])
         except (ModelError, BackendError) as error:
             say(f"note: no drafts from {name}: {error}")
             continue
-        others = ((each, gain) for each, gain in known.items() if is_here(each))
+        # A model that lost to the head must not replace the chosen one later.
+        others = ((each, gain) for each, gain in known.items() if is_here(each) and not (head and found[each].size))
         results = DraftResults.of(target, [(name, known[name]), *others], tried=False)
         return name, replace(results, missing=download.missing)
     raise ModelError(f"no draft model for {target} is on this machine, and none can be downloaded")

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import trio
 
 from dsdpmodels._download import download, obtain_layers
+from dsdpmodels._head_selection import fetch_head
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import _served_names
@@ -165,6 +166,7 @@ class Runner:
         try:
             if request.span == e.ALL:
                 await in_thread(download, model, progress, self._report)
+                await in_thread(lambda: fetch_head(locate(model), self._compute, progress, self._report, new=True))
             else:
                 await in_thread(
                     obtain_layers, model, lambda _: range(*request.span), progress, self._report, self._compute
@@ -195,9 +197,11 @@ class Runner:
         if request.draft_model is not None:
             return target, request.draft_model, None
         if not request.download:
-            return target, next(filter(is_here, usual(target, apart=request.remote)), FALLBACK_DRAFTER), None
-        room = capacity() if request.holds in (None, e.ALL) else draft_budget()
-        return target, *first_draft(target, room, self._compute, apart=request.remote)
+            head = bool(request.target.guesses)
+            return target, next(filter(is_here, usual(target, apart=request.remote, head=head)), FALLBACK_DRAFTER), None
+        split = request.holds not in (None, e.ALL)
+        room = draft_budget() if split else capacity()
+        return target, *first_draft(target, room, self._compute, apart=request.remote, split=split)
 
     async def _switch(self, request: e.Switch) -> bool:
         drop = [self.models.get(model.role, model.source.name) for model in request.drop]

@@ -13,6 +13,9 @@ MAX_DRAFTS = 8
 ALTERNATIVES = 1.5
 """Slowdown factor per draft token when the drafter also explores second choices, as it does in a real session."""
 
+HEAD_ACCEPTANCE, HEAD_STEP = 0.75, 0.04
+"""A draft head's acceptance rate, and its time per token in target passes. Assumed: no trained head was measured."""
+
 
 @dataclass(frozen=True, slots=True)
 class DraftCost:
@@ -38,3 +41,8 @@ def speedup(cost: DraftCost, target: float, row: float | Sequence[float], *, sha
     if shared:
         return plan_sequential(rounds, [cost.acceptance] * MAX_DRAFTS, step).speedup
     return plan_concurrent(rounds, cost.acceptance, step).speedup
+
+
+def head_speedup(row: float | Sequence[float]) -> float:
+    """Estimate the speedup from a target's draft head, which a draft model has to beat. ``row``: as above."""
+    return speedup(DraftCost(HEAD_ACCEPTANCE, HEAD_STEP / ALTERNATIVES), 1.0, row, shared=True)

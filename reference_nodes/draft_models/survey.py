@@ -18,6 +18,9 @@ from reference_nodes.draft_models.candidates import (
     fetch_tokenizers,
     is_large,
 )
+from reference_nodes.draft_models.estimates import rows_of
+from reference_nodes.draft_models.gains import head_speedup
+from reference_nodes.draft_models.sizes import size_of
 from reference_nodes.runtime.offers import Say
 
 MAX_SHORTLIST = 3
@@ -31,7 +34,9 @@ Fetch = Callable[[str], object]
 """Downloads a model. Raises ModelError."""
 
 
-def usual(target: str, *, apart: bool = False, without: Container[str] = (), rows: Sequence[float] = ()) -> list[str]:
+def usual(
+    target: str, *, apart: bool = False, without: Container[str] = (), rows: Sequence[float] = (), head: bool = False
+) -> list[str]:
     """Return default drafters of different kinds for a target, best first, based on estimates only.
 
     Does not use the network. The first model may need to be downloaded.
@@ -39,6 +44,7 @@ def usual(target: str, *, apart: bool = False, without: Container[str] = (), row
     :param apart: the drafters run on separate machines, not on the target's.
     :param without: models to exclude because they could not be obtained.
     :param rows: the target's measured cost curve; see :func:`candidates`.
+    :param head: the target runs with a draft head, so a model with weights must be clearly faster than that.
     """
 
     def gain(one: Candidate) -> float:
@@ -46,8 +52,9 @@ def usual(target: str, *, apart: bool = False, without: Container[str] = (), row
         return one.expected if apart else one.shared
 
     min_gain = _min_download_gain(target)
+    baseline = min_gain * head_speedup(rows or rows_of(size_of(target))) if head else 1.0
     found = [each for each in candidates(target, rows=rows) if each.name not in without]
-    with_weights = _prefer_related([each for each in found if each.size is not None and gain(each) > 1.0], gain)
+    with_weights = _prefer_related([each for each in found if each.size is not None and gain(each) > baseline], gain)
     local = [each for each in with_weights if each.fetched]
     # Skip gated models: `survey` can fall back to another model if a download is refused, but this function cannot.
     remote = [each for each in with_weights if not each.fetched and not each.gated]

@@ -12,6 +12,10 @@ from dsdproto.registry import Role
 from dsdproto.sampling import SamplingParameters
 from reference_nodes._display.overview import Overview
 from reference_nodes.client import make_contract
+from reference_nodes.control._assignment import gains_of
+from reference_nodes.control._benchmark import combine_costs
+from reference_nodes.control._cluster_load import ClusterLoad
+from reference_nodes.draft_models import Forward, Tried, usual
 from reference_nodes.node import open_node
 from reference_nodes.status import status_document
 from reference_nodes.text.generation import generate
@@ -34,3 +38,24 @@ async def test_a_node_uses_the_head_of_its_file(tmp_path: Path, monkeypatch: pyt
     assert "drafts with its draft head: " in summary
     assert drafted.tokens == alone.tokens and len(alone.tokens) == 60 and not any(alone.origins)
     assert [entry.model for entry in drafted.drafters.values()] == ["draft head"]
+
+
+@in_trio
+async def test_status_shows_a_paused_head(tmp_path):
+    model = "tm-1:a=0"
+    config = LiveCluster.create(tmp_path).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=model)
+    async with open_node(config) as node:
+        await generate(node, make_contract(vocabulary(model), (1, 2), max_tokens=80))
+        (summary,) = Overview([status_document(node)]).parts().values()
+    assert "its draft head is paused" in summary
+
+
+@pytest.mark.parametrize("target", ["unsloth/gemma-4-31B-it-GGUF:Q4_K_M", "ggml-org/Qwen3.8-27B-GGUF:Q4_K_M"])
+def test_no_draft_model_is_downloaded_beside_a_head(target):
+    assert usual(target)[0] != usual(target, head=True)[0] == "ngram"
+
+
+def test_joining_drafter_must_beat_the_head():
+    tried = [Tried("small", 0.005, (True, True, False))]
+    costs = [combine_costs(0.1, Forward(0.1, ()), tried, ClusterLoad(draft_head=head)) for head in (False, True)]
+    assert gains_of(costs[0])["small"] > 1.3 and gains_of(costs[1])["small"] < 1
