@@ -15,16 +15,8 @@ from .compute import NO_DRAFT_HEAD, Compute
 from .files import _companions
 from .files._companion_names import HEAD, HEAD_FILE, HEAD_WORD, heads_for
 from .files._families._architecture import DRAFT_HEAD
-from .files._heads import (
-    SUPPORTED,
-    HeadFile,
-    HeadKind,
-    HeadOnly,
-    embeds_head,
-    head_file,
-    head_mismatch,
-    native_head_kind,
-)
+from .files._head_pairing import head_mismatch, native_head_kind
+from .files._heads import SUPPORTED, HeadFile, HeadKind, HeadOnly, embeds_head, head_file
 from .files._hub.cache import Q4, HubName, name_at, parse_name
 from .files._hub.client import Remote
 from .files._hub.download import download_files, hub_errors

@@ -14,7 +14,7 @@ from gguf import GGML_QUANT_SIZES, GGMLQuantizationType
 from dsdplab.bench._gguf_writer import prefixed, write_file
 from dsdplab.bench._published import Header, by_tensor, read_entries
 from dsdplab.bench.random_models import SHAPE, random_model, write_folder
-from dsdpmodels.files import _heads, gguf_files
+from dsdpmodels.files import _head_pairing, _heads, gguf_files
 from dsdpmodels.files._block_weights import weights_in_gguf
 from dsdpmodels.files._families import Attention, family_of_config, from_folder
 from dsdpmodels.files._generation_config import SETTINGS
@@ -139,14 +139,14 @@ def test_heads_are_recognized_and_fit_only_their_targets(monkeypatch, name, tmp_
     else:
         path.touch()
         fields = prefixed(entry["architecture"], entry["keys"]) | {"tokenizer.ggml.tokens": range(entry["vocabulary"])}
-        for reader in ("read_gguf", "read_table"):
-            monkeypatch.setattr(_heads, reader, lambda _: (fields, by_tensor(entry["shapes"]).items(), 0))
+        for module, reader in ((_head_pairing, "read_gguf"), (_heads, "read_table")):
+            monkeypatch.setattr(module, reader, lambda _: (fields, by_tensor(entry["shapes"]).items(), 0))
     head = _heads.head_file(path)
     assert head.kind.name == entry["kind"]
     for target in filter(None, (each["target"] for each in HEADS.values() if head.kind in _heads.SUPPORTED)):
         config = open_header(monkeypatch, target, next(iter(GGUF[target]["types"]))).config
         (tmp_path / "config.json").write_text(json.dumps(config), "utf-8")
-        why = _heads.head_mismatch(head, ModelFiles("llama", target, tmp_path))
+        why = _head_pairing.head_mismatch(head, ModelFiles("llama", target, tmp_path))
         assert why == "" if target == entry["target"] else "another model" in why
 
 
