@@ -6,7 +6,9 @@ Loading first opens a model's tensors in their files, then packs them for the ke
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import numpy as np
@@ -15,11 +17,14 @@ from dsdpmodels.base import DraftBackend, ModelError, TargetBackend, Unsupported
 from dsdpmodels.files._gguf.conversion_cache import read_metadata
 from dsdpmodels.files._gguf.summary import read_summary
 from dsdpmodels.files._gguf.weight_types import FOUR_BITS, bits_per_weight
+from dsdpmodels.files._head_weights import mtp_head, open_head
+from dsdpmodels.files._heads import HeadKind
+from dsdpmodels.files._settings import MALFORMED
 from dsdpmodels.files._shipped_draft import read_shipped
 from dsdpmodels.files.hf_files import LlamaConfig, function_digest, read_config
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import vocabulary
-from dsdpmodels.own._blocks import open_draft_head
+from dsdpmodels.own._blocks import AssistantHead, DraftHead, HeadPlan, MtpHead, StackModel
 from dsdpmodels.own._loader import Opened, build, open_model
 from dsdpmodels.own._loader import fitting as fitting
 from dsdpmodels.own._logit_cap import capped_candidates, output_head
@@ -68,9 +73,8 @@ def load_target(request: LoadRequest) -> TargetBackend:
         raise ModelError(f"{files.name}: emulating a deeper model (layers_times) works only with a Llama-type model")
     if request.layers_times != 1:
         opened = Opened(*with_idle_layers(opened.config, opened.weights, request.layers_times))
-    model, head, size = _build_with_output_head(request, opened)
+    model, head, size, draft_head = _build_with_heads(request, opened)
     layers = stage_info(files.name, model, opened) if request.layers_times == 1 else None
-    draft_head = open_draft_head(files.name, model, opened.draft_head)
     return LlamaTarget(files.name, model, head, size, digest, held=layers, draft_head=draft_head)
 
 
@@ -113,7 +117,8 @@ def layers_of(files: ModelFiles) -> int:
 def load_head(request: LoadRequest, layers: int) -> ComputesHead:
     """Load the first pipeline stage: the first `layers` layers, the embeddings and the output head."""
     opened = open_model(request.files, range(layers), request.max_context)
-    return LlamaHead(request.files.name, *_build_with_output_head(request, opened), opened)
+    model, head, size, draft_head = _build_with_heads(request, opened)
+    return LlamaHead(request.files.name, model, head, size, opened, draft_head)
 
 
 def load_stage(request: LoadRequest, part: range) -> ComputesPart:
@@ -123,22 +128,55 @@ def load_stage(request: LoadRequest, part: range) -> ComputesPart:
     return LlamaStage(model, stage_info(request.files.name, model, opened))
 
 
-def _build(request: LoadRequest, opened: Opened) -> tuple[Llama, np.ndarray | None]:
+def _build(request: LoadRequest, opened: Opened, draft_head: HeadPlan | None = None) -> tuple[Llama, np.ndarray | None]:
     """Return the model and, if the on-disk weight cache has it, its packed output head."""
     if not request.files.options and (growth := read_summary(request.files.path).growth):
         request.say(
             f"note: {request.files.name} takes {growth:.2f} times its file's size in memory, because the built-in "
             "engine widens some of its weight types. A Q4_K_M file does not need that"
         )
-    return build(request.files, opened, (request.cache_tokens, request.max_context), request.compute, request.say)
+    cache = request.cache_tokens, request.max_context
+    return build(request.files, opened, cache, request.compute, request.say, draft_head)
 
 
-def _build_with_output_head(request: LoadRequest, opened: Opened) -> tuple[Llama, Head, int]:
-    """Return the model, its output head, and the size of its vocabulary."""
-    model, packed_head = _build(request, opened)
+def _build_with_heads(request: LoadRequest, opened: Opened) -> tuple[Llama, Head, int, DraftHead | None]:
+    """Return the model, its output head, the size of its vocabulary, and its draft head if it has a usable one."""
+    plan = draft_head = None
+    with _skipping_bad_head(request):
+        plan = _plan_draft_head(request, opened)
+    model, packed_head = _build(request, opened, plan)
     size = _vocabulary_size(request.files.directory, opened)
-    rows = model.head_weight(opened.weights)[:size]
-    return model, output_head(model, rows, packed_head, opened.config.suppressed), size
+    output = output_head(model, model.head_weight(opened.weights)[:size], packed_head, opened.config.suppressed)
+    if plan is not None:
+        assert isinstance(model, StackModel)
+        with _skipping_bad_head(request):
+            draft_head = (MtpHead if plan.weights.kind is HeadKind.MTP else AssistantHead)(plan, model, output)
+    return model, output, size, draft_head
+
+
+def _plan_draft_head(request: LoadRequest, opened: Opened) -> HeadPlan | None:
+    c = opened.config
+    if not request.compute.draft_head or not (request.head or opened.draft_head):
+        return None
+    if c.stack is None:
+        raise UnsupportedModel("the built-in engine runs no head with a Llama-type model")
+    weights = open_head(request.head, c) if request.head else mtp_head(opened.draft_head, c, c.stack.centred)
+    if weights.kind is HeadKind.ASSISTANT and opened.part is not None:
+        raise UnsupportedModel("it reads the KV cache of the last layers, so it does not run in a split model")
+    return HeadPlan(weights, c.stack, request.files.options == "q4")
+
+
+@contextmanager
+def _skipping_bad_head(request: LoadRequest) -> Iterator[None]:
+    """Report a draft head that is damaged or too large, so that the model loads without it."""
+    try:
+        yield
+    except (UnsupportedModel, ModelError, OSError, MemoryError, NotImplementedError, struct.error, *MALFORMED) as error:
+        why = error if isinstance(error, UnsupportedModel | ModelError) else f"{type(error).__name__}: {error}"
+        if request.head:
+            request.say(f"note: not using the draft head in {request.head.path}: {why}")
+        else:
+            log.warning("%s: not using its draft head, which does not affect the output: %s", request.files.name, why)
 
 
 def _vocabulary_size(directory: Path, opened: Opened) -> int:

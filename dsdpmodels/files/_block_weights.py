@@ -10,6 +10,7 @@ from dsdpmodels.base import UnsupportedModel
 
 from ._families import ROPE_TENSORS, family_of_gguf, from_folder, from_gguf
 from ._gguf.blocks import BLOCK, Blocks, Matrix, deinterleave_order
+from ._gguf.reader import Tensor
 from ._gguf.weight_types import MXFP4
 from .gguf_files import GgufFile
 from .hf_files import LlamaConfig, block_family
@@ -78,12 +79,23 @@ def weights_in_gguf(file: GgufFile, c: LlamaConfig, part: range | None) -> dict[
         if tensor.name in ROPE_TENSORS:
             continue
         name = from_gguf(family.gguf, tensor.name, c.layers)
-        if len(tensor.shape) == 1 and not name.endswith("_gate.weight"):  # ggml drops the axis of a single row
-            if needs_tensor(name, part):
-                found[name] = np.asarray(file.unpacked(tensor), np.float32)
+        if _is_vector(name, tensor) and not needs_tensor(name, part):
             continue
-        matrix = Blocks(tensor.tensor_type.name, tensor.data.reshape(-1, tensor.data.shape[-1]), tensor.shape[0])
+        matrix = gguf_weight(name, tensor)
         if family.gguf.interleaved and name.endswith(("q_proj.weight", "k_proj.weight")):
             matrix = matrix[deinterleave_order(matrix.shape[0], c.heads if "q_proj" in name else c.kv_heads)]
         found[name] = matrix
     return found
+
+
+def gguf_weight(name: str, tensor: Tensor) -> Matrix:
+    """Return a vector as float32, and a matrix in its quantized blocks. `name` is the blocks' name for it."""
+    from gguf import dequantize
+
+    if _is_vector(name, tensor):
+        return np.asarray(dequantize(tensor.data, tensor.tensor_type), np.float32).reshape(tensor.shape)
+    return Blocks(tensor.tensor_type.name, tensor.data.reshape(-1, tensor.data.shape[-1]), tensor.shape[0])
+
+
+def _is_vector(name: str, tensor: Tensor) -> bool:
+    return len(tensor.shape) == 1 and not name.endswith("_gate.weight")  # ggml drops the axis of a single row

@@ -31,7 +31,7 @@ from dsdpmodels.files.layer_digests import combine_digests, layer_digests
 from dsdpmodels.files.models_store import Q4, ModelFiles, home
 from dsdpmodels.files.scratch import Say, silent
 
-from ._blocks import StackModel, packing_for, planned
+from ._blocks import HeadPlan, StackModel, packing_for, planned
 from ._stage_memory import (
     USEFUL,
     Matrices,
@@ -169,10 +169,12 @@ def build(
     room: tuple[int | None, int],
     compute: Compute,
     say: Say = silent,
+    draft_head: HeadPlan | None = None,
 ) -> tuple[Llama, np.ndarray | None]:
     """Build the model. Returns it and, if it is in the on-disk cache, its packed output head.
 
-    `room` is (KV cache positions or None for as many as fit, maximum context length). Raises UnsupportedModel.
+    `room` is (KV cache positions or None for as many as fit, maximum context length). The cache leaves memory for
+    `draft_head`. Raises UnsupportedModel.
     """
     c, q4 = opened.config, files.options == "q4" or files.kind == "draft"
     # The shipped draft model was trained for the rounding of version 1.
@@ -182,15 +184,14 @@ def build(
     element = kv_element_bytes([*chain(*layers), *head])
     matrices = [*chain(*layers[part.start : part.stop]), *(head if part.start == 0 else [])]
     size, sessions = size_of(matrices), 0
+    with_head = size + (draft_head.weight_bytes if draft_head else 0)
     if len(part) < c.layers:
         _check_splittable(files.name, c)
-        slots = places(room[0], part) if room[0] else cache_tokens(c, part, element, size, context)
+        slots = places(room[0], part) if room[0] else cache_tokens(c, part, element, with_head, context)
     else:  # subtract the memory that the weights are about to take
-        each, free = (
-            (bytes_per_position(c, part, element), session_size(c, part, element)),
-            max(0, memory.free_bytes() - size),
-        )
-        slots, sessions = memory.cache_and_sessions(*each, context, room[0], free)
+        free = max(0, memory.free_bytes() - with_head)
+        position = bytes_per_position(c, part, element) + (draft_head.position_bytes(element) if draft_head else 0)
+        slots, sessions = memory.cache_and_sessions(position, session_size(c, part, element), context, room[0], free)
     cached = None
     if opened.files and size >= MIN_CACHED_BYTES and any(packing is not SIXTEEN for packing, _ in matrices):
         cached = _cache_entry(files, opened, part, q4, version).open(matrices, say)

@@ -12,7 +12,7 @@ from dsdpmodels.files.layer_digests import combine_digests
 from dsdpmodels.parts import StageInfo
 from dsdpmodels.parts.split import Ask, SplitModel
 
-from ._blocks import open_draft_head
+from ._blocks import DraftHead
 from ._loader import Opened
 from ._sampler import CompiledSampler
 from .kernels import KERNEL_CLASSES
@@ -36,11 +36,13 @@ def stage_info(name: str, model: Llama, opened: Opened) -> StageInfo:
 class LlamaHead:
     """The first pipeline stage, which also has the output head. Implements `ComputesHead`."""
 
-    def __init__(self, name: str, model: Llama, head: Head, vocab_size: int, opened: Opened) -> None:
+    def __init__(
+        self, name: str, model: Llama, head: Head, vocab_size: int, opened: Opened, draft_head: DraftHead | None = None
+    ) -> None:
         """`head` covers at least `vocab_size` ids."""
         self._name, self._model, self._head, self._size, self._opened = name, model, head, vocab_size, opened
         self.held = stage_info(name, model, opened)  # Describes the local layers.
-        self._draft_head = open_draft_head(name, model, opened.draft_head)
+        self._draft_head = draft_head
 
     def target(self, digests: Sequence[bytes], parts: int, slots: int, max_context: int, ask: Ask) -> TreeTarget:
         """Return the whole target model, whose other layers run on `parts` remote stages. Raises ModelError.

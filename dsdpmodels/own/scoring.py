@@ -13,7 +13,7 @@ import numpy as np
 from dsdpmodels.base import CacheLayout, Choose, NumericProfile, Rows, TreeRequest
 from dsdproto.sampling import CoupledSampler
 
-from ._head_drafting import ComputesDrafts, DraftHeadRunner
+from ._head_drafting import ComputesDrafts, draft
 from .engine import Engine, Tree
 from .rows import ComputesRows, TakesRows
 
@@ -93,15 +93,16 @@ class TreeTarget:
         max_rows: int,
         draft_head: ComputesDrafts | None = None,
     ) -> None:
-        """`head` must cover at least `vocab_size` ids. `draft_head` is the model's built-in draft head, if any."""
+        """`head` must cover at least `vocab_size` ids. `draft_head` is the model's draft head, if any."""
         self.name, self.vocab_size, self.max_context, self.max_rows = name, vocab_size, model.max_context, max_rows
         self.profile = profile
         self._sparse_head = head if isinstance(head, ComputesSome) else None
         self.has_head = draft_head is not None
+        every_row = draft_head is not None and draft_head.reads_prompt
         # Whether `score` can reuse the hidden states from `prefill`, without another forward pass.
-        self.remembers = self.has_head or not isinstance(model, TakesRows)
-        self._engine, self._head = Engine(model, vocab_size, max_rows, self.has_head), head
-        self._draft_runner = draft_head and DraftHeadRunner(self._engine, draft_head, self.head_logits)
+        self.remembers = every_row or not isinstance(model, TakesRows)
+        self._engine, self._head = Engine(model, vocab_size, max_rows, every_row), head
+        self._draft_head = draft_head
         self.counters = self._engine.counters
         self.image_hidden = self._engine.image_hidden
         self.max_sessions = self._engine.max_sessions
@@ -132,13 +133,13 @@ class TreeTarget:
         It exceeds the budget to finish an image whose rows attend to each other.
         """
         computed = self._engine.prefill(key, prefix, budget)
-        if self._draft_runner:
-            self._draft_runner.prefill(key, prefix)
+        if self._draft_head:
+            self._draft_head.prefill(self._engine, key, prefix)
         return computed
 
     def guess(self, key: Hashable, prefix: Sequence[int], count: int, choose: Choose) -> list[int]:
         """Return up to `count` draft tokens from the draft head; see `Guesses`."""
-        return self._draft_runner.guess(key, prefix, count, choose) if self._draft_runner else []
+        return draft(self._draft_head, self._engine, key, prefix, count, choose) if self._draft_head else []
 
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
         """Run one forward pass for all requests. The output head runs lazily, when rows are read."""

@@ -135,8 +135,8 @@ class LlamaTarget(TreeTarget):
         """See `TakesHelp`."""
         prefill = self._prefill_of(key)
         length = prefill.complete(start, state, rows)
-        if self._draft_runner:
-            self._draft_runner.prefill(key, prefill.tokens[:length])
+        if self._draft_head:
+            self._draft_head.prefill(self._engine, key, prefill.tokens[:length])
 
     def fork(self, key: Hashable, session: Hashable, prefix: Sequence[int]) -> None:
         """See `TakesHelp`."""
@@ -151,8 +151,8 @@ class LlamaTarget(TreeTarget):
     def finish(self, key: Hashable, prefix: Sequence[int], start: int, rows: bytes, layers: int) -> bytes:
         """See `TakesHelp`."""
         output = self._prefill_of(key).finish(start, rows)
-        if self._draft_runner:
-            self._draft_runner.prefill(key, prefix)
+        if self._draft_head:
+            self._draft_head.prefill(self._engine, key, prefix)
         return output
 
     def _prefill_of(self, key: Hashable) -> SharedPrefill:

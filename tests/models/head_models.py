@@ -74,7 +74,7 @@ class Pair:
     def expected(self) -> dict[int, np.ndarray]:
         """The logits of greedy drafts in transformers, [DRAFTS, vocabulary], by the length of `TEXT`."""
         with torch.no_grad():
-            return {length: self._draft_logits(torch.tensor([TEXT[:length]])).numpy() for _, length in STEPS}
+            return {length: self.draft_logits(torch.tensor([TEXT[:length]])).numpy() for _, length in STEPS}
 
     @cached_property
     def server_drafts(self) -> list[int]:
@@ -250,8 +250,10 @@ class Gemma(Pair):
         tensors["rope_freqs.weight"] = np.array([1] * 16 + [1e30] * 48, np.float32)
         return prefixed(architecture, keys) | _tokenizer("gemma4"), tensors
 
-    def _draft_logits(self, ids):
-        out = self.model(ids[:, :-1], output_hidden_states=True, return_shared_kv_states=True, use_cache=False)
+    def draft_logits(self, ids, **inputs):
+        out = self.model(
+            ids[:, :-1], output_hidden_states=True, return_shared_kv_states=True, use_cache=False, **inputs
+        )
         # transformers would show the head WINDOW + 1 keys. The engines follow llama.cpp, which shows it WINDOW - 1.
         out.shared_kv_states[SLIDING] = tuple(each[:, :, 1 - WINDOW :] for each in out.shared_kv_states[SLIDING])
         embedding = self.model.get_input_embeddings()
@@ -291,7 +293,7 @@ class Qwen(Pair):
         dropped = re.compile(rf"blk\.(?!{self.model.config.num_hidden_layers}\.)")
         return keys, {each.name: np.array(each.data) for each in file.tensors if not dropped.match(each.name)}
 
-    def _draft_logits(self, ids):
+    def draft_logits(self, ids):
         inner = self.model.model
         layer = MtpLayer(inner.config, type(inner.layers[-1]), type(inner.norm), len(inner.layers) - 1)
         names = {"fc": "eh_proj", "pre_fc_norm_embedding": "enorm", "pre_fc_norm_hidden": "hnorm"}
@@ -342,7 +344,7 @@ class DFlash(Pair):
         special = {"encoder.fc": "fc.weight", "encoder.output_norm_enc": "enc.output_norm.weight"}
         return keys, _gguf_tensors(self.assistant, MODEL_ARCH.QWEN3, special)
 
-    def _draft_logits(self, ids):
+    def draft_logits(self, ids):
         out = self.model(ids[:, :-1], output_hidden_states=True, use_cache=False)
         embedding = self.model.get_input_embeddings()
         generator = generators.DFlashTokenCandidateGenerator(self.assistant, embedding, self.model.lm_head, _GREEDY)

@@ -5,6 +5,7 @@ E2B and E4B have per-layer embeddings, and later layers that reuse the KV cache 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from math import sqrt
 from typing import Any
@@ -97,6 +98,40 @@ def _feed_forward(s: Settings, inner: int) -> Block:
         "inner": s.size("moe_intermediate_size"),
     }
     return ExpertsBesideMlp(**common(s) | sizes | fields, shared=inner)
+
+
+def assistant_layers(s: Settings, target: Architecture) -> tuple[tuple[Block, ...], ...]:
+    """Describe the layers of an assistant, which is Gemma 4's draft head.
+
+    Each attends to the target's last layer of its type that writes a KV cache, and so takes that layer's settings.
+    """
+    writers = {
+        SLIDING if block.window else FULL: replace(block, shares_kv=True, kv_layer=n, bidirectional=False)
+        for n, (block, *_) in enumerate(target.layers)
+        if isinstance(block, Attention) and not block.shares_kv
+    }
+    types = layer_types(s, every(s.size("num_hidden_layers")), *writers)
+
+    def layer(n: int) -> list[Block]:
+        source = writers[types[n]]
+        # As in llama.cpp, the window counts the row's own position, which has no key.
+        mixer = replace(source, **common(s), heads=s.size("num_attention_heads"), window=max(0, source.window - 1))
+        return [mixer, replace(_feed_forward(s, s.size("intermediate_size")), scalar="layer_scalar")]
+
+    return layers(s, layer)
+
+
+def assistant_from_gguf(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the config.json fields that `assistant_layers` reads. Raises one of `MALFORMED`."""
+    keys = {key.removeprefix("gemma4-assistant."): value for key, value in fields.items()}
+    return {
+        "num_hidden_layers": keys["block_count"],
+        "hidden_size": keys["embedding_length"],
+        "intermediate_size": _per_layer(keys["feed_forward_length"], 1)[0],
+        "num_attention_heads": keys["attention.head_count"],
+        "rms_norm_eps": round(keys["attention.layer_norm_rms_epsilon"], 12),
+        "layer_types": [SLIDING if each else FULL for each in keys["attention.sliding_window_pattern"]],
+    }
 
 
 def from_gguf(file: GgufContents, config: dict[str, Any]) -> dict[str, Any]:

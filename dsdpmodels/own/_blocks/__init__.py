@@ -7,8 +7,13 @@ A model is a list of *blocks*. Each normalizes the residual stream, transforms i
 Batch invariance holds as in `kernels`: each row's result depends only on its own path.
 """
 
-from ._draft_head import DraftHead, open_draft_head
+from ._assistant_head import AssistantHead
+from ._draft_head import DraftHead, HeadPlan
 from ._model import StackModel
+from ._mtp_head import MtpHead
 from ._plan import packing_for, planned, position_bytes, state_bytes
 
-__all__ = ["DraftHead", "StackModel", "open_draft_head", "packing_for", "planned", "position_bytes", "state_bytes"]
+__all__ = [
+    "AssistantHead", "DraftHead", "HeadPlan", "MtpHead", "StackModel", "packing_for", "planned", "position_bytes",
+    "state_bytes",
+]  # fmt: skip

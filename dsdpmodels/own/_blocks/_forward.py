@@ -115,10 +115,15 @@ class _SharedArguments:
 class Forward:
     """Runs consecutive blocks and owns their state. Not safe for concurrent calls."""
 
-    def __init__(self, blocks: Sequence[LoadedBlock], size: StateSize) -> None:
-        """`size.blocks` is ignored. Raises ModelError if the cache does not fit."""
+    def __init__(self, blocks: Sequence[LoadedBlock], size: StateSize, owner: Forward | None = None) -> None:
+        """`size.blocks` is ignored. Raises ModelError if the cache does not fit.
+
+        With an `owner`, all attention blocks must have `shares_kv`, and they read the owner's KV cache.
+        """
         self._blocks = blocks
-        self._caches, cache_args, self.layer_caches = _kv_caches(blocks, size)
+        self._kv: _KvCaches = owner._kv if owner else _KvCaches(blocks, size)
+        self._caches = self._kv.by_shape
+        self.layer_caches = [] if owner else self._kv.layer_caches()
         self._common: dict[BlockKernel[Any], _SharedArguments] = {}
         for kind, count in Counter(each.kind for each in blocks).items():
             states = [kind.memory(size._replace(blocks=count))]
@@ -132,7 +137,8 @@ class Forward:
         self._block_records = []
         table = []
         before = Counter[BlockKernel[Any]]()
-        for each, cached in zip(blocks, cache_args):
+        for each in blocks:
+            cached = self._kv.arguments(each)
             common = self._common[each.kind]
             own = record(
                 common.compiled.block_arg, {**each.words, **cached, **common.states[0].of_block(before[each.kind])}
@@ -208,25 +214,31 @@ class Forward:
         threads.run(_block_runner(), table.ctypes.data, len(table))
 
 
-def _kv_caches(
-    blocks: Sequence[LoadedBlock], size: StateSize
-) -> tuple[dict[_families.CacheShape, KvCache], list[KernelArgs], list[LayerCache]]:
-    """Allocate a KV cache for each shape. Also return each block's kernel arguments, and each layer's cache."""
-    attending = [(each, each.block) for each in blocks if isinstance(each.block, _families.Attention)]
-    writers: dict[_families.CacheShape, list[int]] = {}
-    for each, block in attending:
-        if not block.shares_kv:
-            writers.setdefault(block.cache, []).append(each.layer)
-    bf16_cache = blocks[0].kind.short
-    caches = {shape: KvCache(shape, size._replace(blocks=len(layers)), bf16_cache) for shape, layers in writers.items()}
-    args = {
-        each: caches[block.cache].of_block(
-            writers[block.cache].index(block.kv_layer if block.shares_kv else each.layer)
-        )
-        for each, block in attending
-    }
-    layer_caches = (caches[shape].layer_cache(*each) for shape, layers in writers.items() for each in enumerate(layers))
-    return caches, [args.get(each, {}) for each in blocks], [*layer_caches]
+class _KvCaches:
+    """One KV cache for each shape that some of the blocks write."""
+
+    def __init__(self, blocks: Sequence[LoadedBlock], size: StateSize) -> None:
+        self._writers: dict[_families.CacheShape, list[int]] = {}
+        for each in blocks:
+            if isinstance(each.block, _families.Attention) and not each.block.shares_kv:
+                self._writers.setdefault(each.block.cache, []).append(each.layer)
+        self.by_shape = {
+            shape: KvCache(shape, size._replace(blocks=len(layers)), blocks[0].kind.short)
+            for shape, layers in self._writers.items()
+        }
+
+    def arguments(self, loaded: LoadedBlock) -> KernelArgs:
+        """Return the kernel arguments that locate the keys and values that a block reads, if any."""
+        block = loaded.block
+        if not isinstance(block, _families.Attention):
+            return {}
+        layer = block.kv_layer if block.shares_kv else loaded.layer
+        return self.by_shape[block.cache].of_block(self._writers[block.cache].index(layer))
+
+    def layer_caches(self) -> list[LayerCache]:
+        return [
+            kv.layer_cache(*each) for shape, kv in self.by_shape.items() for each in enumerate(self._writers[shape])
+        ]
 
 
 def _addresses(args: KernelArgs) -> dict[str, int]:

@@ -6,7 +6,7 @@ With pipeline parallelism, a machine holds only some of the layers. The pipeline
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -108,6 +108,10 @@ class StackModel(Llama):
             self.trail = ExportableCache(self._sessions, partial(self._blocks_forward.replay, self.team))
         elif self.recurs:
             self.trail = RecurrentCache(contexts)
+
+    def forward_on_cache(self, blocks: Sequence[LoadedBlock]) -> Forward:
+        """Return a forward pass for other blocks that read this model's KV cache. It is valid until `make_room`."""
+        return Forward(blocks, StateSize(0, self.slots, self.max_context, self.threads), self._blocks_forward)
 
     @property
     def layout(self) -> tuple[str, int]:
