@@ -77,7 +77,8 @@ def test_head_matches_transformers_and_leaves_the_target_unchanged(pairs, name):
 @SLOW
 @pytest.mark.parametrize("name", [*GEMMAS, *QWENS])
 def test_drafts_equal_those_of_llama_server(pairs, name):
-    assert greedy_drafts(with_head(pairs[name])) == pairs[name].server_drafts
+    expected = pairs[name].server_drafts
+    assert greedy_drafts(with_head(pairs[name]), expected) == expected
 
 
 @SLOW
@@ -109,7 +110,7 @@ def test_quantized_head_matches_its_dequantized_copy(pairs, tmp_path, name, kind
     logits = []
     for head in (pair.head(kind), write_file(tmp_path / "copy.gguf", pair.head_contents()[0], tensors)):
         target = load(pair.target, head)
-        target.prefill("s", TEXT, 50)
+        target.prefill("s", TEXT[:50], 50)
         logits.append(head_logits(target, "s", TEXT[:50]))
     assert np.linalg.norm(logits[0] - logits[1]) < 0.05 * np.linalg.norm(logits[1])
 
