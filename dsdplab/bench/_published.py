@@ -44,8 +44,8 @@ class Header:
     """Tensors outside the layers, such as the embedding and the final norm."""
 
     @classmethod
-    def published(cls, name: str) -> Header:
-        entry = read_entries("gguf.jsonl")[name]
+    def published(cls, name: str, file: str = "gguf.jsonl") -> Header:
+        entry = read_entries(file)[name]
         keys = dict(entry["keys"])
         layers: list[Shapes] = [{} for _ in range(keys.pop("block_count"))]
         top: Shapes = {}

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.cli._report import print_report
-from reference_nodes.cli.options import add_command, add_json, count
+from reference_nodes.cli.options import UsageError, add_command, add_json, count
 
 
 def add(kinds: Any) -> None:
@@ -34,6 +34,14 @@ def add(kinds: Any) -> None:
     parser.add_argument(
         "--max-tokens", "-n", type=count(8, 512), default=64, metavar="N", help="max tokens per response (default: 64)"
     )
+    parser.add_argument(
+        "--cost",
+        nargs="?",
+        const="Q4_0",
+        choices=("Q4_0", "Q8_0", "BF16"),
+        help="instead, time the drafts of a Gemma 4 E4B assistant of this type (default: Q4_0) against its target's "
+        "passes, with random weights; needs 10 GB of disk space",
+    )
     add_json(parser)
 
 
@@ -41,10 +49,17 @@ def run(args: argparse.Namespace) -> int:
     import trio
 
     from dsdplab.bench._head import bench_head, head_text
+    from dsdplab.bench._head_cost import bench_head_cost, head_cost_text
     from dsdpmodels.cores import usual_threads
 
+    threads = args.threads or usual_threads()
+    if args.cost:
+        if args.model or args.draft_model:
+            raise UsageError("--cost generates its own models; omit --model and --draft-model")
+        print_report(args, bench_head_cost(threads, args.max_tokens, args.cost), head_cost_text)
+        return 0
     with tempfile.TemporaryDirectory(prefix="dsdp-logs-") as logs:
-        sizes = args.threads or usual_threads(), args.rounds, args.max_tokens
+        sizes = threads, args.rounds, args.max_tokens
         found = trio.run(bench_head, args.model, args.draft_model, *sizes, Path(logs))
     print_report(args, found, head_text)
     return 0 if found["identical"] else 1

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dsdplab.bench import _engine_adapters, _head, _random_families, engines, random_llama
+from dsdplab.bench import _engine_adapters, _head, _head_cost, _random_families, engines, random_llama
 from dsdplab.bench._engine_adapters import (
     BUILTIN_4BIT,
     BUILTIN_16BIT,
@@ -122,6 +122,16 @@ def test_synthetic_head_has_75_percent_acceptance(monkeypatch: pytest.MonkeyPatc
         and found["tokens_a_round"][_head.NO_DRAFTS] == 1 < found["tokens_a_round"][_head.WITH_HEAD] < 4
     )
     assert len(found["tokens_per_s"]) == 5 and "over llama.cpp with it" in _head.head_text(found)
+
+
+def test_head_cost_runs_the_published_assistant_layout(monkeypatch, capsys):
+    target = _head_cost.TARGET.select([4, 5]).resize({"feed_forward_length": 256}, 1024)
+    monkeypatch.setattr(_head_cost, "TARGET", target)
+    monkeypatch.setitem(_head_cost.ASSISTANT.top, "token_embd.weight", (1024, 256))
+    assert main(["bench", "head", "--cost", "--threads", "1", "-n", "8", "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert found["percent_of_pass"]["median"] > 0 and "share of a pass" in _head_cost.head_cost_text(found)
+    assert main(["bench", "head", "--cost", "--model", "tm-1"]) == 2
 
 
 def test_pytorch_runs_alone_for_large_models() -> None:
