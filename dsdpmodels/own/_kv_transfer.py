@@ -67,7 +67,7 @@ class KvTransfer(Sessions):
         hidden: np.ndarray,
         checkpoint: bytes = b"",
     ) -> int:
-        """Put positions that were computed elsewhere behind what is computed of `prefix`; returns how many are.
+        """Append positions of `prefix` that were computed elsewhere. Returns how many are now cached.
 
         :param states: a block each, from position `start` on: [2, heads, 64, dim] for each full-attention layer.
         :param hidden: float32 [blocks, hidden]: of the last position of each.

@@ -85,14 +85,14 @@ class OpenRows(KvTransfer):
         return slots, np.tile(cache.chain, (len(slots), 1))
 
     def close_rows(self, key: Hashable, start: int, hidden: np.ndarray) -> np.ndarray:
-        """Note the hidden states of such rows, float32 [rows, hidden]. Returns their slots. Raises BadRequest."""
+        """Store the hidden states of open rows, float32 [rows, hidden]. Returns their slots. Raises BadRequest."""
         slots = self.pending_path(key, start, len(hidden))[start:]
         self._sessions[key].pending -= len(slots)
         self._store(slots, hidden)
         return slots
 
     def vouch(self, key: Hashable, length: int, seam: int | None = None, tail: Sequence[int] = ()) -> None:
-        """Cut such a session to `length` positions, and append `tail`. The same forward pass computes the position
+        """Cut a session to `length` positions, and append `tail`. The same forward pass computes the position
         before `seam` again (None: `length`; 0: none). Raises BadRequest, StateDiffers.
         """
         cache = self._touch(key)

@@ -24,8 +24,8 @@ from .kv import Node, SessionCache, Slots
 from .rows import ComputesRows, SelectsRows, TakesRows
 
 BEFORE_END = 16
-"""Positions before the end of a prompt at which a recurrent state is kept. Many chat templates write the beginning of
-an answer otherwise once it is over, so the next turn parts from this one a few tokens before the prompt's end."""
+"""Positions before the end of a prompt at which a recurrent state is kept. Many chat templates rewrite the start of
+a finished response, so the next turn diverges a few tokens before the prompt's end."""
 PROMPT_TAIL = 64
 """Final positions of a prompt whose hidden states a prefill computes, since the first verification may read them."""
 
@@ -49,7 +49,7 @@ class Sessions:
         self._max_span = self._windows.max_span if self._windows and self._bidirectional else MAX_IMAGE_ROWS
         # With a recurrent state, computing a skipped row later could mean replaying the whole prompt.
         self._selects = model if isinstance(model, SelectsRows) and not every_row and self._trail is None else None
-        self._hidden = np.empty((model.slots, 0), np.float32)  # in the form of the first rows that come
+        self._hidden = np.empty((model.slots, 0), np.float32)  # allocated by the first `_store`
         self._blank = np.zeros(model.slots, bool)  # slots without a hidden state: computed elsewhere, or skipped
         self.unread = np.zeros(model.slots, bool)
         """slots that were computed since a draft head last read them"""
@@ -77,7 +77,7 @@ class Sessions:
         return 1 - len(self._slots) / self.model.slots
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
-        """How many leading positions of `prefix` are computed, as far as their recurrent state is at hand."""
+        """Return how many leading positions of `prefix` are computed and can be resumed from."""
         cache = self._sessions.get(key)
         if cache is None:
             return 0
@@ -132,7 +132,7 @@ class Sessions:
             self._touch(key).checkpoints = tuple(positions)
 
     def rename(self, key: Hashable, new: Hashable, length: int | None = None) -> None:
-        """What is computed of one session, up to `length` positions, belongs to another from now on."""
+        """Transfer a session's KV cache, up to `length` positions, to session `new`."""
         if length is not None and key in self._sessions:
             self._sessions[key].truncate(length)
         if key == new:
@@ -143,7 +143,7 @@ class Sessions:
             self._sessions[new], cache.inherited, cache.partings = cache, cache.partings, ()
 
     def share(self, key: Hashable, source: Hashable, length: int) -> None:
-        """Begin session `key` with what is computed of `source`, at most `length` positions, in the same slots."""
+        """Start session `key` with at most `length` positions of `source`, in the same slots."""
         self.release(key)
         cache = self._sessions.get(source)
         if cache is not None:
@@ -174,9 +174,7 @@ class Sessions:
 
     @staticmethod
     def _follow(cache: SessionCache, prefix: Sequence[int]) -> int:
-        """`SessionCache.follow`. A session's first request tells where it parts from what it was given, and where its
-        prompt ends.
-        """
+        """Like `SessionCache.follow`. The first request also records the fork point and the prompt's end."""
         have = cache.follow(prefix)
         if not cache.partings:
             # A second saved state right behind the previous turn's would only evict that of another chat.
@@ -185,7 +183,7 @@ class Sessions:
         return have
 
     def _reached(self, cache: SessionCache) -> int:
-        """Give back the end of a chain as far as no recurrent state leads there; returns the length that is left."""
+        """Cut a chain to the last position that it can resume from, and return its length."""
         if (length := self._resumable(cache.tokens, cache.chain)) < len(cache.tokens):
             cache.cut(length)
         if self._windows is not None:
@@ -275,7 +273,7 @@ class Sessions:
         self.unread[slots] = True
 
     def _compute(self, plan: PassPlan, wanted: bool) -> None:
-        """`wanted`: somebody is about to ask for the hidden states."""
+        """`wanted`: the caller will read the hidden states."""
         if self._states is not None:
             self._forget(np.array(plan.slots, np.int32))
             self._pin_checkpoints(plan.caches)
