@@ -34,6 +34,11 @@ class ClientGone(Exception):
 class Sender:
     """An ASGI ``send`` that knows whether the response has begun."""
 
+    choice = 0
+    """The index of the choice that it sends."""
+    keepalive: Callable[[], bytes] | None = None
+    """Encodes a keep-alive, once the response has an encoder."""
+
     def __init__(self, send: Send) -> None:
         self._send = send
         self.begun = False
@@ -45,6 +50,9 @@ class Sender:
             message = {**message, "headers": [*message.get("headers", ()), *self.headers]}
         self.begun = True
         await self._send(message)
+
+    def keep_alive(self, interval_s: float, model: str | None) -> None:
+        """Ask for a keep-alive whenever nothing was sent for ``interval_s``. Only ``KeepAliveSender`` sends them."""
 
     async def whole(self, document: dict[str, Any]) -> None:
         """Send a complete JSON response."""

@@ -7,7 +7,7 @@ events, and is encoded in that API's format.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import groupby, islice
@@ -31,12 +31,14 @@ from reference_nodes.http._asgi import (
 )
 from reference_nodes.http._errors import ApiError, from_request_error, from_session_failure, invalid
 from reference_nodes.http._image_parts import with_default_detail
+from reference_nodes.http._keepalive import KeepAliveSender
 from reference_nodes.http._multiple_choices import generate_choices
-from reference_nodes.http._openai_responses import DONE, KEEPALIVE, ResponseBuilder, event
+from reference_nodes.http._openai_responses import DONE, ResponseBuilder, StreamState, event
 from reference_nodes.http._spooled_body import SpooledBody
 from reference_nodes.http.api import Api, ResponseEncoder
 from reference_nodes.http.fields import parse_json
 from reference_nodes.http.logprobs import chat_logprobs, completion_logprobs
+from reference_nodes.http.requests import read_chat, read_completion
 from reference_nodes.http.service import Service
 from reference_nodes.http.tools import Call
 from reference_nodes.sessions import NoLeader, SessionFailed
@@ -45,6 +47,7 @@ from reference_nodes.text._continuation import ends_in_reasoning
 from reference_nodes.text._image_encoding import encode_images, plan_images
 from reference_nodes.text._images import files_in, images_in
 from reference_nodes.text._model_defaults import given_in, with_model_defaults
+from reference_nodes.text._on_demand import cluster_model
 from reference_nodes.text._output_decoder import OutputPart
 from reference_nodes.text._response import Item, PreparedRequest, ResponseStream, TextDelta, open_answer, prepare
 from reference_nodes.text._session_stream import ScoredToken
@@ -67,10 +70,12 @@ MAX_NAMED = 1000
 """Maximum characters in that header, because proxies limit header size."""
 TRUNCATED = b"dsdp-truncated"
 """Response header with the number of old messages that were dropped to fit the context."""
+SDK_HEADER, SDK_USER_AGENTS = "x-stainless-lang", ("Anthropic/", "AsyncAnthropic/", "claude-cli/")
+"""What identifies an official SDK. Applications may replace either."""
 QUIET_SECONDS = 15.0
-"""Idle seconds after which a stream sends a keep-alive."""
+"""Idle seconds after which a stream sends a keep-alive. Until the first one, an error gets its own status code."""
 ENCODING_KEEPALIVE_S = 3.0
-"""The same while images are encoded. Until the first one, an error still gets its own status code."""
+"""The same while images are encoded. The request has been validated by then."""
 
 
 class GenerationEndpoint:
@@ -90,8 +95,9 @@ class GenerationEndpoint:
             await serve_request(self._service, api, handle, scope, receive, send)
 
     async def _handle(self, api: Api, body: SpooledBody, scope: Scope, receive: Receive, send: Send) -> None:
-        sender = Sender(send)
+        sender = KeepAliveSender(send, api, self._model_name)
         api.user_agent = Http(scope).headers.get("user-agent", "")
+        api.stream.official_sdk = SDK_HEADER in Http(scope).headers or api.user_agent.startswith(SDK_USER_AGENTS)
 
         async def refuse(error: ApiError) -> None:
             self._service.metrics.refused(error.code)
@@ -114,35 +120,52 @@ class GenerationEndpoint:
             return
 
         async def respond() -> None:
-            huge = body.size > HUGE_BYTES or _is_huge(body.read(0, body.size))
-            # Only `dsdp up` loads models on demand.
-            error = await catch_api_error(partial(self._load, body)) if huge and self._service.node.upkeep else None
-            async with AsyncExitStack() as slot:
-                if huge:
-                    await slot.enter_async_context(self._huge)
-                if error := error or await catch_api_error(partial(self._serve, api, body, sender, slot)):
-                    await refuse(error)
+            async with sender.running():
+                error = await catch_api_error(partial(self._serve, api, body, sender))
+            if error:
+                await refuse(error)
 
         await while_connected(receive, respond)
 
-    async def _load(self, body: SpooledBody) -> None:
+    async def _model_name(self, name: str | None) -> str:
+        """Return the name under which a requested model will be served, without waiting for it to load."""
+        with suppress(RequestError):  # The request itself reports that.
+            name = await self._service.catalogue.served_name(name or await cluster_model(self._service.node))
+        return name or ""
+
+    async def _load(self, body: SpooledBody, sender: Sender) -> None:
         """Wait for a huge request's model to load (maybe minutes) without holding the semaphore or the parsed body."""
         async with self._huge:
-            name = (await _read(self._api(), body))[0].model
+            name = (await self._accept(self._api(), body, sender))[0].model
         await self.find(self._api(), name)
+
+    async def _accept(self, api: Api, body: SpooledBody, sender: Sender) -> tuple[Request, bool]:
+        """Like :func:`_read`, and start a stream's keep-alives."""
+        request, huge = await _read(api, body)
+        self._report_ignored(request, sender)
+        if api.streams(request):
+            sender.keep_alive(QUIET_SECONDS, request.model)
+        return request, huge
 
     async def find(self, api: Api, name: str | None) -> Target:
         """Return the target that a request names, waiting until it is loaded. Raises :class:`RequestError`."""
         return await self._service.catalogue.find(name)
 
-    async def _serve(self, api: Api, body: SpooledBody, sender: Sender, slot: AsyncExitStack) -> None:
-        request, huge = await _read(api, body)
-        if not huge:
-            await slot.aclose()  # Images do not grow when parsed, and must not make long texts wait for the encoder.
-        await self._respond(api, request, sender)
+    async def _serve(self, api: Api, body: SpooledBody, sender: Sender) -> None:
+        async with AsyncExitStack() as slot:
+            if body.size > HUGE_BYTES or _is_huge(body.read(0, body.size)):
+                if self._service.node.upkeep:  # Only `dsdp up` loads models on demand.
+                    await self._load(body, sender)
+                await slot.enter_async_context(self._huge)
+            request, huge = await self._accept(api, body, sender)
+            if not huge:  # Images do not grow when parsed, and must not make long texts wait for the encoder.
+                await slot.aclose()
+            await self._respond(api, request, sender)
 
     async def _respond(self, api: Api, request: Request, sender: Sender) -> None:
         target = await self.find(api, request.model)
+        if api.streams(request):
+            sender.keep_alive(QUIET_SECONDS, target.name)
         # Optional tool calls cannot be parsed if the chat template uses an unsupported format.
         if request.tools and not request.calls.demanded and target.vocabulary.dialect.strange:
             request = replace(request, ignored=(*request.ignored, "tool_calls"))  # They may come as text.
@@ -166,39 +189,22 @@ class GenerationEndpoint:
             sender.headers[:] = {**dict(sender.headers), TRUNCATED: b"%d" % changes.left_out}.items()
 
     async def _encode_images(self, api: Api, request: Request, target: Target, sender: Sender) -> Request:
-        """Return the request with its images encoded. That can take minutes, so a stream gets keep-alives."""
+        """Return the request with its images encoded. That can take minutes."""
         node = self._service.node
         request = await plan_images(node, target, request)
         # The model's defaults affect truncation, and so which images are needed.
         complete = with_model_defaults(request, target.vocabulary)
         if request.stream and images_in(request.messages):  # Find errors and headers before the stream starts.
             self._report_changes(api, request, sender, await prepare(target, complete))
-        done = trio.Event()
-
-        async def encode() -> None:
-            nonlocal request
-            encoded = await encode_images(node, target, complete)
-            changes = encoded.unapplied[len(complete.unapplied) :]
-            if changes and sender.begun:  # It is too late for the header that reports them.
-                text = "An earlier image could not be encoded. Repeat the request to continue without it."
-                raise ApiError(500, text, param=changes[0].param, code="encoder_failed")
-            request = replace(request, messages=encoded.messages, unapplied=(*request.unapplied, *changes))
-
-        async def keep_alive() -> None:
-            while True:
-                with trio.move_on_after(ENCODING_KEEPALIVE_S):
-                    await done.wait()
-                    return
-                await sender.begin_events(api.keepalive(target.name), kind=api.stream_type)
-
-        async with trio.open_nursery() as nursery:
-            if request.stream:
-                nursery.start_soon(keep_alive)
-            error = await catch_api_error(encode)
-            done.set()  # Cancelling could interrupt a write.
-        if error:
-            raise error
-        return request
+            sender.keep_alive(ENCODING_KEEPALIVE_S, target.name)
+        encoded = await encode_images(node, target, complete)
+        if request.stream:
+            sender.keep_alive(QUIET_SECONDS, target.name)
+        changes = encoded.unapplied[len(complete.unapplied) :]
+        if changes and sender.begun:  # It is too late for the header that reports them.
+            text = "An earlier image could not be encoded. Repeat the request to continue without it."
+            raise ApiError(500, text, param=changes[0].param, code="encoder_failed")
+        return replace(request, messages=encoded.messages, unapplied=(*request.unapplied, *changes))
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         """Run a request on the cluster and send the response."""
@@ -256,20 +262,46 @@ def _ignored_header(names: Iterable[str]) -> bytes:
     return (text if len(text) <= MAX_NAMED else f"{text[: MAX_NAMED - 3].rpartition(', ')[0]}, ...").encode()
 
 
-async def write_chat(answer: ResponseStream, request: Request, sender: Sender) -> None:
+class OpenAIApi(Api):
+    """Adapter for one ``/v1/chat/completions`` request if ``chat`` is true, otherwise for ``/v1/completions``."""
+
+    several = True
+
+    def __init__(self, chat: bool) -> None:
+        self._chat = self.takes_images = chat
+
+    def read(self, document: object) -> Request:
+        return (read_chat if self._chat else read_completion)(document, logprobs=True)
+
+    async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
+        # Keep-alives belong to the first choice.
+        stream = replace(self.stream, opened=False) if sender.choice else self.stream
+        await (write_chat if self._chat else write_completion)(answer, request, sender, stream)
+
+    def keepalive(self, model: str) -> bytes:
+        builder = ResponseBuilder(model, self._chat, False, self.stream)
+        return event(next(builder.begin(), builder.more("")))
+
+
+async def write_chat(
+    answer: ResponseStream, request: Request, sender: Sender, stream: StreamState | None = None
+) -> None:
     """Send a response in the ``/v1/chat/completions`` format."""
-    await _send_openai(answer, request, sender, chat_logprobs, chat=True)
+    await _send_openai(answer, request, sender, stream, chat=True)
 
 
-async def write_completion(answer: ResponseStream, request: Request, sender: Sender) -> None:
+async def write_completion(
+    answer: ResponseStream, request: Request, sender: Sender, stream: StreamState | None = None
+) -> None:
     """Send a response in the ``/v1/completions`` format."""
-    await _send_openai(answer, request, sender, completion_logprobs, chat=False)
+    await _send_openai(answer, request, sender, stream, chat=False)
 
 
 async def _send_openai(
-    answer: ResponseStream, request: Request, sender: Sender, formatter: LogprobFormatter, *, chat: bool
+    answer: ResponseStream, request: Request, sender: Sender, stream: StreamState | None, *, chat: bool
 ) -> None:
-    builder = ResponseBuilder(answer.target.name, chat, request.include_usage)
+    builder = ResponseBuilder(answer.target.name, chat, request.include_usage, stream)
+    formatter = chat_logprobs if chat else completion_logprobs
     writer = OpenAIWriter(answer, builder, None if request.logprobs is None else formatter)
     writer.thinks = chat and request.thoughts != "inline"
     await send_response(answer, request, sender, writer)
@@ -313,7 +345,7 @@ class OpenAIWriter(ResponseEncoder):
         return [event(self._builder.arguments(text))]
 
     def waiting(self) -> bytes:
-        return KEEPALIVE
+        return event(self._builder.more(""))
 
     def end(self, calls: Sequence[Call]) -> Iterable[bytes]:
         return [*map(event, self._builder.end(self._answer, calls, self._logprobs())), DONE]
@@ -321,6 +353,7 @@ class OpenAIWriter(ResponseEncoder):
 
 async def send_response(answer: ResponseStream, request: Request, sender: Sender, writer: ResponseEncoder) -> None:
     """Send reasoning, text and tool calls, either as one document or as a stream."""
+    sender.keepalive = writer.keepalive
     await answer.begun()
     # If the API has no reasoning field, reasoning goes inline in the text, unless the output is constrained.
     shown = request.shape is None and not request.calls.binds
@@ -341,16 +374,10 @@ async def send_response(answer: ResponseStream, request: Request, sender: Sender
         Kind.ARGUMENTS: writer.arguments,
     }
     await sender.begin_events(*writer.begin(), kind=writer.kind)
-    while answer.finish is None:
-        out: list[bytes] = []
-        # The keep-alive timer follows what is sent: some APIs send nothing while a tool call is generated.
-        with trio.move_on_after(QUIET_SECONDS) as quiet:
-            async for item in answer:
-                parts = route(item.parts) if isinstance(item, TextDelta) else []
-                if out := [data for kind, text in parts if kind in encoders for data in encoders[kind](text)]:
-                    break
-        if out or quiet.cancelled_caught:
-            await sender.more(*(out or [writer.waiting()]))
+    async for item in answer:
+        parts = route(item.parts) if isinstance(item, TextDelta) else []
+        if out := [data for kind, text in parts if kind in encoders for data in encoders[kind](text)]:
+            await sender.more(*out)
     await sender.end(*writer.end(answer.calls))
 
 
@@ -380,7 +407,7 @@ class _ReasoningRouter:
 
 
 async def with_keepalive(answer: ResponseStream, seconds: float = QUIET_SECONDS) -> AsyncIterator[Item | None]:
-    """Yield a response's events, and None after every ``seconds`` without one."""
+    """Yield a response's events, and None after every ``seconds`` without one, so that a UI can show progress."""
     while True:
         with trio.move_on_after(seconds) as quiet:
             try:

@@ -9,8 +9,7 @@ from typing import Any
 
 from reference_nodes.http._asgi import Sender
 from reference_nodes.http._errors import invalid
-from reference_nodes.http._generation import with_keepalive
-from reference_nodes.http._openai_responses import KEEPALIVE, event
+from reference_nodes.http._openai_responses import event
 from reference_nodes.http.api import TranslatingApi
 from reference_nodes.http.fields import agreed, checked
 from reference_nodes.http.translation import Translation
@@ -58,15 +57,14 @@ class Completion(TranslatingApi):
         if request.stream:
             await sender.begin_events()
         text, sent, end = "", 0, None
-        async for item in with_keepalive(answer):
+        async for item in answer:
             more = item.text if isinstance(item, TextDelta) and not self._prefill_only else ""
             text += more
             end = self._end(text, sent, late=0 < self._seconds < answer.done.last - answer.done.first)
             # Hold back trailing whitespace: it may be the indentation of a line that ends the completion.
             certain = len(text.rstrip()) if end is None else end
-            if request.stream and (item is None or certain > sent):
-                piece = {"content": text[sent:certain], "stop": False}
-                await sender.more(KEEPALIVE if item is None else event(piece))
+            if request.stream and certain > sent:
+                await sender.more(event({"content": text[sent:certain], "stop": False}))
             sent = certain
             if end is not None:
                 await answer.end_early()
@@ -74,6 +72,9 @@ class Completion(TranslatingApi):
         last = _final_chunk(answer, text[sent if request.stream else 0 : end], limited=end is not None)
         last |= {path: value for key, value in last["timings"].items() if (path := f"timings/{key}") in self._paths}
         await (sender.end(event(last)) if request.stream else sender.whole(last))
+
+    def keepalive(self, model: str) -> bytes:
+        return event({"content": "", "stop": False})
 
     def _end(self, text: str, begin: int, late: bool) -> int | None:
         """Return the index, at or after ``begin``, where the completion stops, or None if it continues."""

@@ -28,11 +28,11 @@ class ChoiceSender(Sender):
 
     def __init__(self, together: MergedResponse, number: int) -> None:
         super().__init__(together.sender)
-        self._merged, self._index = together, number
+        self._merged, self.choice = together, number
         self.headers = together.sender.headers
 
     async def whole(self, document: dict[str, Any]) -> None:
-        self._merged.documents[self._index] = document
+        self._merged.documents[self.choice] = document
 
     async def begin_events(self, *first: bytes, kind: bytes = EVENTS) -> None:
         async with self._merged.turn:
@@ -57,7 +57,7 @@ class ChoiceSender(Sender):
             self._merged.last = document
             self._merged.count(document["usage"])
             return b""
-        return event(self._merged.one_of_all(document, self._index))
+        return event(self._merged.one_of_all(document, self.choice))
 
 
 class MergedResponse:

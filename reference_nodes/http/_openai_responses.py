@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 from reference_nodes.http._asgi import compact
@@ -15,7 +16,7 @@ Logprobs = dict[str, Any] | None
 """Logprobs of the tokens in one document; None if not requested."""
 DONE = b"data: [DONE]\n\n"
 KEEPALIVE = b": still working\n\n"
-"""A keep-alive: a server-sent event comment, which clients ignore."""
+"""A keep-alive for the web UI. It is a comment, which the SDKs of other APIs would hide from their callers."""
 
 
 def event(document: dict[str, Any], name: str = "") -> bytes:
@@ -24,18 +25,37 @@ def event(document: dict[str, Any], name: str = "") -> bytes:
     return head + b"data: " + compact(document) + b"\n\n"
 
 
+@dataclass(slots=True)
+class StreamState:
+    """What a response shares with the keep-alives that may start its stream before it exists."""
+
+    id: str = field(default_factory=lambda: os.urandom(12).hex())
+    created: int = field(default_factory=lambda: int(time.time()))
+    num_events: int = 0
+    """The next sequence number, in an API that has them."""
+    opened: bool = False
+    official_sdk: bool = False
+    """Whether the client reads the stream through the SDK of the API's vendor."""
+
+    def open(self) -> bool:
+        """Return whether the caller must send the opening events. That is true only once."""
+        was_open, self.opened = self.opened, True
+        return not was_open
+
+
 class ResponseBuilder:
     """Builds the JSON documents of one response.
 
     :param chat: true for ``/v1/chat/completions``, false for ``/v1/completions``.
     """
 
-    def __init__(self, model: str, chat: bool, include_usage: bool) -> None:
+    def __init__(self, model: str, chat: bool, include_usage: bool, stream: StreamState | None = None) -> None:
+        self._stream = stream or StreamState()
         self._chat, self._include_usage = chat, include_usage
         self._kind = "chat.completion" if chat else "text_completion"
         self._head = {
-            "id": ("chatcmpl-" if chat else "cmpl-") + os.urandom(12).hex(),
-            "created": int(time.time()),
+            "id": ("chatcmpl-" if chat else "cmpl-") + self._stream.id,
+            "created": self._stream.created,
             "model": model,
         }
         self._num_calls = 0
@@ -63,7 +83,7 @@ class ResponseBuilder:
 
     def begin(self) -> Iterator[dict[str, Any]]:
         """Yield the chunks that precede the first text of a stream."""
-        if self._chat:
+        if self._chat and self._stream.open():
             yield self._chunk({"delta": {"role": "assistant", "content": ""}}, None)
 
     def more(self, text: str, logprobs: Logprobs = None) -> dict[str, Any]:

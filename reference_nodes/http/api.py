@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 from reference_nodes.http._asgi import EVENTS, Sender
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http._openai_responses import KEEPALIVE, event
+from reference_nodes.http._openai_responses import KEEPALIVE, StreamState, event
 from reference_nodes.http.tools import Call
 from reference_nodes.http.translation import Translation
 from reference_nodes.text._response import ResponseStream
@@ -60,13 +61,26 @@ class Api(ErrorFormat, ABC):
         """Return whether to report an error as a stream event even though no stream has started."""
         return False
 
+    @cached_property
+    def stream(self) -> StreamState:
+        """The state of this request's stream."""
+        return StreamState()
+
+    def streams(self, request: Request) -> bool:
+        """Return whether the response is a stream."""
+        return request.stream
+
     def keepalive(self, model: str) -> bytes:
-        """Return bytes that clients skip, even before a stream's first event."""
+        """Return a keep-alive for a response that has no encoder yet. May be called before :meth:`read`."""
         return KEEPALIVE
+
+    def late_headers(self, model: str, headers: Mapping[str, str]) -> bytes:
+        """Encode headers that became known after the stream started, in a form that clients skip."""
+        return "".join(f": {name}: {value}\n\n" for name, value in headers.items()).encode()
 
 
 class FunctionApi(Api):
-    """Adapter built from a parse function and a write function, for OpenAI's chat and text completions."""
+    """Adapter built from a parse function and a write function."""
 
     def __init__(
         self, read: Callable[[object], Request], write: Write, several: bool = False, takes_images: bool = False
@@ -117,7 +131,7 @@ class ResponseEncoder(ABC):
 
     @abstractmethod
     def begin(self) -> Iterable[bytes]:
-        """Return the events that precede the first text of a stream."""
+        """Return the events that precede the first text of a stream, unless they were sent already."""
 
     def think(self, text: str) -> Iterable[bytes]:
         """Encode a non-empty chunk of reasoning."""
@@ -137,7 +151,11 @@ class ResponseEncoder(ABC):
 
     @abstractmethod
     def waiting(self) -> bytes:
-        """Return a keep-alive message."""
+        """Return an event that SDKs pass on to their callers, and that adds nothing to the message."""
+
+    def keepalive(self) -> bytes:
+        """Return the opening events if they are still due, or else :meth:`waiting`."""
+        return b"".join(self.begin()) or self.waiting()
 
     @abstractmethod
     def end(self, calls: Sequence[Call]) -> Iterable[bytes]:

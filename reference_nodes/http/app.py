@@ -24,7 +24,7 @@ from reference_nodes.http._asgi import error_response
 from reference_nodes.http._cors import AllowedOriginsMiddleware
 from reference_nodes.http._embeddings import embedding_routes
 from reference_nodes.http._errors import ApiError, from_request_error
-from reference_nodes.http._generation import GenerationEndpoint, write_chat, write_completion
+from reference_nodes.http._generation import GenerationEndpoint, OpenAIApi
 from reference_nodes.http._ignored_header import IgnoredFieldsMiddleware
 from reference_nodes.http._join_tokens import JoinTokenEndpoint
 from reference_nodes.http._listing import ListedModel, all_models, describe_model
@@ -33,13 +33,12 @@ from reference_nodes.http._model_download import DownloadEndpoint
 from reference_nodes.http._model_selection import list_models, set_default_model
 from reference_nodes.http._status_stream import StatusEndpoint
 from reference_nodes.http.access import origin_not_allowed
-from reference_nodes.http.api import Api, FunctionApi
+from reference_nodes.http.api import Api
 from reference_nodes.http.chat import chat_routes
 from reference_nodes.http.guests import GuestManager
 from reference_nodes.http.health import Health
 from reference_nodes.http.messages import CountTokensApi, CountTokensEndpoint, Messages
 from reference_nodes.http.ollama import Ollama, OllamaEndpoint, OllamaPrompt, model_routes
-from reference_nodes.http.requests import read_chat, read_completion
 from reference_nodes.http.responses import Responses
 from reference_nodes.http.service import Service
 from reference_nodes.http.static import page_routes
@@ -51,8 +50,8 @@ UNVERSIONED_PATHS = ("/chat/completions", "/completions", "/responses", "/embedd
 """Paths that clients request when their base URL lacks the ``/v1`` suffix."""
 REDUNDANT_V1 = re.compile("/v1(?=/(v1|api)/)")
 """Matches a redundant ``/v1``, from clients that append the full path to a base URL that already has it."""
-CHAT = partial(FunctionApi, partial(read_chat, logprobs=True), write_chat, True, takes_images=True)
-COMPLETION = partial(FunctionApi, partial(read_completion, logprobs=True), write_completion, True)
+CHAT = partial(OpenAIApi, chat=True)
+COMPLETION = partial(OpenAIApi, chat=False)
 ERROR_FORMATS: dict[str, Callable[[], Api]] = {"/v1/messages": Messages, "/api/": Ollama}
 """Path prefixes whose error format differs from OpenAI's."""
 

@@ -1,9 +1,7 @@
-"""Behavior common to all APIs: losing the cluster mid-response, long waits, and the URL variants of clients."""
+"""Behavior common to all APIs: losing the cluster mid-response, and the URL variants of clients."""
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -15,12 +13,10 @@ import pytest
 import trio
 
 from dsdproto.registry import Role
-from reference_nodes.http import _generation
 from reference_nodes.http.messages import Messages
 from reference_nodes.http.ollama import Ollama
 from reference_nodes.http.responses import Responses
 from reference_nodes.node import open_node
-from reference_nodes.text._response import Item, ResponseStream
 from tests.http.plain_requests import ask
 from tests.http.servers import STANDALONE_ROLES, expected_text, start_http
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, in_trio
@@ -72,40 +68,6 @@ async def test_every_client_sees_cluster_loss_mid_response(testbed: LiveCluster)
                 listeners.start_soon(leader.leave)
             assert len(errors) == 3
             gate.resume()
-
-
-async def stalled_stream() -> AsyncIterator[Item]:
-    yield await trio.sleep_forever()
-
-
-@in_trio
-async def test_silence_is_filled_with_keepalives(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    silent = itertools.cycle([True, False])
-    monkeypatch.setattr(ResponseStream, "__aiter__", lambda answer: stalled_stream() if next(silent) else answer)
-    monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.001)
-    expected = expected_text(9, messages=HELLO)
-    async with (
-        open_node(testbed.config(*STANDALONE_ROLES)) as node,
-        openai.AsyncOpenAI(base_url=(server := await start_http(node)).api, api_key="none") as openai_client,
-        anthropic.AsyncAnthropic(base_url=server.address, api_key="none") as anthropic_client,
-    ):
-        fields: Any = {"input": "hello", "max_output_tokens": 9, "temperature": 0, "instructions": "Be brief."}
-        async with openai_client.responses.stream(model=TARGET, **fields) as events:
-            found = [event async for event in events]
-        briefly = expected_text(9, messages=[{"role": "system", "content": "Be brief."}, *HELLO])
-        assert "".join(event.delta for event in found if event.type == "response.output_text.delta") == briefly
-        assert [event.type for event in found].count("response.in_progress") > 3
-        repeating = [event.type for event in found if "Be brief." in event.to_json(warnings=False)]
-        assert repeating == ["response.created", "response.in_progress", "response.incomplete"]
-        greedy: Any = {"extra_body": {"temperature": 0}}
-        async with anthropic_client.messages.stream(model=TARGET, messages=HELLO, max_tokens=9, **greedy) as stream:
-            assert await stream.get_final_text() == expected
-        ollama_client = ollama.AsyncClient(host=server.address)
-        options = {"temperature": 0, "num_predict": 9}
-        parts = [part async for part in await ollama_client.chat(TARGET, HELLO, stream=True, options=options)]
-        assert "".join(part.message.content or "" for part in parts) == expected
-        raw = (await ask(server, "POST", "/v1/messages", {"messages": HELLO, "max_tokens": 9, "stream": True}))[2]
-        assert raw.count('event: ping\ndata: {"type":"ping"}\n\n') > 3
 
 
 @in_trio

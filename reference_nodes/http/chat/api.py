@@ -79,6 +79,9 @@ class WebUiApi(Api):
                 raise invalid("json_schema", "cannot be used to continue a response. Regenerate the response instead.")
         return replace(read_chat(document), retention_s=MAX_RETENTION_S)
 
+    def streams(self, request: Request) -> bool:
+        return True
+
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         if answer.unapplied:
             self.heard.note({"warnings": list(dict.fromkeys(each.text for each in answer.unapplied))})

@@ -26,6 +26,9 @@ class CountTokensApi(Messages):
         body.drop("max_tokens")
         translate(body, answered=False)
 
+    def streams(self, request: Request) -> bool:
+        return False
+
 
 class CountTokensEndpoint(GenerationEndpoint):
     """Endpoint that parses a generation request but only counts its prompt tokens."""

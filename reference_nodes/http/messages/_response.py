@@ -6,10 +6,12 @@ import os
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from reference_nodes.http._openai_responses import event
+from reference_nodes.http._openai_responses import StreamState, event
 from reference_nodes.http.api import ResponseEncoder
 from reference_nodes.http.tools import Call, verbatim
 from reference_nodes.text._response import ResponseStream
+
+NOT_STOPPED = {"stop_reason": None, "stop_sequence": None}
 
 
 class MessageWriter(ResponseEncoder):
@@ -21,10 +23,16 @@ class MessageWriter(ResponseEncoder):
 
     thinks = True  # The API has a separate field for reasoning.
 
-    def __init__(self, answer: ResponseStream, caches: bool = False, shows_thinking: bool = True) -> None:
+    def __init__(
+        self,
+        answer: ResponseStream,
+        caches: bool = False,
+        shows_thinking: bool = True,
+        stream: StreamState | None = None,
+    ) -> None:
         self._answer, self._caches = answer, caches
         self._shows_thinking = shows_thinking
-        self._id = f"msg_{os.urandom(12).hex()}"
+        self._stream = stream or StreamState()
         self._open = ""
         """Type of the open content block."""
         self._index = self._num_calls = 0
@@ -39,12 +47,13 @@ class MessageWriter(ResponseEncoder):
         return self._message([*blocks, *uses], self._ending(calls), self._usage())
 
     def begin(self) -> Iterator[bytes]:
-        usage = {**self._usage(), "output_tokens": 0}
-        nothing = {"stop_reason": None, "stop_sequence": None}
-        yield _event("message_start", message=self._message([], nothing, usage))
+        if self._stream.open():
+            usage = {**self._usage(), "output_tokens": 0}
+            yield _event("message_start", message=self._message([], NOT_STOPPED, usage))
 
     def waiting(self) -> bytes:
-        return _event("ping")
+        append = {"thinking": self.think, "text": self.more, "tool_use": self.arguments}.get(self._open)
+        return b"".join(append("")) if append else keepalive_without_block(self._stream, self._answer.target.name)
 
     def think(self, text: str) -> Iterator[bytes]:
         if not self._shows_thinking:
@@ -87,8 +96,7 @@ class MessageWriter(ResponseEncoder):
             self._open, self._index = "", self._index + 1
 
     def _message(self, content: list[dict[str, Any]], ending: dict[str, Any], usage: dict[str, Any]) -> dict[str, Any]:
-        head = {"id": self._id, "type": "message", "role": "assistant", "model": self._answer.target.name}
-        return {**head, "content": content, **ending, "usage": usage}
+        return {**_head(self._stream, self._answer.target.name), "content": content, **ending, "usage": usage}
 
     def _ending(self, calls: Sequence[Call]) -> dict[str, Any]:
         stop = self._answer.stop
@@ -127,6 +135,21 @@ class SilentWriter(MessageWriter):
 
     def _usage(self) -> dict[str, Any]:
         return {**super()._usage(), "output_tokens": 0}
+
+
+def keepalive_without_block(stream: StreamState, model: str) -> bytes:
+    """Return a keep-alive for a message that has no content yet. The last ``message_delta`` has the real usage."""
+    if stream.open():
+        usage = {"input_tokens": 0, "output_tokens": 0}
+        return _event("message_start", message={**_head(stream, model), "content": [], **NOT_STOPPED, "usage": usage})
+    if not stream.official_sdk:  # LiteLLM takes any `message_delta` for the end of the message.
+        return _event("ping")
+    # The SDKs drop `ping`, and a block that was opened just for empty deltas would stay in the message.
+    return _event("message_delta", delta=NOT_STOPPED, usage={"output_tokens": 0})
+
+
+def _head(stream: StreamState, model: str) -> dict[str, Any]:
+    return {"id": f"msg_{stream.id}", "type": "message", "role": "assistant", "model": model}
 
 
 def _event(kind: str, **fields: Any) -> bytes:

@@ -12,7 +12,7 @@ from reference_nodes.http._openai_responses import event
 from reference_nodes.http._retention import with_retention
 from reference_nodes.http.api import TranslatingApi
 from reference_nodes.http.messages._request import NO_THREADS, translate
-from reference_nodes.http.messages._response import MessageWriter, SilentWriter
+from reference_nodes.http.messages._response import MessageWriter, SilentWriter, keepalive_without_block
 from reference_nodes.http.translation import Translation
 from reference_nodes.text._reasoning_setting import reasoning_of, with_switch
 from reference_nodes.text._response import ResponseStream
@@ -56,8 +56,11 @@ class Messages(TranslatingApi):
         return request
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
-        writer = SilentWriter if self._prefill_only else MessageWriter
-        await send_response(answer, request, sender, writer(answer, bool(self._ttls), self._shows_thinking))
+        kind = SilentWriter if self._prefill_only else MessageWriter
+        await send_response(answer, request, sender, kind(answer, bool(self._ttls), self._shows_thinking, self.stream))
+
+    def keepalive(self, model: str) -> bytes:
+        return keepalive_without_block(self.stream, model)
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
         kind = KINDS.get(error.status, "api_error" if error.status >= 500 else KINDS[400])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -52,6 +53,9 @@ class Ollama(TranslatingApi):
 
     def keepalive(self, model: str) -> bytes:
         return line({**make_chunk(model, "", self.chat), "done": False})
+
+    def late_headers(self, model: str, headers: Mapping[str, str]) -> bytes:
+        return line({**make_chunk(model, "", self.chat), "done": False, **headers})
 
     def broken_off(self, error: ApiError) -> bytes:
         """Return the last JSON line of a stream that an error interrupts."""

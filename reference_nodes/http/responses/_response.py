@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http._openai_responses import event
+from reference_nodes.http._openai_responses import StreamState, event
 from reference_nodes.http.api import ResponseEncoder
 from reference_nodes.http.tools import Call, arguments_of, verbatim
 from reference_nodes.text._response import ResponseStream
@@ -31,7 +31,7 @@ CALL_TYPES = {"function": "function_call", "custom": "custom_tool_call", "tool_s
 class ResponseWriter(ResponseEncoder):
     """Writes one response.
 
-    :param answer: None if there is only an error to report.
+    :param answer: None if there is only a keep-alive or an error to send.
     :param asked: the request body.
     :param spaces: maps the name that the model sees to (namespace, name), for namespaced functions.
     :param tool_types: the type of each tool, by that name; ``function`` by default.
@@ -45,13 +45,15 @@ class ResponseWriter(ResponseEncoder):
         asked: Mapping[str, Any],
         spaces: Mapping[str, tuple[str, str]],
         tool_types: Mapping[str, str] | None = None,
+        stream: StreamState | None = None,
     ) -> None:
+        self._stream = stream or StreamState()
         self._answer, self._namespaces = answer, spaces
         self._tool_types = tool_types or {}
         self._head = {
-            "id": _id("resp"),
+            "id": f"resp_{self._stream.id}",
             "object": "response",
-            "created_at": int(time.time()),
+            "created_at": self._stream.created,
             "model": answer.target.name if answer else asked.get("model"),
             **{name: asked.get(name, default) for name, default in ECHOED_FIELDS.items()},
             "background": False,
@@ -62,8 +64,8 @@ class ResponseWriter(ResponseEncoder):
         self._open: dict[str, Any] | None = None
         """The open output item, which receives text or arguments."""
         self._text: list[str] = []
-        self._sent = self._num_calls = 0
-        """Number of events sent; number of tool calls started."""
+        self._num_calls = 0
+        """Number of tool calls started."""
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
         """Return the non-streaming response, with the reasoning (``thought``) as its first item."""
@@ -75,6 +77,8 @@ class ResponseWriter(ResponseEncoder):
         return self._response(self._status)
 
     def begin(self) -> Iterator[bytes]:
+        if not self._stream.open():
+            return
         yield self._event("response.created", response=self._response("in_progress"))
         yield self._event("response.in_progress", response=self._response("in_progress"))
 
@@ -164,8 +168,8 @@ class ResponseWriter(ResponseEncoder):
         return {"item_id": item["id"], "content_index": 0, **self._at}
 
     def _event(self, kind: str, **fields: Any) -> bytes:
-        self._sent += 1
-        return event({"type": kind, "sequence_number": self._sent - 1, **fields}, kind)
+        self._stream.num_events += 1
+        return event({"type": kind, "sequence_number": self._stream.num_events - 1, **fields}, kind)
 
     def _done(self, item: dict[str, Any]) -> bytes:
         place = self._at

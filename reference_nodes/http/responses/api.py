@@ -39,12 +39,13 @@ class Responses(TranslatingApi):
         return error.code == "context_length_exceeded" and self._request_fields.get("stream") is True
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
-        self._writer = ResponseWriter(answer, self._request_fields, self._namespaces, self._tool_types)
+        self._writer = ResponseWriter(answer, self._request_fields, self._namespaces, self._tool_types, self.stream)
         await send_response(answer, request, sender, self._writer)
+
+    def keepalive(self, model: str) -> bytes:
+        return ResponseWriter(None, {**self._request_fields, "model": model}, {}, stream=self.stream).keepalive()
 
     def broken_off(self, error: ApiError) -> bytes:
         """Return the events that end a failed stream, after its opening events if none were sent yet."""
-        if self._writer is None:
-            self._writer = ResponseWriter(None, self._request_fields, self._namespaces)
-            return b"".join([*self._writer.begin(), *self._writer.fail(error)])
-        return b"".join(self._writer.fail(error))
+        writer = self._writer or ResponseWriter(None, self._request_fields, {}, stream=self.stream)
+        return b"".join([*writer.begin(), *writer.fail(error)])
