@@ -37,6 +37,8 @@ class Translation:
         self.tools: list[object] = []
         self.tool_types: dict[str, str] = {}
         """The client's type of each tool, by name. The model sees them all as functions."""
+        self.restricts_tools = False
+        """Whether the client forbids some of its own tools."""
         self.defaults: dict[str, object] = {}
         """This API's values for the chat fields that the client does not set."""
         self.plain = False
@@ -136,7 +138,8 @@ class Translation:
             raise self.named(error) from error
         if self.tools:  # A conversation may redefine a tool.
             latest = {tool["function"]["name"]: tool for tool in request.tools}
-            request = replace(request, tools=tuple(latest.values()))
+            calls = replace(request.calls, restricted=self.restricts_tools)
+            request = replace(request, tools=tuple(latest.values()), calls=calls)
         return replace(request, ignored=(*map(self.field_name, request.ignored), *ignored_fields(self.fields)))
 
     def named(self, error: ApiError) -> ApiError:

@@ -214,6 +214,7 @@ def reader_for(request: Request, vocabulary: Vocabulary, prompt: Sequence[int]) 
         specials=dialect.tokens,
         in_text=in_text,
         markup=_answer_markup(request, vocabulary),
+        undeclared=not (constrained or request.calls.restricted),
     )
 
 

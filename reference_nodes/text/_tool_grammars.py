@@ -31,6 +31,8 @@ class ToolSettings:
     """Tools whose arguments always match their schemas. Other tools' arguments do only if ``demanded`` is set."""
     eager: frozenset[str] = frozenset()
     """Tools whose arguments are streamed even without a grammar, at the risk of invalid JSON."""
+    restricted: bool = False
+    """Whether the client has tools that it withheld from the model. It might run a call to one, so that stays text."""
 
     @property
     def binds(self) -> bool:

@@ -59,9 +59,10 @@ def test_tool_call_round_trip(client: openai.OpenAI) -> None:
 
 
 def test_functions_of_a_namespace_keep_it(client: openai.OpenAI) -> None:
-    """Codex sends its MCP tools this way. The mock model calls another name, so its output stays text."""
+    """Codex sends its MCP tools this way. The mock model omits the namespace, so its call has none."""
     space: Any = {"type": "namespace", "name": "sky", "description": "", "tools": [WEATHER]}
-    assert len(client.responses.create(**REQUEST, tools=[space]).output) == 1
+    call: Any = client.responses.create(**REQUEST, tools=[space]).output[-1]
+    assert (call.namespace, call.name) == (None, "weather")
 
 
 def test_streaming_response(client: openai.OpenAI) -> None:

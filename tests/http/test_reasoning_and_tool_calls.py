@@ -160,6 +160,29 @@ def test_stream_sends_keepalives_while_a_call_is_buffered(qwen: Clients, monkeyp
     assert messages[last_reasoning + 1] == {"role": "assistant", "content": ""} and "tool_calls" in messages[-2]
 
 
+def test_agent_can_correct_a_misnamed_tool(qwen: Clients) -> None:
+    qwen.model.set_response(f"Hm.</think>{CALL.replace('write', 'save')}{DONE}")
+    for stream in (False, True):
+        found = [api(qwen, CHAT["tools"], stream) for api in APIS]
+        assert found == [("Hm.", "", [("save", {"text": "Once upon a time"})])] * 4
+    wrong = qwen.post("/v1/chat/completions", CHAT)["choices"][0]["message"]
+    qwen.model.set_response(f"Hm.</think>{CALL}{DONE}")
+    history = [QUESTION, wrong, {"role": "tool", "content": "There is no such tool."}]
+    (call,) = qwen.post("/v1/chat/completions", CHAT, messages=history)["choices"][0]["message"]["tool_calls"]
+    assert call["function"]["name"] == "write"
+
+
+def test_call_to_a_forbidden_tool_stays_text(qwen: Clients) -> None:
+    qwen.model.set_response(f"</think>{CALL}{DONE}")
+    read = {"type": "function", "name": "read"}
+    choice = {"type": "allowed_tools", "mode": "auto", "tools": [read]}
+    (item,) = qwen.post("/v1/responses", RESPONSES, tools=[*RESPONSES["tools"], read], tool_choice=choice)["output"]
+    assert item["content"][0]["text"] == CALL
+    removal = {"role": "system", "content": [{"type": "tool_removal", "tool": {"name": "write"}}]}
+    body = {"messages": [QUESTION, removal], "tools": [*MESSAGES["tools"], {"name": "read"}]}
+    assert qwen.post("/v1/messages", body, thinking={"type": "adaptive"})["content"] == [{"type": "text", "text": CALL}]
+
+
 def test_arguments_stay_as_they_were_written(qwen: Clients) -> None:
     written = '{"limit":1e999,\n "city": "Tromsø", "pi": 3.14159265358979323846}'
     qwen.model.set_response(f'</think><tool_call>{{"name": "write", "arguments": {written}}}</tool_call>{DONE}')

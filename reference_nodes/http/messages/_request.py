@@ -190,6 +190,7 @@ def _tools(body: Translation, state: _State) -> None:
             body.call(f"tools[{len(body.tools)}].function.parameters", tool.name("input_schema"))
             body.offer({"description": description, "parameters": schema, **tool.rest()}, tool.where)  # Add the tool.
         else:
+            body.restricts_tools |= state.loaded.get(str(tool.left.get("name"))) is False
             unwrap(tool.tracked)
     choice = Fields(body.fields.raw("tool_choice") or {}, "tool_choice")
     kind = choice.choose("type", (*CHOICES, "tool"), "auto")

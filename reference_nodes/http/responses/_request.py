@@ -172,6 +172,7 @@ def _tools(body: Translation, tools: list[Fields]) -> dict[str, tuple[str, str]]
             return
         name = full_name(namespace, short_name)
         if allowed is not None and name not in allowed:
+            body.restricts_tools = True
             unwrap(tool.tracked)
             return
         if namespace:

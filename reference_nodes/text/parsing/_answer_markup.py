@@ -33,7 +33,8 @@ class AnswerMarkup:
         self.triggers = tuple(tag[0] if tag == self._closing else tag for pair in self._pairs for tag in pair)
         """The tags before which to call :meth:`skip`."""
         self._opened = False
-        self._in_code = False
+        self.in_code = False
+        """Whether the text so far ends inside Markdown code."""
         self._mentions = Counter[str]()
         """Opening tags in the text that are not closed yet."""
 
@@ -42,7 +43,7 @@ class AnswerMarkup:
         self._mentions.clear()  # Its opening tag was no mention.
 
     def add_text(self, text: str) -> None:
-        self._in_code ^= text.count("`") % 2 == 1
+        self.in_code ^= text.count("`") % 2 == 1
 
     def skip(self, cursor: Cursor, fresh: bool) -> ParseStep[bool]:
         """Consume a tag if it is next and is markup. ``fresh``: no text has followed the last markup."""
@@ -62,7 +63,7 @@ class AnswerMarkup:
             elif (yield from _take(cursor, closing) if self._opened else cursor.take(closing)):
                 is_last = yield from cursor.ahead(_at_end(cursor))
                 ends_answer = is_last and self._opened and closing == self._closing
-                if ends_answer or not (self._mentions[opening] or self._in_code):
+                if ends_answer or not (self._mentions[opening] or self.in_code):
                     self._opened = False
                     if is_last or fresh:
                         yield from cursor.run(SPACE)

@@ -122,6 +122,11 @@ class CallFormat:
         """The delimiter that follows the arguments."""
         return self.call[-1] if isinstance(self.call[-1], str) else ""
 
+    @property
+    def tagged(self) -> bool:
+        """Whether markup identifies a call. Bare JSON may just as well be the answer."""
+        return bool(self.opening) or len(self.call) > 1
+
     def without_lead(self) -> CallFormat | None:
         """Return the format without its outer opening tag, if an inner tag still identifies a call."""
         first = self.call[0]

@@ -25,7 +25,7 @@ class PairReader:
 
     def __init__(self, cursor: Cursor, form: CallFormat, name: str, schemas: Mapping[str, Any]) -> None:
         assert form.pair is not None
-        self._cursor, self._format, self._schemas, self._schema = cursor, form, schemas, schemas[name]
+        self._cursor, self._format, self._schemas, self._schema = cursor, form, schemas, schemas.get(name)
         self._open, self._separator, self._close = form.pair
         """The format's delimiters before a key, between key and value, and after a value."""
         self._tail = split_delimiter(form.tail)

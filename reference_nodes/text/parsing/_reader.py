@@ -22,6 +22,8 @@ from ._values import copy_value
 
 NAME_CHARS = re.compile(r"[A-Za-z0-9_.:/-]*")
 TOOL_NAME = re.compile(r"[A-Za-z0-9_.:/-]{1,128}")
+UNDECLARED_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.:/-]{0,127}")
+"""Stricter, so that ``<tool_call>...</tool_call>`` stays text."""
 NAME_KEYS, ARGUMENT_KEYS = ("name", "tool_name"), ("arguments", "parameters", "args")
 IGNORED_KEYS = ("id", "tool_call_id", "type")
 """Keys that are ignored in a JSON tool call. An object with any unknown key before its arguments is not a call."""
@@ -82,8 +84,7 @@ class Calls:
 class Reader:
     """Parses a response in chunks of any size, in linear time, and emits each span as soon as it is unambiguous.
 
-    Only calls to declared tools are recognized; anything else that looks like a call is text. Inside a reasoning block,
-    calls count only if they end the response and the block was never closed.
+    Inside a reasoning block, calls count only if they end the response and the block was never closed.
 
     :param thoughts: the reasoning formats to recognize.
     :param begun: the text starts inside a reasoning block of the first format.
@@ -99,6 +100,8 @@ class Reader:
     :param specials: the model's special tokens. A header that begins with one also counts in the middle of text.
     :param in_text: the input continues the text of a partial response.
     :param markup: removes tags from the text.
+    :param undeclared: also recognize calls to tools that are not in ``tools``, so that an agent can correct the model.
+        They need their opening tags, and must be outside Markdown code. Otherwise they are text.
     """
 
     def __init__(
@@ -116,10 +119,14 @@ class Reader:
         specials: Container[str] = (),
         in_text: bool = False,
         markup: AnswerMarkup | None = None,
+        undeclared: bool = False,
     ) -> None:
         self._markup = markup or AnswerMarkup()
-        self._tools = list(tools)
-        self._schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in self._tools}
+        tools = list(tools)
+        self._call_reader = partial(Reader, (), False, forms, tools, undeclared=undeclared)
+        """Creates a parser for the calls in text that was held back."""
+        self._any_name_formats = [fmt for fmt in forms if undeclared and fmt.tagged]
+        self._schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in tools}
         if lenient:
             forms = list(dict.fromkeys([*forms, *filter(None, (fmt.without_lead() for fmt in forms))]))
         self._reasoning_formats, self._call_formats = thoughts, forms if self._schemas else ()
@@ -285,7 +292,7 @@ class Reader:
 
     def _trailing_calls(self, text: str) -> None:
         """Emit the calls at the end of an unclosed reasoning block. ``text`` is its already consumed remainder."""
-        reader = Reader((), False, self._call_formats, self._tools, streamed=())
+        reader = self._call_reader(streamed=())
         spans = [*reader.push(text), *reader.finish()]
         count = max((n for n, span in enumerate(spans, 1) if span.kind is Kind.TEXT), default=0)
         if count:
@@ -307,7 +314,7 @@ class Reader:
         # The tag is only mentioned if it has its opening tag, or stands in Markdown code or in a call's arguments.
         if not closed or fmt.begin.strip() in text or text.count("`") % 2:
             return False
-        reader = Reader((), False, self._call_formats, self._tools)
+        reader = self._call_reader()
         return all(span.kind is not Kind.CUT for span in (*reader.push(text), *reader.finish(cut=True)))
 
     def _opener(self) -> ParseStep[None]:
@@ -362,7 +369,7 @@ class Reader:
         cursor, name = self._cursor, ""
         for element in fmt.call:
             if isinstance(element, Envelope) or element is ARGUMENTS:
-                reading = self._arguments(fmt, name) if element is ARGUMENTS else self._envelopes()
+                reading = self._arguments(fmt, name) if element is ARGUMENTS else self._envelopes(fmt)
                 if not (yield from reading):
                     return False
                 cursor.hit_eof = False
@@ -371,7 +378,7 @@ class Reader:
                 self._read = cursor.at
                 return True
             if element is NAME:
-                if not (name := (yield from self._name())):
+                if not (name := (yield from self._name(fmt))):
                     return False
             elif element is ID:
                 yield from cursor.run(NAME_CHARS)
@@ -379,12 +386,15 @@ class Reader:
                 return False
         raise AssertionError(f"bug: the definition of the tool call format {fmt.name} has no place for arguments")
 
-    def _name(self) -> ParseStep[str]:
-        """Consume and return the name of a declared tool, or return an empty string."""
+    def _name(self, fmt: CallFormat) -> ParseStep[str]:
+        """Consume and return an acceptable tool name, or return an empty string."""
         yield from self._cursor.run(SPACE)
         letters = yield from self._cursor.run(NAME_CHARS)
         # A colon may belong to the name, or to the format.
         name = next((name for name in (letters, letters.rpartition(":")[0]) if name in self._schemas), "")
+        if not name and fmt in self._any_name_formats and not self._markup.in_code:
+            name = letters.rpartition(":")[0] if ":" in fmt.call else letters
+            name = name if UNDECLARED_NAME.fullmatch(name) else ""
         self._cursor.at -= len(letters) - len(name) if name else 0
         return name
 
@@ -432,11 +442,11 @@ class Reader:
 
     # ---------------------------------------------------------------- calls that are JSON
 
-    def _envelopes(self) -> ParseStep[bool]:
+    def _envelopes(self, fmt: CallFormat) -> ParseStep[bool]:
         """Parse one or more JSON calls: as a list, or separated as Llama writes them."""
         cursor = self._cursor
         listed = yield from cursor.take_delimiter("[")
-        while (yield from self._envelope()):
+        while (yield from self._envelope(fmt)):
             self._read = cursor.at
             if not (yield from cursor.take_delimiter(", {", "; {")):
                 if listed:
@@ -445,7 +455,7 @@ class Reader:
             cursor.at -= 1
         return False
 
-    def _envelope(self) -> ParseStep[bool]:
+    def _envelope(self, fmt: CallFormat) -> ParseStep[bool]:
         cursor, name, early, called = self._cursor, "", None, False
         more = yield from cursor.take_delimiter("{")
         while more and (yield from cursor.take_delimiter('"')):
@@ -456,7 +466,7 @@ class Reader:
                 return called
             yield from cursor.run(SPACE)
             if key in NAME_KEYS and not name:
-                if not ((yield from cursor.take('"')) and (name := (yield from self._name()))):
+                if not ((yield from cursor.take('"')) and (name := (yield from self._name(fmt)))):
                     return False
                 self._named = True
                 yield from cursor.take('"')

@@ -239,3 +239,36 @@ def test_unenforceable_schema_is_rejected_for_strict_tools(model: Callable[[str]
         model("Qwen 3.5").matcher(make_request([tool(schema)]))
     assert caught.value.param == "tools[0].function.parameters"
     model("Qwen 3.5").matcher(make_request([tool(schema, strict=False)], tool_choice="required"))
+
+
+# ---------------------------------------------------------------- undeclared tools
+
+
+@pytest.mark.parametrize("name", FAMILIES)
+def test_tagged_call_to_an_undeclared_tool_is_a_call(model: Callable[[str], Model], name: str) -> None:
+    tools = [tool({"type": "string"}, strict=False)]
+    calls = [("files.read-1", {"path": "a.txt"}), ("f", {"a": "b"}), ("Stop", {})]
+    reasoning = "Hm." if FAMILIES[name].opened else ""
+    expected = Sample(tools, reasoning, "", calls[: 1 if FAMILIES[name].between is None else 3])
+    for seed in range(4):
+        tokens = model(name).tokenize(expected.written(model(name).vocabulary), random.Random(seed))
+        _, text, found = model(name).parse(make_request(tools, stream=seed % 2 == 0), tokens)
+        if FAMILIES[name].form == "JSON":
+            assert (json.loads(text)["name"], found) == ("files.read-1", []), seed
+        else:
+            assert (text, found) == ("", expected.calls), seed
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("Qwen 3.5", '{"name": "Ada", "arguments": {}}'),
+        ("Qwen 3.5", "<function=other>\n</function>"),
+        ("Qwen 3.5", 'Like this:\n```\n<tool_call>{"name": "other", "arguments": {}}</tool_call>\n```'),
+        ("Qwen 3.5", '<tool_call>{"name": "other", "arguments": {"a": }}</tool_call>'),
+        ("GLM 4.7", "Write <tool_call>...</tool_call> for that."),
+    ],
+)
+def test_doubtful_call_to_an_undeclared_tool_is_text(model: Callable[[str], Model], name: str, text: str) -> None:
+    tokens = model(name).tokenize(f"Hm.</think>{text}{DONE}", random.Random(0))
+    assert model(name).parse(make_request([tool({}, strict=False)]), tokens) == ("Hm.", text, [])
