@@ -1,7 +1,8 @@
 """Keep the images of a large request body in a temporary file, so that only one at a time is in memory.
 
 Before the JSON is parsed, each long base64 string is replaced by a short *reference*. The image parser claims its
-references. If any remain, they were ordinary text, so they are restored and the body is parsed again.
+references, and those in ignored content are discarded. If any remain, they were ordinary text, so they are restored and
+the body is parsed again.
 """
 
 from __future__ import annotations
@@ -40,6 +41,18 @@ _unclaimed: ContextVar[dict[str, Callable[[], bytes]]] = ContextVar("unclaimed")
 def claim_image(text: str) -> Callable[[], bytes] | None:
     """If the text is a reference, return a function that reads its file. That function raises ValueError."""
     return _unclaimed.get({}).pop(text, None)
+
+
+def discard_references(value: object) -> None:
+    """Claim the references in a JSON value that the model will not see, so that they do not count as text."""
+    unclaimed = _unclaimed.get({})
+    pending = [value]
+    while pending and unclaimed:
+        item = pending.pop()
+        if isinstance(item, str):
+            unclaimed.pop(item, None)
+        elif isinstance(item, dict | list):
+            pending += item.values() if isinstance(item, dict) else item
 
 
 class SpooledBody:

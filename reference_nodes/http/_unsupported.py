@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from reference_nodes.http._errors import invalid
+from reference_nodes.http._spooled_body import discard_references
 from reference_nodes.http.fields import Fields
 
 MEDIA = frozenset((
@@ -29,6 +30,7 @@ def ignored_fields(fields: Fields) -> tuple[str, ...]:
         if value and name in CONTENT and isinstance(value, str | list | dict):
             advice = f" here; {SUPPORTED_MEDIA}" if name in MEDIA else " here; omit it."
             raise invalid(path, f"is not supported{advice}", "unsupported_parameter")
+        discard_references(value)
         if len(paths) < MAX_REPORTED:
             paths.append(path)
     return tuple(paths)

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 from reference_nodes.http._errors import ApiError, invalid
+from reference_nodes.http._spooled_body import discard_references
 from reference_nodes.http._tracking import TrackedObject, track, unread_at_root, unwrap
 from reference_nodes.text._nesting import deeper_than
 
@@ -77,12 +78,13 @@ class Fields:
 
     def ignore(self, field: str) -> None:
         """Report a field as ignored, where leaving it unread would reject the request."""
-        if unwrap(self.raw(field)) is not None:
+        if (value := unwrap(self.raw(field))) is not None:
+            discard_references(value)
             self.report(f".{field}")
 
     def skip(self, kind: str) -> None:
         """Report this whole object as ignored, with its type."""
-        unwrap(self.tracked)
+        discard_references(unwrap(self.tracked))
         self.report(f":{kind}")
 
     def report(self, suffix: str) -> None:

@@ -11,13 +11,22 @@ from itertools import groupby
 from typing import Any
 
 from dsdpmodels.files._chat.normalize import match_results
-from reference_nodes.http._errors import invalid
-from reference_nodes.http._image_parts import IMAGE_TYPES, check_current_images, read_image_list, read_image_part
+from reference_nodes.http._errors import ApiError, invalid
+from reference_nodes.http._image_parts import (
+    IMAGE_TYPES,
+    check_current_images,
+    is_inline_image,
+    read_image_list,
+    read_image_part,
+)
 from reference_nodes.http._misplaced import with_top_level_content
+from reference_nodes.http._spooled_body import discard_references
+from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import SUPPORTED_MEDIA, skip_content
 from reference_nodes.http.fields import Fields, checked
 from reference_nodes.http.tools import read_call, read_calls
-from reference_nodes.text._images import Part, content_of, current_question
+from reference_nodes.text._images import ImageFile, Part, content_of, current_question, files_in, replace_images
+from reference_nodes.text.errors import RequestError
 from reference_nodes.text.request import Message, ResponsePrefix
 
 ROLES = {
@@ -35,6 +44,10 @@ REASONING = ("reasoning_content", "reasoning", "thinking")
 """Message fields that hold the reasoning of an earlier response."""
 
 
+class _Unreadable(ImageFile):
+    """An attachment that no model reads, such as a PDF. Like a damaged image, it fails only the current question."""
+
+
 def read_messages(given: Sequence[object], where: str = "messages") -> tuple[Message, ...]:
     """Return messages with ``role``, ``content`` and other fields that templates may use. Raises :class:`ApiError`."""
     entries = [Fields(item, f"{where}[{number}]") for number, item in enumerate(given)]
@@ -42,7 +55,18 @@ def read_messages(given: Sequence[object], where: str = "messages") -> tuple[Mes
     check_current_images(messages)
     for entry in entries[: current_question(messages).start]:
         skip_content(entry)
+    messages = list(map(_with_placeholders, entries, messages))
     return tuple(_with_names(_merge_reasoning(messages)))
+
+
+def _with_placeholders(entry: Fields, message: dict[str, Any]) -> dict[str, Any]:
+    """Replace and report a message's unreadable attachments. Rejecting them would block every later turn."""
+    parts: list[Part] = list(files_in([message]))
+    for index, part in enumerate(parts):
+        if isinstance(part, _Unreadable):
+            entry.report(f":{part.kind}")
+            parts[index] = part.placeholder
+    return dict(replace_images([message], parts)[0])
 
 
 def read_conversation(fields: Fields) -> tuple[tuple[Message, ...], ResponsePrefix | None]:
@@ -102,14 +126,9 @@ def _message(fields: Fields, is_last: bool) -> dict[str, Any]:
         content = fields.raw("refusal") or ""
         if role == "user":
             raise invalid(fields.name("content"), "is missing.", "missing_required_parameter")
-    if found["role"] in ("user", "tool"):
-        parts = _read_parts(content, fields.name("content"), images=True)
-        found["content"] = content_of([*read_image_list(fields), *parts])
-    elif role == "assistant" and isinstance(content, list):
-        name = fields.name("content")
-        found["content"] = text_of([_without_image(part) for part in content], name)
-    else:
-        found["content"] = text_of(content, fields.name("content"))
+    parts = _read_parts(content, fields.name("content"), found["role"])
+    images = read_image_list(fields) if found["role"] in ("user", "tool") else []
+    found["content"] = content_of([*images, *parts])
     for key in CONTINUE_FIELDS:
         if fields.raw(key) and not is_last:
             raise invalid(fields.name(key), "is only valid in the last message.", "unsupported_parameter")
@@ -120,20 +139,12 @@ def _message(fields: Fields, is_last: bool) -> dict[str, Any]:
     return found
 
 
-def _without_image(part: object) -> object:
-    """Replace and report an image that another model generated."""
-    if not (isinstance(part, dict) and part.get("type") in IMAGE_TYPES):
-        return part
-    Fields(part).skip(part["type"])
-    return f"[{part['type']}]"
-
-
 def text_of(value: object, name: str) -> str:
     """Return a message's text, joining content parts if it has any. Raises :class:`ApiError`."""
-    return "\n".join(map(str, _read_parts(value, name, images=False)))
+    return "\n".join(map(str, _read_parts(value, name, "system")))
 
 
-def _read_parts(value: object, name: str, images: bool) -> list[Part]:
+def _read_parts(value: object, name: str, role: str) -> list[Part]:
     if not isinstance(value, list):
         return [checked(value, str, name)]
     parts: list[Part] = []
@@ -148,14 +159,29 @@ def _read_parts(value: object, name: str, images: bool) -> list[Part]:
             part.accept("annotations", [])
             part.accept("logprobs", [])
         elif is_text(item):
-            parts.append(_source(part, kind))
+            parts += _source(part, kind, role)
         elif kind in REASONING_PARTS:
             part.skip(kind)
-        elif kind in IMAGE_TYPES and images:
-            parts.append(read_image_part(part, kind))
         else:
-            raise invalid(part.name("type"), f"is {kind!r}; {SUPPORTED_MEDIA}", "unsupported_value")
+            parts.append(_attachment(part, kind, role))
     return parts
+
+
+def _attachment(part: Fields, kind: str, role: str) -> Part:
+    """Consume a content part that is not text. Raises :class:`ApiError` in a system prompt, which is not history."""
+    if role in ("assistant", "thinking"):  # Another model generated it.
+        part.skip(kind)
+        return f"[{kind}]"
+    error = invalid(part.name("type"), f"is {kind!r}; {SUPPORTED_MEDIA}", "unsupported_value")
+    if role == "system":
+        raise error
+    if kind in IMAGE_TYPES and (role == "user" or is_inline_image(part.tracked)):
+        try:
+            return read_image_part(part, kind)
+        except ApiError as malformed:
+            error = malformed
+    discard_references(unwrap(part.tracked))
+    return _Unreadable(b"", part.where, kind=kind, error=RequestError(error.text, param=error.param, code=error.code))
 
 
 def is_text(part: Mapping[str, Any]) -> bool:
@@ -166,14 +192,14 @@ def is_text(part: Mapping[str, Any]) -> bool:
     return kind in (*TEXT_PARTS, "search_result")
 
 
-def _source(part: Fields, kind: str) -> str:
-    """Return an Anthropic document or search result as text: its title and context or source, then its content."""
+def _source(part: Fields, kind: str, role: str) -> list[Part]:
+    """Return the parts of an Anthropic document or search result: its title and context or source, then its content."""
     about = [part.take("title", str), part.take("context" if kind == "document" else "source", str)]
     inner = Fields(part.raw("source"), part.name("source")) if kind == "document" else part
     inner.accept("type", "text", "content")
     inner.accept("media_type", "text/plain")
     name = "data" if inner.has("data") else "content"
-    return "\n".join([*filter(None, about), text_of(inner.raw(name), inner.name(name))])
+    return [*filter(None, about), *(_read_parts(inner.raw(name), inner.name(name), role) or [""])]
 
 
 def _with_names(messages: list[dict[str, Any]]) -> list[dict[str, Any]]:

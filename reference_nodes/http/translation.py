@@ -11,14 +11,13 @@ from dataclasses import replace
 from typing import Any
 
 from reference_nodes.http._errors import ApiError, invalid
-from reference_nodes.http._image_parts import IMAGE_TYPES, is_inline_image
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import ignored_fields
 from reference_nodes.http.fields import Fields, agreed, checked
 from reference_nodes.http.history import is_text
 from reference_nodes.http.requests import Request, read_chat, read_completion
 
-PATH_COMPONENT_END = re.compile(r"[.\[]|$")
+PATH_COMPONENT_END = re.compile(r"[.\[:]|$")
 """Matches the end of each component of a field path."""
 
 
@@ -45,7 +44,7 @@ class Translation:
         """Whether this is a text completion rather than a chat."""
         self.logprobs = False
         """Whether the API can return logprobs."""
-        self._after_image_question = False
+        self._after_file_question = False
         self._chat: dict[str, Any] = {}
         self._names: dict[str, str] = {}
         self._reasoning: dict[int, list[str]] = {}
@@ -86,12 +85,12 @@ class Translation:
         """Add content ``parts`` (keyed by the client's field paths), tool calls and reasoning to ``role``'s turn.
 
         These APIs send one turn as several items, so adjacent items of one role form one message. A user's question
-        about an image stays apart, because it may be a rejected one that the client keeps sending.
+        about a file stays apart, because it may be a rejected one that the client keeps sending.
         """
-        if not self.messages or self.messages[-1]["role"] != role or self._after_image_question:
+        if not self.messages or self.messages[-1]["role"] != role or self._after_file_question:
             self.say({"role": role, "content": []}, own)
-        is_image = [isinstance(part, Mapping) and part.get("type") in IMAGE_TYPES for part in parts.values()]
-        self._after_image_question = role == "user" and any(is_image) and not all(is_image)
+        is_file = [isinstance(part, Mapping) and not is_text(part) for part in parts.values()]
+        self._after_file_question = role == "user" and any(is_file) and not all(is_file)
         message = self.messages[-1]
         for path, part in parts.items():
             self.call(f"messages[{len(self.messages) - 1}].content[{len(message['content'])}]", path)
@@ -102,16 +101,7 @@ class Translation:
             self._reasoning.setdefault(len(self.messages) - 1, []).append(thought)
 
     def give(self, call: object, content: object, own: str) -> None:
-        """Append the result of the tool call with id ``call``.
-
-        Unreadable parts, such as PDFs, are replaced by their type and reported as ignored, so the agent can continue.
-        """
-        if isinstance(content, list):
-            content = list(content)
-            for number, part in enumerate(content):
-                if isinstance(part, Mapping) and not (is_text(part) or is_inline_image(part)):
-                    content[number] = {"type": "text", "text": f"[{part.get('type')}]"}
-                    self.fields.report(f"{own}:{unwrap(part).get('type')}")
+        """Append the result of the tool call with id ``call``."""
         self.say({"role": "tool", "tool_call_id": call, "content": content}, own)
 
     def offer(self, function: Mapping[str, Any], own: str) -> None:

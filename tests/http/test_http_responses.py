@@ -154,7 +154,7 @@ def test_a_conversation_of_codex() -> None:
     assert [tool["function"]["name"] for tool in found.tools] == ["weather", "sky.weather", "apply_patch"]
     assert (found.max_tokens, found.one_call, found.variables["reasoning_effort"]) == (7, True, "medium")
     assert found.ignored == (
-        "include:reasoning.encrypted_content", "input[7]:input_image", "text.verbosity", "input[2].encrypted_content",
+        "input[7]:input_image", "include:reasoning.encrypted_content", "text.verbosity", "input[2].encrypted_content",
         "input[10]:web_search_call", "tools[2].format.type", "tools[3]:web_search", "reasoning.summary",
     )  # fmt: skip
 
