@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from reference_nodes.http._attribution import without_attribution
 from reference_nodes.http._image_parts import read_image_list
 from reference_nodes.http.fields import Fields, checked
 from reference_nodes.text._images import Parts, content_of, files_in, without_images
@@ -16,7 +17,7 @@ def with_top_level_content(fields: Fields, messages: Sequence[Message]) -> tuple
     """Add a chat's top-level system prompt and images, unless its messages have them. Raises :class:`ApiError`."""
     result = list(messages)
     for name in SYSTEM_FIELDS:
-        text = checked(fields.take_if(name, str) or "", str, name)
+        text = without_attribution(checked(fields.take_if(name, str) or "", str, name))
         if text and not any(each["role"] == "system" and each["content"] == text for each in result):
             result.insert(0, {"role": "system", "content": text})
     users = [index for index, message in enumerate(result) if message["role"] == "user"]

@@ -11,6 +11,7 @@ from itertools import groupby
 from typing import Any
 
 from dsdpmodels.files._chat.normalize import match_results
+from reference_nodes.http._attribution import without_attribution
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._image_parts import (
     IMAGE_TYPES,
@@ -42,6 +43,8 @@ CONTINUE_FIELDS = ("prefix", "partial")
 """Message fields that request continuation of that message."""
 REASONING = ("reasoning_content", "reasoning", "thinking")
 """Message fields that hold the reasoning of an earlier response."""
+ONLY_ATTRIBUTION = "only_attribution"
+"""Marks a system message to drop. An empty one would replace the model's default system prompt."""
 
 
 class _Unreadable(ImageFile):
@@ -56,6 +59,7 @@ def read_messages(given: Sequence[object], where: str = "messages") -> tuple[Mes
     for entry in entries[: current_question(messages).start]:
         skip_content(entry)
     messages = list(map(_with_placeholders, entries, messages))
+    messages = [each for each in messages if not each.pop(ONLY_ATTRIBUTION, False)] or messages
     return tuple(_with_names(_merge_reasoning(messages)))
 
 
@@ -127,6 +131,9 @@ def _message(fields: Fields, is_last: bool) -> dict[str, Any]:
         if role == "user":
             raise invalid(fields.name("content"), "is missing.", "missing_required_parameter")
     parts = _read_parts(content, fields.name("content"), found["role"])
+    if found["role"] == "system" and parts:
+        parts = [rest for part in parts if (rest := without_attribution(str(part))) is not None]
+        found[ONLY_ATTRIBUTION] = not parts
     images = read_image_list(fields) if found["role"] in ("user", "tool") else []
     found["content"] = content_of([*images, *parts])
     for key in CONTINUE_FIELDS:

@@ -1,4 +1,4 @@
-"""History never blocks a chat, whatever attachments it holds."""
+"""History never blocks a chat, whatever attachments it holds, and removing metadata never removes instructions."""
 
 from __future__ import annotations
 
@@ -77,3 +77,17 @@ def test_only_ignored_data_is_exempt_from_the_size_limit():
 def test_document_keeps_its_text_around_an_attachment():
     document = {"type": "document", "source": {"type": "content", "content": [text("One."), ATTACHMENTS[0]]}}
     assert parse("messages", tool_result("messages", [document])).messages[0]["content"] == "One.\n[file]"
+
+
+@pytest.mark.parametrize("api", CHAT_APIS)
+def test_only_the_attribution_is_removed(api):
+    line = "x-anthropic-billing-header: cc_version=2.1.0; cc_entrypoint=cli; cch=00001;"
+    rules = "Be brief; use x=1;\nBe kind."
+    expected = ({"role": "system", "content": rules}, HELLO)
+    joined = [line + separator + rules for separator in ("\n", "\r\n", "\n\n", " ", "")]
+    for content in (*joined, rules.replace("\n", f"\n{line}\n"), [text(line), text(rules)], [text(rules), text(line)]):
+        assert parse(api, {"role": "system", "content": content}, HELLO).messages == expected
+    assert parse_request(api, system=joined[0]).messages[0] == expected[0]
+    assert parse(api, {"role": "system", "content": line}, HELLO).messages == (HELLO,)
+    quoted = ({"role": "system", "content": f"Explain {line}"}, {"role": "user", "content": line})
+    assert parse(api, *quoted).messages == quoted

@@ -6,7 +6,6 @@ The client's name for each field is recorded along with its value, so that error
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from reference_nodes.http._errors import invalid
@@ -15,8 +14,6 @@ from reference_nodes.http._unsupported import skip_content, skip_tool
 from reference_nodes.http.fields import Fields, agreed
 from reference_nodes.http.translation import Translation, parts_of
 
-BILLING = "x-anthropic-billing-header:"
-"""Prefix of a block in Claude Code's system prompt that changes on every request and would defeat prefix caching."""
 NO_THREADS = "thread_unsupported_request"
 """Error code that makes Anthropic's clients send the whole conversation with each request."""
 FAILED = "Error:"
@@ -124,7 +121,7 @@ def _add_message(
             _change_tool(Fields(block.need("tool", dict), block.name("tool")), kind == "tool_addition", state)
         elif kind != "text" and role == "assistant":
             block.skip(kind)
-        elif role == "system" and kind == "text" and (expired or _is_billing(item)):
+        elif kind == "text" and expired:
             block.discard("text")
         else:
             parts[place] = item
@@ -147,11 +144,6 @@ def _result(block: Fields, state: _State) -> object:
     if block.take("is_error", bool):
         return [FAILED, *parts]
     return parts if isinstance(content, list) else content
-
-
-def _is_billing(part: object) -> bool:
-    text = part.get("text") if isinstance(part, Mapping) else None
-    return isinstance(text, str) and text.startswith(BILLING)
 
 
 # ---------------------------------------------------------------- tools
