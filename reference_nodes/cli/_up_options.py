@@ -20,6 +20,7 @@ from dsdproto.identity import JoinToken
 from dsdpsystem._processes import quoted
 from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes._local.terminal_output import echo
+from reference_nodes.cli._default_options import DEFAULT_OPTIONS
 from reference_nodes.cli.options import UsageError, home_of
 from reference_nodes.cli.output import say
 from reference_nodes.control._options import FILE, change_options, read_options
@@ -31,6 +32,7 @@ NEVER_SAVED = ("help", "name", "home", "json", "forget")
 CONFLICTS = (
     ("api-key", "api-key-file"),
     *((option, "no-http") for option in ("http", "public-url", "remember", "allow-origin", "image-detail")),
+    *((option, "no-http") for option in DEFAULT_OPTIONS),
 )
 """Pairs of conflicting options. Passing one removes the other from the saved options."""
 CLUSTER_OPTIONS = ("model", "draft-model", "roles", "peer", "advertise")

@@ -14,6 +14,7 @@ import trio
 from dsdproto.registry import MAX_GROUP, Role
 from reference_nodes.cli._cache_option import add_disk_cache, cache_settings
 from reference_nodes.cli._context import context_text
+from reference_nodes.cli._default_options import add_default_options, defaults_of, given_default_option
 from reference_nodes.cli._engine_report import loaded_rows
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
@@ -231,6 +232,7 @@ def add_http(parser: argparse.ArgumentParser, default: str = "off") -> argparse.
         "most. Clients that share a store can infer its contents. salted: only requests with a cache_salt, one "
         "store per salt; all: other requests too, in one shared store (default: off)",
     )
+    add_default_options(http)
     return http
 
 
@@ -244,6 +246,8 @@ def http_options(args: argparse.Namespace) -> HttpOptions | None:
     if args.http is None:
         if detail != "auto":
             raise UsageError("--image-detail requires --http [HOST:]PORT")
+        if option := given_default_option(args):
+            raise UsageError(f"{option} requires --http [HOST:]PORT")
         if origins:
             raise UsageError("--allow-origin requires --http [HOST:]PORT")
         if public_url is not None:
@@ -256,8 +260,9 @@ def http_options(args: argparse.Namespace) -> HttpOptions | None:
     host, port = parse_place(args.http)
     key = find_key(args.api_key, args.api_key_file, os.environ)
     return HttpOptions(
-        port, host, key, home=home_of(args), public_url=public_url, allowed_origins=origins, image_detail=detail
-    )
+        port, host, key, home=home_of(args), public_url=public_url, allowed_origins=origins, image_detail=detail,
+        defaults=defaults_of(args),
+    )  # fmt: skip
 
 
 def odd(text: str) -> int:

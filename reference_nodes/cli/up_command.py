@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.cli._advertise import add_advertise
 from reference_nodes.cli._cache_option import add_disk_cache
+from reference_nodes.cli._default_options import given_default_option
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
     UsageError,
@@ -171,6 +172,8 @@ def _check(args: argparse.Namespace) -> None:
         raise UsageError("--allow-origin is for the HTTP API, which --no-http disables")
     if args.no_http and getattr(args, "image_detail", None):
         raise UsageError("--image-detail is for the HTTP API, which --no-http disables")
+    if args.no_http and (option := given_default_option(args)):
+        raise UsageError(f"{option} is for the HTTP API, which --no-http disables")
     if not args.no_http:
         http_options(argparse.Namespace(**vars(args) | {"http": args.http or str(HTTP_PORT)}))
 

@@ -18,7 +18,7 @@ import trio
 from starlette.requests import Request as Http
 from starlette.types import Receive, Scope, Send
 
-from dsdproto.registry import ErrorCode
+from dsdproto.registry import ErrorCode, Feature, Role
 from reference_nodes.http._accepting import serve_request
 from reference_nodes.http._asgi import (
     MAX_BODY_IN_MEMORY,
@@ -41,6 +41,7 @@ from reference_nodes.http.logprobs import chat_logprobs, completion_logprobs
 from reference_nodes.http.requests import read_chat, read_completion
 from reference_nodes.http.service import Service
 from reference_nodes.http.tools import Call
+from reference_nodes.running import Node
 from reference_nodes.sessions import NoLeader, SessionFailed
 from reference_nodes.text._callers import current_caller
 from reference_nodes.text._continuation import ends_in_reasoning
@@ -170,6 +171,8 @@ class GenerationEndpoint:
         if request.tools and not request.calls.demanded and target.vocabulary.dialect.strange:
             request = replace(request, ignored=(*request.ignored, "tool_calls"))  # They may come as text.
         request = with_default_detail(request, self._service.options.image_detail)
+        extended = _supports_penalties(self._service.node)
+        request = with_model_defaults(request, target.vocabulary, self._service.options.defaults, extended)
         self._report_ignored(request, sender)
         if error := await catch_api_error(partial(self.answer, api, request, target, sender)):
             raise api.named(error)
@@ -192,19 +195,17 @@ class GenerationEndpoint:
         """Return the request with its images encoded. That can take minutes."""
         node = self._service.node
         request = await plan_images(node, target, request)
-        # The model's defaults affect truncation, and so which images are needed.
-        complete = with_model_defaults(request, target.vocabulary)
         if request.stream and images_in(request.messages):  # Find errors and headers before the stream starts.
-            self._report_changes(api, request, sender, await prepare(target, complete))
+            self._report_changes(api, request, sender, await prepare(target, request))
             sender.keep_alive(ENCODING_KEEPALIVE_S, target.name)
-        encoded = await encode_images(node, target, complete)
+        encoded = await encode_images(node, target, request)
         if request.stream:
             sender.keep_alive(QUIET_SECONDS, target.name)
-        changes = encoded.unapplied[len(complete.unapplied) :]
+        changes = encoded.unapplied[len(request.unapplied) :]
         if changes and sender.begun:  # It is too late for the header that reports them.
             text = "An earlier image could not be encoded. Repeat the request to continue without it."
             raise ApiError(500, text, param=changes[0].param, code="encoder_failed")
-        return replace(request, messages=encoded.messages, unapplied=(*request.unapplied, *changes))
+        return encoded
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         """Run a request on the cluster and send the response."""
@@ -234,6 +235,12 @@ def with_unapplied(api: Api, request: Request, unapplied: Iterable[Unapplied]) -
     return replace(request, ignored=(*request.ignored, *dict.fromkeys(names)))
 
 
+def _supports_penalties(node: Node) -> bool:
+    """Return whether every peer that a session may need has that extension (clause S-PAR-1)."""
+    peers = (link.peer for role in (Role.LEADER, Role.VERIFIER, Role.VOTER) for link in node.links_to(role))
+    return all(Feature.PARAMETERS in peer.features for peer in peers if peer)
+
+
 def _is_huge(body: bytes) -> bool:
     return len(body) > HUGE_BYTES or body.count(b"{") > HUGE_OBJECTS
 
@@ -243,7 +250,9 @@ async def _read(api: Api, body: SpooledBody) -> tuple[Request, bool]:
 
     def parse(text: bytes) -> Request:
         document = parse_json(text)
-        return replace(api.read(document), given=given_in(document))
+        request = api.read(document)
+        applied = document | dict.fromkeys(request.ignored)
+        return replace(request, given=given_in(applied))
 
     if body.size > HUGE_BYTES:
         request, text = await run_in_pool(pool_for(body.size), partial(body.parse, parse))

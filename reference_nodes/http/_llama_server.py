@@ -19,6 +19,7 @@ from reference_nodes.http._listing import describe_model
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.service import Service
 from reference_nodes.text._image_encoding import reads_images
+from reference_nodes.text._model_defaults import default_values
 from reference_nodes.text._thread_pools import pool_for, run_in_pool
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -42,7 +43,8 @@ def llama_server_routes(service: Service) -> list[Route]:
 async def _props(service: Service, http: Http) -> Response:
     service.access.check(http.headers)
     model = await describe_model(service, http.query_params.get("model"))
-    settings: dict[str, Any] = {"params": DEFAULT_SAMPLING}
+    defaults = default_values(model.target.vocabulary, service.options.defaults) if model.target else {}
+    settings: dict[str, Any] = {"params": DEFAULT_SAMPLING | defaults}
     if model.target and model.target.offered:
         settings["n_ctx"] = model.target.max_context
     return JSONResponse({

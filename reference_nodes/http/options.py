@@ -13,6 +13,7 @@ from reference_nodes._local import text_files
 from reference_nodes.addresses import HIGHEST_PORT, split_address
 from reference_nodes.config import ConfigError
 from reference_nodes.network.interfaces import choose_interfaces, is_loopback
+from reference_nodes.text._node_defaults import NodeDefaults
 
 KEY_VARIABLE = "DSDP_API_KEY"
 LOOPBACK = "127.0.0.1"
@@ -65,6 +66,8 @@ class HttpOptions:
     """Origins that may use a server without an API key. ``*`` may replace the port, the host or the whole origin."""
     image_detail: str = "auto"
     """The detail of images for which a request sets none: ``auto``, ``low`` or ``high``."""
+    defaults: NodeDefaults = field(default_factory=NodeDefaults)
+    """The sampling and reasoning of requests that set none."""
 
     def __post_init__(self) -> None:
         if self.image_detail not in ("auto", "low", "high"):

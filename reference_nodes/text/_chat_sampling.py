@@ -1,15 +1,14 @@
-"""Default sampling for interactive chats. The APIs and scripts have their own defaults."""
+"""Default sampling for interactive chats."""
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from dsdpmodels.files._generation_config import read_sampling
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.parameters import SamplingParameters
 from reference_nodes.text.request import Request
-from reference_nodes.text.vocabulary import Vocabulary
 
 REPEAT_WINDOW = 64
 """Number of recent tokens that the penalty covers, as for the HTTP field ``repeat_penalty``."""
@@ -50,11 +49,3 @@ def chat_sampling(directory: Path | None) -> ChatSampling:
         min_p=found.get("min_p", base.min_p),
         repeat_penalty=found.get("repetition_penalty", base.repeat_penalty),
     )
-
-
-def ui_sampling(vocabulary: Vocabulary | None) -> dict[str, float]:
-    """Return the web UI's initial settings. A Modelfile overrides the recommendation in its GGUF file."""
-    if vocabulary is None:
-        return asdict(FALLBACK)
-    settings = asdict(chat_sampling(vocabulary.files.path))
-    return {name: vocabulary.modelfile.parameters.get(name, value) for name, value in settings.items()}

@@ -1,16 +1,27 @@
-"""Fill in the settings that a request leaves unset from its model's Modelfile."""
+"""Fill in the settings that a request omits. For each setting, the first of these wins:
+
+1. The request.
+2. The node's options, over HTTP.
+3. The model's Modelfile.
+4. The publisher's recommendation: in interactive chats, and over HTTP if there is no seed.
+5. The default of the API or command, which the parsed request already has.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
+from contextlib import suppress
+from dataclasses import asdict, replace
 from typing import Any
 
+from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._modelfile import RANGES
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.parameters import SamplingParameters
 from dsdproto.wire.parameters import Parameters
-from reference_nodes.text._chat_sampling import REPEAT_WINDOW, chat_sampling
+from reference_nodes.text._chat_sampling import FALLBACK, REPEAT_WINDOW, chat_sampling
+from reference_nodes.text._node_defaults import NodeDefaults
+from reference_nodes.text._reasoning_setting import reasoning_of, with_switch
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -28,6 +39,8 @@ PENALTIES = {
     "min_p": "min_p",
 }
 """The field of `Parameters` for each Modelfile parameter."""
+NO_NODE_DEFAULTS = NodeDefaults(recommended=False)
+"""For commands and the Python client."""
 
 
 def given_in(body: Any) -> dict[str, Any]:
@@ -42,19 +55,48 @@ def given_in(body: Any) -> dict[str, Any]:
     }
 
 
-def with_model_defaults(request: Request, vocabulary: Vocabulary) -> Request:
-    """Return the request with the Modelfile's value for each parameter that is not in ``request.given``."""
-    if (given := request.given) is None:
-        return request
-    values = {name: value for name, value in vocabulary.modelfile.parameters.items() if name not in given}
-    if not values:
-        return request
+def default_values(
+    vocabulary: Vocabulary, node: NodeDefaults, seeded: bool = False, extended: bool = True
+) -> dict[str, Any]:
+    """Return the parameters that replace an API's own defaults, named as in a Modelfile.
+
+    :param extended: whether the cluster supports :data:`PENALTIES`. A recommendation must not fail a request.
+    """
+    recommended = vocabulary.recommended_sampling if node.recommended and not seeded else {}
+    usable = {name: value for name, value in recommended.items() if extended or name not in PENALTIES}
+    return {**usable, **vocabulary.modelfile.parameters, **node.sampling}
+
+
+def ui_sampling(vocabulary: Vocabulary | None, node: NodeDefaults = NO_NODE_DEFAULTS) -> dict[str, float]:
+    """Return the web UI's initial settings."""
+    settings = asdict(chat_sampling(vocabulary.files.path) if vocabulary else FALLBACK)
+    values = default_values(vocabulary, node) if vocabulary else node.sampling
+    return {name: values.get(name, value) for name, value in settings.items()}
+
+
+def with_model_defaults(
+    request: Request, vocabulary: Vocabulary, node: NodeDefaults = NO_NODE_DEFAULTS, extended: bool = True
+) -> Request:
+    """Return the request with a default for each setting that is not in ``request.given``. A second call does nothing.
+
+    :param extended: see :func:`default_values`.
+    """
     if request.chat_defaults:
         request = replace(chat_sampling(vocabulary.files.path).apply(request), chat_defaults=False)
+    if (given := request.given) is None:
+        return request
+    request = replace(request, given=None)
+    with suppress(UnsupportedModel):  # Building the prompt reports a broken chat template.
+        request = _with_reasoning(request, vocabulary, node.reasoning)
+    seed = vocabulary.modelfile.parameters.get("seed")
+    if seed is not None and "seed" not in given and given.get("n", 1) == 1:  # One seed would make all choices equal.
+        request = replace(request, seed=int(seed) if seed >= 0 else None)
+    defaults = default_values(vocabulary, node, request.seed is not None, extended)
+    values = {name: value for name, value in defaults.items() if name not in given}
+    if not values:
+        return request
     if values.get("num_predict"):
         request = replace(request, max_tokens=int(values["num_predict"]) if values["num_predict"] > 0 else None)
-    if "seed" in values and given.get("n", 1) == 1:  # One seed would make all choices equal.
-        request = replace(request, seed=int(values["seed"]) if values["seed"] >= 0 else None)
     if "stop" in values and not (request.stop or request.ignore_eos):
         # Special tokens are not part of the text, so no stop string would match them.
         ids = {text: token for text in values["stop"] if (token := vocabulary.id_of(text)) is not None}
@@ -70,6 +112,21 @@ def with_model_defaults(request: Request, vocabulary: Vocabulary) -> Request:
         window = given.get("repeat_last_n")
         values.setdefault("repeat_last_n", min(window, 1 << 31) if isinstance(window, int | float) else REPEAT_WINDOW)
     return replace(request, sampling=sampling, parameters=_penalties(request, values))
+
+
+def _with_reasoning(request: Request, vocabulary: Vocabulary, default: bool | str | int | None) -> Request:
+    """Apply only what the model supports, so that no client is told that a field it never sent was ignored."""
+    setting = reasoning_of(request)
+    if default is None or setting.enabled is False or not request.messages or request.prefix is not None:
+        return request
+    support = vocabulary.reasoning_support
+    if not (vocabulary.dialect.thought or support.has_switch or support.has_efforts):
+        return request
+    if isinstance(default, str) and support.has_efforts:
+        request = replace(request, variables={"reasoning_effort": default, **request.variables})
+    elif type(default) is int and "budget" not in request.reasoning_fields:
+        request = replace(request, reasoning_budget=default)
+    return with_switch(request, bool(default))
 
 
 def _penalties(request: Request, values: Mapping[str, Any]) -> Parameters:

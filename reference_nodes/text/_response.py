@@ -26,7 +26,6 @@ from reference_nodes.sessions import Session
 from reference_nodes.text._branches import branch_points
 from reference_nodes.text._budget import ReasoningBudget
 from reference_nodes.text._budget_session import BudgetSession
-from reference_nodes.text._chat_sampling import chat_sampling
 from reference_nodes.text._continuation import ends_in_reasoning
 from reference_nodes.text._domains import cache_domain
 from reference_nodes.text._image_encoding import encode_images
@@ -312,8 +311,6 @@ def _is_remembered(policy: str, request: Request) -> bool:
 
 
 def _contract(target: Target, request: Request) -> PreparedRequest:
-    if request.chat_defaults:
-        request = chat_sampling(target.vocabulary.files.path).apply(request)
     prompt, left_out, images = build_prompt(target, request)
     vocabulary = target.vocabulary
     remaining = target.max_context - len(prompt)

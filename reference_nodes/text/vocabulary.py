@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Any
 
 from dsdpmodels.files._chat.segments import Content, Segment
+from dsdpmodels.files._generation_config import read_sampling
 from dsdpmodels.files._modelfile import read_modelfile
 from dsdpmodels.files._served_names import recall
 from dsdpmodels.files.models_store import ModelError, ModelFiles, Progress, locate_text, quiet
@@ -76,6 +77,12 @@ class Vocabulary:
     def has_thinking_switch(self) -> bool:
         """Whether the model's chat template reads ``enable_thinking``."""
         return self._text is not None and self._text.has_thinking_switch
+
+    @cached_property
+    def recommended_sampling(self) -> Mapping[str, float]:
+        """The publisher's sampling settings, named as in a Modelfile."""
+        found = read_sampling(self.files.path) if self.files.path else {}
+        return {name.replace("repetition_", "repeat_"): value for name, value in found.items()}
 
     @cached_property
     def reasoning_support(self) -> ReasoningSupport:

@@ -43,9 +43,9 @@ from reference_nodes.http.fields import Fields, checked, read_json
 from reference_nodes.http.requests import read_chat
 from reference_nodes.http.service import Service
 from reference_nodes.text._callers import OWNER, current_caller
-from reference_nodes.text._chat_sampling import ui_sampling
 from reference_nodes.text._image_encoding import plan_images
 from reference_nodes.text._images import images_in
+from reference_nodes.text._model_defaults import ui_sampling
 from reference_nodes.text._response import ResponseStream
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -201,7 +201,7 @@ async def _sampling(service: Service, http: Http) -> Response:
     target = None
     with suppress(RequestError):  # The web UI asks again when the model becomes available.
         target = (await describe_model(service, http.query_params.get("model"))).target
-    return JSONResponse(ui_sampling(target.vocabulary if target else None))
+    return JSONResponse(ui_sampling(target.vocabulary if target else None, service.options.defaults))
 
 
 def chat_routes(service: Service) -> list[Route]:

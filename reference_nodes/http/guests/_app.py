@@ -28,7 +28,7 @@ from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.guests._models import GuestModels
 from reference_nodes.http.guests._registry import MAX_FORM_BYTES, GuestRegistry
 from reference_nodes.http.service import Service
-from reference_nodes.text._chat_sampling import ui_sampling
+from reference_nodes.text._model_defaults import ui_sampling
 from reference_nodes.text._prompt import TOO_LONG
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -94,7 +94,7 @@ class GuestApp:
             draft = offer.image and {name: offer.image.manifest[name] for name in ("name", "bytes", "digest")}
             status = {"model": target.name, "draft": draft, "why": offer.why}
             status["target_ms"] = self._models.token_ms(target)
-            status["sampling"] = ui_sampling(target.vocabulary)
+            status["sampling"] = ui_sampling(target.vocabulary, self.service.options.defaults)
         guest = self._registry.guests.get(self._guest)
         status |= {"id": self._guest.hex(), "name": guest and guest.name}
         status["linked"] = self._guest in self.service.node.guests.links

@@ -15,6 +15,7 @@ from dsdpmodels.files.models_store import locate, quiet
 from dsdpmodels.files.ollama_models import MEDIA_TYPE
 from reference_nodes.http.requests import read_chat
 from reference_nodes.text._model_defaults import given_in, with_model_defaults
+from reference_nodes.text._node_defaults import NodeDefaults
 from reference_nodes.text._prompt import prompt_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -89,6 +90,15 @@ def test_parameters_equal_those_of_an_explicit_request(own, create):
     body = {"messages": [USER], **own}
     request = with_model_defaults(replace(read_chat(body), given=given_in(body)), vocabulary)
     assert replace(request, given=None) == read_chat(PARAMETERS | {"max_tokens": 3} | body)
+
+
+def test_modelfile_ranks_between_the_node_and_the_recommendation(create):
+    request = replace(read_chat({"messages": [USER]}), given={})
+    for name, seed, top_p in (("random", -1, 0.5), ("seeded", 5, 1)):
+        vocabulary = Vocabulary(create(name, params={"temperature": 0.3, "top_k": 7, "seed": seed}))
+        vocabulary.recommended_sampling = {"temperature": 0.6, "top_k": 20, "top_p": 0.5}
+        expected = read_chat({"messages": [USER], "temperature": 2, "top_k": 7, "top_p": top_p, "seed": seed})
+        assert with_model_defaults(request, vocabulary, NodeDefaults({"temperature": 2})) == expected
 
 
 def test_special_stop_becomes_a_stop_token(create):
