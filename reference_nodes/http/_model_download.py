@@ -88,10 +88,13 @@ class DownloadEndpoint:
             return
         name = fields.need("name", str).strip()
         fields.end()
-        fetch = self._running.get(name) or self._begin(name)
+        fetch = self.start(name)
         await while_connected(receive, lambda: self._stream_progress(fetch, sender))
 
-    def _begin(self, name: str) -> Fetch:
+    def start(self, name: str) -> Fetch:
+        """Start a download, or return the running one. The caller checks the admin key. Raises :class:`ApiError`."""
+        if name in self._running:
+            return self._running[name]
         if self._running:
             other = next(iter(self._running))
             raise ApiError(409, f"{other} is being downloaded. Wait for it to finish.", code="busy")

@@ -38,7 +38,7 @@ from reference_nodes.http.chat import chat_routes
 from reference_nodes.http.guests import GuestManager
 from reference_nodes.http.health import Health
 from reference_nodes.http.messages import CountTokensApi, CountTokensEndpoint, Messages
-from reference_nodes.http.ollama import Ollama, OllamaEndpoint, OllamaPrompt, model_routes
+from reference_nodes.http.ollama import Ollama, OllamaEndpoint, OllamaPrompt, PullEndpoint, model_routes
 from reference_nodes.http.responses import Responses
 from reference_nodes.http.service import Service
 from reference_nodes.http.static import page_routes
@@ -58,6 +58,7 @@ ERROR_FORMATS: dict[str, Callable[[], Api]] = {"/v1/messages": Messages, "/api/"
 
 def make_app(service: Service, guests: GuestManager | None = None) -> Starlette:
     """Build the ASGI application. If ``guests`` is None, no guests can be invited."""
+    downloads = DownloadEndpoint(service)
     app = Starlette(
         routes=[
             Route("/v1/chat/completions", GenerationEndpoint(service, CHAT), methods=["POST"]),
@@ -68,13 +69,14 @@ def make_app(service: Service, guests: GuestManager | None = None) -> Starlette:
             Route("/v1/messages/count_tokens", CountTokensEndpoint(service, CountTokensApi), methods=["POST"]),
             Route("/api/chat", OllamaEndpoint(service, Ollama), methods=["POST"]),
             Route("/api/generate", OllamaEndpoint(service, OllamaPrompt), methods=["POST"]),
+            Route("/api/pull", PullEndpoint(service, downloads), methods=["POST"]),
             *embedding_routes(service),
             *model_routes(service),
             Route("/v1/models", _models),
             Route("/v1/models/{name:path}", _model),
             *chat_routes(service),
             Route("/dsdp/models", list_models, methods=["GET"]),
-            Route("/dsdp/models", DownloadEndpoint(service), methods=["POST"]),
+            Route("/dsdp/models", downloads, methods=["POST"]),
             Route("/dsdp/wish", set_default_model, methods=["POST"]),
             Route("/dsdp/cluster", StatusEndpoint(service, guests.listed if guests else None), methods=["GET"]),
             *(guests.routes if guests else ()),

@@ -128,6 +128,7 @@ BODIES: dict[str, tuple[str, dict[str, Any]]] = {
                              "messages": [*CONVERSATION, {"role": "tool", "tool_name": "f"}]}),
     "generate": ("/api/generate", {**OLLAMA, "format": "json", "prompt": "hello", "system": "be kind", "raw": False}),
     "show": ("/api/show", {"model": "parrot", "name": "parrot"}),
+    "pull": ("/api/pull", {"model": "parrot", "name": "parrot"}),
     "page": ("/dsdp/chat", {**MINIMAL_CHAT, "begun": "so", "thought": "hm", "truncation": "auto"}),
     "markdown": ("/dsdp/markdown", {"texts": ["*a*"]}),
 }  # fmt: skip

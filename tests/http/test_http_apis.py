@@ -83,7 +83,7 @@ async def test_client_url_variants(testbed: LiveCluster) -> None:
         status, headers, answer = await ask(server, "POST", "/v1/messages", body, Origin="http://localhost:3000")
         assert (status, answer["error"]["type"]) == (401, "authentication_error")
         assert headers["access-control-allow-origin"] == "*"
-        for path, error in (("/api/tags", "This server needs"), ("/api/pull", "is not served here")):
+        for path, error in (("/api/tags", "This server needs"), ("/api/push", "is not served here")):
             assert error in (await ask(server, "GET", path))[2]["error"]
         greedy = {"input": "hello", "max_output_tokens": 3, "temperature": 0}
         _, _, answer = await ask(server, "POST", "/responses", greedy, **key)

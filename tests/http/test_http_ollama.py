@@ -103,8 +103,8 @@ def test_refusals(client: ollama.Client) -> None:
         with pytest.raises(ollama.ResponseError, match=r"`options.temperature`|temperature = -1") as found:
             list(client.chat(**REQUEST | {"options": {"temperature": -1}}, stream=stream))
         assert found.value.status_code == 400
-    with pytest.raises(ollama.ResponseError, match="POST /api/pull is not served here") as found:
-        client.pull("llama3")
+    with pytest.raises(ollama.ResponseError, match="POST /api/push is not served here") as found:
+        client.push("llama3")
     assert found.value.status_code == 404
 
 

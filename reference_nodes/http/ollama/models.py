@@ -24,8 +24,10 @@ from reference_nodes.text._on_demand import expiries
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.vocabulary import Vocabulary
 
-VERSION = "0.12.6"
-"""The Ollama version to report. Clients omit features that they believe an older version lacks."""
+VERSION = "0.24.0"
+"""The Ollama version that this API is tested against. Clients refuse older ones, or omit features."""
+TEMPLATE_VARIABLES = {"tools": ".Tools", "thinking": ".Thinking", "insert": ".Suffix"}
+"""What clients search a template for, to detect each capability."""
 PERMANENT_TTL = timedelta(days=36500)
 """The expiry reported for a model that stays loaded."""
 
@@ -68,11 +70,13 @@ def model_routes(service: Service) -> list[Route]:
         if model.embedding:
             context["dsdp.embedding_length"] = model.embedding.limits.dimensions
         purpose = "embedding" if model.embedding else "completion"
+        abilities = _abilities(service, target) if target else []
         return JSONResponse({
             "details": entry["details"],
             "modified_at": entry["modified_at"],
             "model_info": {"general.architecture": "dsdp", "general.basename": model.name, **context},
-            "capabilities": [purpose, *(_abilities(service, target) if target else ())],
+            "capabilities": [purpose, *abilities],
+            "template": _template(abilities),
             **(_modelfile_fields(target.vocabulary) if target else {}),
         })  # fmt: skip
 
@@ -103,6 +107,12 @@ def _abilities(service: Service, target: Target) -> list[str]:
         "vision": reads_images(service.node, target),
     }
     return [name for name, has in able.items() if has]
+
+
+def _template(abilities: list[str]) -> str:
+    """Return Ollama's template for a model that it formats in code, with the model's capabilities in a comment."""
+    names = " ".join(variable for name, variable in TEMPLATE_VARIABLES.items() if name in abilities)
+    return "{{ .Prompt }}" + (names and "{{/* The server also formats " + names + " */}}")
 
 
 def _modelfile_fields(vocabulary: Vocabulary) -> dict[str, Any]:
