@@ -42,7 +42,7 @@ class Completion(TranslatingApi):
         length = agreed({name: fields.take(name, int) for name in ("n_predict", "max_tokens")})
         self._prefill_only = length == 0
         name = "n_predict" if "n_predict" in fields.tracked else "max_tokens"
-        body.put("max_tokens", -1 if length is None or length < 0 else length or 1, name)
+        body.put("max_tokens", None if length is None else max(length, -1) or 1, name)
         self._paths = [checked(path, str, "response_fields") for path in fields.take("response_fields", list) or []]
         count = fields.take("n_cmpl", int)
         if count is not None and count < 1:
@@ -50,7 +50,7 @@ class Completion(TranslatingApi):
         if count not in (None, 1):  # llama.vscode asks for three alternatives, and accepts a single one.
             fields.report("n_cmpl")
         fields.accept("samplers", [])
-        body.defaults.update(DEFAULT_SAMPLING)
+        body.defaults.update(DEFAULT_SAMPLING, max_tokens=-1)
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         await answer.begun()

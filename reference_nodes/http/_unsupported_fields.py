@@ -9,6 +9,8 @@ import difflib
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from reference_nodes.text._field_aliases import FIELD_ALIASES
+
 LABELS = (
     "user", "safety_identifier", "metadata", "client_metadata", "request_id", "store", "service_tier",
     "prompt_cache_key",
@@ -52,13 +54,8 @@ NO_OP_VALUES: Mapping[str, tuple[Any, ...]] = {
 }  # fmt: skip
 """Unsupported fields, each with the no-op values that are accepted."""
 
-EQUIVALENTS = {
-    "n_predict": "max_tokens", "num_predict": "max_tokens", "max_new_tokens": "max_tokens", "max_length": "max_tokens",
-    "max_output_tokens": "max_tokens", "stop_sequences": "stop", "stopping_strings": "stop", "temp": "temperature",
-    "input": "messages", "streaming": "stream", "sampler_seed": "seed", "ban_eos_token": "ignore_eos",
-    "max_completion_tokens": "max_tokens",
-}  # fmt: skip
-"""Maps other servers' field names to the equivalent field here. They are accepted if they repeat its value."""
+EQUIVALENTS = {**FIELD_ALIASES, "max_length": "max_tokens", "input": "messages", "streaming": "stream"}
+"""The nearest field for other servers' names. The last three are ambiguous, so they may only repeat its value."""
 
 
 def suggest_field(name: str, known: Iterable[str]) -> str | None:

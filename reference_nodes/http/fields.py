@@ -36,9 +36,20 @@ class Fields:
         self.tracked: TrackedObject = track(value)
         # Treat null as absent: client libraries use both.
         self._left = {name: item for name, item in value.items() if item is not None}
+        self._aliases: dict[str, str] = {}
+        """The client's name for each renamed field."""
+
+    def rename(self, alias: str, field: str) -> None:
+        """Read ``alias`` as ``field``. Raises :class:`ApiError` if that has another value."""
+        if self.has(field):
+            agreed({self.name(field): self._left[field], self.name(alias): unwrap(self.raw(alias))})
+        else:
+            self._left[field] = self._left.pop(alias)
+            self._aliases[field] = alias
 
     def name(self, field: str) -> str:
         """Return a field's full path, for error messages."""
+        field = self._aliases.get(field, field)
         return f"{self.where}.{field}" if self.where else field
 
     def has(self, field: str) -> bool:
@@ -46,7 +57,7 @@ class Fields:
 
     def raw(self, field: str) -> Any:
         """Consume a field without checking its type. Returns None if it is absent."""
-        return None if self._left.pop(field, None) is None else self.tracked.consume(field)
+        return None if self._left.pop(field, None) is None else self.tracked.consume(self._aliases.get(field, field))
 
     def take(self, field: str, kind: type[Value]) -> Value | None:
         """Consume a field of type ``kind``, or return None if absent. 1 equals 1.0. Raises :class:`ApiError`."""

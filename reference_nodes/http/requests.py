@@ -23,6 +23,7 @@ from reference_nodes.http.logprobs import read_logprobs
 from reference_nodes.http.penalties import PENALTIES, read_parameters
 from reference_nodes.http.structured import CONSTRAINT_FIELDS, read_output_grammar
 from reference_nodes.http.tools import read_tools
+from reference_nodes.text._field_aliases import standard_name
 from reference_nodes.text._reasoning_setting import with_switch
 from reference_nodes.text.request import Infill, Message, Request
 
@@ -104,6 +105,9 @@ def _request(
     :param limit: the value of ``max_completion_tokens``, if given.
     :param default: the default token limit.
     """
+    for alias, value in list(fields.left.items()):
+        if (name := standard_name(alias, value)) != alias:
+            fields.rename(alias, name)
     request = Request(
         model=fields.take("model", str),
         messages=messages,
@@ -210,8 +214,8 @@ def _stop(value: object) -> tuple[str, ...]:
 
 def _max_tokens(fields: Fields, limit: int | None, default: int | None) -> int | None:
     """Reconcile ``max_tokens`` with ``max_completion_tokens`` (``limit``)."""
-    value = agreed({"max_completion_tokens": limit, "max_tokens": fields.take("max_tokens", int)})
-    name = "max_tokens" if limit is None else "max_completion_tokens"
+    value = agreed({"max_completion_tokens": limit, fields.name("max_tokens"): fields.take("max_tokens", int)})
+    name = fields.name("max_tokens") if limit is None else "max_completion_tokens"
     if value == NO_BOUND:
         return None
     if value is not None and not 1 <= value <= MAX_TOKENS:

@@ -16,6 +16,7 @@ from reference_nodes.http._unsupported import ignored_fields
 from reference_nodes.http.fields import Fields, agreed, checked
 from reference_nodes.http.history import is_text
 from reference_nodes.http.requests import Request, read_chat, read_completion
+from reference_nodes.text._field_aliases import standard_name
 
 PATH_COMPONENT_END = re.compile(r"[.\[:]|$")
 """Matches the end of each component of a field path."""
@@ -122,8 +123,10 @@ class Translation:
             self._chat["messages"] = self.messages
         if self.tools:
             self._chat["tools"] = self.tools
+        given = {standard_name(name, value) for name, value in self._chat.items()}
+        defaults = {name: value for name, value in self.defaults.items() if name not in given}
         try:
-            request = (read_completion if self.plain else read_chat)(self.defaults | self._chat, self.logprobs)
+            request = (read_completion if self.plain else read_chat)(defaults | self._chat, self.logprobs)
         except ApiError as error:
             raise self.named(error) from error
         if self.tools:  # A conversation may redefine a tool.

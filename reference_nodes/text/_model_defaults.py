@@ -20,13 +20,14 @@ from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.parameters import SamplingParameters
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.text._chat_sampling import FALLBACK, REPEAT_WINDOW, chat_sampling
+from reference_nodes.text._field_aliases import standard_name
 from reference_nodes.text._node_defaults import NodeDefaults
 from reference_nodes.text._reasoning_setting import reasoning_of, with_switch
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
 
 ALIASES = {
-    "num_predict": ("max_tokens", "max_completion_tokens", "max_output_tokens", "n_predict"),
+    "num_predict": ("max_tokens",),
     "repeat_penalty": ("repetition_penalty", "rep_pen"),
     "repeat_last_n": ("repetition_penalty_range", "penalty_range", "rep_pen_range"),
     "stop": ("stop_sequences",),
@@ -45,13 +46,18 @@ NO_NODE_DEFAULTS = NodeDefaults(recommended=False)
 
 def given_in(body: Any) -> dict[str, Any]:
     """Return the Modelfile parameters that a valid HTTP body, or a mapping of command line options, sets."""
-    return {
-        name: section[alias]
+    fields = {
+        standard_name(name, value): value
         for section in (body, body.get("options"))
         if isinstance(section, Mapping)
+        for name, value in section.items()
+        if value is not None
+    }
+    return {
+        name: fields[alias]
         for name in (*RANGES, "stop", "n")
         for alias in (name, *ALIASES.get(name, ()))
-        if section.get(alias) is not None
+        if alias in fields
     }
 
 

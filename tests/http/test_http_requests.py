@@ -83,7 +83,7 @@ def test_unknown_fields_are_ignored_or_rejected() -> None:
     found = chat(session_id="x", features={}, max_tokens=-1, top_k=-1, stop=["", "x"], stream_options={}, muse=True)
     assert found.ignored == ("session_id", "features", "muse")
     assert (found.max_tokens, found.sampling.top_k, found.stop) == (None, 0, ("x",))
-    for name, value, meant in (("topk", 3, "`top_k`"), ("stops", "x", "`stop`"), ("max_new_tokens", 5, "`max_tokens`")):
+    for name, value, meant in (("topk", 3, "`top_k`"), ("stops", "x", "`stop`"), ("max_length", 5, "`max_tokens`")):
         assert meant in str(expect_api_error(chat, **{name: value}))
     assert expect_api_error(chat, warmth=0.5).param == "warmth", "an unknown numeric field may affect sampling"
     assert "33 unknown fields" in str(expect_api_error(chat, **{f"x{number}": "y" for number in range(33)}))

@@ -56,7 +56,8 @@ JUSTIFIED = {
         r"\w+ (system|system_prompt|instructions|images) (unsupported_parameter|invalid_type)"
     ),
     "The value is no number, and 0.6.0 refused every number here": (
-        r"\w+ (adaptive_target|min_keep|rep_pen_slope|repetition_decay|sampler_seed|skew|\w+_budget\w*) unsupported_\w+"
+        r"\w+ (adaptive_target|min_keep|rep_pen_slope|repetition_decay|skew|\w+_budget\w*) unsupported_\w+"
+        r"|\w+ sampler_seed (invalid_type|unsupported_parameter)"
     ),
     "A `tool_use` block outside an assistant message is no call that the model made": (
         r"messages messages\[]\.content\[]\.type unsupported_value"
