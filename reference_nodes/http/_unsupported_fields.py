@@ -15,7 +15,7 @@ LABELS = (
     "user", "safety_identifier", "metadata", "client_metadata", "request_id", "store", "service_tier",
     "prompt_cache_key",
 )  # fmt: skip
-"""Fields for a provider's records and billing. They are accepted, but neither used nor stored."""
+"""Fields for a provider's records and billing. They are accepted, and do not affect the output."""
 
 HINTS = (
     # Scheduling, memory and hardware.

@@ -39,7 +39,8 @@ from reference_nodes.http.guests import GuestManager
 from reference_nodes.http.health import Health
 from reference_nodes.http.messages import CountTokensApi, CountTokensEndpoint, Messages
 from reference_nodes.http.ollama import Ollama, OllamaEndpoint, OllamaPrompt, PullEndpoint, model_routes
-from reference_nodes.http.responses import Responses
+from reference_nodes.http.responses import Responses as Responses
+from reference_nodes.http.responses import ResponsesEndpoint
 from reference_nodes.http.service import Service
 from reference_nodes.http.static import page_routes
 from reference_nodes.text._image_encoding import reads_images
@@ -64,7 +65,7 @@ def make_app(service: Service, guests: GuestManager | None = None) -> Starlette:
             Route("/v1/chat/completions", GenerationEndpoint(service, CHAT), methods=["POST"]),
             Route("/v1/completions", GenerationEndpoint(service, COMPLETION), methods=["POST"]),
             *llama_server_routes(service),
-            Route("/v1/responses", GenerationEndpoint(service, Responses), methods=["POST"]),
+            Route("/v1/responses", ResponsesEndpoint(service), methods=["POST"]),
             Route("/v1/messages", GenerationEndpoint(service, Messages), methods=["POST"]),
             Route("/v1/messages/count_tokens", CountTokensEndpoint(service, CountTokensApi), methods=["POST"]),
             Route("/api/chat", OllamaEndpoint(service, Ollama), methods=["POST"]),

@@ -8,9 +8,9 @@ from functools import partial
 from dsdpmodels._vision import ImageError, ImageOutline, image_support
 from dsdpmodels._vision._files import find_encoder, has_tower
 from dsdpmodels.base import BackendError, ModelError
-from dsdproto.registry import DEFAULT_RETENTION_S, MAX_IMAGES
+from dsdproto.registry import MAX_IMAGES
 from reference_nodes.running import Node
-from reference_nodes.text._domains import cache_domain
+from reference_nodes.text._domains import cache_domain, retention_of
 from reference_nodes.text._image_plan import Attachment, apply_plan, attachments_of
 from reference_nodes.text._image_pool import ImagePool
 from reference_nodes.text._images import ImageFile, Part, current_question, files_in, images_in, replace_images
@@ -160,7 +160,4 @@ def _request_error(file: ImageFile, error: Exception) -> RequestError:
 
 def _cache_scope(node: Node, request: Request) -> tuple[bytes | None, float]:
     """Return the cache domain of a request's images, and their retention in seconds."""
-    domain = cache_domain(node, request.cache_salt, request.guest)
-    asked_s = DEFAULT_RETENTION_S if request.guest else max(request.retention_s or 0, DEFAULT_RETENTION_S)
-    retention_s = min(max(asked_s, 0 if request.guest else node.config.retention_s), node.config.max_retention_s)
-    return domain, retention_s
+    return cache_domain(node, request.cache_salt, request.guest), retention_of(node, request)

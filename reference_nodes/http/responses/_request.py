@@ -8,10 +8,11 @@ from reference_nodes.http._errors import invalid
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import skip_item, skip_tool
 from reference_nodes.http.fields import Fields, checked
+from reference_nodes.http.responses._references import PREVIOUS, is_reference, not_stored
 from reference_nodes.http.tools import NAME
 from reference_nodes.http.translation import Translation, parts_of
 
-STATEFUL_FIELDS = ("previous_response_id", "conversation")
+STATEFUL_FIELDS = ("conversation",)
 """Fields that refer to a conversation stored on the server, which are rejected."""
 CALLS = {"function_call": "arguments", "custom_tool_call": "input"}
 """Input item types that are tool calls, and the field that holds their arguments."""
@@ -31,9 +32,9 @@ def translate(body: Translation) -> dict[str, tuple[str, str]]:
     fields = body.fields
     for name in STATEFUL_FIELDS:
         if fields.raw(name):
-            raise invalid(name, "is not supported: nothing is stored here; send the conversation itself.")
+            raise invalid(name, "is not supported: use `previous_response_id`, or send the conversation itself.")
     if fields.raw("background"):
-        raise invalid("background", "is not supported: nothing is stored here.", "unsupported_parameter")
+        raise invalid("background", "is not supported; stream the response instead.", "unsupported_parameter")
     fields.ignore("stream_options")
     fields.ignore("image")  # Settings, not an image.
     for extra in fields.take("include", list) or ():
@@ -43,7 +44,14 @@ def translate(body: Translation) -> dict[str, tuple[str, str]]:
     if (instructions := fields.raw("instructions")) is not None:
         body.speak("system", parts_of(instructions, "instructions"), (), "instructions")  # Append a system message.
     added: list[Fields] = []
-    _input(body, fields.raw("input"), added)
+    earlier = fields.raw(PREVIOUS) or []
+    if not isinstance(earlier, list):  # The endpoint has not replaced it by its items.
+        raise not_stored(PREVIOUS)
+    for number, item in enumerate(earlier):
+        _item(body, item, f"{PREVIOUS}[{number}]", added)
+    given = fields.raw("input")
+    if not (earlier and given in (None, [])):
+        _input(body, given, added)
     return _tools(body, [*fields.objects("tools"), *added])
 
 
@@ -77,6 +85,8 @@ def _input(body: Translation, given: object, tools: list[Fields]) -> None:
 
 
 def _item(body: Translation, item: object, where: str, tools: list[Fields]) -> None:
+    if is_reference(item):
+        raise not_stored(where)
     fields = Fields(item, where)
     kind = fields.take("type", str) or "message"
     fields.discard("id", "status")
@@ -93,10 +103,6 @@ def _item(body: Translation, item: object, where: str, tools: list[Fields]) -> N
     elif kind in RESULTS:
         body.give(fields.take("call_id", str), fields.raw("output"), where)  # Append the tool's result.
         body.call(f"messages[{len(body.messages) - 1}].content", f"{where}.output")
-    elif kind == "item_reference":
-        raise invalid(
-            where, "is an `item_reference`, but this server stores no items: send the item itself.", "unsupported_value"
-        )
     elif kind == "reasoning":
         _reasoning(body, fields)
     elif kind == "agent_message":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from reference_nodes.http._errors import ApiError
@@ -16,7 +16,7 @@ from reference_nodes.text._response import ResponseStream
 ECHOED_FIELDS: dict[str, Any] = {
     "instructions": None, "max_output_tokens": None, "metadata": {}, "parallel_tool_calls": True, "reasoning": None,
     "safety_identifier": None, "temperature": 1.0, "text": {"format": {"type": "text"}}, "tool_choice": "auto",
-    "tools": [], "top_p": 1.0, "truncation": "disabled", "user": None,
+    "tools": [], "top_p": 1.0, "truncation": "disabled", "user": None, "previous_response_id": None, "store": False,
 }  # fmt: skip
 """Request fields that a response echoes, with their defaults."""
 LARGE_FIELDS = ("instructions", "metadata", "text")
@@ -35,6 +35,7 @@ class ResponseWriter(ResponseEncoder):
     :param asked: the request body.
     :param spaces: maps the name that the model sees to (namespace, name), for namespaced functions.
     :param tool_types: the type of each tool, by that name; ``function`` by default.
+    :param on_output: called once with the response's ID and items, before the client learns that it has ended.
     """
 
     thinks = True  # This API returns reasoning separately from the text.
@@ -46,6 +47,7 @@ class ResponseWriter(ResponseEncoder):
         spaces: Mapping[str, tuple[str, str]],
         tool_types: Mapping[str, str] | None = None,
         stream: StreamState | None = None,
+        on_output: Callable[[str, Sequence[dict[str, Any]]], None] | None = None,
     ) -> None:
         self._stream = stream or StreamState()
         self._answer, self._namespaces = answer, spaces
@@ -57,9 +59,8 @@ class ResponseWriter(ResponseEncoder):
             "model": answer.target.name if answer else asked.get("model"),
             **{name: asked.get(name, default) for name, default in ECHOED_FIELDS.items()},
             "background": False,
-            "previous_response_id": None,
-            "store": False,
         }
+        self._on_output = on_output
         self._items: list[dict[str, Any]] = []
         self._open: dict[str, Any] | None = None
         """The open output item, which receives text or arguments."""
@@ -74,6 +75,7 @@ class ResponseWriter(ResponseEncoder):
         if text or (not self._items and not calls):
             self._items.append(_text_item("message", text, self._status))
         self._items += map(self._call, calls)
+        self.report_output()
         return self._response(self._status)
 
     def begin(self) -> Iterator[bytes]:
@@ -115,7 +117,19 @@ class ResponseWriter(ResponseEncoder):
         if self._open is None:
             yield from self.more("")
         yield from self._close(cut=any(call.cut for call in calls))
+        self.report_output()
         yield self._event(f"response.{self._status}", response=self._response(self._status))
+
+    def report_output(self) -> None:
+        """Call ``on_output`` unless that was done. An interrupted item is included, since the client has its ID."""
+        on_output, self._on_output = self._on_output, None
+        items = list(self._items)
+        if self._open is not None:
+            kind, text = self._open["type"], "".join(self._text)
+            content = _text_item(kind, text, "", self._open["id"]) if kind in PARTS else _payload(kind, Call("", text))
+            items.append({**self._open, **content, "status": "incomplete"})
+        if on_output and items:
+            on_output(self._head["id"], items)
 
     def fail(self, error: ApiError) -> Iterator[bytes]:
         """Yield the final events of a failed stream. OpenAI's clients read the first event, Codex the second."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from reference_nodes.http._asgi import Sender
@@ -20,6 +21,10 @@ class Responses(TranslatingApi):
     """Adapter for one ``/v1/responses`` request."""
 
     takes_images = True
+    api_key = ""
+    previous_id: str | None = None
+    save: Callable[[Request, str, Sequence[dict[str, Any]]], None] | None = None
+    """Stores a response's ID and output items; None if the node stores nothing."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -29,7 +34,9 @@ class Responses(TranslatingApi):
         self._writer: ResponseWriter | None = None
 
     def translate(self, body: Translation) -> None:
-        self._request_fields = dict(body.fields.left)
+        if body.fields.left.get("store", True) is not True:
+            self.save = None
+        self._request_fields = {**body.fields.left, "previous_response_id": self.previous_id, "store": bool(self.save)}
         self._namespaces = translate(body)
         self._tool_types = body.tool_types
 
@@ -39,8 +46,13 @@ class Responses(TranslatingApi):
         return error.code == "context_length_exceeded" and self._request_fields.get("stream") is True
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
-        self._writer = ResponseWriter(answer, self._request_fields, self._namespaces, self._tool_types, self.stream)
-        await send_response(answer, request, sender, self._writer)
+        save = partial(self.save, request) if self.save else None
+        writer = ResponseWriter(answer, self._request_fields, self._namespaces, self._tool_types, self.stream, save)
+        self._writer = writer
+        try:
+            await send_response(answer, request, sender, writer)
+        finally:
+            writer.report_output()
 
     def keepalive(self, model: str) -> bytes:
         return ResponseWriter(None, {**self._request_fields, "model": model}, {}, stream=self.stream).keepalive()
