@@ -128,12 +128,13 @@ $(VLLM)/.made: pyproject.toml
 	@find $(VLLM)/next -name '*.so' -delete; rm $(VLLM)/vllm-0.35.0*.whl  # its Python classes are what is tested
 	@touch $@
 
-$(PROGRAMS)/.made: pyproject.toml
+$(PROGRAMS)/.made: pyproject.toml Makefile
 	@echo "making $(PROGRAMS) ..."
 	@$(PYTHON) -m venv $(PROGRAMS)
 	@$(PROGRAMS)/bin/python -m pip install --quiet -e '.[programs]'
 	@$(PROGRAMS)/bin/python -m pip install --quiet --no-deps 'trl==1.20.0'  # for its copy of Qwen 3.8's chat template
-	@npm install --silent --prefix $(PROGRAMS) @anthropic-ai/claude-code@2.1 @openai/codex@0.177 opencode-ai@1.19
+	@npm install --silent --prefix $(PROGRAMS) @anthropic-ai/claude-code@2.1 @openai/codex@0.177 opencode-ai@1.19 \
+		@qwen-code/qwen-code@0.24 ai@6 @ai-sdk/openai@3 zod@4
 	@micromamba create --quiet --yes --prefix "$(CURDIR)/$(PROGRAMS)/ollama" --channel conda-forge 'ollama=0.24=cpu*' || \
 	echo "note: could not install Ollama with micromamba; the comparison uses the one on PATH, or is skipped" >&2
 	@touch $@

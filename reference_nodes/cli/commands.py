@@ -7,6 +7,7 @@ GROUPS = {
         "up": "start or join a cluster, and serve a model",
         "run": "generate a response to a prompt",
         "chat": "chat with the model",
+        "launch": "start a coding agent that uses the model",
         "status": "show the cluster's health and what each machine does",
         "stop": "unload a model, or stop this machine's node",
         "qr": "show a QR code that connects a phone",
@@ -52,7 +53,7 @@ COMMANDS = {name: summary for group in GROUPS.values() for name, summary in grou
 LAB_COMMANDS = ("bench", "profile", "record", "sim")
 """Commands that no node needs. They are loaded by name: nothing here imports ``dsdplab``."""
 
-WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "list", "qr", "url", "sim", "cache")
+WITHOUT_TLS = ("init", "leave", "backup", "renew", "drain", "list", "qr", "url", "sim", "cache", "launch")
 """Commands that make no TLS connections, and so ignore ``SSLKEYLOGFILE``."""
 
 

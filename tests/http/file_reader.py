@@ -14,8 +14,13 @@ from dsdproto.roles.verifier._prefix_cache import saving
 from dsdproto.testmodel import TestModel
 from tests.support.families import Scripted
 
-TOOLS = {"Read": ("file_path", "{}"), "read": ("filePath", "{}"), "exec_command": ("cmd", "cat {}")}
-"""The parameter name and value template for the tools of Claude Code, opencode and Codex."""
+TOOLS = {
+    "Read": ("file_path", "{}"),
+    "read": ("filePath", "{}"),
+    "exec_command": ("cmd", "cat {}"),
+    "read_file": ("file_path", "{}"),
+}
+"""The parameter name and value template for the tools of Claude Code, opencode, Codex and Qwen Code."""
 
 
 class FileReader(Scripted):

@@ -1,4 +1,4 @@
-"""Coding agents, configured exactly as in docs/http.md, against `dsdp up` with only loopback networking."""
+"""Real coding agents and the AI SDK, against `dsdp up` with only loopback networking."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import contextlib
 import json
 import os
 import re
-import shlex
 import shutil
 import sys
 from collections.abc import Iterator
@@ -20,7 +19,6 @@ from dsdpmodels.files.safetensors_files import bf16_bits, write_safetensors
 from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Machines
-from tests.support.manual import section
 from tests.support.tiny_hf import config_json, random_tensors
 
 pytestmark = [
@@ -30,15 +28,18 @@ pytestmark = [
 ]
 
 ROOT, MODEL = Path(__file__).parents[2], "qwen"
-DOCS_SECTION = section("http.md", "Coding agents")
-CODE_BLOCKS = dict(
-    re.findall(r"^```(\w+)\n(.*?)^```", DOCS_SECTION.replace("MODEL=MODEL", f"MODEL={MODEL}"), re.M | re.S)
-)
-CONFIG_FILES = {
-    path: CODE_BLOCKS[kind].replace("MODEL", MODEL)
-    for path, kind in re.findall(r"in `~/(\S+\.(toml|json))`", DOCS_SECTION)
-}  # fmt: skip
-COMMANDS = {"claude": f"{CODE_BLOCKS['sh'].strip()} --print", "codex": "codex exec", "opencode": "opencode run"}
+NODE_MODULES = Path(os.environ.get("DSDP_TEST_NPM_PREFIX", sys.prefix), "node_modules")
+ARGUMENTS = {"claude": "--print", "codex": "exec", "opencode": "run", "qwen": "--prompt"}
+DSDP = f"{sys.executable} -m reference_nodes.cli.main"
+API = "http://127.0.0.1:7180/v1"
+CLOSED_PORT = "http://127.0.0.1:1"
+OTHER_PROVIDERS = {
+    ".claude/settings.json": json.dumps({"env": {"ANTHROPIC_BASE_URL": CLOSED_PORT, "ANTHROPIC_MODEL": "other"}}),
+    ".codex/config.toml": f'model = "other"\nopenai_base_url = "{CLOSED_PORT}"\n',
+    ".config/opencode/opencode.json": json.dumps({"model": "other/other"}),
+    ".qwen/settings.json": json.dumps({"model": {"name": "other"}, "env": {"OPENAI_BASE_URL": CLOSED_PORT}}),
+}
+"""The user's own configuration, which `dsdp launch` must override."""
 
 
 def write_model(folder: Path) -> None:
@@ -82,21 +83,38 @@ def run_with_a_new_node(machine: Machines, line: str) -> tuple[str, int, int]:
     return output, longest, int(re.findall(r'"hit_tokens": (\d+)', status)[0])
 
 
-@pytest.mark.parametrize("agent", COMMANDS)
+def shell_line(folder: Path, command: str, greeting: str = "") -> str:
+    """Return a line that runs ``command`` with a question, in a project and a home directory below ``folder``."""
+    home, project = folder / "home", folder / "project"
+    home.mkdir(exist_ok=True)
+    run("git", "init", str(project))
+    (project / "note.txt").write_text("The password is marzipan.\n")
+    inherited = f'PATH={NODE_MODULES}/.bin:"$PATH" PYTHONPATH="$PYTHONPATH" DSDP_HOME="$DSDP_HOME"'
+    return f"cd {project} && env -i HOME={home} {inherited} {command} '{greeting}What is in {project}/note.txt ?'"
+
+
+@pytest.mark.parametrize("agent", ARGUMENTS)
 def test_an_agent_calls_a_tool_and_reuses_its_prompt_after_a_restart(
     machine: Machines, tmp_path: Path, agent: str
 ) -> None:
-    home, project = tmp_path / "home", tmp_path / "project"
-    for path, text in CONFIG_FILES.items():
-        (home / path).parent.mkdir(parents=True)
-        (home / path).write_text(text)
-    run("git", "init", str(project))
-    (project / "note.txt").write_text("The password is marzipan.\n")
-    path = os.pathsep.join([str(Path(sys.prefix, "node_modules", ".bin")), os.environ["PATH"]])
-    clean_env = shlex.join(["env", "-i", f"HOME={home}", f"PATH={path}"])
+    for path, text in OTHER_PROVIDERS.items():
+        (tmp_path / "home" / path).parent.mkdir(parents=True)
+        (tmp_path / "home" / path).write_text(text)
     for greeting in ("", "Hello again. "):
-        line = f"cd {project} && {clean_env} {COMMANDS[agent]} '{greeting}What is in {project}/note.txt ?'"
+        line = shell_line(tmp_path, f"{DSDP} launch {agent} -- {ARGUMENTS[agent]}", greeting)
         output, prompt_tokens, from_disk = run_with_a_new_node(machine, line)
         assert "I found MARZIPAN." in output and "think>" not in output and "<tool_call>" not in output, output
         print(f"{agent}: its longest prompt had {prompt_tokens} tokens, and all requests read {from_disk} from disk")
         assert (from_disk > prompt_tokens / 2) == bool(greeting)
+
+
+def test_codex_takes_the_node_for_ollama(machine: Machines, tmp_path: Path) -> None:
+    command = f"CODEX_OSS_BASE_URL={API} codex exec --oss --local-provider ollama -m {MODEL}"
+    assert "I found MARZIPAN." in run_with_a_new_node(machine, shell_line(tmp_path, command))[0]
+
+
+def test_ai_sdk_completes_a_tool_loop_by_reference(machine: Machines, tmp_path: Path) -> None:
+    (tmp_path / "node_modules").symlink_to(NODE_MODULES)
+    script = shutil.copy(Path(__file__).with_name("ai_sdk_loop.mjs"), tmp_path)
+    output = run_with_a_new_node(machine, shell_line(tmp_path, f"node {script} {API} {MODEL}"))[0]
+    assert output.count("I found MARZIPAN.") == 2 and "item_reference" in output, output
