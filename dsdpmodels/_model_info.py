@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from ._engine_selection import OWN, Choice, checked_engine, choose
-from ._head_selection import describe_head
+from ._head_selection import choose_head, describe_head
 from .base import BackendError, ModelError
 from .compute import Compute
 from .engines import LLAMA_CPP, TORCH
@@ -84,7 +84,8 @@ def _in_shared_context(files: ModelFiles, compute: Compute, choice: Choice) -> d
         found["lacks"] = dict.fromkeys(("shared prefill", "KV transfer"), "no numeric profile")
     if choice.on_gpu and files.gguf is not None and not files.options:
         with suppress(BackendError):  # The file may be only a header, for which `why` has an estimate.
-            found["placement"] = _expected_placement(files.gguf, compute, encoder_gpu_bytes(files))
+            head = choose_head(files, compute, LLAMA_CPP).file
+            found["placement"] = _expected_placement(files.gguf, compute, encoder_gpu_bytes(files), head)
     return found
 
 

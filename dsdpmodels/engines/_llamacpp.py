@@ -55,8 +55,9 @@ def state_bytes(files: ModelFiles) -> tuple[int, int]:
 def load_target(request: LoadRequest) -> TargetBackend:
     if why := _lost_setting(request.files):
         raise UnsupportedModel(f"{request.files.name}: {why}")
+    sizes = request.cache_tokens, request.max_context
     return llamacpp.load_target(
-        request.files, request.compute, request.cache_tokens, request.max_context, request.say, request.encoder_bytes
+        request.files, request.compute, *sizes, request.say, request.encoder_bytes, request.head
     )
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from dsdpmodels import memory
 from dsdpmodels.base import BackendError, UnsupportedModel
 from dsdpmodels.compute import Compute
+from dsdpmodels.files._heads import HeadFile, HeadKind
 
 from ._fit import COMPUTE_BUFFER_BYTES, FitRequest, fit
 from ._footprint import MAX_SAVED_STATES, MIN_SAVED_STATES, PREFERRED_SESSIONS, Footprint, estimate
@@ -50,9 +51,10 @@ class Demand:
     max_context: int
     is_target: bool
     head: bool = False
-    """Whether its draft head is loaded."""
+    """Whether its embedded draft head is loaded."""
     encoder_bytes: int = 0
     """GPU memory for the target's image encoder, which starts later in another process."""
+    head_file: HeadFile | None = None
 
     def full_cells(self, trained_context: int) -> int:
         """Return the cells that the user asked for, or else those of one full context."""
@@ -64,7 +66,7 @@ class Demand:
         cache_type = self.compute.kv_cache_type or "f16"
         if not needs_checkpoints:
             return SharedShape(cells, memory.MAX_CONTEXTS, MAX_LEAVES, 0, cache_type)
-        snapshots = MIN_SAVED_STATES[0] if recurrent and self.head else 0  # A head drafts in every round.
+        snapshots = MIN_SAVED_STATES[0] if recurrent and (self.head or self.head_file) else 0  # It always drafts.
         return SharedShape(cells, PREFERRED_SESSIONS, int(self.is_target), snapshots, cache_type)
 
 
@@ -103,8 +105,8 @@ def plan_gpus(library: ctypes.CDLL, gguf: Path, gpus: Sequence[Device], demand: 
         min_cells = min(full, max(MIN_CONTEXT + memory.DRAFT_POSITIONS, cheap))
     margins = {gpu: scale * margin_of(free_bytes_of(library, gpu)) for gpu in gpus}
     margins[gpus[0]] += demand.encoder_bytes
-    if demand.head:
-        margins[gpus[-1]] += COMPUTE_BUFFER_BYTES // 2 + full * position // _attention_layers(weights)
+    if demand.head or demand.head_file:
+        margins[gpus[-1]] += _head_bytes(demand.head_file, shape, full * position // _attention_layers(weights))
     request = FitRequest(gguf, weights, margins, shape, min_cells, demand.head)
     placement, cells = fit(library, request)
     drafter = DRAFTER_BYTES if compute.drafter_gpu_bytes is None else compute.drafter_gpu_bytes
@@ -116,6 +118,14 @@ def plan_gpus(library: ctypes.CDLL, gguf: Path, gpus: Sequence[Device], demand: 
     if placement.layers == 0:  # Try a device that the user named anyway, so that it works or reports an error.
         placement = Placement() if compute.device == "auto" else Placement((gpus[0],), 1)
     return GpuPlan(placement, cells, sum(margins.values()), placement.cpu_bytes(weights), placement.describe(weights))
+
+
+def _head_bytes(file: HeadFile | None, shape: SharedShape, layer_cache: int) -> int:
+    """Return what a head needs beside the model. `layer_cache`: the KV cache of one target layer."""
+    size = COMPUTE_BUFFER_BYTES // 2 + (file.path.stat().st_size if file else 0)
+    if file is None or file.kind is HeadKind.MTP:
+        return size + layer_cache
+    return size + shape.bytes(estimate(Weights.read(file.path).keys))  # An assistant has no layers with a cache.
 
 
 def _attention_layers(weights: Weights) -> int:

@@ -150,6 +150,15 @@ class Engine:
             self._sessions.admit({key: 0})
         return self._sessions.get(key)
 
+    def drop_drafts(self, key: Hashable, prefix: Sequence[int]) -> bool:
+        """Truncate a session to all but the last token of `prefix`. Return False if it would have to compute some."""
+        session, length = self.session(key), len(prefix) - 1
+        if session is None or self.cached(key, prefix) < length:
+            return False
+        with self._guarded(key):
+            self._rewind(session, length)
+        return len(session.chain) == length
+
     def mark_idle(self, key: Hashable) -> None:
         """See `SwapsPrefixes`."""
         self._sessions.mark_idle(key)

@@ -9,7 +9,7 @@ All other targets, and drafters, claim no profile and run all sessions in one co
 from __future__ import annotations
 
 import logging
-import struct
+from dataclasses import replace
 from pathlib import Path
 
 from dsdpmodels import memory
@@ -21,14 +21,15 @@ from dsdpmodels.files._generation_config import digest_with_suppressed, suppress
 from dsdpmodels.files._gguf.conversion_cache import header_of, read_metadata, sha256_of
 from dsdpmodels.files._gguf.reader import parts_of
 from dsdpmodels.files._gguf.weight_types import FLOATS
+from dsdpmodels.files._heads import HeadFile, embeds_head
 from dsdpmodels.files.hf_files import read_config
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.scratch import Say, silent, size_text
 from dsdpmodels.files.tokens import vocabulary
 
 from ._chains import ChainEngine
-from ._draft_head import has_heads, use_head
 from ._footprint import CELLS_PER_POSITION, plan
+from ._heads import has_heads, use_head
 from ._images import ImageMode, image_mode
 from ._invariance_cost import cost_note
 from ._longrope import choose_longrope
@@ -39,7 +40,7 @@ from ._shape import BATCH_ROWS, OUTPUT_ROWS
 from ._shared import SharedSessions
 from ._state_blocks import state_blocks
 from ._support import exports_blocks
-from .devices import PROCESSOR, choose_gpus
+from .devices import PROCESSOR, choose_gpus, free_bytes_of
 from .draft import LlamaCppDraft
 from .engine import Engine, Forward
 from .exported import gguf_of
@@ -61,6 +62,8 @@ SINGLE_ROW_LIMIT = 256
 unless it uses the reference kernels."""
 MAX_PADDING = 4
 """Largest batch size worth padding to for batch invariance. A CPU takes about as long for four rows as for two."""
+MAX_HEAD_SHARE = 0.25
+"""The most of a GPU's free memory that a separate draft head may take from the model."""
 MARGIN_SCALES = (1, 3)
 """The margins on GPUs in each attempt to load a model. A driver may report more free memory than it grants."""
 log = logging.getLogger("dsdp.models")
@@ -73,10 +76,11 @@ def load_target(
     max_context: int,
     say: Say = silent,
     encoder_bytes: int = 0,
+    head: HeadFile | None = None,
 ) -> TargetBackend:
     """Load a target from a .gguf file, or from a Llama-family directory, which is exported to GGUF first.
 
-    `encoder_bytes`: GPU memory to leave for its image encoder. Raises LibraryError, UnsupportedModel, BackendError.
+    See :func:`open_target` for the arguments. Raises LibraryError, UnsupportedModel, BackendError.
     """
     gguf = gguf_of(files, say)
     sha256 = read_metadata(files.directory if gguf == files.gguf else gguf.parent).get("gguf_sha256")  # hashed earlier
@@ -84,7 +88,7 @@ def load_target(
     suppressed = suppressed_tokens(files.directory)
     images = files.gguf is not None or read_config(files.directory).reads_images
     return open_target(
-        gguf, files.name, compute, cache_tokens, max_context, size, sha256, say, suppressed, images, encoder_bytes
+        gguf, files.name, compute, cache_tokens, max_context, size, sha256, say, suppressed, images, encoder_bytes, head
     )
 
 
@@ -118,20 +122,23 @@ def open_target(
     suppressed: tuple[int, ...] = (),
     images: bool = True,
     encoder_bytes: int = 0,
+    head: HeadFile | None = None,
 ) -> LlamaCppTarget:
     """Open the file `gguf` as a target.
 
     `vocab_size`: the tokenizer's size, if the file's vocabulary is padded. `sha256`: the file's hex digest, if known.
     `say`: receives the probe's progress and the cost of batch invariance. `suppressed`: ids never to generate.
     `images`: False if the model is known to read only text. `encoder_bytes`: GPU memory to leave for an image encoder.
+    `head`: a separate draft head that was made for this model.
 
     Raises LibraryError, UnsupportedModel, BackendError.
     """
-    demand = Demand(compute, cache_tokens, max_context, True, _has_head(gguf), encoder_bytes)
+    demand = _with_head(Demand(compute, cache_tokens, max_context, True, encoder_bytes=encoder_bytes), gguf, head, say)
     longrope = choose_longrope(gguf, max_context)
     model, gpu_plan = _model(gguf, demand, longrope.overrides)
     size, threads = _checked_vocab_size(model, vocab_size), thread_count(compute)
-    draft_head = demand.head and use_head(model, name)  # before the probe, so that it tests the final configuration
+    # Before the probe, so that it tests the final configuration.
+    draft_head = bool(demand.head or demand.head_file) and use_head(model, demand.head_file, say)
     weights = sha256 or sha256_of(gguf)
     hardware = ", ".join(gpu.name for gpu in model.placement.devices) or processor_features(model.library)
     library = f"llama.cpp in {library_version()}; {hardware}"
@@ -167,13 +174,13 @@ def open_target(
     return kind(name, engine, size, engine.max_context, max_rows, profile, draft_head, blocks, placement)
 
 
-def _expected_placement(gguf: Path, compute: Compute, encoder_bytes: int) -> str:
+def _expected_placement(gguf: Path, compute: Compute, encoder_bytes: int, head: HeadFile | None) -> str:
     """Return what would be where if a target were loaded now, or "" without a GPU. Raises as `open_target` does."""
     library = load_library()
     if not (gpus := choose_gpus(library, compute.device)):
         return ""
-    demand = Demand(compute, compute.cache_tokens, compute.max_context or CONTEXT, True, _has_head(gguf), encoder_bytes)
-    gpu_plan = plan_gpus(library, gguf, gpus, demand)
+    demand = Demand(compute, compute.cache_tokens, compute.max_context or CONTEXT, True, encoder_bytes=encoder_bytes)
+    gpu_plan = plan_gpus(library, gguf, gpus, _with_head(demand, gguf, head, silent))
     return f"{gpu_plan.text}; a context of {min(demand.max_context, gpu_plan.cells - memory.DRAFT_POSITIONS):,} tokens"
 
 
@@ -196,13 +203,15 @@ def _invariant_forward(
     return forward, probed
 
 
-def _has_head(gguf: Path) -> bool:
-    """Return whether the file has a draft head that this build runs. Some have its key, but not its tensors."""
-    try:
-        tensors = [name for part in parts_of(gguf) for name in header_of(part)[1]]
-    except (OSError, ValueError, struct.error):
-        return False  # llama.cpp reports the error when it loads the file.
-    return any(".nextn.eh_proj." in name for name in tensors) and has_heads(load_library())
+def _with_head(demand: Demand, gguf: Path, head: HeadFile | None, say: Say) -> Demand:
+    """Add the separate head, or else the embedded one."""
+    library, compute = load_library(), demand.compute
+    gpus = choose_gpus(library, compute.device)
+    if head and gpus and head.path.stat().st_size > MAX_HEAD_SHARE * free_bytes_of(library, gpus[-1]):
+        say(f"note: not using the draft head in {head.path}: it would take too much of the GPU's memory")
+        head = None
+    embedded = compute.draft_head and head is None and embeds_head(gguf) and has_heads(library)
+    return replace(demand, head=embedded, head_file=head)
 
 
 def _has_float_matrices(gguf: Path) -> bool:

@@ -25,6 +25,8 @@ from .structs import FLASH_ATTENTION_AUTO, FLASH_ATTENTION_OFF, FLASH_ATTENTION_
 
 MAX_SEQUENCES = MAX_LEAVES + 2
 """Sequences in a session's own context: its tokens, the leaves and the padding. Each reserves a row of logits."""
+NO_TOKEN = -1
+"""The token of a row whose only input is a hidden state."""
 _PARTIAL = 1  # LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY: recurrent state and sliding windows
 _ALL_SEQUENCES = -1  # the sequence id that selects all sequences
 
@@ -84,6 +86,8 @@ class Model:
         """Token ids whose logits are minus infinity."""
         self.images: ImageMode | None = None
         """How contexts compute image rows; None if they take none."""
+        self.head: Model | None = None
+        """The weights of its draft head, if they are in a separate file."""
         self.contexts: type[Context] = Context
         """The class that `open` instantiates."""
         self.batch_invariant = not fast
@@ -191,11 +195,13 @@ class Context:
         bulk: int,
         snapshots: int | None = None,
         shared: SharedShape | None = None,
+        lender: Context | None = None,
     ) -> None:
         """`positions`: cache size in cells, a multiple of 256. `rows`: maximum batch size. `bulk`: maximum size of a
         batch without logits, if larger. `snapshots`: the number of recurrent state snapshots. With a number, the
         context has one sequence and keeps little more than the sliding window. With None it supports trees, unless the
-        model is recurrent. `shared`: replaces these sizes, for a context that holds many sessions.
+        model is recurrent. `shared`: replaces these sizes, for a context that holds many sessions. `lender`: the
+        target's context, for a draft head that reads its tensors. It must outlive this one.
 
         Raises BackendError if there is not enough memory.
         """
@@ -204,6 +210,7 @@ class Context:
         params = library.llama_context_default_params()
         trees = self._trees = snapshots is None and not model.recurrent  # each sequence would need a full state
         params.n_ctx, params.n_seq_max, params.kv_unified = positions, MAX_SEQUENCES if trees else 1, True
+        params.ctx_other = lender._handle if lender else None
         params.ctx_type = int(self.of_head)
         params.n_rs_seq = (snapshots or 0) if model.recurrent else 0
         params.n_batch = params.n_ubatch = max(rows, bulk, 0 if trees or not model.window else WINDOW_SLACK_CELLS)
@@ -228,7 +235,7 @@ class Context:
             raise BackendError(
                 f"llama.cpp can't allocate a cache of {positions} positions: {pop_errors() or 'no reason given'}"
             )
-        if hasattr(library, "llama_get_causal_attn") and not library.llama_get_causal_attn(self._handle):
+        if not lender and hasattr(library, "llama_get_causal_attn") and not library.llama_get_causal_attn(self._handle):
             raise UnsupportedModel(f"{model.description} does not generate text token by token")
         self._memory = library.llama_get_memory(self._handle)
         self._use_reference = reference_switch(library, self._handle) if model.reference_kernels else None
@@ -253,11 +260,12 @@ class Context:
         count, first = len(rows), rows[0].token
         if isinstance(first, ImageToken):
             hidden = embeddings(first, count)
+        has_tokens = first != NO_TOKEN and not isinstance(first, ImageToken)
         positions = self._positions(rows)
         sequences: list[Any] = [(INT * len(row.sequences))(*row.sequences) for row in rows]
         batch = Batch(
             n_tokens=count,
-            token=None if isinstance(first, ImageToken) else (INT * count)(*(row.token for row in rows)),
+            token=(INT * count)(*(row.token for row in rows)) if has_tokens else None,
             embd=None if hidden is None else hidden.ctypes.data,
             pos=(INT * len(positions))(*positions),
             n_seq_id=(INT * count)(*map(len, sequences)),
@@ -280,6 +288,8 @@ class Context:
     def _positions(self, rows: Sequence[Row]) -> list[int]:
         """Return llama.cpp's positions for a batch, and record an M-RoPE image that starts in it."""
         token, index, (sequence, *_), _ = rows[0]
+        if token == NO_TOKEN:  # With M-RoPE, such rows have four sections. Other models read only the first.
+            return [row.position for row in rows] * 3 + [0] * len(rows)
         if self.model.images is not ImageMode.GRID:
             return [row.position for row in rows]
         if not isinstance(token, ImageToken):

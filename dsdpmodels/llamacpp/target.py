@@ -1,6 +1,6 @@
 """The llama.cpp target model backend, which scores draft trees for a verifier.
 
-If the GGUF file includes a draft head (multi-token prediction), the backend can also propose draft tokens.
+With a draft head, the backend can also propose draft tokens.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from collections.abc import Hashable, Mapping, Sequence
 
 import numpy as np
 
-from dsdpmodels.base import BadRequest, Choose, NumericProfile, Rows, TreeRequest
+from dsdpmodels.base import MAX_GUESSES, BadRequest, Choose, NumericProfile, Rows, TreeRequest
 from dsdpmodels.own._sampler_selection import fastest_sampler
 
 from ._chains import ChainEngine
-from ._draft_head import HeadedContext
+from ._heads import HeadedContext
 from ._state_blocks import StateBlocks
 from .engine import Engine
 
@@ -86,7 +86,7 @@ class LlamaCppTarget:
         computed = self._engine.prefill(key, prefix, budget)
         if head := self._head_of(key):
             context, sequence = head
-            context.read(prefix[:computed], sequence)
+            context.catch_up(prefix[:computed], sequence)
         return computed
 
     def _head_of(self, key: Hashable) -> tuple[HeadedContext, int] | None:
@@ -101,7 +101,10 @@ class LlamaCppTarget:
         if not (head := self._head_of(key)):
             return []
         context, sequence = head
-        count = min(count, self.max_context - len(prefix))
+        count = min(count, MAX_GUESSES, min(self.max_context, context.positions) - len(prefix))
+        # An accepted side branch is no longer cached, and drafts are not worth another pass over it.
+        if count < 1 or (context.borrows and not self._engine.drop_drafts(key, prefix)):
+            return []
         return context.guess(prefix, sequence, count, lambda logits, before: choose(logits[: self.vocab_size], before))
 
     def score(self, requests: Sequence[TreeRequest]) -> list[Rows]:
@@ -110,8 +113,7 @@ class LlamaCppTarget:
         for request in requests:
             if head := self._head_of(request.key):
                 context, sequence = head
-                if context.is_behind(sequence):
-                    context.read(request.prefix, sequence)
+                context.catch_up(request.prefix, sequence)
         return [TreeRows(logits, self.vocab_size) for logits in found]
 
     @property

@@ -64,9 +64,10 @@ def complete(client, fields):
     return text, TOKENS / (passes() - before), usage["prompt_tokens_details"]["cached_tokens"]
 
 
-@pytest.mark.parametrize("engine", ["own"])
+@pytest.mark.parametrize("engine", ["own", "llama.cpp", "llama.cpp --no-batch-invariance"])
 def test_head_saves_passes_and_keeps_the_text(pair, tmp_path, engine):
-    options = f"--model={pair.target}", f"--engine={engine}"
+    options = f"--model={pair.target}", "--engine", *engine.split()
+    is_invariant, has_disk_cache = engine in ("own", "llama.cpp"), engine != "llama.cpp"
     with node(tmp_path / "plain", *options) as client:
         expected, rates, _ = zip(*(complete(client, fields) for fields in REQUESTS))
     assert len(set(expected)) == len(REQUESTS) and max(rates) < 1.05
@@ -74,7 +75,8 @@ def test_head_saves_passes_and_keeps_the_text(pair, tmp_path, engine):
         with node(tmp_path / "head", *options, f"--draft-model={pair.head('Q8_0')}") as client:
             texts, rates, cached = zip(*(complete(client, fields) for fields in REQUESTS))
             print(f"{engine}, restarted: {restarted}, tokens per pass: {rates}, cached: {cached}")
-            assert texts == expected and min(rates) >= 1.5
-            assert (cached[0] >= 256) == restarted
+            assert (texts == expected or not is_invariant) and min(rates) >= 1.5
+            assert (cached[0] >= 256) == (restarted and has_disk_cache)
             with ThreadPoolExecutor() as users:
-                assert tuple(text for text, _, _ in users.map(partial(complete, client), REQUESTS)) == expected
+                texts = tuple(text for text, _, _ in users.map(partial(complete, client), REQUESTS))
+            assert texts == expected or not is_invariant

@@ -1,0 +1,126 @@
+"""The interface of a target context with a draft head.
+
+The functions that expose hidden states are not in llama.h yet, so they are called by their mangled C++ names. Builds
+without them get no head drafts.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from dsdpmodels.base import MAX_GUESSES, Choose
+from dsdpmodels.llamacpp.model import Context, Model, SavedSequence
+from dsdpmodels.llamacpp.structs import BOOL, FLOAT, INT, POINTER
+
+KEEP_HIDDEN_SYMBOL, GET_HIDDEN_SYMBOL = (
+    "_Z26llama_set_embeddings_nextnP13llama_contextbb",
+    "_Z30llama_get_embeddings_nextn_ithP13llama_contexti",
+)
+ROWS = 64
+"""Maximum rows per forward pass of the head."""
+
+
+def has_heads(library: ctypes.CDLL) -> bool:
+    """Return whether this build supports draft heads, and if so declare the functions for them."""
+    if not all(hasattr(library, name) for name in (KEEP_HIDDEN_SYMBOL, GET_HIDDEN_SYMBOL, "llama_model_n_embd_out")):
+        return False
+    keep, hidden, width = (
+        getattr(library, KEEP_HIDDEN_SYMBOL),
+        getattr(library, GET_HIDDEN_SYMBOL),
+        library.llama_model_n_embd_out,
+    )
+    keep.restype, keep.argtypes = None, [POINTER, BOOL, BOOL]
+    hidden.restype, hidden.argtypes = ctypes.POINTER(FLOAT), [POINTER, INT]
+    width.restype, width.argtypes = INT, [POINTER]
+    return True
+
+
+class HiddenStateContext(Context):
+    """A context that keeps the hidden state of each row."""
+
+    def _opened(self, handle: int | None) -> None:
+        self._width: int = self._library.llama_model_n_embd_out(handle)
+        # If limited to rows with logits, a head's context returns the first row instead of the last.
+        getattr(self._library, KEEP_HIDDEN_SYMBOL)(self._handle, True, False)
+
+    def hidden(self, row: int) -> np.ndarray:
+        """Return a copy of the hidden state of a row of the last forward pass: float32 [width]."""
+        return np.ctypeslib.as_array(
+            getattr(self._library, GET_HIDDEN_SYMBOL)(self._handle, row), (self._width,)
+        ).copy()
+
+
+class ChainedHead(HiddenStateContext):
+    """The context of a head that takes a token and a hidden state, and returns the next state."""
+
+    of_head = True
+
+
+class HeadModel(Model):
+    """The weights of a separate head."""
+
+    def _check_generative(self, path: Path) -> None:
+        """Accept the file, although it generates nothing by itself."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SavedWithHead(SavedSequence):
+    """A sequence together with the head's KV cache for it."""
+
+    head: SavedSequence
+
+    @property
+    def nbytes(self) -> int:
+        return self.data.nbytes + self.head.nbytes
+
+
+class HeadedContext(Context, ABC):
+    """A target context that can propose drafts."""
+
+    head_class: type[Context] = ChainedHead
+    borrows = True
+    """Whether the head reads the target's tensors. It then drafts only from the end of the target's sequence."""
+    _head: Context | None = None
+
+    def _opened(self, handle: int | None) -> None:
+        super()._opened(handle)
+        self._weights = self.model.head._handle if self.model.head else handle
+        # A lack of memory must show while loading, and opening an assistant's context erases the target's cache.
+        if self.shared or self.borrows:
+            self.head()
+
+    def __del__(self) -> None:
+        self._head = None  # It must be freed before what it borrows.
+        super().__del__()
+
+    def head(self) -> Context:
+        """Return the head's context, opening it on first use. Raises BackendError."""
+        if self._head is None:
+            shape = self.shared
+            if shape is not None:
+                shape = replace(shape, cells=shape.cells + shape.sessions * MAX_GUESSES, snapshots=0)
+            snapshots = None if self._trees and self.borrows else 0
+            lender = self if self.borrows else None
+            sizes = self.positions, self.threads, ROWS, 0
+            self._head = self.head_class(self.model, self._weights, *sizes, snapshots, shape, lender)
+        return self._head
+
+    def catch_up(self, text: Sequence[int], sequence: int) -> None:
+        """Let a head that lags behind process `text`, which the target has computed."""
+
+    @abstractmethod
+    def skip(self, text: Sequence[int], sequence: int) -> None:
+        """Start the head after `text`, which the target has without hidden states, for example from the disk."""
+
+    @abstractmethod
+    def guess(self, prefix: Sequence[int], sequence: int, count: int, choose: Choose) -> list[int]:
+        """Return 0 to `count` draft tokens that follow `prefix`. See `Guesses`.
+
+        `choose` picks each token from the head's logits and the drafts so far, or returns None to stop.
+        """

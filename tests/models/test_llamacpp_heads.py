@@ -1,0 +1,162 @@
+"""Separate draft heads in both layouts of the llama.cpp engine, against transformers and llama-server."""
+
+from contextlib import suppress
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from dsdpmodels.base import BackendError, TreeRequest, takes_trees
+from dsdpmodels.compute import Compute
+from dsdpmodels.files._heads import head_file
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.llamacpp import open_target
+from dsdpmodels.llamacpp._heads import _dflash
+from dsdpmodels.llamacpp._heads._assistant import AssistantContext
+from dsdpmodels.llamacpp._heads._base import ChainedHead
+from dsdpmodels.llamacpp.engine import Engine
+from dsdpmodels.llamacpp.model import Context
+from dsdpmodels.loading import load_target
+from tests.models.head_models import (
+    DFLASHES,
+    GEMMAS,
+    QWENS,
+    SHORT_STEPS,
+    STEPS,
+    TEXT,
+    TOLERANCE,
+    draft_error,
+    greedy_drafts,
+    pairs_in,
+    walk,
+)
+from tests.models.shared_context import export, image
+from tests.support.mock_gpu import GIB, MockGpu, install
+
+pytest.importorskip("xllamacpp")
+NAMES = (*GEMMAS, *QWENS, *DFLASHES)
+KINDS = ("gemma-31b", "qwen-mtp", "qwen3-dflash")
+
+
+@pytest.fixture(scope="module")
+def pairs(tmp_path_factory):
+    return pairs_in(tmp_path_factory.mktemp("heads"))
+
+
+@pytest.fixture(autouse=True)
+def gpus(monkeypatch):
+    return install(monkeypatch, MockGpu(GIB), MockGpu(GIB, "CUDA1"))
+
+
+def load(pair, device, context=2048, head=True):
+    compute = Compute("llama.cpp", device, 1, 4096, context, drafter_gpu_bytes=0)
+    return load_target(locate(str(pair.target)), compute=compute, head=pair.head() if head else None)
+
+
+def worst_error(target, pair, steps=SHORT_STEPS):
+    """A head that reads the target's cache drafts nothing after the tree engine has dropped an accepted branch."""
+    errors, logits = walk(target, pair, steps)
+    if takes_trees(target):
+        assert errors.pop(3) == np.inf
+    return max(errors), logits
+
+
+@pytest.mark.usual(*(f"{name}-cuda" for name in KINDS))
+@pytest.mark.parametrize("device", ["cuda", "cpu"])
+@pytest.mark.parametrize("name", NAMES)
+def test_logits_match_transformers(pairs, name, device):
+    assert worst_error(load(pairs[name], device), pairs[name], STEPS[:-1])[0] < TOLERANCE
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "context"), [*((name, 2048) for name in KINDS), ("gemma-e2b", 700)])
+def test_a_head_changes_neither_the_profile_nor_any_logit(pairs, name, context):
+    pair = pairs[name]
+    target, plain = load(pair, "cpu", context), load(pair, "cpu", context, head=False)
+    error, logits = worst_error(target, pair, STEPS)
+    assert error < TOLERANCE and logits == walk(plain, pair)[1]
+    assert target.profile == plain.profile and plain.profile.identical and not plain.has_head
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [*KINDS, "qwen35-dflash"])
+def test_drafts_equal_those_of_llama_server(pairs, name):
+    expected = pairs[name].server_drafts
+    assert greedy_drafts(load(pairs[name], "cuda"), expected) == expected
+
+
+@pytest.mark.usual("qwen-mtp")
+@pytest.mark.parametrize("name", [*KINDS, "qwen35-dflash"])
+def test_a_head_follows_users_swaps_restores_and_images(pairs, name):
+    pair = pairs[name]
+    target = load(pair, "cuda")
+    target.keep_checkpoints(300, [256])
+    target.prefill(300, TEXT[:297], 297)
+    target.mark_idle(300)
+    for length in (45, 60):
+        target.prefill(length, TEXT[: length - 3], length)
+    assert target._engine._sessions.swapped_bytes
+    lengths = (45, 300, 60)
+    for rows in target.score([TreeRequest(n, TEXT[: n - 2], [TEXT[n - 2], 7], [0, 1]) for n in lengths]):
+        rows.row(1)
+    assert max(draft_error(target, n, TEXT[:n], pair.expected[n]) for n in lengths) < TOLERANCE
+
+    target.adopt("restored", TEXT, 0, *export(target, 300, TEXT[:256]))
+    target.score([TreeRequest("restored", TEXT[:299])])
+    # Only the assistant has no cache of its own, which the disk does not store.
+    assert draft_error(target, "restored", TEXT[:300], pair.expected[300]) < (TOLERANCE if name in GEMMAS else np.inf)
+    if target.image_hidden:
+        prompt = (1, *image(2, 3, hidden=target.image_hidden), 2)
+        target.score([TreeRequest("image", prompt)])
+        assert len(target.guess("image", (*prompt, 3), 2, lambda row, _: int(row.argmax()))) == 2
+
+
+def _changed_rows(change):
+    return ChainedHead, "decode", lambda head, rows, state: Context.decode(head, [change(rows[0])], state)
+
+
+def _unchained(head, rows, state):
+    head.hidden = lambda row: state[0]
+    Context.decode(head, rows, state)
+
+
+MISTAKES = {
+    "state one earlier": (AssistantContext, "hidden", lambda self, row: ChainedHead.hidden(self, max(0, row - 1))),
+    "token one earlier": _changed_rows(lambda row: row._replace(token=TEXT[row.position - 1])),
+    "position + 1": _changed_rows(lambda row: row._replace(position=row.position + 1)),
+    "state not chained": (ChainedHead, "decode", _unchained),
+    "rejected drafts stay cached": (Engine, "drop_drafts", lambda *_: True),
+    "DFlash: layers one earlier": (_dflash.DFlashContext, "_target_layers", lambda _: [0, 2]),
+    "DFlash: causal block": (
+        _dflash._BlockHead,
+        "_opened",
+        lambda self, _: self._library.llama_set_causal_attn(self._handle, True),
+    ),
+    "DFlash: read from the anchor": (_dflash._BlockHead, "logits", lambda self, row: Context.logits(self, row - 1)),
+    "DFlash: cache not copied": (_dflash.DFlashContext, "share", Context.share),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_deliberate_mistakes_are_caught(pairs, monkeypatch, mistake):
+    pair = pairs["qwen3-dflash" if mistake.startswith("DFlash") else "gemma-31b"]
+    monkeypatch.setattr(*MISTAKES[mistake])
+    target = load(pair, "cuda")
+    assert target.has_head
+    with suppress(BackendError):  # llama.cpp itself refuses a wrong position.
+        assert worst_error(target, pair)[0] > TOLERANCE
+
+
+@pytest.mark.parametrize("problem", ["damaged", "too large"])
+def test_an_unusable_head_costs_a_note(pairs, tmp_path, monkeypatch, problem):
+    pair, notes = pairs["qwen3-dflash"], []
+    head = head_file(pair.head())
+    if problem == "damaged":
+        head = replace(head, path=tmp_path / "head.gguf")
+        head.path.write_bytes(pair.head().read_bytes().replace(b"blk.1.attn_q.", b"blk.1.attn_x."))
+    else:
+        monkeypatch.setattr("dsdpmodels.llamacpp.loading.MAX_HEAD_SHARE", 1e-6)
+    target = open_target(pair.target, "m", Compute(threads=1), 512, 256, say=notes.append, head=head)
+    assert not target.has_head and str(head.path) in notes[0]
+    assert target.prefill("s", TEXT[:9], 9) == 9
