@@ -71,8 +71,14 @@ class KeepAliveSender(Sender):
                 await self._write(first)
 
     async def more(self, *parts: bytes) -> None:
-        async with self._lock:
+        try:
+            self._lock.acquire_nowait()  # `acquire` would cost every token a trip through the event loop.
+        except trio.WouldBlock:
+            await self._lock.acquire()
+        try:
             await self._write(parts)
+        finally:
+            self._lock.release()
 
     async def end(self, *parts: bytes) -> None:
         self._interval_s = inf
