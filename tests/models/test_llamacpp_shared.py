@@ -23,6 +23,7 @@ from tests.models.shared_context import (
     open_shared,
     tokens,
 )
+from tests.support.cache_tiers import Machine, Network
 from tests.support.mock_gpu import GIB, MockGpu, install
 
 pytest.importorskip("xllamacpp")
@@ -168,6 +169,23 @@ def test_blocks_continue_after_a_restart_with_other_sizes(model, name, cache_typ
     assert second.adopt("s", text, 0, blocks, checkpoint) == 128
     assert error(last_logits(second, "s", text), expected) < (TOLERANCE if cache_type == "f16" else 0.02)
     assert second.counters.rows == 32
+
+
+@pytest.mark.usual(RECURRENT)
+@pytest.mark.parametrize("name", KINDS)
+def test_a_verifier_restores_its_own_disk_and_supplies_no_peer(model, name, tmp_path, monkeypatch):
+    """The prompt spans more read windows than one read may skip, so it needs a checkpoint after each (DK-6)."""
+    monkeypatch.setattr(Machine, "position_s", 0.004)
+    network, prompt = Network(), tokens(800)
+
+    def start(home):
+        return Machine(network, tmp_path / home, open_shared(model(name), 1024), window=2)
+
+    cold = start("a").ask(prompt)
+    restarted = start("a")
+    warm = restarted.ask(prompt)
+    assert (warm.cached, warm.token) == (768, cold.token)
+    assert start("b").ask(prompt[:200], source=restarted).cached is None
 
 
 @pytest.mark.usual(RECURRENT, WINDOWED)

@@ -14,6 +14,7 @@ from dsdpmodels.llamacpp import _memory_plan
 from dsdproto.errors import DsdpError
 from dsdproto.policy import _prefill_chunking
 from dsdproto.registry import Role
+from dsdproto.roles.leader import LeaderConfig
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.node import NodeConfig, open_node
 from tests.models.popular_gguf import popular_gguf
@@ -81,7 +82,7 @@ async def test_chats_that_exceed_the_card_stay_cached_in_system_memory(tmp_path,
 @pytest.mark.parametrize("name", [DENSE, pytest.param(RECURRENT, marks=pytest.mark.slow)])
 @in_trio
 async def test_a_pass_that_runs_out_of_memory_costs_at_most_one_request(tmp_path, gpu, name):
-    async with serving(tmp_path, name) as (_, ask):
+    async with serving(tmp_path, name, leader=LeaderConfig(verifier_patience=0.01)) as (_, ask):
         failures = []
 
         async def user(seed):

@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import count
 
 from dsdplab.simulator.world import ALL_FEATURES
-from dsdpmodels.base import cache_layout_of, checkpoint_bytes_of, image_hidden_of, remembers_rows
+from dsdpmodels.base import cache_layout_of, checkpoint_bytes_of, image_hidden_of, prefill_chunk_of, remembers_rows
 from dsdproto import effects as fx
 from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import Role
@@ -66,7 +66,9 @@ class Machine:
             shares=True,
             remembers=remembers_rows(backend),
             cache_layout=cache_layout_of(backend),
-            state=form,
+            state=form if backend.profile.identical else None,
+            local_state=None if backend.profile.identical else form,
+            prefill_chunk=prefill_chunk_of(backend),
             disk=True,
             transferring=TransferPolicy(least=64, most_bytes=window * form.block_bytes),
             **config,

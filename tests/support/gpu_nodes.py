@@ -45,12 +45,13 @@ def gpu_node(up, model, device, *options):
 
 
 def check_four_users(up, home, device, tokens):
-    capitals = {"France": "Paris", "Italy": "Rome", "Japan": "Tokyo", "Spain": "Madrid"}
+    # These are the model's answers in transformers, including the wrong one.
+    capitals = {"France": "Paris", "Germany": "Berlin", "Japan": "Tokyo", "Spain": "El Salvador"}
     with gpu_node(up, "smollm2", device, "--home", str(home)) as chat, ThreadPoolExecutor(4) as pool:
         replies = [*pool.map(lambda country: chat(f"What is the capital of {country}?", tokens), capitals)]
     for reply, capital in zip(replies, capitals.values()):
         assert capital in reply["choices"][0]["message"]["content"], reply
-    assert sum(reply["usage"]["completion_tokens_details"]["accepted_prediction_tokens"] for reply in replies) > 0, replies
+    assert any(reply["usage"]["completion_tokens_details"]["accepted_prediction_tokens"] for reply in replies), replies
 
 
 def check_picture(up, home, device):
