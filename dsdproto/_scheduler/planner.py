@@ -68,6 +68,7 @@ class DraftPlanner(VerifierEstimate):
     """the best mode at the last decision"""
     gain: MeasuredGain = field(default_factory=MeasuredGain)
     """measured speedup over all rounds of sessions that had drafters and did not share the verifier"""
+    _free_trials: int = tuning.BESIDE_HEAD_TRIALS
 
     def pair(self, drafter: DrafterId, contender: Contender) -> Pairing:
         """Return a drafter's statistics with this verifier.
@@ -76,6 +77,8 @@ class DraftPlanner(VerifierEstimate):
         """
         if drafter not in self.pairings:
             self.forward.forget(contender)
+            if contender is Contender.COLOCATED:
+                self._free_trials = tuning.BESIDE_HEAD_TRIALS
         pairing = touch(self.pairings, drafter, Pairing, tuning.MAX_DRAFTERS)
         pairing.drafter = touch(self.drafters, drafter, DrafterEstimate, tuning.MAX_DRAFTERS)
         return pairing
@@ -158,6 +161,11 @@ class DraftPlanner(VerifierEstimate):
                 # The trial pauses the node's own drafter, and may end before any draft has arrived.
                 loss += (tuning.TRIAL_ROUNDS + option.costs.rtt / rounds[0]) * (1.0 - 1.0 / speedup)
             loss = max(loss + self._prefill(option) / rounds[0], tuning.MIN_TRIAL_COST)
+            # Without a head, a new drafter runs on its prior. Beside one, the budget would take minutes to measure it.
+            is_new = option.mode is Mode.TURNS and head > tuning.MIN_GAIN and self._free_trials
+            if is_new and score(option, tuning.BESIDE_HEAD_SIGMAS) > score_to_beat:
+                self._free_trials -= 1
+                return Decision(option.mode, max(expected, 1.0), trial=True)
             # Reserve half a pass of the budget for timing the baseline. Skip gains below the measurement error.
             if loss + 0.5 <= self.budget.balance and score(option, 1.0) > exp(self.forward.error) * score_to_beat:
                 self.budget.spend(loss)

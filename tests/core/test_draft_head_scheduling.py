@@ -142,6 +142,12 @@ def test_head_with_a_drafter_matches_the_better_one(head, costs, drafter, errors
     assert speed(head, drafter) >= 0.97 * max(speed(head, 0), speed(None, drafter))
 
 
+def test_a_stronger_local_drafter_replaces_the_head_in_the_first_response():
+    cluster = cluster_with_head(0.75, (0.3, 0.03), f"{TARGET},a=64000,d=9")
+    speedup(cluster, replace(contract(max_tokens=150, temperature=0.0), prompt=(1, 2, 8)))
+    assert head_stats(cluster).paused
+
+
 @pytest.mark.parametrize(("drafter", "faster"), [(0.7, False), (0.99, True)])
 def test_status_credits_a_drafter_only_beyond_the_head(drafter, faster):
     cluster = cluster_with_head(0.75)
