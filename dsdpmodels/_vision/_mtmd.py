@@ -14,8 +14,8 @@ import numpy as np
 from dsdpmodels.base import BackendError, UnsupportedModel
 from dsdpmodels.compute import OWN_BUILD, PINNED_BUILD, Compute
 from dsdpmodels.cores import usual_threads
-from dsdpmodels.llamacpp.devices import choose_device, free_bytes_of
-from dsdpmodels.llamacpp.library import _log, load_library, pop_errors, select_tiled_matmul
+from dsdpmodels.llamacpp.devices import PROCESSOR, choose_device, free_bytes_of
+from dsdpmodels.llamacpp.library import LibraryError, _log, load_library, pop_errors, select_tiled_matmul
 from dsdpmodels.llamacpp.structs import BOOL, FLOAT, INT, POINTER
 from dsdproto.registry import MAX_IMAGE_ROWS
 
@@ -52,7 +52,11 @@ class MtmdEncoder:
         if (params.n_threads, params.flash_attn_type, params.image_max_tokens) != (4, -1, -1):
             raise BackendError(f"images need build {PINNED_BUILD} of llama.cpp; change or unset {OWN_BUILD}")
         self._call("log_set", None, _log, None)
-        device, needed = choose_device(llama, compute.device), path.stat().st_size + GPU_BUFFER_BYTES
+        try:
+            device = choose_device(llama, compute.device)
+        except LibraryError:  # The model may run in PyTorch, on a GPU that this build does not support.
+            device = PROCESSOR
+        needed = path.stat().st_size + GPU_BUFFER_BYTES
         params.use_gpu = device.handle is not None and free_bytes_of(llama, device) >= needed
         params.device = device.handle if params.use_gpu else None
         params.n_threads = compute.threads or usual_threads()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +11,7 @@ import transformers
 from safetensors import safe_open
 from transformers.initialization import no_init_weights
 
-from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._companion_names import VISION_TENSOR
 from dsdpmodels.files.hf_weights import weight_files
@@ -32,7 +33,10 @@ class TorchEncoder:
 
     def __init__(self, family: Family, settings: Path, weights: Path, compute: Compute) -> None:
         """Raises UnsupportedModel if the weights do not fit the configuration."""
-        self._device = device_for(compute)
+        try:
+            self._device = device_for(compute)
+        except ModelError:  # The model may run in llama.cpp, on a GPU that this build of PyTorch does not support.
+            self._device = device_for(replace(compute, device="cpu"))
         options = processor_settings(settings) | {"do_resize": False, "do_image_splitting": False}
         self._processor = getattr(transformers, PROCESSORS[family]).from_dict(options)
         config = transformers.AutoConfig.from_pretrained(settings, trust_remote_code=False)

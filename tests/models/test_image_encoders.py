@@ -123,6 +123,19 @@ def test_unsupported_setting_is_named(tiny, tmp_path, setting):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("library", ["pytorch", "mtmd"])
+def test_encoder_runs_on_the_cpu_if_its_library_lacks_the_models_gpu(tiny, library, tmp_path):
+    files = with_processor(tiny("smolvlm"))
+    weights, geometry = find_encoder(files), folder_geometry(family_of(files.path), files.path)
+    if library == "mtmd":
+        weights = EncoderFiles(write_mmproj(tiny("smolvlm"), tmp_path / "mmproj.gguf"))
+    picture = Image.open(io.BytesIO(draw_picture(0)))
+    with closing(ImageEncoder(weights, geometry, files.path, Compute(device="cuda:9", threads=1))) as encoder:
+        found = encoder.encode(draw_picture(0), "low")
+    assert relative_error(embeddings_of(found), embeddings_of(load_in_process(files)(picture, "low"))) < 0.01
+
+
+@pytest.mark.slow
 def test_worker_stays_warm_and_restarts(tiny, tmp_path):
     data = draw_picture(0)
     with open_mmproj(write_mmproj(tiny("smolvlm"), tmp_path / "mmproj.gguf"), tiny("smolvlm").folder.path) as encoder:
