@@ -21,7 +21,7 @@ from ._gguf.conversion_cache import open_gguf
 from ._hub.cache import Q4
 from ._store import COPY_OF, PART_OF, TEXT_OF, find_part, part_path
 from ._tokenizer.loader import TokenizerFiles
-from .ollama_models import MEDIA_TYPE, PREFIX, ollama_file, ollama_layers
+from .ollama_models import MEDIA_TYPE, PREFIX, _renderer, ollama_file, ollama_layers
 
 KEY = "modelfile"
 """The field of generation_config.json in which peers get these settings."""
@@ -54,7 +54,7 @@ class Modelfile:
     has_template: bool = False
     """Whether Ollama has its own chat template for the model. That is never used."""
     only_go_template: bool = False
-    """Whether that template formats turns, and neither the file nor its family has a replacement."""
+    """Whether that template or a renderer formats turns, and neither the file nor its family has a replacement."""
 
     def conversation(self, messages: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
         """Add the example messages, and the system prompt unless the conversation begins with its own.
@@ -63,8 +63,8 @@ class Modelfile:
         """
         if self.only_go_template:
             raise UnsupportedModel(
-                "this model has only Ollama's Go TEMPLATE, which is not supported. Send a raw prompt, or use the "
-                "model's GGUF repository on Hugging Face, whose files include a chat template"
+                "this model has only Ollama's Go TEMPLATE or RENDERER, which is not supported. Send a raw prompt, or "
+                "use the model's GGUF repository on Hugging Face, whose files include a chat template"
             )
         if messages and messages[0].get("role") == "system":
             return [messages[0], *self.messages, *messages[1:]]
@@ -86,7 +86,7 @@ def read_modelfile(name: str) -> Modelfile:
         raise ModelError(f"cannot read the Modelfile of {name} ({error}): pull or create it again in Ollama") from error
     if ignored := sorted(given.keys() - parameters.keys()):
         log.warning("%s: ignoring Modelfile parameters that are unsupported or out of range: %s", name, ignored)
-    has_markers = bool(GO_ACTION.sub("", str(layers.get("template", ""))).strip())
+    has_markers = "renderer" in layers or bool(GO_ACTION.sub("", str(layers.get("template", ""))).strip())
     only_go_template = has_markers and not _has_chat_template(name.removesuffix(Q4))
     return Modelfile(str(layers.get("system", "")), messages, parameters, "template" in layers, only_go_template)
 
@@ -117,14 +117,17 @@ def shared_modelfile(name: str, folder: Path) -> dict[str, Path]:
 
 
 def _layers(name: str) -> dict[str, str]:
-    """Return the text of each layer by kind: Ollama's own, or else those that a peer sent."""
+    """Return the text of each layer by kind, and the renderer: Ollama's own, or else those that a peer sent."""
     try:
         layers = [(kind.removeprefix(MEDIA_TYPE), path) for kind, path in ollama_layers(name.removeprefix(PREFIX))]
     except ModelError:
         folder = _peer_folder(name)
         return read_record(folder / FILE).get(KEY, {}) if folder else {}
     kinds = ("system", "params", "messages", "template")
-    return {kind: path.read_bytes().decode(errors="replace") for kind, path in layers if kind in kinds}
+    texts = {kind: path.read_bytes().decode(errors="replace") for kind, path in layers if kind in kinds}
+    if renderer := _renderer(name.removeprefix(PREFIX)):
+        texts["renderer"] = renderer
+    return texts
 
 
 def _is_supported(name: str, value: Any) -> bool:

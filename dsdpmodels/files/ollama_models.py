@@ -36,6 +36,27 @@ def ollama_file(name: str) -> Path:
 
 def ollama_layers(name: str) -> list[tuple[str, Path]]:
     """Return the media type and file of each layer of NAME[:TAG]. Raises ModelError and UnsupportedModel."""
+    folder, manifest = _find_manifest(name)
+    listed = read_json(manifest).get("layers", [])
+    if not isinstance(listed, list) or not all(isinstance(layer, dict) for layer in listed):
+        raise ModelError(f"{manifest} is damaged: run `ollama pull {name}`")
+    return [(str(layer.get("mediaType")), _blob(folder, layer["digest"])) for layer in listed if "digest" in layer]
+
+
+def _renderer(name: str) -> str:
+    """Return the name of the Go code with which Ollama formats the model's prompts, or ""."""
+    folder, manifest = _find_manifest(name)
+    config = read_json(manifest).get("config")
+    path = _blob(folder, config.get("digest")) if isinstance(config, dict) else None
+    return str(read_json(path).get("renderer") or "") if path and path.is_file() else ""
+
+
+def _blob(folder: Path, digest: object) -> Path:
+    return folder / "blobs" / str(digest).replace(":", "-")
+
+
+def _find_manifest(name: str) -> tuple[Path, Path]:
+    """Return the model folder that has NAME[:TAG], and its manifest."""
     model, _, tag = name.partition(":")
     parts = model.split("/")
     if not all(parts) or ".." in parts or "/" in tag:
@@ -45,14 +66,6 @@ def ollama_layers(name: str) -> list[tuple[str, Path]]:
         manifest = folder / "manifests"
         for part in place:
             manifest = existing_spelling(manifest / part)
-        if not manifest.is_file():
-            continue
-        listed = read_json(manifest).get("layers", [])
-        if not isinstance(listed, list) or not all(isinstance(layer, dict) for layer in listed):
-            raise ModelError(f"{manifest} is damaged: run `ollama pull {name}`")
-        return [
-            (str(layer.get("mediaType")), folder / "blobs" / str(layer["digest"]).replace(":", "-"))
-            for layer in listed
-            if "digest" in layer
-        ]
+        if manifest.is_file():
+            return folder, manifest
     raise ModelError(f"Ollama has no {name} in {' or '.join(map(str, folders()))}: run `ollama pull {name}`")

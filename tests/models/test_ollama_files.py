@@ -101,6 +101,13 @@ def test_llama_cpp_files_are_unchanged(name):
     assert translate(keys, tensors) == (keys, tensors, "")
 
 
+@pytest.mark.parametrize("head_dim", [64, 32])
+def test_a_llamas_head_dim_is_dropped_only_if_it_repeats_the_key_length(head_dim):
+    usual = {"general.architecture": "llama", "llama.attention.key_length": 64}
+    written = usual | {"llama.attention.head_dim": head_dim}
+    assert translate(written, {}) == (usual if head_dim == 64 else written, {}, "")
+
+
 @pytest.mark.parametrize(
     ("name", "key", "value"),
     [

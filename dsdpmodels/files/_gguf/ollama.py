@@ -158,6 +158,7 @@ def _lfm2(header: _Header) -> None:
 
 
 def _llama(header: _Header) -> None:
+    header.drop_key("attention.head_dim", header.keys.get("attention.key_length"))
     if header.fields.get(f"{TOKENIZER}tokens", [])[128006:128007] == ["<|start_header_id|>"]:
         header.default_pre_tokenizer("llama-bpe")
 

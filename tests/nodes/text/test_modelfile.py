@@ -49,7 +49,8 @@ def create(tmp_path, monkeypatch):
             layers.append({"mediaType": MEDIA_TYPE + kind, "digest": f"sha256:{digest}"})
         folder = tmp_path / "manifests/local/test" / name
         folder.mkdir(parents=True)
-        (folder / "latest").write_text(json.dumps({"layers": layers}))
+        config = layers.pop() if "config" in settings else None
+        (folder / "latest").write_text(json.dumps({"layers": layers, "config": config}))
         return f"ollama:local/test/{name}"
 
     return create
@@ -66,6 +67,10 @@ def test_a_chat_is_refused_if_only_a_go_template_has_its_turn_markers(create, tm
     assert prompt(create("completion", model=bare, template=b"{{ .Prompt }}")) == "hi"
     with pytest.raises(RequestError, match="Go TEMPLATE"):
         prompt(create("chat", model=bare, template=markers))
+    assert prompt(create("jinja", config={"renderer": "qwen3-coder"})) == "[user]hi"
+    assert prompt(create("base", model=bare, config={"model_format": "gguf"})) == "hi"
+    with pytest.raises(RequestError, match="RENDERER"):
+        prompt(create("coder", model=bare, config={"renderer": "qwen3-coder"}))
 
 
 def test_system_prompt_and_messages_belong_to_the_name(create):
