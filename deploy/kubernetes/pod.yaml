@@ -33,7 +33,11 @@ spec:
           # The port opens when the node has joined and its model is fetched and loaded. That may take half an hour.
           startupProbe: {tcpSocket: {port: link}, periodSeconds: 2, failureThreshold: 900}
           # The kernel would accept a mere connection for a node that hangs, so the node has to answer.
-          livenessProbe: {httpGet: {port: link, path: /dsdp/alive}, timeoutSeconds: 5, failureThreshold: 6}
+          livenessProbe:
+            httpGet: {port: link, path: /dsdp/alive}
+            timeoutSeconds: 5
+            failureThreshold: 6
+            terminationGracePeriodSeconds: 15  # A hung node cannot drain.
           # The signal alone would cut off what nobody can take over: a leader's answers, the last verifier's sessions.
           lifecycle: {preStop: {exec: {command: [dsdp, drain, --timeout, "600"]}}}
       volumes:

@@ -23,6 +23,12 @@ POLL_INTERVAL_S = 0.1
 MAX_TIMEOUT_S = 86_400
 TAKEN_WITHIN = 1.0
 """Seconds to wait for the node to pick up the request file, before a signal is sent instead."""
+_EXIT_GRACE_S = 30.0
+"""Seconds that a node may take to exit after the deadline."""
+
+
+class _NotResponding(NodeError):
+    code = "not-responding"
 
 
 class NotRunning(NodeError):
@@ -88,15 +94,21 @@ async def _drain(args: argparse.Namespace) -> int:
             f"no node named {args.name!r} is running on this machine.",
             "Use --name for another node. If another user started it, run this command as that user.",
         )
-    begin = time.monotonic()
+    begin, timeout_s = time.monotonic(), getattr(args, "timeout", inf)
     try:
-        await _request_drain(directory, process, getattr(args, "timeout", inf))
+        await _request_drain(directory, process, timeout_s)
     except PermissionError as error:
         raise NotRunning(f"the node (process {process}) belongs to another user.", "Drain it as that user.") from error
     if not args.json:
         say("stopping: waiting for active sessions to finish or move")
-    while process_of(directory) == process:
-        await trio.sleep(POLL_INTERVAL_S)
+    with trio.move_on_after(timeout_s + _EXIT_GRACE_S) as deadline:
+        while process_of(directory) == process:
+            await trio.sleep(POLL_INTERVAL_S)
+    if deadline.cancelled_caught:
+        raise _NotResponding(
+            f"the node is still running {_EXIT_GRACE_S:g} s after the deadline.",
+            f"It may be frozen. To stop it now, kill process {process}.",
+        )
     seconds = round(time.monotonic() - begin, 1)
     report = read_report(directory, process)
     failed = report is not None and any(report)

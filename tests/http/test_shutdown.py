@@ -150,3 +150,13 @@ def test_command_fails_if_a_request_is_lost(tmp_path, monkeypatch, how):
         for command in commands:
             report = json.loads(command.wait_for_exit(1))
             assert (report["drained"], report["lost"]) == (False, {"requests": 1, "sessions": 0})
+
+
+def test_deadline_holds_if_the_node_never_exits(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    assert main(["init"]) == 0
+    capsys.readouterr()
+    monkeypatch.setattr("reference_nodes._local.pid_file.process_of", lambda directory: os.getpid())
+    monkeypatch.setattr("reference_nodes.cli.drain_command._EXIT_GRACE_S", 0)
+    assert main(["drain", "--timeout", "0", "--json"]) == 1
+    assert json.loads(capsys.readouterr().out)["error"]["code"] == "not-responding"
