@@ -309,6 +309,7 @@ type ModelOffer struct {
 	Slots            *uint64  `dsdp:"15,1..16777216,optional"`
 	Guesses          *uint64  `dsdp:"19,1..15,optional"`
 	ImageHidden      *uint64  `dsdp:"21,1..65535,optional"`
+	Source           []byte   `dsdp:"23,32..32,optional"`
 }
 
 // Neighbour is the record of that name.
