@@ -89,7 +89,7 @@ def _name(value: Any, met: dict[int, int]) -> Any:
     if kind is dict:
         # In no table of these machines does the order in which entries came decide what happens.
         return tuple([(key, _name(value[key], met)) for key in sorted(value, key=_order)])
-    if kind is set:
+    if kind in (set, frozenset):
         return tuple(sorted(value))
     if isinstance(value, Enum):
         return value.value
