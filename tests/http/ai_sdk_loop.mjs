@@ -1,4 +1,5 @@
 // A tool loop of Vercel's AI SDK with its default settings, unstreamed and streamed.
+// biome-ignore-all lint/correctness/noUnresolvedImports: `make programs` installs these packages
 import { readFile } from "node:fs/promises";
 import { createOpenAI } from "@ai-sdk/openai";
 import { generateText, stepCountIs, streamText, tool } from "ai";

@@ -179,7 +179,7 @@ def test_status_credits_another_draft_model_only_with_what_its_costs_explain(ste
     remote = Pairing(DrafterEstimate(HitRate(164, 200), step=Duration(step_s, 200)))
     remote.gain = MeasuredGain(alone_s=1.5 * 1.41, seconds=1.0)
     planner.pairings[b"verifier", "small"] = own
-    speedup, _ = speedup_over_local_drafts(planner, Mock(node_id=b"verifier"), "large", remote)
+    speedup, _ = speedup_over_local_drafts(planner, Mock(node_id=b"verifier", heads={}), "large", remote)
     assert lowest < speedup < highest
 
 

@@ -48,6 +48,7 @@ def check_four_users(up, home, device, tokens):
     # These are the model's answers in transformers, including the wrong one.
     capitals = {"France": "Paris", "Germany": "Berlin", "Japan": "Tokyo", "Spain": "El Salvador"}
     with gpu_node(up, "smollm2", device, "--home", str(home)) as chat, ThreadPoolExecutor(4) as pool:
+        chat("What is the capital?", 1)  # Software Vulkan needs over a minute for four uncached system prompts.
         replies = [*pool.map(lambda country: chat(f"What is the capital of {country}?", tokens), capitals)]
     for reply, capital in zip(replies, capitals.values()):
         assert capital in reply["choices"][0]["message"]["content"], reply
