@@ -85,7 +85,8 @@ def test_this_build_keeps_the_sessions_of_one_context_apart(tmp_path, name):
 @pytest.mark.model
 @pytest.mark.timeout(900)
 def test_smollm2_serves_four_users_with_drafts(tmp_path):
-    check_four_users([*DSDP, "up", "--device", "cuda"], tmp_path, "Vulkan0", tokens=8)
+    """With a second model on this device, a pass can exceed the leader's timeout, so the drafter is the bundled one."""
+    check_four_users([*DSDP, "up", "--device", "cuda", "--draft-model", "smollm2-draft"], tmp_path, "Vulkan0", tokens=8)
 
 
 def test_smolvlm_reads_a_picture(tmp_path):
