@@ -29,7 +29,7 @@ from reference_nodes.text.request import Request
 
 Result = TypeVar("Result")
 MAX_STORED_BODY = 16 << 20
-"""Of a larger request, only the output items are stored."""
+"""Maximum request size in bytes for storing its input. For larger requests, only the output items are stored."""
 
 
 class ResponsesEndpoint(GenerationEndpoint):
