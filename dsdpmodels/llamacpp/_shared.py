@@ -128,13 +128,18 @@ class SharedSessions:
             for sequence in self._resident.keys() - {session.sequence for session in sessions}:
                 drop_rejected_drafts(self._resident[sequence].session)
 
+    def can_share_cells(self, source: Hashable, length: int) -> bool:
+        """Return whether a fork of `length` positions of session `source` needs no copy."""
+        fits = len(self._resident) < self.most and length <= self.free
+        return fits and self._entries[source].resident and not self.context.model.needs_checkpoints
+
     def fork(self, key: Hashable, source: Hashable, need: int, rewind: Callable[[Session[Context]], None]) -> None:
         """Make `key` a copy of `source`, of which `rewind` keeps fewer than `need` positions. Raises BackendError."""
         other = self._entries[source]
         if not other.session.chain:
             return
         length = min(need, len(other.session.chain))
-        shares_cells = other.resident and not self.context.model.needs_checkpoints and self._fits(length)
+        shares_cells = self.can_share_cells(source, length)
         saved = None if shares_cells else other.saved or self._save(other)
         session = self.ensure(key)
         entry = self._entries[key]
@@ -192,9 +197,6 @@ class SharedSessions:
         staying = [entry, *(each for each in self._resident.values() if each is not entry and not each.idle)]
         cells = sum(len(each.session.chain) for each in staying)
         return self.reserve({key: 0})[0] if len(staying) <= self.most and cells <= self.context.positions else None
-
-    def _fits(self, cells: int) -> bool:
-        return len(self._resident) < self.most and cells <= self.free
 
     def _make_room(self, cells: int, sequences: int) -> None:
         others = [(key, entry) for key, entry in self._entries.items() if entry.resident]

@@ -29,6 +29,8 @@ PADDING = MAX_SEQUENCES - 1
 """The sequence id of padding rows. Only a session's own context has any."""
 MAX_COPY_RATIO = 32
 """Maximum positions that a fork may copy for each position that it avoids recomputing."""
+MAX_CPU_COPY_RATIO = 128
+"""The same within a shared context on a CPU, where computing is slower and the copy needs no new context."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,11 +184,16 @@ class Engine:
         """Start a session with a copy of the first `length` positions of another, if that fits and saves time."""
         self.release(key)
         other = self._sessions.get(source)
-        if other is None or len(other.chain) > MAX_COPY_RATIO * length:
+        if other is None:
             return
         length = min(length, len(other.chain))
+        need = length + self._forward.least
+        is_free = isinstance(self._sessions, SharedSessions) and self._sessions.can_share_cells(source, need)
+        ratio = MAX_CPU_COPY_RATIO if self.shared and not self.shared.model.offloaded else MAX_COPY_RATIO
+        if not is_free and len(other.chain) > ratio * length:
+            return
         with suppress(BackendError):  # Without the copy, the session prefills these positions.
-            self._sessions.fork(key, source, length + self._forward.least, lambda copy: self._rewind(copy, length))
+            self._sessions.fork(key, source, need, lambda copy: self._rewind(copy, length))
 
     def _rewind(self, session: Session[Context], length: int) -> None:
         """Truncate a session to at most `length` positions."""

@@ -84,6 +84,18 @@ def test_four_sessions_take_one_pass_for_each_round(model, name, monkeypatch):
     assert gpu.allocations == allocations
 
 
+def test_new_chats_reuse_the_system_prompt_of_a_long_document(model):
+    target, document = open_shared(model(DENSE), 1024), tokens(600)
+    target.prefill("document", document, 600)
+    target.mark_idle("document")
+    # The first chat swaps the document out, so that the others need a copy of it.
+    for key, (length, reused) in enumerate([(4, 4), (8, 8), (4, 0)]):
+        text = document[:length] + tokens(5, 2)
+        target.share(key, "document", length)
+        assert target.cached(key, text) == reused
+        assert error(last_logits(target, key, text), last_logits(target, ("fresh", key), text)) < TOLERANCE
+
+
 @pytest.mark.parametrize("name", KINDS)
 def test_a_drafter_takes_one_pass_for_all_sessions(model, name):
     draft = open_shared(model(name), draft=True)
