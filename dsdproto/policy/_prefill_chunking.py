@@ -17,6 +17,11 @@ MAX_ALONE = 3.0
 """Target duration in seconds without other sessions. Progress must be reported within five seconds (clause V-18)."""
 MIN_CHUNK = 8
 """Minimum chunk size in positions. Also the size before any measurement, if other sessions are running."""
+MAX_SHRINK = 8
+"""Other sessions shrink the model's own chunk size by at most this factor, unless that exceeds :data:`MAX_ALONE`.
+
+A model asks for large chunks because small ones are much slower per position. A GPU even leaves them to the CPU, for
+the weights that it does not hold."""
 
 
 @dataclass(slots=True)
@@ -35,7 +40,9 @@ class ChunkSizer:
 
     def most(self, others: bool) -> int:
         """Return the next chunk size. ``others``: whether there are sessions besides the one being prefilled."""
-        return self.alone if not others else self.size if self.known else MIN_CHUNK
+        if not others:
+            return self.alone
+        return max(self.size, min(self.limit // MAX_SHRINK, self.alone)) if self.known else MIN_CHUNK
 
     def observe(self, positions: int, seconds: float) -> None:
         """Record that a chunk of ``positions`` positions took ``seconds``."""

@@ -57,3 +57,11 @@ def test_chunk_size_ignores_a_short_tail_and_recovers_from_a_stall() -> None:
     assert sizer.size == PREFILL_CHUNK
     sizer.observe(0, 0.0)
     assert sizer.size == PREFILL_CHUNK
+
+
+@pytest.mark.parametrize(("row", "size"), [(1e-4, 512), (0.03, 64), (0.125, 24)])
+def test_a_model_with_large_chunks_keeps_efficient_ones_beside_other_sessions(row, size):
+    sizer = ChunkSizer(limit=512)
+    assert sizer.most(others=True) == MIN_CHUNK
+    prefill(sizer, 2000, 0.0, row)
+    assert sizer.most(others=True) == size
