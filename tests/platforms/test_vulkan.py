@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -71,6 +72,23 @@ def test_layers_that_fit_are_offloaded_to_the_device(model, monkeypatch, free, o
     assert ("on Vulkan0 llvmpipe" in target.placement, "layers on the CPU" in target.placement) == (on_gpu, on_cpu)
     assert np.array_equal(found, wanted) == target.profile.identical == (not on_gpu)
     assert np.abs(found - wanted).max() < 0.05 * np.abs(wanted).max()
+
+
+def test_two_models_use_the_device_from_two_threads(model):
+    """A target and its draft model do so."""
+
+    def repeat(target, count=20):
+        found = []
+        for _ in range(count):
+            found.append(logits(target))
+            target.release("s")
+        return np.array(found)
+
+    targets = [open_target(model, "m", Compute(threads=1), 1024, 256) for _ in range(2)]
+    assert all("on Vulkan0" in target.placement for target in targets)
+    with ThreadPoolExecutor(2) as pool:
+        found = np.array([*pool.map(repeat, targets)])
+    assert (found == repeat(targets[0], 1)).all()
 
 
 @pytest.mark.parametrize("name", ["llama-3.1-8b", "gemma-3-12b", "qwen3.8-27b"])
