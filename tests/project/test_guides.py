@@ -153,12 +153,13 @@ def test_launchd_and_windows_files_match_the_systemd_unit() -> None:
 def test_container_file_references_exist(parser: ArgumentParser) -> None:
     text = re.sub(r"\\\n", " ", (ROOT / "deploy" / "Containerfile").read_text())
     steps = [line.split(" ", 1) for line in text.splitlines() if line and not line.startswith("#")]
-    known = {"FROM", "COPY", "RUN", "USER", "ENV", "VOLUME", "EXPOSE", "STOPSIGNAL", "ENTRYPOINT", "CMD"}
+    known = {"FROM", "ARG", "COPY", "RUN", "USER", "ENV", "VOLUME", "EXPOSE", "STOPSIGNAL", "ENTRYPOINT", "CMD"}
     assert {step for step, _ in steps} == known and steps[0][0] == "FROM"
     values = dict(steps)
     parser.parse_args(ast.literal_eval(values["CMD"]))
     assert ast.literal_eval(values["ENTRYPOINT"]) == ["dsdp"]
-    assert values["COPY"].split()[1] in values["RUN"].partition(" && ")[0].split(), "what is copied is installed"
+    install = values["RUN"].partition(" && ")[0].split()
+    assert install[-1] == '"' + values["COPY"].split()[1] + '${EXTRAS:+[$EXTRAS]}"', "what is copied is installed"
 
 
 @pytest.mark.slow
