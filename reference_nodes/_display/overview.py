@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from reference_nodes._display.speedup import MIN_REPORTED_SPEEDUP, reported_speedup
 from reference_nodes._display.status_view import StatusView, is_limited, knows_cluster, names_in, short, trusted_fields
 
 NO_NODES_HINT = "Run `dsdp up` on a machine of the cluster. If it is already running, run `dsdp doctor` to diagnose."
@@ -18,8 +19,6 @@ DRAFT_HEAD = "its draft head"
 GETTING_READY = "The machines that hold its layers are still starting. Try again in a moment."
 RECOVERING = "A machine with enough free memory will load it automatically. Try again in a minute."
 EMPTY_VIEW = StatusView(None)
-MIN_REPORTED_SPEEDUP = 1.05
-"""The smallest speedup that is reported as one."""
 MAX_MEASUREMENT_AGE_S = 600
 """Older measurements of a machine or link are not reported as problems."""
 QUORUM = 3
@@ -336,12 +335,10 @@ def _disk_cache(cache: StatusView) -> Iterator[str]:
 
 def _own_speed(machine: _Machine, pace: StatusView) -> Iterator[str]:
     """Yield sentences about a verifier's speedup from drafts and from shared prefills."""
-    speedup = pace["speedup"].number
-    # Nodes up to 0.5.0 report no finding.
-    finding = pace["finding"].text or ("faster" if speedup >= MIN_REPORTED_SPEEDUP else "no_gain")
-    if finding == "unknown":
+    speedup = reported_speedup(pace)
+    if speedup is None and pace:
         yield f"It is not known yet whether drafts make {machine.name} faster."
-    elif finding == "faster":
+    elif speedup and speedup > 1:
         yield f"Drafts make {machine.name} {speedup:.1f} times as fast: {pace['tokens_per_s'].number:.1f} tokens/s."
     elif speedup:
         paused = ", so its draft models are paused" if pace["resting"] else ""

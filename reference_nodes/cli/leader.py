@@ -24,6 +24,7 @@ from dsdpsystem._processes import quoted
 from reference_nodes._display.fetching import read_vocabulary
 from reference_nodes._display.names import drafter_names, peer_status
 from reference_nodes._display.overview import tokenizer_advice
+from reference_nodes._display.speedup import reported_speedup
 from reference_nodes._display.status_view import StatusView
 from reference_nodes._local.terminal_output import Styled, echo
 from reference_nodes.cli._dropped_images import with_dropped_images
@@ -291,5 +292,5 @@ async def report_skipped_drafters(link: Link) -> None:
 async def estimated_speedup(link: Link) -> float | None:
     """Return the leader's estimate of the speedup from drafting over the target alone, or None if unknown."""
     paces = StatusView(await leader_status(link))["leader"]["paces"]
-    known = [pace["speedup"].number for pace in paces if pace["speedup"].number]
+    known = [*filter(None, map(reported_speedup, paces))]
     return statistics.median(known) if known else None

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from reference_nodes._display.overview import Overview
+from reference_nodes._display.speedup import reported_speedup
 from reference_nodes._display.status_view import StatusView, is_limited, names_in, trusted_fields
 from reference_nodes.cli._details import without_clauses
 from reference_nodes.cli.commands import COMMANDS
@@ -160,7 +161,7 @@ def _text(document: dict[str, Any]) -> str:
             rows[section] = ", ".join(_counts(node[section]))
     rows |= _layers(node)
     for pace in node["leader"]["paces"]:
-        speedup = None if pace["speedup"].value is None else pace["speedup"].number
+        speedup = reported_speedup(pace)
         if speedup is not None or pace["resting"]:
             rows[f"drafts at {short(pace['verifier'].text)}"] = _pace_text(speedup, bool(pace["resting"]))
     if (audits := node["leader"]["audits"])["share"]:
@@ -253,7 +254,7 @@ def short(node: str) -> str:
 
 def _pace_text(speedup: float | None, resting: bool) -> str:
     """What drafts bring. While drafters rest, an older figure above 1 would say the opposite of the rest."""
-    if speedup is None or (resting and speedup >= 1.0):
+    if speedup is None or (resting and speedup > 1.0):
         return "being measured: drafters are paused for a few rounds" if resting else "being measured"
     told = f"{speedup:.1f} times the target alone (estimated)"
     return f"{told}; drafters are paused, because the target is faster without them" if resting else told

@@ -15,6 +15,8 @@ from prometheus_client import Counter as Count
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from dsdproto.policy._bounds import forget_departed
+from reference_nodes._display.speedup import reported_speedup
+from reference_nodes._display.status_view import StatusView
 from reference_nodes.http.view import short
 from reference_nodes.running import Node
 from reference_nodes.status import status_document
@@ -180,8 +182,8 @@ def _leader(leader: dict[str, Any]) -> Iterator[Metric]:
         "dsdp_estimated_speedup", "Ratio of tokens per second with drafts to without.", labels=["verifier"]
     )
     for pace in leader["paces"]:
-        if pace["speedup"] is not None:
-            speedup.add_metric([short(pace["verifier"])], pace["speedup"])
+        if (value := reported_speedup(StatusView(pace))) is not None:
+            speedup.add_metric([short(pace["verifier"])], value)
     yield speedup
 
 

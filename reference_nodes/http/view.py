@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from reference_nodes._display.speedup import reported_speedup
 from reference_nodes._display.status_view import StatusView
 from reference_nodes._display.status_view import short as short
 from reference_nodes.paths import DEFAULT_NAME
@@ -46,6 +47,7 @@ def cluster_view(status: Mapping[str, Any], here: str) -> dict[str, Any]:
         "takeovers": _count(totals["takeovers"]),
         "tokens_per_s": speed["tokens_per_s"].number or None,
         "alone_tokens_per_s": speed["alone_tokens_per_s"].number or None,  # without drafts
+        "speedup": reported_speedup(speed),
         "resting": any(speed["resting"] for speed in leader["paces"]),  # Drafting is paused.
     }
 

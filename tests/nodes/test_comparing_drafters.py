@@ -4,6 +4,7 @@ import json
 from dataclasses import replace
 from itertools import permutations
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -15,9 +16,11 @@ from dsdproto.registry import Role
 from dsdproto.roles.drafter import LOOKAHEAD
 from reference_nodes._display.overview import Overview
 from reference_nodes._drafter_status import REASONS
+from reference_nodes.cli import leader as cli_leader
 from reference_nodes.draft_models import Candidate, Size
 from reference_nodes.draft_models._comparing import remote_planner, speedups
 from reference_nodes.draft_models._store import encode, load
+from reference_nodes.http.view import cluster_view
 from reference_nodes.status import _verifiers, paces
 from tests.core.phones import LARGE_TARGET, NATIVE, SERVER, HomeCluster
 
@@ -85,6 +88,21 @@ def test_status_shows_unmeasured_gains():
         speed_lines(HomeCluster(LARGE_TARGET, NATIVE, one_core=True), 20)[0]
         == "It is not known yet whether drafts make one faster."
     )
+
+
+@pytest.mark.parametrize(
+    ("finding", "speedup", "line"),
+    [("unknown", None, "not known yet"), ("faster", 1.2, "1.2 times as fast"), ("no_gain", 1.0, "do not make")],
+)
+@pytest.mark.trio
+async def test_every_display_follows_the_leaders_finding(finding, speedup, line, monkeypatch):
+    node = node_id_text(_testing.node_id(SERVER))
+    pace = {"verifier": node, "speedup": 1.2, "tokens_per_s": 12.0, "alone_tokens_per_s": 10.0, "finding": finding}
+    models = [{"role": "verifier", "name": "target"}]
+    document = {"node": node, "roles": ["leader", "verifier"], "models": models, "leader": {"paces": [pace]}}
+    monkeypatch.setattr(cli_leader, "leader_status", AsyncMock(return_value=document))
+    assert cluster_view(document, "")["speedup"] == await cli_leader.estimated_speedup(None) == speedup
+    assert line in Overview([document]).speed()[0]
 
 
 def test_the_reported_speedup_is_the_measured_one():

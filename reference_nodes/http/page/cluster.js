@@ -47,20 +47,19 @@ function job(node) {
 
 // ---------------------------------------------------------------- speed
 
-function drawSpeed({ tokens_per_s: fast, alone_tokens_per_s: alone, resting, nodes }) {
+function drawSpeed({ tokens_per_s: fast, alone_tokens_per_s: alone, speedup, resting, nodes }) {
   const most = Math.max(fast ?? 0, alone ?? 0) || 1;
   for (const [id, rate] of [["fast", fast], ["alone", alone]]) {
     byId(id).value = (rate ?? 0) / most;
     byId(`${id}-text`).textContent = rate ? `${rate.toFixed(1)} tokens/s` : "not measured yet";
   }
-  const gain = fast && alone ? fast / alone : null;
   byId("gain").textContent = !nodes.some(isDrafter)
     ? "No drafter is connected, so the target runs without drafts."
     : resting
       ? "Drafting is paused: the target is faster without it, or is being measured."
-      : gain
-        ? `Estimated speedup: ${gain.toFixed(1)}×.`
-        : "";
+      : speedup
+        ? `Estimated speedup: ${speedup.toFixed(1)}×.`
+        : "The speedup is not known yet.";
   const machines = `${nodes.length} machine${nodes.length === 1 ? "" : "s"}`;
   const now = resting ? alone : (fast ?? alone);
   byId("summary").textContent = now ? `${machines}, ${now.toFixed(0)} tokens/s` : machines;
