@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 import trio
 
+from dsdproto._private_models import is_engine
 from dsdproto._replicas import replica_ids, weights_in_text
 from dsdproto._verifiers import Verifiers
 from dsdproto.node import LOCAL_NEAR
@@ -143,12 +144,16 @@ class Node:
             return None
         return f"{_bracketed((*self.presence.hosts, self.config.host or '')[0])}:{self.port}"
 
-    def links_to(self, *roles: Role) -> list[Link]:
-        """Return the live links to peers that have all of ``roles``."""
+    def links_to(self, *roles: Role, engines: bool = False) -> list[Link]:
+        """Return the live links to peers that have all of ``roles``.
+
+        :param engines: count the roles of inference engines' nodes too, which use drafters but serve no clients.
+        """
         return [
             link
             for link in self.peers.links.values()
             if link.up and link.peer is not None and set(roles) <= set(link.peer.roles)
+            if engines or not roles or not is_engine(link.peer)
         ]
 
     def nearest(self, *roles: Role) -> list[Link]:
@@ -168,7 +173,7 @@ class Node:
 
     async def wait_for(self, role: Role, count: int = 1) -> list[Link]:
         """Wait until ``count`` peers with ``role`` are connected."""
-        while len(found := self.links_to(role)) < count:
+        while len(found := self.links_to(role, engines=True)) < count:
             await self.peers.wait_for_change()
         return found
 

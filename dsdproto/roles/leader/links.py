@@ -6,9 +6,10 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from math import inf
 
+from dsdproto._private_models import is_engine
 from dsdproto._scheduler.draft_head import DraftHeadStats
 from dsdproto._scheduler.estimates import Ratio
-from dsdproto.effects import LinkUp
+from dsdproto.effects import LOCAL_NEAR, LinkUp
 from dsdproto.policy._draft_speedup import Pace
 from dsdproto.policy._drafter_backoff import MarginalGain
 from dsdproto.policy.cost import CostModel
@@ -93,5 +94,7 @@ class Peer:
         return feature in self.up.features
 
     def offers(self, role: Role) -> list[ModelOffer]:
-        """Return the models that the peer offers for a role."""
+        """Return the models that the peer offers for a role. An engine's target is only for its own leader."""
+        if self.up.link != LOCAL_NEAR and is_engine(self.up.peer):
+            return []
         return [offer for offer in self.up.peer.models if offer.role == role]
