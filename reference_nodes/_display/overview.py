@@ -10,8 +10,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from dsdproto._private_models import is_private_name
 from reference_nodes._display.speedup import MIN_REPORTED_SPEEDUP, reported_speedup
-from reference_nodes._display.status_view import StatusView, is_limited, knows_cluster, names_in, short, trusted_fields
+from reference_nodes._display.status_view import (
+    StatusView,
+    is_engine_entry,
+    is_limited,
+    knows_cluster,
+    names_in,
+    short,
+    trusted_fields,
+)
 
 NO_NODES_HINT = "Run `dsdp up` on a machine of the cluster. If it is already running, run `dsdp doctor` to diagnose."
 NO_LEADER = "No leader is reachable. Run `dsdp up` on a machine that has the model."
@@ -85,7 +94,8 @@ class Overview:
         wanted = {each[section]["model"].text for each in unlimited for section in ("up", "group", "stage")}
         self.down = sorted(wanted - {"", *self.answering})
         """Names of the models that should be available, but are not."""
-        self.ready = bool(self.answering) and not self.down
+        self._only_engines = not leaders and any("engine" in each.roles for each in self._machines)
+        self.ready = bool(self.answering or self._only_engines) and not self.down
         """Whether the cluster can serve requests."""
 
     def missing(self) -> dict[str, str]:
@@ -105,6 +115,7 @@ class Overview:
         if not any(map(knows_cluster, self._documents)):
             return ["Unknown: only machines with limited roles responded.", *problems, "Query a leader with --peer."]
         phrases = [
+            "an inference engine is connected" if self._only_engines else "",
             _with_verb(self.answering, "is available", "are available"),
             _with_verb(self.down, "is unavailable", "are unavailable"),
         ]
@@ -113,7 +124,7 @@ class Overview:
             return [f"Not ready: {state}.", *problems, *self._why_unavailable()]
         if problems:
             return [f"{state}, but there are problems.", *problems]
-        if any(each.document for each in self._serving):
+        if self._only_engines or any(each.document for each in self._serving):
             return [f"All is well: {state}."]
         return [f"All is well, as far as the queried machines can tell: {state}."]
 
@@ -162,7 +173,7 @@ class Overview:
         known |= {name.text for each in self._documents for name in each["up"]["loadable"]}
         for machine in self._machines:
             for peer in machine.document["departed"] if machine.document["leader"] else ():
-                for model in [name.text for name in peer["targets"] if name.text not in known]:
+                for model in [x.text for x in peer["targets"] if x.text not in known and not is_private_name(x.text)]:
                     known.add(model)
                     lost = f"{machine.name} has lost {peer['machine'].text}, the last verifier of {model}."
                     yield f"{lost} Start it again, or serve the model on another machine."
@@ -212,6 +223,8 @@ class Overview:
         document, group, stage = machine.document, machine.document["group"], machine.document["stage"]
         if "leader" in machine.roles:
             yield "accepts requests"
+        if "engine" in machine.roles:
+            yield "passes drafts to an inference engine"
         if whole := [name for name in machine.targets if name != group["model"].text]:
             yield f"runs {', '.join(whole)}"
         if group:
@@ -378,6 +391,8 @@ def _machines(documents: list[StatusView]) -> list[_Machine]:
 
     def note(entry: StatusView, targets: list[str]) -> _Machine:
         node = entry["node"].text
+        if is_engine_entry(entry):
+            return found.setdefault(node, _Machine(node, names.get(node, short(node)), {"engine"}, []))
         roles = {role.text for role in entry["roles"]}
         return found.setdefault(node, _Machine(node, names.get(node, short(node)), roles, targets))
 

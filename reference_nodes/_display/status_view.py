@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from dsdproto._private_models import is_private_name
 from dsdproto.identity import SHORT_CHARACTERS, node_id_text
 from dsdproto.registry import Role
 from reference_nodes._local.terminal_output import plain
@@ -76,6 +77,11 @@ def attributed(document: object, sender: bytes, certified: Collection[Role] | No
 def is_limited(document: StatusView) -> bool:
     """Return whether the sender's certificate limits its roles."""
     return document["certified_roles"].value is not None
+
+
+def is_engine_entry(entry: StatusView) -> bool:
+    """Return whether a status document, or one of its links, describes the node of an inference engine."""
+    return any(is_private_name(model.text or model["name"].text) for model in entry["models"])
 
 
 def knows_cluster(document: StatusView) -> bool:

@@ -145,7 +145,7 @@ def _incompatible_leaders(node: Node) -> Iterable[Notice]:
     drafts = _offers(node.hello.models, Role.DRAFTER)
     if not drafts or node.config.upkept:
         return
-    for link in node.links_to(Role.LEADER):
+    for link in node.links_to(Role.LEADER, engines=True):
         assert link.peer is not None
         targets = _offers(link.peer.models, Role.VERIFIER)
         if targets and not _in_common(drafts, targets):

@@ -16,7 +16,7 @@ from dsdpmodels.embedding import is_in_use
 from dsdpmodels.files._names import spellings
 from dsdpmodels.files._store import find, own_models
 from dsdpmodels.files.models_store import Q4
-from reference_nodes._display.status_view import StatusView, names_in, short, trusted_fields
+from reference_nodes._display.status_view import StatusView, is_engine_entry, names_in, short, trusted_fields
 from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import asking_name, home_of
@@ -53,6 +53,7 @@ def loaded_models(documents: Iterable[dict[str, Any]]) -> list[LoadedModel]:
             int(offer["max_context"].number),
         )
         for node in nodes
+        if not is_engine_entry(node)
         for offer in (*node["models"], *node["embedding_models"])
     )
 

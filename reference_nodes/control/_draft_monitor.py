@@ -107,7 +107,7 @@ def _speedups(node: Node, current: str, known: Sequence[Candidate]) -> dict[str,
         costs = planner and planner.drafters.get((node.node_id, drafter.config.offer.name))
         if planner and costs and costs.acceptance.trials >= drafter.remote_costs.acceptance.trials:
             return speedups(planner, costs, current, known)
-    links = node.links_to(Role.LEADER)
+    links = node.links_to(Role.LEADER, engines=True)
     if not links or not drafter.remote_round.seconds:
         return {}
     timings = [report.load.forward_us for link in links if (report := node.reports.of(link)) and report.load]
@@ -139,7 +139,7 @@ def gain(told: list[DrafterStats]) -> float | None:
 async def fetch_drafter_stats(node: Node) -> list[DrafterStats]:
     """Return this node's drafting statistics from each leader that it has drafted for, including its own."""
     documents = [status_document(node)] if Role.LEADER in node.host.machine.roles else []
-    for link in node.links_to(Role.LEADER):
+    for link in node.links_to(Role.LEADER, engines=True):
         try:
             with trio.move_on_after(STATUS_TIMEOUT_S):
                 documents.append(from_json(await link.ask_status()))

@@ -182,7 +182,7 @@ class LoadedModels:
             features = features_of(node.config, self._targets.values())
             if set(machine.hello.features) - set(features):
                 in_use = {link for link, _ in machine.owners}
-                for link in node.links_to(Role.LEADER):
+                for link in node.links_to(Role.LEADER, engines=True):
                     if link.number not in in_use:
                         link.close("this node's features have changed")
             machine.hello = replace(machine.hello, features=features)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from math import ceil, inf
 
+from dsdproto._private_models import public_targets
 from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_REASON, ModelState, Role
 from dsdproto.wire import messages as m
 from reference_nodes._local.terminal_output import clipped
@@ -272,8 +273,8 @@ class NodeState:
         return {
             offer.name: offer
             for hello, limited in reversed(hellos)
-            for offer in hello.models
-            if offer.role == Role.VERIFIER and (not limited or offer.name == self.model)
+            for offer in public_targets(hello)
+            if not limited or offer.name == self.model
         }
 
     def wanted(self) -> set[str]:

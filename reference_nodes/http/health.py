@@ -11,6 +11,7 @@ from starlette.responses import JSONResponse
 from starlette.types import Receive, Scope, Send
 
 from dsdproto.registry import Role
+from reference_nodes._display.status_view import StatusView, is_engine_entry
 from reference_nodes._lifecycle.draining import is_leaving
 from reference_nodes.http._alternates import for_client
 from reference_nodes.http._listing import is_loaded
@@ -55,5 +56,6 @@ async def has_verifier(node: Node) -> bool:
     """Return whether a verifier is available for this node's requests."""
     if node.links_to(Role.LEADER, Role.VERIFIER):
         return True
-    status = await leader_status(node)
-    return status is not None and any("verifier" in one.get("roles", ()) for one in (status, *status.get("links", ())))
+    status = StatusView(await leader_status(node))
+    entries = [entry for entry in (status, *status["links"]) if not is_engine_entry(entry)]
+    return any(role.text == "verifier" for entry in entries for role in entry["roles"])

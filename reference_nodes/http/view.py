@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from reference_nodes._display.speedup import reported_speedup
-from reference_nodes._display.status_view import StatusView
+from reference_nodes._display.status_view import StatusView, is_engine_entry
 from reference_nodes._display.status_view import short as short
 from reference_nodes.paths import DEFAULT_NAME
 
@@ -23,7 +23,8 @@ def cluster_view(status: Mapping[str, Any], here: str) -> dict[str, Any]:
     drafters = {_id(item): item for item in totals["drafters"]}
     nodes: dict[str, dict[str, Any]] = {}
     for entry in filter(_id, (document, *document["links"])):
-        nodes.setdefault(_id(entry), _node(entry))
+        if not is_engine_entry(entry):
+            nodes.setdefault(_id(entry), _node(entry))
     failed_audits = {_id(item): _count(item["wrong"]) for item in leader["audits"]["verifiers"]}
     targets = [node for node in nodes.values() if "verifier" in node["roles"]]
     for node in nodes.values():

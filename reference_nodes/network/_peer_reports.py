@@ -14,6 +14,7 @@ from typing import Any
 
 import trio
 
+from dsdproto._private_models import is_engine
 from dsdproto.registry import Feature, ModelState, Role
 from dsdproto.wire.messages import MAX_MODELS, U32, Hello, KeepAlive, NodeReport, PeerReport
 from reference_nodes._polling import next_poll
@@ -83,7 +84,7 @@ class PeerReports:
 
     def awaited_leaders(self) -> list[Link]:
         """Return the links to leaders that owe a report (clause PL-1), or none once any leader has sent one."""
-        leaders = [link for link in self._links() if link.peer and Role.LEADER in link.peer.roles]
+        leaders = [x for x in self._links() if x.peer and Role.LEADER in x.peer.roles and not is_engine(x.peer)]
         if any(link in self._received for link in leaders):
             return []
         return [link for link in leaders if Feature.PLACEMENT in link.features]
