@@ -15,9 +15,8 @@ from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.engines import LLAMA_CPP, TORCH
 from dsdpmodels.files._embedding import is_embedding
 from dsdpmodels.files._hub.cache import parse_name
+from dsdpmodels.files._model_name import ModelName
 from dsdpmodels.files._store import resolve, resolve_hub, served_name, weights_in
-from dsdpmodels.files.models_store import meant
-from dsdpmodels.files.ollama_models import PREFIX
 from dsdpsystem._install import install_command
 
 from ._limits import Limits, limits_of
@@ -97,14 +96,13 @@ def stored_models() -> list[EmbeddingModel]:
 
 def find_model(name: str, models: Collection[EmbeddingModel]) -> EmbeddingModel | None:
     """Return the one model that `name` means, or None. The name is untrusted, so it is never opened as a path."""
-    bare = name.removesuffix(":latest")
-    found = [model for model in models if str(model.path) == bare]
-    if hub := parse_name(bare):
+    parsed = ModelName.parse(name)
+    found = [model for model in models if str(model.path) in (name, str(parsed))]
+    if parsed.hub and not parsed.q4:
         with suppress(UnsupportedModel):
-            path = resolve_hub(hub).path
+            path = resolve_hub(parsed.hub).path
             found = [model for model in models if model.path == path]
     if not found:
-        names = {model.name for model in models if not parse_name(model.name)}
-        known = meant(bare, names) or meant(PREFIX + bare, names)
+        known = parsed.select(model.name for model in models if not parse_name(model.name))
         found = [model for model in models if model.name == known]
     return found[0] if len({model.path.resolve() for model in found}) == 1 else None

@@ -29,6 +29,19 @@ class Pullable:
     needs: int = 0  # bytes of disk space needed during download and quantization
 
 
+PULLABLE = {
+    "smollm2": Pullable(
+        HubName("HuggingFaceTB/SmolLM2-135M-Instruct", "model.safetensors"),
+        "12fd25f77366fa6b3b4b768ec3050bf629380bac",  # commit
+        "5af571cbf074e6d21a03528d2330792e532ca608f24ac70a143f6b369968ab8c",  # SHA-256 of the download
+        "b179c9523d0e6a0f98a330c7562b682750a6f8c8c15e5bc70ea373728110db53",  # digest that identifies the folder
+        "smollm2-135m-instruct",  # folder name
+        needs=560_000_000,  # bytes of disk space
+    )
+}
+"""The models that are downloaded into the data directory, by alias."""
+
+
 def write_rounded(weights: Path, text: Path, directory: Path, progress: Progress) -> None:
     """Fill the empty `directory` from the safetensors file `weights` and the JSON files in the folder `text`.
 

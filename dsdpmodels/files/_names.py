@@ -7,10 +7,17 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+LATEST = ":latest"
+"""Ollama's default tag, which many clients append to model names."""
+
+
+def without_latest(name: str) -> str:
+    return name[: -len(LATEST)] if name.lower().endswith(LATEST) else name
+
 
 def name_key(name: str) -> str:
     """Return what all spellings of a name share: it has no letter case, and lacks Ollama's default tag."""
-    return name.lower().removesuffix(":latest")
+    return without_latest(name).lower()
 
 
 def spellings(name: str, known: Iterable[str]) -> list[str]:

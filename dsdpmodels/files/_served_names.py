@@ -19,6 +19,7 @@ from dsdpmodels.disk import replace_file
 
 from ._gguf.conversion_cache import read_record
 from ._hub.cache import parse_name
+from ._model_name import ModelName
 from ._store import own_models, part_path, path_of, recorded_folder
 from ._store import served_name as served_name
 from .models_store import PULLABLE, Q4, ModelError, ModelFiles, home
@@ -71,8 +72,10 @@ def alias(model: str) -> str:
 
     The text may be untrusted, so it is only compared. Raises ModelError if other files have the same name.
     """
-    name = own_models().get(model.removesuffix(Q4))
-    return name + Q4 * model.endswith(Q4) if name and path_of(name) else model
+    parsed = ModelName.parse(model)
+    models = own_models()
+    name = models.get(model.removesuffix(Q4)) or models.get(parsed.base)
+    return name + Q4 * parsed.q4 if name and path_of(name) else model
 
 
 def _record_path(name: str, digest: bytes) -> Path:

@@ -19,14 +19,14 @@ from dsdpmodels.disk import home
 from ._embedding import EmbeddingOnly, is_embedding
 from ._families import BLOCK_ARCHITECTURES
 from ._heads import HeadOnly, head_file
-from ._names import name_key, spellings
+from ._model_name import ModelName
 from ._store import PART_OF, PULLABLE, TEXT_OF, Manifest, Origin, find_part, peer_copy, resolve, resolve_hub
 from .converted import FORMAT, build, is_pulled, mark_of, open_gguf
 from .gguf_files import Progress
 from .gguf_reader import is_gguf
 from .hf_files import own_architecture, read_json, refusal
 from .hf_weights import check_folder, weight_files
-from .hub_cache import Q4, SHORT, USUAL, as_requested, fitting, model_files, parse_name
+from .hub_cache import Q4, SHORT, as_requested, model_files, parse_name
 from .ollama_models import PREFIX, ollama_file
 from .rounded import write_rounded
 from .scratch import Say, check_space, silent
@@ -88,12 +88,12 @@ def pull(name: str, progress: Progress = quiet, say: Say = silent, look: Look | 
     `say(line)` before a download, with its size and the room there is; `look` as of `hub.fetch`.
     Raises ModelError: unknown name, download failed, wrong digest, disk full; UnsupportedModel.
     """
-    name = name.removesuffix(Q4)  # which is made of the whole model
-    name = name.lower() if name.lower() in PULLABLE else name
-    hub = parse_name(name)
+    parsed = ModelName.parse(name)
+    name, hub = parsed.base, parsed.hub  # NAME:q4 is made of the whole model
     if name not in PULLABLE and hub is None:
         known = ", ".join(sorted(PULLABLE))
-        raise ModelError(f"no model {name!r} to pull; known: {known}, and ORG/NAME[:FILE] of the Hugging Face hub")
+        text = f"no model {name!r} to pull; known: {known}, and ORG/NAME[:FILE] of the Hugging Face hub"
+        raise ModelError(f"{text}. {parsed.pull_advice(_ollama_has(name))}".rstrip())
     for package in ("gguf", "tokenizers"):
         importlib.import_module(package)  # what converts the model is missed before the download
     if hub is not None:
@@ -174,10 +174,11 @@ def locate(name_or_path: str) -> ModelFiles:
         raise ModelError(f"{name_or_path!r} is a folder with {len(ggufs)} .gguf file(s): choose one, such as {first}")
     if _ollama_has(name_or_path):
         raise ModelError(f"{name_or_path!r} {what}. Ollama has a model of that name here: give {PREFIX}{name_or_path}")
+    advice = "" if path.exists() else ModelName.parse(name_or_path).pull_advice()
     raise ModelError(
         f"{name_or_path!r} {what}. Give one of: {known}; ORG/NAME of the Hugging Face hub; {PREFIX}NAME for a model "
         "that Ollama has pulled; a .gguf file; or a folder with config.json, *.safetensors and tokenizer.json. "
-        f"For drafts there are also {', '.join(sorted(SHIPPED))} and ngram"
+        f"For drafts there are also {', '.join(sorted(SHIPPED))} and ngram" + (advice and f". {advice}")
     )
 
 
@@ -294,20 +295,8 @@ def meant(text: str, names: Iterable[str]) -> str | None:
     """The one of these models, called as `locate` calls them, that a user means by `text`; None: there is none, or
     several are.
     """
-    known = list(names)
-    hub = parse_name(text.removesuffix(Q4))
-    if hub is None or text in known:
-        found = spellings(text, known)
-        return found[0] if len(found) == 1 else None
-    files: dict[str, str] = {}
-    for name in known:
-        other = parse_name(name.removesuffix(Q4))
-        if other and name_key(other.repository) == name_key(hub.repository) and text.endswith(Q4) == name.endswith(Q4):
-            files.setdefault(other.file, name)
-    found = fitting(hub.file, files)
-    if not hub.file and len(found) > 1:  # The same order as in `cached_model`.
-        found = [""] if "" in files else fitting(USUAL, files)
-    return files[found[0]] if len(found) == 1 else None
+    found = ModelName.parse(text).matches(names)
+    return found[0] if len(found) == 1 else None
 
 
 def _files(path: Path, name: str) -> ModelFiles:

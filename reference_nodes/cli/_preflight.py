@@ -1,50 +1,60 @@
-"""Catch common mistakes in ``dsdp run`` and ``dsdp chat`` on a terminal, before a request is sent."""
+"""Catch common mistakes in ``dsdp run`` and ``dsdp chat``, before a request is sent."""
 
 from __future__ import annotations
 
 import argparse
 import os
+import re
 import sys
 from contextlib import suppress
 from pathlib import Path
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.files._hub.cache import ALIASES
-from dsdpmodels.files._store import stored
-from dsdpmodels.files.models_store import PULLABLE, Q4
-from dsdpmodels.files.models_store import meant as match_model_name
+from dsdpmodels.files._model_name import ModelName
+from dsdpmodels.files._store import served_name, stored
+from dsdpmodels.files.models_store import PULLABLE
 from dsdpmodels.files.ollama_models import PREFIX, ollama_file
 from dsdpsystem._processes import quoted
 from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import UsageError, home_of, was_given
+from reference_nodes.cli.output import say
 from reference_nodes.node import open_node
 from reference_nodes.paths import node_dir, node_names
 from reference_nodes.sessions import NoLeader
 
 DISCOVERY_TIMEOUT_S = 1.5
 """Time for multicast DNS to find a node whose address has changed."""
+_POPULAR_MODEL = re.compile(
+    r"([\w.-]+/)*(llama|qwen|gemma|phi|mistral|deepseek|granite|smollm)[a-z-]*\d[\w.:-]*"
+    r"|[a-z][\w.-]*:(latest|e?\d[\d.x]*b(-[\w-]+)?)",
+    re.IGNORECASE,
+)
+"""Matches names of models that need not be on this machine: a family with a version, or an Ollama tag."""
 
 
 def reject_model_as_prompt(args: argparse.Namespace, prompt: str | None) -> None:
-    """Raise :class:`UsageError` if the prompt is a model's name, as in ``ollama run MODEL``."""
-    if not prompt or args.model or not (sys.stdin.isatty() and sys.stdout.isatty()):
+    """Raise :class:`UsageError` if the prompt is a model's name, as in ``ollama run MODEL``. Only warn a script."""
+    if not prompt or args.model or len(prompt.split()) != 1 or not (advice := _model_advice(prompt)):
         return
-    if len(prompt.split()) == 1 and (model := _model_name(prompt)):
-        raise UsageError(
-            f"{prompt} is a model, but this argument is the prompt. "
-            f"To chat with it, run `dsdp chat --model {quoted(model)}`"
-        )
+    text = f"{prompt} looks like a model, but this argument is the prompt. {advice}"
+    if sys.stdin.isatty() and sys.stdout.isatty():
+        raise UsageError(text)
+    say(f"warning: {text}")
 
 
-def _model_name(word: str) -> str | None:
+def _model_advice(word: str) -> str:
+    """Return how to chat with the model of this name, or "" if the word is not a model's name."""
+    name = ModelName.parse(word)
+    chat = f"To chat with it, run `dsdp chat --model {quoted(word)}`"
     with suppress(ModelError, BackendError, OSError):
-        known = [*PULLABLE, *ALIASES, *(model.name for model in stored())]
-        if match_model_name(word.removesuffix(Q4), known) or (word.endswith(".gguf") and os.path.isfile(word)):
-            return word
+        known = [*PULLABLE, *ALIASES, *(each for model in stored() for each in (model.name, served_name(model.name)))]
+        if ModelName.parse(name.base).candidates(known) or (word.endswith(".gguf") and os.path.isfile(word)):
+            return chat
         if ollama_file(word.removeprefix(PREFIX)).is_file():
-            return PREFIX + word.removeprefix(PREFIX)
-    return None
+            return f"{name.pull_advice(in_ollama=True)} {chat}"
+    return f"{name.pull_advice()} {chat}" if _POPULAR_MODEL.fullmatch(word.removeprefix(PREFIX)) else ""
 
 
 async def require_running_node(args: argparse.Namespace) -> None:

@@ -8,8 +8,8 @@ import json
 import trio
 
 from dsdpmodels.embedding import find_model, stored_models
+from dsdpmodels.files._model_name import ModelName
 from dsdpmodels.files._names import spellings
-from dsdpmodels.files.models_store import meant as match_model_name
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Hello
 from reference_nodes._local.terminal_output import plain
@@ -17,7 +17,8 @@ from reference_nodes.cli._loaded import client_of, is_running, names_of
 from reference_nodes.cli.options import home_of
 from reference_nodes.cli.output import say
 from reference_nodes.errors import NodeError
-from reference_nodes.text._on_demand import expiries, unload
+from reference_nodes.text._on_demand import cluster_models, expiries, unload
+from reference_nodes.text._resolver import resolve
 from reference_nodes.trust._home import local_identities
 
 SETTLE_S = 0.5
@@ -39,7 +40,10 @@ async def unload_model(args: argparse.Namespace) -> bool:
         if hello is None:
             raise NodeError("nothing was stopped: this machine's node did not respond.", ADVICE)
         names |= {offer.name for peer in peers for offer in peer.hello.models if spellings(offer.name, names)}
-        if name := match_model_name(args.model, expiries(node)) or min(names & expiries(node).keys(), default=None):
+        resolved = resolve(ModelName.parse(args.model), cluster_models(node)).name
+        names |= {resolved} if resolved else set()
+        on_demand = names & expiries(node).keys()
+        if name := resolved if resolved in on_demand else min(on_demand, default=None):
             unloaded = await unload(node, name)
         elif model := next(filter(None, (find_model(each, stored_models()) for each in sorted(names))), None):
             name = model.name

@@ -15,6 +15,7 @@ from pathlib import Path
 import trio
 
 from dsdpmodels.files._peers import use_peers
+from dsdpmodels.files._store import canonical_name
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
@@ -84,8 +85,8 @@ def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[],
 def settings_of(args: argparse.Namespace) -> UpSettings:
     directory = node_dir(home_of(args), args.name)
     return UpSettings(
-        model=args.model and absolute_name(args.model),
-        draft_model=args.draft_model and absolute_name(args.draft_model),
+        model=args.model and absolute_name(canonical_name(args.model)),
+        draft_model=args.draft_model and absolute_name(canonical_name(args.draft_model)),
         roles=args.roles,
         read_prompts=getattr(args, "read_prompts", False),  # --assist-prefill
         compute=compute_of(args),

@@ -16,9 +16,11 @@ import trio
 
 from dsdpmodels.base import BackendError
 from dsdpmodels.files._context import context_advice
+from dsdpmodels.files._model_name import ModelName
 from dsdpmodels.files._served_names import alias
-from dsdpmodels.files._store import absolute_name
-from dsdpmodels.files.models_store import ModelError, meant
+from dsdpmodels.files._store import absolute_name, canonical_name, is_path
+from dsdpmodels.files.models_store import Q4, ModelError, meant
+from dsdproto._private_models import public_targets
 from dsdproto.registry import ErrorCode, Role
 from dsdpsystem._processes import quoted
 from reference_nodes._display.fetching import read_vocabulary
@@ -38,16 +40,10 @@ from reference_nodes.node import open_node
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.text._image_encoding import IMAGE_ERRORS, encode_images
 from reference_nodes.text._images import ImageFile, content_of
-from reference_nodes.text._on_demand import (
-    chosen_model,
-    cluster_model,
-    full_name,
-    load_on_demand,
-    not_draining,
-    require_leader_report,
-)
+from reference_nodes.text._on_demand import chosen_model, cluster_models, wait_for_model
 from reference_nodes.text._peer_access import download_from_peers
 from reference_nodes.text._reasons import explain
+from reference_nodes.text._resolver import Refuse
 from reference_nodes.text._response import open_answer, prompt_of
 from reference_nodes.text._wait_status import WaitingLine
 from reference_nodes.text.catalogue import Target, engine_of
@@ -186,21 +182,19 @@ async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: 
     """
 
     def served(*links: Link) -> dict[str, bytes]:
-        hellos = [each.peer for each in links or node.links_to(Role.VERIFIER) if each.peer is not None]
-        offers = [offer for hello in hellos for offer in hello.models if offer.role == Role.VERIFIER]
+        offers = [offer for each in links or node.links_to(Role.VERIFIER) for offer in public_targets(each.peer)]
         return {offer.name: offer.vocabulary_digest for offer in offers}
 
-    text = await trio.to_thread.run_sync(_served_name, args.model) if args.model else await cluster_model(node)
-    ready = not_draining(node, served())
-    name = text and await full_name(node, text, served())
-    if name and name not in ready:
-        name = await load_on_demand(node, name, served, _silent if args.quiet else say)
-    if not name:
-        require_leader_report(node)
+    wanted = ModelName.parse(await trio.to_thread.run_sync(_served_name, args.model)) if args.model else None
+    decision = await wait_for_model(node, wanted, lambda: cluster_models(node), None if args.quiet else say)
+    if isinstance(decision, Refuse):
+        if not decision.absent:
+            raise decision.error()
         default = chosen_model(node)
         if args.model or (served(link) and default is None):
             return link, served(link)
         return link, await _model_behind(node, link, default)
+    name = decision.name
     leaders = node.nearest(Role.LEADER, *([Role.VOTER] if voting else []))
     leaders.sort(key=lambda each: (node.is_draining(each), each is not link))
     having = [each for each in leaders if name in served(each)]
@@ -211,7 +205,8 @@ async def _with_model(args: argparse.Namespace, node: Node, link: Link, voting: 
 
 def _served_name(model: str) -> str:
     with suppress(ModelError):  # The tokenizer is read from this very path, so its name need not be unique.
-        return alias(absolute_name(model))
+        if is_path(path := canonical_name(model)):
+            return alias(absolute_name(path))
     return model
 
 
@@ -235,10 +230,6 @@ async def _model_behind(node: Node, link: Link, model: str | None) -> dict[str, 
     return {started.model: known.digest}
 
 
-def _silent(text: str) -> None:
-    """Discard a message, for ``--quiet``."""
-
-
 def vocabulary_for(
     wanted: str | None, offered: Sequence[str], digests: Mapping[str, bytes] | None = None
 ) -> Vocabulary:
@@ -254,8 +245,10 @@ def vocabulary_for(
     if wanted is None and len(offered) > 1 and DEFAULT_MODEL not in offered:
         raise UsageError(f"this leader serves {' and '.join(offered)}: choose one with --model")
     name = wanted or (offered[0] if len(offered) == 1 else DEFAULT_MODEL)
+    local = canonical_name(name)
     # The user may type the name of a directory on another machine, which is not a valid path here.
-    if name in offered and not (wanted and os.path.exists(wanted)):
+    if not (wanted and is_path(local)) and (served := ModelName.parse(name).select(offered)):
+        name = served
         try:
             return read_vocabulary(name, served=(digests or {}).get(name))
         except ModelError as error:
@@ -266,12 +259,12 @@ def vocabulary_for(
                 f"the weights (tokenizer.json, config.json and the other small files) and pass --model PATH/{name}"
             ) from error
     try:
-        vocabulary = read_vocabulary(name)
+        vocabulary = read_vocabulary(local)
     except ModelError as error:
-        if parse_name(name) is None and not os.path.dirname(name):
-            error.args = (f"{error}.\n  If another machine serves it: {tokenizer_advice(name)}",)
+        if parse_name(name) is None and not os.path.dirname(name) and ":" not in name.removesuffix(Q4):
+            error.args = (f"{str(error).rstrip('.')}.\n  If another machine serves it: {tokenizer_advice(name)}",)
         raise
-    vocabulary.name = meant(vocabulary.name, offered) or meant(name, offered) or vocabulary.name
+    vocabulary.name = meant(vocabulary.name, offered) or vocabulary.name
     return vocabulary
 
 

@@ -145,7 +145,17 @@ def _dispatch(args: argparse.Namespace) -> int:
             from reference_nodes.cli._enrolling import recover_identities
 
             recover_identities(args, wait=args.command == "serve" and not args.until_eof)
+        if args.command not in ("run", "chat", "launch"):  # These name a model of the cluster, not of this machine.
+            _normalize_models(args)
         return args.run(args)
+
+
+def _normalize_models(args: argparse.Namespace) -> None:
+    for option in ("model", "draft_model"):
+        if isinstance(name := getattr(args, option, None), str):
+            from dsdpmodels.files._store import canonical_name
+
+            setattr(args, option, canonical_name(name))
 
 
 def missing_text_of_nodes() -> str | None:

@@ -37,10 +37,12 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    from dsdpmodels.files._store import canonical_name
     from reference_nodes.cli._loaded import removal_risk
 
-    if not args.force and (risk := run_trio(removal_risk, args, args.models)):
+    models = list(map(canonical_name, args.models))
+    if not args.force and (risk := run_trio(removal_risk, args, models)):
         raise ModelInUse(risk, "Nothing was deleted. Stop the node with `dsdp stop` first, or add --force.")
-    for model in args.models:
+    for model in models:
         remove(model, args.json)
     return 0

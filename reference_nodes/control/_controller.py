@@ -18,6 +18,8 @@ import trio
 
 from dsdpmodels.base import ModelError
 from dsdpmodels.files._hub.cache import Q4, parse_name
+from dsdpmodels.files._model_name import ModelName
+from dsdpmodels.files._store import canonical_name
 from dsdproto.effects import Effect
 from dsdproto.identity import node_id_text, parse_node_id
 from dsdproto.node import NodeMachine
@@ -34,7 +36,7 @@ from reference_nodes.control import _events as e
 from reference_nodes.control import _status
 from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._loaded_models import has_active_sessions, role_of
-from reference_nodes.control._local_models import MODEL_ERRORS, identify, on_disk
+from reference_nodes.control._local_models import MODEL_ERRORS, identify, is_obtainable, on_disk
 from reference_nodes.control._model_request import REQUEST_FILE, read_request, write_refusal
 from reference_nodes.control._options import change_options
 from reference_nodes.control._reconciler import ROLE_LINGER_S, Reconciler
@@ -158,8 +160,10 @@ class Controller:
         if self._settings.limited:
             raise ModelError(LIMITED_ROLES_ERROR)
         state = self.state
-        location = state.location(model)
+        location = state.location(await in_thread(canonical_name, model))
         on_peers = {each.name for report in state.peer_members().values() for each in report.models if not each.reason}
+        if not await in_thread(is_obtainable, location):
+            location = ModelName.parse(location).select(sorted(on_peers)) or location
         if location in on_peers:  # Another machine has the model, perhaps as a local folder.
             source = e.Source(location, location, available=False)
         else:

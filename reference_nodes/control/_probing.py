@@ -21,6 +21,7 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import _peers
 from dsdpmodels.files.models_store import Q4, ModelFiles, locate, quiet
+from dsdproto._private_models import public_targets
 from dsdproto.registry import Role
 from dsdproto.wire.messages import ModelOffer, PeerReport
 from reference_nodes._display.fetching import ensure_model, read_vocabulary
@@ -53,11 +54,14 @@ from reference_nodes.draft_models.candidates import fetch_tokenizers, is_large
 from reference_nodes.errors import UsageError
 from reference_nodes.network._known_addresses import local_addresses_and_interfaces
 from reference_nodes.network._peer_reports import Peer
+from reference_nodes.network.link import Link
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.paths import CLIENT_NAME
+from reference_nodes.running import Node
 from reference_nodes.sessions import NoLeader
 from reference_nodes.text._default_prompts import DEFAULT_PROMPTS
-from reference_nodes.text._on_demand import cluster_model
+from reference_nodes.text._on_demand import cluster_models
+from reference_nodes.text._resolver import resolve
 from reference_nodes.text.generation import generate
 from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import NodeIdentity, NoIdentity, load_identity
@@ -106,12 +110,9 @@ async def explore(
     )
     say("asking the cluster which model it serves")
     async with open_node(config) as node:
-        link = node.peers.links[await node.leader_link(None, LEADER_SECONDS)]
+        link, default = await _leader_and_model(node)
         assert link.peer is not None
-        offered = [offer for offer in link.peer.models if offer.role == Role.VERIFIER]
-        if len(offered) > 1:
-            own = await cluster_model(node)
-            offered.sort(key=lambda offer: offer.name != own)
+        offered = sorted(public_targets(link.peer), key=lambda offer: offer.name != default)
         if not offered and model is None:
             raise NoLeader(
                 f"the leader at {link.address} has no model of its own.", "Specify the cluster's model with --model."
@@ -164,11 +165,21 @@ async def served_by_cluster(identity: NodeIdentity, peers: tuple[str, ...], inte
     """Return the name of the cluster's target, without generating anything. Raises NoLeader."""
     config = NodeConfig(identity.asking_roles, asking_identity(identity), host=None, peers=peers, interfaces=interfaces)
     async with open_node(config) as node:
-        link = node.peers.links[await node.leader_link(None, LEADER_SECONDS)]
-        offered = [offer.name for offer in (link.peer.models if link.peer else ()) if offer.role == Role.VERIFIER]
-        if (name := await cluster_model(node) or next(iter(offered), None)) is None:
+        link, name = await _leader_and_model(node)
+        if name is None:
             raise NoLeader(f"the leader at {link.address} has no model of its own.", "Specify a model with --model.")
-        return name
+        return cluster_models(node).default or name  # An offer must not choose which file is loaded (clause PL-3).
+
+
+async def _leader_and_model(node: Node) -> tuple[Link, str | None]:
+    """Return a leader and the cluster's default model, preferring a leader that runs it. Raises NoLeader."""
+    link = node.peers.links[await node.leader_link(None, LEADER_SECONDS)]
+    await node.reports.gather()
+    cluster = cluster_models(node)
+    first = next((offer.name for offer in public_targets(link.peer)), None)
+    name = resolve(None, cluster).name or cluster.default or first
+    leaders = link, *node.nearest(Role.LEADER)
+    return next((x for x in leaders if any(offer.name == name for offer in public_targets(x.peer))), link), name
 
 
 async def _peers_in_reach(

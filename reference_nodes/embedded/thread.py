@@ -10,9 +10,13 @@ from typing import Any
 
 import trio
 
+from dsdpmodels.base import ModelError
 from reference_nodes.errors import first_fault
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.running import Node
+from reference_nodes.sessions import NoLeader
+from reference_nodes.text._on_demand import cluster_models
+from reference_nodes.text._resolver import Refuse
 from reference_nodes.text.catalogue import Catalogue
 
 
@@ -53,7 +57,7 @@ class NodeThread:
         A name selects that model, even if another with its vocabulary is served. A path may be only a tokenizer.
         """
         names = [name for name in self._models if not os.path.exists(os.path.expanduser(name))]
-        return self.catalogue.chosen() or (names[0] if names and self.catalogue.offers() else None)
+        return self.catalogue.chosen() or (names[0] if names and cluster_models(self.node).reported() else None)
 
     def start(self, task: Callable[..., Awaitable[None]], *args: Any) -> None:
         """Start ``task`` in the node's event loop. The task must not raise."""
@@ -77,12 +81,24 @@ class NodeThread:
         finally:
             self._ready.set()
 
+    async def _read_tokenizer(self, model: str) -> None:
+        try:
+            await self.catalogue.name([model])
+        except ModelError:  # Another machine may have a model of this name, and share its tokenizer.
+            with suppress(NoLeader):
+                await self.node.leader_link(None, self._wait)
+            if os.path.exists(model) or isinstance(await self.catalogue.resolve(model), Refuse):
+                raise
+
     async def _run_node(self) -> None:
         self._token, self._end = trio.lowlevel.current_trio_token(), trio.Event()
         async with open_node(await self._configure()) as self.node:
             self.catalogue = Catalogue(self.node)
-            await self.catalogue.name(self._models)
+            for model in self._models:
+                await self._read_tokenizer(model)
             await self.node.leader_link(None, self._wait)
+            if self._models:
+                await self.node.reports.gather()  # `model()` must know the models that are not loaded.
             async with trio.open_nursery() as self._nursery:
                 self._ready.set()
                 await self._end.wait()

@@ -20,12 +20,10 @@ from starlette.types import Receive, Scope, Send
 from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
 from dsdpmodels.embedding import EmbeddingModel, Embeddings, InputError, stored_models
 from dsdpmodels.embedding._base import MAX_TEXT_BYTES
-from dsdpmodels.files.models_store import meant
 from reference_nodes.http._accepting import serve_request
 from reference_nodes.http._asgi import ClientGone, Verbatim, compact, error_response, read_body, while_connected
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._generation import IGNORED, _ignored_header
-from reference_nodes.http._listing import list_targets
 from reference_nodes.http._retention import parse_duration
 from reference_nodes.http._unsupported_fields import LABELS
 from reference_nodes.http.api import ErrorFormat
@@ -167,7 +165,7 @@ class _Handler(ErrorFormat):
             return model
         names = ", ".join(repr(each.name) for each in await trio.to_thread.run_sync(stored_models) if not each.refusal)
         advice = f"Available: {names}." if names else f"To get one, run `dsdp pull {SUGGESTED_MODEL}` there."
-        if meant(name.removesuffix(":latest"), [each.name for each in await list_targets(self._service)]):
+        if name and (await self._service.catalogue.resolve(name)).name:
             raise invalid("model", f"is not an embedding model on this machine. {advice}", "unsupported_value")
         text = f"This machine has no single embedding model named {name!r}. {advice}"
         raise ApiError(404, text, param="model", code="model_not_found")

@@ -7,7 +7,7 @@ events, and is encoded in that API's format.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, closing
 from dataclasses import replace
 from functools import partial
 from itertools import groupby, islice
@@ -48,7 +48,6 @@ from reference_nodes.text._continuation import ends_in_reasoning
 from reference_nodes.text._image_encoding import encode_images, plan_images
 from reference_nodes.text._images import files_in, images_in
 from reference_nodes.text._model_defaults import given_in, with_model_defaults
-from reference_nodes.text._on_demand import cluster_model
 from reference_nodes.text._output_decoder import OutputPart
 from reference_nodes.text._response import Item, PreparedRequest, ResponseStream, TextDelta, open_answer, prepare
 from reference_nodes.text._session_stream import ScoredToken
@@ -130,9 +129,7 @@ class GenerationEndpoint:
 
     async def _model_name(self, name: str | None) -> str:
         """Return the name under which a requested model will be served, without waiting for it to load."""
-        with suppress(RequestError):  # The request itself reports that.
-            name = await self._service.catalogue.served_name(name or await cluster_model(self._service.node))
-        return name or ""
+        return (await self._service.catalogue.resolve(name)).name or name or ""
 
     async def _load(self, body: SpooledBody, sender: Sender) -> None:
         """Wait for a huge request's model to load (maybe minutes) without holding the semaphore or the parsed body."""

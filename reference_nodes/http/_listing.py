@@ -21,7 +21,8 @@ from dsdpmodels.files.models_store import meant as match_model_name
 from reference_nodes.draft_models.sizes import FOUR_BITS, size_of, size_of_files
 from reference_nodes.errors import UsageError
 from reference_nodes.http.service import Service
-from reference_nodes.text._on_demand import cluster_model
+from reference_nodes.text._on_demand import cluster_model, lacks_tokenizer
+from reference_nodes.text._resolver import Load
 from reference_nodes.text._thread_pools import Pool, run_in_pool
 from reference_nodes.text.catalogue import UNKNOWN_CONTEXT, Target
 from reference_nodes.text.errors import RequestError
@@ -75,12 +76,12 @@ async def all_models(service: Service) -> list[ListedModel]:
 
 async def describe_model(service: Service, name: str | None) -> ListedModel:
     """Return the model that a request with this name would get. Raises :class:`RequestError`."""
-    name = await service.catalogue.served_name(name) or await cluster_model(service.node)
     try:
         target = await service.catalogue.find(name, load=False)
     except RequestError:
-        if name and (known := match_model_name(name, await service.catalogue.loadable())):
-            return ListedModel(known, await run_in_pool(Pool.LONG, partial(_from_disk, known)), False)
+        decision = await service.catalogue.resolve(name)
+        if isinstance(decision, Load) and not lacks_tokenizer(service.node, decision.name):
+            return ListedModel(decision.name, await run_in_pool(Pool.LONG, partial(_from_disk, decision.name)), False)
         if name and (model := await service.embeddings.find(name)):
             return ListedModel(model.name, None, model in service.embeddings.loaded(), model)
         raise

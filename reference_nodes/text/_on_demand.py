@@ -1,24 +1,22 @@
-"""Query the machines of ``dsdp up`` for the cluster's default model, and have them load other models on demand."""
+"""Collect the cluster's reports for the model resolver, and have ``dsdp up`` machines load models on demand."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
 
 import trio
 
 from dsdpmodels.embedding import is_in_use
-from dsdpmodels.files._hub.cache import parse_name
-from dsdpmodels.files._names import spellings
+from dsdpmodels.files._model_name import ModelName
 from dsdpmodels.files._served_names import has_tokenizer
-from dsdpmodels.files.models_store import Q4
-from dsdpmodels.files.models_store import meant as match_model_name
-from dsdpmodels.files.ollama_models import PREFIX
+from dsdproto._private_models import public_targets
 from dsdproto.registry import ModelState, Role
-from dsdproto.wire.messages import Hello, LocalModel
+from dsdproto.wire.messages import Hello, LocalModel, ModelOffer
 from reference_nodes._display.status_view import StatusView
 from reference_nodes.network._peer_reports import model_listing
 from reference_nodes.running import Node
-from reference_nodes.text.errors import RequestError
+from reference_nodes.text._resolver import UNAVAILABLE, ClusterModels, Load, Refuse, Serve, Wait, resolve
 
 POLL_INTERVAL_S = 0.4
 """Seconds between polls while a model loads."""
@@ -29,22 +27,44 @@ LOAD_TIMEOUT_S = 600.0
 UNLOAD_TIMEOUT_S = 5.0
 
 
-async def model_states(node: Node) -> list[StatusView]:
-    """Return the state of the cluster's models, in the form of a status document's ``up`` section; empty if unknown.
+def announced_targets(node: Node) -> Iterator[ModelOffer]:
+    """Yield the offers of this node's verifier and of every linked one."""
+    for peer in [node.hello, *(link.peer for link in node.links_to(Role.VERIFIER))]:
+        yield from public_targets(peer)
 
-    A node run by ``dsdp up`` asks its own controller (``node.upkeep``). Any other node uses its peers' reports.
-    """
-    if node.upkeep is not None:
-        return [StatusView(node.upkeep.document())]
-    peers = await node.reports.gather()
-    members = [peer.report.node for peer in peers if peer.report and peer.report.node]
-    served = {offer.name: None for peer in peers for offer in peer.hello.models if offer.role == Role.VERIFIER}
-    return [StatusView(model_listing(members, served))] if members else []
+
+def cluster_models(node: Node) -> ClusterModels:
+    """Return what the node knows now. Under ``dsdp up`` it asks its controller, and otherwise its peers' reports."""
+    served = list(dict.fromkeys(offer.name for offer in announced_targets(node)))
+    members = [peer.report.node for peer in node.reports.peers() if peer.report and peer.report.node]
+    listing = node.upkeep.document() if node.upkeep else model_listing(members, served)
+    silent = [] if node.upkeep or Role.LEADER in node.hello.roles else node.reports.awaited_leaders()
+    # After a model change, a client may first reach a machine that has only the previous model.
+    expected = chosen_model(node) if served and not node.upkeep else None
+    return ClusterModels(
+        default=listing["model"],
+        served=served,
+        draining=set(served) - not_draining(node, served),
+        stored=listing["loadable"],
+        loading=listing.get("loading", ()),
+        failed={name: StatusView(reason).text for name, reason in listing.get("refused", {}).items()},
+        # The controller's view of the links can lag behind the node's.
+        expected=[*listing.get("served", ()), *filter(None, [expected])],
+        starting=node.is_starting(),
+        silent_leader=silent[0].address if silent else None,
+    )
+
+
+async def gather_reports(node: Node, name: ModelName | None = None) -> None:
+    """Wait for outstanding reports, unless a controller collects them or ``name`` is served in that very spelling."""
+    if node.upkeep is None and not (name and any(offer.name == name.text for offer in announced_targets(node))):
+        await node.reports.gather()
 
 
 async def cluster_model(node: Node) -> str | None:
     """Return the cluster's default model, or None if no machine reports one."""
-    return next(iter(names(await model_states(node), "model")), None)
+    await gather_reports(node)
+    return cluster_models(node).default
 
 
 def chosen_model(node: Node) -> str | None:
@@ -52,51 +72,6 @@ def chosen_model(node: Node) -> str | None:
     members = [peer.report.node for peer in node.reports.peers() if peer.report and peer.report.node]
     choices = [member.desired for member in members if member.desired and member.desired.stamp]
     return max(choices, key=lambda choice: choice.stamp).name if choices else None
-
-
-def require_leader_report(node: Node) -> None:
-    """Raise :class:`RequestError` if the node depends on other leaders, and none has reported its models.
-
-    Call this before falling back to a loaded model. During a model change, that is the previous one.
-    """
-    if node.upkeep is not None or Role.LEADER in node.hello.roles:
-        return
-    if links := node.reports.awaited_leaders():
-        why = f"The leader at {links[0].address} has not reported its models. Try again, or name a loaded model."
-        raise RequestError(why, param="model", code="model_unavailable", retry=UNREPORTED_TIMEOUT_S)
-
-
-async def loadable(node: Node) -> list[str]:
-    """Return the models that some machine has on disk and would load on demand."""
-    return _distinct(await model_states(node), "loadable")
-
-
-def _distinct(sections: list[StatusView], *keys: str) -> list[str]:
-    """Like :func:`names`, but list the default model only as the cluster spells it."""
-    default = names(sections, "model")
-    return list(dict.fromkeys(offered_spelling(name, default) for name in names(sections, *keys)))
-
-
-def offered_spelling(name: str, offered: Collection[str]) -> str:
-    """Return the spelling in which a hub or Ollama model is served, so that it is not loaded twice."""
-    is_local = not (parse_name(name.removesuffix(Q4)) or name.startswith(PREFIX))
-    return name if is_local else min(spellings(name, offered), default=name)
-
-
-async def full_name(node: Node, text: str, offered: Collection[str]) -> str:
-    """Return the model that ``text`` means, whichever ones are loaded, or ``text`` if there is none.
-
-    Raises :class:`RequestError` if it matches several.
-    """
-    if text in offered:
-        return text
-    stored = _distinct(await model_states(node), "loadable", "loading", "refused", "served")
-    known = sorted({offered_spelling(name, offered) for name in (*offered, *stored)})
-    name = match_model_name(text, known)
-    if name is None and (matches := [each for each in known if match_model_name(text, [each])]):
-        why = f"{text!r} matches several models. Choose one of {', '.join(map(repr, matches))}."
-        raise RequestError(why, param="model", code="model_not_found")
-    return name or text
 
 
 def reported_models(node: Node) -> list[LocalModel]:
@@ -127,7 +102,7 @@ def _moving(node: Node) -> set[str]:
 
 
 def _targets(hello: Hello) -> set[str]:
-    return {offer.name for offer in hello.models if offer.role == Role.VERIFIER}
+    return {offer.name for offer in public_targets(hello)}
 
 
 def lacks_tokenizer(node: Node, name: str) -> bool:
@@ -152,63 +127,50 @@ async def unload(node: Node, name: str) -> bool:
     return False
 
 
-async def load_on_demand(
-    node: Node, text: str, offered: Callable[[], Collection[str]], say: Callable[[str], None] = lambda text: None
-) -> str | None:
-    """Request the model that ``text`` refers to, wait until it is among those ``offered``, and return its name.
+async def wait_for_model(
+    node: Node, name: ModelName | None, view: Callable[[], ClusterModels], say: Callable[[str], None] | None = None
+) -> Serve | Refuse:
+    """Carry out the resolver's decisions until the model is served or refused. Nothing is ever downloaded.
 
-    Returns None if no machine has the model on disk. Nothing is ever downloaded.
-
-    :param say: called with one line when the wait begins.
-
-    Raises :class:`RequestError` if the model cannot be loaded, or on timeout.
+    :param view: returns the current :func:`cluster_models`, with whatever else the caller knows.
+    :param say: called with one line when a load begins.
     """
-    name, sections = await _find_reported(node, text)
-    if name is None:
-        return None
-    if name in names(sections, "loadable", "loading"):
-        say(f"loading {name}")
-    node.asks.append(name)
-    node.reports.publish()
-    begin = known = trio.current_time()
+    start = last_reported = trio.current_time()
+    requested: list[str] = []
     try:
-        while name not in not_draining(node, offered()):
+        while True:
+            await gather_reports(node, name)
+            cluster = view()
             now = trio.current_time()
-            for refusal in filter(None, (section["refused"][name].text for section in sections)):
-                why = f"{name!r} cannot be loaded: {refusal}"
-                if name in names(sections, "model"):  # The cluster keeps trying to load its default model.
-                    raise RequestError(why, param="model", code="model_unavailable", retry=UNREPORTED_TIMEOUT_S)
-                raise RequestError(why, param="model", code="model_not_found")
-            known = now if name in (*offered(), *names(sections, "loadable", "loading")) else known
-            if now > known + UNREPORTED_TIMEOUT_S or now > begin + LOAD_TIMEOUT_S:
-                why = f"{name!r} has not been loaded within {now - begin:.0f} s; see `dsdp status` for its progress."
-                raise RequestError(why, param="model", code="model_unavailable", retry=UNREPORTED_TIMEOUT_S)
+            is_overdue = now > last_reported + UNREPORTED_TIMEOUT_S
+            decision = resolve(name, replace(cluster, expected=requested or (() if is_overdue else cluster.expected)))
+            if isinstance(decision, Serve | Refuse):
+                return decision
+            if now > start + LOAD_TIMEOUT_S or (requested and is_overdue and isinstance(decision, Wait)):
+                text = f"{decision.name!r} has not been loaded within {now - start:.0f} s"
+                return Refuse(decision.name, UNAVAILABLE, f"{text}; see `dsdp status` for its progress.")
+            if isinstance(decision, Load):
+                last_reported = now
+                name = ModelName.parse(decision.name)  # The request keeps its model if the default changes.
+                if decision.name not in requested:
+                    requested.append(decision.name)
+                    node.asks.append(decision.name)
+                    node.reports.publish()
+                    if say and decision.name not in cluster.served:
+                        say(f"loading {decision.name}")
             await trio.sleep(POLL_INTERVAL_S)
-            sections = await model_states(node)
     finally:
-        node.asks.remove(name)
-        node.reports.publish()
-    return name
+        for each in requested:
+            node.asks.remove(each)
+            node.reports.publish()
 
 
-async def _find_reported(node: Node, text: str) -> tuple[str | None, list[StatusView]]:
-    """Return the model that ``text`` refers to, or None if no machine has it, and the :func:`model_states`.
-
-    After a model change, a client may first reach a machine that has only the previous model. It then waits for its
-    other links.
-    """
-    deadline = trio.current_time() + UNREPORTED_TIMEOUT_S
-    while True:
-        sections = await model_states(node)
-        name = match_model_name(text, names(sections, "loadable", "loading", "refused", "served"))
-        is_expected = node.upkeep is None and names(sections, "served") and text == chosen_model(node)
-        if name or not is_expected or trio.current_time() >= deadline:
-            return name, sections
-        await trio.sleep(POLL_INTERVAL_S)
-
-
-def names(sections: list[StatusView], *keys: str) -> list[str]:
-    """Return the model names in these fields, each of which is a name, a list of names, or an object keyed by name."""
-    values = [section[key].value for section in sections for key in keys]
-    found = [each for value in values for each in (value if isinstance(value, list | dict) else [value])]
-    return list(dict.fromkeys(each for each in found if isinstance(each, str)))
+async def load_on_demand(
+    node: Node, text: str, offered: Callable[[], Collection[str]], say: Callable[[str], None] | None = None
+) -> str | None:
+    """Wait until a model is ``offered``, and return its name, or None if no machine has it. Raises RequestError."""
+    name = ModelName.parse(text)
+    decision = await wait_for_model(node, name, lambda: replace(cluster_models(node), served=offered()), say)
+    if isinstance(decision, Refuse) and not decision.absent:
+        raise decision.error()
+    return decision.name if isinstance(decision, Serve) else None

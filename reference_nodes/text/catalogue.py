@@ -5,38 +5,36 @@ A model is either announced by a connected verifier or configured locally.
 
 from __future__ import annotations
 
-import math
 import os
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from functools import partial
 
 import trio
 
 from dsdpmodels.base import BackendError
+from dsdpmodels.files._model_name import ModelName, distinct
 from dsdpmodels.files._served_names import alias
+from dsdpmodels.files._store import canonical_name
 from dsdpmodels.files.models_store import Q4, ModelError
-from dsdpmodels.files.models_store import meant as match_model_name
 from dsdproto.policy._bounds import forget_departed
-from dsdproto.registry import Role
 from dsdproto.sampling.grammar import TableEngine
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes._display.overview import tokenizer_advice
 from reference_nodes.errors import UsageError
 from reference_nodes.running import Node
+from reference_nodes.text._on_demand import announced_targets as announced_targets
 from reference_nodes.text._on_demand import (
-    POLL_INTERVAL_S,
     cluster_model,
-    full_name,
+    cluster_models,
+    gather_reports,
     lacks_tokenizer,
-    load_on_demand,
-    loadable,
-    not_draining,
-    offered_spelling,
-    require_leader_report,
+    wait_for_model,
 )
 from reference_nodes.text._peer_access import download_from_peers
+from reference_nodes.text._resolver import NOT_FOUND, UNAVAILABLE, ClusterModels, Decision, Refuse, Serve, resolve
+from reference_nodes.text._resolver import RETRY_AFTER_S as RETRY_AFTER_S
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -48,9 +46,7 @@ MAX_IDLE_TOKENIZERS = 8
 """Maximum number of tokenizers that stay loaded for targets that no verifier announces."""
 
 DEFAULT_MODEL_TTL_S = 2.0
-"""Seconds that a client caches the name of the cluster's default model."""
-RETRY_AFTER_S = 5
-"""Retry-after hint in seconds, for a target that may be restarting."""
+"""Unused, and kept for programs written against 0.8.0."""
 PLACEHOLDER_NAMES = ("", "google/gemini-2.5-flash")
 """What llama.vim and llama.vscode send as the model when their user has named none."""
 
@@ -75,12 +71,6 @@ def engine_of(offers: Iterable[ModelOffer], name: str) -> str | None:
     return max(sorted(found), key=lambda engine: found[engine], default=None)
 
 
-def announced_targets(node: Node) -> Iterator[ModelOffer]:
-    """Yield the offers of this node's verifier and of every linked one."""
-    for peer in [node.hello, *(link.peer for link in node.links_to(Role.VERIFIER))]:
-        yield from (offer for offer in (peer.models if peer else ()) if offer.role == Role.VERIFIER)
-
-
 class Catalogue:
     """The targets that connected verifiers announce, plus those configured locally. Tokenizers are cached."""
 
@@ -97,8 +87,6 @@ class Catalogue:
         self._lookup_lock = trio.Lock()
         self._seen: dict[str, None] = {}
         """Names of targets that are announced, or were recently."""
-        self._default: tuple[str | None, float] = (None, -math.inf)
-        """The cluster's default model as other machines reported it, and when that entry expires."""
 
     async def name(self, models: Iterable[str]) -> None:
         """Load the tokenizers of local models, given as names or paths that ``locate`` accepts.
@@ -106,7 +94,7 @@ class Catalogue:
         Raises ModelError, BackendError, UsageError.
         """
         for model in models:
-            vocabulary = await trio.to_thread.run_sync(Vocabulary, model)
+            vocabulary = await trio.to_thread.run_sync(Vocabulary, canonical_name(model))
             self._configured[vocabulary.name] = vocabulary
 
     def offers(self) -> dict[str, ModelOffer]:
@@ -131,16 +119,6 @@ class Catalogue:
             self.offers()
             await self._node.peers.wait_for_change()
 
-    def _absent(self, name: str | None, known: str) -> RequestError:
-        """Return the error for a target that is not served. ``known`` lists the available targets."""
-        if not known:
-            return RequestError("No verifier is connected now.", code="model_unavailable", retry=RETRY_AFTER_S)
-        if name and match_model_name(name, self._seen):
-            text = f"The model {name!r} is not available right now. Available models: {known}."
-            return RequestError(text, param="model", code="model_unavailable", retry=RETRY_AFTER_S)
-        what = f"The model {name!r} is not served here" if name else "`model` is missing"
-        return RequestError(f"{what}. Available models: {known}.", param="model", code="model_not_found")
-
     async def all(self) -> list[Target]:
         """Return every target that can be requested by name."""
         self._forget_replaced()
@@ -150,12 +128,13 @@ class Catalogue:
             if vocabulary := await self._vocabulary(offer):
                 engine = engine_of(announced_targets(self._node), offer.name)
                 targets.append(Target(offer.name, vocabulary, offer.max_context, True, engine))
-        served = {target.vocabulary.digest for target in targets}
-        own = None if self._node.upkeep is None else await cluster_model(self._node)  # only under `dsdp up`
-        for name, vocabulary in self._configured.items():
-            if vocabulary.digest not in served and own in (None, name):
-                targets.append(Target(name, vocabulary, UNKNOWN_CONTEXT, False))
-        return targets
+        return targets + [Target(name, self._configured[name], UNKNOWN_CONTEXT, False) for name in self._unannounced()]
+
+    def _unannounced(self) -> list[str]:
+        """Return the configured models whose vocabulary no verifier announces. Under ``dsdp up``, only its default."""
+        served = {offer.vocabulary_digest for offer in self.offers().values()}
+        names = [name for name, vocabulary in self._configured.items() if vocabulary.digest not in served]
+        return [name for name in names if not self._node.upkeep or cluster_models(self._node).default in (None, name)]
 
     def _forget_replaced(self) -> None:
         """Evict the tokenizer if the model's files changed, since it or the template may differ (clause PL-5)."""
@@ -167,79 +146,66 @@ class Catalogue:
 
     async def loadable(self) -> list[str]:
         """Return the models that are not served now, but that some machine would load for a request made here."""
-        names = [name for name in await loadable(self._node) if not lacks_tokenizer(self._node, name)]
-        offers = self.offers()
-        return [name for name in names if offered_spelling(name, offers) not in offers]
+        await gather_reports(self._node)
+        cluster = cluster_models(self._node)
+        stored = [name for name in cluster.stored if not lacks_tokenizer(self._node, name)]
+        listed = [*cluster.served, *filter(None, [cluster.default])]
+        return [name for name in distinct(stored, preferred=listed) if name not in cluster.served]
 
     def chosen(self) -> str | None:
-        """Return the locally configured model that is being served, or None unless there is exactly one."""
-        offers = self.offers()
-        found = {served for name in self._configured if (served := match_model_name(name, offers))}
+        """Return the locally configured model that the cluster has, or None unless there is exactly one."""
+        reported = cluster_models(self._node).reported()
+        found = {each for name in self._configured for each in ModelName.parse(name).matches(reported)}
         return found.pop() if len(found) == 1 else None
 
-    async def served_name(self, name: str | None) -> str | None:
-        """Return the served name for any spelling or listed path of a model, or else ``name``. Raises RequestError.
+    async def resolve(self, name: str | None, *, load: bool = False) -> Decision:
+        """Return the resolver's decision for a request's ``model``. ``load`` is as for :meth:`find`."""
+        wanted = None if name is None or name in PLACEHOLDER_NAMES else ModelName.parse(name)
+        if wanted and os.path.isabs(wanted.text):
+            try:
+                wanted = ModelName.parse(await trio.to_thread.run_sync(alias, wanted.text))
+            except ModelError as error:
+                return Refuse(None, NOT_FOUND, f"{error}.")
+        fallback = None
+        if wanted is None and await cluster_model(self._node) is None:
+            usable = [target.name for target in await self.all()] or list(self.offers())[:1]
+            fallback = usable[0] if len(usable) == 1 else None
+        if load:
+            return await wait_for_model(self._node, wanted, partial(self._cluster, fallback))
+        await gather_reports(self._node, wanted)
+        return resolve(wanted, replace(self._cluster(fallback), starting=False, expected=()))
 
-        Ollama's default tag is dropped unless it is part of the name, since its clients send it to every API.
-        """
-        if name and (untagged := name.removesuffix(":latest")) != name:
-            known = [*self.offers(), *self._seen, *await self.loadable()]
-            if name not in known and match_model_name(untagged, known):
-                name = untagged
-        try:
-            name = await trio.to_thread.run_sync(alias, name) if name and os.path.isabs(name) else name
-        except ModelError as error:
-            raise RequestError(f"{error}.", param="model", code="model_not_found") from error
-        return name and await full_name(self._node, name, self.offers())
+    def _cluster(self, fallback: str | None) -> ClusterModels:
+        self._forget_replaced()
+        assumed = self._unannounced()
+        if self._node.config.host is None:  # A client-only node cannot see a leader's verifiers, so the leader decides.
+            assumed = list(self._configured)
+        return replace(cluster_models(self._node), assumed=assumed, seen=list(self._seen), fallback=fallback)
+
+    async def served_name(self, name: str | None) -> str | None:
+        """Return the served name for any spelling or listed path of a model, or else ``name``."""
+        return name and ((await self.resolve(name)).name or name)
 
     async def find(self, name: str | None, *, load: bool = True) -> Target:
         """Return the named target; for None, the cluster's default or only one. Raises :class:`RequestError`.
 
         :param load: if a ``dsdp up`` machine has the model on disk, wait until it has loaded it.
         """
-        if load and name and name not in PLACEHOLDER_NAMES:
-            await self._wait_until_known(name)
-        name = None if name in PLACEHOLDER_NAMES else await self.served_name(name)
-        wanted = name or await self.served_name(await self._cluster_model())
-        if wanted is not None and wanted not in not_draining(self._node, self.offers()) and load:
-            await load_on_demand(self._node, wanted, self.offers)
-        name = wanted  # No other model may answer for the default, even if it is the only one that is served.
-        targets = {target.name: target for target in await self.all()}
-        if name and name not in targets and name not in await self.loadable():
-            name = match_model_name(name, targets) or name
-        if name is None and len(targets) == 1:
-            return next(iter(targets.values()))
-        if name in targets:
-            return targets[name]
-        offers = self.offers()
-        if name is None and not targets:
-            name = next(iter(offers), None)
-        if name in offers:
-            why, _ = self._missing.get(_key(offers[name]), ("give the path to its files with --model", 0.0))
+        decision = await self.resolve(name, load=load)
+        if not (load and isinstance(decision, Refuse)):
+            for target in await self.all():
+                if target.name == decision.name:
+                    return target
+        if isinstance(decision, Refuse):
+            raise decision.error()
+        name = decision.name
+        if offer := self.offers().get(name):
+            why, _ = self._missing.get(_key(offer), ("give the path to its files with --model", 0.0))
             text = f"{name!r} is served, but this node has no tokenizer for it: {why}. {tokenizer_advice(name)}"
             raise RequestError(text, code="no_tokenizer")
-        if name and self._node.config.host is None and (named := match_model_name(name, self._configured)):
-            # A client-only node cannot see a leader's verifiers. The leader rejects a name that none of them serves.
-            return Target(named, self._configured[named], UNKNOWN_CONTEXT, True)
-        if default := await self._cluster_model():  # It is unavailable, not unknown, even if it was never announced.
-            self._seen[default] = None
-        available = dict.fromkeys([*(targets or offers), *await self.loadable()]) if targets or offers else {}
-        raise self._absent(name or default, ", ".join(map(repr, available)))
-
-    async def _wait_until_known(self, name: str) -> None:
-        """Give a node that has just started time to link and to scan its disk. Clients do not retry a 404."""
-        while self._node.is_starting():
-            if await self.served_name(name) in (*self.offers(), *await loadable(self._node)):
-                return
-            await trio.sleep(POLL_INTERVAL_S)
-
-    async def _cluster_model(self) -> str | None:
-        if self._node.upkeep is not None or trio.current_time() > self._default[1]:
-            name = await cluster_model(self._node)
-            if name is None:
-                require_leader_report(self._node)
-            self._default = name, trio.current_time() + DEFAULT_MODEL_TTL_S
-        return self._default[0]
+        if isinstance(decision, Serve) and name in self._configured:
+            return Target(name, self._configured[name], UNKNOWN_CONTEXT, True)
+        raise Refuse(name, UNAVAILABLE, f"The model {name!r} is not loaded right now.").error()
 
     async def _vocabulary(self, offer: ModelOffer) -> Vocabulary | None:
         """Return an offer's tokenizer, preferring locally configured files to a lookup by name.

@@ -156,7 +156,7 @@ def test_ollama_defaults() -> None:
     assert read().sampling == SamplingParameters.from_floats(0.8, 40, 0.9)
     assert (read().stream, read(stream=False).stream, read().max_tokens) == (True, False, None)
     found = read(model="smollm2:latest", options={"num_predict": 5, "seed": 3, "stop": ["x"], "num_gpu": 99})
-    assert (found.model, found.max_tokens, found.seed, found.stop) == ("smollm2", 5, 3, ("x",))
+    assert (found.model, found.max_tokens, found.seed, found.stop) == ("smollm2:latest", 5, 3, ("x",))
 
 
 @pytest.mark.parametrize(

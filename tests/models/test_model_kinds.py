@@ -114,7 +114,7 @@ def test_ollama_models_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
         locate("tiny:8b")
     with pytest.raises(ModelError, match="ollama:NAME") as unknown:
         locate("llama3.2")
-    assert "dsdp pull" not in str(unknown.value)
+    assert str(unknown.value).partition("`dsdp pull ")[2] == "ollama:llama3.2`."
     with pytest.raises(ModelError, match=r"Ollama has no other in .*: run `ollama pull other`"):
         locate("ollama:other")
     for name in ("", "../x", "a/../b", "x:y/z"):

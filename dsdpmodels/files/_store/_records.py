@@ -14,26 +14,15 @@ from typing import NamedTuple
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
-from dsdpmodels.files._builtin_models import Pullable
+from dsdpmodels.files._builtin_models import PULLABLE
 from dsdpmodels.files._digest_cache import read_record
 from dsdpmodels.files._gguf.conversion_cache import METADATA_FILE, build_folder, read_metadata
-from dsdpmodels.files._hub.cache import Q4, HubName, name_at
+from dsdpmodels.files._hub.cache import Q4, name_at
 from dsdpmodels.files._names import spellings
 from dsdpmodels.files.ollama_models import PREFIX, ollama_file
 
 from ._manifest import Manifest, local_name, served_name
 
-PULLABLE = {
-    "smollm2": Pullable(
-        HubName("HuggingFaceTB/SmolLM2-135M-Instruct", "model.safetensors"),
-        "12fd25f77366fa6b3b4b768ec3050bf629380bac",  # commit
-        "5af571cbf074e6d21a03528d2330792e532ca608f24ac70a143f6b369968ab8c",  # SHA-256 of the download
-        "b179c9523d0e6a0f98a330c7562b682750a6f8c8c15e5bc70ea373728110db53",  # digest that identifies the folder
-        "smollm2-135m-instruct",  # folder name
-        needs=560_000_000,  # bytes of disk space
-    )
-}
-"""The models that are downloaded into the data directory, by alias."""
 SOURCE_KEYS = ("gguf", "text_of", "packed_of", "part_of", "copy_of", "encoder_of", "head_of", "registered")
 """The metadata fields that name a folder's source model. In order, they mark: a GGUF conversion, only the tokenizer
 and config, packed weights, a partial download, a full copy from peers, two companions, and a model stored elsewhere.

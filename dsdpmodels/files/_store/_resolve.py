@@ -2,17 +2,38 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from dsdpmodels.base import ModelError
 from dsdpmodels.disk import home
+from dsdpmodels.files._builtin_models import PULLABLE
 from dsdpmodels.files._gguf.conversion_cache import is_pulled
 from dsdpmodels.files._hub.cache import Q4, HubName, as_requested, cached_model, name_at, parse_name
+from dsdpmodels.files._model_name import ModelName
 from dsdpmodels.files.ollama_models import PREFIX, ollama_file
 
-from ._manifest import Manifest, Origin, local_name
+from ._manifest import Manifest, Origin, local_name, served_name
 from ._parts import peer_copy
-from ._records import PULLABLE, path_of
+from ._records import path_of, records
+
+
+def canonical_name(text: str) -> str:
+    """Return a user's name for a model as `resolve` spells it, keeping :q4. An existing path is never changed."""
+    name = ModelName.parse(text)
+    if is_path(text):
+        return text
+    if name.hub or name.base in PULLABLE or is_path(name.base):
+        return str(name)
+    found = ModelName.parse(name.base if name.q4 else text).select(served_name(each.model) for each in records())
+    if found and found.startswith(PREFIX):
+        return found + Q4 * name.q4
+    return str(name) if found and name.q4 else text
+
+
+def is_path(model: str) -> bool:
+    """Return whether a name, apart from :q4, is an existing file or folder."""
+    return os.path.exists(os.path.expanduser(model.removesuffix(Q4)))
 
 
 def resolve(name: str) -> Manifest | None:

@@ -16,7 +16,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from dsdpmodels.browser import KINDS
-from dsdpmodels.files.models_store import meant as match_model_name
+from dsdpmodels.files._model_name import ModelName
 from reference_nodes.http._asgi import Sender, read_body
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._status_stream import PollingEndpoint
@@ -53,7 +53,7 @@ class _GuestChatEndpoint(ChatEndpoint):
     async def find(self, api: Api, name: str | None) -> Target:
         """Return the guest target. A guest cannot load other models or learn which ones exist."""
         target = await self._models.target()
-        if name and match_model_name(name, [target.name]) is None:
+        if name and ModelName.parse(name).select([target.name]) is None:
             raise RequestError(f"Guests can only use {target.name!r}.", param="model", code="model_not_found")
         return replace(target, max_context=min(target.max_context, GUEST_MAX_CONTEXT))
 

@@ -9,14 +9,13 @@ from typing import Any
 from starlette.requests import Request as Http
 from starlette.types import Receive, Scope, Send
 
+from dsdpmodels.files._model_name import ModelName
 from reference_nodes.http._asgi import ClientGone, Sender, error_response, read_body, while_connected
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._listing import describe_model
 from reference_nodes.http._model_download import DownloadEndpoint, Fetch
 from reference_nodes.http.fields import Fields, read_json
-from reference_nodes.http.ollama._request import LATEST
 from reference_nodes.http.ollama._response import LineWriter, line
-from reference_nodes.http.ollama.models import listed_name
 from reference_nodes.http.service import Service
 from reference_nodes.text.errors import RequestError
 
@@ -47,7 +46,7 @@ class PullEndpoint:
 
     async def _download_if_missing(self, name: str, headers: Mapping[str, str]) -> Fetch | None:
         try:
-            await describe_model(self._service, await listed_name(self._service, name))
+            await describe_model(self._service, name)
         except RequestError as missing:
             try:
                 self._service.access.check_change(headers)
@@ -56,7 +55,7 @@ class PullEndpoint:
                     raise missing from None
                 text = f"Downloading a model needs the admin key, or `dsdp pull` on the node's machine. {missing.text}"
                 raise ApiError(403, text, code=denied.code) from None
-            return self._downloads.start(name.removesuffix(LATEST))
+            return self._downloads.start(str(ModelName.parse(name)))
         return None
 
 

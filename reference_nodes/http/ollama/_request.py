@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from dsdpmodels.files._names import LATEST as LATEST
 from reference_nodes.http._errors import invalid
 from reference_nodes.http.fields import Fields, agreed
 from reference_nodes.http.logprobs import read_logprobs
@@ -15,15 +16,13 @@ from reference_nodes.text._structured_output import STRICT
 
 DEFAULT_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.9}
 """Ollama's default sampling parameters."""
-LATEST = ":latest"
-"""Ollama's default tag, which many clients append to model names."""
 
 
 def translate(body: Translation) -> None:
     """Translate the fields that both endpoints share. Raises ApiError."""
     fields = body.fields
     if (model := fields.take("model", str)) is not None:
-        body.put("model", model.removesuffix(LATEST), "model")
+        body.put("model", model, "model")
     stream = fields.take("stream", bool)
     body.put("stream", stream is not False, "stream")
     fields.accept("shift", False)

@@ -14,7 +14,6 @@ from reference_nodes.http._retention import parse_duration
 from reference_nodes.http.api import Api, TranslatingApi
 from reference_nodes.http.ollama._request import translate_chat, translate_prompt
 from reference_nodes.http.ollama._response import LineWriter, line, make_chunk
-from reference_nodes.http.ollama.models import listed_name
 from reference_nodes.http.translation import Translation
 from reference_nodes.text._on_demand import cluster_model, expiries, unload
 from reference_nodes.text._response import ResponseStream
@@ -71,9 +70,6 @@ class OllamaPrompt(Ollama):
 class OllamaEndpoint(GenerationEndpoint):
     """Generation endpoint that also handles Ollama's empty load and unload requests."""
 
-    async def find(self, api: Api, name: str | None) -> Target:
-        return await super().find(api, await listed_name(self._service, name))
-
     async def _respond(self, api: Api, request: Request, sender: Sender) -> None:
         """Handle an unload request, and pass any other to the base class.
 
@@ -82,7 +78,7 @@ class OllamaEndpoint(GenerationEndpoint):
         if not isinstance(api, Ollama) or not api.unloads:
             await super()._respond(api, request, sender)
             return
-        model = await describe_model(self._service, await listed_name(self._service, request.model))
+        model = await describe_model(self._service, request.model)
         if model.embedding:
             self._service.embeddings.keep_alive(model.name, 0)
         elif model.name in expiries(self._service.node):

@@ -16,7 +16,6 @@ from starlette.routing import Route
 from reference_nodes.http._asgi import ClientGone, read_body
 from reference_nodes.http._listing import ListedModel, all_models, describe_model, weight_bytes
 from reference_nodes.http.fields import Fields, read_json
-from reference_nodes.http.ollama._request import LATEST
 from reference_nodes.http.service import Service
 from reference_nodes.text._image_encoding import reads_images
 from reference_nodes.text._infill import fim_tokens_of
@@ -64,7 +63,7 @@ def model_routes(service: Service) -> list[Route]:
         except ClientGone:
             return Response()
         name = fields.take("model", str) or fields.take("name", str)
-        model = await describe_model(service, await listed_name(service, name))
+        model = await describe_model(service, name)
         entry, target = _entry(service, model, 0), model.target
         context = {"dsdp.context_length": model.max_context} if model.max_context else {}
         if model.embedding:
@@ -89,13 +88,8 @@ def model_routes(service: Service) -> list[Route]:
 
 
 async def listed_name(service: Service, name: str | None) -> str | None:
-    """Return the name with or without ``:latest``, whichever is listed. To Ollama both mean the same model."""
-    if not name or name in (served := service.catalogue.offers()):
-        return name
-    bare = name.removesuffix(LATEST)
-    if bare not in served and (bare + LATEST in served or bare + LATEST in await service.catalogue.loadable()):
-        return bare + LATEST
-    return bare
+    """Return the name under which a model is listed. Kept for programs written against 0.8.0."""
+    return await service.catalogue.served_name(name)
 
 
 def _abilities(service: Service, target: Target) -> list[str]:

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import io
 import json
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
+from urllib.parse import quote
 
 import pytest
 import trio
 from huggingface_hub import constants
 
+import dsdp
 from dsdpmodels import _model_info
 from dsdpmodels.base import ModelError
 from dsdpmodels.embedding import find_model, stored_models
 from dsdpmodels.files import ollama_models
 from dsdpmodels.files._hub.cache import ALIASES
+from dsdpmodels.files._model_name import ModelName
 from dsdpmodels.files._served_names import alias, remember, served_name
+from dsdpmodels.files._store import canonical_name
 from dsdpmodels.files.models_store import Q4, locate, meant
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.loading import load_target
@@ -28,8 +32,8 @@ from reference_nodes.control._local_models import on_disk
 from reference_nodes.draft_models._local_files import models_sharing_vocabulary
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
-from reference_nodes.text._on_demand import full_name, loadable
-from reference_nodes.text.errors import RequestError
+from reference_nodes.text._resolver import ClusterModels, resolve
+from reference_nodes.text.catalogue import Catalogue
 from reference_nodes.trust import create_identity
 from tests.http.plain_requests import ask
 from tests.support.http_node import ControllerStub
@@ -53,8 +57,18 @@ def make_hub_snapshot(cache: Path, repository: str) -> Path:
 @pytest.fixture(autouse=True)
 def home(tmp_path, monkeypatch):
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path / "ollama"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr("dsdpmodels.own._loader.MIN_CACHED_BYTES", 0)
+
+
+def write_ollama_model(tmp_path, name, tag):
+    manifest = tmp_path / "ollama/manifests/registry.ollama.ai/library" / name / tag
+    manifest.parent.mkdir(parents=True)
+    manifest.write_text(json.dumps({"layers": [{"mediaType": ollama_models.WEIGHTS, "digest": "sha256:abc"}]}))
+    (tmp_path / "ollama/blobs").mkdir()
+    write_gguf(tmp_path / "ollama/blobs/sha256-abc")
+    return f"ollama:{name}:{tag}"
 
 
 def serve_once(name):
@@ -75,6 +89,8 @@ def typed(request, tmp_path):
     elif kind == "hub-gguf":
         write_gguf(make_hub_snapshot(cache, "acme/tiny-GGUF") / "tiny-F32.gguf")
         name = "acme/tiny-GGUF:f32"
+    elif kind == "ollama":
+        name = write_ollama_model(tmp_path, "mini", "8b")
     else:
         name = str(write_folder(tmp_path / "my.model") if kind == "folder" else write_gguf(tmp_path / "my.model.gguf"))
     name += Q4 * request.param.endswith(Q4)
@@ -105,16 +121,37 @@ def test_each_spelling_names_the_same_files_in_each_command(typed, tmp_path, cap
         shutil.copytree(backup, tmp_path, dirs_exist_ok=True)
 
 
-@pytest.mark.usual("folder", "hub-gguf:q4")
-@every_model
+def all_spellings_of(typed):
+    served = locate(typed).name
+    base = served.removesuffix(Q4)
+    names = [*all_names_of(typed), base.swapcase() + served.removeprefix(base), served.removeprefix("ollama:")]
+    names += [f"hf.co/{served}"] * ("/" in served)
+    return list(dict.fromkeys(name + tag for name in names for tag in ("", ":latest")))
+
+
+@pytest.mark.usual("folder")
+@pytest.mark.parametrize("typed", [kind + suffix for kind in (*KINDS, "ollama") for suffix in ("", Q4)], indirect=True)
 @in_trio
-async def test_each_name_works_in_each_api(typed, tmp_path):
+async def test_every_spelling_works_at_every_entry_point(typed, tmp_path, monkeypatch, capsys):
+    async def command(*argv):
+        capsys.readouterr()
+        assert await trio.to_thread.run_sync(main, argv) == 0, (argv, capsys.readouterr())
+        return capsys.readouterr().out
+
+    def python_client(connected, requested):
+        with dsdp.connect(node.address, model=connected, mdns=False) as cluster:
+            response = cluster.stream("Hi", model=requested, max_tokens=1)
+            response.read()
+            return response.model
+
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
+    monkeypatch.setattr("dsdpmodels.files._hub.download.fetch", lambda *args: None)  # The cache has the files.
     testbed, served = LiveCluster.create(tmp_path), locate(typed).name
     create_identity(testbed.cluster, tmp_path, "client")
     async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=typed)) as node:
         server = await node.nursery.start(serve_http, node, HttpOptions(port=0))
         assert [each["id"] for each in (await ask(server, "GET", "/v1/models"))[2]["data"]] == [served]
-        for name in all_names_of(typed):
+        for name in all_spellings_of(typed):
             chat = {"model": name, "messages": [{"role": "user", "content": "Hi"}]}
             for path, body in {
                 "/v1/completions": {"model": name, "prompt": "Hi", "max_tokens": 1},
@@ -122,12 +159,46 @@ async def test_each_name_works_in_each_api(typed, tmp_path):
                 "/v1/messages": chat | {"max_tokens": 1},
                 "/v1/responses": {"model": name, "input": "Hi", "max_output_tokens": 16},
                 "/api/chat": chat | {"stream": False, "options": {"num_predict": 1}},
+                "/api/generate": {"model": name},  # As `dsdp launch` sends it.
+                "/completion": {"model": name, "prompt": "Hi", "n_predict": 1},
             }.items():
                 status, _, answer = await ask(server, "POST", path, body)
                 assert (status, answer.get("model")) == (200, served), (path, name, answer)
-            assert (await ask(server, "POST", "/api/show", {"model": name}))[0] == 200
-            argv = ["run", "Hi", "-n", "1", "--model", name, "--peer", node.address]
-            assert await trio.to_thread.run_sync(main, argv) == 0, name
+            for path, body in {
+                "/api/show": {},
+                "/api/pull": {"stream": False},
+                "/tokenize": {"content": "Hi"},
+                "/v1/messages/count_tokens": chat,
+            }.items():
+                assert (await ask(server, "POST", path, body | {"model": name}))[0] == 200, (path, name)
+            if not name.startswith("/"):  # The server merges repeated slashes in a URL.
+                assert (await ask(server, "GET", f"/v1/models/{quote(name)}"))[2]["id"] == served
+            options = ["Hi", "-n", "1", "--model", name, "--peer", node.address, "--no-mdns"]
+            assert json.loads(await command("run", *options, "--json"))["model"] == served
+            await command("chat", *options)
+            for models in ((name, None), (None, name)):
+                assert await trio.to_thread.run_sync(python_client, *models) == served
+            for local, expected in (("models", served), ("pull", served.removesuffix(Q4))):
+                assert json.loads(await command(local, name, "--json"))["model"].lower() == expected.lower()
+            assert locate(canonical_name(name)).path == locate(typed).path  # As `up`, `serve` and the web UI load it.
+    await command("rm", name)
+    assert served not in [served_name(each.name) for each in _model_info.stored()]
+
+
+@pytest.mark.parametrize(("name", "tag"), [("llama3.2", ""), ("qwen3", ":8b")])
+def test_ollama_name_gets_the_commands_that_work(name, tag, tmp_path, capsys):
+    for command in ("pull", "models"):
+        assert main([command, name + tag]) == 1
+        assert f"`ollama pull {name}{tag}`, then `dsdp pull ollama:{name}{tag}`" in capsys.readouterr().err
+    write_ollama_model(tmp_path, name, tag[1:] or "latest")
+    assert main(["pull", name + tag]) == 1
+    assert main(capsys.readouterr().err.split("`")[1].split()[1:]) == 0
+    assert main(["models", name + tag]) == 0
+
+
+@pytest.mark.parametrize("name", ["SmolLM2:q4", "smollm2:q4:latest", "smollm2:latest:q4", "SMOLLM2:Q4:LATEST"])
+def test_spellings_of_a_built_in_name(name):
+    assert canonical_name(name) == "smollm2:q4"
 
 
 @pytest.mark.parametrize("typed", ["folder", "gguf:q4"], indirect=True)
@@ -226,25 +297,22 @@ def test_letter_case_does_not_matter(typed):
 async def test_hub_model_is_announced_as_the_cluster_spells_it(tmp_path):
     write_gguf(make_hub_snapshot(tmp_path / "cache", "Acme/Tiny") / "Tiny-F32.gguf")
     assert locate("acme/tiny").name == "acme/tiny:Tiny-F32.gguf"
-    node = SimpleNamespace(upkeep=ControllerStub("acme/tiny", ["Acme/Tiny", "acme/tiny"]))
-    assert await loadable(node) == [await full_name(node, "Acme/Tiny", [])] == ["acme/tiny"]
+    async with open_node(LiveCluster.create(tmp_path).config(Role.CLIENT)) as node:
+        node.upkeep = ControllerStub("acme/tiny", ["Acme/Tiny", "acme/tiny"])
+        assert await Catalogue(node).loadable() == [await Catalogue(node).served_name("Acme/Tiny")] == ["acme/tiny"]
 
 
 @pytest.mark.parametrize("second", ["F16", "Q4_K_M"])
-@in_trio
-async def test_abbreviation_does_not_follow_the_loaded_file(second, tmp_path):
+def test_abbreviation_does_not_follow_the_loaded_file(second, tmp_path):
     snapshot = make_hub_snapshot(tmp_path / "cache", "acme/e")
     names = [f"acme/e:{write_bert_gguf(snapshot / f'e-{kind}.gguf').name}" for kind in ("Q8_0", second)]
     expected = names[1] if second == "Q4_K_M" else None
     assert getattr(find_model("acme/e", stored_models()), "name", None) == expected
     assert find_model("acme/e", [each for each in stored_models() if each.name == names[0]]) is None
-    node = SimpleNamespace(upkeep=ControllerStub(None, names))
     for loaded in ([], names[:1], names[1:], names):
-        if expected:
-            assert await full_name(node, "acme/e", loaded) == expected
-        else:
-            with pytest.raises(RequestError, match="several"):
-                await full_name(node, "acme/e", loaded)
+        decision = resolve(ModelName.parse("acme/e"), ClusterModels(served=loaded, stored=names))
+        assert decision.name == expected
+        assert expected or "several" in decision.text
 
 
 def test_link_is_served_under_its_own_name(tmp_path):

@@ -122,12 +122,17 @@ def pretend_terminal(monkeypatch):
 
 def test_model_name_is_a_prompt_only_in_scripts(address, monkeypatch, capsys):
     options = ["--peer", address, "-n", str(MAX_TOKENS), "--quiet"]
-    assert dsdp("run", "smollm2", *options).stdout == expected_text("smollm2") + "\n"
+    script = dsdp("run", "smollm2", *options)
+    assert script.stdout == expected_text("smollm2") + "\n"
+    assert "dsdp chat --model smollm2" in script.stderr
     pretend_terminal(monkeypatch)
     for command in ("run", "chat"):
         assert main([command, "smollm2", *options]) == 2
         assert "dsdp chat --model smollm2" in capsys.readouterr().err
-    for word in ("TCP/IP", "what?", "a" * 300):
+    for word in ("qwen3:8b", "llama3.2", "mistral:latest", "Qwen/Qwen3-0.6B", "SmolLM2:q4:latest"):
+        assert main(["run", word, *options]) == 2
+        assert f"dsdp chat --model {word}" in capsys.readouterr().err
+    for word in ("TCP/IP", "llama", "python3.12", "12:30", "what?", "a" * 300):
         assert main(["run", word, *options]) == 0
 
 

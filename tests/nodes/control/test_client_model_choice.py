@@ -9,6 +9,7 @@ import trio
 
 from dsdproto.registry import ErrorCode, Role
 from reference_nodes.cli.leader import _with_model
+from reference_nodes.control._probing import _leader_and_model
 from reference_nodes.control.placement import AGREE, ModelCapacity
 from reference_nodes.node import open_node
 from reference_nodes.sessions import SessionFailed
@@ -106,6 +107,28 @@ async def test_client_waits_for_its_link_to_the_default_model(swarm, monkeypatch
 
         swarm.nursery.start_soon(connect_late)
         assert (await Catalogue(client).find(None)).name == TARGET
+
+
+@in_swarm
+async def test_joiner_probes_the_leader_with_the_default_model(swarm, monkeypatch: pytest.MonkeyPatch):
+    async with open_with_other_model(swarm, monkeypatch) as (client, one):
+        client.peers.dial_known([("127.0.0.1", one.node.port)])
+        await client.wait_for(Role.LEADER, 2)
+        link, name = await _leader_and_model(client)
+        assert (link.peer_id, name) == (one.node.node_id, TARGET)
+
+
+@in_swarm
+async def test_client_chooses_a_model_that_is_not_loaded(swarm):
+    one = await swarm.up(sources={TARGET: TARGET, OTHER_MODEL: OTHER_MODEL})
+    await trio.sleep(AGREE)
+    async with open_node(swarm.testbed.config(Role.CLIENT, host=None, peers=(one.node.address,))) as client:
+        await client.wait_for(Role.LEADER)
+        await client.reports.gather()
+        catalogue = Catalogue(client)
+        await catalogue.name([OTHER_MODEL])
+        assert catalogue.chosen() == OTHER_MODEL
+        assert await candidates(client, f"{OTHER_MODEL.upper()}:latest") == [OTHER_MODEL]
 
 
 @pytest.mark.parametrize(("stamps", "expected"), [((), None), ((0,), None), ((0, 5, 1), "model-5")])
