@@ -245,6 +245,8 @@ class VerifierHandle:
     """whether it is a promoted standby that has not sent a verdict yet"""
     reads: bool = False
     """whether it is a migration destination that prefills at normal priority, and receives no FOLLOW meanwhile"""
+    check_at: float = field(default=inf, kw_only=True)
+    """when its response timeout is checked next"""
     guesses: tuple[HeadDraft, ...] = ()
     """draft head tokens from its last verdict"""
     position_s: float = 0.0

@@ -43,6 +43,10 @@ PROGRESS_INTERVAL_S = 5.0
 """Maximum seconds between a busy verifier's PROGRESS messages (clause V-18), and thus the minimum timeout."""
 TIMEOUT_PER_POSITION_S = 0.25
 """Additional timeout, in seconds per prefix position, for a verifier that cannot report progress (clause L-8)."""
+PAUSE_S = 2.0
+"""A check that is this many seconds late shows that the leader itself was paused, which restarts the timeout."""
+CHECK_INTERVAL_S = 20.0
+"""Maximum seconds between checks. With a single one, a pause that ends just at the timeout would go unnoticed."""
 
 
 def assign(
@@ -75,7 +79,7 @@ def assign(
     leader.seats[key] = ChannelOwner(Role.VERIFIER, session)
     leader.links[link].served[session.id] = session
     # Start the response timeout.
-    leader.out.append(SetTimer(("answer", session.id), now + patience(leader, session, link)))
+    _check_answer_by(leader, session, session.verifier, now + patience(leader, session, link), now)
     session.since = now if session.since is None else session.since
     leader.out.append(Send(*key, assign_for(leader.links[link], session, now, sources=sources)))
     shared_prefixes.record_prefix(leader, session, now)
@@ -192,9 +196,11 @@ def answer_due(leader: LeaderState, session: Session, now: float) -> None:
     if verifier is None:
         return
     requested_at, limit = _requested_at(session, verifier), patience(leader, session, verifier.key[0])
+    if now > verifier.check_at + PAUSE_S:
+        verifier.heard = now
     since = now if requested_at is None else max(requested_at, verifier.heard)
     if requested_at is None or now < since + limit:
-        leader.out.append(SetTimer(("answer", session.id), since + limit))
+        _check_answer_by(leader, session, verifier, since + limit, now)
         return
     text = f"the verifier gave no answer within {limit:g} s"
     leader.out.append(Refuse(*verifier.key, PeerError(ErrorCode.COMPUTE_FAILED, "L-8", text)))
@@ -203,6 +209,11 @@ def answer_due(leader: LeaderState, session: Session, now: float) -> None:
     else:  # An up-to-date standby shortened the timeout, so allow a retry later.
         session.full_verifiers[verifier.key[0]] = now
     verifier_lost(leader, session, text, now)
+
+
+def _check_answer_by(leader: LeaderState, session: Session, verifier: VerifierHandle, due: float, now: float) -> None:
+    verifier.check_at = min(due, now + CHECK_INTERVAL_S)
+    leader.out.append(SetTimer(("answer", session.id), verifier.check_at))
 
 
 def _requested_at(session: Session, verifier: VerifierHandle) -> float | None:
