@@ -13,7 +13,7 @@ from math import inf
 from typing import Any
 
 from dsdpmodels.base import ModelError
-from dsdproto.registry import Role
+from dsdproto.registry import Feature, Role
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.control import _drafting, _model_changes, _startup, _status, _targets
 from reference_nodes.control import _events as e
@@ -29,7 +29,7 @@ from reference_nodes.network._peer_reports import Peer
 ROLE_LINGER_S = 3.0
 """Seconds that a node keeps a role without a model. It may be about to load one."""
 RELINK_S = 2.0
-"""Seconds that a peer's last report stays valid after its link goes down. Older versions relink to change roles."""
+"""Seconds that an older peer's last report stays valid after its link goes down, since it relinks to change roles."""
 MEMORY_RECHECK_S = 10.0
 """Seconds between memory probes while the model is unavailable, since other programs may have exited."""
 COMPARE_INTERVAL_S = 30.0
@@ -58,7 +58,7 @@ class Reconciler:
         self._jobs: dict[str, _Job] = {}
         self.observed: e.Observed | None = None
         self._members: dict[bytes, tuple[Peer, float]] = {}
-        """the peers run by ``dsdp up``, each with the time at which its report expires; infinite while it is linked"""
+        """older ``dsdp up`` peers, each with the time at which its report expires; infinite while it is linked"""
         self._requested: e.ModelRequested | None = None
         self._published: e.Publish | None = None
         self._fetched: object = None
@@ -123,7 +123,7 @@ class Reconciler:
                 _model_changes.request(state, self._requested)
 
     def _bridge_relinks(self) -> None:
-        """Update the state's snapshot, keeping peers whose link dropped less than :data:`RELINK_S` ago."""
+        """Update the state's snapshot, keeping older peers whose link dropped less than :data:`RELINK_S` ago."""
         seen = self.observed
         assert seen is not None
         state, linked = self.state, {x.hello.node_id: (x, inf) for x in seen.peers if x.report and x.report.node}
@@ -131,7 +131,8 @@ class Reconciler:
         relinking = {
             node: each for node, each in relinking.items() if node not in linked and not state.reached(each[1])
         }
-        self._members = linked | relinking
+        older = {node: each for node, each in linked.items() if Feature.ROLE_CHANGES not in each[0].hello.features}
+        self._members = older | relinking
         peers = [
             *(peer for peer in seen.peers if peer.hello.node_id not in relinking),
             *(x for x, _ in relinking.values()),
@@ -185,7 +186,8 @@ class Reconciler:
             )  # The plan assigns no layers to a pinned machine.
         machines, layers = state.machines()
         if state.model is not None:
-            if change := state.placement.look(machines, layers, state.is_cluster_idle(), state.now):
+            awaited = state.model in state.wanted()
+            if change := state.placement.look(machines, layers, state.is_cluster_idle(), state.now, awaited):
                 span = change.share.layers if change.share else None
                 state.assigned_span, state.urgent, state.evicted = (
                     ALL if span == (0, layers) else span,

@@ -232,7 +232,10 @@ class NodeState:
             # A client does not see verifiers outside `dsdp up`, and would wait for a load that never happens.
             others = [peer.hello for peer in self.snapshot.peers if not (peer.report and peer.report.node)]
             served = {offer.name for hello in others for offer in hello.models if offer.role == Role.VERIFIER}
-            states += [(name, ModelState.STORED) for name in self.disk if name not in failed and name not in served]
+            # Placement fetches the desired model if its holder is lost, so requests should wait for that too.
+            stands_in = self.capacity and self.capacity.whole and not (self.saved.pinned or self.saved.rollback)
+            names = dict.fromkeys([*self.disk, self.model] if self.model and stands_in else self.disk)
+            states += [(name, ModelState.STORED) for name in names if name not in failed and name not in served]
         expiries = {name: ceil(self.idle_timers.deadline(name)) for name in self.idle_timers.keep_alive_s}
         return tuple(
             m.LocalModel(

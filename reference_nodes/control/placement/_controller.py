@@ -49,20 +49,37 @@ class PlacementController:
     """when the plan began to ask for them; None while no change is pending"""
     _holders: set[str] = field(default_factory=set)
     """the machines that held layers at the previous call"""
+    _outage: bool = False
+    """whether the model has been unavailable since a holder disappeared"""
+    _early: bool = False
+    """whether this machine is loading the model without having waited for that holder"""
 
-    def look(self, machines: Sequence[Machine], layers: int, quiet: bool, now: float) -> Change | None:
+    def look(
+        self, machines: Sequence[Machine], layers: int, quiet: bool, now: float, awaited: bool = False
+    ) -> Change | None:
         """Return the change to apply now, if any. The caller must at once report the new layers as held but not ready.
 
         :param machines: all live machines, including this one.
         :param layers: number of layers in the model.
         :param quiet: no response is being generated on any machine.
+        :param awaited: a request is waiting for the model.
         """
         if self._holders - {each.id for each in machines}:
             self.lost = now
+            self._outage = True
+        self._outage = self._outage and not answers(machines, layers)
         self._holders = {each.id for each in machines if each.holds is not None}
         me, assignments = next(each for each in machines if each.id == self.me), plan(machines, layers)
         assignment = assignments.get(self.me)
         wanted = None if assignment is None else assignment.layers
+        if self._early and not self._outage:
+            self._early = False
+            if not me.ready and now < self.lost + GRACE:  # The holder is back in time, so cancel the download.
+                return Change(None, urgent=False)
+        # A whole copy needs no agreement with other machines.
+        if awaited and self._outage and me.holds is None and assignment == Share((0, layers), Reason.STANDS_IN):
+            self._early = True
+            return Change(assignment, urgent=True)
         if wanted == me.holds or me.room is None:  # Nothing to change, or its memory capacity is unknown.
             self._since, self.due = None, inf
             return None

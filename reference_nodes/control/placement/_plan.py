@@ -21,7 +21,7 @@ DRAFTER_MARGIN = 1.25
 """How many times as fast a drafting machine must be to become the default verifier."""
 
 MIN_QUORUM_MACHINES = 3
-"""Minimum number of machines with which a session can survive the loss of one."""
+"""Minimum number of machines with which a `quorum` session can survive the loss of one."""
 
 
 class Reason(Enum):
