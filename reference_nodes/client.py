@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import trio
@@ -37,7 +37,6 @@ from dsdproto.registry import (
 from dsdproto.roles.client import (
     Client,
     Clients,
-    ClientState,
     Committed,
     Completed,
     Failed,
@@ -48,9 +47,10 @@ from dsdproto.roles.client import (
 from dsdproto.sampling import SamplingParameters
 from dsdproto.wire.messages import Contract, Image, Sampling
 from dsdproto.wire.parameters import Parameters, encode_parameters
-from reference_nodes.resume import keep_going
+from reference_nodes._retry import MAX_RECONNECTS as MAX_RECONNECTS
+from reference_nodes._retry import Loader, RetryLoop
 from reference_nodes.running import Node
-from reference_nodes.sessions import Item, NoLeader, Session, SessionBook, SessionFailed, rest_of
+from reference_nodes.sessions import Item, NoLeader, Session, SessionBook, SessionFailed
 
 __all__ = [
     "LEADER_WAIT",
@@ -77,8 +77,6 @@ LEADER_WAIT = 10.0
 PATIENCE = 30.0
 CUT_PATIENCE = 4
 """Times its patience that an answer waits for a link that fell silent."""
-MAX_RECONNECTS = 5
-"""In a row without a new token. A request that crashes its leader must not be sent for ever."""
 
 
 def make_contract(
@@ -151,6 +149,7 @@ async def open_session(
     retention_s: float | None = None,
     disk: bool | None = None,
     branches: Sequence[int] = (),
+    load: Loader | None = None,
 ) -> AsyncIterator[Session]:
     """Open a session through ``node``, which must have the client role. Leaving the block early closes the session.
 
@@ -170,9 +169,9 @@ async def open_session(
         20 at most (clause S-23). Not under `quorum`.
     :param receipt: have the verifiers sign the stream: what they signed is then in ``session.result.receipt``, and
         :func:`reference_nodes.receipts.receipt_of` makes a file of it (clause S-24). Not under `quorum`.
-    :param cut_for: seconds to wait for a link that fell silent. The stream then goes on, between Interrupted and
-        Resumed; under `solo` its figures are those of the part behind the cut. A link that was reset is waited for
-        too, but no longer than ``patience``: that is also how a leader's crash looks.
+    :param cut_for: if positive, the stream survives a lost leader or verifier. It continues at any leader that can
+        serve it, between Interrupted and Resumed; under `solo` its statistics cover the last part. If none can, it
+        waits this many seconds after a link timed out, and at most ``patience`` after a reset or a lost verifier.
     :param guest: node id of a guest of the leader that may draft for this session, and so reads it (clause G-4).
     :param remember: drafters may keep the answer for an hour, and draft later sessions of its domain from it. Whoever
         opens one of those can find out what it said (clause RM-1).
@@ -182,6 +181,7 @@ async def open_session(
         ``allows_disk`` says. A guest's prefix is never stored.
     :param branches: lengths of the prompt's prefixes that later prompts are likely to share, such as the system prompt.
         Models with windows or recurrent layers keep a checkpoint at the first and the last (clause CP-3).
+    :param load: called with the model's name if its last verifier is lost, to have another machine load it.
 
     Raises :class:`NoLeader`, and LocalError for a contract that the protocol does not allow.
     """
@@ -194,10 +194,13 @@ async def open_session(
         raise LocalError("logprobs require the commit profile `solo` (no replication): voters do not store them")
     if quorum and receipt:
         raise LocalError("receipts require the commit profile `solo` (no replication): voters do not store signatures")
-    link = await node.leader_link(leader, wait, voting=quorum, features=_needed(contract, logprobs, receipt))
+    if load is not None and node.has_lost(contract.model):
+        await load(contract.model)
+    features = _needed(contract, logprobs, receipt)
+    link = await node.leader_link(leader, wait, voting=quorum, features=features)
     if domain is None and node.identity is not None:
         domain = node.identity.secret("dsdp domain")
-    client = _client(contract, max_drafters, origins, domain, followers)
+    client = Client(os.urandom(SESSION_ID_BYTES), contract, max_drafters, origins, domain=domain, followers=followers)
     client.logprobs, client.receipt, client.guest, client.remember = logprobs, receipt, guest, remember
     if guest is None:
         retention_s = max(retention_s or 0, node.config.retention_s)
@@ -206,18 +209,16 @@ async def open_session(
     client.branches = tuple(sorted({*inside[:1], *inside[-1:]}))
     retention_s = min(retention_s or 0, node.config.max_retention_s, MAX_RETENTION_S)
     client.retention_s = int(retention_s) if retention_s >= DEFAULT_RETENTION_S + 1 else None
-    session = Session(client, elsewhere=quorum, reopened=cut_for > 0 and not quorum)
+    session = Session(client, elsewhere=quorum, reopened=cut_for > 0)
     node.book.sessions[session.id] = session
-    keeper, far = trio.CancelScope(), node.peers.links.get(link)
+    retries = RetryLoop(node, session, features, patience, cut_for, load)
     try:
-        await _open_at(node, session, link)
-        if quorum:
-            node.nursery.start_soon(_keep, node, session, patience, cut_for, keeper)
-        elif far is not None and session.reopened:
-            node.nursery.start_soon(_outlast_cuts, node, session, far.peer_id, patience, cut_for, keeper)
+        await retries.open(link)
+        if session.reopened:
+            node.nursery.start_soon(retries.run)
         yield session
     finally:
-        keeper.cancel()
+        retries.scope.cancel()
         del node.book.sessions[session.id]
         if not session.client.over:
             with trio.CancelScope(shield=True), trio.move_on_after(1.0):
@@ -241,99 +242,6 @@ def _needed(contract: Contract, logprobs: int | None = None, receipt: bool = Fal
         Feature.RECEIPTS: receipt,
     }
     return tuple(feature for feature, needed in wanted.items() if needed)
-
-
-def _client(contract: Contract, max_drafters: int, origins: bool, domain: bytes | None, followers: int) -> Client:
-    return Client(os.urandom(SESSION_ID_BYTES), contract, max_drafters, origins, domain=domain, followers=followers)
-
-
-async def _keep(node: Node, session: Session, patience: float, cut_for: float, scope: trio.CancelScope) -> None:
-    """As long as the session lasts: another leader before OPENED, another voter after it."""
-    with scope:
-        while not session.over or session.unheard is not None:
-            if session.unheard is not None:
-                await _open_elsewhere(node, session, patience)
-            elif session.client.state is ClientState.INTERRUPTED:
-                await keep_going(node, session, patience, cut_for)
-            else:
-                await session.change()
-
-
-async def _outlast_cuts(
-    node: Node, session: Session, leader: bytes, patience: float, cut_for: float, scope: trio.CancelScope
-) -> None:
-    """As long as a `solo` session lasts: after each cut, the rest of it in a session of its own."""
-    received, reconnects = 0, 0
-    offers = [offer for each in node.links_to() if each.peer and each.peer_id == leader for offer in each.peer.models]
-    with scope, suppress(trio.BrokenResourceError):  # The node has ended, which is told by whoever ended it.
-        while not session.over:
-            if (failure := session.cut) is None:
-                await session.change()
-                continue
-            if len(session.tokens) > received:
-                received, reconnects = len(session.tokens), 0
-            if (reconnects := reconnects + 1) > MAX_RECONNECTS:
-                return session.fail(replace(failure, text=f"{failure.text}, {reconnects} times without a new token"))
-            seconds = min(patience, cut_for) if session.silent_since is None else cut_for
-            old, contract, link = session.client, session.contract, None
-            with trio.move_on_after(seconds):
-                features = _needed(contract, old.logprobs, old.receipt)
-                link = await node.leader_again(leader, session.opened, features, offers)
-            if session.cut is None:  # Its reader wants no more.
-                return
-            if link is None:
-                return session.fail(replace(failure, text=f"{failure.text}; it did not come back in {seconds:g} s"))
-            if session.opened is not None:
-                contract = rest_of(contract, session.opened, session.tokens, old.receipt)
-            fresh = _client(contract, old.max_drafters, old.origins, old.domain, old.followers)
-            fresh.logprobs, fresh.receipt, fresh.guest = old.logprobs, old.receipt, old.guest
-            fresh.remember = old.remember
-            fresh.retention_s, fresh.disk, fresh.branches = old.retention_s, old.disk, old.branches
-            node.book.sessions[fresh.session] = node.book.sessions.pop(old.session)
-            session.go_on(fresh)
-            try:
-                await _open_at(node, session, link)
-            except NoLeader:  # The new link has ended too.
-                session.cut = failure
-
-
-async def _open_elsewhere(node: Node, session: Session, patience: float) -> None:
-    """The leader was lost before it answered. Nothing was delivered, so a session of a new name says the same (S-20).
-
-    Not under the old name: voters may hold it, and one of them may lead it by now.
-    """
-    failure, old = session.unheard, session.client
-    assert failure is not None
-    log.info("session %s failed before it was opened (%s); opening another", old.session.hex()[:8], failure.text)
-    try:
-        link = await node.leader_link(None, patience, voting=True, features=_needed(old.contract))
-        del node.book.sessions[old.session]
-        fresh = _client(old.contract, old.max_drafters, old.origins, old.domain, old.followers)
-        fresh.guest, fresh.remember = old.guest, old.remember
-        fresh.retention_s, fresh.disk, fresh.branches = old.retention_s, old.disk, old.branches
-        session.client, session.unheard = fresh, None
-        node.book.sessions[session.id] = session
-        await _open_at(node, session, link)
-    except NoLeader:
-        session.fail(failure)
-    except trio.BrokenResourceError:
-        return  # the node has ended, which is told by whoever ended it
-
-
-async def _open_at(node: Node, session: Session, link: int) -> None:
-    up = node.host.machine.links.get(link)
-    session.leader = up and up.peer.node_id
-    await node.host.call(lambda machine, now: _open(machine, session.client, link, now))
-
-
-def _open(machine: NodeMachine, client: Client, link: int, now: float) -> list[Effect]:
-    clients = machine.roles[Role.CLIENT]
-    assert isinstance(clients, Clients)
-    try:
-        channel = machine.channel(link)
-    except LocalError as error:
-        raise NoLeader("the link to the leader was lost before the session could be opened.") from error
-    return machine.perform(Role.CLIENT, clients.open(client, link, channel, machine.links[link].features), now)
 
 
 async def _close(node: Node, session: bytes) -> None:

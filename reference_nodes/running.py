@@ -178,19 +178,26 @@ class Node:
         return found
 
     async def leader_link(
-        self, leader: bytes | None, wait: float, *, voting: bool = False, features: Collection[Feature] = ()
+        self,
+        leader: bytes | None,
+        wait: float,
+        *,
+        voting: bool = False,
+        features: Collection[Feature] = (),
+        waited: float = 0,
     ) -> int:
         """Return the number of a link to a leader; see :func:`reference_nodes.client.open_session`. Raises NoLeader.
 
         :param voting: require a leader that can run sessions with the `quorum` commit profile.
         :param features: the features that the link must support.
+        :param waited: the seconds of ``wait`` that have already passed.
         """
         roles = {Role.LEADER, Role.VOTER} if voting else {Role.LEADER}
         own = self.host.machine.roles.get(Role.LEADER)
         may_use_local = leader is not None or len(self.requests) > 0 or not (isinstance(own, Leader) and own.leaves)
         if roles <= self.host.machine.roles.keys() and leader in (None, self.node_id) and may_use_local:
             return LOCAL_NEAR  # the in-process link to this node's own leader
-        with trio.move_on_after(wait):
+        with trio.move_on_after(wait - waited):
             while True:
                 for link in self.nearest(*roles):
                     if leader in (None, link.peer_id) and set(features) <= set(link.features):
@@ -203,32 +210,51 @@ class Node:
             "Is `dsdp up` running on a machine with the model? If so, run `dsdp doctor`, or pass --peer HOST:PORT.",
         )
 
-    async def leader_again(
-        self, lost: bytes, started: Started | None, features: Collection[Feature], known: Collection[ModelOffer] = ()
-    ) -> int:
-        """Wait for the link to the leader ``lost``, or to one whose target can continue, and return its number.
+    def leaders_for(
+        self,
+        model: str,
+        started: Started | None,
+        lost: bytes | None,
+        features: Collection[Feature],
+        known: Collection[ModelOffer] = (),
+        any_leader: bool = False,
+    ) -> list[int]:
+        """Return the links to the leaders that may continue a stream after the leader ``lost``, best first.
 
-        That is a target with the stream's numeric profile or, if it has none, with the same weights.
+        Their target must have the stream's numeric profile or, if it has none, the same weights.
 
         :param known: the lost leader's offers, which identify its weights for other engines.
+        :param any_leader: also return those that offer no such target. They may have verifiers that only they see.
         """
 
-        def same_target(hello: Hello | None) -> bool:
-            if hello is None or started is None or Role.LEADER not in hello.roles:
-                return False
-            offers = [offer for offer in hello.models if (offer.role, offer.name) == (Role.VERIFIER, started.model)]
+        def has_target(hello: Hello) -> bool:
+            offers = [offer for offer in hello.models if offer.role == Role.VERIFIER and model in ("", offer.name)]
+            if started is None:
+                return bool(offers)
             if any(started.profile):
                 return any(offer.profile == started.profile for offer in offers)
             weights = weights_in_text(started.profile_text)
             return bool(weights) and any(weights in replica_ids(offer, known) for offer in offers)
 
-        while True:
-            for link in self.nearest(Role.LEADER):
-                if (link.peer_id == lost or same_target(link.peer)) and set(features) <= set(link.features):
-                    return link.number
-            if same_target(self.hello):
-                return LOCAL_NEAR
+        leaders = {LOCAL_NEAR: self.hello} if Role.LEADER in self.hello.roles else {}
+        leaders |= {x.number: x.peer for x in self.nearest(Role.LEADER) if x.peer and set(features) <= set(x.features)}
+        ranks = {link: (hello.node_id == lost, has_target(hello)) for link, hello in leaders.items()}
+        return sorted((link for link in ranks if any_leader or any(ranks[link])), key=ranks.__getitem__, reverse=True)
+
+    async def leader_again(self, lost: bytes, started: Started | None, features: Collection[Feature]) -> int:
+        """Wait for the first of :meth:`leaders_for`."""
+        while not (links := self.leaders_for(started.model if started else "", started, lost, features)):
             await self.peers.wait_for_change()
+        return links[0]
+
+    def targets(self) -> set[str]:
+        """Return the names of the models that this node or a linked one verifies."""
+        hellos = [self.hello, *(link.peer for link in self.links_to(Role.VERIFIER) if link.peer)]
+        return {offer.name for hello in hellos for offer in hello.models if offer.role == Role.VERIFIER}
+
+    def has_lost(self, model: str) -> bool:
+        """Return whether a peer with this target has disconnected, and no other node offers it."""
+        return any(model in names for _, names in self.peers.departed.values()) and model not in self.targets()
 
     def is_draining(self, link: Link) -> bool:
         """Return whether the link's peer has announced that it is draining."""

@@ -45,8 +45,10 @@ def continuation_contract(contract: Contract, started: Started, tokens: tuple[in
     """
     # These parameters count from the end of the prompt, and a receipt covers the whole stream of one contract.
     extra = parameters_of(contract, applies=False)
-    if signed or (extra is not None and (extra.grammar, extra.frequency, extra.presence) != (None, None, None)):
+    if signed:
         return contract
+    if extra is not None and (extra.grammar, extra.frequency, extra.presence) != (None, None, None):
+        tokens = ()
     if tokens and (len(tokens) == contract.max_tokens or tokens[-1] in contract.stop_tokens):
         tokens = tokens[:-1]  # Only END was lost. Generating the last token again produces it.
     return replace(
@@ -81,18 +83,17 @@ class Session:
     On a failover or a disconnect, Interrupted may occur in between, each followed by Resumed. Unread items are
     buffered in memory, up to the ``contract.max_tokens`` that the caller requested.
 
-    :param elsewhere: whether the owner retries at another leader if this one is lost before it responds; see
-        :attr:`unheard`.
-    :param reopened: whether the owner continues the session after a disconnect; see :attr:`cut`.
+    :param elsewhere: the same as ``reopened``.
+    :param reopened: whether the owner decides which failures to retry; see :attr:`cut`.
     """
 
     def __init__(self, client: Client, elsewhere: bool = False, reopened: bool = False) -> None:
         self.client = client
-        self.reopened = reopened
+        self.reopened = reopened or elsewhere
         self.leader: bytes | None = None
         """the node id of the leader at which it was last opened"""
         self.cut: Failed | None = None
-        """the connection error of an unreplicated stream, until :meth:`go_on` resumes it"""
+        """the error of an unreplicated stream, withheld from the reader until :meth:`go_on` or :meth:`fail`"""
         self.silent_since: float | None = None
         """when the link timed out, on Trio's clock; None if tokens have arrived since"""
         self.opened: Started | None = None
@@ -104,9 +105,7 @@ class Session:
         """tokens received before the last disconnect"""
         self._drafters: dict[int, DrafterEntry] | None = None
         """after a reconnect: the drafters of the original session and all its continuations"""
-        self.unheard: Failed | None = None
-        """the error if the leader was lost before it accepted the session; withheld from the caller during retries"""
-        self._can_fail_over = elsewhere
+        self._failed = trio.Event()
         self._items, self._ready = trio.open_memory_channel[Item | Failed](math.inf)
         self._changed = trio.Event()
         self.started: Started | None = None
@@ -145,6 +144,16 @@ class Session:
     def over(self) -> bool:
         return self.client.over and self.cut is None
 
+    @property
+    def unheard(self) -> Failed | None:
+        """:attr:`cut`, if no leader has accepted the session yet."""
+        return self.cut if self.opened is None else None
+
+    async def wait_for_failure(self) -> None:
+        """Wait until Failed or Interrupted has arrived since the last call. Only the owner may call this."""
+        await self._failed.wait()
+        self._failed = trio.Event()
+
     async def change(self) -> None:
         """Wait until the next item arrives, independently of the iterator."""
         await self._changed.wait()
@@ -180,8 +189,10 @@ class Session:
             self.last_opened = item
         elif isinstance(item, Committed):
             self.silent_since = None
-        elif isinstance(item, Interrupted) and item.cause is DownCause.TIMED_OUT:
-            self.silent_since = self.silent_since or trio.current_time()
+        elif isinstance(item, Interrupted | Failed):
+            self._failed.set()
+            if item.cause is DownCause.TIMED_OUT:
+                self.silent_since = self.silent_since or trio.current_time()
         match item:
             case Started() if self.opened is not None:
                 item = Resumed(item.model, item.profile, item.profile_text, 0)
@@ -189,24 +200,19 @@ class Session:
                 self.opened, self._started_at = item, trio.current_time()
             case Committed() if self._drafters is not None:
                 item = self._spliced(item)
-            case Failed() if self.reopened and item.cause in RESUMABLE:
-                self.cut = item
-                if item.cause is DownCause.TIMED_OUT:
-                    self.silent_since = self.silent_since or trio.current_time()
-                item = Interrupted(item.text, item.cause) if self.opened is not None else None
+            case Failed() if self.reopened and not self.group:
+                self.cut, item = item, None
             case Committed() if self._started_at is not None:
                 self.reading, self._started_at = trio.current_time() - self._started_at, None
-        # E-4 means a lost link. Retry only then: another leader would repeat an error that this one reported.
-        if self._can_fail_over and isinstance(item, Failed) and item.clause == "E-4" and not self.client.group:
-            self.unheard = item
-        elif item is not None and not isinstance(item, Waiting):
+        if item is not None and not isinstance(item, Waiting):
             self._items.send_nowait(item)
         self._changed.set()
         self._changed = trio.Event()
 
     def go_on(self, client: Client) -> None:
         """Resume after a disconnect with a new session, which may repeat any of the tokens already received."""
-        self._earlier, self._drafters = self.tokens, dict(self.drafters)
+        if self.opened is not None:
+            self._earlier, self._drafters = self.tokens, dict(self.drafters)
         self.client, self.cut = client, None
 
     def _spliced(self, block: Committed) -> Committed | Failed | None:
@@ -236,7 +242,7 @@ class Session:
 
     def fail(self, failure: Failed) -> None:
         """Report ``failure`` to the caller and stop retrying, because no other leader is available."""
-        self._can_fail_over, self.unheard, self.reopened, self.cut = False, None, False, None
+        self.reopened, self.cut = False, None
         self.push(failure)
 
 

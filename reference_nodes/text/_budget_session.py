@@ -93,8 +93,7 @@ class BudgetSession(Session):
             if len(self.tokens) == self.contract.max_tokens:
                 break
             # The same leader knows where the prefix is cached, and accepts a continuation even while it drains.
-            is_linked = session.leader is not None and self._node.link_to(session.leader) is not None
-            async with self._open(session.leader if is_linked else None, self._next_contract()) as session:
+            async with self._open(session.leader, self._next_contract()) as session:
                 finish = await self._relay(session)
         return Finish.LENGTH if finish is None else finish
 

@@ -35,6 +35,7 @@ from reference_nodes.text._prompt import build_prompt
 from reference_nodes.text._prompt import prompt_of as prompt_of
 from reference_nodes.text._reasoning import is_thinking
 from reference_nodes.text._reasoning_setting import may_start_reasoning, reasoning_of, unapplied_reasoning
+from reference_nodes.text._reload import reload_model
 from reference_nodes.text._session_stream import Item as Item
 from reference_nodes.text._session_stream import SessionStream
 from reference_nodes.text._session_stream import TextDelta as TextDelta
@@ -242,7 +243,7 @@ async def open_answer(
 ) -> AsyncIterator[ResponseStream]:
     """Send a request and yield its response. Leaving the block early ends the session.
 
-    :param leader: node ID of the leader to use; None prefers one that runs the target itself.
+    :param leader: node ID of the leader to use, if it is linked; None prefers one that runs the target itself.
     :param spare: seconds to wait for the leader's statistics after a stop string; None waits indefinitely.
 
     Raises :class:`RequestError` for a prompt that the target cannot accept; NoLeader, SessionFailed.
@@ -285,11 +286,12 @@ async def prepare(target: Target, request: Request) -> PreparedRequest:
 def _open(
     node: Node, target: Target, request: Request, leader: bytes | None, contract: Contract, branches: Sequence[int] = ()
 ) -> AbstractAsyncContextManager[Session]:
+    is_linked = leader is not None and node.link_to(leader) is not None
     return open_session(
         node,
         contract,
         max_drafters=request.drafters if request.drafts else 0,
-        leader=leader or _leader(node, target, voting=bool(request.quorum)),
+        leader=leader if is_linked else _leader(node, target, voting=bool(request.quorum)),
         wait=request.wait,
         patience=request.patience,
         domain=cache_domain(node, request.cache_salt, request.guest),
@@ -302,6 +304,7 @@ def _open(
         retention_s=request.retention_s if request.guest is None else None,
         disk=False if request.memory_only else None,
         branches=branches,
+        load=partial(reload_model, node),
     )
 
 

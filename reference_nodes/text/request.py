@@ -73,7 +73,7 @@ class Request:
     drafts: bool
     """False disables speculative decoding."""
     quorum: bool | Literal["auto"]
-    """Whether the response survives a machine failure. "auto" enables this if three voters are connected and neither a
+    """Whether voters replicate the response. "auto" enables this if three voters are connected and neither a
     receipt nor logprobs are requested."""
     tools: tuple[Tool, ...] = ()
     """Tools that the model may call."""
@@ -117,7 +117,7 @@ class Request:
     wait: float = LEADER_WAIT
     """Seconds to wait for a leader."""
     patience: float = PATIENCE
-    """Seconds without a new token after which an interrupted quorum response fails."""
+    """Seconds that a response waits for a lost machine that no other can replace; see ``open_session``."""
     guest: bytes | None = None
     """Node ID of the guest that sent the request, which may draft for its own response."""
     whole_calls: bool = False
