@@ -43,6 +43,7 @@ from reference_nodes.text._images import ImageFile, content_of
 from reference_nodes.text._on_demand import chosen_model, cluster_models, wait_for_model
 from reference_nodes.text._peer_access import download_from_peers
 from reference_nodes.text._reasons import explain
+from reference_nodes.text._reload import find_leader
 from reference_nodes.text._resolver import Refuse
 from reference_nodes.text._response import open_answer, prompt_of
 from reference_nodes.text._wait_status import WaitingLine
@@ -126,7 +127,7 @@ class Leader:
                 error.args = (f"{error}. {context_advice(self.vocabulary.files.path, tokens, tokens)}",)
             await explain(self.node, error, name)
             raise
-        bytes_exchanged = None if done.stalls else wire_bytes(self.node, link.number) - before
+        bytes_exchanged = None if done.stalls or not link.up else wire_bytes(self.node, link.number) - before
         speedup = await estimated_speedup(link) if done.drafted and not done.stalls and not args.quiet else None
         if args.drafters and not done.drafted and not done.stalls and not args.quiet:
             await report_skipped_drafters(link)
@@ -157,7 +158,7 @@ async def open_leader(args: argparse.Namespace) -> AsyncIterator[Leader]:
     async with open_node(config) as node:
         try:
             quorum = args.commit == "quorum" or (args.commit == "auto" and await gather_voters(node))
-            link = node.peers.links[await node.leader_link(None, args.wait, voting=quorum)]
+            link = node.peers.links[await find_leader(node, args.wait, quorum)]
         except Exception:
             if fault:
                 say(f"note: {fault}")

@@ -16,6 +16,7 @@ from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.running import Node
 from reference_nodes.sessions import NoLeader
 from reference_nodes.text._on_demand import cluster_models
+from reference_nodes.text._reload import find_leader
 from reference_nodes.text._resolver import Refuse
 from reference_nodes.text.catalogue import Catalogue
 
@@ -96,7 +97,7 @@ class NodeThread:
             self.catalogue = Catalogue(self.node)
             for model in self._models:
                 await self._read_tokenizer(model)
-            await self.node.leader_link(None, self._wait)
+            await find_leader(self.node, self._wait)
             if self._models:
                 await self.node.reports.gather()  # `model()` must know the models that are not loaded.
             async with trio.open_nursery() as self._nursery:
