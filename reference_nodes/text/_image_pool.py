@@ -106,7 +106,7 @@ class ImagePool:
                 await self._open(vocabulary)
             except (ModelError, BackendError):
                 model.unavailable = True
-        return model.encoder is not None or (self._peers is not None and bool(await self._peers.find(vocabulary)))
+        return model.encoder is not None or (self._peers is not None and await self._peers.exist(vocabulary))
 
     async def _open(self, vocabulary: Vocabulary) -> ImageEncoder:
         """Return a model's encoder, after downloading its files if needed. Raises ModelError, BackendError."""

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
+from math import inf
 
 import trio
 
@@ -12,6 +15,7 @@ from dsdpmodels.files._peers import SourceFailed
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire import messages as m
 from reference_nodes._local.terminal_output import plain
+from reference_nodes._retry import MAX_RECONNECTS
 from reference_nodes.network import tls
 from reference_nodes.network._weights._stream import MessageStream
 from reference_nodes.network._weights.client import connect
@@ -20,6 +24,7 @@ from reference_nodes.running import Node
 from reference_nodes.text._encoding_messages import DETAILS, check_rows, check_tiles, read_outline
 from reference_nodes.text._images import PromptImage
 from reference_nodes.text._peer_access import addresses_of
+from reference_nodes.text._reload import reload_model
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -29,6 +34,8 @@ MAX_CONCURRENT = 3
 """For layouts, and again for rows. Together they stay below a peer's limit of connections."""
 ENCODE_TIMEOUT_S = 900.0
 POLL_INTERVAL_S = 0.2
+RELINK_TIMEOUT_S = 10.0
+"""Seconds for a lost encoder to come back. It may be this machine that was asleep."""
 
 _Result = PromptImage | ImageOutline
 
@@ -55,12 +62,25 @@ class PeerEncoders:
         self._layout_slots = trio.Semaphore(MAX_CONCURRENT)
         self._row_slots = trio.Semaphore(MAX_CONCURRENT)
 
-    async def find(self, vocabulary: Vocabulary) -> list[Link]:
-        """Return :func:`encoding_peers`. A node that has just started waits for its links."""
+    async def exist(self, vocabulary: Vocabulary) -> bool:
+        """Return whether some peer encodes for this model, even if it is away."""
+        return self._is_away(vocabulary) or await self._next(vocabulary, ()) is not None
+
+    def _is_away(self, vocabulary: Vocabulary) -> bool:
+        return any(
+            self._node.link_to(peer) is None and (targets is None or vocabulary.name in targets)
+            for peer, (_, targets) in self._node.peers.departed_encoders.items()
+        )
+
+    async def _next(self, vocabulary: Vocabulary, tried: Collection[Link]) -> Link | None:
+        """Return the best untried peer. Wait for one just after this node's start or an encoder's loss."""
+        node = self._node
         while True:
-            links = [link for link in encoding_peers(self._node, vocabulary.name) if addresses_of(self._node, link)]
-            if links or not self._node.is_starting():
-                return links
+            links = [link for link in encoding_peers(node, vocabulary.name) if link not in tried]
+            link = next((link for link in links if addresses_of(node, link)), None)
+            lost_at = max((at for at, _ in node.peers.departed_encoders.values()), default=-inf)
+            if link or not ((node.is_starting() and not tried) or trio.current_time() < lost_at + RELINK_TIMEOUT_S):
+                return link
             await trio.sleep(POLL_INTERVAL_S)
 
     async def request(self, vocabulary: Vocabulary, data: bytes, detail: Detail | None) -> _Result | None:
@@ -69,21 +89,45 @@ class PeerEncoders:
         Raises ImageError for a bad file, and :class:`RequestError` if a retry may succeed.
         """
         failure = ""
+        tried: list[Link] = []
         async with self._layout_slots if detail is None else self._row_slots:
-            for link in await self.find(vocabulary):
+            while sum(not each.up for each in tried) <= MAX_RECONNECTS:
+                if self._node.has_lost(vocabulary.name):  # A peer encodes only for models that are served.
+                    await reload_model(self._node, vocabulary.name)
+                if (link := await self._next(vocabulary, tried)) is None:
+                    break
+                tried.append(link)
                 try:
-                    with trio.fail_after(ENCODE_TIMEOUT_S):
-                        result = await self._ask(link, vocabulary, data, detail)
-                except (SourceFailed, trio.TooSlowError) as error:
-                    failure = plain(str(error)) or "it timed out"
+                    with self._while_linked(link):
+                        if (result := await self._ask(link, vocabulary, data, detail)) is not None:
+                            return result
+                except SourceFailed as error:
+                    failure = plain(str(error)) or "it failed"
                     log.info("%s did not encode an image: %s", link.address, failure)
-                    continue
-                if result is not None:
-                    return result
+        if self._is_away(vocabulary) or (tried and self._node.has_lost(vocabulary.name)):
+            failure = failure or "it is asleep or disconnected"
         if failure:
             text = f"The machine that encodes images is not available: {failure.rstrip('.')}. Try again."
             raise RequestError(text, code="overloaded", retry=5)
         return None
+
+    @contextmanager
+    def _while_linked(self, link: Link) -> Iterator[None]:
+        """Raise SourceFailed on timeout, or when the link ends. Its heartbeats notice a frozen peer much sooner."""
+
+        async def watch() -> None:
+            while link.up and not scope.cancel_called:
+                await trio.sleep(POLL_INTERVAL_S)
+            scope.cancel()
+
+        with trio.move_on_after(ENCODE_TIMEOUT_S) as scope:
+            self._node.nursery.start_soon(watch)
+            try:
+                yield
+            finally:
+                scope.cancel()
+        if scope.cancelled_caught:
+            raise SourceFailed(link.reason or "it timed out")
 
     async def _ask(self, link: Link, vocabulary: Vocabulary, data: bytes, detail: Detail | None) -> _Result | None:
         """Try each address until the peer is reached. Raises SourceFailed and ImageError."""

@@ -3,9 +3,12 @@
 import random
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
+from math import inf
+from unittest.mock import patch
 
 import httpx
 import pytest
+import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,14 +21,14 @@ from dsdproto.wire.messages import Contract, Encoded, Image
 from reference_nodes.client import make_contract
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
-from reference_nodes.text import _image_encoding, _image_pool
+from reference_nodes.text import _image_encoding, _image_pool, _peer_encoders
 from reference_nodes.text._encoding_messages import check_rows, check_tiles
 from reference_nodes.text._encoding_service import serve_encoding
 from reference_nodes.text._image_encoding import image_pool
 from reference_nodes.text._peer_encoders import PeerEncoders
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.support.live_nodes import LiveCluster, in_trio
+from tests.support.live_nodes import LiveCluster, in_trio, reset
 from tests.support.members import restricted_identity
 from tests.support.mock_encoder import DAMAGED, MockEncoder, encode_image, write_vision_model
 from tests.support.waiting import until
@@ -76,8 +79,8 @@ async def open_cluster(folder):
         yield start, Vocabulary(model)
 
 
-async def post(node, messages):
-    server = await node.nursery.start(serve_http, node, HttpOptions(port=0))
+async def post(node, messages, server=None):
+    server = server or await node.nursery.start(serve_http, node, HttpOptions(port=0))
     body = {"model": "model", "max_tokens": 8, "temperature": 0, "messages": messages}
     async with httpx.AsyncClient(timeout=None, trust_env=False) as http:
         return await http.post(f"{server.address}/v1/messages", json=body)
@@ -140,6 +143,43 @@ async def test_tool_result_is_read_or_refused_on_every_machine(tmp_path, encoder
         direct, by_peer = [(await post(node, TOOL_RESULT)).json() for node in nodes]
         assert by_peer["content"] == direct["content"]
         assert encoder.files == [bytes(3)] * 2
+
+
+def disconnect(node):
+    node.peers._closing = True
+    reset(node)
+
+
+@in_trio
+async def test_follow_up_is_never_blind_while_the_encoder_is_away(tmp_path, encoder, monkeypatch):
+    monkeypatch.setattr(_peer_encoders, "RELINK_TIMEOUT_S", 0)
+    chat = [*TOOL_RESULT, {"role": "assistant", "content": "A circle."}, {"role": "user", "content": "Which color?"}]
+    async with open_cluster(tmp_path) as (start, _):
+        desktop = await start(Role.VOTER, encodes=True)
+        cached, cold = await start(Role.CLIENT, Role.LEADER, Role.VERIFIER), await start(Role.CLIENT)
+        server = await cached.nursery.start(serve_http, cached, HttpOptions(port=0))
+        awake = await post(cached, chat, server)
+        disconnect(desktop)
+        await until(lambda: not any(node.link_to(desktop.node_id) for node in (cached, cold)))
+        asleep = await post(cached, chat, server)
+        assert asleep.json()["content"] == awake.json()["content"] and "dsdp-ignored" not in asleep.headers
+        assert (await post(cold, chat)).status_code == 503
+
+
+@in_trio
+async def test_next_encoder_takes_over_when_the_link_ends(tmp_path, encoder):
+    async def freeze(*request):
+        disconnect(first)
+        await trio.sleep_forever()
+
+    async with open_cluster(tmp_path) as (start, vocabulary):
+        first = await start(Role.VERIFIER, encodes=True)
+        await start(Role.VERIFIER)
+        await start(Role.VOTER, encodes=True)
+        first.weights.encode = freeze
+        peers = PeerEncoders(await start(Role.CLIENT))
+        with patch("reference_nodes.network._weights._stream.MESSAGE_TIMEOUT_S", inf):
+            assert (await peers.request(vocabulary, FILE, "low")).tiles == encode_image(FILE, "low").images
 
 
 def test_altered_rows_are_refused():
