@@ -24,7 +24,8 @@ MAX_TIMEOUT_S = 86_400
 TAKEN_WITHIN = 1.0
 """Seconds to wait for the node to pick up the request file, before a signal is sent instead."""
 _EXIT_GRACE_S = 30.0
-"""Seconds that a node may take to exit after the deadline."""
+"""Seconds that a node may take to confirm a request, or to exit after the deadline."""
+_FROZEN = "It may be frozen. To stop it now, kill process {}."
 
 
 class _NotResponding(NodeError):
@@ -81,6 +82,13 @@ async def _request_drain(directory: Path, process: int, timeout_s: float) -> Non
             await trio.sleep(POLL_INTERVAL_S)
     if DRAIN is not None and take_request(directory) and process_of(directory) == process:
         os.kill(process, DRAIN)
+    elif not (directory / REQUEST).exists():
+        return
+    with trio.move_on_after(_EXIT_GRACE_S):
+        while process_of(directory) == process and read_report(directory, process) is None:
+            await trio.sleep(POLL_INTERVAL_S)
+        return
+    raise _NotResponding(f"the node has not confirmed the request in {_EXIT_GRACE_S:g} s.", _FROZEN.format(process))
 
 
 async def _drain(args: argparse.Namespace) -> int:
@@ -106,8 +114,7 @@ async def _drain(args: argparse.Namespace) -> int:
             await trio.sleep(POLL_INTERVAL_S)
     if deadline.cancelled_caught:
         raise _NotResponding(
-            f"the node is still running {_EXIT_GRACE_S:g} s after the deadline.",
-            f"It may be frozen. To stop it now, kill process {process}.",
+            f"the node is still running {_EXIT_GRACE_S:g} s after the deadline.", _FROZEN.format(process)
         )
     seconds = round(time.monotonic() - begin, 1)
     report = read_report(directory, process)

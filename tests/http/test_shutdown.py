@@ -152,11 +152,14 @@ def test_command_fails_if_a_request_is_lost(tmp_path, monkeypatch, how):
             assert (report["drained"], report["lost"]) == (False, {"requests": 1, "sessions": 0})
 
 
-def test_deadline_holds_if_the_node_never_exits(tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize("command", ["drain --timeout 0", "stop"])
+def test_deadline_holds_if_the_node_never_exits(tmp_path, monkeypatch, capsys, command):
+    monkeypatch.setattr("reference_nodes._lifecycle.draining.DRAIN", None)
+    monkeypatch.setattr("reference_nodes.cli.drain_command.TAKEN_WITHIN", 0)
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     assert main(["init"]) == 0
     capsys.readouterr()
     monkeypatch.setattr("reference_nodes._local.pid_file.process_of", lambda directory: os.getpid())
     monkeypatch.setattr("reference_nodes.cli.drain_command._EXIT_GRACE_S", 0)
-    assert main(["drain", "--timeout", "0", "--json"]) == 1
+    assert main([*command.split(), "--json"]) == 1
     assert json.loads(capsys.readouterr().out)["error"]["code"] == "not-responding"
