@@ -1,6 +1,6 @@
 """``dsdp bench failover``: what a client sees when a machine dies in the middle of its stream.
 
-Each run is one session of the `quorum` profile on one of three nodes. At a chosen token a node is killed or stopped;
+Each run is one session on one of three nodes. At a chosen token a node is killed or stopped;
 the client keeps reading. Then the stream is compared with that of the target alone, and the node comes back with its
 journal. The *stall* is the longest time between two blocks from the fault on.
 """
@@ -86,7 +86,8 @@ async def bench_failover(args: argparse.Namespace, prompts: list[Prompt], logs: 
     solo = contracts(vocabulary, prompts, args.max_tokens, args.temperature, args.seed)
     say("generating the reference responses")
     expected = [await trio.to_thread.run_sync(decode_alone, backend, contract) for contract in solo]
-    asked = [with_quorum(contract) for contract in solo]
+    commit = getattr(args, "commit", "quorum")
+    asked = solo if commit == "solo" else [with_quorum(contract) for contract in solo]
     chance = random.Random(args.seed)
     progress = Progress()
     runs: list[Run] = []
@@ -104,7 +105,7 @@ async def bench_failover(args: argparse.Namespace, prompts: list[Prompt], logs: 
             await recover(cluster, args.fault, number % VOTERS)
         progress("done", args.runs, args.runs)
         progress.finish()
-    return report(args, drafters, runs, compared)
+    return report(args, drafters, runs, compared) | {"commit": commit}
 
 
 def with_quorum(contract: Contract) -> Contract:
@@ -123,7 +124,7 @@ async def one_run(cluster: VoterCluster, contract: Contract, fault: str, leader:
     struck = cluster.voters[victim(fault, leader)]
     where = cluster.id_of(cluster.voters[leader])
     try:
-        async with open_session(cluster.node, contract, leader=where, patience=patience) as session:
+        async with open_session(cluster.node, contract, leader=where, patience=patience, cut_for=patience) as session:
             async for item in session:
                 match item:
                     case Committed(position, tokens):

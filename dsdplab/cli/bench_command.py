@@ -180,7 +180,7 @@ def _add_quorum(kinds: Any) -> None:
         kinds,
         "failover",
         _failover,
-        "recovery: stream pause when a node fails under quorum",
+        "recovery: stream pause when a node fails",
         "Start three nodes that lead, verify and vote, two drafters and a client, on loopback over TLS. Each run kills "
         "(kill -9) or stops (SIGSTOP) a node mid-stream, then brings it back with its journal. Reports how long the "
         "stream paused, and tokens lost, repeated or changed compared with the target alone. Exit code 1 if there are "
@@ -195,6 +195,12 @@ def _add_quorum(kinds: Any) -> None:
         choices=("kill-leader", "stop-leader", "kill-follower", "stop-follower"),
         default="kill-leader",
         help="which node fails, and how (default: %(default)s)",
+    )
+    failover.add_argument(
+        "--commit",
+        choices=("quorum", "solo"),
+        default="quorum",
+        help="quorum: a voter takes over; solo: the client retries at another leader (default: %(default)s)",
     )
     failover.add_argument(
         "--patience",

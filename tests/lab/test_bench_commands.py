@@ -22,6 +22,7 @@ NO_BROWSER = pytest.mark.skipif(find_chromium() is None, reason="there is no Chr
         "sim explore --faults 0 --json",
         pytest.param("bench page --words 5 --repeat 1 --json", marks=[pytest.mark.slow, NO_BROWSER]),
         pytest.param("bench commit --repeat 1 --model tm-1:v=512,s=7 --json", marks=pytest.mark.slow),
+        pytest.param("bench failover --commit solo --runs 1 --model tm-1@20,0,0 --json", marks=pytest.mark.slow),
         pytest.param("bench failover --runs 1 --model tm-1:v=512,s=7 --json", marks=pytest.mark.slow),
         pytest.param(
             "bench takeover --runs 1 --model tm-1@14,2,0.5 --context 200 --commit solo --json", marks=pytest.mark.slow
