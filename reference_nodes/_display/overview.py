@@ -326,15 +326,15 @@ class Overview:
         voters = [each for each in self._machines if "voter" in each.roles]
         copies = Counter(name for each in self._serving for name in set(each.runnable_targets))
         needs = {
-            "three voters": len(voters) < QUORUM,
-            "a second leader": sum("leader" in each.roles for each in voters) < 2,
+            "a second leader": sum("leader" in each.roles for each in self._machines) < 2,
             "a second machine with the model": min(copies.values()) < 2,
         }
         if missing := [need for need, lacking in needs.items() if lacking]:
             return f"A machine failure can lose a response. Failover needs: {', '.join(missing)}."
         # Two pipelines may share one stage, which is then a single point of failure.
         split = any("stage" in each.roles for each in self._machines)
-        return "" if split else "With --commit quorum, a response survives the failure of any one machine."
+        has_quorum = len(voters) >= QUORUM and sum("leader" in each.roles for each in voters) > 1
+        return "" if split else survival_text(has_quorum)
 
 
 def _disk_cache(cache: StatusView) -> Iterator[str]:
@@ -364,6 +364,12 @@ def _vagueness(unused: StatusView) -> int:
     """Rank one leader's reason for not using a drafter. A leader that tried the drafter knows more."""
     code = unused["code"].text
     return 1 + VAGUE_REASONS.index(code) if code in VAGUE_REASONS else 0
+
+
+def survival_text(has_quorum: bool) -> str:
+    """Describe a cluster with a second leader and a second copy of the model."""
+    quorum = "`--commit quorum`" if has_quorum else "three voters and `--commit quorum`"
+    return f"Responses survive the failure of any one machine. With {quorum}, none has to start over."
 
 
 def tokenizer_advice(model: str) -> str:

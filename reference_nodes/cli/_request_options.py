@@ -75,7 +75,7 @@ def add_request_options(parser: argparse.ArgumentParser, *, max_tokens: int) -> 
         "--commit",
         choices=("solo", "quorum", "auto"),
         default="solo",
-        help="solo: the leader alone commits tokens; quorum: the response survives the loss of a minority of voters; "
+        help="solo: the leader alone commits tokens; quorum: voters store them, so a failover never starts over; "
         "auto: quorum if at least three voters are connected (default: %(default)s)",
     )
     cluster.add_argument(

@@ -134,7 +134,7 @@ def print_update(update: str | RoleAssignment | tuple[bool, str], as_json: bool)
     elif isinstance(update, tuple) and as_json:
         json_line(event="survival", safe=update[0], text=update[1])
     elif isinstance(update, tuple):
-        echo(f"{'safe' if update[0] else 'not safe':8} {update[1]}")
+        echo(f"{'safe' if update[0] else 'failover':8} {update[1]}")
     elif as_json:
         known = {"model": update.model, "draft_model": update.draft_model, "layers": update.layers, "why": update.why}
         json_line(event="part", roles=role_names(update.roles), **known)

@@ -54,7 +54,7 @@ def add(parsers: Any) -> None:
         'dsdp run "Why is the sky blue?"\n'
         'dsdp run "Why is the sky blue?" --temperature 0.8 --seed 7 --max-tokens 200\n'
         'dsdp run "Count to ten." --peer 192.168.1.5:7171 --json\n'
-        'dsdp run "Count to ten." --commit quorum      survive a machine failure\n'
+        'dsdp run "Count to ten." --commit quorum      replicate the response\n'
         'dsdp run "Who was Ada Lovelace?" --schema person.json\n'
         'dsdp run "Why is the sky blue?" --receipt sky.json\n'
         'dsdp run "Say hi" --system "Answer in French." --stop . --quiet\n'

@@ -10,6 +10,7 @@ from typing import Any
 
 from dsdproto.registry import ModelState, Role
 from dsdproto.roles.stage import format_layers
+from reference_nodes._display.overview import survival_text
 from reference_nodes._local.terminal_output import plain
 from reference_nodes._problems import Problem
 from reference_nodes.control._cluster_view import id_text
@@ -81,7 +82,7 @@ def problems(state: NodeState) -> dict[str, Problem | None]:
 
 
 def describe_fault_tolerance(state: NodeState, machine_name: Names) -> tuple[bool, str]:
-    """Return whether a `quorum` session survives the loss of any one machine, and a sentence that explains it."""
+    """Return whether a `quorum` session survives the loss of any one machine, and what happens to any response."""
     machines, layers = state.machines()
     hellos = [state.snapshot.hello, *(peer.hello for peer in state.snapshot.peers)]
     voters = {id_text(hello.node_id): hello for hello in hellos if Role.VOTER in hello.roles}
@@ -93,22 +94,21 @@ def describe_fault_tolerance(state: NodeState, machine_name: Names) -> tuple[boo
     leaders = [node for node, hello in voters.items() if Role.LEADER in hello.roles and node not in stopped]
     if not state.serving():
         return False, f"{state.model or 'The model'} is currently unavailable."
-    if len(voters) < VOTERS:
-        role = "" if all(Role.VOTER in hello.roles for hello in hellos) else " with the voter role"
-        return False, f"Surviving a machine failure requires three machines{role}; this cluster has {len(voters)}."
-    if len(voters.keys() - stopped) < VOTERS or (stopped and len(leaders) < 2):
+    if stopped and len(voters) >= VOTERS and (len(voters.keys() - stopped) < VOTERS or len(leaders) < 2):
         names = " and ".join(map(machine_name, sorted(stopped)))
-        return False, f"Responses may not survive a machine failure, because {names} stopped voting."
-    # Find the single points of failure: machines whose layers no other has, or the only leader.
-    needed = survival(machines, layers) or (leaders if len(leaders) == 1 else [])
-    if not needed:
-        return True, f"With `--commit quorum`, responses survive the failure of any one of the {len(voters)} machines."
-    lost = f"Active responses are lost if {' or '.join(map(machine_name, needed))} fails"
-    if copies([share.layers for share in plan(machines, layers).values()], layers) < 2:
-        return False, f"{lost}: no other machine can run the model."
-    if not survival(machines, layers):
-        return False, f"{lost}: no other machine has the leader role."
-    return False, f"{lost}, until another machine has loaded the model."
+        return False, f"With `--commit quorum`, responses may not survive a failure, because {names} stopped voting."
+    if needed := survival(machines, layers):
+        plans = {node: plan((each for each in machines if each.id != node), layers) for node in needed}
+        fatal = [node for node in needed if not copies([share.layers for share in plans[node].values()], layers)]
+        names = " or ".join(map(machine_name, fatal or needed))
+        if fatal:
+            return False, f"Active responses are lost if {names} fails: no other machine can run the model."
+        return False, f"If {names} fails, responses pause until another machine has loaded the model."
+    if len(all_leaders := {id_text(hello.node_id) for hello in hellos if Role.LEADER in hello.roles}) == 1:
+        name = machine_name(all_leaders.pop())
+        return False, f"Active responses are lost if {name} fails: no other machine has the leader role."
+    has_quorum = len(voters) >= VOTERS and len(leaders) > 1
+    return has_quorum, survival_text(has_quorum)
 
 
 def role_reason(state: NodeState) -> str:

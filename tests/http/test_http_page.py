@@ -293,7 +293,6 @@ async def test_model_download_selection_and_fallback_links(
             apis = {"two": "http://192.0.2.2:7180/v1", "three": "http://127.0.0.1:7180/v1", "four": None}
             node.upkeep = controller = ControllerStub(TARGET, ["acme/tiny"], dict(apis))
             await page.until(f"{MODEL_ROWS_JS}[1]?.includes('loads on demand')")
-            assert await page.js(TEXT_BY_ID_JS % "quorum-text") == "Try to continue if a machine fails"
             assert await page.js(TEXT_BY_ID_JS % "quorum-needs") == "No other machine has the model."
             selected = "import('/page/settings.js').then(({ settings }) => settings().model)"
             assert await page.js(selected) == TARGET
@@ -302,9 +301,9 @@ async def test_model_download_selection_and_fallback_links(
             controller.trouble, controller.safe = "<b>The disk is full.", True
             await page.js("document.querySelector('#models li:last-child button:last-child').click()")
             await page.until(f"{TEXT_BY_ID_JS % 'doing'} === 'This machine is loading acme/tiny …'")
-            assert [await page.js(TEXT_BY_ID_JS % name) for name in ("trouble", "quorum-text")] == [
+            assert [await page.js(TEXT_BY_ID_JS % name) for name in ("trouble", "quorum-needs")] == [
                 controller.trouble,
-                "Continue if a machine fails",
+                "An answer outlives any one machine.",
             ]
             await page.until("document.getElementById('target').value === ''")
             controller.model = TARGET  # set by another machine; the page no longer has its own selection

@@ -118,9 +118,7 @@ def test_response_survives_first_machine_and_model_can_change(
     with start_cluster(tmp_path, model) as runner:
         others = runner.join("two"), runner.join("three")
         for terminal in (runner.first, *others):
-            terminal.wait_for_output(
-                r"(?m)^safe +With `--commit quorum`, responses survive .* of the 3 machines", LOAD_TIMEOUT_S
-            )
+            terminal.wait_for_output(r"(?m)^safe +Responses survive .* With `--commit quorum`", LOAD_TIMEOUT_S)
         running = runner.run("two", f"-n {tokens} --commit quorum")
         running.wait_for_output(r"\S+ \S+ ", LOAD_TIMEOUT_S)
         kill(runner.first)

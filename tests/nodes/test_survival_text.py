@@ -1,4 +1,4 @@
-"""`dsdp status` says that it counts voters when not every listed node is one."""
+"""`dsdp status` says what a failure does to a cluster that has spare copies of its model."""
 
 from types import SimpleNamespace
 
@@ -9,13 +9,20 @@ from reference_nodes.control._status import describe_fault_tolerance
 
 
 @pytest.mark.parametrize(
-    ("role", "ending"),
-    [(Role.VOTER, "machines; this cluster has 1."), (Role.LEADER, "with the voter role; this cluster has 0.")],
+    ("num_leaders", "num_voters", "safe", "phrase"),
+    [
+        (1, 3, False, "no other machine has the leader role"),
+        (2, 0, False, "any one machine. With three voters"),
+        (2, 2, False, "any one machine. With three voters"),
+        (2, 3, True, "any one machine. With `--commit quorum`"),
+    ],
 )
-def test_too_few_voters(role, ending):
-    hello = SimpleNamespace(node_id=bytes(32), roles=(role,))
-    snapshot = SimpleNamespace(hello=hello, peers=[], voter_stopped=False)
+def test_survival_needs_two_leaders_and_a_quorum_three_voters(num_leaders, num_voters, safe, phrase):
+    roles = [[Role.LEADER] * (n < num_leaders) + [Role.VOTER] * (n < num_voters) for n in range(3)]
+    hello, *others = (SimpleNamespace(node_id=bytes([n]) * 32, roles=roles[n]) for n in range(3))
+    peers = [SimpleNamespace(hello=each, report=None) for each in others]
+    snapshot = SimpleNamespace(hello=hello, peers=peers, voter_stopped=False)
     state = SimpleNamespace(snapshot=snapshot, machines=lambda: ([], 0), serving=lambda: True)
-    survived, text = describe_fault_tolerance(state, str)
-    assert not survived
-    assert text.endswith(ending)
+    has_quorum, text = describe_fault_tolerance(state, str)
+    assert has_quorum == safe
+    assert phrase in text

@@ -10,10 +10,9 @@ export function showUpkeep(up) {
   elsewhere = up?.elsewhere ?? [];
   for (const id of ["doing", "models-doing"]) say(id, up?.doing && `This machine is ${up.doing} …`);
   for (const id of ["trouble", "models-trouble"]) say(id, up?.trouble);
-  const survival = up?.survival.text.replace("`--commit quorum`", "“Continue if a machine fails”");
+  const survival = up?.survival.text.replace("`--commit quorum`", "“Replicate responses”");
   say("survival", survival);
   say("quorum-needs", survival ?? NEEDS);
-  byId("quorum-text").textContent = up?.survival.safe ? "Continue if a machine fails" : "Try to continue if a machine fails";
   byId("lost").hidden = true;
 }
 

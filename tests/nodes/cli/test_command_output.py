@@ -147,7 +147,7 @@ async def test_status_follows_placement_changes(swarm: Swarm) -> None:
     await swarm.until(lambda: status().startswith("All is well"), 2 * GRACE)
     assert "node2  runs layers 8 to 15" in status()
     # The line about failures follows with the controller's next snapshot.
-    await swarm.until(lambda: status().endswith("this cluster has 2."), 2.0)
+    await swarm.until(lambda: status().endswith("no other machine can run the model."), 2.0)
 
 
 @in_trio
@@ -208,8 +208,7 @@ def test_nodes_of_the_last_release(released: list[Any]) -> None:
         f"  two  drafts with {drafter(1)}: under 1 % of the text, and is paused because it would add no speed",
         "",
         "Drafts make one 1.8 times as fast: 31.0 tokens/s.",
-        "A machine failure can lose a response. Failover needs: three voters, a second leader, a second "
-        "machine with the model.",
+        "A machine failure can lose a response. Failover needs: a second leader, a second machine with the model.",
     ]
     alone = overview_text(released[1:])
     assert alone.startswith(f"All is well, as far as the queried machines can tell: {TARGET} is available.")
@@ -221,11 +220,12 @@ def test_status_explains_an_unused_drafter(released: list[Any]) -> None:
     assert f"{drafter(1)}: under 1 % of the text; its drafts arrive too late\n" in overview_text(released)
 
 
-def test_response_survives_one_of_three_voters(released: list[Any]) -> None:
+def test_two_machines_survive_and_three_have_a_quorum(released: list[Any]) -> None:
     one, two = released
     second, third = one | {"node": "second"}, two | {"node": "third", "roles": ["voter"]}
-    assert overview_text([one, second, third]).endswith("survives the failure of any one machine.")
-    assert overview_text([one, second]).endswith("Failover needs: three voters.")
+    survives = "Responses survive the failure of any one machine."
+    assert f"{survives} With `--commit quorum`" in overview_text([one, second, third])
+    assert f"{survives} With three voters and" in overview_text([one, second])
     assert list(names_in(StatusView(one), StatusView(second)).values()) == [
         f"one ({one['node'][:6]}f6)",
         "one (second)",

@@ -49,7 +49,7 @@ async def test_three_machine_cluster_survives_loss_of_the_first(swarm: Swarm) ->
     """The second machine has no memory for the model. The third loads it as a standby, and takes over mid-stream."""
     one, two = await swarm.up(), await swarm.up(room=ModelCapacity())
     await trio.sleep(GRACE + AGREE)  # Outlast the failover delay and the time for which a plan must be stable.
-    assert not two.assignments and "requires three machines" in one.controller.document()["survival"]["text"]
+    assert not two.assignments and "no other machine can run" in one.controller.document()["survival"]["text"]
     three = await swarm.up(seconds=0.9)  # Time per forward pass.
     await swarm.until(lambda: one.safe and two.safe, RECOVERY_S + AGREE)  # Both report that any one machine may fail.
     assert (
@@ -92,7 +92,7 @@ async def test_an_idle_machine_takes_lost_layers_and_gives_them_back(swarm: Swar
     three = await swarm.up(room=capacity)
     await swarm.until(lambda: one.serves and one.state.capacity, 5)
     await swarm.check_generation(three)
-    assert "no other machine can run the model" in one.controller.document()["survival"]["text"]
+    assert "responses pause until" in one.controller.document()["survival"]["text"]
     await swarm.kill(two)
     await swarm.until(lambda: three.assignments, RECOVERY_S)
     assert (three.assignments[0].roles, three.assignments[0].layers) == (STAGE_ROLES, "8:16")
