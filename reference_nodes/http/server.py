@@ -113,10 +113,13 @@ class Connections:
     """Connection handler: call it with a stream and any bytes already read (``begun``) to serve and close it.
 
     When the port is full, a new connection evicts an idle or anonymous one. Authorized requests are never evicted.
+
+    :param idle_timeout_s: replaces :data:`IDLE_SECONDS`.
     """
 
-    def __init__(self, app: ASGIApp, identify: Identify = _by_address) -> None:
+    def __init__(self, app: ASGIApp, identify: Identify = _by_address, idle_timeout_s: float | None = None) -> None:
         self._app, self._identify = app, identify
+        self._idle_timeout_s = idle_timeout_s
         self._evictable: dict[_Slot, None] = {}
         """Idle and anonymous connections, oldest first."""
         self._requests = Counter[Caller]()
@@ -127,7 +130,8 @@ class Connections:
         self._evictable[slot] = None
         try:
             with slot.scope:
-                await Connection(partial(self._serve, slot), SendTimeoutStream(stream), IDLE_SECONDS, begun).run()
+                idle_s = self._idle_timeout_s or IDLE_SECONDS
+                await Connection(partial(self._serve, slot), SendTimeoutStream(stream), idle_s, begun).run()
             if slot.scope.cancelled_caught and not slot.used:
                 with trio.move_on_after(1.0), suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                     await stream.send_all(FULL)
@@ -167,7 +171,12 @@ class Connections:
             self._evictable[slot] = None
 
 
-async def serve_app(app: ASGIApp, listeners: list[trio.SocketListener], identify: Identify = _by_address) -> None:
+async def serve_app(
+    app: ASGIApp,
+    listeners: list[trio.SocketListener],
+    identify: Identify = _by_address,
+    idle_timeout_s: float | None = None,
+) -> None:
     """Serve until cancelled, then close all connections immediately."""
     async with trio.open_nursery() as nursery:
-        await accept_all(listeners, Connections(app, identify), nursery)
+        await accept_all(listeners, Connections(app, identify, idle_timeout_s), nursery)
