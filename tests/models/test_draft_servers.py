@@ -209,6 +209,71 @@ def test_server_that_cannot_draft_is_refused_at_startup(mock, response, message)
         mock.open()
 
 
+def model_lists(kind, loaded):
+    """Return the routes with which a server lists the models "70b" and "org/small", and reports those ``loaded``."""
+    names = ["70b", "org/small"]
+    cards = [{"id": name} for name in names]
+    routes = {"/v1/models": {"data": cards}}
+    for card in cards:
+        if kind in ("llama-swap", "router"):
+            card["status"] = {"value": "loaded" if card["id"] in loaded else "unloaded"}
+        card["owned_by"] = {"router": "llamacpp", "older llama-swap": "llama-swap"}.get(kind, kind)
+    if kind == "router":
+        routes["/props"] = {"role": "router", "default_generation_settings": {"params": None, "n_ctx": 0}}
+    elif kind == "ollama":
+        routes["/api/version"] = {"version": "0.24.0"}
+        routes["/api/tags"] = {"models": [{"name": name} for name in names]}
+        routes["/api/ps"] = {"models": [{"name": name} for name in loaded]}
+    elif kind == "lm-studio":
+        states = [{"id": name, "type": "llm", "state": "loaded" if name in loaded else "not-loaded"} for name in names]
+        cards.insert(0, {"id": "embed"})
+        routes["/api/v0/models"] = {"data": [{"id": "embed", "type": "embeddings", "state": "loaded"}, *states]}
+    elif kind.endswith("llama-swap"):
+        routes["/api/version"] = {"version": "200", "commit": "abc1234", "build_date": "2026-01-01"}
+        routes["/running"] = {"running": [{"model": name, "state": "ready"} for name in loaded]}
+    return routes
+
+
+@pytest.mark.parametrize("kind", ["llama-swap", "older llama-swap", "router", "lm-studio", "ollama"])
+def test_model_is_named_or_loaded_but_never_guessed(kind):
+    routes = model_lists(kind, ["org/small"])
+    with server(routes) as (url, _):
+        found = _discovery.discover(url)
+        assert found.model == "org/small"
+        assert found.kind == {"router": "llama-server", "ollama": "ollama"}.get(kind, "openai")
+        assert _discovery.discover(f"{url}#70b").model == "70b"
+        routes.update(model_lists(kind, []))
+        with pytest.raises(ServerError, match=r"'70b', 'org/small'.*#MODEL"):
+            _discovery.discover(url)
+
+
+def test_vllm_with_adapters_defaults_to_its_base_model():
+    with server(model_lists("vllm", [])) as (url, _):
+        assert _discovery.discover(url).model == "70b"
+
+
+def test_version_route_does_not_identify_ollama():
+    with server(model_lists("other", []) | {"/api/version": {"version": "1"}}) as (url, _):
+        assert _discovery.discover(f"{url}#70b").kind == "openai"
+
+
+@pytest.mark.parametrize("kind", ["llama-swap", "router"])
+def test_llama_server_behind_a_proxy_is_awaited_and_uses_token_ids(kind, tmp_path, monkeypatch):
+    write_tokenizer(tmp_path)
+    mock = MockServer("llama-server", tmp_path)
+    prefix = "/upstream/org/small" if kind == "llama-swap" else ""
+    props = f"{prefix}/props" if prefix else "/props?model=org/small"
+    routes = {prefix + path: route for path, route in mock.routes.items()}
+    routes |= model_lists(kind, ["org/small"]) | {props: LOADING}
+    clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda seconds: routes.update({props: mock.routes["/props"]}))
+    monkeypatch.setattr(_discovery, "time", clock)
+    with server(routes, close=True) as (mock.url, mock.requests):
+        drafter = mock.open()
+        assert candidate_ids(drafter, [5]) == [[5, 6]]
+    assert drafter.max_context == CONTEXT
+    assert [body["model"] for body in mock.requests] == ["org/small"]
+
+
 @pytest.mark.parametrize("stage", ["discovery", "vocabulary", "draft"])
 def test_loading_server_is_awaited_and_keeps_its_logprobs(mock, stage, monkeypatch, capsys):
     loaded = dict(mock.routes)
