@@ -32,14 +32,19 @@ def best_chain(
     verifier: ExternalVerifier, session: bytes, max_tokens: int, machine: NodeMachine
 ) -> tuple[int, tuple[int, ...]] | None:
     """Return (position, tokens) of the likeliest drafts after the engine's output, or None if the session has ended."""
-    leader = machine.roles[Role.LEADER]
-    assert isinstance(leader, Leader)
-    state = leader.sessions.get(session)
+    state = leader_of(machine).sessions.get(session)
     if state is None:
         return None
     # The engine does not wait for the leader, so skip the tokens sampled since the last verdict.
     newer_tokens = verifier.ahead(session)
     return state.trie.position + len(newer_tokens), drafts_after(state.trie, newer_tokens, max_tokens)
+
+
+def leader_of(machine: NodeMachine) -> Leader:
+    """Return the node's leader role."""
+    leader = machine.roles[Role.LEADER]
+    assert isinstance(leader, Leader)
+    return leader
 
 
 def _clients(machine: NodeMachine) -> Clients:

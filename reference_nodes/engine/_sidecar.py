@@ -5,21 +5,27 @@ from __future__ import annotations
 import secrets
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from functools import partial
+from math import inf
 
 import trio
 
 from dsdproto.effects import Effect
 from dsdproto.errors import DsdpError
 from dsdproto.node import NodeMachine
-from dsdproto.registry import SESSION_ID_BYTES, Role
+from dsdproto.registry import Role
 from dsdproto.roles._external_verifier import ExternalVerifier
 from dsdproto.session import chain_of
-from reference_nodes.engine._sessions import best_chain, close_session, open_session
+from reference_nodes.engine._request import EngineRequest, reopen_one
+from reference_nodes.engine._sessions import best_chain
 from reference_nodes.engine.drafts import Request
 from reference_nodes.engine.process import contract_of
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.running import Node
+
+RECHECK_INTERVAL_S = 0.05
+"""How often a waiting step looks for changes that no message announces, such as a lost link."""
+
+Result = tuple[int, ...] | ApiError
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,12 +37,17 @@ class Update:
     tokens: list[int]
 
 
-@dataclass(slots=True)
-class _OpenRequest:
-    session: bytes
-    tokens: list[int]
-    """the prompt and the output so far"""
-    expires_at: float
+class _OpenRequest(EngineRequest):
+    expires_at = inf
+    silent_s = 0.0
+    """total ``wait_s`` of its steps without drafts, since its drafters last sent anything"""
+    _num_received = 0
+
+    def record_wait(self, seconds: float) -> None:
+        """Update ``silent_s``."""
+        num_received = sum(drafter.sent for drafter in self.drafters)
+        self.silent_s = self.silent_s + seconds if num_received == self._num_received else 0.0
+        self._num_received = num_received
 
 
 class Sidecar:
@@ -75,42 +86,41 @@ class Sidecar:
         except DsdpError as error:
             raise ApiError(400, f"The request is invalid: {error}.", code="invalid_value") from error
         request_id = secrets.token_hex(16)  # Not the session id, which drafters and status output reveal.
-        session = secrets.token_bytes(SESSION_ID_BYTES)
-        self._requests[request_id] = _OpenRequest(session, list(request.prompt), self._deadline())
-        await self._node.host.call(partial(open_session, self._verifier, session, contract, request.max_drafters))
+        opened = _OpenRequest(self._verifier, self._node.host.machine, contract, request.max_drafters)
+        opened.expires_at = self._deadline()
+        self._requests[request_id] = opened
+        await self._node.host.call(lambda _, now: opened.open(now))
         return request_id
 
-    async def step(self, updates: Sequence[Update], wait_s: float, min_drafts: int) -> list[tuple[int, ...] | ApiError]:
-        """Record sampled tokens, and return the drafts or the error of each update.
+    async def step(self, updates: Sequence[Update | ApiError], wait_s: float, min_drafts: int) -> list[Result]:
+        """Record sampled tokens, and return the drafts or the error of each update. Errors are passed through.
 
-        :param wait_s: how long to wait until each request has ``min_drafts`` drafts.
+        :param wait_s: how long to wait until each request has ``min_drafts`` drafts, or all that it can get.
         """
-        sessions: dict[int, bytes] = {}
-        errors: dict[int, ApiError] = {}
+        entries: list[_OpenRequest | ApiError] = []
 
         def apply(machine: NodeMachine, now: float) -> list[Effect]:
             effects: list[Effect] = []
-            for index, update in enumerate(updates):
+            for update in updates:
                 try:
-                    sessions[index], new_tokens = self._extend(update)
+                    entries.append(update if isinstance(update, ApiError) else self._extend(update, now, effects))
                 except ApiError as error:
-                    errors[index] = error
-                    continue
-                effects += machine.perform(Role.VERIFIER, self._verifier.said(sessions[index], new_tokens), now)
+                    entries.append(error)
             return effects
 
-        host = self._node.host
-        await host.call(apply)
+        await self._node.host.call(apply)
         if wait_s:
-            with trio.move_on_after(wait_s):
-                while self.counts()["drafters"] and any(self._lacks(each, min_drafts) for each in sessions.values()):
-                    await host.until_message(host.messages)
-        return [errors.get(index) or self._drafts(sessions[index]) or () for index in range(len(updates))]
+            await self._wait([each for each in entries if isinstance(each, _OpenRequest)], wait_s, min_drafts)
+        return [each if isinstance(each, ApiError) else self._result(each, wait_s) for each in entries]
+
+    async def retry(self) -> None:
+        """Offer a request without drafters to them again, if one is due. Call it while the engine computes."""
+        await self._node.host.call(lambda _, now: reopen_one(self._requests.values(), now))
 
     async def end(self, request_id: str) -> None:
         """Forget a request, if it is open."""
         if request := self._requests.pop(request_id, None):
-            await self._node.host.call(partial(close_session, self._verifier, request.session))
+            await self._node.host.call(lambda _, now: request.close(now))
 
     async def expire_requests(self) -> None:
         """Forget abandoned requests, until cancelled."""
@@ -121,8 +131,8 @@ class Sidecar:
                 await self.end(oldest)
             await trio.sleep_until(deadline)
 
-    def _extend(self, update: Update) -> tuple[bytes, list[int]]:
-        """Return the session and its new tokens. Known tokens may be repeated, so that a retry is harmless."""
+    def _extend(self, update: Update, now: float, effects: list[Effect]) -> _OpenRequest:
+        """Append an update's new tokens to its request. Known tokens may be repeated, so that a retry is harmless."""
         request = self._requests.get(update.request_id)
         if request is None:
             text = "This request has ended or expired. Begin a new one, with all tokens so far as its prompt."
@@ -132,23 +142,61 @@ class Sidecar:
             text = f"and `tokens` do not continue the {len(request.tokens)} tokens that this request has."
             raise invalid("position", text, "position_mismatch")
         self._check_length("tokens", update.position + len(update.tokens))
-        new_tokens = update.tokens[len(known) :]
-        request.tokens += new_tokens
+        effects += request.extend(update.tokens[len(known) :], now)
         request.expires_at = self._deadline()
-        return request.session, new_tokens
+        if (largest := max(update.tokens, default=0)) >= self.offer.vocabulary_size:
+            text = (
+                f"has id {largest}, but the vocabulary of --model has {self.offer.vocabulary_size} entries. "
+                "Drafters get a placeholder for it; continue with the next step."
+            )
+            raise invalid("tokens", text, "token_out_of_vocabulary")
+        return request
 
     def _check_length(self, field: str, length: int) -> None:
         if length > self.offer.max_context:
             text = f"needs a context of {length} tokens, but --max-context is {self.offer.max_context}."
             raise invalid(field, text, "context_length_exceeded")
 
-    def _drafts(self, session: bytes) -> tuple[int, ...] | None:
-        chain = best_chain(self._verifier, session, self._verifier.max_nodes, self._node.host.machine)
-        return None if chain is None else chain[1]
+    async def _wait(self, requests: list[_OpenRequest], wait_s: float, min_drafts: int) -> None:
+        """Wait for the drafts that can come. A silent drafter costs ``wait_s`` once, rather than at every step."""
+        host = self._node.host
+        for request in requests:
+            request.record_wait(0.0)
+        pending = [request for request in requests if request.silent_s < wait_s]
+        with trio.move_on_after(wait_s):
+            while pending := [request for request in pending if self._expects_drafts(request, min_drafts)]:
+                with trio.move_on_after(RECHECK_INTERVAL_S):
+                    await host.until_message(host.messages)
+        for request in requests:
+            if self._expects_drafts(request, min(min_drafts, 1)):
+                request.record_wait(wait_s)
 
-    def _lacks(self, session: bytes, min_drafts: int) -> bool:
-        drafts = self._drafts(session)
-        return drafts is not None and len(drafts) < min(min_drafts, self._verifier.max_nodes)
+    def _expects_drafts(self, request: _OpenRequest, min_drafts: int) -> bool:
+        drafts = self._drafts(request)
+        if drafts and drafts[-1] in request.contract.stop_tokens:
+            return False
+        remaining = min(request.max_length, request.draft_context(attached=True)) - len(request.tokens)
+        return len(drafts) < min(min_drafts, self._verifier.max_nodes, remaining)
+
+    def _result(self, request: _OpenRequest, wait_s: float) -> Result:
+        """Return the request's drafts, or the reason why the connected drafters supply none."""
+        drafts = self._drafts(request)
+        if drafts or not request.wants_drafts or not (context := request.draft_context()):
+            return drafts
+        if len(request.tokens) >= context:
+            text = f"The request has {len(request.tokens)} tokens, but no drafter's context exceeds {context}."
+            return ApiError(400, f"{text} Decode without drafts.", code="drafter_context_exceeded")
+        if not request.drafters:
+            text = "The drafters have refused or left this request. Keep sending steps; the sidecar retries."
+            return ApiError(503, text, code="drafter_unavailable")
+        if 0 < wait_s < request.silent_s:  # One late draft is normal.
+            text = "No drafter responded within `wait_ms`. Keep sending steps; they wait again once one does."
+            return ApiError(504, text, code="drafter_timeout")
+        return ()
+
+    def _drafts(self, request: _OpenRequest) -> tuple[int, ...]:
+        chain = best_chain(self._verifier, request.session, self._verifier.max_nodes, self._node.host.machine)
+        return () if chain is None else chain[1]
 
     def _deadline(self) -> float:
         return trio.current_time() + self._idle_timeout_s

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from functools import partial
+from math import inf
 from typing import Any
 
 import trio
+from starlette.background import BackgroundTask
 from starlette.datastructures import Headers
 from starlette.requests import Request as HttpRequest
 from starlette.responses import JSONResponse, Response
 from starlette.types import Receive, Scope, Send
 
-from reference_nodes.engine._sidecar import Sidecar, Update
+from reference_nodes.engine._sidecar import Result, Sidecar, Update
 from reference_nodes.engine.drafts import Request
 from reference_nodes.http._asgi import ClientGone, error_response, read_body
 from reference_nodes.http._errors import ApiError, invalid
@@ -30,7 +32,8 @@ async def serve_sidecar(sidecar: Sidecar, access: Access, listeners: list[trio.S
     """Serve until cancelled."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(sidecar.expire_requests)
-        await serve_app(partial(handle, sidecar, access), listeners, partial(_identify, access))
+        # An engine keeps one connection through long prefills and idle hours. A full port still evicts idle ones.
+        await serve_app(partial(handle, sidecar, access), listeners, partial(_identify, access), idle_timeout_s=inf)
 
 
 async def handle(sidecar: Sidecar, access: Access, scope: Scope, receive: Receive, send: Send) -> None:
@@ -40,6 +43,8 @@ async def handle(sidecar: Sidecar, access: Access, scope: Scope, receive: Receiv
     try:
         access.check(http.headers)
         response = JSONResponse(await _route(sidecar, http, await read_body(http)))
+        if scope["path"] == "/drafts/step":
+            response.background = BackgroundTask(sidecar.retry)
     except ApiError as error:
         response = error_response(error)
     except ClientGone:
@@ -78,14 +83,8 @@ async def _step(sidecar: Sidecar, fields: Fields) -> dict[str, Any]:
     items = fields.need("requests", list)
     if len(items) > MAX_BATCH_SIZE:
         raise invalid("requests", f"has more than {MAX_BATCH_SIZE} entries; split the batch.")
-    updates = []
-    for index, value in enumerate(items):
-        item = Fields(value, f"requests[{index}]")
-        tokens = _tokens(item, "tokens", sidecar.offer.vocabulary_size)
-        updates.append(Update(item.need("id", str), _integer(item, "position", MAX_U32), tokens))
-        item.end()
-    if len({update.request_id for update in updates}) < len(updates):
-        raise invalid("requests", "has the same `id` twice; send one entry for each request.")
+    seen: set[str] = set()
+    updates = [_read_update(value, f"requests[{index}]", seen) for index, value in enumerate(items)]
     wait_ms = _integer(fields, "wait_ms", MAX_WAIT_MS, default=0)
     min_drafts = _integer(fields, "min_drafts", MAX_U16, default=1)
     fields.end()
@@ -93,7 +92,21 @@ async def _step(sidecar: Sidecar, fields: Fields) -> dict[str, Any]:
     return {"results": list(map(_result, results))}
 
 
-def _result(result: tuple[int, ...] | ApiError) -> dict[str, Any]:
+def _read_update(value: object, name: str, seen: set[str]) -> Update | ApiError:
+    """Parse one entry of a step, and add its id to ``seen``. An error is returned, so that it fails no other entry."""
+    try:
+        item = Fields(value, name)
+        update = Update(item.need("id", str), _integer(item, "position", MAX_U32), _tokens(item, "tokens"))
+        item.end()
+    except ApiError as error:
+        return error
+    if update.request_id in seen:
+        return invalid(item.name("id"), "repeats an earlier entry's; send one entry for each request.")
+    seen.add(update.request_id)
+    return update
+
+
+def _result(result: Result) -> dict[str, Any]:
     return {"drafts": [], **result.document} if isinstance(result, ApiError) else {"drafts": result}
 
 
@@ -121,8 +134,10 @@ def _integer(fields: Fields, name: str, maximum: int, default: int | None = None
     return value
 
 
-def _tokens(fields: Fields, name: str, vocab_size: int) -> list[int]:
+def _tokens(fields: Fields, name: str, vocab_size: int | None = None) -> list[int]:
     tokens = list(fields.need(name, list))
-    if not all(type(token) is int and 0 <= token < vocab_size for token in tokens):
+    if not all(type(token) is int and 0 <= token <= MAX_U32 for token in tokens):
+        raise invalid(fields.name(name), f"must hold token ids, which are integers between 0 and {MAX_U32}.")
+    if vocab_size is not None and max(tokens, default=0) >= vocab_size:
         raise invalid(fields.name(name), f"must hold token ids below {vocab_size}, the vocabulary size of --model.")
     return tokens

@@ -28,7 +28,7 @@ from dsdproto.effects import Effect
 from dsdproto.errors import DsdpError
 from dsdproto.node import NodeMachine
 from dsdproto.policy.windows import AsTheyCome
-from dsdproto.registry import SESSION_ID_BYTES, Method, Role
+from dsdproto.registry import Method, Role
 from dsdproto.roles._external_verifier import ExternalVerifier
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.sampling import SamplingParameters
@@ -39,7 +39,8 @@ from dsdpsystem._stdin import open_stdin
 from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.client import make_contract
 from reference_nodes.config import config_of
-from reference_nodes.engine._sessions import best_chain, close_session, open_session
+from reference_nodes.engine._request import EngineRequest, reopen_one
+from reference_nodes.engine._sessions import best_chain
 from reference_nodes.engine._shared_drafts import MAX_CHAIN_TOKENS, DraftTable
 from reference_nodes.engine.drafts import BEGIN, END, HEADER_BYTES, REFUSED, SAMPLED
 from reference_nodes.node import open_node
@@ -70,6 +71,7 @@ class Service:
     """Serial number of the request that currently uses each slot."""
     published: dict[int, tuple[int, tuple[int, ...]]] = field(default_factory=dict)
     """The chain last written to each slot: its position in the sequence, and its tokens."""
+    _requests: dict[int, EngineRequest] = field(default_factory=dict)
 
     def take(self, kind: int, body: bytes, machine: NodeMachine, now: float) -> list[Effect]:
         """Handle one message from the engine."""
@@ -78,7 +80,7 @@ class Service:
         numbers = np.frombuffer(body, np.int64)
         if kind == END:
             slot, serial = numbers.tolist()
-            return self._end(slot, serial, machine, now)
+            return self._end(slot, serial, now)
         assert kind == SAMPLED
         # Layout: the batch size n, then n slots, n serial numbers, n token counts, and all tokens.
         rows = int(numbers[0])
@@ -86,10 +88,10 @@ class Service:
         tokens, at, effects = numbers[1 + 3 * rows :].tolist(), 0, []
         for slot, serial, count in zip(slots, serials, counts):
             if count and self.serials.get(slot) == serial:
-                # Append the sampled tokens to the session's output, which may produce a verdict.
-                verifier_effects = self.seats.said(self.sessions[slot], tokens[at : at + count])
-                effects += machine.perform(Role.VERIFIER, verifier_effects, now)
+                effects += self._requests[slot].extend(tokens[at : at + count], now)
             at += count
+        effects += reopen_one(self._requests.values(), now)
+        self.sessions.update({slot: request.session for slot, request in self._requests.items()})
         self.publish(machine)
         return effects
 
@@ -100,18 +102,19 @@ class Service:
         except DsdpError as error:
             log.warning("a request runs without drafts: %s", error)
             return []
-        session = request["serial"].to_bytes(8, "big") + request["slot"].to_bytes(SESSION_ID_BYTES - 8, "big")
         slot = request["slot"]
-        self.sessions[slot], self.serials[slot] = session, request["serial"]
-        return open_session(self.seats, session, contract, request["max_drafters"], machine, now)
+        opened = self._requests[slot] = EngineRequest(self.seats, machine, contract, request["max_drafters"])
+        effects = opened.open(now)
+        self.sessions[slot], self.serials[slot] = opened.session, request["serial"]
+        return effects
 
-    def _end(self, slot: int, serial: int, machine: NodeMachine, now: float) -> list[Effect]:
+    def _end(self, slot: int, serial: int, now: float) -> list[Effect]:
         if self.serials.get(slot) != serial:
             return []
-        session = self.sessions.pop(slot)
+        del self.sessions[slot]
         del self.serials[slot]
         self.published.pop(slot, None)
-        return close_session(self.seats, session, machine, now)
+        return self._requests.pop(slot).close(now)
 
     def publish(self, machine: NodeMachine) -> None:
         """Publish the best chain of each session whose chain has changed."""

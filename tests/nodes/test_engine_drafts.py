@@ -98,6 +98,26 @@ async def test_a_node_drafts_for_an_engine_and_its_death_changes_nothing(weighs:
             drafts.close()
 
 
+@pytest.mark.slow
+@in_trio
+async def test_request_gets_drafts_after_a_refusal_and_a_padded_id() -> None:
+    config = NodeConfig(roles=(Role.DRAFTER,), draft=drafter(1, 1.0), plain_loopback=True, max_drafted=1)
+    async with open_node(config) as node:
+        drafts = drafts_for(peers=[node.address])
+        try:
+            first, refused = (drafts.begin(Request([1], 50)) for _ in range(2))
+            while not node.host.machine.roles[Role.DRAFTER].counters.refused:
+                await node.host.until_message(node.host.messages)
+            drafts.end(first)
+            slots, sequence = np.array([refused]), [1, vocabulary()[0], 9]
+            drafts.tell(slots, [sequence[1:]])
+            while not (result := drafts.step(slots, [[]], np.array([3]), history_of(sequence)))[1]:
+                await trio.sleep(0.001)
+            assert result[0][0, 0] == target_only(contract(prompt=(1, 0, 9)))[0]
+        finally:
+            drafts.close()
+
+
 def test_node_lag() -> None:
     drafts = drafts_for()
     try:

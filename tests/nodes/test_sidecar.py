@@ -6,20 +6,23 @@ import statistics
 import time
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
+from types import SimpleNamespace
 
 import httpx
 import pytest
 import trio
-from trio.testing import MockClock
+from trio.testing import MockClock, open_stream_to_socket_listener
 
 from dsdplab.bench.random_models import random_model, write_folder
+from dsdpmodels.compute import Compute
 from dsdpmodels.files._hub.cache import HubName, snapshot
 from dsdproto.registry import Role
 from dsdproto.roles._external_verifier import ExternalVerifier
+from dsdproto.roles.drafter import Drafter
 from reference_nodes.cli.main import main
 from reference_nodes.config import NodeConfig
 from reference_nodes.engine._sidecar import Sidecar
-from reference_nodes.engine._sidecar_http import MAX_WAIT_MS, handle
+from reference_nodes.engine._sidecar_http import MAX_WAIT_MS, handle, serve_sidecar
 from reference_nodes.engine.process import leader_config, offer_of
 from reference_nodes.http.access import Access
 from reference_nodes.node import open_node
@@ -31,19 +34,21 @@ from tests.support.simulated_cluster import target_only
 
 IDLE_TIMEOUT_S = 100
 CONTEXT = 64
+DRAFT_CONTEXT = 32
+FOREVER_MS = 10**9
 TRAINED = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 TRAINED_FOLDER = snapshot(HubName(TRAINED))
 BEGIN = {"prompt": [1, 2, 3], "max_tokens": 100}
 
 
 @asynccontextmanager
-async def open_sidecar(api_key=None):
+async def open_sidecar(api_key=None, peers=()):
     """Yield an in-memory HTTP client, and the leader of a sidecar with room for two requests."""
     size, digest = vocabulary()
     offer = {"name": "engine", "vocabulary_size": size, "vocabulary_digest": digest.hex(), "max_context": CONTEXT}
     verifier = ExternalVerifier(offer_of(offer), 4)
     roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
-    config = NodeConfig(roles=roles, host=None, plain_loopback=True, leader=leader_config(4, 2))
+    config = NodeConfig(roles=roles, host=None, plain_loopback=True, peers=peers, leader=leader_config(4, 2))
     async with open_node(config, seats=verifier) as node:
         sidecar = Sidecar(node, verifier, IDLE_TIMEOUT_S)
         node.nursery.start_soon(sidecar.expire_requests)
@@ -52,8 +57,36 @@ async def open_sidecar(api_key=None):
             yield http, node.host.machine.roles[Role.LEADER]
 
 
-async def begin(http):
-    return (await http.post("/begin", json=BEGIN)).json()["id"]
+@asynccontextmanager
+async def open_with_drafter(**options):
+    """Yield the HTTP client of a sidecar, and the node of its perfect drafter."""
+    compute = Compute(max_context=DRAFT_CONTEXT)
+    config = NodeConfig(roles=(Role.DRAFTER,), draft=drafter(1, 1.0), plain_loopback=True, compute=compute, **options)
+    async with open_node(config) as node, open_sidecar(peers=(node.address,)) as (http, _):
+        while not (await http.get("http://localhost/drafts")).json()["drafters"]:
+            await trio.lowlevel.checkpoint()
+        yield http, node
+
+
+@pytest.fixture
+def step(monkeypatch):
+    """Return a function that gives each update's error code or drafts. By default, waiting in vain hangs the test."""
+    monkeypatch.setattr("reference_nodes.engine._sidecar_http.MAX_WAIT_MS", FOREVER_MS)
+
+    async def step(http, *updates, wait_ms=FOREVER_MS):
+        requests = [dict(zip(("id", "position", "tokens"), update)) for update in updates]
+        response = await http.post("/step", json={"requests": requests, "wait_ms": wait_ms, "min_drafts": 2})
+        return [each["error"]["code"] if "error" in each else each["drafts"][:2] for each in response.json()["results"]]
+
+    return step
+
+
+def continuation(*prompt):
+    return list(target_only(contract(max_tokens=2, prompt=prompt)))
+
+
+async def begin(http, **fields):
+    return (await http.post("/begin", json=BEGIN | fields)).json()["id"]
 
 
 async def step_errors(http, *updates):
@@ -117,8 +150,90 @@ async def test_invalid_fields_are_refused_by_name():
                 assert name in response.json()["error"]["message"]
         assert not leader.sessions
         update = {"id": await begin(http), "position": 3, "tokens": []}
-        for requests in (None, [1], [{}], [update, update], [update | {"position": -1}], [update | {"tokens": [0.5]}]):
-            assert (await http.post("/step", json={"requests": requests})).status_code == 400, requests
+        assert (await http.post("/step", json={"requests": None})).status_code == 400
+        for entry in (1, {}, update | {"position": -1}, update | {"tokens": [0.5]}, update | {"tokens": [-1]}):
+            response = await http.post("/step", json={"requests": [entry, update, update]})
+            malformed, valid, repeated = response.json()["results"]
+            assert malformed["error"]["param"].startswith("requests[0]")
+            assert valid == {"drafts": []}
+            assert repeated["error"]["param"] == "requests[2].id"
+
+
+@in_trio
+async def test_step_waits_only_for_drafts_that_can_come(step):
+    expected = continuation(1, 2, 3)
+    almost_full = [5] * (DRAFT_CONTEXT - 1)
+    async with open_with_drafter() as (http, _):
+        ordinary = await begin(http)
+        for fields, tokens, result in (
+            ({"prompt": [5] * DRAFT_CONTEXT}, [], "drafter_context_exceeded"),
+            ({"prompt": almost_full}, [5], "drafter_context_exceeded"),
+            ({"prompt": almost_full}, [], continuation(*almost_full)[:1]),
+            ({"max_drafters": 0}, [], []),
+            ({"max_tokens": 1}, [], expected[:1]),
+            ({"max_tokens": 1}, [7], []),
+            ({"stop_tokens": expected[:1]}, [], expected[:1]),
+            ({"stop_tokens": [7]}, [7], []),
+        ):
+            request = await begin(http, **fields)
+            update = request, len((BEGIN | fields)["prompt"]), tokens
+            assert await step(http, (ordinary, 3, []), update) == [expected, result], fields
+            await http.post("/end", json={"id": request})
+
+
+@in_trio
+async def test_padded_id_costs_only_its_own_step(step):
+    async with open_with_drafter() as (http, _):
+        ordinary = await begin(http)
+        padded = await begin(http, stop_tokens=[0])
+        for _ in range(2):
+            results = await step(http, (padded, 3, [vocabulary()[0]]), (ordinary, 3, [9]))
+            assert results == ["token_out_of_vocabulary", continuation(1, 2, 3, 9)]
+        assert await step(http, (padded, 4, [9])) == [continuation(1, 2, 3, 1, 9)]
+
+
+@in_trio
+async def test_refused_request_gets_drafts_once_the_drafter_is_free(step, monkeypatch):
+    monkeypatch.setattr("reference_nodes.engine._request.FIRST_RETRY_S", 0)
+    async with open_with_drafter(max_drafted=1) as (http, _):
+        first = await begin(http)
+        refused = await begin(http, max_tokens=3)
+        assert await step(http, (first, 3, []), (refused, 3, [8])) == [continuation(1, 2, 3), "drafter_unavailable"]
+        await http.post("/end", json={"id": first})
+        await step(http, (refused, 4, [9]))
+        assert await step(http, (refused, 4, [9])) == [continuation(1, 2, 3, 8, 9)[:1]]
+
+
+@in_trio
+async def test_silent_drafter_is_not_awaited_until_it_responds(step, monkeypatch):
+    async with open_with_drafter() as (http, _):
+        with monkeypatch.context() as patch:
+            patch.setattr(Drafter, "_propose", lambda *arguments: None)
+            request = await begin(http)
+            assert await step(http, (request, 3, []), wait_ms=1) == [[]]
+            patch.delattr("reference_nodes.runtime.host.Host.until_message")  # Another wait would raise.
+            assert await step(http, (request, 3, [8]), wait_ms=1) == ["drafter_timeout"]
+        assert await step(http, (request, 4, [9])) == [continuation(1, 2, 3, 8, 9)]
+        monkeypatch.setattr(Drafter, "_propose", lambda *arguments: None)
+        assert await step(http, (request, 5, [9]), wait_ms=1) == [[]]
+
+
+def test_idle_connection_stays_open():
+    async def run():
+        sidecar = SimpleNamespace(expire_requests=trio.sleep_forever, counts=dict)
+        listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        async with trio.open_nursery() as nursery, await open_stream_to_socket_listener(listeners[0]) as stream:
+            nursery.start_soon(serve_sidecar, sidecar, Access(None), listeners)
+            for _ in range(2):
+                await stream.send_all(b"GET /drafts HTTP/1.1\r\nHost: localhost\r\n\r\n")
+                assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
+                await trio.testing.wait_all_tasks_blocked()
+                clock.jump(86400)
+                await trio.testing.wait_all_tasks_blocked()
+            nursery.cancel_scope.cancel()
+
+    clock = MockClock()
+    trio.run(run, clock=clock)
 
 
 @pytest.mark.parametrize(
@@ -235,7 +350,6 @@ def test_sidecar_with_a_trained_model(start_sidecar):
         chat = [{"role": "user", "content": json.loads(line)["prompt"]}]
         prompt = tokenizer.apply_chat_template(chat, add_generation_prompt=True)["input_ids"]
         expected, alone_s = timed(alone, torch.tensor([prompt]), max_new_tokens=48)
-        engine["sidecar"].close()  # The server closes idle connections.
         stop = [tokenizer.eos_token_id]
         (output, passes), seconds = timed(engine["generate"], model, prompt, 48, stop, wait_ms=100, min_drafts=3)
         assert output == expected[0, len(prompt) :].tolist()
