@@ -167,6 +167,19 @@ class DraftTrie:
                     heapq.heappush(heap, (cost + child.cost, child.id, child))
         return Subtree(start.position, start.digest, tuple(tokens), tuple(parents), tuple(index)[1:])
 
+    def best_path(self, max_depth: int, base: int | None = None) -> list[Node]:
+        """Follow the likeliest child from the node `base` (None: the root), for up to `max_depth` nodes."""
+        path: list[Node] = []
+        children = self.children(base)
+        while children and len(path) < max_depth:
+            candidates = list(children.values())
+            # Costs are noisy estimates. They compare drafters, but do not overrule a single drafter's own ranking.
+            if len({source for child in candidates for source in child.sources}) == 1:
+                del candidates[1:]
+            path.append(min(candidates, key=lambda child: (child.cost, child.id)))
+            children = path[-1].children
+        return path
+
     # -- grafting -------------------------------------------------------------------------------------------
 
     def graft(

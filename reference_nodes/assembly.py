@@ -36,7 +36,7 @@ from dsdproto.effects import Effect
 from dsdproto.node import NodeMachine, RoleMachine
 from dsdproto.registry import MAX_PAYLOAD, VERSION, Feature, Role
 from dsdproto.roles.client import Clients, SessionItem
-from dsdproto.roles.drafter import LOOKAHEAD, Drafter, DrafterConfig
+from dsdproto.roles.drafter import LOOKAHEAD, MAX_WIDTH, Drafter, DrafterConfig
 from dsdproto.roles.engine_seat import EngineSeats
 from dsdproto.roles.group import Group, GroupConfig
 from dsdproto.roles.head import Head
@@ -224,6 +224,7 @@ def role_machine(
                 positions,
                 prefix_cache=cache,
                 max_retention_s=config.max_retention_s,
+                width=MAX_WIDTH,
                 lookahead=LOOKAHEAD,
                 shared_cores=config.leader.shared_cores,
             )

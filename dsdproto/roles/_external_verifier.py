@@ -229,9 +229,4 @@ def drafts_after(trie: DraftTrie, ahead: Sequence[int], most: int) -> tuple[int,
         if child is None:
             return ()
         node = child.id
-    chain: list[int] = []
-    while len(chain) < most and (children := trie.children(node)):
-        best = min(children.values(), key=lambda child: (child.cost, child.id))
-        chain.append(best.token)
-        node = best.id
-    return tuple(chain)
+    return tuple([each.token for each in trie.best_path(most, node)])

@@ -83,8 +83,13 @@ IDLE_DELAY_S = 0.5
 """Time without a compute job after which a node counts as idle, rather than between two rounds or requests."""
 LOOKAHEAD = 32
 """``DrafterConfig.lookahead`` of live nodes: outcomes that are a quarter as likely are prepared too."""
+MAX_WIDTH = 6
+"""``DrafterConfig.width`` of live nodes. A leader that asks for this many children wants unlikely outcomes prepared,
+so its sessions get twice the lookahead."""
 _IDLE_STEPS, _IDLE_ROUND_S = 5, 0.05
 """A verification leaves time to prepare its outcomes if it lasts this many draft steps, and this long."""
+_BUSY_STEPS = 3
+"""A verification that lasts fewer draft steps leaves no time for second choices."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -356,10 +361,22 @@ class Drafter(Speaker):
             node = node.children[token]
 
     def _lookahead(self, session: DraftSession) -> int:
+        return self.config.lookahead * self._lookahead_level(session)
+
+    def _lookahead_level(self, session: DraftSession) -> int:
+        """Each level adds ``lookahead`` to the floors, and one node to each forward pass."""
         if not self.config.lookahead or not self._is_only_remote(session):
             return 0
         idle = (session.flush.round or 0.0) >= max(_IDLE_STEPS * session.flush.step, _IDLE_ROUND_S)
-        return self.config.lookahead if idle else 0
+        if not idle:
+            return 0
+        return 2 if session.width >= MAX_WIDTH else 1
+
+    def _expansions(self, session: DraftSession) -> int:
+        """Return the nodes to expand in one step. With little time, a wide tree would delay its likeliest chain."""
+        if session.width >= MAX_WIDTH and (session.flush.round or inf) < _BUSY_STEPS * session.flush.step:
+            return 1
+        return self.config.expansions + self._lookahead_level(session)
 
     def _reroot(self, session: DraftSession, root: DraftNode) -> None:
         session.tree.reroot(root)
@@ -480,7 +497,7 @@ class Drafter(Speaker):
             self._turn %= len(order)
             order = order[self._turn :] + order[: self._turn]
         for session in order:
-            nodes = self._frontier(session, self.config.expansions + bool(self._lookahead(session)))
+            nodes = self._frontier(session, self._expansions(session))
             if nodes:
                 chosen.append((session, nodes))
             if len(chosen) == self.config.sessions_per_job:

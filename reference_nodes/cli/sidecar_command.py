@@ -105,7 +105,7 @@ def _offer(args: argparse.Namespace) -> ModelOffer:
 async def _config(args: argparse.Namespace) -> NodeConfig:
     from reference_nodes.cli.network import multicast_fault, serving_places
     from reference_nodes.config import NodeConfig
-    from reference_nodes.engine.process import leader_config
+    from reference_nodes.engine._sidecar import sidecar_leader_config
     from reference_nodes.trust import load_identity
 
     identity = load_identity(home_of(args), args.name)
@@ -123,5 +123,5 @@ async def _config(args: argparse.Namespace) -> NodeConfig:
         port=args.port,
         peers=tuple(args.peer),
         interfaces=None if args.no_mdns or fault else interfaces,
-        leader=leader_config(args.num_speculative_tokens, args.max_sessions),
+        leader=sidecar_leader_config(args.num_speculative_tokens, args.max_sessions),
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from math import inf
 
 import trio
@@ -14,18 +14,37 @@ from dsdproto.errors import DsdpError
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
 from dsdproto.roles._external_verifier import ExternalVerifier
+from dsdproto.roles.drafter import MAX_WIDTH
+from dsdproto.roles.leader import LeaderConfig
 from dsdproto.session import chain_of
 from reference_nodes.engine._request import EngineRequest, reopen_one
 from reference_nodes.engine._sessions import best_chain
 from reference_nodes.engine.drafts import Request
-from reference_nodes.engine.process import contract_of
+from reference_nodes.engine.process import contract_of, leader_config
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.running import Node
 
 RECHECK_INTERVAL_S = 0.05
 """How often a waiting step looks for changes that no message announces, such as a lost link."""
+TREE_CREDIT = 128
+"""Draft tokens that each drafter may have outstanding for a request."""
 
 Result = tuple[int, ...] | ApiError
+
+
+def sidecar_leader_config(max_drafts: int, max_sessions: int) -> LeaderConfig:
+    """Return leader settings that ask for wide trees, so that the trie has drafts after likely corrections."""
+    config = leader_config(max_drafts, max_sessions)
+    return replace(
+        config,
+        width=MAX_WIDTH,
+        credit=TREE_CREDIT,
+        window=1,  # The engine can take drafts at any moment, so none may be held back.
+        # Drafters never resend a token, so the trie must hold all that the credit allows.
+        max_ahead=TREE_CREDIT,
+        trie_nodes=TREE_CREDIT * config.max_drafters,
+        useless_messages=2 * TREE_CREDIT,  # One outdated tree, and one that another drafter sent first.
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,9 +21,9 @@ from dsdproto.roles._external_verifier import ExternalVerifier
 from dsdproto.roles.drafter import Drafter
 from reference_nodes.cli.main import main
 from reference_nodes.config import NodeConfig
-from reference_nodes.engine._sidecar import Sidecar
+from reference_nodes.engine._sidecar import Sidecar, sidecar_leader_config
 from reference_nodes.engine._sidecar_http import MAX_WAIT_MS, handle, serve_sidecar
-from reference_nodes.engine.process import leader_config, offer_of
+from reference_nodes.engine.process import offer_of
 from reference_nodes.http.access import Access
 from reference_nodes.node import open_node
 from tests.support.live_nodes import TARGET, contract, drafter, in_trio, vocabulary
@@ -48,7 +48,7 @@ async def open_sidecar(api_key=None, peers=()):
     offer = {"name": "engine", "vocabulary_size": size, "vocabulary_digest": digest.hex(), "max_context": CONTEXT}
     verifier = ExternalVerifier(offer_of(offer), 4)
     roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
-    config = NodeConfig(roles=roles, host=None, plain_loopback=True, peers=peers, leader=leader_config(4, 2))
+    config = NodeConfig(roles=roles, host=None, plain_loopback=True, peers=peers, leader=sidecar_leader_config(4, 2))
     async with open_node(config, seats=verifier) as node:
         sidecar = Sidecar(node, verifier, IDLE_TIMEOUT_S)
         node.nursery.start_soon(sidecar.expire_requests)

@@ -19,7 +19,7 @@ from dsdproto.errors import PeerError
 from dsdproto.policy.acceptance import UNSCORED, probability_of
 from dsdproto.policy.cost import CostModel
 from dsdproto.policy.lag import GIVE_UP as MAX_MISSED_ROUNDS
-from dsdproto.policy.windows import Arrival, Outlook, Round
+from dsdproto.policy.windows import Arrival, AsTheyCome, Outlook, Round
 from dsdproto.prefix import short_digest
 from dsdproto.registry import MAX_NODES, ErrorCode, Finish, Scope
 from dsdproto.roles.leader import _draft_head, _measuring
@@ -117,7 +117,11 @@ def plan_round(
         return Plan(session.trie.best_subtree(0), None)
     contract, position = session.contract, session.chain.position
     room = min(len(contract.prompt) + contract.max_tokens, seat.max_context) - position
-    subtree = session.trie.best_subtree(seat.max_nodes, max_depth=room)
+    if isinstance(session.window, AsTheyCome):
+        # Verify the chain that the engine takes. A correction inside the tree would delay the verdict (clause V-19).
+        subtree = _best_chain(session.trie, min(seat.max_nodes, room))
+    else:
+        subtree = session.trie.best_subtree(seat.max_nodes, max_depth=room)
     if not trees:
         subtree = likeliest_chain(subtree)
     reach = reach_of(session.trie, subtree)
@@ -138,6 +142,12 @@ def plan_round(
     )
     choice = session.window.choose(outlook)
     return Plan(first_nodes(subtree, choice.count), None if choice.wait is None else now + choice.wait)
+
+
+def _best_chain(trie: DraftTrie, max_depth: int) -> Subtree:
+    path = trie.best_path(max_depth)
+    tokens = tuple([node.token for node in path])
+    return Subtree(trie.position, trie.digest, tokens, tuple(range(len(path))), tuple([node.id for node in path]))
 
 
 def _arrivals(session: Session, now: float, shared: bool) -> list[Arrival]:
