@@ -128,6 +128,11 @@ FAMILIES = {
         thought=f"<|channel>thought\n{REASONING}\n<channel|>",
         special='<|tool_call> <tool_call|> <|"|> <|channel> <channel|>',
     ),
+    "FunctionGemma": Family(
+        "FunctionGemma",
+        "<start_function_call>call:{{ name }}{{ gemma(args)|replace('<|\"|>', '<escape>') }}<end_function_call>",
+        special="<start_function_call> <end_function_call> <escape>",
+    ),
     "LFM 2.5": Family(
         "LFM",
         "{{ name }}("

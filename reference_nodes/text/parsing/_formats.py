@@ -66,11 +66,12 @@ class Notation:
     colon: str = ": "
     sorts: bool = False
     """Whether arguments are in alphabetical order."""
+    gemma_style: bool = False
+    """Whether strings have no escapes, keys have no quotes, and all objects are sorted."""
 
 
 JSON, PYTHON, UNQUOTED = Notation(), Notation("'"), Notation("")
-GEMMA = Notation('<|"|>', ",", ":", sorts=True)
-"""Gemma's notation: strings have no escapes, keys have no quotes, and all objects are sorted."""
+GEMMA = Notation('<|"|>', ",", ":", sorts=True, gemma_style=True)
 
 
 class Slot(Enum):
@@ -199,6 +200,10 @@ CALLS = (
     _glm(""),
     _glm("\n"),
     CallFormat("Gemma 4", ("<|tool_call>call:", NAME, ARGUMENTS, "<tool_call|>"), notation=GEMMA),
+    CallFormat(
+        "FunctionGemma", ("<start_function_call>call:", NAME, ARGUMENTS, "<end_function_call>"),
+        notation=replace(GEMMA, quote="<escape>"),
+    ),
     CallFormat(
         "LFM", (NAME, "(", ARGUMENTS, ")"), "<|tool_call_start|>[", ", ", "]<|tool_call_end|>", ("", "=", ""), PYTHON
     ),

@@ -17,7 +17,7 @@ from reference_nodes.text._patterns import Unenforceable, to_full_match
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.keywords import resolve, schemas_in
 
-from ._formats import GEMMA, PYTHON, CallFormat
+from ._formats import PYTHON, CallFormat
 from ._rules import ANY, Rules, either, regex
 from ._values import PYTHON_LITERALS, VALUE_STARTS, quoted, type_of
 
@@ -55,9 +55,9 @@ class Arguments:
         """Add the rules, and return the Lark expression for the arguments. Raises :class:`RequestError`."""
         if self._notation.sorts:
             for place, part in schemas_in(self._root):
-                if "properties" in part and (place == "#" or self._notation == GEMMA):
+                if "properties" in part and (place == "#" or self._notation.gemma_style):
                     part["properties"] = dict(sorted(part["properties"].items(), key=lambda item: item[0].lower()))
-        if self._format.pair is None and self._notation != GEMMA:
+        if self._format.pair is None and not self._notation.gemma_style:
             return self._json(self._root, whole=True)
         try:
             objects = [option for option in self._options(self._root) if option["type"] == "object"]
@@ -223,7 +223,7 @@ class Arguments:
         if kind != "string":
             return self._json(schema)
         text = self._string(schema)
-        if self._notation == GEMMA:
+        if self._notation.gemma_style:
             atoms = self._rules.atoms(quote)
             return f"{' '.join(atoms)} {self._rules.closed(self._rules.without(text, quote), atoms)}"
         counted = schema.keys() <= {"type", "minLength", "maxLength"}
@@ -240,7 +240,7 @@ class Arguments:
             return f'"{{" {f" {mark(notation.comma)} ".join(members)} "}}"'
         if not isinstance(value, str):
             return either(map(quoted, _spellings(value)))
-        if notation == GEMMA:
+        if notation.gemma_style:
             return f"{mark(notation.quote)} {self._rules.closed(quoted(value), self._rules.atoms(notation.quote))}"
         raw = [] if {"'", "\\"} & set(value) else [f"'{value}'"]
         return either(map(quoted, (quoted(value), *raw, *([] if "\\U" in repr(value) else [repr(value)]))))

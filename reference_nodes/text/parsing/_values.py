@@ -18,7 +18,7 @@ from typing import Any
 from reference_nodes.text.keywords import resolve
 
 from ._cursor import SPACE, Cursor, ParseStep, Sink
-from ._formats import GEMMA, JSON, PYTHON, Notation
+from ._formats import JSON, PYTHON, Notation
 
 Ends = Callable[[], ParseStep[bool]]
 """Returns whether the text after the cursor can follow an argument, without moving the cursor."""
@@ -89,7 +89,7 @@ def copy_value(cursor: Cursor, out: Sink, notation: Notation = JSON, ends: Ends 
 
     :param ends: detects the end of a string in Python notation, where templates do not escape inner quotes.
     """
-    quotes = ('"', "'", GEMMA.quote) if notation == GEMMA else ('"', "'")
+    quotes = ('"', "'", notation.quote) if notation.gemma_style else ('"', "'")
     depth, held = 0, ""
 
     def closes() -> ParseStep[bool]:
