@@ -1,4 +1,4 @@
-"""Read what an Ollama model adds to its weights: a system prompt, example messages and parameters.
+"""Read what an Ollama model adds to its weights: a system prompt, example messages, parameters and a renderer.
 
 These belong to the name, since several of Ollama's models can share one GGUF file and its derived folder.
 """
@@ -15,6 +15,7 @@ from typing import Any
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import from_json, home
 
+from ._chat_formats import RENDERERS
 from ._digest_cache import note, read_record
 from ._generation_config import FILE
 from ._gguf.conversion_cache import open_gguf
@@ -53,19 +54,28 @@ class Modelfile:
     """The parameters listed in `RANGES`, and `stop`."""
     has_template: bool = False
     """Whether Ollama has its own chat template for the model. That is never used."""
-    only_go_template: bool = False
-    """Whether that template or a renderer formats turns, and neither the file nor its family has a replacement."""
+    renderer: str = ""
+    """The name of the Go code with which Ollama formats the model's prompts."""
+    lacks_chat_format: bool = False
+    """Whether Ollama formats turns with that template or renderer, and there is no replacement for it."""
+
+    def check_chat_format(self) -> None:
+        """Raise UnsupportedModel if a conversation would reach the model without its turn markers."""
+        if not self.lacks_chat_format:
+            return
+        what = f"RENDERER {self.renderer!r:.64}" if self.renderer else "Go TEMPLATE"
+        raise UnsupportedModel(
+            f"this model has only Ollama's {what}, which is not supported. Use the model's GGUF repository on Hugging "
+            "Face, whose files include a chat template, or send a raw prompt. If one of these has the model's format, "
+            f"you can also set it as RENDERER in a Modelfile: {', '.join(RENDERERS)}"
+        )
 
     def conversation(self, messages: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
         """Add the example messages, and the system prompt unless the conversation begins with its own.
 
-        Raises UnsupportedModel if the conversation would reach the model without its turn markers.
+        Raises as `check_chat_format` does.
         """
-        if self.only_go_template:
-            raise UnsupportedModel(
-                "this model has only Ollama's Go TEMPLATE or RENDERER, which is not supported. Send a raw prompt, or "
-                "use the model's GGUF repository on Hugging Face, whose files include a chat template"
-            )
+        self.check_chat_format()
         if messages and messages[0].get("role") == "system":
             return [messages[0], *self.messages, *messages[1:]]
         system = [{"role": "system", "content": self.system}] if self.system else []
@@ -83,22 +93,35 @@ def read_modelfile(name: str) -> Modelfile:
         examples = from_json(layers.get("messages", "[]"))
         messages = tuple({key: str(each[key]) for key in ("role", "content")} for each in examples)
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-        raise ModelError(f"cannot read the Modelfile of {name} ({error}): pull or create it again in Ollama") from error
+        raise _damaged(name, error) from error
     if ignored := sorted(given.keys() - parameters.keys()):
         log.warning("%s: ignoring Modelfile parameters that are unsupported or out of range: %s", name, ignored)
-    has_markers = "renderer" in layers or bool(GO_ACTION.sub("", str(layers.get("template", ""))).strip())
-    only_go_template = has_markers and not _has_chat_template(name.removesuffix(Q4))
-    return Modelfile(str(layers.get("system", "")), messages, parameters, "template" in layers, only_go_template)
+    renderer = renderer_of(name)
+    has_markers = bool(renderer or GO_ACTION.sub("", str(layers.get("template", ""))).strip())
+    lacks_format = has_markers and not _has_chat_template(name.removesuffix(Q4), renderer)
+    return Modelfile(str(layers.get("system", "")), messages, parameters, "template" in layers, renderer, lacks_format)
 
 
-def _has_chat_template(name: str) -> bool:
+def renderer_of(name: str) -> str:
+    """Return a served name's renderer, or "" if it has none. Raises ModelError if its Modelfile is damaged."""
+    try:
+        return str(_layers(name.removesuffix(Q4)).get("renderer", "")) if name.startswith(PREFIX) else ""
+    except (OSError, AttributeError) as error:
+        raise _damaged(name, error) from error
+
+
+def _damaged(name: str, error: Exception) -> ModelError:
+    return ModelError(f"cannot read the Modelfile of {name} ({error}): pull or create it again in Ollama")
+
+
+def _has_chat_template(name: str, renderer: str) -> bool:
     try:
         gguf = ollama_file(name.removeprefix(PREFIX))
     except ModelError:
         folder = _peer_folder(name)
     else:
         folder = open_gguf(gguf, home() / "models")[0]
-    return folder is not None and bool(TokenizerFiles(folder).templates)
+    return folder is not None and bool(TokenizerFiles(folder, renderer).templates)
 
 
 def _peer_folder(name: str) -> Path | None:

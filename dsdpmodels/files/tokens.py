@@ -89,9 +89,9 @@ class TooLong(BackendError):
 class Text:
     """The tokenizer of a model directory."""
 
-    def __init__(self, directory: Path) -> None:
-        """Raises UnsupportedModel where tokenizer.json is missing or broken."""
-        self._files = TokenizerFiles(directory)
+    def __init__(self, directory: Path, renderer: str = "") -> None:
+        """Raises UnsupportedModel where tokenizer.json is missing or broken. `renderer`: see `TokenizerFiles`."""
+        self._files = TokenizerFiles(directory, renderer)
         self._tokenizer = self._files.open()
         self._templates: dict[str, ChatTemplate] = {}
         """by source"""

@@ -54,7 +54,7 @@ class Vocabulary:
             self.name = TestModel.parse(f"tm-1:{self.files.options}".rstrip(":")).target.name
         else:
             assert self.files.path is not None
-            self._text = Text(self.files.path)
+            self._text = Text(self.files.path, self.modelfile.renderer)
 
     def encode(self, prompt: Prompt, most: int | None = None) -> list[int]:
         """Return a prompt's token IDs, with the chat template unless it is raw. ``most`` is the useful maximum.
@@ -125,6 +125,7 @@ class Vocabulary:
         """
         if self._text is None:
             return self._non_empty(self._bytes("\n".join(message["content"] for message in messages)))
+        self.modelfile.check_chat_format()
         return self._non_empty(self._text.encode_chat(messages, tools, variables, most))
 
     def count_chat(

@@ -7,6 +7,7 @@ from os.path import commonprefix
 
 import pytest
 
+from dsdpmodels.files._chat_formats import FORMATS, template_of
 from dsdpmodels.files.chat import ChatTemplate
 from tests.support.templates import TEMPLATES
 
@@ -144,3 +145,9 @@ def check_conversations(source, seeds):
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 50), marks=pytest.mark.slow)], ids=["few", "many"])
 def test_nothing_is_lost_or_moved_and_the_prefix_is_stable(name, seeds):
     check_conversations(TEMPLATES[name], seeds)
+
+
+@pytest.mark.parametrize("name", FORMATS)
+@pytest.mark.usual("qwen3.5")
+def test_built_in_formats_lose_and_move_nothing(name):
+    check_conversations(template_of(name), range(20))

@@ -2,10 +2,12 @@
 
 import json
 import random
+import re
 from dataclasses import replace
 
 import pytest
 
+from dsdpmodels.files._chat_formats import FORMATS, template_of
 from dsdpmodels.files.tokens import Text
 from reference_nodes.http._llama_server import _detokenize
 from reference_nodes.http.fields import Fields
@@ -117,6 +119,14 @@ def test_no_text_changes_the_control_tokens_of_any_template(tmp_path, name):
     family = FAMILIES.get(name, FAMILIES["Qwen 3"])
     family = replace(family, special=" ".join([family.special, *TAGS]))
     check_hostile_text(Vocabulary(write_family(tmp_path / "m", family, TEMPLATES[name])), range(5))
+
+
+@pytest.mark.parametrize("name", FORMATS)
+@pytest.mark.usual("gemma4-large")
+def test_no_text_changes_the_control_tokens_of_a_built_in_format(tmp_path, name):
+    tags = re.findall(r'<[\w|｜▁/"]+>|\[/?[A-Z_]+]', template_of(name))
+    family = replace(FAMILIES["Qwen 3"], special=" ".join(sorted({*tags, *TAGS})))
+    check_hostile_text(Vocabulary(write_family(tmp_path / "m", family, template_of(name))), range(10))
 
 
 def test_the_tags_of_adapters_are_control_tokens(vocabulary):

@@ -26,7 +26,7 @@ from .reader import parts_of, read_gguf
 
 FORMAT = 3  # format version of a folder derived from a GGUF file; increment when the conversion changes
 PULLED_FORMATS = (1, 2, FORMAT)  # format versions in which a pulled model is still up to date
-JUDGED = 9
+JUDGED = 10
 """Version of the rules that derive refusals, stop tokens and sampling from a file's keys. Increment it on a change."""
 METADATA_FILE = "dsdp-model.json"
 WEIGHTS = "model.safetensors"

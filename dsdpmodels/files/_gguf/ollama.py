@@ -11,7 +11,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from .chat_templates import family_template
+from dsdpmodels.files._chat_formats import family_template
+
 from .reader import Tensor
 
 ARCHITECTURE = "general.architecture"

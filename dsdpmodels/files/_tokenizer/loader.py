@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.files._chat_formats import select_templates
 from dsdpmodels.files._digest_cache import read_record
 from dsdpmodels.files._unsupported import text_fields
 from dsdpmodels.files.safetensors_files import read_json
@@ -46,8 +47,10 @@ def encoded(tokenizer: Any, text: str, special: bool = False) -> Any:
 class TokenizerFiles:
     """tokenizer.json, merged with tokenizer_config.json and legacy files. Any method may raise UnsupportedModel."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, renderer: str = "") -> None:
+        """`renderer`: that of an Ollama model, which selects the chat template if the model has none."""
         self.directory = directory
+        self._renderer = renderer
         self.path = directory / "tokenizer.json"
         self.config = self.optional("tokenizer_config.json")
 
@@ -116,7 +119,11 @@ class TokenizerFiles:
 
     @cached_property
     def templates(self) -> dict[str, str]:
-        """Sources of all chat templates by name. Separate .jinja files take precedence over the configuration."""
+        """Sources of all chat templates by name."""
+        return select_templates(self._stored_templates(), self._renderer)
+
+    def _stored_templates(self) -> dict[str, str]:
+        """Separate .jinja files take precedence over the configuration."""
         more = sorted((self.directory / TEMPLATES).glob("*.jinja"))
         files = {"default": self.directory / "chat_template.jinja", **{path.stem: path for path in more}}
         if found := {name: path.read_text("utf-8-sig") for name, path in files.items() if path.is_file()}:
@@ -193,7 +200,7 @@ class TokenizerFiles:
         """The chat templates, and the tokens that begin and end a text."""
         texts = [self.named.get("bos_token", ""), self.named.get("eos_token", "")]
         with suppress(UnsupportedModel, OSError, ValueError):  # A broken template fails only chats.
-            texts += self.templates.values()
+            texts += self._stored_templates().values()
         return texts
 
     def _space_as_llama(self, tokenizer: Any) -> None:

@@ -8,8 +8,9 @@ from hashlib import sha256
 import httpx
 import pytest
 
-from dsdpmodels.base import ModelError
+from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.files import _peers
+from dsdpmodels.files._chat_formats import template_of
 from dsdpmodels.files._modelfile import read_modelfile, shared_modelfile
 from dsdpmodels.files.models_store import locate, quiet
 from dsdpmodels.files.ollama_models import MEDIA_TYPE
@@ -19,10 +20,12 @@ from reference_nodes.text._node_defaults import NodeDefaults
 from reference_nodes.text._prompt import prompt_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
+from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
+from tests.models.popular_gguf import LAYOUTS, contents_of
 from tests.nodes.network.weight_cluster import run as run
 from tests.support.http_node import http_server
-from tests.support.tiny_gguf import write_gguf
+from tests.support.tiny_gguf import write_contents, write_gguf
 
 USER = {"role": "user", "content": "hi"}
 TEMPLATE = "{% for m in messages %}[{{ m.role }}]{{ m.content }}{% endfor %}"
@@ -69,8 +72,32 @@ def test_a_chat_is_refused_if_only_a_go_template_has_its_turn_markers(create, tm
         prompt(create("chat", model=bare, template=markers))
     assert prompt(create("jinja", config={"renderer": "qwen3-coder"})) == "[user]hi"
     assert prompt(create("base", model=bare, config={"model_format": "gguf"})) == "hi"
-    with pytest.raises(RequestError, match="RENDERER"):
-        prompt(create("coder", model=bare, config={"renderer": "qwen3-coder"}))
+    assert prompt(create("future", config={"renderer": "qwen9"})) == "[user]hi"
+
+
+def family_file(path, layout="qwen3.8-27b", marker="<|im_start|>"):
+    """Return a file from Ollama's converter, which gets the chat format of its architecture by default."""
+    keys, tensors = contents_of(LAYOUTS[layout])
+    keys["tokenizer.ggml.tokens"][3] = marker
+    keys["tokenizer.ggml.token_type"][3] = 3
+    return write_contents(path / f"{layout}.gguf", keys | {"general.name": None}, tensors).read_bytes()
+
+
+def test_renderer_selects_the_format_of_models_that_share_a_file(create, tmp_path):
+    weights = family_file(tmp_path)
+    for renderer, expected in (("qwen3.8", "qwen3.8"), ("qwen3-coder", "qwen3-coder"), ("", "qwen3.5")):
+        name = create(expected, model=weights, config={"renderer": renderer})
+        assert Vocabulary(name).template_source == template_of(expected)
+    unknown = Vocabulary(create("future", model=weights, config={"renderer": "qwen9"}))
+    assert not unknown.takes_tools and unknown.encode(Prompt("hi", raw=True))
+    with pytest.raises(UnsupportedModel, match=r"RENDERER 'qwen9'.*Hugging Face.*qwen3\.8"):
+        unknown.encode(Prompt("hi"))
+
+
+@pytest.mark.parametrize(("layout", "expected"), [("gemma-4-e4b", "gemma4-small"), ("gemma-4-31b", "gemma4-large")])
+def test_gemma4_renderer_follows_the_models_size(layout, expected, create, tmp_path):
+    name = create("gemma", model=family_file(tmp_path, layout, "<|turn>"), config={"renderer": "gemma4"})
+    assert Vocabulary(name).template_source == template_of(expected)
 
 
 def test_system_prompt_and_messages_belong_to_the_name(create):
@@ -113,7 +140,9 @@ def test_special_stop_becomes_a_stop_token(create):
 
 
 def test_apis_apply_and_show_the_modelfile(create, tmp_path):
-    name = create("brief", system=b"Arr.", params={"num_predict": 3, "temperature": 0})
+    bare = write_gguf(tmp_path / "bare.gguf", fields={"tokenizer.chat_template": None, "llama.context_length": 512})
+    settings = {"system": b"Arr.", "params": {"num_predict": 3, "temperature": 0}, "config": {"renderer": "qwen3.5"}}
+    name = create("brief", model=bare.read_bytes(), **settings)
     with http_server(tmp_path / "node", name) as server:
         post = partial(httpx.post, timeout=120, trust_env=False)
         body = {"model": name, "messages": [USER], "stream": False}
@@ -122,6 +151,7 @@ def test_apis_apply_and_show_the_modelfile(create, tmp_path):
             assert post(f"{server.address}/api/chat", json=body | {"options": options}).json()["eval_count"] == count
         shown = post(f"{server.address}/api/show", json={"model": name}).json()
     assert (shown["system"], shown["parameters"]) == ("Arr.", "num_predict 3\ntemperature 0")
+    assert shown["capabilities"] == ["completion", "tools", "thinking"]
 
 
 def test_unsupported_and_damaged_parameters_are_reported(create, caplog):
@@ -133,7 +163,8 @@ def test_unsupported_and_damaged_parameters_are_reported(create, caplog):
 
 @pytest.mark.parametrize("fetch", [_peers.fetch_text, partial(_peers.fetch_model, say=print)])
 def test_peer_without_ollama_gets_the_modelfile(fetch, create, run, tmp_path, monkeypatch):
-    name = create("pirate", system=b"Arr.", params=PARAMETERS)
+    config = {"renderer": "qwen3.8"}
+    name = create("pirate", model=family_file(tmp_path), system=b"Arr.", params=PARAMETERS, config=config)
     files = locate(name)
 
     def scenario(cluster):
@@ -144,3 +175,4 @@ def test_peer_without_ollama_gets_the_modelfile(fetch, create, run, tmp_path, mo
     run(scenario)
     modelfile = Vocabulary(name).modelfile
     assert (modelfile.system, modelfile.parameters) == ("Arr.", PARAMETERS)
+    assert Vocabulary(name).template_source == template_of("qwen3.8")
