@@ -14,6 +14,7 @@ from .base import DraftBackend, TargetBackend, UnsupportedModel
 from .choice import OWN, TORCH, check_target_engine, choose
 from .compute import CONTEXT, NO_BATCH_INVARIANCE, NO_KV_CACHE_TYPE, Compute
 from .engines import Engine, LoadRequest, SplitsModels, engine_for
+from .files._modelfile import renderer_of
 from .files._shipped_draft import read_shipped
 from .files.hf_files import LlamaConfig, from_bf16, read_config, read_json, read_weights
 from .files.hub_layers import missing
@@ -191,7 +192,7 @@ def load_draft(
     from .translate._mapped import MappedDraft
     from .translate._server_draft import open_server_draft
 
-    spoken = Text(target.path)
+    spoken = Text(target.path, renderer_of(target.name))
     if files.kind == "server":
         try:
             return open_server_draft(files.options, spoken, vocabulary(target.path)[0], say)
@@ -200,7 +201,7 @@ def load_draft(
     assert files.path is not None
     backend = engine.load_draft(request)
     log.info("%s drafts for %s in another vocabulary; its tokens are mapped to the target's", files.name, target.name)
-    return MappedDraft(backend, Text(files.path), spoken, vocabulary(target.path)[0])
+    return MappedDraft(backend, Text(files.path, renderer_of(files.name)), spoken, vocabulary(target.path)[0])
 
 
 def read_draft(files: ModelFiles, target: ModelFiles) -> tuple[LlamaConfig, dict[str, np.ndarray]]:

@@ -177,10 +177,11 @@ def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]
 def _output_formats(files: ModelFiles) -> dict[str, Any]:
     """Return the tool-call format ("unknown" if unparsable, None without tools) and whether the model reasons."""
     from dsdpmodels.base import UnsupportedModel
+    from dsdpmodels.files._modelfile import renderer_of
     from dsdpmodels.files.tokens import Text
     from reference_nodes.text.vocabulary import dialect_in
 
-    text = Text(files.directory)
+    text = Text(files.directory, renderer_of(files.name))
     try:
         dialect, tools = dialect_in(text), text.takes_tools
     except UnsupportedModel:  # a broken template, with which plain completions still work

@@ -9,6 +9,7 @@ import numpy as np
 
 from dsdpmodels import memory
 from dsdpmodels._memory_check import BYTES_4BIT, BYTES_16BIT, KNOWN, builtin_engine_bytes, estimate_from_headers
+from dsdpmodels.files._modelfile import renderer_of
 from dsdpmodels.files.models_store import Q4, ModelError, locate
 from dsdpmodels.files.scratch import size_text
 from dsdpmodels.files.tokens import Text
@@ -67,7 +68,7 @@ def advise(model: str) -> Advice:
         return Advice("none: the protocol's test model writes numbers")
     is_q4 = files.options == "q4"
     better = better_than(weights, is_q4, int(MAX_MEMORY_FRACTION * memory.free_bytes()), measure_memory_bandwidth())
-    if not Text(files.path).chats:
+    if not Text(files.path, renderer_of(files.name)).chats:
         return Advice("text completion only: it was not trained to answer questions", better)
     return Advice(next((text for limit, text in QUALITY_BY_SIZE if weights < limit), BEST), better)
 
