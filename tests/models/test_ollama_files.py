@@ -108,6 +108,17 @@ def test_a_llamas_head_dim_is_dropped_only_if_it_repeats_the_key_length(head_dim
     assert translate(written, {}) == (usual if head_dim == 64 else written, {}, "")
 
 
+@pytest.mark.parametrize("size", [0, 32])
+def test_only_empty_rope_factors_are_dropped(size):
+    tensors = dict.fromkeys(("rope_factors_long.weight", "rope_factors_short.weight"), np.ones(size))
+    assert len(translate({"general.architecture": "phi3"}, tensors).tensors) == (2 if size else 0)
+
+
+def test_a_lost_rope_base_is_refused(tmp_path):
+    with pytest.raises(UnsupportedModel, match="rope_theta"):
+        written(tmp_path / "m.gguf", *ollama_contents("gpt-oss-20b", {"rope.freq_base": 0.0}))
+
+
 @pytest.mark.parametrize(
     ("name", "key", "value"),
     [

@@ -17,7 +17,7 @@ from .reader import Tensor
 
 ARCHITECTURE = "general.architecture"
 TOKENIZER = "tokenizer.ggml."
-ENCODER_TENSORS = ("v.", "a.", "mm.", "model.vision_tower.")
+ENCODER_TENSORS = ("v.", "a.", "mm.", "vision_tower.", "model.vision_tower.")
 ENCODER_KEY = re.compile(r"(vision|audio|mm)\..*|(image|vision_start|vision_end)_token_(id|index)|spatial_merge_size")
 GEMMA3_SCALED_LAYER_COUNTS = (34, 48, 62)
 """The 4B, 12B and 27B models, which scale RoPE."""
@@ -138,7 +138,14 @@ def _mistral3(header: _Header) -> None:
     header.default_pre_tokenizer("tekken")
 
 
+def _check_rope_base(header: _Header) -> None:
+    """The converter writes 0 if config.json has the base only in `rope_parameters`, as transformers 5 saves it."""
+    if header.keys.get("rope.freq_base") == 0:
+        raise ValueError("rope.freq_base is 0. Set `rope_theta` at the top level of config.json, and convert it again")
+
+
 def _gpt_oss(header: _Header) -> None:
+    _check_rope_base(header)
     header.fields[ARCHITECTURE] = "gpt-oss"
     header.keys.setdefault("rope.scaling.type", "yarn")
     if rows := header.rows_of("blk.0.ffn_gate_exps.weight"):
@@ -164,6 +171,13 @@ def _llama(header: _Header) -> None:
         header.default_pre_tokenizer("llama-bpe")
 
 
+def _phi3(header: _Header) -> None:
+    _check_rope_base(header)
+    for name in header.tensors.keys() & {"rope_factors_long.weight", "rope_factors_short.weight"}:
+        if 0 in header.tensors[name].shape:  # A model without LongRoPE gets empty ones.
+            header.drop_tensors(name)
+
+
 _RULES: Mapping[str, Callable[[_Header], None]] = {
     "gemma3": _gemma3,
     "gemma4": _gemma4,
@@ -171,6 +185,8 @@ _RULES: Mapping[str, Callable[[_Header], None]] = {
     "lfm2": _lfm2,
     "llama": _llama,
     "mistral3": _mistral3,
+    "phi3": _phi3,
+    "qwen2": _check_rope_base,
     "qwen35": _qwen35,
     "qwen35moe": _qwen35,
 }
