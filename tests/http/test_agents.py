@@ -8,7 +8,9 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import distribution
 from pathlib import Path
 
@@ -16,6 +18,7 @@ import pytest
 
 from dsdpmodels.files.models_store import locate_text
 from dsdpmodels.files.safetensors_files import bf16_bits, write_safetensors
+from tests.http.file_writer import CONTENT
 from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import open_namespaces, run
 from tests.lan.terminals import Machines
@@ -40,6 +43,21 @@ OTHER_PROVIDERS = {
     ".qwen/settings.json": json.dumps({"model": {"name": "other"}, "env": {"OPENAI_BASE_URL": CLOSED_PORT}}),
 }
 """The user's own configuration, which `dsdp launch` must override."""
+MAY_WRITE = {
+    "claude": "--permission-mode acceptEdits --print",
+    "codex": "exec --sandbox workspace-write",
+    "opencode": "run",
+    "qwen": "--approval-mode auto-edit --prompt",
+}
+OPENCODE_PROVIDER = {"npm": "@ai-sdk/openai-compatible", "options": {"baseURL": API}, "models": {MODEL: {}}}
+OPENCODE_CONFIG = json.dumps({"model": f"dsdp/{MODEL}", "provider": {"dsdp": OPENCODE_PROVIDER}})
+URL_ONLY = {
+    "claude": f"ANTHROPIC_BASE_URL={API.removesuffix('/v1')} ANTHROPIC_AUTH_TOKEN=none claude --model {MODEL}",
+    "codex": f"CODEX_OSS_BASE_URL={API} codex -c oss_provider=ollama --oss -m {MODEL}",
+    "opencode": f"OPENCODE_CONFIG_CONTENT='{OPENCODE_CONFIG}' opencode",
+    "qwen": f"OPENAI_BASE_URL={API} OPENAI_API_KEY=none OPENAI_MODEL={MODEL} qwen",
+}
+TASK_TIMEOUT_S = 2 * 3600
 
 
 def write_model(folder: Path) -> None:
@@ -54,24 +72,30 @@ def write_model(folder: Path) -> None:
     write_safetensors(folder / "model.safetensors", weights)
 
 
-@pytest.fixture(scope="module")
-def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    folder = tmp_path_factory.mktemp("agents")
+@contextlib.contextmanager
+def offline_machines(folder: Path, names: Sequence[str], engine: str) -> Iterator[Machines]:
+    """Yield machines on which `--engine script` is the module ``engine``."""
     write_model(folder / MODEL)
     (dist_info := folder / "script-1.dist-info").mkdir()
     (dist_info / "METADATA").write_text("Metadata-Version: 2.1\nName: script\nVersion: 1\n")
-    (dist_info / "entry_points.txt").write_text("[dsdp.engines]\nscript = tests.http.file_reader\n")
-    with open_namespaces(("a",), None) as lan, contextlib.ExitStack() as stack:
-        run("ip", "-n", lan.namespace("a"), "link", "delete", "eth0")
+    (dist_info / "entry_points.txt").write_text(f"[dsdp.engines]\nscript = {engine}\n")
+    with open_namespaces(names, None) as lan, contextlib.ExitStack() as stack:
         machines = Machines(lan, folder, stack)
-        machines.environment["a"]["PYTHONPATH"] = os.pathsep.join(map(str, (folder, ROOT)))
-        machines.environment["a"]["AGENT_MODEL"] = str(folder / MODEL)
+        for name in names:
+            run("ip", "-n", lan.namespace(name), "link", "delete", "eth0")
+            machines.environment[name]["PYTHONPATH"] = os.pathsep.join(map(str, (folder, ROOT)))
+        yield machines
+
+
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
+    with offline_machines(tmp_path_factory.mktemp("agents"), ["a"], "tests.http.file_reader") as machines:
         yield machines
 
 
 def run_with_a_new_node(machine: Machines, line: str) -> tuple[str, int, int]:
     """Return an agent's output, the tokens of its longest prompt, and the tokens that came from disk."""
-    up = machine.type("a", f"dsdp up --model {machine.environment['a']['AGENT_MODEL']} --engine script")
+    up = machine.type("a", f"dsdp up --model {machine.folder / MODEL} --engine script")
     try:
         up.wait_for_output(r"context +32,768 tokens")
         up.wait_for_output(r"127\.0\.0\.1:7180/v1")
@@ -83,14 +107,14 @@ def run_with_a_new_node(machine: Machines, line: str) -> tuple[str, int, int]:
     return output, longest, int(re.findall(r'"hit_tokens": (\d+)', status)[0])
 
 
-def shell_line(folder: Path, command: str, greeting: str = "") -> str:
-    """Return a line that runs ``command`` with a question, in a project and a home directory below ``folder``."""
+def shell_line(folder: Path, command: str, greeting: str = "", task: str = "What is in {}/note.txt ?") -> str:
+    """Return a line that runs ``command`` with a task, in a project and a home directory below ``folder``."""
     home, project = folder / "home", folder / "project"
     home.mkdir(exist_ok=True)
     run("git", "init", str(project))
     (project / "note.txt").write_text("The password is marzipan.\n")
     inherited = f'PATH={NODE_MODULES}/.bin:"$PATH" PYTHONPATH="$PYTHONPATH" DSDP_HOME="$DSDP_HOME"'
-    return f"cd {project} && env -i HOME={home} {inherited} {command} '{greeting}What is in {project}/note.txt ?'"
+    return f"cd {project} && env -i HOME={home} {inherited} {command} '{greeting}{task.format(project)}'"
 
 
 @pytest.mark.parametrize("agent", ARGUMENTS)
@@ -118,3 +142,39 @@ def test_ai_sdk_completes_a_tool_loop_by_reference(machine: Machines, tmp_path: 
     script = shutil.copy(Path(__file__).with_name("ai_sdk_loop.mjs"), tmp_path)
     output = run_with_a_new_node(machine, shell_line(tmp_path, f"node {script} {API} {MODEL}"))[0]
     assert output.count("I found MARZIPAN.") == 2 and "item_reference" in output, output
+
+
+def writes_without_a_retry(machines: Machines, name: str, command: str) -> bool:
+    """Let an agent write the long file, with a node of its own."""
+    (folder := machines.folder / f"user-{name}").mkdir()
+    up = machines.type(name, f"dsdp up --model {machines.folder / MODEL} --engine script --roles leader,verifier")
+    up.wait_for_output(r"127\.0\.0\.1:7180/v1", TASK_TIMEOUT_S)
+    start = time.monotonic()
+    agent = machines.shell(name, shell_line(folder, command, task="Write {}/long.txt"), {})
+
+    def attempts() -> list[int]:
+        return ["".join(up.lines).count(f"cached: {reply}") for reply in ("<tool_call>", "I wrote it.")]
+
+    while not agent.over and max(attempts()) <= 1 and time.monotonic() < start + TASK_TIMEOUT_S:
+        time.sleep(1)
+    agent.close()
+    up.close()
+    file = folder / "project/long.txt"
+    output = "".join(agent.lines)
+    success = attempts() == [1, 1] and file.exists() and file.read_text() == CONTENT and "I wrote it." in output
+    summary = f"{'SUCCESS' if success else 'FAILURE'} after {time.monotonic() - start:.0f} s: {command}"
+    log = "".join(up.lines).partition("to start again.\n")[2]
+    print(summary, log, output[-400:], sep="\n", flush=True)
+    return success
+
+
+@pytest.mark.campaign
+@pytest.mark.skipif(not NODE_MODULES.is_dir(), reason='run it with: make programs ARGS="-m campaign -s"')
+def test_agents_write_a_long_file_at_the_speed_of_a_cpu(tmp_path: Path) -> None:
+    """This runs in real time, because the timeouts are the agents' own. Runs with only a URL are just reported."""
+    launched = [f"{DSDP} launch {agent} -- {arguments}" for agent, arguments in MAY_WRITE.items()]
+    commands = launched + [f"{URL_ONLY[agent]} {arguments}" for agent, arguments in MAY_WRITE.items()]
+    names = [f"m{index}" for index in range(len(commands))]
+    with ThreadPoolExecutor(len(names)) as pool, offline_machines(tmp_path, names, "tests.http.file_writer") as lan:
+        results = dict(zip(commands, pool.map(writes_without_a_retry, [lan] * len(names), names, commands)))
+    assert [command for command in launched if not results[command]] == []
