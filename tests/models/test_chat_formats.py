@@ -65,6 +65,12 @@ def test_tool_loop(name):
     assert prompt(name, TOOL_LOOP, TOOLS).partition("Why?")[2] == TOOL_TURNS[name]
 
 
+@pytest.mark.parametrize("name", TOOL_TURNS)
+def test_unusual_schemas_are_accepted(name):
+    for schema in (None, {"properties": None, "required": None}, {"properties": {"items": True, "e": {"enum": [1]}}}):
+        assert "look_up" in prompt(name, tools=[{"function": {"name": "look_up", "parameters": schema}}])
+
+
 @pytest.mark.parametrize("name", FORMATS)
 def test_output_parser_is_detected(name):
     dialect = dialect_of(compiled(name).as_it_is, compiled(name).literals, {})
