@@ -21,8 +21,8 @@ from dsdproto.roles.verifier.followers import FOLLOW, FOLLOWER_CHUNK_SIZE, IDLE_
 from dsdproto.roles.verifier.leaving import refuse, release_kv_state
 from dsdproto.roles.verifier.requests import on_admitted
 from dsdproto.roles.verifier.session import CacheJob, Job, Session, score_item
-from dsdproto.roles.verifier.state import BEGIN, FORGET, VerifierState
-from dsdproto.roles.work import PrefillItem, VerifyWork
+from dsdproto.roles.verifier.state import BEGIN, VerifierState
+from dsdproto.roles.work import PrefillItem
 
 
 def delay_next_batch(verifier: VerifierState, now: float) -> None:
@@ -86,10 +86,10 @@ def _begin_concurrent(verifier: VerifierState, now: float) -> None:
     """
     if verifier.queue.admission.unsettled(now):
         return  # A session may have to be admitted or evicted first.
-    _trim_prefix_cache(verifier, now)
+    verifier.tiers.trim(verifier.queue.admission.inside.values(), verifier.followers, now)
     _fork_shared_prefixes(verifier)
     task = _choose_task(verifier, now)
-    if task is None or not task.batch or verifier.memory.concerns(verifier.computing):
+    if task is None or not task.batch or verifier.tiers.modifies(verifier.computing):
         return  # There is nothing to score, or a pending cache operation would modify a session in flight.
     if any(job.prefill is not None for job in verifier.running.values()):
         task = replace(task, prefill=None)  # Sessions in the pipeline should wait for one prefill chunk, not two.
@@ -114,7 +114,7 @@ def _locate(verifier: VerifierState, session: Session) -> tuple[Hashable, int]:
 def _fork_shared_prefixes(verifier: VerifierState) -> None:
     if verifier.config.shares:
         standbys = [follower.session for follower in verifier.followers.all.values()]
-        verifier.memory.shared_prefixes(verifier.queue.admission.inside, standbys)
+        verifier.tiers.fork_shared(verifier.queue.admission.inside, standbys)
 
 
 def _choose_task(verifier: VerifierState, now: float) -> Task | None:
@@ -140,7 +140,7 @@ def _choose_task(verifier: VerifierState, now: float) -> Task | None:
     if compiling:
         verifier.out.append(SetTimer(GRAMMAR_TIMER, min(compiling.values())))
         return None  # Pending cache operations go with the job that starts then.
-    return Task() if verifier.memory.waits or verifier.pipeline.abandoned else None
+    return Task() if verifier.tiers.has_updates or verifier.pipeline.abandoned else None
 
 
 def _update_admission(verifier: VerifierState, now: float) -> None:
@@ -151,25 +151,13 @@ def _update_admission(verifier: VerifierState, now: float) -> None:
         release_kv_state(verifier, session)
     for session in admitted:
         on_admitted(verifier, session, now)
-    reserved = verifier.memory.reserved(verifier.config.cache_layout) if verifier.followers.all else 0
+    reserved = verifier.tiers.reserved if verifier.followers.all else 0
     for session in verifier.followers.in_the_way(verifier.queue.admission, reserved) if verifier.followers.all else ():
         text = "this follower (a standby copy of the session) was evicted to free capacity for active sessions"
         refuse(verifier, session.key, PeerError(ErrorCode.OVERLOADED, "V-9", text))
-    _trim_prefix_cache(verifier, now)
+    verifier.tiers.trim(verifier.queue.admission.inside.values(), verifier.followers, now)
     for session, error in verifier.queue.late(now):
         refuse(verifier, session.key, error)
-
-
-def _trim_prefix_cache(verifier: VerifierState, now: float) -> None:
-    """Trim the prefix cache to the capacity that running and standby sessions do not need."""
-    if not verifier.memory.cache.kept:
-        return
-    free, admitted = verifier.config.positions, verifier.queue.admission.inside.values()
-    if free is not None:
-        free -= sum([session.size for session in admitted]) + verifier.followers.size
-    verifier.memory.trim(free, len(admitted) + len(verifier.followers.all), verifier.config.cache_layout, now)
-    if (due := verifier.memory.new_expiry()) is not None:
-        verifier.out.append(SetTimer(FORGET, due))
 
 
 def _submit(verifier: VerifierState, task: Task, now: float) -> None:
@@ -183,7 +171,7 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
     elif prefill is not None:
         verifier.last_prefill = prefill.key
     # Take any downloaded KV blocks that continue the prefix computed so far.
-    start, blocks = (0, ()) if prefill is None else verifier.exchange.meet(prefill, now)
+    start, blocks, checkpoint = (0, (), b"") if prefill is None else verifier.tiers.downloaded(prefill, now)
     verifier.jobs += 1
     job = Job(verifier.jobs, now, list(task.batch), prefill, follower, len(blocks), task.export is not None)
     job.cache = task.cache
@@ -203,23 +191,10 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
         job.pipeline = verifier.pipeline.item(prefill, verifier.piece)
         if job.pipeline is not None:
             tokens = job.pipeline.tokens
-        checkpoint = verifier.exchange.checkpoint(prefill.key) if blocks else b""
         prefill_item = PrefillItem(
-            prefill.key, tokens, budget, start, tuple(blocks), job.pipeline, checkpoint, prefill.branches
+            prefill.key, tokens, budget, start, blocks, job.pipeline, checkpoint, prefill.branches
         )
-    lengths = tuple(verifier.memory.lengths.items())
-    ended = verifier.memory.newly_cached()
-    release, adopt, share = verifier.memory.errands()  # Take the pending KV cache operations.
     forgotten: tuple[Hashable, ...] = (PIPELINE,) if verifier.pipeline.abandoned else ()
     verifier.pipeline.abandoned = False
-    work = VerifyWork(
-        score=tuple(score),
-        prefill=prefill_item,
-        release=release + forgotten,
-        adopt=adopt,
-        share=share,
-        export=task.export,
-        lengths=lengths,
-        ended=ended,
-    )
+    work = verifier.tiers.work(tuple(score), prefill_item, task.export, forgotten)
     verifier.out.append(Compute(verifier.jobs, work))

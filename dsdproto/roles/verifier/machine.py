@@ -35,26 +35,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dsdproto.effects import (
-    Computed,
-    Effect,
-    Event,
-    Key,
-    LinkDown,
-    LinkUp,
-    Received,
-    Send,
-    SetTimer,
-    TimerFired,
-    Unreached,
-)
+from dsdproto.effects import Computed, Effect, Event, Key, LinkDown, LinkUp, Received, Send, SetTimer, TimerFired
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Scope
 from dsdproto.roles.verifier import jobs, leaving, requests, results
 from dsdproto.roles.verifier._admission import PREFILL_DONE, AdmissionQueue
 from dsdproto.roles.verifier._pipeline_run import PIPELINE
-from dsdproto.roles.verifier._prefix_cache.disk import DISK
-from dsdproto.roles.verifier._prefix_cache.uploads import SENT_TIMER, TIMEOUT_TIMER
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.grammars import GRAMMAR
 from dsdproto.roles.verifier.session import Session
@@ -79,8 +65,8 @@ class Verifier(VerifierState):
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Process one event and return its effects. ``now`` is in seconds. A peer's misbehavior never raises."""
         match event:
-            case Received() if event.link in self.exchange.links:
-                self.exchange.received(event, self.tiers.prefixes(event.message, self.sessions.values()), now)
+            case _ if self.tiers.handle(event, self.sessions.values(), now):
+                pass
             case Received() if self.pipeline.run is not None and (event.link, event.channel) in self.pipeline.seats:
                 self.pipeline.received(event, now)  # from a stage of this verifier's pipelined prefill
             case _ if self.assistant.owns(event):
@@ -91,8 +77,6 @@ class Verifier(VerifierState):
                 except PeerError as error:
                     self.counters.refused += 1
                     leaving.refuse(self, (event.link, event.channel), error)
-            case LinkDown() if event.link in self.exchange.links:
-                self.exchange.down(event.link, now)
             case LinkDown():
                 for key in [key for key in self.sessions if key[0] == event.link]:
                     leaving.link_lost(self, key, now)
@@ -101,8 +85,6 @@ class Verifier(VerifierState):
                 self.announcer.leaders.discard(event.link)
                 self.pipeline.down(event.link)
                 self.assistant.handle(event, self.busy, now)
-            case Computed(job=tag) | TimerFired(key=tag) if tag == DISK and self.tiers.disk is not None:
-                self.tiers.disk.handle(event, now)
             case Computed(job=(kind, key)) if kind == GRAMMAR:
                 requests.on_grammar_compiled(self, key, event, now)
             case Computed():
@@ -116,14 +98,6 @@ class Verifier(VerifierState):
             case TimerFired(key=(kind, key)) if kind == PREFILL_DONE:
                 if key in self.sessions:
                     self.queue.has_read(self.sessions[key], now, self.out)  # Report a complete prefill.
-            case TimerFired(key=timer) if timer == TIMEOUT_TIMER or (
-                isinstance(timer, tuple) and timer[0] == SENT_TIMER
-            ):
-                self.exchange.fired(timer, now)
-            case Unreached():
-                self.exchange.unreached(event.node_id, now)
-            case LinkUp(state=True):
-                self.exchange.up(event, now)
             case LinkUp():
                 self.queue.features[event.link] = event.features
                 self.node_ids[event.link] = event.peer.node_id

@@ -228,7 +228,7 @@ def _start_audit(verifier: VerifierState, session: Session, start: int, now: flo
     """Start an audit. It recomputes everything, without cached or downloaded state (clause V-25)."""
     session.ended = session.invited = True
     session.domain = session.sources = None
-    reserved = verifier.memory.reserved(verifier.config.cache_layout)
+    reserved = verifier.tiers.reserved
     if not verifier.followers.audit(session, start, verifier.queue.admission, reserved):
         text = "no capacity for an audit alongside the active sessions and cached prefixes"
         raise PeerError(ErrorCode.OVERLOADED, "V-9", text)

@@ -49,9 +49,7 @@ def handle_result(verifier: VerifierState, event: Computed, now: float) -> None:
             _fail(verifier, job.prefill, event.error)
         return
     done: VerifyDone = event.result
-    # A session can share no more positions than the model actually had cached.
-    for key, num_cached in event.result.had.items():  # A recurrent model may reuse less of a prefix than planned.
-        verifier.memory.overlap.truncate(key, num_cached)
+    verifier.tiers.reused(done.had)
     if job.prefill is not None and isinstance(done.prefilled, int):
         _on_prefill_result(verifier, job, job.prefill, done, now)
         if verifier.sessions.get(job.prefill.key) is job.prefill:
@@ -122,7 +120,7 @@ def _on_prefill_result(verifier: VerifierState, job: Job, session: Session, done
     before, session.cached = session.cached, max(session.cached, min(done.prefilled, session.chain.position))
     if job.blocks:
         # The job imported downloaded KV blocks. If they failed the model's check, try another source (clause ST-10).
-        verifier.exchange.adopted(session, before, done.differs, now)
+        verifier.tiers.adopted(session, before, done.differs, now)
     else:
         if job.pipeline is None:
             # Size the next chunk from this one's duration: the time outside the scoring pass, plus the chunk's share
@@ -133,8 +131,7 @@ def _on_prefill_result(verifier: VerifierState, job: Job, session: Session, done
                 verifier.pipeline.observe(done.prefilled - done.had.get(session.key, before), now - job.started)
         # Count the positions computed here, so that the first verdict can report the rest as cached (clause V-26).
         session.prefilled += max(0, min(done.prefilled, session.chain.position) - done.had.get(session.key, before))
-    # Stop a KV download that the computed prefix has made unnecessary, or start its next window.
-    verifier.exchange.computed(session, now)
+    verifier.tiers.computed(session, now)
 
 
 def _on_follower_result(
@@ -143,7 +140,7 @@ def _on_follower_result(
     """Handle a finished background job for a standby copy of a session, or for an audit (clauses V-15 and V-21)."""
     verifier.followers.worked(now - job.started, now)
     session, before = follower.session, follower.session.cached
-    if session.key in verifier.memory.release:
+    if verifier.tiers.is_released(session.key):
         return  # The session was evicted while the job ran.
     done: VerifyDone | None = event.result
     if done is None:
@@ -181,7 +178,7 @@ def _verdict(verifier: VerifierState, session: Session, walk: Walked, done: Veri
     reused = 0 if session.grown else done.had.get(session.key, session.cached) - session.prefilled
     # The KV cache now covers the accepted drafts. The target's own token is computed in the next round.
     session.cached = session.chain.position + depth
-    verifier.exchange.computed(session)
+    verifier.tiers.computed(session)
     session.chain.extend(walk.tokens + walk.forced)
     session.pending = None
     session.in_job = False
@@ -215,7 +212,7 @@ def _fail(verifier: VerifierState, session: Session, text: str) -> None:
     """End a session with ERROR because the model reported the error ``text`` for it."""
     if verifier.sessions.get(session.key) is not session:
         # The session ended while the job ran. Its KV cache may be corrupt, so remove it from the prefix cache.
-        verifier.memory.doubt(session.key, verifier.sessions)
+        verifier.tiers.discard(session.key, verifier.sessions)
         return
     if isinstance(text, Stuck):
         # The grammar cannot continue. Another verifier would fail too, so this is not a compute failure.

@@ -16,6 +16,7 @@ from dsdproto.roles.verifier._assistant import Assistant
 from dsdproto.roles.verifier._pipeline import Pipeline
 from dsdproto.roles.verifier._prefix_cache.downloads import Exchange
 from dsdproto.roles.verifier._prefix_cache.memory import PrefixReuse
+from dsdproto.roles.verifier._prefix_cache.tiers import FORGET as FORGET
 from dsdproto.roles.verifier._prefix_cache.tiers import Tiers
 from dsdproto.roles.verifier._probes import Probe
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer
@@ -23,8 +24,6 @@ from dsdproto.roles.verifier.config import VerifierConfig, VerifierCounters
 from dsdproto.roles.verifier.followers import Followers
 from dsdproto.roles.verifier.session import Job, Session
 
-FORGET = "forget"
-"""Timer: a cached prefix has expired."""
 BEGIN = "begin"
 """Timer: the batching delay is over, so the next job may begin."""
 
@@ -40,14 +39,14 @@ class VerifierState(Speaker):
     queue: AdmissionQueue[Session] = field(init=False)
     """admission control: which sessions run and which wait for capacity"""
     memory: PrefixReuse = field(default_factory=PrefixReuse)
-    """prefix cache and KV cache accounting"""
+    """the memory tier, for inspection. Only ``tiers`` changes it"""
     followers: Followers[Session] = field(default_factory=Followers)
     """standby copies and audits of sessions that other verifiers serve"""
     announcer: CapacityAnnouncer = field(default_factory=CapacityAnnouncer)
     """reports this verifier's load to leaders"""
     continuations: Continuations = field(default_factory=Continuations, init=False)
     exchange: Exchange = field(init=False)
-    """KV cache uploads to and downloads from other verifiers"""
+    """the peer tier, likewise"""
     requests: list[Session] = field(default_factory=list)
     """sessions with a VERIFY that is not in a job yet, oldest first"""
     running: dict[int, Job] = field(default_factory=dict)

@@ -6,27 +6,31 @@ rest. State from disk and peers enters the model in the same way, with the bound
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 from dsdproto._scheduler.estimates import Ratio
-from dsdproto.effects import Effect, Key
+from dsdproto.effects import Computed, Effect, Event, Key, LinkDown, LinkUp, Received, SetTimer, TimerFired, Unreached
 from dsdproto.policy._prefill_chunking import MIN_CHUNK
 from dsdproto.registry import STATE_BLOCK
-from dsdproto.roles.verifier._prefix_cache.disk import DiskQueue
+from dsdproto.roles.verifier._prefix_cache.disk import DISK, DiskQueue
 from dsdproto.roles.verifier._prefix_cache.downloads import Exchange
 from dsdproto.roles.verifier._prefix_cache.entries import RETENTION_S, RETURN_SECONDS, TEMPLATE_TAIL
 from dsdproto.roles.verifier._prefix_cache.memory import PrefixReuse
 from dsdproto.roles.verifier._prefix_cache.saving import MIN_POSITIONS, Save
-from dsdproto.roles.verifier._prefix_cache.uploads import Prefix
+from dsdproto.roles.verifier._prefix_cache.uploads import SENT_TIMER, TIMEOUT_TIMER, Prefix
 from dsdproto.roles.verifier.config import VerifierConfig
+from dsdproto.roles.verifier.followers import Followers
 from dsdproto.roles.verifier.session import CacheJob, Session
-from dsdproto.roles.work import ExportItem, PrefillItem, VerifyDone
+from dsdproto.roles.work import ExportItem, PrefillItem, ScoreItem, VerifyDone, VerifyWork
 from dsdproto.state._disk import Discard, Found, Get, Read
 from dsdproto.state._sender import split_names
 from dsdproto.wire.messages import Fetch
 
+FORGET = "forget"
+"""Timer: a cached prefix has expired."""
 MAX_QUEUED_BYTES = 32 << 20
 """Bytes in the write queue above which no block is exported. Blocks can wait in the model."""
 MAX_QUEUED_CHECKPOINTS = 2
@@ -57,7 +61,7 @@ class _Lookup:
 
 @dataclass(slots=True)
 class Tiers:
-    """Coordinates the tiers. The verifier calls :meth:`advance` after each event, and runs its :meth:`next_job`."""
+    """The verifier's only access to the tiers. It calls :meth:`advance` after each event, and runs :meth:`next_job`."""
 
     config: VerifierConfig
     memory: PrefixReuse
@@ -66,6 +70,7 @@ class Tiers:
     _lookups: dict[Key, _Lookup] = field(default_factory=dict)
     _saves: dict[Key, Save] = field(default_factory=dict)
     _position_s: Ratio = field(default_factory=Ratio)
+    _timers: list[Effect] = field(default_factory=list)
     _exports: int = 0
     """blocks exported for the disk since the last forward pass, less the further blocks that it computed"""
 
@@ -84,6 +89,25 @@ class Tiers:
 
     def _retention_s(self, session: Session) -> float:
         return min(session.retention_s or RETENTION_S, self.config.max_retention_s)
+
+    def handle(self, event: Event, sessions: Iterable[Session], now: float) -> bool:
+        """Handle an event of the disk or of the state plane. Return False for any other."""
+        match event:
+            case Received() if event.link in self.peers.links:
+                self.peers.received(event, self.prefixes(event.message, sessions), now)
+            case Computed(job=tag) | TimerFired(key=tag) if tag == DISK and self.disk is not None:
+                self.disk.handle(event, now)
+            case TimerFired(key=(tag, _) | tag) if tag in (SENT_TIMER, TIMEOUT_TIMER):
+                self.peers.fired(event.key, now)
+            case LinkUp(state=True):
+                self.peers.up(event, now)
+            case LinkDown() if event.link in self.peers.links:
+                self.peers.down(event.link, now)
+            case Unreached():
+                self.peers.unreached(event.node_id, now)
+            case _:
+                return False
+        return True
 
     # ------------------------------------------------------------ sessions
 
@@ -158,6 +182,66 @@ class Tiers:
         for entry in self.memory.cache.holding(split_names(request.names)):
             yield Prefix(entry.key, entry.domain, entry.tokens, entry.names)
 
+    # ------------------------------------------------------------ memory
+
+    @property
+    def reserved(self) -> int:
+        """Cached positions that standby sessions and audits must not displace."""
+        return self.memory.reserved(self.config.cache_layout)
+
+    def trim(self, admitted: Collection[Session], followers: Followers[Session], now: float) -> None:
+        """Evict prefixes that have expired, or whose memory the running and standby sessions need."""
+        if not self.memory.cache.kept:
+            return
+        free = self.config.positions
+        if free is not None:
+            free -= sum([session.size for session in admitted]) + followers.size
+        self.memory.trim(free, len(admitted) + len(followers.all), self.config.cache_layout, now)
+        if (due := self.memory.new_expiry()) is not None:
+            self._timers.append(SetTimer(FORGET, due))
+
+    def fork_shared(self, admitted: Mapping[Hashable, Session], standbys: Iterable[Session]) -> None:
+        """Give sessions the shared prefixes that others have now computed."""
+        self.memory.shared_prefixes(admitted, standbys)
+
+    def reused(self, lengths: Mapping[Any, int]) -> None:
+        """Record what the model had of each session before a job. A recurrent one may have less than planned."""
+        for key, length in lengths.items():
+            self.memory.overlap.truncate(key, length)
+
+    def discard(self, key: Key, sessions: Mapping[Key, Session]) -> None:
+        """Remove an ended session's prefix from memory, and stop storing it."""
+        self._saves.pop(key, None)
+        self.memory.doubt(key, sessions)
+
+    @property
+    def has_updates(self) -> bool:
+        """Whether the model has sequences to free, rename or fork. :meth:`work` passes them on."""
+        return self.memory.waits
+
+    def modifies(self, keys: Collection[Key]) -> bool:
+        """Return whether those updates change any of these sessions."""
+        return self.memory.concerns(keys)
+
+    def is_released(self, key: Key) -> bool:
+        """Return whether those updates free this session."""
+        return key in self.memory.release
+
+    # ------------------------------------------------------------ downloads
+
+    def downloaded(self, session: Session, now: float) -> tuple[int, tuple[bytes, ...], bytes]:
+        """Return the start, blocks and checkpoint of a peer's state that continues the session's prefill."""
+        start, blocks = self.peers.meet(session, now)
+        return start, tuple(blocks), self.peers.checkpoint(session.key) if blocks else b""
+
+    def adopted(self, session: Session, before: int, differs: bool, now: float) -> None:
+        """Record the import of that state after position ``before``. ``differs``: the model rejected it."""
+        self.peers.adopted(session, before, differs, now)
+
+    def computed(self, session: Session, now: float | None = None) -> None:
+        """End a download that the session has overtaken. With ``now``, go on to its next window."""
+        self.peers.computed(session, now)
+
     # ------------------------------------------------------------ lookups
 
     def advance(self, now: float) -> None:
@@ -207,6 +291,19 @@ class Tiers:
             session.branches = _boundaries([*session.branches, (lookup.start + found.matched) * STATE_BLOCK])
 
     # ------------------------------------------------------------ the model's jobs
+
+    def work(
+        self,
+        score: tuple[ScoreItem, ...],
+        prefill: PrefillItem | None,
+        export: ExportItem | None,
+        release: tuple[Hashable, ...],
+    ) -> VerifyWork:
+        """Return the model's next job, which first applies the pending updates."""
+        lengths = tuple(self.memory.lengths.items())
+        ended = self.memory.newly_cached()
+        freed, adopt, share = self.memory.errands()
+        return VerifyWork(score, prefill, freed + release, adopt, share, export, lengths, ended)
 
     def next_job(self, locate: Locate, busy: bool, now: float) -> CacheJob | None:
         """Return a job that goes before the next forward pass. ``busy``: sessions are active."""
@@ -269,7 +366,8 @@ class Tiers:
 
     def taken(self) -> list[Effect]:
         """Return and clear the effects of all tiers."""
-        return self.peers.taken() + ([] if self.disk is None else self.disk.taken())
+        timers, self._timers = self._timers, []
+        return timers + self.peers.taken() + ([] if self.disk is None else self.disk.taken())
 
 
 def _saved(save: Save, export: ExportItem, done: VerifyDone | None, now: float) -> None:
