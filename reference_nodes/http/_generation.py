@@ -213,6 +213,7 @@ class GenerationEndpoint:
         if request.count > 1:
             await generate_choices(lambda one, output: self.answer(api, one, target, output), request, sender)
             return
+        request = replace(request, cache_secret=self._service.cache_secret)
         async with open_answer(self._service.node, target, request) as answer:
             self._report_changes(api, request, sender, answer)
             try:

@@ -138,6 +138,9 @@ def _request(
         request = with_retention(request, name, unwrap(fields.raw(name)))
     ttl = unwrap(fields.options("prompt_cache_options").raw("ttl"))
     request = with_retention(request, "prompt_cache_options.ttl", ttl)
+    if fields.left.get("cache_prompt") is False:
+        request = replace(request, cache_prompt=False)
+    fields.accept("cache_prompt", True, False)
     _check_foreign(fields)
     return replace(request, ignored=(*request.ignored, *ignored_fields(fields)))
 
@@ -145,7 +148,6 @@ def _request(
 def _check_foreign(fields: Fields) -> None:
     """Consume other servers' fields that ask for nothing. Raises :class:`ApiError` for those that affect the output."""
     fields.discard(*LABELS)
-    fields.accept("cache_prompt", True)
     for name in (*KNOWN, *EQUIVALENTS):
         fields.accept(name, "", [], *(() if name == "web_search_options" else ({},)))  # That object is a switch.
     for alias, name in EQUIVALENTS.items():

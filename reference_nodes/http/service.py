@@ -24,6 +24,8 @@ class Service:
     metrics: Metrics
     started: int = field(default_factory=lambda: int(time.time()))
     """Unix time at which the server started."""
+    cache_secret: bytes | None = field(default=None, repr=False)
+    """What its cache domains derive from, if it has an API key."""
     embeddings: EmbeddingPool = field(init=False)
 
     def __post_init__(self) -> None:

@@ -23,6 +23,7 @@ from reference_nodes.http.service import Service
 from reference_nodes.network.interfaces import InterfaceError
 from reference_nodes.running import Node
 from reference_nodes.text._callers import OWNER, Caller
+from reference_nodes.text._domains import api_key_secret
 from reference_nodes.text._encoding_service import serve_encoding
 from reference_nodes.text.catalogue import Catalogue
 
@@ -38,7 +39,10 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
     if config.encodes_images:
         serve_encoding(node, catalogue)  # With one catalogue, peers and HTTP clients share each encoder.
     access = Access(options.api_key, options.page_key, options.allowed_origins)
-    service = Service(node, options, access, catalogue, Metrics(node))
+    secret = None
+    if options.api_key is not None:
+        secret = await trio.to_thread.run_sync(api_key_secret, options.api_key, node.hello.cluster)
+    service = Service(node, options, access, catalogue, Metrics(node), cache_secret=secret)
     guests = None if node.identity is None else GuestManager(service)
     listeners = await open_listeners(options.host, options.port)
     port = listeners[0].socket.getsockname()[1]

@@ -2,15 +2,35 @@
 
 from __future__ import annotations
 
+import hmac
 from hashlib import sha256
+
+from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
 from dsdproto.registry import DEFAULT_RETENTION_S
 from reference_nodes.running import Node
 from reference_nodes.text.request import Request
 
 
+def api_key_secret(api_key: str, cluster_id: bytes) -> bytes:
+    """Return the secret from which all machines of a cluster with this API key derive the same domains.
+
+    Leaders and verifiers see a domain, and could test guesses at the key against it. So the hash is slow (0.1 s).
+    """
+    return Scrypt(b"dsdp api key domain" + cluster_id, 32, n=1 << 15, r=8, p=1).derive(api_key.encode())
+
+
+def session_domain(node: Node, request: Request) -> bytes | None:
+    """Return the ``domain`` of a request's sessions. None stands for the node's own."""
+    if not request.cache_prompt:
+        return bytes(32)
+    if request.cache_secret is None or request.guest is not None:
+        return cache_domain(node, request.cache_salt, request.guest)
+    return hmac.digest(request.cache_secret, (request.cache_salt or "").encode("utf-8", "surrogatepass"), "sha256")
+
+
 def cache_domain(node: Node, salt: str | None, guest: bytes | None) -> bytes | None:
-    """Return the domain whose sessions may share a prefix cache (clause V-20).
+    """Return a domain that only this node can derive (clause V-20).
 
     It cannot be derived from the salt alone, and no salt gives access to a guest's domain (clause G-6).
     """

@@ -27,7 +27,7 @@ from reference_nodes.text._branches import branch_points
 from reference_nodes.text._budget import ReasoningBudget
 from reference_nodes.text._budget_session import BudgetSession
 from reference_nodes.text._continuation import ends_in_reasoning
-from reference_nodes.text._domains import cache_domain
+from reference_nodes.text._domains import session_domain
 from reference_nodes.text._image_encoding import encode_images
 from reference_nodes.text._infill import infill_ends
 from reference_nodes.text._model_defaults import with_model_defaults
@@ -294,7 +294,7 @@ def _open(
         leader=leader if is_linked else _leader(node, target, voting=bool(request.quorum)),
         wait=request.wait,
         patience=request.patience,
-        domain=cache_domain(node, request.cache_salt, request.guest),
+        domain=session_domain(node, request),
         followers=request.followers,
         logprobs=request.logprobs,
         receipt=request.receipt,

@@ -126,6 +126,10 @@ class Request:
     """Seconds for which the text should stay in the prefix cache, if that is over the default of ten minutes."""
     memory_only: bool = field(default=False, kw_only=True)
     """Whether to keep the text out of disk caches, even if the node allows them."""
+    cache_prompt: bool = field(default=True, kw_only=True)
+    """Whether to use the prefix cache at all."""
+    cache_secret: bytes | None = field(default=None, repr=False, kw_only=True)
+    """Machines whose requests have the same secret share their cache domains. None keeps them to this node."""
     prefix: ResponsePrefix | None = None
     """A partial response to ``messages``. The output continues it, and does not repeat it."""
     chat_defaults: bool = False
