@@ -468,7 +468,7 @@ class Connection:
             case m.PeerReport():
                 self._charge(now)
                 events.append(Received(self.link, 0, authorized(message, self._certified)))
-            case m.StatusRequest() | m.Capacity() | m.Renew() | m.Renewed() | m.Revoked():
+            case m.StatusRequest() | m.Capacity() | m.Renew() | m.Renewed() | m.Revoked() | m.Clear() | m.Cleared():
                 self._charge(now)
                 events.append(Received(self.link, 0, message))
 

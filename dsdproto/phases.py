@@ -64,6 +64,7 @@ FEATURE_FIELDS: dict[type, tuple[tuple[str, Feature], ...]] = {
         ("retention_s", Feature.RETENTION),
         ("disk", Feature.DISK),
         ("branches", Feature.CHECKPOINTS),
+        ("client", Feature.CLEARING),
     ),
     m.Offers: (("roles", Feature.ROLE_CHANGES),),
     m.Fetch: (("checkpoint", Feature.CHECKPOINTS),),
@@ -91,6 +92,7 @@ FEATURE_MESSAGES: dict[type, Feature] = {
     **dict.fromkeys((m.Fetch, m.Held, m.Part, m.Grant, m.Done), Feature.STATE),
     **dict.fromkeys((m.Offers, m.Seat, m.Seated, m.Rows, m.Passed, m.Vacate), Feature.LAYERS),
     **dict.fromkeys((m.ImageRequest, m.ImageData), Feature.IMAGES),
+    **dict.fromkeys((m.Clear, m.Cleared), Feature.CLEARING),
     m.Kept: Feature.PREFILL,
     m.PeerReport: Feature.PLACEMENT,
 }

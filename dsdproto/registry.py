@@ -51,6 +51,8 @@ MAX_GUESSES = 15
 """Tokens that a verifier's own draft head guesses behind one verdict."""
 DEFAULT_RETENTION_S = 600
 """Seconds for which an ended session's prefix may stay cached (clause V-20)."""
+MAX_CLEAR_CLIENTS = 64
+"""Node ids in one CLEAR."""
 MAX_BRANCHES = 4
 """Branch points that a client may name in one prompt (clause CP-3)."""
 MAX_RETENTION_S = 86_400
@@ -137,6 +139,8 @@ class MessageType(IntEnum):
     REVOKED = 0x17
     OFFERS = 0x19
     PEER_REPORT = 0x1B
+    CLEAR = 0x0D
+    CLEARED = 0x0F
     # session plane, client and leader
     OPEN = 0x20
     OPENED = 0x22
@@ -264,6 +268,8 @@ class Feature(IntEnum):
     """A node's roles may change while a connection is open: ``roles`` of OFFERS."""
     ENCODING = 55
     """The sender encodes images for its peers, whether or not they name the feature: ENCODE_REQUEST, ENCODED."""
+    CLEARING = 57
+    """Clients can delete their cached prefixes: CLEAR, CLEARED, and ``client`` of ASSIGN."""
 
 
 class ModelState(IntEnum):

@@ -27,6 +27,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "branches-not-negotiated", "ignores whether a verifier has the feature", "CP-3", "leader/branches",
         Patch(SELECTION, " if peer.has(Feature.CHECKPOINTS) else None", ""),
     ),
+    leader(
+        "names-no-client", "puts the domain into `client`", "DK-8", "leader/names-the-client",
+        Patch(OPENING, "opened_by = client", "opened_by = session.domain"),
+    ),
+    Mutant(
+        "clear-spares-memory", "keeps a cleared prefix in memory", "DK-9", "verifier", ("verifier/clear",),
+        (Patch("dsdproto.roles.verifier._prefix_cache.tiers", "if entry.client in selected", "if False"),),
+    ),
     Mutant(
         "disk-across-domains", "keeps all stored prefixes in one domain", "DK-2", "verifier", ("verifier/disk",),
         (Patch("dsdproto.roles.verifier.requests", "domain=assign.domain",

@@ -15,7 +15,7 @@ LATER = {
     "ERROR": ("retry_ms",),
     "ASSIGN": (
         "age_ms", "domain", "follow", "sources", "logprobs", "receipt", "audit", "assist", "retention_s", "probe",
-        "disk", "branches",
+        "disk", "branches", "client",
     ),
     "ASSIGNED": ("computed", "certificate", "timings"),
     "BLOCK": ("logprobs",),
@@ -32,7 +32,7 @@ LATER = {
     "VERDICT": ("forced", "logprobs", "signed_at", "signature", "cached", "guesses", "guess_scores", "guess_us"),
     "Stats": ("cached",),
     **dict.fromkeys(("CAPACITY", "FOLLOW", "FOLLOWED", "OFFERS", "PROGRESS", "WAIT"), ()),
-    **dict.fromkeys(("RENEW", "RENEWED", "REVOKED"), ()),
+    **dict.fromkeys(("RENEW", "RENEWED", "REVOKED", "CLEAR", "CLEARED"), ()),
     **dict.fromkeys(("PEER_REPORT", "Addresses", "Neighbour", "ModelName", "HeadReport", "NodeReport"), ()),
     **dict.fromkeys(("DesiredModel", "MemoryFit", "LocalModel", "LeaderLoad", "KeepAlive"), ()),
     **dict.fromkeys(("FETCH", "HELD", "PART", "GRANT", "DONE"), ()),

@@ -20,6 +20,7 @@ from dsdproto.registry import (
     IMAGE_CHUNK_BYTES,
     MAX_BLOCKS,
     MAX_BRANCHES,
+    MAX_CLEAR_CLIENTS,
     MAX_FILE_BYTES,
     MAX_FOLLOWERS,
     MAX_FORCED,
@@ -197,6 +198,22 @@ class Renew:
 class Renewed:
     certificate: bytes | None = bstr(1, max=8192, default=None)
     """DER; absent: the sender has no authority, or does not renew this one"""
+
+
+@message(MessageType.CLEAR, plane="connection", senders=ANY)
+class Clear:
+    """Asks a node to delete the cached prefixes of some clients (clause DK-9)."""
+
+    clients: bytes = bstr(1, min=NODE_ID_BYTES, max=NODE_ID_BYTES * MAX_CLEAR_CLIENTS)
+    """node ids of 32 bytes each"""
+
+
+@message(MessageType.CLEARED, plane="connection", senders=ANY)
+class Cleared:
+    freed: int = uint(1, max=U64)
+    """bytes deleted from disk"""
+    error: str | None = tstr(3, max=256, default=None)
+    """why prefixes may remain"""
 
 
 @message(MessageType.REVOKED, plane="connection", senders=ANY)
@@ -660,6 +677,8 @@ class Assign:
     """as in OPEN"""
     branches: tuple[int, ...] | None = uints(31, max=U32, max_items=MAX_BRANCHES, default=None)
     """as in OPEN"""
+    client: bytes | None = bstr(41, size=NODE_ID_BYTES, default=None)
+    """node id of the sender of OPEN (clause DK-8)"""
 
 
 @message(MessageType.ASSIGNED, plane="verify", senders=(Role.VERIFIER,))

@@ -27,7 +27,7 @@ HELLO = m.Hello(
     instance=b"instance",
     roles=(1, 2, 3, 4, 5, 7),
     cluster=b"the-test-cluster",
-    features=(1, 3, 5, 7, 9, 11, 13, 23, 31, 35, 47),
+    features=(1, 3, 5, 7, 9, 11, 13, 23, 31, 35, 47, 57),
     limits=m.Limits(max_payload=1 << 20, max_channels=64, heartbeat_ms=2000),
     models=(),
     nonce=b"0123456789abcdef",

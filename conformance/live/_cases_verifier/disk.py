@@ -13,14 +13,16 @@ from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
 from conformance.verdict import Failed
 from dsdproto.registry import ALPN_STATE, Feature, Role
-from dsdproto.wire.messages import Done, Fetch, Held
+from dsdproto.wire.messages import Clear, Cleared, Done, Fetch, Held
 
 OLD_FEATURES = tuple(map(int, (Feature.TREES, Feature.SCORES, Feature.ORIGINS, Feature.STATE)))
 FEATURES = (*OLD_FEATURES, int(Feature.DISK), int(Feature.CHECKPOINTS))
+CLEARING_FEATURES = (*FEATURES, int(Feature.CLEARING))
 PROMPT_TOKENS = 300
 BRANCHES = ((64,), (200, 0, 200, 2**32 - 1))
 """A plausible hint, and one that is unordered, repeated and out of range."""
 disk_case = partial(live_case, needs=("DISK",), since="draft-8")
+clearing_case = partial(live_case, needs=("CLEARING",), since="draft-9")
 checkpoint_case = partial(live_case, needs=("CHECKPOINTS",), since="draft-8")
 
 
@@ -58,6 +60,33 @@ async def stored_per_domain(t: LiveHarness) -> None:
         if domain != first:
             t.trial.expect("DK-2", "the verifier reuses a stored prefix of another domain", 0, verdict.cached or 0)
         await channel.release()
+
+
+@clearing_case("leader/names-the-client", "ASSIGN names the client that can clear the prefix", "DK-8")
+async def names_the_client(t: LiveHarness) -> None:
+    verifier = await mocks.verifier(t, t.own_model(), connect={"features": CLEARING_FEATURES})
+    session = solo_session(t, max_tokens=4)
+    stream = await run_stream(t, session, domain=t.rng.randbytes(32))
+    for sent in verifier.assigns:
+        if sent.session == session.id and sent.domain:
+            t.trial.expect(
+                "DK-8", "`client` of ASSIGN is not the sender of OPEN", stream.peer.hello.node_id, sent.client
+            )
+
+
+@clearing_case("verifier/clear", "A cleared prefix is computed again", "DK-9", serial="state")
+async def cleared_prefix(t: LiveHarness) -> None:
+    peer = await t.connect(features=CLEARING_FEATURES)
+    prompt = await _prompt(t)
+    domain, client = t.rng.randbytes(32), t.rng.randbytes(32)
+    await peer.send(Cleared(freed=0, error="unsolicited"))
+    for _ in range(2):
+        channel = await assign(peer, await t.session(prompt=prompt), domain=domain, client=client)
+        t.trial.expect("DK-9", "the verifier reuses a cleared prefix", 0, (await channel.ask()).cached or 0)
+        await channel.release()
+        await peer.send(Clear(clients=client))
+        if (await peer.expect(Cleared, 0, "DK-9")).error is not None:
+            return
 
 
 @checkpoint_case("leader/branches", "Any branch points are accepted, even with an older verifier", "CP-3", "C-10")

@@ -364,6 +364,7 @@ def assign_for(
         build_assign(session, now, follow, sources, peer.has(Feature.ASSIST), retention_s),
         disk=1 if session.disk and peer.has(Feature.DISK) else None,
         branches=session.branches if peer.has(Feature.CHECKPOINTS) else None,
+        client=session.opened_by if session.domain and peer.has(Feature.CLEARING) else None,
     )
 
 

@@ -60,6 +60,7 @@ def open_session(leader: LeaderState, key: Key, message: Open, now: float) -> No
     session.domain = shared_prefixes.domain_of(message.domain, client, leader.config.secret)
     session.retention_s = message.retention_s if session.domain else None
     session.disk = bool(message.disk and session.domain)
+    session.opened_by = client
     session.branches = message.branches
     if message.remember and session.domain is not None:
         # Drafters may store the response, under a hash of the cache domain.

@@ -383,6 +383,8 @@ class Session:
     """weight ids of the replicas that may continue it; empty if it is bound to one target (clauses RP-2, RP-4)"""
     profiles: set[bytes] = field(default_factory=set)
     """numeric profiles of the verifiers that have generated its tokens under this leader"""
+    opened_by: bytes | None = None
+    """node id of the sender of OPEN; None after a takeover (clause DK-8)"""
 
     def retention_for(self, features: frozenset[int]) -> int | None:
         """Return the ``retention_s`` to send on a link with these features (clauses RT-1, RT-3)."""

@@ -172,6 +172,8 @@ func (c *Connection) withoutFeature(info *wire.Info) bool {
 		return true // and so do these (WT-1)
 	case "IMAGE_REQUEST", "IMAGE_DATA":
 		return true // this node does not announce IMAGES
+	case "CLEAR", "CLEARED":
+		return true // this node does not announce CLEARING
 	case "FOLLOW", "FOLLOWED":
 		return !c.Features.Has(wire.FeatureFollowers)
 	case "RENEW", "RENEWED":

@@ -50,6 +50,7 @@ const (
 	FeatureCheckpoints uint64 = 51
 	FeatureRoleChanges uint64 = 53
 	FeatureEncoding    uint64 = 55
+	FeatureClearing    uint64 = 57
 )
 
 // Verification methods (20.6).
@@ -453,6 +454,17 @@ type Renewed struct {
 	Certificate []byte `dsdp:"1,0..8192,optional"`
 }
 
+// Clear is the message CLEAR.
+type Clear struct {
+	Clients []byte `dsdp:"1,32..2048"`
+}
+
+// Cleared is the message CLEARED.
+type Cleared struct {
+	Freed uint64  `dsdp:"1,0..18446744073709551615"`
+	Error *string `dsdp:"3,0..256,optional"`
+}
+
 // Revoked is the message REVOKED.
 type Revoked struct {
 	Number    uint64 `dsdp:"1,0..4294967295"`
@@ -599,6 +611,7 @@ type Assign struct {
 	Probe      *uint64  `dsdp:"27,0..1,optional"`
 	Disk       *uint64  `dsdp:"29,0..1,optional"`
 	Branches   []uint64 `dsdp:"31,0..4,0..4294967295,optional"`
+	Client     []byte   `dsdp:"41,32..32,optional"`
 }
 
 // Assigned is the message ASSIGNED.
@@ -893,6 +906,10 @@ var Messages = map[byte]*Info{
 		Senders: everyone, Receivers: []Role{}, sample: Renew{}},
 	0x15: {Type: 0x15, Name: "RENEWED", Plane: "connection", Opens: false,
 		Senders: everyone, Receivers: []Role{}, sample: Renewed{}},
+	0x0d: {Type: 0x0d, Name: "CLEAR", Plane: "connection", Opens: false,
+		Senders: everyone, Receivers: []Role{}, sample: Clear{}},
+	0x0f: {Type: 0x0f, Name: "CLEARED", Plane: "connection", Opens: false,
+		Senders: everyone, Receivers: []Role{}, sample: Cleared{}},
 	0x17: {Type: 0x17, Name: "REVOKED", Plane: "connection", Opens: false,
 		Senders: everyone, Receivers: []Role{}, sample: Revoked{}},
 	0x19: {Type: 0x19, Name: "OFFERS", Plane: "connection", Opens: false,
