@@ -415,6 +415,8 @@ class StateBackend(Protocol):
     def export(self, key: Hashable, prefix: Sequence[int], start: int) -> bytes:
         """The block of positions ``start`` to ``start`` + 63 of ``prefix``. Changes nothing.
 
+        ``start`` need not be a multiple of 64 (clause DK-7). A backend that needs one raises BadRequest.
+
         Raises BadRequest where the session has not computed it.
         """
         ...

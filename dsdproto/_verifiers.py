@@ -5,7 +5,7 @@ Each model has its own :class:`Verifier`. This module routes events and effects 
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable
+from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -114,6 +114,11 @@ class Verifiers:
         return [
             effect for n, each in self.members.items() for effect in self._translate(n, each.leave(within, now), now)
         ]
+
+    def clear_cache(self, clients: Collection[bytes], now: float) -> list[Effect]:
+        """See :meth:`Verifier.clear_cache`."""
+        members = self.members.items()
+        return [effect for n, each in members for effect in self._translate(n, each.clear_cache(clients, now), now)]
 
     @property
     def _oldest(self) -> int:

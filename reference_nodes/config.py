@@ -11,6 +11,7 @@ from dsdpmodels.compute import Compute
 from dsdproto.registry import MAX_RETENTION_S, Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.voter import VoterConfig
+from reference_nodes._disk_cache.settings import DAILY_WRITE_BYTES
 from reference_nodes.addresses import peer_address
 from reference_nodes.errors import NodeError
 from reference_nodes.network._browsing import asking_places, multicast_fault
@@ -110,6 +111,8 @@ class NodeConfig:
     """upper limit on the seconds for which it caches a prefix, and on the retention that its own sessions ask for"""
     disk_cache: int | None = 0
     """bytes of prefixes that its verifier may store in its identity's data directory; None: by the free space"""
+    disk_cache_writes: int = field(default=DAILY_WRITE_BYTES, kw_only=True)
+    """bytes that it may write there in a day"""
     retention_s: float = 0
     """seconds of cache retention that its owner's sessions ask for at least"""
     allows_disk: bool = False

@@ -30,9 +30,10 @@ from dsdproto.errors import DsdpError
 from dsdproto.identity import node_id_text
 from dsdproto.registry import ALPN_WEIGHTS, Role
 from dsdproto.roles.engine_seat import EngineSeats
-from dsdproto.wire.messages import Hello, PeerReport
+from dsdproto.wire.messages import Clear, Hello, PeerReport
 from reference_nodes._disk_cache.files import FOLDER
 from reference_nodes._disk_cache.store import DiskStore
+from reference_nodes._lifecycle.cache_clearing import CacheClearing
 from reference_nodes._voting import VOTER_STOPPED, VoterSupervisor
 from reference_nodes.assembly import hello_of, load_models, machine_of, sink_of
 from reference_nodes.config import ConfigError, NodeConfig, config_of, parse_address
@@ -127,10 +128,14 @@ async def open_node(
     if renewal is not None and revocation is not None:
         options = replace(options, aside=beside(revocation, renewal.take))
 
+    clearing = CacheClearing(host)
+
     def make_link(number: int, opened: Opened, dialer: bool, address: str) -> Link:
         def aside(peer_id: bytes, message: Any) -> Any:
             if isinstance(message, PeerReport):
                 return node.reports.take(link, message)
+            if isinstance(message, Clear):
+                return node.nursery.start_soon(clearing.serve, link, message)
             return options.aside(peer_id, message)
 
         now = replace(options, hello=node.hello, aside=aside)  # its models may have changed
@@ -217,7 +222,8 @@ def _disk_store(config: NodeConfig) -> DiskStore | None:
     root = directory.parent.parent / FOLDER / directory.name
     if config.disk_cache == 0 and not ((config.upkept or Role.VERIFIER in config.roles) and os.path.isdir(root)):
         return None
-    return DiskStore(root, config.disk_cache if config.max_retention_s else 0, config.max_retention_s)
+    size = config.disk_cache if config.max_retention_s else 0
+    return DiskStore(root, size, config.max_retention_s, daily_write_bytes=config.disk_cache_writes)
 
 
 def _entrance(transport: TlsTransport, node: Node) -> Accept:

@@ -7,7 +7,7 @@ from typing import cast
 
 import numpy as np
 
-from dsdpmodels._image_tokens import detach_rows, whole_spans
+from dsdpmodels._image_tokens import as_token, detach_rows, whole_spans
 from dsdpmodels.base import BadRequest, StateDiffers
 from dsdproto.registry import STATE_BLOCK
 
@@ -27,6 +27,12 @@ class KvTransfer(Sessions):
 
         Raises BadRequest where they are not computed.
         """
+        if len(prefix) % STATE_BLOCK and self._states is None and not self._bidirectional:
+            path = self.path(key, prefix)
+            if len(path) == len(prefix) and self._blank[path[-1]]:  # A prefill skips most hidden states.
+                plan = PassPlan()
+                plan.add(as_token(prefix[-1]), int(path[-1]), path, [], self._sessions[key])
+                self._compute(plan, wanted=True)
         slots = self._exported_path(key, prefix)[-STATE_BLOCK:]
         return slots, self._hidden[slots[-1]]
 

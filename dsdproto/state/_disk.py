@@ -48,10 +48,24 @@ class Get:
 
 
 @dataclass(frozen=True, slots=True)
-class Renew:
-    """Keep each item for at least its number of seconds. Returns the frozenset of those that the disk has."""
+class Use:
+    """A session's use of a prefix, which decides what is evicted and who can clear it."""
 
-    items: tuple[tuple[Item, float], ...]
+    client: bytes | None = None
+    """node id; None: unknown"""
+    weight: float = 1.0
+    """compute cost of its positions, relative to those of a short prompt"""
+    counted: bool = False
+    """whether an earlier :class:`Renew` has counted this session"""
+
+
+@dataclass(frozen=True, slots=True)
+class Renew:
+    """Keep the items of a prefix, in order, for at least ``seconds``. Returns the frozenset of those on disk."""
+
+    items: tuple[Item, ...]
+    seconds: float
+    use: Use = Use()
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +75,20 @@ class Write:
     item: Item
     data: bytes = field(repr=False)
     seconds: float
+    use: Use = Use()
+    after: Item | None = None
+    """the block before it, without which it is useless"""
+    position_s: float = 0.0
+    """the model's compute time per position; 0: unknown"""
+    pinned: bool = False
+    """whether :class:`Supersede` spares it"""
+
+
+@dataclass(frozen=True, slots=True)
+class Supersede:
+    """Delete checkpoints that later ones have replaced."""
+
+    items: tuple[Item, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +98,7 @@ class Discard:
     names: tuple[bytes, ...] = field(repr=False)
 
 
-Operation = Read | Get | Renew | Write | Discard
+Operation = Read | Get | Renew | Write | Supersede | Discard
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,8 +2,11 @@
 
 ::
 
-    $DSDP_HOME/prefix-cache/<node name>/<hash of the model's name>/model      that name, for `dsdp rm`
+    $DSDP_HOME/prefix-cache/<node name>/written                               today's writes
+                                       /<hash of the model's name>/model      that name, for `dsdp rm`
+                                                                  /cost       compute time per byte of state
                                                                   /<id>.kv    a block or a checkpoint
 
-``files`` has the format, ``store`` performs a verifier's operations, and ``settings`` parses the option.
+``store`` performs a verifier's operations, ``files`` and ``usage`` have the format, ``budget`` limits the writes, and
+``settings`` parses the options.
 """

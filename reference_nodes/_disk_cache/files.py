@@ -1,6 +1,7 @@
 """Name, encrypt, list and delete the files of the disk cache (clause DK-3).
 
-A file's modification time is its expiry, so there is no index that could disagree with the files.
+A file has a nonce, the ciphertext, its tag and, since 0.9.0, a usage record. Its modification time is its expiry. So
+there is no index that could disagree with the files.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from hashlib import sha256
+from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,20 +23,24 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
 from dsdproto.state._disk import Item
 from dsdpsystem._files import replace
+from reference_nodes._disk_cache.usage import USAGE_BYTES, Usage
 
 FOLDER = "prefix-cache"
 MODEL_FILE = "model"
+COST_FILE = "cost"
+DEFAULT_COST = 1e-7
+"""Compute seconds per byte of a model without that file: about those of a 2B model on a small CPU."""
 TEMPORARY = "incomplete.tmp"
 """The file that is being written. Each node has its own folders, and one writer."""
 NONCE_BYTES = 12
-OVERHEAD_BYTES = NONCE_BYTES + 16
+OVERHEAD_BYTES = NONCE_BYTES + 16 + USAGE_BYTES
 BACKUP_TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 """The content of CACHEDIR.TAG, by which backup programs recognize a cache."""
 _FILE_NAME = re.compile(r"[0-9a-f]{32}\.kv")
 
 
 class Entry(NamedTuple):
-    """A stored file. Entries sort in the order of their eviction."""
+    """A stored file."""
 
     expires: float
     size: int
@@ -58,17 +64,26 @@ class BlockFile:
             status = self.path.lstat()
         except OSError:
             return None
-        return status.st_mtime if stat.S_ISREG(status.st_mode) and status.st_size == self.size else None
+        has_size = status.st_size in (self.size, self.size - USAGE_BYTES)
+        return status.st_mtime if stat.S_ISREG(status.st_mode) and has_size else None
 
     def read(self) -> bytes | None:
         """Return the plaintext, or None if the file is unreadable or not authentic."""
         try:
             with self.path.open("rb") as file:
-                return AESGCM(self._key).decrypt(file.read(NONCE_BYTES), file.read(self.size - NONCE_BYTES), None)
+                nonce = file.read(NONCE_BYTES)
+                return AESGCM(self._key).decrypt(nonce, file.read(self.size - NONCE_BYTES - USAGE_BYTES), None)
         except (OSError, InvalidTag, ValueError):
             return None
 
-    def write(self, data: bytes, expires: float) -> None:
+    def update(self, usage: Usage, expires: float) -> None:
+        """Replace the usage record and the expiry. Raises OSError."""
+        with self.path.open("r+b") as file:
+            file.seek(self.size - USAGE_BYTES)
+            file.write(usage.pack())
+        os.utime(self.path, (expires, expires))
+
+    def write(self, data: bytes, usage: Usage, expires: float) -> None:
         """Replace the file atomically. It is not synced, since the tag exposes a lost write. Raises OSError."""
         nonce = os.urandom(NONCE_BYTES)
         temporary = self.path.with_name(TEMPORARY)
@@ -77,10 +92,30 @@ class BlockFile:
             with open(temporary, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
                 file.write(nonce)
                 file.write(AESGCM(self._key).encrypt(nonce, data, None))
+                file.write(usage.pack())
             os.utime(temporary, (expires, expires))
             replace(temporary, self.path)
         finally:
             temporary.unlink(missing_ok=True)
+
+
+def read_usage(path: str | Path) -> Usage:
+    """Return a file's usage record. An unreadable file has the lowest score."""
+    with suppress(OSError):
+        status = os.lstat(path)
+        if stat.S_ISREG(status.st_mode):
+            with open(path, "rb", buffering=0) as file:
+                file.seek(-USAGE_BYTES, os.SEEK_END)
+                return Usage.unpack(file.read(USAGE_BYTES), status.st_mtime)
+    return Usage(-inf)
+
+
+def read_cost(folder: Path) -> float:
+    """Return the compute seconds that one byte of a model's state saves."""
+    with suppress(OSError, ValueError):
+        if 0 < (cost := float((folder / COST_FILE).read_text("ascii"))) < inf:
+            return cost
+    return DEFAULT_COST
 
 
 def model_folder(root: Path, model: str) -> Path:
@@ -114,7 +149,7 @@ def clear(home: Path, selects: Callable[[str], bool] | None = None) -> int:
     :param selects: takes a model's name, and returns whether to delete its state. None deletes all.
     """
     freed = 0
-    for folder in [folder for node in _subfolders(home / FOLDER) for folder in _subfolders(node)]:
+    for folder in [folder for node in subfolders(home / FOLDER) for folder in subfolders(node)]:
         name = folder / MODEL_FILE
         if selects is not None and not (name.is_file() and selects(name.read_text("utf-8", "replace"))):
             continue
@@ -122,6 +157,7 @@ def clear(home: Path, selects: Callable[[str], bool] | None = None) -> int:
             Path(entry.path).unlink(missing_ok=True)
             freed += entry.size
         name.unlink(missing_ok=True)
+        (folder / COST_FILE).unlink(missing_ok=True)
         with suppress(OSError):  # A node may be writing to it.
             folder.rmdir()
         os.utime(folder.parent)  # This tells a running node to count its files again.
@@ -130,14 +166,14 @@ def clear(home: Path, selects: Callable[[str], bool] | None = None) -> int:
 
 def total_size(home: Path) -> int:
     """Return the bytes that all nodes in a data directory have stored. Raises OSError."""
-    return sum(entry.size for node in _subfolders(home / FOLDER) for entry in node_entries(node))
+    return sum(entry.size for node in subfolders(home / FOLDER) for entry in node_entries(node))
 
 
 def node_entries(root: Path) -> Iterator[Entry]:
     """Yield the files of all models of one node. Raises OSError."""
-    for folder in _subfolders(root):
+    for folder in subfolders(root):
         yield from entries(folder)
 
 
-def _subfolders(folder: Path) -> list[Path]:
+def subfolders(folder: Path) -> list[Path]:
     return [path for path in folder.iterdir() if path.is_dir()] if folder.is_dir() else []

@@ -1,10 +1,12 @@
-"""The ``--disk-cache`` option."""
+"""The ``--disk-cache`` and ``--disk-cache-writes`` options."""
 
 from __future__ import annotations
 
 import re
 
 AUTO, OFF = "auto", "off"
+DAILY_WRITE_BYTES = 50 * 10**9
+"""The default write budget, which adds up to 18 TB a year."""
 _SIZE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([mgt])(i?)b?")
 
 

@@ -1,4 +1,8 @@
-"""Perform a verifier's disk operations, within a size limit. Every fault is a cache miss (clause DK-5)."""
+"""Perform a verifier's disk operations, within a size limit. Every fault is a cache miss (clause DK-5).
+
+A file's priority is its usage score, scaled by the compute time that a byte of its model's state saves. The lowest is
+evicted first, and only for a file with a higher one.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +12,16 @@ import os
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterable
+from bisect import insort
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import takewhile
-from math import inf
+from math import inf, log2
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
@@ -29,10 +35,16 @@ from dsdproto.state._disk import (
     Item,
     Read,
     Renew,
+    Supersede,
+    Use,
     Write,
     checkpoint_order,
 )
-from reference_nodes._disk_cache.files import BlockFile, Entry, create_folder, model_folder, node_entries
+from reference_nodes._disk_cache import files
+from reference_nodes._disk_cache.budget import DAY_S, WriteBudget
+from reference_nodes._disk_cache.files import BlockFile, model_folder, node_entries, read_cost, read_usage
+from reference_nodes._disk_cache.settings import DAILY_WRITE_BYTES
+from reference_nodes._disk_cache.usage import Usage, add_scores, client_bits, score_of
 
 log = logging.getLogger("dsdp.cache")
 
@@ -43,6 +55,10 @@ RESERVED_BYTES = 10**9
 """Free space that the cache never takes, whatever its size."""
 EVICTION_BATCH = 256
 """Candidates for eviction that one scan of the files collects."""
+MAX_GHOSTS = 8192
+"""Absent files whose scores are remembered, so that a prefix that keeps returning gets into a full cache."""
+SCORE_STEP = 1e-7
+"""Score by which an item ranks below the one before it, so that a prefix is evicted from its end."""
 CLOCK_SLACK_S = 5.0
 """Tolerance for rounded file times and small clock corrections."""
 POLL_S = 1.0
@@ -63,20 +79,36 @@ class DiskStats:
     damaged: int = 0
     error: str | None = None
     """why the last write failed"""
+    paused: str | None = None
+    """why no write is attempted"""
+    written_today: int = 0
+    """bytes that count against the write budget, including those before a restart"""
+
+
+class _Candidate(NamedTuple):
+    priority: float
+    score: float
+    size: int
+    path: str
 
 
 class DiskStore:
     """One node's disk cache, which all of its models share.
 
     :param max_bytes: None derives it from the free space.
-    :param max_retention_s: files that expire later than this from now are deleted. They were written under a higher
-        limit, or the clock was set back.
+    :param max_retention_s: files that were written under a higher limit, and expire later than this, are deleted.
+    :param daily_write_bytes: writing pauses when it has reached this.
     """
 
     inline = False
 
     def __init__(
-        self, root: Path, max_bytes: int | None, max_retention_s: float, clock: Callable[[], float] = time.time
+        self,
+        root: Path,
+        max_bytes: int | None,
+        max_retention_s: float,
+        clock: Callable[[], float] = time.time,
+        daily_write_bytes: int = DAILY_WRITE_BYTES,
     ) -> None:
         self.root = root
         self.stats = DiskStats(max_bytes=max_bytes or 0)
@@ -84,8 +116,10 @@ class DiskStore:
         self._max_retention_s = max_retention_s
         self._clock = clock
         self._lock = threading.Lock()
-        self._candidates: list[Entry] = []
-        """the next files to evict, in reverse order"""
+        self._candidates: list[_Candidate] = []
+        """the next files to evict, in order"""
+        self._ghosts = OrderedDict[str, float]()
+        self._budget = WriteBudget(root / "written", daily_write_bytes)
         self._next_expiry = -inf
         self._swept_at = -inf
         self._root_modified: int | None = None
@@ -100,38 +134,85 @@ class DiskStore:
                     data = self._load(self._file(work, item))
                     self.stats.hit_tokens += STATE_BLOCK if data and not item.checkpoint else 0
                     return None if data is None else (data, sha256(data).digest())
-                case Renew(items):
-                    return frozenset(item for item, seconds in items if self._renew(self._file(work, item), seconds))
+                case Renew() as renew:
+                    return frozenset(self._renew(work, renew))
+                case Supersede(items):
+                    for path in (self._file(work, item).path for item in items):
+                        if not read_usage(path).pinned:
+                            self._delete(path)
                 case Write() as write:
                     return self._write(work, write)
                 case Discard(names):
                     self._discard(work, names)
+
+    def clear(self, clients: Iterable[bytes]) -> int:
+        """Delete the files that these clients may have used, and return the bytes freed. Raises OSError."""
+        filters = [*map(client_bits, clients)]
+        freed = 0
+        with self._lock:
+            for entry in node_entries(self.root):
+                users = read_usage(entry.path).clients
+                if any(users & bits == bits for bits in filters):
+                    Path(entry.path).unlink(missing_ok=True)
+                    freed += entry.size
+                    self.stats.bytes = max(0, self.stats.bytes - entry.size)
+        return freed
+
+    def why_paused(self) -> str | None:
+        """Return why nothing can be stored at present, or None."""
+        if self._max_bytes == 0:
+            return None
+        if self._budget.spent(self._clock()) >= self._budget.max_bytes:
+            return f"the daily write budget of {self._budget.max_bytes / 1e9:g} GB is used up (--disk-cache-writes)"
+        with suppress(OSError):
+            if os.access(self._existing_folder(), os.W_OK):
+                return None if self._limit() else f"the disk has less than {RESERVED_BYTES / 1e9:g} GB of free space"
+        return "the cache folder cannot be written"
 
     async def maintain(self) -> None:
         """Delete expired files until cancelled (clause DK-4), and notice when a command has cleared the cache."""
         while True:
             await trio.to_thread.run_sync(self.sweep, abandon_on_cancel=True)
             await trio.sleep(POLL_S)
-            while not self.stats.bytes:
+            while not (self.stats.bytes or self.stats.paused):
                 await trio.sleep(POLL_S)
 
     def sweep(self) -> None:
         """Do one round of :meth:`maintain` in the calling thread."""
         with self._lock, suppress(OSError):
             self._refresh()
+            self._update_stats()
             self._make_room(0, inf)
+
+    def _update_stats(self) -> None:
+        self.stats.paused = self.why_paused()
+        self.stats.written_today = self._budget.spent(self._clock())
 
     def _file(self, work: DiskWork, item: Item) -> BlockFile:
         size = work.form.checkpoint_bytes if item.checkpoint else work.form.block_bytes
         return BlockFile(model_folder(self.root, work.model), item, size)
 
-    def _is_valid(self, expires: float | None) -> bool:
-        return expires is not None and 0 < expires - self._clock() <= self._max_retention_s + CLOCK_SLACK_S
+    def _is_valid(self, path: str | Path, expires: float | None) -> bool:
+        """Return whether a file may be used. If the clock was set back by up to a day, correct its expiry."""
+        now = self._clock()
+        if expires is None or not 0 < expires - now <= self._max_retention_s + DAY_S:
+            return False
+        if expires - now <= self._max_retention_s + CLOCK_SLACK_S:
+            return True
+        with suppress(OSError):
+            if (retention_s := read_usage(path).retention_s) <= self._max_retention_s + CLOCK_SLACK_S:
+                os.utime(path, (now + retention_s, now + retention_s))
+                self._next_expiry = min(self._next_expiry, now + retention_s)
+                return True
+        return False
+
+    def _has(self, file: BlockFile) -> bool:
+        return self._is_valid(file.path, file.expiry())
 
     # ------------------------------------------------------------ reading
 
     def _load(self, file: BlockFile) -> bytes | None:
-        if not self._is_valid(file.expiry()):
+        if not self._has(file):
             return None
         data = file.read()
         if data is None:
@@ -141,8 +222,7 @@ class DiskStore:
         return data
 
     def _read(self, work: DiskWork, read: Read) -> Found:
-        files = (self._file(work, Item(name)) for name in read.names)
-        present = [*takewhile(lambda file: self._is_valid(file.expiry()), files)]
+        present = [*takewhile(self._has, (self._file(work, Item(name)) for name in read.names))]
         count, checkpoint = min(len(present), read.window), b""
         if work.form.checkpoint_bytes:
             count, checkpoint = self._read_checkpoint(work, read, len(present))
@@ -166,27 +246,66 @@ class DiskStore:
 
     # ------------------------------------------------------------ writing
 
-    def _renew(self, file: BlockFile, seconds: float) -> bool:
-        expires = file.expiry()
-        if expires is None or not self._is_valid(expires):
-            return False
-        expires = max(expires, self._clock() + seconds)
+    def _renew(self, work: DiskWork, renew: Renew) -> Iterator[Item]:
+        """Record a use of each item, and yield those that are stored."""
+        combine = max if renew.use.counted else add_scores
+        score = score_of(renew.use.weight, self._clock())
+        for item in renew.items:
+            score -= SCORE_STEP
+            file = self._file(work, item)
+            if self._has(file):
+                usage = read_usage(file.path)
+                self._extend(file, usage._replace(score=combine(usage.score, score)), renew.seconds, renew.use)
+                yield item
+            else:
+                self._add_ghost(str(file.path), combine(self._ghosts.pop(str(file.path), -inf), score))
+
+    def _extend(self, file: BlockFile, usage: Usage, seconds: float, use: Use) -> None:
+        clients = usage.clients | client_bits(use.client)
+        usage = usage._replace(retention_s=max(usage.retention_s, seconds), clients=clients)
         with suppress(OSError):
-            os.utime(file.path, (expires, expires))
-        return True
+            before = file.path.lstat()
+            file.update(usage, max(before.st_mtime, self._clock() + seconds))
+            self.stats.bytes += file.size - before.st_size
+
+    def _add_ghost(self, path: str, score: float) -> None:
+        self._ghosts[path] = score
+        if len(self._ghosts) > MAX_GHOSTS:
+            self._ghosts.popitem(last=False)
+
+    def _cost(self, work: DiskWork, position_s: float) -> float:
+        """Return a model's cost per byte, and save it if it has changed by more than noise. Raises OSError."""
+        folder = model_folder(self.root, work.model)
+        saved = read_cost(folder)
+        cost = position_s * STATE_BLOCK / work.form.block_bytes
+        if not cost or 2 / 3 < cost / saved < 3 / 2:
+            return saved
+        (folder / files.COST_FILE).write_text(repr(cost), "ascii")
+        self._candidates = []
+        return cost
 
     def _write(self, work: DiskWork, write: Write) -> bool:
         file = self._file(work, write.item)
-        if self._renew(file, write.seconds):  # Another session with this prefix was faster.
+        if self._has(file):  # Another session with this prefix was faster.
+            self._extend(file, read_usage(file.path), write.seconds, write.use)
             return True
-        expires = self._clock() + write.seconds
+        now = self._clock()
+        expires = now + write.seconds
+        score = self._ghosts.get(str(file.path)) or score_of(write.use.weight, now)
+        if write.after is not None:
+            score = min(score, read_usage(self._file(work, write.after).path).score - SCORE_STEP)
+        if write.seconds <= 0 or score == -inf:
+            return False
         try:
-            create_folder(self.root, work.model)
+            files.create_folder(self.root, work.model)
             self._refresh()
+            self._update_stats()
             self._delete(file.path)
-            if write.seconds <= 0 or not self._make_room(file.size, expires):
+            priority = score + log2(self._cost(work, write.position_s))
+            if self.stats.paused or not self._make_room(file.size, priority):
                 return False
-            file.write(write.data, expires)
+            self._budget.spend(file.size, now)
+            file.write(write.data, Usage(score, write.seconds, write.pinned, client_bits(write.use.client)), expires)
         except (OSError, OverflowError) as error:  # The cipher takes at most 2 GiB.
             reason = getattr(error, "strerror", None) or str(error)
             if reason != self.stats.error:
@@ -196,8 +315,10 @@ class DiskStore:
         self.stats.error = None
         self.stats.bytes += file.size
         self._next_expiry = min(self._next_expiry, expires)
-        if self._candidates and expires < self._candidates[0].expires:
-            self._candidates = []
+        self._ghosts.pop(str(file.path), None)
+        if self._candidates and priority < self._candidates[-1].priority:
+            insort(self._candidates, _Candidate(priority, score, file.size, str(file.path)))
+            del self._candidates[EVICTION_BATCH:]
         return True
 
     # ------------------------------------------------------------ deleting
@@ -220,40 +341,53 @@ class DiskStore:
         due = now >= max(self._next_expiry, self._swept_at + SWEEP_INTERVAL_S) or now < self._swept_at
         if not due and modified == self._root_modified:
             return
-        size, next_expiry = 0, inf
+        size = 0
+        self._root_modified = None  # Scan again if this scan fails.
+        self._next_expiry = inf
         for entry in node_entries(self.root):
-            if self._is_valid(entry.expires):
+            if self._is_valid(entry.path, entry.expires):
                 size += entry.size
-                next_expiry = min(next_expiry, entry.expires)
+                self._next_expiry = min(self._next_expiry, entry.expires)
             else:
                 self._delete(Path(entry.path))
         self.stats.bytes = size
-        self._next_expiry = next_expiry
         self._swept_at = now
         self._root_modified = modified
 
+    def _existing_folder(self) -> Path:
+        return next(path for path in (self.root, *self.root.parents) if path.exists())
+
     def _limit(self) -> int:
-        existing = next(path for path in (self.root, *self.root.parents) if path.exists())
-        available = shutil.disk_usage(existing).free + self.stats.bytes
+        available = shutil.disk_usage(self._existing_folder()).free + self.stats.bytes
         wanted = min(AUTO_MAX_BYTES, int(AUTO_SHARE * available)) if self._max_bytes is None else self._max_bytes
         return max(0, min(wanted, available - RESERVED_BYTES))
 
-    def _make_room(self, size: int, expires: float) -> bool:
-        """Evict files that expire sooner than a new one, and return whether it then fits. Raises OSError."""
+    def _scan(self) -> Iterator[_Candidate]:
+        for folder in files.subfolders(self.root):
+            scale = log2(read_cost(folder))
+            for entry in files.entries(folder):
+                score = read_usage(entry.path).score
+                yield _Candidate(score + scale, score, entry.size, entry.path)
+
+    def _make_room(self, size: int, priority: float) -> bool:
+        """Evict files of a lower priority than a new one, and return whether it then fits. Raises OSError."""
         limit = self.stats.max_bytes = self._limit()
         if size > limit:
-            return False
+            raise OSError(f"a block or checkpoint of {size:,} bytes exceeds its size of {limit:,} (--disk-cache)")
         while self.stats.bytes + size > limit:
-            if not self._candidates:
-                self._candidates = heapq.nsmallest(EVICTION_BATCH, node_entries(self.root))[::-1]
+            self._candidates = self._candidates or heapq.nsmallest(EVICTION_BATCH, self._scan())
             if not self._candidates:  # Somebody else has deleted the files.
                 self.stats.bytes = 0
                 break
-            if self._candidates[-1].expires >= expires:
+            if self._candidates[0].priority >= priority:
                 return False
-            oldest = self._candidates.pop()
-            with suppress(FileNotFoundError):
-                if os.lstat(oldest.path).st_mtime == oldest.expires or not oldest.expires:  # It was not renewed since.
-                    os.unlink(oldest.path)
-                    self.stats.bytes -= oldest.size
+            lowest = self._candidates.pop(0)
+            score = read_usage(lowest.path).score
+            if score == lowest.score:
+                with suppress(FileNotFoundError):
+                    os.unlink(lowest.path)
+                    self.stats.bytes -= lowest.size
+                self._add_ghost(lowest.path, score)
+            elif score > lowest.score:  # It was used since the scan, but may still be the lowest.
+                self._candidates = []
         return True

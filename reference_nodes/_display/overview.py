@@ -342,7 +342,9 @@ def _disk_cache(cache: StatusView) -> Iterator[str]:
     size, hits, tokens = (cache[name].number for name in ("bytes", "hits", "hit_tokens"))
     if size or tokens:
         yield f"caches {size / 1e6:,.0f} MB of prompts on disk (hits: {hits:.0f}, tokens read: {tokens:,.0f})"
-    if error := cache["error"].text:
+    if reason := cache["paused"].text:
+        yield f"caches no new prompts on disk, because {reason}"
+    elif error := cache["error"].text:
         yield f"cannot write to its disk cache: {error}"
 
 

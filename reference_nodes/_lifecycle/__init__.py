@@ -1,1 +1,1 @@
-"""Tasks that maintain a running node: renewal, revocation, voting, draft model swaps and draining."""
+"""Tasks that maintain a running node: renewal, revocation, voting, draft model swaps, cache clearing and draining."""

@@ -44,6 +44,10 @@ def loaded_rows(node: Node) -> dict[str, str]:
         stored = "long prompts stay on disk, encrypted"
         if target is not None and state_form(target) is None:
             stored = "this engine has no disk cache, but other machines may store prompts"
+        elif node.host.disk is not None and (reason := node.host.disk.why_paused()):
+            stored = f"no new prompts are stored here, because {reason}; other machines may store them"
+        elif target is None:
+            stored = "long prompts stay on the disks of the machines that compute them, encrypted"
         rows["cache"] = f"{stored}; to disable: --disk-cache off"
     return rows
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -12,7 +12,7 @@ import trio
 from dsdproto.connection import Connection, Side
 from dsdproto.effects import LinkDown, LinkUp, Received
 from dsdproto.registry import MAX_PAYLOAD, VERSION, Feature
-from dsdproto.wire.messages import Hello, Limits, Revoked, Status, StatusRequest
+from dsdproto.wire.messages import Clear, Cleared, Hello, Limits, Revoked, Status, StatusRequest
 from reference_nodes._display.status_view import attributed
 from reference_nodes.about import agent
 from reference_nodes.errors import NodeError
@@ -63,6 +63,16 @@ class Asker:
                     if not isinstance(document, dict):
                         raise StatusFailed(f"{self._where} responded with JSON that is not an object.")
                     return document
+
+    async def clear_cache(self, clients: Sequence[bytes]) -> Cleared:
+        """Ask the node to delete the prompts of these node ids (clause DK-9). Raises :class:`StatusFailed`."""
+        if self._connection.peer is None or Feature.CLEARING not in self._connection.peer.features:
+            raise StatusFailed("its version cannot clear its cache for another machine")
+        self._connection.send(0, Clear(clients=b"".join(clients)))
+        while True:
+            for event in await self._exchange():
+                if isinstance(event, Received) and isinstance(event.message, Cleared):
+                    return event.message
 
     async def _up(self) -> None:
         while not any(isinstance(event, LinkUp) for event in await self._exchange()):

@@ -1,14 +1,15 @@
-"""``dsdp cache``: show or clear the prompts that this machine has cached on disk."""
+"""``dsdp cache``: show this machine's disk cache, or clear its prompts on all machines."""
 
 from __future__ import annotations
 
 import argparse
 import json
+from dataclasses import asdict
 from typing import Any
 
-from reference_nodes.cli._home_option import add_home
 from reference_nodes.cli.commands import COMMANDS
-from reference_nodes.cli.options import add_command, add_json, home_of
+from reference_nodes.cli.options import add_command, add_json, add_network, add_node, client_name, home_of
+from reference_nodes.cli.runner import run_trio
 from reference_nodes.errors import NodeError
 
 
@@ -18,13 +19,16 @@ def add(parsers: Any) -> None:
         "cache",
         run,
         COMMANDS["cache"],
-        "Show the size and folder of this machine's encrypted prefix cache, or delete its files. Nodes can keep "
-        "running, and keep what they have in memory. Other machines have their own caches.",
+        "Show the size and folder of this machine's encrypted prefix cache. `clear` deletes its files, and asks every "
+        "verifier to delete this machine's prompts from disk and memory. If one cannot, it is named, and the exit "
+        "status is 1.",
         "dsdp cache\ndsdp cache clear",
     )
     parser.add_argument("action", nargs="?", choices=("clear",), help="delete the cached prompts of all models")
+    parser.add_argument("--local", action="store_true", help="delete only this machine's files, and ask no node")
+    add_node(parser, client=True)
+    add_network(parser)
     add_json(parser)
-    add_home(parser)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -39,10 +43,33 @@ def run(args: argparse.Namespace) -> int:
     except OSError as error:
         text = f"cannot {args.action or 'read'} the disk cache in {folder}: {error.strerror}."
         raise NodeError(text, "Run this command as the user who runs the node.") from error
+    machines = run_trio(_clear_cluster, args) if args.action and not args.local else []
+    failed = any(each["error"] is not None for each in machines)
     if args.json:
-        print(json.dumps({"path": str(folder), "bytes": size, "freed": freed}))
-    elif freed:
+        print(json.dumps({"path": str(folder), "bytes": size, "freed": freed, "machines": machines}))
+        return int(failed)
+    if freed:
         print(f"cleared {folder}, {size_text(freed)} freed")
     else:
         print(f"{size_text(size) if size else 'nothing'} is cached in {folder}")
-    return 0
+    for each in machines:
+        if each["error"] is None:
+            amount = f", {size_text(each['freed'])} freed" if each["freed"] else ""
+            print(f"cleared this machine's prompts on {each['machine']}{amount}")
+        else:
+            print(f"not cleared on {each['machine']}: {each['error']}")
+    if failed:
+        print("Try again later, or run `dsdp cache clear` there.")
+    return int(failed)
+
+
+async def _clear_cluster(args: argparse.Namespace) -> list[dict[str, Any]]:
+    from reference_nodes.cli._cache_peers import Outcome, clear_cluster
+    from reference_nodes.trust import NoIdentity, load_identity
+
+    try:
+        outcomes = await clear_cluster(args, load_identity(home_of(args), client_name(args)))
+    except NodeError as error:
+        in_no_cluster = isinstance(error, NoIdentity) and not (args.name or args.peer)
+        outcomes = [] if in_no_cluster else [Outcome("other machines", error=str(error))]
+    return [*map(asdict, outcomes)]

@@ -445,9 +445,10 @@ def tell_ready(node: Node, side: HttpSide | None, as_json: bool, unattended: boo
     echo(f"  roles      {', '.join(names)}{': ' if models else ''}{', '.join(models)}")
     if config.layers is not None:
         echo(f"  layers     {config.layers} of {config.target}")
-    if placement := loaded_rows(node).get("placement"):
-        echo(f"  placement  {placement}")
-    if context := context_text(node, bool(placement)):
+    loaded = loaded_rows(node)
+    for label, text in loaded.items():
+        echo(f"  {label:11}{text}")
+    if context := context_text(node, "placement" in loaded):
         echo(f"  context    {context}")
     places = ", ".join(dict.fromkeys((config.host or "", *config.hosts)))
     echo(f"  listening  {places}, port {node.port}")

@@ -125,5 +125,6 @@ class GuestLinks:
 
 def _for_guests(hello: Hello) -> Hello:
     """Return a HELLO that hides this node's other roles and its models from a guest (clause G-3)."""
-    features = tuple(feature for feature in hello.features if feature != Feature.PLACEMENT)  # Clause PL-1.
+    members_only = Feature.PLACEMENT, Feature.CLEARING  # Clauses PL-1 and DK-9.
+    features = tuple(feature for feature in hello.features if feature not in members_only)
     return replace(hello, roles=(int(Role.LEADER),), models=(), limits=LIMITS, features=features)

@@ -29,6 +29,7 @@ class JobRunner:
         self._done = done
         self._queues: dict[_QueueKey, deque[tuple[Executor, Compute]]] = {}
         """The first job of each queue is running."""
+        self._waiting = trio.lowlevel.ParkingLot()
 
     def is_busy(self, role: Role) -> bool:
         """Return whether a job of this role is running or queued."""
@@ -40,6 +41,12 @@ class JobRunner:
         jobs.append((executor, effect))
         if len(jobs) == 1:
             self._start(key)
+
+    async def wait(self) -> None:
+        """Wait until the jobs that were submitted so far have ended."""
+        for jobs, last in [(jobs, jobs[-1]) for jobs in self._queues.values() if jobs]:
+            while any(job is last for job in jobs):
+                await self._waiting.park()
 
     def abandon(self) -> None:
         """Drop the queued jobs, and the results of running ones."""
@@ -67,6 +74,8 @@ class JobRunner:
         if jobs is None:
             return
         jobs.popleft()
+        if self._waiting:
+            self._waiting.unpark_all()
         if jobs:
             self._start(key)
         self._done(computed)

@@ -218,6 +218,10 @@ class Host:
         """Wait until the write in progress, if any, has ended."""
         await self._writer.wait()
 
+    async def wait_for_disk(self) -> None:
+        """Wait until the disk cache has finished the operations that were submitted so far."""
+        await self._disk_jobs.wait()
+
     async def until_message(self, seen: int) -> None:
         """Return when more than ``seen`` messages were taken, and the machines have handled them."""
         await trio.lowlevel.checkpoint()

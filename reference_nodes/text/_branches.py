@@ -35,4 +35,5 @@ def branch_points(target: Target, request: Request, prompt: tuple[int, ...], lef
         other = replace(request, messages=(*messages[:turn], {"role": "user", "content": "?"}), prefix=None)
         with suppress(RequestError):
             points.add(common_prefix_length(tuple(build_prompt(target, replace(other, truncate=False)).tokens), prompt))
-    return tuple(sorted(point for point in points if point >= STATE_BLOCK))
+    # A short first point stays, so that the last is not mistaken for the end of a system prompt.
+    return tuple(sorted(points)) if max(points, default=0) >= STATE_BLOCK else ()

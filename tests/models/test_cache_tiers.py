@@ -4,9 +4,11 @@ import random
 
 import pytest
 
+from dsdproto.state._disk import DiskWork, Get, Item
+from dsdproto.state.names import block_names
 from tests.models.stacks import DENSE
 from tests.models.state_models import NAMES, model_files, small_target, tree_logits  # noqa: F401
-from tests.support.cache_tiers import Machine, Network
+from tests.support.cache_tiers import DOMAIN, Machine, Network
 
 
 @pytest.fixture
@@ -70,3 +72,38 @@ def test_branch_without_a_hint_is_learned(boot):
     rng = random.Random(2)
     system = tokens(rng, 200, 200)
     assert [boot("one").ask(system + tokens(rng, 150, 150)).cached for _ in range(3)] == [None, None, 192]
+
+
+@pytest.mark.parametrize("name", ["granite-3"])
+def test_partial_block_gives_the_logits_of_a_cold_prefill(boot):
+    rng = random.Random(3)
+    system = tokens(rng, 230, 230)
+    boot("one").ask(system + tokens(rng, 150, 150), branches=(230,))
+    prompt, machine, logits = system + tokens(rng, 9, 9), boot("one"), []
+    verdict = machine.ask(prompt, lambda key: logits.append(tree_logits(machine.backend, key, prompt)), branches=(230,))
+    assert (verdict.cached, logits) == (230, [tree_logits(boot("cold").backend, 0, prompt)])
+
+
+@pytest.mark.parametrize("system", [3, 140])
+@pytest.mark.parametrize("name", ["gemma-3"])
+def test_chat_keeps_the_checkpoints_of_its_system_prompt_and_latest_turns(boot, system):
+    rng = random.Random(4)
+    chat, machine = tokens(rng, 640, 640), boot("one")
+    for end in range(280, 640, 64):
+        machine.ask(chat[:end], branches=(system, end - 30))
+    form = machine.verifier.config.state
+    items = {64 * at: Item(name, checkpoint=True) for at, name in enumerate(block_names(form, DOMAIN, chat), 1)}
+    stored = [at for at, item in items.items() if machine.store.run(DiskWork("m", form, Get(item)))]
+    assert stored == [128] * (system > 128) + [512, 576]
+    assert boot("one").ask(chat[:620]).cached == 576
+
+
+@pytest.mark.parametrize("name", ["gemma-3"])
+def test_learned_branch_is_not_superseded(boot):
+    rng = random.Random(5)
+    document = tokens(rng, 260, 260)
+    boot("one").ask(document + tokens(rng, 90, 90))
+    chat, machine = document + tokens(rng, 300, 300), boot("one")
+    for end in (350, 420, 490):
+        machine.ask(chat[:end])
+    assert boot("one").ask(document + tokens(rng, 9, 9)).cached == 256

@@ -15,6 +15,7 @@ from dsdproto.state._disk import DiskWork, Item, Write
 from dsdproto.state.names import block_names
 from dsdproto.wire.messages import Error, Release
 from reference_nodes._disk_cache import files
+from reference_nodes._disk_cache.usage import HALF_LIFE_S
 from tests.support.cache_tiers import DOMAIN, Machine, Network
 
 PROMPT = [at * 7 % 61 for at in range(1300)]
@@ -190,6 +191,46 @@ def test_small_disk_keeps_the_start_of_the_latest_prefix(boot):
         machine = boot(max_bytes=8 * FILE_BYTES)
         assert machine.ask(prompt).cached == 8 * 64
         assert len(machine.files) == 8
+        machine.network.run_for(2 * HALF_LIFE_S)
+
+
+def test_reused_prefix_outlasts_one_off_prompts_until_another_is_used_more(boot):
+    machine = boot(max_bytes=24 * FILE_BYTES)
+    for prompt in (*[PROMPT] * 4, PROMPT[1:700], PROMPT[2:700], PROMPT[3:]):
+        machine.ask(prompt)
+    machine = boot(max_bytes=24 * FILE_BYTES)
+    assert machine.ask(PROMPT).cached == STORED
+    for _ in range(6):
+        machine.ask(PROMPT[4:])
+    assert (boot().ask(PROMPT[4:]).cached, boot().ask(PROMPT).cached) == (STORED, 4 * 64)
+
+
+@pytest.mark.parametrize("question", [3, 200])
+@pytest.mark.parametrize(("system", "cached"), [(640, 640), (647, 640), (648, 648), (703, 703)])
+def test_partial_block_of_a_system_prompt_outlasts_a_restart(boot, system, cached, question):
+    first, second = (PROMPT[:system] + [token] * question for token in (62, 63))
+    boot().ask(first, branches=(system,))
+    verdict = boot().ask(second, branches=(system,))
+    assert (verdict.cached, verdict.digest) == (cached, boot("two").ask(second).digest)
+    second[system - 1] = 62
+    assert boot().ask(second, branches=(system,)).cached == (system - 1) // 64 * 64
+
+
+@pytest.mark.parametrize("seconds", [0, 20, 60, 100])
+def test_clear_during_a_session_leaves_only_other_clients_state(boot, seconds):
+    machine, mine = boot(), b"m" * 32
+    machine.ask(PROMPT[1:], client=b"o" * 32)
+    others = machine.files
+    machine.disk_s = 5  # Writes queue up.
+    key = machine.start(PROMPT, client=mine)
+    machine.network.run_for(seconds)
+    machine.verifier.tiers.clear([mine], machine.verifier.sessions)
+    machine.store.clear([mine])
+    machine.network.run_until(lambda: key in machine.verdicts)
+    machine.handle(Received(*key, Release()))
+    machine.network.run_for(200)
+    assert machine.files == others
+    assert machine.ask(PROMPT[1:], disk=0).cached > STORED
 
 
 @pytest.mark.parametrize("seed", range(8))

@@ -15,6 +15,7 @@ from dsdpmodels.loading import load_target
 from dsdproto.state._disk import DiskWork, Get, Item
 from reference_nodes._disk_cache import files
 from reference_nodes._disk_cache.settings import parse_size
+from reference_nodes._disk_cache.usage import USAGE_BYTES
 from reference_nodes._local.drain_files import DrainReport, read_report, requested_timeout
 from reference_nodes.control._draft_results import Draft, DraftResults
 from reference_nodes.control._options import read_options
@@ -52,11 +53,13 @@ def test_prefix_cache(tmp_path):
     prompt = [at * 7 % 61 for at in range(260)]
     verdict = warm.ask(prompt)
     assert (verdict.cached, verdict.digest) == (256, cold.ask(prompt).digest)
+    restarted = Machine(Network(), tmp_path / "home", load_target(locate("tm-1:v=64,s=7")))
+    assert restarted.ask(prompt).cached == 256  # The first use added a usage record to each block.
 
     form = replace(warm.verifier.config.state, checkpoint_bytes=48)
     data, _ = warm.store.run(DiskWork(model="m", form=form, operation=Get(Item(bytes(range(32)), checkpoint=True))))
     assert data == bytes(range(48))
-    assert files.clear(tmp_path / "home", lambda model: model == "m") == 4 * 4124 + 76
+    assert files.clear(tmp_path / "home", lambda model: model == "m") == 4 * (4124 + USAGE_BYTES) + 76
 
 
 def test_drain_request_and_report():

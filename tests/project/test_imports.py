@@ -81,7 +81,7 @@ reference_nodes.config reference_nodes.joining reference_nodes.receipts
 reference_nodes.assembly reference_nodes.running
 reference_nodes._display.names
 reference_nodes._lifecycle.draining reference_nodes._lifecycle.notices reference_nodes._lifecycle.draft_swap
-    reference_nodes._lifecycle.renewal
+    reference_nodes._lifecycle.renewal reference_nodes._lifecycle.cache_clearing
     reference_nodes._lifecycle.revocation reference_nodes._lifecycle.voter_supervisor
 reference_nodes.resume reference_nodes.status
 reference_nodes._retry

@@ -15,7 +15,7 @@ from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.state._disk import DiskWork
 from dsdproto.state.names import KvFormat
 from dsdproto.wire.messages import Assign, Assigned, Release, Verdict, Verify
-from reference_nodes._disk_cache.files import FOLDER
+from reference_nodes._disk_cache.files import FOLDER, read_usage
 from reference_nodes._disk_cache.store import DiskStore
 from reference_nodes.runtime.executors import VerifyExecutor
 from tests.support.simulated_cluster import contract, hello, offer
@@ -88,7 +88,7 @@ class Machine:
     @property
     def files(self):
         """The stored files, from the start of a prefix to its end."""
-        return sorted(self.store.root.glob("*/*.kv"), key=lambda path: -path.lstat().st_mtime)
+        return sorted(self.store.root.glob("*/*.kv"), key=lambda path: -read_usage(path).score)
 
     def start(self, prompt, source=None, images=None, **fields):
         """Send ASSIGN, and return the session's key. Its first VERIFY follows ASSIGNED."""

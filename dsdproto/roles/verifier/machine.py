@@ -33,6 +33,7 @@ Those features are components of :class:`VerifierState`: ``followers``, ``queue`
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from dsdproto.effects import Computed, Effect, Event, Key, LinkDown, LinkUp, Received, Send, SetTimer, TimerFired
@@ -130,6 +131,11 @@ class Verifier(VerifierState):
         self.announcer.leaves = now + within
         self.announcer.tell(self._load(), now, self.out, at_once=True)
         return self.taken()
+
+    def clear_cache(self, clients: Collection[bytes], now: float) -> list[Effect]:
+        """Forget the cached prefixes of the clients with these node ids, except for files (clause DK-9)."""
+        self.tiers.clear(clients, self.sessions)
+        return self._advance(now)
 
     # Overridden by the verifier of a split model (dsdproto.roles.head).
 

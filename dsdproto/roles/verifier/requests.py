@@ -66,6 +66,7 @@ def take_assign(verifier: VerifierState, key: Key, assign: Assign, now: float) -
     session.leader, session.assist = leader, assign.assist
     session.retention_s = assign.retention_s
     session.disk = bool(assign.disk and assign.domain)
+    session.client = assign.client
     session.hints = assign.branches or ()
     compile_effects = opening(session)  # Compile its grammar, if it has one.
     session.opening = bool(compile_effects)

@@ -103,6 +103,10 @@ class Session:
     branches: tuple[int, ...] = ()
     """block boundaries at which the model should keep a checkpoint, ascending"""
     _names: list[bytes] = field(default_factory=list, repr=False)
+    client: bytes | None = None
+    """the ``client`` field of ASSIGN"""
+    shared_branch: int = 0
+    """one of ``branches`` at which an earlier prompt diverges, although no hint predicted it"""
 
     def block_names(self, form: KvFormat) -> Sequence[bytes]:
         """Return the names of the full blocks of :attr:`inputs` (clause ST-14). Each is computed once."""

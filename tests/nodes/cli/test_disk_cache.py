@@ -6,12 +6,16 @@ from dataclasses import replace
 import pytest
 import trio
 
-from dsdproto.registry import Role
+from dsdproto.registry import Feature, Role
 from dsdproto.roles.verifier._prefix_cache import saving
-from reference_nodes._disk_cache import files
+from reference_nodes import assembly
+from reference_nodes._disk_cache import files, store
 from reference_nodes._display.overview import _disk_cache
 from reference_nodes._display.status_view import StatusView
+from reference_nodes.cli import _cache_peers, cache_command
 from reference_nodes.cli._cache_option import cache_settings
+from reference_nodes.cli._engine_report import loaded_rows
+from reference_nodes.cli.asking import open_asker
 from reference_nodes.cli.main import main, make_parser
 from reference_nodes.control._cache_consent import with_owner_caching
 from reference_nodes.http.requests import read_chat
@@ -22,6 +26,8 @@ from reference_nodes.text._prompt import prompt_of
 from reference_nodes.text._response import open_answer
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.vocabulary import Vocabulary
+from reference_nodes.trust.authority import issue
+from reference_nodes.trust.identity import new_key, save_identity, spki_of
 from tests.support.http_node import write_tool_model
 from tests.support.live_nodes import LiveCluster, in_trio
 
@@ -45,16 +51,36 @@ def settings(command, *options):
     return cache_settings(make_parser().parse_args([command, *options]), managed=command == "up")
 
 
+async def ask(client, node, request):
+    """Send a request through ``client``, wait for the writes of ``node``, and return the cached tokens."""
+    async with open_answer(client, Target("mine", Vocabulary(node.config.target), 512, True), request) as answer:
+        async for _ in answer:
+            pass
+    (verifier,) = node.verifiers
+    while verifier.sessions or verifier.tiers._saves or not verifier.tiers.disk.idle:
+        await trio.lowlevel.checkpoint()
+    return answer.cached
+
+
 async def cached_tokens(config, request):
-    """Start the node, send one request, and wait for its writes. Return the cached tokens and the status."""
+    """Start the node, and send one request. Return the cached tokens and the status."""
     async with open_node(config) as node:
-        async with open_answer(node, Target("mine", Vocabulary(config.target), 512, True), request) as answer:
-            async for _ in answer:
-                pass
-        (verifier,) = node.verifiers
-        while verifier.sessions or verifier.tiers._saves or not verifier.tiers.disk.idle:
-            await trio.lowlevel.checkpoint()
-        return answer.cached, status_document(node)["disk_cache"]
+        return await ask(node, node, request), status_document(node)["disk_cache"]
+
+
+def member(testbed, name, **limits):
+    """Return an identity on another machine."""
+    key = new_key()
+    certificate = issue(testbed.cluster, spki_of(key.public_key()), name, **limits)
+    return save_identity(testbed.home / "laptop", name, key, certificate, testbed.cluster.certificate)
+
+
+async def clear(testbed, address, capsys):
+    """Run the command on that machine. Return its exit status and its report on the node."""
+    words = ["cache", "clear", "--json", "--home", str(testbed.home / "laptop"), "--peer", address]
+    status = await trio.to_thread.run_sync(cache_command.run, make_parser().parse_args(words))
+    (machine,) = json.loads(capsys.readouterr().out)["machines"]
+    return status, machine
 
 
 def up_config(testbed, model):
@@ -71,15 +97,18 @@ async def test_only_consenting_requests_of_the_owner_outlast_a_restart(testbed, 
     assert files.total_size(testbed.home) == 0
     assert (await cached_tokens(config, request))[0] == 0
     cached, status = await cached_tokens(config, request)
-    assert cached == status["hit_tokens"] >= 256
-    assert f"hits: 1, tokens read: {cached}" in next(_disk_cache(StatusView(status)))
+    assert (cached, status["hit_tokens"]) == (316, 5 * 64)  # The fifth block ends with the system prompt.
+    assert "hits: 2, tokens read: 320" in next(_disk_cache(StatusView(status)))
     assert (await cached_tokens(config, replace(request, cache_salt="other")))[0] == 0
     async with open_node(replace(config, **settings("up", "--disk-cache", "off"))):
         while files.total_size(testbed.home):
             await trio.lowlevel.checkpoint()
 
 
-@pytest.mark.parametrize("words", [["cache", "clear"], ["rm", "mine", "--force"], ["leave", "--force"]])
+@pytest.mark.parametrize(
+    "words",
+    [["cache", "clear", "--no-mdns"], ["cache", "clear", "--local"], ["rm", "mine", "--force"], ["leave", "--force"]],
+)
 def test_commands_delete_the_cache(testbed, model, words, capsys):
     def size():
         capsys.readouterr()
@@ -90,6 +119,67 @@ def test_commands_delete_the_cache(testbed, model, words, capsys):
     assert size() == status["bytes"] > 0
     assert main(words) == 0
     assert size() == 0
+
+
+@pytest.mark.parametrize("roles", [None, [Role.CLIENT]])
+@in_trio
+async def test_clear_deletes_only_the_callers_prompts_on_another_machine(testbed, model, capsys, roles):
+    identity = member(testbed, "default", roles=roles)
+    member(testbed, "client", roles=roles, client_of=identity.node_id)
+    requests = read_chat(BODY), read_chat(BODY | {"cache_salt": "a"})
+    async with open_node(up_config(testbed, model)) as desktop:
+        address = f"127.0.0.1:{desktop.port}"
+        await ask(desktop, desktop, requests[0])
+        own = files.total_size(testbed.home)
+        async with open_node(
+            testbed.config(Role.CLIENT, identity=identity, peers=(address,), allows_disk=True)
+        ) as laptop:
+            for _ in range(2):
+                assert [await ask(laptop, desktop, request) for request in requests] == [0, 0]
+                status, machine = await clear(testbed, address, capsys)
+                assert (status, machine["freed"], files.total_size(testbed.home)) == (0, 2 * own, own)
+        assert await ask(desktop, desktop, requests[0]) > 256
+
+
+@in_trio
+async def test_restricted_member_cannot_clear_others_prompts(testbed, model):
+    client, drafter = (member(testbed, role.name, roles=[role]) for role in (Role.CLIENT, Role.DRAFTER))
+    async with open_node(up_config(testbed, model)) as node:
+        await ask(node, node, read_chat(BODY))
+        for identity, named in ((client, node.node_id), (drafter, drafter.node_id), (client, b"x")):
+            async with open_asker(f"127.0.0.1:{node.port}", identity) as asker:
+                assert (await asker.clear_cache([identity.node_id, named])).error
+        assert files.total_size(testbed.home) > 0
+
+
+@in_trio
+async def test_clear_names_older_and_stopped_machines(testbed, capsys, monkeypatch):
+    member(testbed, "client")
+    features = assembly.features_of
+    monkeypatch.setattr(assembly, "features_of", lambda *given: tuple(sorted({*features(*given)} - {Feature.CLEARING})))
+    async with open_node(testbed.config(Role.VERIFIER)) as node:
+        status, machine = await clear(testbed, f"127.0.0.1:{node.port}", capsys)
+    assert (status, machine["machine"]) == (1, "node1") and "version" in machine["error"]
+    monkeypatch.setattr(_cache_peers, "known_members", lambda _: {"its id": "desktop"})
+    args = make_parser().parse_args(["cache", "clear", "--no-mdns", "--home", str(testbed.home / "laptop")])
+    assert await trio.to_thread.run_sync(cache_command.run, args) == 1
+    assert "not cleared on desktop" in capsys.readouterr().out
+
+
+@in_trio
+async def test_startup_and_status_report_a_full_disk(testbed, model, monkeypatch):
+    monkeypatch.setattr(store, "RESERVED_BYTES", 10**18)
+    async with open_node(up_config(testbed, model)) as node:
+        assert "free space" in loaded_rows(node)["cache"]
+        await ask(node, node, read_chat(BODY))
+        assert "free space" in next(_disk_cache(StatusView(status_document(node)["disk_cache"])))
+
+
+def test_status_reports_a_used_up_write_budget(testbed, model):
+    config = replace(up_config(testbed, model), **settings("up", "--disk-cache-writes", "0.001MB"))
+    _, status = trio.run(cached_tokens, config, read_chat(BODY))
+    assert len([*testbed.home.rglob("*.kv")]) == 1
+    assert "write budget" in [*_disk_cache(StatusView(status))][-1]
 
 
 @pytest.mark.parametrize(

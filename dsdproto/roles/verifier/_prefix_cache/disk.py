@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -59,6 +59,11 @@ class DiskQueue(Speaker):
     def enqueue(self, operation: Operation, callback: Callback | None = None) -> None:
         """Queue an operation that no user waits for."""
         self._waiting.append((operation, callback))
+
+    def cancel_writes(self, clients: Container[bytes | None]) -> None:
+        """Drop the queued writes of these clients, without calling back."""
+        kept = [each for each in self._waiting if not (isinstance(each[0], Write) and each[0].use.client in clients)]
+        self._waiting = deque(kept)
 
     def advance(self, now: float) -> None:
         """Start the next queued operation. If the disk has stalled, fail them all, which frees their memory."""

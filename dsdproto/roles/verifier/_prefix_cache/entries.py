@@ -64,6 +64,8 @@ class CachedPrefix:
     """the names of its blocks (clause ST-14)"""
     stored: int = 0
     """leading positions that the disk had when its session ended"""
+    client: bytes | None = None
+    """node id of that session's client, if known"""
 
     def is_continued_by(self, length: int) -> bool:
         """Return whether a match of ``length`` tokens makes the rest useless: it is short, or a replaced response."""
@@ -92,6 +94,7 @@ class PrefixCache:
         prompt: int | None = None,
         leader: bytes = b"",
         stored: int = 0,
+        client: bytes | None = None,
     ) -> bool:
         """Cache a prefix if it is worthwhile. If this returns True, the model must not release its KV state yet.
 
@@ -99,12 +102,13 @@ class PrefixCache:
         :param prompt: length of the session's prompt.
         :param leader: node id of the leader whose share of the cache it takes.
         :param stored: leading positions that are also on disk.
+        :param client: node id of the client that can clear it.
         """
         if len(tokens) < MIN_PREFIX and not (shares and len(tokens) >= MIN_FORK > self.nearest(domain, tokens)[0]):
             return False
         fresh_until = now + min(seconds, RETENTION_S)
         entry = CachedPrefix(key, domain, tokens, now + seconds, prompt, leader=leader, fresh_until=fresh_until)
-        entry = replace(entry, used_at=now, names=tuple(self._names(domain, tokens)), stored=stored)
+        entry = replace(entry, used_at=now, names=tuple(self._names(domain, tokens)), stored=stored, client=client)
         insort(self.kept, entry, key=lambda prefix: prefix.fresh_until)
         for name in entry.names:
             self._index.setdefault(name, []).append(key)

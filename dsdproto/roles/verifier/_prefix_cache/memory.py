@@ -175,7 +175,7 @@ class PrefixReuse:
         """
         computed, prompt = session.inputs[: session.cached], len(session.contract.prompt)
         session.kept = self.cache.keep(
-            session.key, name, computed, now, seconds, shares, prompt, session.leader, session.stored
+            session.key, name, computed, now, seconds, shares, prompt, session.leader, session.stored, session.client
         )
         self.lengths[session.key] = len(computed)  # A job in flight may compute more.
         return session.kept

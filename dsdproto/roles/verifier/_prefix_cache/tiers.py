@@ -19,7 +19,7 @@ from dsdproto.roles.verifier._prefix_cache.disk import DISK, DiskQueue
 from dsdproto.roles.verifier._prefix_cache.downloads import Exchange
 from dsdproto.roles.verifier._prefix_cache.entries import RETENTION_S, RETURN_SECONDS, TEMPLATE_TAIL
 from dsdproto.roles.verifier._prefix_cache.memory import PrefixReuse
-from dsdproto.roles.verifier._prefix_cache.saving import MIN_POSITIONS, Save
+from dsdproto.roles.verifier._prefix_cache.saving import MIN_POSITIONS, Save, name_at, partial_end
 from dsdproto.roles.verifier._prefix_cache.uploads import SENT_TIMER, TIMEOUT_TIMER, Prefix
 from dsdproto.roles.verifier.config import VerifierConfig
 from dsdproto.roles.verifier.followers import Followers
@@ -51,10 +51,14 @@ class _Lookup:
     """whether ``session.cached`` is exact. A model with checkpoints may resume before the end of a match in memory,
     and one that swaps may have run out of memory for it"""
     on_disk: bool
-    """whether the disk may have more of the prefix"""
+    """whether the disk may have more whole blocks"""
     asked_peers: bool = False
     start: int = 0
-    """index of the first block of the latest read"""
+    """position at which the latest read begins"""
+    names: tuple[bytes, ...] = field(default=(), repr=False)
+    """what it asked for"""
+    partial_end: int = 0
+    """end of a partial block that is yet to be tried"""
     found: Found | None = None
     """what that read returned, until the model has imported it"""
 
@@ -121,20 +125,22 @@ class Tiers:
         self._begin_save(session, now)
         may_have_less = self._has_checkpoints or self.config.cache_layout.swap_positions > 0
         lookup = _Lookup(session, not (may_have_less and session.covered), session.key in self._saves)
+        if lookup.on_disk and self.disk is not None:
+            lookup.partial_end = partial_end(session, self.disk.form)
         if lookup.on_disk or not lookup.confirmed:
             self._lookups[session.key] = lookup
         else:
             self._ask_peers(lookup, now)
 
-    def _begin_save(self, session: Session, now: float) -> None:
+    def _begin_save(self, session: Session, now: float, counted: bool = False) -> None:
         if self.disk is not None and session.disk and (seconds := self._retention_s(session)):
-            self._saves[session.key] = Save(session, self.disk, now + seconds, self._window(self.disk))
+            self._saves[session.key] = Save(session, self.disk, now + seconds, self._window(self.disk), counted)
 
     def released(self, session: Session, now: float) -> None:
         """Keep the prefix of a session that ended normally, for its cache domain (clause V-20)."""
         if self.config.keeps and session.domain is not None:
             self.memory.keep(session, session.domain, now, self._retention_s(session), self.config.shares)
-            self._begin_save(session, now)  # On disk too, the retention counts from now.
+            self._begin_save(session, now, counted=True)  # On disk too, the retention counts from now.
 
     def link_lost(self, session: Session, now: float) -> None:
         """Keep the prefix briefly, in case a leader resumes the session (clause V-12)."""
@@ -149,6 +155,19 @@ class Tiers:
         if not session.kept:
             self._saves.pop(session.key, None)
             self.memory.forget(session.key, sessions)
+
+    def clear(self, clients: Collection[bytes], sessions: Mapping[Key, Session]) -> None:
+        """Forget these clients' prefixes, and stop storing their sessions (clause DK-9). The node deletes the files."""
+        selected = (*clients, None)
+        for session in (*sessions.values(), *[save.session for save in self._saves.values()]):
+            if session.client in selected:
+                session.disk = False
+                session.stored = 0
+                self._saves.pop(session.key, None)
+        for entry in [entry for entry in self.memory.cache.kept if entry.client in selected]:
+            self.discard(entry.key, sessions)
+        if self.disk is not None:
+            self.disk.cancel_writes(selected)
 
     def blocked(self, now: float) -> set[Key]:
         """Return the sessions that should not be computed yet."""
@@ -264,15 +283,21 @@ class Tiers:
         session, disk = lookup.session, self.disk
         # The last position belongs to the next VERIFY.
         end = (session.chain.position - 1) // STATE_BLOCK
-        if disk is None or not lookup.on_disk or disk.is_stalled(now) or end * STATE_BLOCK - session.cached < MIN_CHUNK:
+        wants_blocks = lookup.on_disk and end * STATE_BLOCK - session.cached >= MIN_CHUNK
+        wants_partial = MIN_CHUNK <= lookup.partial_end - session.cached <= STATE_BLOCK
+        if disk is None or disk.is_stalled(now) or not (wants_blocks or wants_partial):
             del self._lookups[session.key]
             self._ask_peers(lookup, now)
         elif disk.is_late(now):
             self._ask_peers(lookup, now)
         elif disk.idle and not any(each.found for each in self._lookups.values()):  # One buffer serves all sessions.
-            lookup.start = session.cached // STATE_BLOCK
-            names = tuple(session.block_names(disk.form)[lookup.start : end])
-            disk.start(Read(names, self._window(disk)), partial(self._was_read, lookup), now)
+            if wants_blocks:
+                lookup.start = session.cached - session.cached % STATE_BLOCK
+                lookup.names = tuple(session.block_names(disk.form)[lookup.start // STATE_BLOCK : end])
+            else:
+                lookup.start = lookup.partial_end - STATE_BLOCK
+                lookup.names = (name_at(session, disk.form, lookup.partial_end),)
+            disk.start(Read(lookup.names, self._window(disk)), partial(self._was_read, lookup), now)
 
     def _ask_peers(self, lookup: _Lookup, now: float) -> None:
         session = lookup.session
@@ -283,12 +308,18 @@ class Tiers:
     def _was_read(self, lookup: _Lookup, found: Found | None) -> None:
         found = found or Found()
         lookup.on_disk = 0 < len(found.blocks) < found.matched
+        if lookup.start % STATE_BLOCK:
+            lookup.partial_end = 0
         if found.blocks:
             lookup.found = found
         elif found.matched and self._has_checkpoints:
             # An earlier prompt branches off here, although nobody predicted it.
             session = lookup.session
-            session.branches = _boundaries([*session.branches, (lookup.start + found.matched) * STATE_BLOCK])
+            branch = lookup.start + found.matched * STATE_BLOCK
+            session.branches = _boundaries([*session.branches, branch])
+            # A chat's next turn also branches off, but soon after a checkpoint or before its last user turn.
+            if branch - lookup.start >= MIN_POSITIONS and branch > max(session.hints, default=0):
+                session.shared_branch = branch
 
     # ------------------------------------------------------------ the model's jobs
 
@@ -318,11 +349,10 @@ class Tiers:
         """Return a job that imports what was read, if anything, and reports how much the model has then."""
         session, found = lookup.session, lookup.found or Found()
         # The prefill may have advanced during a late read.
-        start = max(lookup.start, session.cached // STATE_BLOCK)
-        blocks = found.blocks[start - lookup.start :]
-        item = PrefillItem(
-            session.key, session.inputs[:-1], 0, start * STATE_BLOCK, blocks, None, found.checkpoint, session.branches
-        )
+        skipped = max(0, session.cached - lookup.start) // STATE_BLOCK
+        start = lookup.start + skipped * STATE_BLOCK
+        blocks = found.blocks[skipped:]
+        item = PrefillItem(session.key, session.inputs[:-1], 0, start, blocks, None, found.checkpoint, session.branches)
         return CacheJob(partial(self._imported, lookup), session, item)
 
     def _imported(self, lookup: _Lookup, done: VerifyDone | None, now: float) -> None:
@@ -338,7 +368,7 @@ class Tiers:
             return
         lookup.on_disk &= session.cached > before
         if done.differs:
-            self.disk.enqueue(Discard(tuple(session.block_names(self.disk.form)[lookup.start :])))
+            self.disk.enqueue(Discard(lookup.names))
         self.peers.computed(session, now)
 
     def _uploaded(self, started: float, done: VerifyDone | None, now: float) -> None:
@@ -359,19 +389,20 @@ class Tiers:
                 export = save.next_checkpoint(*place, position_s) or (save.next_block(*place) if blocks else None)
                 if export is not None:
                     self._exports += not export.checkpoint
-                    return CacheJob(partial(_saved, save, export), export=export)
+                    return CacheJob(partial(self._saved, save, export), export=export)
             if save.failed or (blocks and save.session.kept and not save.waiting):
                 del self._saves[key]
         return None
+
+    def _saved(self, save: Save, export: ExportItem, done: VerifyDone | None, now: float) -> None:
+        if save.session.key in self._saves:  # It may have been cleared during the export.
+            data = done.exported[0] if done and done.exported else None
+            save.exported(export, data, self._position_s.estimate(0.0), now)
 
     def taken(self) -> list[Effect]:
         """Return and clear the effects of all tiers."""
         timers, self._timers = self._timers, []
         return timers + self.peers.taken() + ([] if self.disk is None else self.disk.taken())
-
-
-def _saved(save: Save, export: ExportItem, done: VerifyDone | None, now: float) -> None:
-    save.exported(export, done.exported[0] if done and done.exported else None, now)
 
 
 def _boundaries(positions: Iterable[int]) -> tuple[int, ...]:
