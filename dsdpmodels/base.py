@@ -425,6 +425,8 @@ class StateBackend(Protocol):
         """Put blocks from position ``start`` on behind what is computed of ``prefix``; returns how many positions are
         computed then. The last one is computed again and compared (clause ST-10).
 
+        A backend whose attribute ``adopts_views`` is true may get read-only memoryviews, which saves a copy.
+
         Raises BadRequest, ContextFull, CacheFull; StateDiffers where the comparison fails.
         """
         ...

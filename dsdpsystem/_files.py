@@ -141,3 +141,10 @@ def inherit_owner(path: Path) -> None:
                 os.chown(path.name, owner.st_uid, owner.st_gid, dir_fd=directory, follow_symlinks=False)
         finally:
             os.close(directory)
+
+
+def drop_from_page_cache(path: Path) -> None:
+    """Tell the system that a file will not be read again soon. Only Linux acts on it."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError), path.open("rb", buffering=0) as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

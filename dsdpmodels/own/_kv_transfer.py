@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import cast
 
 import numpy as np
@@ -100,10 +101,10 @@ class KvTransfer(Sessions):
         slots = self._allocate(cache, prefix[have:end])
         cache.borrowed = True
         try:
-            for first, state, last_hidden in zip(range(start, end, STATE_BLOCK), states, hidden):
-                if len(new := cache.chain[max(first, have) : first + STATE_BLOCK]):
-                    for layer, array in zip(self._layout.full, state):
-                        layer.write(new, array[..., -len(new) :, :])
+            rows = [cache.chain[max(first, have) : first + STATE_BLOCK] for first in range(start, end, STATE_BLOCK)]
+            self._write_blocks(rows, states)
+            for new, last_hidden in zip(rows, hidden):
+                if len(new):
                     self._store(new[-1:], last_hidden[None])
             if checkpoint and len(slots) > 1:
                 self._load_checkpoint(cache, slots[:-1], checkpoint)
@@ -114,6 +115,17 @@ class KvTransfer(Sessions):
             raise
         cache.partings = (end, len(prefix) - BEFORE_END)
         return end
+
+    def _write_blocks(self, slots: Sequence[np.ndarray], states: Sequence[Iterable[np.ndarray]]) -> None:
+        """Write each block's last positions to its `slots`. Page faults take most of the time, so use all threads."""
+
+        def write(layer: SlotCache, arrays: Iterable[np.ndarray]) -> None:
+            for new, array in zip(slots, arrays):
+                if len(new):
+                    layer.write(new, array[..., -len(new) :, :])
+
+        with ThreadPoolExecutor(getattr(self.model, "threads", 1)) as pool:
+            list(pool.map(write, self._layout.full, zip(*states)))
 
     def _load_checkpoint(self, cache: SessionCache, slots: np.ndarray, checkpoint: bytes) -> None:
         """Restore the state before the chain's last position. `slots` are the imported ones up to there."""

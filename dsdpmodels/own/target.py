@@ -67,6 +67,7 @@ class LlamaTarget(TreeTarget):
         # Recurrent layers, windows and draft heads need to know where the whole prompt ends.
         self.batches_prefill = self.max_sessions is None and draft_head is None
         self.layout, self.block_bytes = model.layout
+        self.adopts_views = True
         self.checkpoint_bytes = model.state_layout.checkpoint_bytes if self.layout else 0
         self.layer_sizes = model.state_layout.sizes
         self._prefills: dict[Hashable, SharedPrefill] = {}

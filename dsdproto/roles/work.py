@@ -108,7 +108,7 @@ class PrefillItem:
     prefix: tuple[int, ...]
     budget: int
     start: int = 0
-    blocks: tuple[bytes, ...] = ()
+    blocks: tuple[bytes | memoryview, ...] = ()
     """computed elsewhere, from position ``start`` on: to be taken over instead of computing (clause ST-10)"""
     pipeline: PipelineItem | None = None
     """to be done instead"""

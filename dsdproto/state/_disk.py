@@ -34,7 +34,7 @@ class Read:
 class Found:
     """State from which a model can continue."""
 
-    blocks: tuple[bytes, ...] = field(default=(), repr=False)
+    blocks: tuple[memoryview, ...] = field(default=(), repr=False)
     checkpoint: bytes = field(default=b"", repr=False)
     matched: int = 0
     """leading blocks that the disk has, including those that were not read"""

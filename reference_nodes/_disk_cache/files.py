@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
@@ -33,7 +34,10 @@ DEFAULT_COST = 1e-7
 TEMPORARY = "incomplete.tmp"
 """The file that is being written. Each node has its own folders, and one writer."""
 NONCE_BYTES = 12
-OVERHEAD_BYTES = NONCE_BYTES + 16 + USAGE_BYTES
+TAG_BYTES = 16
+OVERHEAD_BYTES = NONCE_BYTES + TAG_BYTES + USAGE_BYTES
+CHUNK_BYTES = 1 << 20
+"""Ciphertext that is read at a time, so that it is decrypted from the CPU's cache."""
 BACKUP_TAG = "Signature: 8a477f597d28d172789f06886806bc55\n"
 """The content of CACHEDIR.TAG, by which backup programs recognize a cache."""
 _FILE_NAME = re.compile(r"[0-9a-f]{32}\.kv")
@@ -67,14 +71,19 @@ class BlockFile:
         has_size = status.st_size in (self.size, self.size - USAGE_BYTES)
         return status.st_mtime if stat.S_ISREG(status.st_mode) and has_size else None
 
-    def read(self) -> bytes | None:
-        """Return the plaintext, or None if the file is unreadable or not authentic."""
+    def read_into(self, buffer: memoryview) -> memoryview | None:
+        """Decrypt into a buffer of :attr:`size` bytes. Return the plaintext, or None unless it is authentic."""
+        size = self.size - OVERHEAD_BYTES
+        chunk = memoryview(bytearray(min(size, CHUNK_BYTES)))
         try:
             with self.path.open("rb") as file:
-                nonce = file.read(NONCE_BYTES)
-                return AESGCM(self._key).decrypt(nonce, file.read(self.size - NONCE_BYTES - USAGE_BYTES), None)
+                cipher = Cipher(algorithms.AES(self._key), modes.GCM(file.read(NONCE_BYTES))).decryptor()
+                for at in range(0, size, CHUNK_BYTES):
+                    cipher.update_into(chunk[: file.readinto(chunk[: size - at])], buffer[at:])
+                cipher.finalize_with_tag(file.read(TAG_BYTES))
         except (OSError, InvalidTag, ValueError):
             return None
+        return buffer[:size].toreadonly()
 
     def update(self, usage: Usage, expires: float) -> None:
         """Replace the usage record and the expiry. Raises OSError."""

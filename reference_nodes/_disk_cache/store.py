@@ -23,6 +23,7 @@ from math import inf, log2
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
 import trio
 
 from dsdproto.registry import STATE_BLOCK
@@ -40,6 +41,7 @@ from dsdproto.state._disk import (
     Write,
     checkpoint_order,
 )
+from dsdpsystem._files import drop_from_page_cache
 from reference_nodes._disk_cache import files
 from reference_nodes._disk_cache.budget import DAY_S, WriteBudget
 from reference_nodes._disk_cache.files import BlockFile, model_folder, node_entries, read_cost, read_usage
@@ -212,9 +214,11 @@ class DiskStore:
     # ------------------------------------------------------------ reading
 
     def _load(self, file: BlockFile) -> bytes | None:
-        if not self._has(file):
-            return None
-        data = file.read()
+        data = self._load_into(file, _buffer(file.size)) if self._has(file) else None
+        return None if data is None else bytes(data)
+
+    def _load_into(self, file: BlockFile, buffer: memoryview) -> memoryview | None:
+        data = file.read_into(buffer)
         if data is None:
             log.warning("%s is damaged, so its part of the prompt is computed again", file.path)
             self.stats.damaged += 1
@@ -226,13 +230,15 @@ class DiskStore:
         count, checkpoint = min(len(present), read.window), b""
         if work.form.checkpoint_bytes:
             count, checkpoint = self._read_checkpoint(work, read, len(present))
-        blocks: list[bytes] = []
-        for file in present[:count]:
-            if (block := self._load(file)) is None:
+        blocks: list[memoryview] = []
+        buffer = _buffer(sum(file.size for file in present[:count]))
+        for number, file in enumerate(present[:count]):
+            if (block := self._load_into(file, buffer[number * work.form.block_bytes :])) is None:
                 # The rest is computed anyway. If it stayed, each prefill would repair only one damaged file.
                 self._discard(work, read.names[len(blocks) :])
                 return self._read(work, Read(read.names[: len(blocks)], read.window))
             blocks.append(block)
+            drop_from_page_cache(file.path)  # A second copy in memory would only displace the weights.
         self.stats.hits += bool(blocks)
         self.stats.hit_tokens += STATE_BLOCK * len(blocks)
         return Found(tuple(blocks), checkpoint, len(present))
@@ -391,3 +397,8 @@ class DiskStore:
             elif score > lowest.score:  # It was used since the scan, but may still be the lowest.
                 self._candidates = []
         return True
+
+
+def _buffer(size: int) -> memoryview:
+    """Return uninitialized memory. NumPy asks for huge pages, without which page faults cost more than decrypting."""
+    return np.empty(size, np.uint8).data

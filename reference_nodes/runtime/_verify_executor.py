@@ -224,11 +224,12 @@ class VerifyExecutor:
     def _import_blocks(self, item: PrefillItem) -> tuple[int, bool]:
         """Import KV blocks. On any backend error they are discarded, and computed later (clause ST-1)."""
         assert isinstance(self.backend, StateBackend)
+        blocks: Any = item.blocks if getattr(self.backend, "adopts_views", False) else tuple(map(bytes, item.blocks))
         try:
             if item.checkpoint:
                 model = cast(HasCheckpoints, self.backend)
-                return model.adopt(item.session, item.prefix, item.start, item.blocks, item.checkpoint), False
-            return self.backend.adopt(item.session, item.prefix, item.start, item.blocks), False
+                return model.adopt(item.session, item.prefix, item.start, blocks, item.checkpoint), False
+            return self.backend.adopt(item.session, item.prefix, item.start, blocks), False
         except BackendError as error:
             log.warning("discarding %d received KV cache blocks, which cannot be imported: %s", len(item.blocks), error)
             return self.backend.cached(item.session, item.prefix), isinstance(error, StateDiffers)

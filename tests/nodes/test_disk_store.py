@@ -105,6 +105,19 @@ def test_key_and_file_name_known_answers(tmp_path, kind, key, stem):
     assert AESGCM(bytes.fromhex(key)).decrypt(data[:12], data[12:33], None) == b"state"
 
 
+@pytest.mark.parametrize("size", [1, 31, 32, 33, 100])
+def test_chunked_read_returns_only_authentic_data(tmp_path, monkeypatch, size):
+    monkeypatch.setattr(files, "CHUNK_BYTES", 32)
+    file = files.BlockFile(tmp_path, Item(name(0)), size)
+    file.write(bytes(range(size)), Usage(0), NOW)
+    buffer, data = memoryview(bytearray(file.size)), file.path.read_bytes()
+    assert file.read_into(buffer) == bytes(range(size))
+    for at in range(0, file.size - USAGE_BYTES, 7):
+        for damaged in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
+            file.path.write_bytes(damaged)
+            assert file.read_into(buffer) is None
+
+
 @given(st.floats(0, 1e6), st.booleans(), st.integers(0, ANY_CLIENT), st.integers(0, USAGE_BYTES - 1))
 def test_usage_round_trips_and_a_damaged_record_matches_every_client(score, pinned, clients, at):
     usage = Usage(score, 600, pinned, clients)

@@ -46,6 +46,16 @@ def test_prefix_outlasts_a_restart_and_serves_a_peer(boot, window):
     assert not other.verifier.exchange.links
 
 
+def test_disk_reads_ahead_while_the_model_imports(boot):
+    boot().ask(PROMPT[:1281])
+    machine = boot(window=2)
+    machine.disk_s = machine.position_s = 1
+    began = machine.network.now
+    key = machine.start(PROMPT[:1281])
+    machine.network.run_until(lambda: key in machine.verdicts)
+    assert round(machine.network.now - began) == 12  # Simulated: the first read, ten imports and one pass.
+
+
 def test_tiers_add_up(boot):
     holder = boot("two")
     holder.ask(PROMPT)
@@ -126,8 +136,9 @@ def test_damaged_files_cost_one_prefill(boot, kind):
     assert boot().ask(PROMPT).cached == STORED
 
 
-def test_authentic_but_wrong_state_is_replaced(boot):
-    machine = boot()
+@pytest.mark.parametrize("window", [3, 1000])
+def test_authentic_but_wrong_state_is_replaced(boot, window):
+    machine = boot(window=window)
     form = machine.verifier.config.state
     for name in block_names(form, DOMAIN, PROMPT):
         assert machine.store.run(DiskWork("m", form, Write(Item(name), bytes(4096), 600)))

@@ -640,3 +640,10 @@ def test_tests_share_code_only_through_helper_modules() -> None:
         if set(imported) - {path.stem} and path.relative_to(ROOT).as_posix() not in exempt:
             found.append(path)
     assert not found
+
+
+def test_verifier_uses_the_prefix_cache_only_through_tiers() -> None:
+    paths = [path for path in (ROOT / "dsdproto/roles/verifier").glob("*.py") if path.name != "state.py"]
+    assert paths
+    for path in paths:
+        assert not re.findall(r"\.(?:memory|exchange|tiers\.(?:disk|peers))\b", path.read_text("utf-8")), path

@@ -7,7 +7,7 @@ rest. State from disk and peers enters the model in the same way, with the bound
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -35,11 +35,26 @@ MAX_QUEUED_BYTES = 32 << 20
 """Bytes in the write queue above which no block is exported. Blocks can wait in the model."""
 MAX_QUEUED_CHECKPOINTS = 2
 """Checkpoints that may be queued on top of that. They cannot wait, because the model soon drops them."""
+MAX_BUFFERS = 2
+"""Reads whose blocks may be in memory, for all sessions: the disk fills one while the model imports the other."""
 EXPORTS_PER_PASS = 2
 """Blocks that are exported for the disk between two forward passes, and one more for each further block in a pass."""
 
 Locate = Callable[[Session], tuple[Hashable, int]]
 """Returns the key under which the model has a session's state, and its number of positions."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Buffer:
+    """The result of a read from position ``start`` on."""
+
+    start: int
+    read: Read
+    found: Found
+
+    @property
+    def end(self) -> int:
+        return self.start + STATE_BLOCK * len(self.found.blocks)
 
 
 @dataclass(slots=True, eq=False)
@@ -53,14 +68,10 @@ class _Lookup:
     on_disk: bool
     """whether the disk may have more whole blocks"""
     asked_peers: bool = False
-    start: int = 0
-    """position at which the latest read begins"""
-    names: tuple[bytes, ...] = field(default=(), repr=False)
-    """what it asked for"""
     partial_end: int = 0
     """end of a partial block that is yet to be tried"""
-    found: Found | None = None
-    """what that read returned, until the model has imported it"""
+    buffers: list[_Buffer] = field(default_factory=list)
+    """what was read, until the model has imported it"""
 
 
 @dataclass(slots=True)
@@ -266,7 +277,7 @@ class Tiers:
     def advance(self, now: float) -> None:
         """Move lookups to their next tier, and give the disk its next operation: reads first, writes last."""
         for lookup in [*self._lookups.values()]:
-            if lookup.confirmed and lookup.found is None and lookup.session.shared is None:
+            if lookup.confirmed and lookup.session.shared is None:
                 self._continue(lookup, now)
         disk = self.disk
         if disk is None:
@@ -283,21 +294,23 @@ class Tiers:
         session, disk = lookup.session, self.disk
         # The last position belongs to the next VERIFY.
         end = (session.chain.position - 1) // STATE_BLOCK
-        wants_blocks = lookup.on_disk and end * STATE_BLOCK - session.cached >= MIN_CHUNK
-        wants_partial = MIN_CHUNK <= lookup.partial_end - session.cached <= STATE_BLOCK
+        have = max([session.cached, *[each.end for each in lookup.buffers]])
+        wants_blocks = lookup.on_disk and end * STATE_BLOCK - have >= MIN_CHUNK
+        wants_partial = MIN_CHUNK <= lookup.partial_end - have <= STATE_BLOCK
         if disk is None or disk.is_stalled(now) or not (wants_blocks or wants_partial):
-            del self._lookups[session.key]
-            self._ask_peers(lookup, now)
+            if not lookup.buffers:
+                del self._lookups[session.key]
+                self._ask_peers(lookup, now)
         elif disk.is_late(now):
             self._ask_peers(lookup, now)
-        elif disk.idle and not any(each.found for each in self._lookups.values()):  # One buffer serves all sessions.
+        elif disk.idle and sum([len(each.buffers) for each in self._lookups.values()]) < MAX_BUFFERS:
             if wants_blocks:
-                lookup.start = session.cached - session.cached % STATE_BLOCK
-                lookup.names = tuple(session.block_names(disk.form)[lookup.start // STATE_BLOCK : end])
+                start = have - have % STATE_BLOCK
+                read = Read(tuple(session.block_names(disk.form)[start // STATE_BLOCK : end]), self._window(disk))
             else:
-                lookup.start = lookup.partial_end - STATE_BLOCK
-                lookup.names = (name_at(session, disk.form, lookup.partial_end),)
-            disk.start(Read(lookup.names, self._window(disk)), partial(self._was_read, lookup), now)
+                start = lookup.partial_end - STATE_BLOCK
+                read = Read((name_at(session, disk.form, lookup.partial_end),), 1)
+            disk.start(read, partial(self._was_read, lookup, start, read), now)
 
     def _ask_peers(self, lookup: _Lookup, now: float) -> None:
         session = lookup.session
@@ -305,20 +318,20 @@ class Tiers:
             lookup.asked_peers = True
             self.peers.begin(session, session.sources, now, session.inputs)
 
-    def _was_read(self, lookup: _Lookup, found: Found | None) -> None:
+    def _was_read(self, lookup: _Lookup, start: int, read: Read, found: Found | None) -> None:
         found = found or Found()
         lookup.on_disk = 0 < len(found.blocks) < found.matched
-        if lookup.start % STATE_BLOCK:
+        if start % STATE_BLOCK:
             lookup.partial_end = 0
         if found.blocks:
-            lookup.found = found
+            lookup.buffers.append(_Buffer(start, read, found))
         elif found.matched and self._has_checkpoints:
             # An earlier prompt branches off here, although nobody predicted it.
             session = lookup.session
-            branch = lookup.start + found.matched * STATE_BLOCK
+            branch = start + found.matched * STATE_BLOCK
             session.branches = _boundaries([*session.branches, branch])
             # A chat's next turn also branches off, but soon after a checkpoint or before its last user turn.
-            if branch - lookup.start >= MIN_POSITIONS and branch > max(session.hints, default=0):
+            if branch - start >= MIN_POSITIONS and branch > max(session.hints, default=0):
                 session.shared_branch = branch
 
     # ------------------------------------------------------------ the model's jobs
@@ -339,7 +352,7 @@ class Tiers:
     def next_job(self, locate: Locate, busy: bool, now: float) -> CacheJob | None:
         """Return a job that goes before the next forward pass. ``busy``: sessions are active."""
         for lookup in self._lookups.values():
-            if lookup.found is not None or not (lookup.confirmed or lookup.session.shared):
+            if lookup.buffers or not (lookup.confirmed or lookup.session.shared):
                 return self._import_job(lookup)
         if self.peers.holder.transfers and (export := self.peers.next_export(now, busy)) is not None:
             return CacheJob(partial(self._uploaded, now), export=export)
@@ -347,28 +360,30 @@ class Tiers:
 
     def _import_job(self, lookup: _Lookup) -> CacheJob:
         """Return a job that imports what was read, if anything, and reports how much the model has then."""
-        session, found = lookup.session, lookup.found or Found()
-        # The prefill may have advanced during a late read.
-        skipped = max(0, session.cached - lookup.start) // STATE_BLOCK
-        start = lookup.start + skipped * STATE_BLOCK
-        blocks = found.blocks[skipped:]
-        item = PrefillItem(session.key, session.inputs[:-1], 0, start, blocks, None, found.checkpoint, session.branches)
+        session = lookup.session
+        item = PrefillItem(session.key, session.inputs[:-1], 0, branches=session.branches)
+        for buffer in lookup.buffers[:1]:
+            skipped = max(0, session.cached - buffer.start) // STATE_BLOCK  # The prefill goes on during a late read.
+            start = buffer.start + skipped * STATE_BLOCK
+            item = replace(item, start=start, blocks=buffer.found.blocks[skipped:], checkpoint=buffer.found.checkpoint)
         return CacheJob(partial(self._imported, lookup), session, item)
 
     def _imported(self, lookup: _Lookup, done: VerifyDone | None, now: float) -> None:
-        session, found = lookup.session, lookup.found
+        session = lookup.session
         if self._lookups.get(session.key) is not lookup or done is None or not isinstance(done.prefilled, int):
             return
-        lookup.found = None
         lookup.confirmed = True
         before = done.had.get(session.key, session.cached)
         session.cached = done.prefilled
         self.memory.overlap.truncate(session.key, before)
-        if found is None or self.disk is None:
+        if not lookup.buffers or self.disk is None:
             return
-        lookup.on_disk &= session.cached > before
+        buffer = lookup.buffers.pop(0)
         if done.differs:
-            self.disk.enqueue(Discard(lookup.names))
+            self.disk.enqueue(Discard(buffer.read.names))
+        if session.cached < buffer.end:  # Later blocks are useless too.
+            del self._lookups[session.key]
+            self._ask_peers(lookup, now)
         self.peers.computed(session, now)
 
     def _uploaded(self, started: float, done: VerifyDone | None, now: float) -> None:
