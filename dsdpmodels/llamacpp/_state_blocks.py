@@ -142,7 +142,9 @@ class StateBlocks:
         rest = self._empty[self._header_bytes :].tobytes() if self._has_checkpoints else b""
         for block in blocks:
             try:
-                context.load(SavedSequence(np.frombuffer(block + rest, np.uint8)), self._spare)
+                context.load(
+                    SavedSequence(np.frombuffer(bytes(block) + rest if rest else block, np.uint8)), self._spare
+                )
                 context.share(self._spare, sequence, context.positions)
             finally:
                 context.cut(self._spare)

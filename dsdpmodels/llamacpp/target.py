@@ -60,6 +60,7 @@ class LlamaCppTarget:
         self._blocks = blocks
         self.layout = blocks.layout if blocks else ""
         self.block_bytes = blocks.block_bytes if blocks else 0
+        self.adopts_views = True
         self.checkpoint_bytes = blocks.checkpoint_bytes if blocks else 0
 
     @property
