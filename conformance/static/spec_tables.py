@@ -26,7 +26,7 @@ LATER = {
     "END": ("receipt",),
     "Stretch": (),
     "JOIN": ("client_key", "client_proof", "certificate"),
-    "JOINED": ("client_certificate",),
+    "JOINED": ("client_certificate", "addresses"),
     "ModelOffer": ("grammars", "layers", "digests", "slots", "guesses", "image_hidden", "source"),
     "VERIFY": ("guesses",),
     "VERDICT": ("forced", "logprobs", "signed_at", "signature", "cached", "guesses", "guess_scores", "guess_us"),

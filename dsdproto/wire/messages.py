@@ -1083,6 +1083,8 @@ class ImageData:
 
 # ---------------------------------------------------------------- join plane
 
+MAX_JOINED_ADDRESS_BYTES = 4096
+
 
 @message(MessageType.JOIN, plane="join", senders=ANY)
 class Join:
@@ -1107,3 +1109,5 @@ class Joined:
     authority: bytes = bstr(2, max=8192)
     cluster: bytes = bstr(3, size=16)
     client_certificate: bytes | None = bstr(7, max=8192, default=None)
+    addresses: str | None = tstr(9, max=MAX_JOINED_ADDRESS_BYTES, default=None)
+    """where the cluster's nodes listen, separated by spaces (clause J-17)"""

@@ -11,7 +11,7 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 import trio
@@ -24,6 +24,7 @@ from dsdproto.registry import ALPN_JOIN, ErrorCode
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error, Join, Joined
 from reference_nodes.addresses import into_token
+from reference_nodes.joining._node_addresses import addresses_for
 from reference_nodes.joining.join_wire import EXCHANGE_SECONDS, JoinError, JoinRefused, receive_message
 from reference_nodes.network import tls
 from reference_nodes.network._gate import Arrival, Gate
@@ -168,7 +169,8 @@ class JoinDesk:
             raise refusal("J-8", "joining is closed after too many wrong secrets in join tokens; ask for a new token")
         if not hmac.compare_digest(request.secret_id, self.token.secret_id):
             raise refusal("J-4", UNKNOWN)
-        return redeem(self.cluster, _DeskToken(self, self._terms), request, address, self.clock(), self._count_wrong)
+        joined = redeem(self.cluster, _DeskToken(self, self._terms), request, address, self.clock(), self._count_wrong)
+        return replace(joined, addresses=addresses_for(self.cluster, address))
 
     def _count_wrong(self) -> None:
         self.wrong += 1

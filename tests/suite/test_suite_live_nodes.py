@@ -45,6 +45,7 @@ JOIN_FIELDS = {
     ("Join", "client_proof"),
     ("Join", "certificate"),
     ("Joined", "client_certificate"),
+    ("Joined", "addresses"),
 }
 """(message, field) pairs that belong to the cluster join cases, which run under separate commands."""
 EXAMPLE = [sys.executable, "-m", "conformance.examples.python"]

@@ -874,10 +874,11 @@ type Join struct {
 
 // Joined is the message JOINED.
 type Joined struct {
-	Certificate       []byte `dsdp:"1,0..8192"`
-	Authority         []byte `dsdp:"2,0..8192"`
-	Cluster           []byte `dsdp:"3,16..16"`
-	ClientCertificate []byte `dsdp:"7,0..8192,optional"`
+	Certificate       []byte  `dsdp:"1,0..8192"`
+	Authority         []byte  `dsdp:"2,0..8192"`
+	Cluster           []byte  `dsdp:"3,16..16"`
+	ClientCertificate []byte  `dsdp:"7,0..8192,optional"`
+	Addresses         *string `dsdp:"9,0..4096,optional"`
 }
 
 var everyone = []Role{RoleClient, RoleLeader, RoleDrafter, RoleVerifier, RoleVoter}
