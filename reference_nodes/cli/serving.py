@@ -98,6 +98,7 @@ async def serve(
     from reference_nodes._lifecycle.draining import SIGNALS, wait_for_shutdown
     from reference_nodes._local.pid_file import hold_pid_file
     from reference_nodes.draft_models._store import persist
+    from reference_nodes.joining._node_addresses import save_addresses
     from reference_nodes.node import open_node
     from reference_nodes.runtime.descriptors import raise_limit
     from reference_nodes.runtime.host import HostFailed
@@ -165,6 +166,8 @@ async def serve(
                         serve_encoding(node)
                     if identity is not None:
                         nursery.start_soon(persist, node.host.machine, identity.directory)
+                    if identity is not None and findable and node.address:
+                        save_addresses(identity.directory, node.address, config.advertised)
                     if restarted:
                         nursery.start_soon(report_restart, node)
                     if opened is not None:

@@ -145,14 +145,13 @@ class PeerReports:
         again, full, brief = next_poll(RECHECK_S), replace(first, load=None), replace(first, load=None, addresses=None)
         self._sent = {link: sent for link, sent in self._sent.items() if link.up}
         for link in links:
-            report = brief if _is_client(link) else full
             last, not_before = self._sent.get(link, (None, -inf))
-            if report != last and now < not_before:
+            if full != last and now < not_before:
                 again = min(again, not_before)
-            elif report != last:
-                changes = brief if last and last.addresses == report.addresses else report
-                link.send(0, changes if last else replace(report, load=first.load))
-                self._sent[link] = report, now + MIN_INTERVAL_S
+            elif full != last:
+                changes = brief if last and last.addresses == full.addresses else full
+                link.send(0, changes if last else first)
+                self._sent[link] = full, now + MIN_INTERVAL_S
         return again
 
     def _links(self) -> list[Link]:
