@@ -1,56 +1,118 @@
-// Coupled sampling (SPEC.md sections 17.2 to 17.6). A row is a list of [token, logit]; unlisted tokens are excluded.
+// Coupled sampling (SPEC.md sections 17.2 to 17.6). A row is a Float32Array of logits by token, or a list of
+// [token, logit] that excludes all other tokens. Rows can have 250,000 entries, so only their best tokens are sorted.
 
 import { F, G, L, S, W, below } from './fixed.mjs';
-import { DOMAIN, wordOf } from './philox.mjs';
+import { DOMAIN, wordsAt } from './philox.mjs';
 import { worthless } from './refusal.mjs';
 
 const MOST = 2 ** 32 - 1;
+const BIT = 2 ** 24;
+const MAX_NOISE = 33 * BIT;
+const BUCKET_SHIFT = 20;
 
-/** S-SAMP-2, S-SAMP-3: the tokens by rank. */
-function ranked(row) {
-  if (row.some(([, logit]) => Number.isNaN(logit))) throw worthless('S-SAMP-2', 'a row that contains a NaN');
-  const left = row.filter(([, logit]) => logit !== -Infinity);
-  if (!left.length) throw worthless('S-SAMP-2', 'a row in which no token is left');
-  return left.sort((a, b) => (b[1] > a[1] ? 1 : b[1] < a[1] ? -1 : a[0] - b[0]));
+const bestFirst = (a, b) => b[1] - a[1] || a[0] - b[0];
+
+/** Selects the `count` tokens with the highest values, and the lowest ids among equals. */
+class Selection {
+  constructor(count, floor) {
+    this.count = count;
+    this.floor = floor; // Lower values cannot be selected.
+    this.lastToken = Infinity; // Nor can higher ids with exactly that value.
+    this.entries = [];
+  }
+
+  add(token, value) {
+    if (value < this.floor || (value === this.floor && token > this.lastToken)) return;
+    if (this.entries.push([token, value]) >= 2 * this.count) [this.lastToken, this.floor] = this.sorted().at(-1);
+  }
+
+  sorted() {
+    this.entries.sort(bestFirst).splice(this.count);
+    return this.entries;
+  }
 }
 
-/** S-PAR-6, S-SAMP-7: min-p, top-k, then top-p. Returns [token, x]. */
-function staying(rank, { temperature, top_k: topK, top_p: topP, min_p: minP }) {
-  const best = F(rank[0][1]);
-  const factor = S(temperature);
-  const deepest = minP ? 16 * 2 ** 24 - L(minP) : Infinity;
-  const kept = (topK > 0 ? rank.slice(0, topK) : rank)
-    .map(([token, logit]) => [token, below(best - F(logit), factor)])
-    .filter(([, x]) => x <= deepest);
-  if (topP >= 65536) return kept;
-  const weights = kept.map(([, x]) => BigInt(W(x)));
-  const total = weights.reduce((a, b) => a + b, 0n);
-  const need = (total * BigInt(topP)) / 65536n || 1n;
-  let sum = 0n;
-  let count = 0;
-  while (sum < need) sum += weights[count++];
-  return kept.slice(0, count);
+/** S-SAMP-2, S-SAMP-3: the first `count` tokens by rank. */
+function ranked(row, count = Infinity) {
+  const dense = !Array.isArray(row);
+  const best = new Selection(count, -Number.MAX_VALUE);
+  for (let i = 0; i < row.length; i++) {
+    const logit = dense ? row[i] : Math.fround(row[i][1]);
+    if (logit < best.floor) continue;
+    if (Number.isNaN(logit)) throw worthless('S-SAMP-2', 'a row that contains a NaN');
+    best.add(dense ? i : row[i][0], logit);
+  }
+  if (!best.entries.length) throw worthless('S-SAMP-2', 'a row in which no token is left');
+  return best.sorted();
 }
 
-/** Tokens with their scores, best first, lowest id among equals. */
-function scored(row, sampling, position) {
-  const rank = ranked(row);
-  if (sampling.temperature === 0) return rank.map(([token, logit]) => [token, F(logit)]); // S-SAMP-3
-  return staying(rank, sampling)
-    .map(([token, x]) => [token, G(wordOf(sampling.seed, DOMAIN.NOISE, position, token)) - x])
-    .sort((a, b) => b[1] - a[1] || a[0] - b[0]);
+/** Calls visit(token, x, logit) for each token whose distance x from the `peak` is at most `limit` (S-SAMP-6). */
+function scan(row, { peak, factor, limit }, visit) {
+  const dense = !Array.isArray(row);
+  // A cheap test with a margin comes before the exact one. Distances and logits are clamped, which defeats it.
+  const estimate = (peak - ((limit + BIT) * 2 ** 32) / factor) / BIT - 1;
+  const lowest = limit < 2 ** 30 && estimate > -(2 ** 28) ? estimate : -Number.MAX_VALUE;
+  for (let i = 0; i < row.length; i++) {
+    const logit = dense ? row[i] : Math.fround(row[i][1]);
+    if (logit < lowest) continue;
+    const x = below(peak - F(logit), factor);
+    if (x <= limit) visit(dense ? i : row[i][0], x, logit);
+  }
+}
+
+/** S-SAMP-7: the tokens that top-p keeps. A histogram of the weights shows which few of them need sorting. */
+function nucleus(row, scale, topP) {
+  const masses = new BigUint64Array((2 ** 30 >> BUCKET_SHIFT) + 1);
+  scan(row, scale, (_, x) => {
+    masses[x >> BUCKET_SHIFT] += BigInt(W(x));
+  });
+  let need = (masses.reduce((a, b) => a + b) * BigInt(topP)) / 65536n || 1n;
+  let last = 0;
+  while (masses[last] < need) need -= masses[last++];
+  const kept = [];
+  const edge = [];
+  const limit = Math.min(scale.limit, ((last + 1) << BUCKET_SHIFT) - 1);
+  scan(row, { ...scale, limit }, (token, x, logit) => (x >> BUCKET_SHIFT < last ? kept : edge).push([token, logit, x]));
+  edge.sort(bestFirst);
+  for (let i = 0; need > 0n; i++) {
+    kept.push(edge[i]);
+    need -= BigInt(W(edge[i][2]));
+  }
+  return kept;
+}
+
+/** The `count` tokens with the best scores, as [token, score], after min-p, top-k and top-p (S-PAR-6, S-SAMP-7). */
+function scored(row, { temperature, top_k: topK, top_p: topP, min_p: minP, seed }, position, count) {
+  if (temperature === 0) return ranked(row, count).map(([token, logit]) => [token, F(logit)]); // S-SAMP-3
+  const rank = ranked(row, topK || count);
+  const scale = { peak: F(rank[0][1]), factor: S(temperature), limit: minP ? 16 * BIT - L(minP) : 2 ** 30 };
+  let kept = topK ? rank : row;
+  if (topP < 65536) kept = nucleus(kept, scale, topP);
+  const wordOf = wordsAt(seed, DOMAIN.NOISE, position);
+  // The scores of the likeliest tokens rule out most others before their noise is computed.
+  let floor = Infinity;
+  scan(kept === row ? rank : ranked(kept, count), scale, (token, x) => {
+    floor = Math.min(floor, G(wordOf(token)) - x);
+  });
+  const best = new Selection(count, floor);
+  scan(kept, { ...scale, limit: Math.min(scale.limit, MAX_NOISE - floor) }, (token, x) => {
+    const word = wordOf(token);
+    // A word with n leading ones has less than n + 1 bits of noise.
+    if ((Math.clz32(~word) + 1) * BIT - x >= best.floor) best.add(token, G(word) - x);
+  });
+  return best.sorted();
 }
 
 /** The token at `position` and its margin (S-SAMP-9). */
 export function choose(row, sampling, position) {
-  const order = scored(row, sampling, position);
+  const order = scored(row, sampling, position, 2);
   const margin = order.length > 1 ? Math.min(order[0][1] - order[1][1], MOST) : MOST;
   return { token: order[0][0], margin };
 }
 
 /** S-SAMP-10: the best `count` tokens, best first. */
 export function siblings(row, sampling, position, count) {
-  return scored(row, sampling, position).slice(0, count).map(([token]) => token);
+  return scored(row, sampling, position, Math.max(count, 1)).slice(0, count).map(([token]) => token);
 }
 
 /** S-SAMP-15: the cost of a token, and the top `count` tokens with their costs. */

@@ -63,8 +63,11 @@ export const S = (temperature) => Number((6196328018n * 65536n) / BigInt(tempera
 
 /** How many bits a token is below the best one before noise: computes x from D and S (S-SAMP-6). */
 export function below(d, s) {
-  const x = (BigInt(d) * BigInt(s)) >> 32n;
-  return x > 2n ** 30n ? 2 ** 30 : Number(x);
+  const estimate = (d * s) / 2 ** 32;
+  if (estimate > 2 ** 30) return 2 ** 30;
+  const x = Math.floor(estimate);
+  // Rounding is monotonic, so it changes the floor only if it lands on an integer.
+  return x < estimate || !d ? x : Number((BigInt(d) * BigInt(s)) >> 32n);
 }
 
 export function floatOf(hex) {

@@ -62,8 +62,8 @@ DRAWN = dict(
             "S-SAMP-2.2",
             "verifier",
             "sampling/choice.go",
-            "if !math.IsInf(float64(logit.Value), -1) {",
-            "if !math.IsNaN(float64(logit.Value)) {",
+            "floor := float32(lowestLogit)",
+            "floor := float32(lowestLogit)\nfor i := range row { if row[i].Value < floor { row[i].Value = floor } }",
         ),
         _bug(
             "node-ids-of-16-bits",

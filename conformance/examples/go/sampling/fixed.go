@@ -83,7 +83,12 @@ func Factor(temperature uint64) uint64 {
 
 // Fixed is F of S-SAMP-6: a logit in Q24.
 func Fixed(logit float32) int64 {
-	return int64(math.Floor(one * math.Min(math.Max(float64(logit), -1<<28), 1<<28)))
+	if logit < -1<<28 {
+		logit = -1 << 28
+	} else if logit > 1<<28 {
+		logit = 1 << 28
+	}
+	return int64(math.Floor(one * float64(logit)))
 }
 
 // distance is x(v) of S-SAMP-6: how many bits a token is below the best one, before noise.
