@@ -1,7 +1,6 @@
 // The conformance adapter (conformance/IMPLEMENTERS.md): one request per line on stdin, one response per line on
 // stdout.
 
-import './arguments.mjs';
 import * as cbor from './cbor.mjs';
 import { FUNCTIONS } from './compute.mjs';
 import { Splitter } from './frames.mjs';

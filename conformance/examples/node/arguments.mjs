@@ -1,8 +1,7 @@
-// Parses the adapter's command line. The adapter imports this first, because other modules read the result as they load.
+// Parses the adapter's command line.
 
 import { parseArgs } from 'node:util';
 import { ROLES } from './registry.mjs';
-import { testMode } from './test_mode.mjs';
 
 const ROLE_NAMES = Object.keys(ROLES);
 
@@ -20,4 +19,4 @@ function parse() {
   }
 }
 
-Object.assign(testMode, parse());
+export const { minimal, seed } = parse();

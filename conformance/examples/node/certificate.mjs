@@ -55,6 +55,23 @@ export function isOfNode(x509) {
   return !x509.ca && hasConstraints && signs && SIDES.every((side) => x509.keyUsage?.includes(side));
 }
 
+/** The certificate of a TLS socket's peer. `getPeerX509Certificate` can return it only once. */
+export function peerCertificate(socket) {
+  const { raw } = socket.getPeerCertificate();
+  return raw && new crypto.X509Certificate(raw);
+}
+
+export const isValid = (x509) => Date.parse(x509.validFrom) <= Date.now() && Date.now() < Date.parse(x509.validTo);
+
+/** The name with which the node joined, where the reference CA records it. */
+export const nameOf = (x509) => x509.subject?.match(/^OU=([\w.-]{1,48})$/m)?.[1] ?? 'nodejs';
+
+/** Returns the VALUE of each URI `dsdp:KIND:VALUE` among the alternative names. Node.js quotes unusual ones. */
+export function uriValues(x509, kind) {
+  const pattern = new RegExp(`^URI:"?dsdp:${kind}:(.*)`);
+  return (x509.subjectAltName ?? '').split(', ').flatMap((name) => name.match(pattern)?.[1] ?? []);
+}
+
 export function certificate(der) {
   let x509;
   try {

@@ -150,9 +150,8 @@ class Stream extends EventEmitter {
 }
 
 export class Client {
-  constructor(node, openOnLink) {
+  constructor(node) {
     this.node = node;
-    this.openOnLink = openOnLink;
     this.streams = [];
   }
 
@@ -160,9 +159,7 @@ export class Client {
     return [...this.node.links].find((link) => link.open && link.peer.equals(id) && link.connection.peerHas('voter'));
   }
 
-  opened(link) {
-    const fields = link.connection.peerHas('leader') && this.openOnLink(link);
-    if (fields) this.open(link, fields);
+  opened() {
     for (const stream of this.streams) if (stream.group && !stream.channel) stream.resume(true);
   }
 
@@ -177,6 +174,7 @@ export class Client {
 
   /** Forgets a session, and asks the leader to end it if it is still running. */
   close(stream) {
+    if (!this.streams.includes(stream)) return;
     this.streams = this.streams.filter((other) => other !== stream);
     stream.channel?.link.send('CLOSE', stream.channel.slot);
   }

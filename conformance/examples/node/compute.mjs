@@ -18,7 +18,8 @@ import { model, contextOf, offer, row, stream, vocabularyDigest } from './tm1.mj
 import { Trie } from './trie.mjs';
 import { readTxt } from './txt.mjs';
 import { bytes, fieldsFromJson, integer, recordFromJson } from './values.mjs';
-import { checkPropose, checkVerdict, checkVerify, walk } from './verifying.mjs';
+import { walk } from './verifier.mjs';
+import { checkPropose, checkVerdict, checkVerify } from './verifying.mjs';
 
 const contractOf = (input) => recordFromJson('Contract', input.contract);
 const parametersOf = (input) => parameters.read(bytes(input.contract.parameters), contractOf(input));

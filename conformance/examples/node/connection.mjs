@@ -3,9 +3,8 @@
 // (planes.mjs): {in(name, fields), out(name, fields), lost()}.
 
 import * as cbor from './cbor.mjs';
-import { read } from './messages.mjs';
+import { NAMES, read } from './messages.mjs';
 import { agree, checkKnown } from './negotiate.mjs';
-import { choice } from './options.mjs';
 import { FEATURES, HANDSHAKE_PAYLOAD, ROLES } from './registry.mjs';
 import { Refusal, refuse, scopeOf } from './refusal.mjs';
 import { TYPES } from './tables.mjs';
@@ -20,7 +19,6 @@ export const OPENINGS = {
   SEAT: { plane: 'layers', opener: 'verifier', answerer: 'stage', answer: 'SEATED', closing: 'VACATE' },
 };
 const OPENING_TYPES = new Set(Object.values(TYPES).filter(({ opens }) => opens).map(({ type }) => type));
-const CHANNEL_STEP = choice('CH-2 channel step', 2, 6, 70000);
 const EARLY = new Set([TYPES.HELLO.type, TYPES.READY.type, TYPES.ERROR.type]);
 const FEATURE_FIELDS = {
   PROPOSE: { parents: 'TREES', scores: 'SCORES' },
@@ -40,7 +38,7 @@ export class Connection {
     this.hello = { in: null, out: null };
     this.ready = { in: false, out: false };
     this.closed = false;
-    this.channels = new Map();
+    this.channels = new Map(); // the open ones
     this.highest = { in: 0, out: 0 };
     this.pings = new Set();
     this.statuses = 0;
@@ -74,19 +72,17 @@ export class Connection {
   }
 
   #isClosed(number) {
-    if (!number) return false;
-    const channel = this.channels.get(number);
-    return channel ? channel.state === 'closed' : number <= this.highest[this.#opens(number)];
+    return number > 0 && !this.channels.has(number) && number <= this.highest[this.#opens(number)];
   }
 
   /** The next free number for a channel that this side opens (CH-1, CH-2). */
   nextChannel() {
     const first = this.side === 'dialer' ? 1 : 2;
-    return this.highest.out ? this.highest.out + CHANNEL_STEP : first;
+    return this.highest.out ? this.highest.out + 2 : first;
   }
 
   get openedByPeer() {
-    return [...this.channels.values()].filter((channel) => channel.by === 'in' && channel.state !== 'closed').length;
+    return [...this.channels.values()].filter((channel) => channel.by === 'in').length;
   }
 
   /**
@@ -117,6 +113,11 @@ export class Connection {
     if (this.#isClosed(number) && !OPENING_TYPES.has(type)) {
       cbor.decodeMap(payload); // CH-4: the payload must still be valid CBOR
       return { name: null, fate: 'dropped' };
+    }
+    const { feature } = TYPES[NAMES.get(type)] ?? {};
+    if (feature && !this.has(feature)) {
+      cbor.decodeMap(payload);
+      return { name: null, fate: 'ignored' }; // C-17
     }
     const { name, fields } = read(type, payload);
     if (!name) return { name, fate: 'ignored' };
@@ -156,6 +157,12 @@ export class Connection {
     const cluster = this.cluster ?? this.hello.out?.fields.cluster;
     if (cluster && !fields.cluster.equals(cluster)) throw refuse('CLUSTER_MISMATCH', 'C-5', 'another cluster');
     checkKnown(fields);
+    for (const [name, number] of Object.entries(ROLES)) {
+      const claimed = fields.roles.includes(number) || fields.models.some(({ role }) => role === number);
+      if (claimed && this.certifiedRoles && !this.certifiedRoles.includes(name)) {
+        throw refuse('ROLE_UNSUPPORTED', 'RC-2', `the certificate does not grant the ${name} role`, 'connection');
+      }
+    }
     if (this.versions && (fields.version_min > this.versions[1] || fields.version_max < this.versions[0])) {
       throw refuse('VERSION_UNSUPPORTED', 'C-7', `versions ${this.versions.join(' to ')} are spoken here`);
     }
@@ -226,6 +233,7 @@ export class Connection {
   #close(channel) {
     if (channel.state === 'closed') return;
     channel.state = 'closed';
+    this.channels.delete(channel.number);
     channel.plane.lost?.();
   }
 

@@ -1,22 +1,14 @@
 // The drafter role (SPEC.md section 12): drafts one chain after the verified prefix while credit remains.
 
 import { siblings } from './coupled.mjs';
-import { choice } from './options.mjs';
 import { DraftPlane } from './planes.mjs';
 import { digestAfter, short } from './prefix.mjs';
 import { refuse } from './refusal.mjs';
 import { METHODS } from './registry.mjs';
-import { checkContract } from './verifier.mjs';
+import { checkContract } from './verifying.mjs';
 
 const MAX_SESSIONS = 256; // D-2
-const SUPPORTED_METHODS = choice('drafter methods', [METHODS.COUPLED, METHODS.OWN], [METHODS.COUPLED]);
-const FIXED_WINDOW = choice('drafter D-17 window', null, 1, 255);
-const ALWAYS_GREEDY = choice('drafter D-11 greedy', false, true);
-const DRAFTS_AHEAD = choice('drafter D-16 drafts ahead', true, false);
-const DRAFTS_PAST_END = choice('drafter D-16 drafts past the end', false, true);
-const SENDS_PARENTS = choice('drafter D-15 parents', false, true);
-const SCORE = choice('drafter D-5 score', null, 0, 255);
-const CHECKS_WIDTH = choice('drafter C-10 checks width', false, true); // Section 20.5 lists `width` under TREES.
+const SUPPORTED_METHODS = [METHODS.COUPLED, METHODS.OWN];
 
 class Session extends DraftPlane {
   constructor(drafter, fields, link) {
@@ -29,7 +21,6 @@ class Session extends DraftPlane {
     this.input = []; // the tokens of the model's latest call
     this.inputVerified = 0; // how many of those were verified at that time
     this.ending = new AbortController();
-    this.fields = fields;
   }
 
   in(name, fields) {
@@ -89,10 +80,7 @@ export class Drafter {
     return new Session(this, channel.fields, link);
   }
 
-  check(session, { contract, width }) {
-    if (CHECKS_WIDTH && width > 1 && !session.connection.has('TREES')) {
-      throw refuse('MESSAGE_INVALID', 'C-10', `width ${width} without the feature TREES`);
-    }
+  check(session, { contract }) {
     checkContract(contract, this.modelOffer(), SUPPORTED_METHODS);
     const { position } = session.channel.verified;
     if (position >= this.maxContext) throw refuse('CONTEXT_TOO_LONG', 'D-2', `${position} of ${this.maxContext}`);
@@ -118,7 +106,6 @@ export class Drafter {
 
   // Drafts up to one window, so that an ADVANCE can be handled in between (D-17).
   async #draft(session) {
-    if (!DRAFTS_AHEAD && session.ahead.length) return;
     session.drafting = true;
     try {
       while (this.#wantsToken(session) && (await this.#extend(session))) {
@@ -138,10 +125,10 @@ export class Drafter {
   #wantsToken(session) {
     const { channel, contract, position } = session;
     if (!this.sessions.has(session) || position >= this.maxContext) return false;
-    if (session.unsent >= Math.min(session.credit - channel.outstanding, FIXED_WINDOW ?? session.window)) return false;
+    if (session.unsent >= Math.min(session.credit - channel.outstanding, session.window)) return false;
     const generated = position - contract.prompt.length;
     const stopped = generated > 0 && contract.stop_tokens.includes(session.tokenAt(position - 1));
-    return DRAFTS_PAST_END || (generated < contract.max_tokens && !stopped);
+    return generated < contract.max_tokens && !stopped;
   }
 
   /** Calls the model once. Returns false if it has no candidate. */
@@ -156,7 +143,7 @@ export class Drafter {
     const row = rowOf(candidates, contract.vocabulary_size);
     if (!row.length) return false;
     // If the target uses its own, unknown sampling method, draft the most likely token (S-22).
-    const greedy = ALWAYS_GREEDY || contract.sampling.method === METHODS.OWN;
+    const greedy = contract.sampling.method === METHODS.OWN;
     const sampling = greedy ? { ...contract.sampling, temperature: 0 } : contract.sampling;
     session.ahead.push(...siblings(row, sampling, position, 1)); // D-11
     session.unsent++;
@@ -171,8 +158,6 @@ export class Drafter {
     const tokens = ahead.slice(sent, sent + count);
     const digest = digestAfter(channel.verified.digest, ahead.slice(0, sent));
     const fields = { position: channel.verified.position + sent, base: short(digest), tokens };
-    if (SENDS_PARENTS && session.connection.has('TREES') && session.fields.width > 1) fields.parents = Buffer.from([...tokens.keys()]);
-    if (SCORE !== null && session.connection.has('SCORES')) fields.scores = Buffer.alloc(tokens.length, SCORE);
     session.link.send('PROPOSE', session.slot, fields);
     session.unsent -= count;
   }
@@ -180,9 +165,10 @@ export class Drafter {
 
 /** Validates a model's result, and drops the padding of its output head (S-SAMP-2). */
 function rowOf(candidates, size) {
+  if (candidates instanceof Float32Array) return candidates.subarray(0, size);
   const isPair = (pair) => Number.isInteger(pair?.[0]) && pair[0] >= 0 && typeof pair[1] === 'number';
   if (!Array.isArray(candidates) || !candidates.every(isPair)) {
-    throw new TypeError('predict() must return an array of [token id, logit]');
+    throw new TypeError('predict() must return a Float32Array, or an array of [token id, logit]');
   }
-  return candidates.filter(([token]) => token < size).map(([token, logit]) => [token, Math.fround(logit)]);
+  return candidates.filter((pair) => pair[0] < size);
 }

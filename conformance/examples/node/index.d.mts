@@ -1,4 +1,4 @@
-/** A node's credentials in PEM format, and the addresses that were found when it joined. */
+/** A node's credentials in PEM format, and its cluster's addresses. A running node keeps them up to date. */
 export interface Identity {
   certificate: string;
   key: string;
@@ -12,13 +12,27 @@ export interface Vocabulary {
   digest: Uint8Array;
 }
 
+/** The node keeps trying after each of these. README.md lists the codes. */
+export interface Problem extends Error {
+  code?: string;
+}
+
+export interface Status {
+  /** The addresses of the connected leaders. */
+  leaders: string[];
+  /** When the current certificate expires. */
+  expires: Date;
+  /** The reported connection, certificate and storage errors that still apply. */
+  problems: Problem[];
+}
+
 export interface NodeOptions {
   identity: Identity;
   vocabulary: Vocabulary;
-  /** Leaders as HOST:PORT, which are dialed again whenever a link is lost. Default: `identity.peers`. */
+  /** Dial only these nodes, each HOST:PORT or wss://HOST:PORT. Default: all nodes of the cluster. */
   peers?: string[];
   /** Receives the connection and model errors that the node survives. Default: print them. */
-  onError?: (error: Error) => void;
+  onError?: (error: Problem) => void;
 }
 
 /** Likely next tokens, with logits or natural log-probabilities at temperature 1. Empty: no draft for now. */
@@ -39,13 +53,15 @@ export interface DrafterOptions extends NodeOptions {
   /**
    * Predicts the token after `tokens`, which is valid until the call finishes. It must not block the event loop.
    * Calls for different sessions overlap. An error ends drafting for that session only (D-8).
+   * A Float32Array holds the logit of every token, and is much faster than as many pairs.
    */
-  predict: (tokens: readonly number[], options: PredictOptions) => Candidates | Promise<Candidates>;
+  predict: (tokens: readonly number[], options: PredictOptions) => Candidates | Float32Array | Promise<Candidates | Float32Array>;
 }
 
 export interface Request {
   prompt: readonly number[];
-  maxTokens: number;
+  /** Default: as many as fit in the context. */
+  maxTokens?: number;
   stopTokens?: readonly number[];
   /** The target's name. Default: any with this vocabulary. */
   model?: string;
@@ -53,6 +69,7 @@ export interface Request {
   temperature?: number;
   topK?: number;
   topP?: number;
+  /** Default: random. */
   seed?: number | bigint;
   /** How many drafters may see the request. Default: 8. */
   maxDrafters?: number;
@@ -60,6 +77,7 @@ export interface Request {
 }
 
 export interface RunningNode {
+  status(): Status;
   /** Closes all links and ends their sessions. */
   stop(): Promise<unknown>;
 }
@@ -72,8 +90,11 @@ export interface Client extends RunningNode {
   generate(request: Request): AsyncGenerator<number, string>;
 }
 
-/** Returns the identity stored in `directory`. If it is missing or has expired, joins with `token` first. */
-export function join(options: { directory: string; token?: string; name?: string }): Promise<Identity>;
+/**
+ * Returns the identity stored in `directory`. It first joins with `token` if that is new, and renews an expired
+ * certificate. If a new token fails but the stored identity works, the node reports that to `onError` when it starts.
+ */
+export function join(options: { directory: string; token?: string; name?: string; signal?: AbortSignal }): Promise<Identity>;
 
 /** Reads a tokenizer.json. */
 export function readVocabulary(path: string): Promise<Vocabulary>;

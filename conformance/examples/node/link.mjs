@@ -1,21 +1,20 @@
 // One live link: wraps the state machine of connection.mjs with TLS, framing, heartbeats, GREASE and error replies.
 
 import crypto from 'node:crypto';
+import { peerCertificate, uriValues } from './certificate.mjs';
 import { Connection } from './connection.mjs';
 import * as cbor from './cbor.mjs';
 import { Splitter, frame } from './frames.mjs';
 import { toMap } from './messages.mjs';
-import { choice } from './options.mjs';
 import { Refusal, refuse } from './refusal.mjs';
 import { ERRORS, GREASE_FEATURES, GREASE_KEYS, VERSION } from './registry.mjs';
 import { TYPES } from './tables.mjs';
 
 const HANDSHAKE_MS = 10000; // C-5
-const FLOOD = choice('C-11 limit', { burst: 128, perSecond: 16 }, { burst: 66, perSecond: 8 }, { burst: 800, perSecond: 8 });
-const FIRST_PING = choice('H-1 first sequence', 0, 2 ** 32 - 1);
-const GREASE_DELAY_MS = choice('R-10 delay', 0, 300);
+const FLOOD = { burst: 128, perSecond: 16 }; // C-11
 const pick = (list) => list[crypto.randomInt(list.length)];
-const USELESS = new Set(['PING', 'STATUS_REQUEST']);
+const MEMBERSHIP = new Set(['RENEW', 'RENEWED', 'REVOKED', 'PEER_REPORT']);
+const USELESS = new Set(['PING', 'STATUS_REQUEST', ...MEMBERSHIP]);
 
 function cut(text, bytes) {
   let short = text;
@@ -24,7 +23,7 @@ function cut(text, bytes) {
 }
 
 export class Link {
-  /** node: {id, hello(), cluster, makePlane(channel, link), opened(link), lost(link), status()}. */
+  /** node: {id, hello(), cluster, makePlane(channel, link), opened(link), receive(link, name, fields), lost(link), status()}. */
   constructor(socket, side, node, peer) {
     this.socket = socket;
     this.side = side;
@@ -36,12 +35,18 @@ export class Link {
     this.connection.cluster = node.cluster;
     this.connection.versions = [VERSION, VERSION];
     this.connection.link = this;
+    this.certificate = peerCertificate(socket);
+    const roles = uriValues(this.certificate, 'role');
+    if (roles.length) this.connection.certifiedRoles = roles; // RC-1
     this.after = [];
     this.tokens = FLOOD.burst;
-    this.heard = this.pinged = this.filled = Date.now();
-    this.sequence = FIRST_PING;
+    this.heard = this.pinged = this.filled = performance.now();
+    this.sequence = 0;
     socket.on('data', (bytes) => this.#data(bytes));
-    socket.on('error', () => this.#gone());
+    socket.on('error', (error) => {
+      this.failure ??= error;
+      this.#gone();
+    });
     socket.on('end', () => this.#gone());
     socket.on('close', () => this.#gone());
     this.timer = setTimeout(() => this.#late(), HANDSHAKE_MS);
@@ -69,14 +74,13 @@ export class Link {
 
   /** Sends a message, unless its channel is closed (CH-8). */
   send(name, channel, fields = {}) {
-    const number = typeof channel === 'number' ? channel : channel.number;
-    if (this.connection.closed || (typeof channel === 'object' && channel.state === 'closed')) return undefined;
-    return this.#write(name, number, fields);
+    if (this.connection.closed || channel === undefined || channel.state === 'closed') return undefined;
+    return this.#write(name, channel.number ?? channel, fields);
   }
 
   /** Whether this side has as many channels open as the peer allows (CH-5). */
   get isFull() {
-    const open = [...this.connection.channels.values()].filter((c) => c.by === 'out' && c.state !== 'closed').length;
+    const open = [...this.connection.channels.values()].filter((c) => c.by === 'out').length;
     return open >= this.connection.hello.in.fields.limits.max_channels;
   }
 
@@ -105,7 +109,9 @@ export class Link {
     const fields = { code: number ?? ERRORS.INTERNAL, clause: cut(clause ?? '', 32), text: cut(text ?? '', 512) };
     if (type !== undefined) fields.message_type = type;
     this.#write('ERROR', channel, fields);
-    if (!channel) this.end();
+    if (channel) return;
+    this.failure = new Error(`${code} (${clause})`);
+    this.end();
   }
 
   /** Runs `action` after the current frame has been handled. */
@@ -114,7 +120,7 @@ export class Link {
   }
 
   #data(bytes) {
-    this.heard = Date.now();
+    this.heard = performance.now();
     this.splitter.push(bytes);
     try {
       while (!this.connection.closed) {
@@ -145,7 +151,10 @@ export class Link {
       this.#greet();
       this.#write('READY', 0, { negotiated: this.connection.agreed.negotiated });
     }
-    if (name === 'ERROR' && !next.channel) this.failure = `refused: ${JSON.stringify(fields.text)}`;
+    if (name === 'ERROR' && !next.channel) {
+      this.failure = Object.assign(new Error(`refused: ${JSON.stringify(fields.text)}`), { code: 'REFUSED' });
+    }
+    if (MEMBERSHIP.has(name)) this.node.receive(this, name, fields);
     if (name === 'READY') this.#ready();
     if (name === 'PING') this.#write('PONG', 0, fields);
     if (name === 'STATUS_REQUEST') this.#write('STATUS', 0, { document: this.node.status() });
@@ -160,8 +169,7 @@ export class Link {
     const { connection } = this;
     if (this.side === 'acceptor') this.#write('READY', 0, { negotiated: connection.agreed.negotiated });
     clearTimeout(this.timer);
-    if (GREASE_DELAY_MS) setTimeout(() => this.#grease(), GREASE_DELAY_MS);
-    else this.#grease();
+    this.#grease();
     this.interval = connection.agreed.heartbeat_ms;
     this.timer = setInterval(() => this.#beat(), Math.max(this.interval / 4, 10));
     this.node.opened(this);
@@ -174,7 +182,7 @@ export class Link {
   }
 
   #useless() {
-    const now = Date.now();
+    const now = performance.now();
     this.tokens = Math.min(FLOOD.burst, this.tokens + ((now - this.filled) / 1000) * FLOOD.perSecond);
     this.filled = now;
     this.tokens -= 1;
@@ -184,17 +192,17 @@ export class Link {
   // H-1, H-3. Runs in a later event loop turn, so that data that has already arrived is processed first. Even if this
   // process was paused, the peer gets a PING and one interval to answer before it times out.
   #beat() {
-    const silent = Date.now() - this.heard;
+    const silent = performance.now() - this.heard;
     if (silent < this.interval) return;
     setImmediate(() => {
-      const still = Date.now() - this.heard;
+      const still = performance.now() - this.heard;
       if (this.connection.closed || still < this.interval) return;
       if (!this.connection.pings.size) {
         this.#write('PING', 0, { sequence: this.sequence });
         this.sequence = (this.sequence + 1) % 2 ** 32;
-        this.pinged = Date.now();
-      } else if (still >= 4 * this.interval && Date.now() - this.pinged >= this.interval) {
-        this.refuse(refuse('HEARTBEAT_TIMEOUT', 'H-3', `${still} ms of silence`), 0);
+        this.pinged = performance.now();
+      } else if (still >= 4 * this.interval && performance.now() - this.pinged >= this.interval) {
+        this.refuse(refuse('HEARTBEAT_TIMEOUT', 'H-3', `${Math.round(still)} ms of silence`), 0);
       }
     });
   }
@@ -220,6 +228,7 @@ export class Link {
   #gone() {
     if (this.lost) return;
     this.lost = true;
+    if (!this.connection.ready.in) this.failure ??= new Error('closed during the handshake');
     clearTimeout(this.timer);
     clearInterval(this.timer);
     this.connection.lose();

@@ -3,58 +3,56 @@
 import crypto from 'node:crypto';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { spkiOf } from './certificate.mjs';
-import { Client } from './client.mjs';
-import { Drafter } from './drafter.mjs';
-import { Leader } from './leader.mjs';
+import { Dialer } from './dialer.mjs';
 import { Link } from './link.mjs';
-import { EXTENSIONS, choice } from './options.mjs';
+import { save } from './membership.mjs';
 import { sha256 } from './prefix.mjs';
 import { FEATURES, ROLES, VERSION } from './registry.mjs';
-import { Stage } from './stage.mjs';
-import { asDraftModel, model } from './tm1.mjs';
-import { dial, listen } from './transport.mjs';
-import { Verifier } from './verifier.mjs';
-import { VoterRole } from './voter.mjs';
+import { listen } from './transport.mjs';
+import { Trust } from './trust.mjs';
 
-const REDIAL_MS = [50, 100, 200, 400, 800, 1000]; // SEC-2
-const LIMITS = {
-  max_payload: choice('max_payload', 1048576, 65536, 2000000),
-  max_channels: choice('max_channels', 1024, 40, 65535),
-};
-const HEARTBEAT_MS = choice('heartbeat_ms', 2500, 1500, 600000);
-const MAX_CONTEXT = choice('max_context', 16384, 1000, 2 ** 32 - 1);
-const MAX_NODES = choice('verifier max_nodes', 128, 0, 1, 7, 255);
-const AGENT = choice('agent', 'dsdp-node-example/0.1', '');
-const OFFERED_FEATURES = ['TREES', 'SCORES', 'ORIGINS'].filter((name) => choice(name, true, false));
-if (EXTENSIONS.layers) OFFERED_FEATURES.push('LAYERS');
+const LIMITS = { max_payload: 1048576, max_channels: 1024 };
+const HEARTBEAT_MS = 2500;
+const AGENT = 'dsdp-node-example/0.1';
+const OFFERED_FEATURES = ['TREES', 'SCORES', 'ORIGINS', 'RENEWAL', 'ROLES', 'PLACEMENT'];
 
 const idOf = (pem) => sha256(spkiOf(new crypto.X509Certificate(pem).raw)); // N-1
 
 export class Node {
-  /** Models are TM-1, except for `draftModel`. `openOnLink(link, target)` returns an OPEN to send to each new leader. */
-  constructor({ roles, identity, peers, config = {} }, { draftModel, openOnLink, onError = () => {} } = {}) {
+  /** The caller puts a handler for each role into `this.roles` before `start`. */
+  constructor({ roles, identity, peers, config = {} }, onError) {
     this.onError = onError;
-    this.failures = new Map(); // the last reported failure of each address
+    this.problems = new Map(); // the reported errors that still apply, by subject
     this.identity = identity;
     this.id = idOf(identity.certificate);
     this.cluster = idOf(identity.authority).subarray(0, 16); // T-3
     this.instance = crypto.randomBytes(8);
     this.roleNames = roles;
-    this.peers = peers;
     this.config = config;
     this.links = new Set();
-    this.timers = new Set();
-    this.answered = new Map(); // the last peer seen at each address
-    const target = model(config.target ?? 'tm-1:v=4096,s=7');
-    const draft = model(config.draft ?? `${target.name},a=52429,d=1`);
-    const maxContext = config.max_context ?? MAX_CONTEXT;
     this.roles = {};
-    if (roles.includes('verifier')) this.roles.verifier = new Verifier({ target, maxNodes: config.max_nodes ?? MAX_NODES, maxContext });
-    if (roles.includes('voter')) this.roles.voter = new VoterRole(this, config.store);
-    if (roles.includes('leader')) this.roles.leader = new Leader(this);
-    if (roles.includes('client')) this.roles.client = new Client(this, (link) => openOnLink?.(link, target));
-    if (roles.includes('drafter')) this.roles.drafter = new Drafter(draftModel ?? asDraftModel(draft, maxContext), onError);
-    if (roles.includes('stage')) this.roles.stage = new Stage({ target, maxContext });
+    this.dialer = new Dialer(this, peers);
+    this.trust = new Trust(this);
+  }
+
+  /** The open links to leaders. */
+  get leaders() {
+    return [...this.links].filter((link) => link.open && link.connection.peerHas('leader'));
+  }
+
+  /** Passes a problem to the caller, unless it is the subject's current one. */
+  report(subject, code, message) {
+    if (this.stopped || this.problems.get(subject)?.message === message) return;
+    const error = Object.assign(new Error(message), { code });
+    this.problems.set(subject, error);
+    queueMicrotask(() => this.onError(error)); // The callback may stop the node.
+  }
+
+  save() {
+    this.saving = save(this.identity).then(
+      () => this.problems.delete('storage'),
+      ({ code }) => this.report('storage', code, `cannot update ${this.identity.file} (${code}); make it writable`),
+    );
   }
 
   hello() {
@@ -84,7 +82,9 @@ export class Node {
 
   // C-14: keep only one of two links between the same nodes.
   opened(link) {
-    this.failures.delete(link.address);
+    this.trust.enforce(link);
+    if (!link.open) return;
+    this.dialer.opened(link);
     const { instance } = link.connection.hello.in.fields;
     for (const other of this.links) {
       const same = other !== link && other.open && other.peer.equals(link.peer);
@@ -94,56 +94,36 @@ export class Node {
       (stays === link ? other : link).leave();
       if (stays !== link) return;
     }
+    if (link.connection.has('PLACEMENT')) link.send('PEER_REPORT', 0); // PL-1
     for (const role of Object.values(this.roles)) role.opened?.(link);
+  }
+
+  receive(link, name, fields) {
+    if (name !== 'PEER_REPORT') this.trust.receive(link, name, fields);
+    else if (fields.addresses) this.dialer.learn(link, fields.addresses);
   }
 
   lost(link) {
     this.links.delete(link);
     for (const role of Object.values(this.roles)) role.lost?.(link);
-    if (link.address) this.#redial(link.address, link.failure);
+    this.dialer.lost(link);
   }
 
-  #take(socket, side, peer, address) {
+  addLink(socket, side, peer, address) {
     const link = new Link(socket, side, this, peer);
     link.address = address;
     this.links.add(link);
-  }
-
-  #redial(address, failure) {
-    if (this.stopped) return;
-    if (failure && failure !== this.failures.get(address)) {
-      this.failures.set(address, failure);
-      this.onError(new Error(`no link to ${address} (${failure}); retrying`));
-    }
-    const tries = (this.tries ??= new Map());
-    const count = tries.get(address) ?? 0;
-    tries.set(address, count + 1);
-    const timer = setTimeout(() => {
-      this.timers.delete(timer);
-      this.#dial(address);
-    }, REDIAL_MS[Math.min(count, REDIAL_MS.length - 1)]);
-    this.timers.add(timer);
-  }
-
-  #dial(address) {
-    const known = this.answered.get(address);
-    if ([...this.links].some((link) => link.open && link.peerName === known)) return this.#redial(address); // C-14
-    return dial(address, this.identity, (error, socket, peer) => {
-      if (this.stopped) return socket?.destroy();
-      if (error) return this.#redial(address, error.code ?? error.message);
-      this.answered.set(address, peer.toString('hex'));
-      return this.#take(socket, 'dialer', peer, address);
-    });
   }
 
   async start(listening) {
     if (listening) {
       this.server = await listen(this.identity, (socket, peer) => {
         if (this.stopped) socket.destroy();
-        else this.#take(socket, 'acceptor', peer);
+        else this.addLink(socket, 'acceptor', peer);
       });
     }
-    for (const address of this.peers) this.#dial(address);
+    this.dialer.update();
+    this.trust.start();
     this.roles.voter?.start();
     return this.server ? `127.0.0.1:${this.server.address().port}` : undefined;
   }
@@ -153,10 +133,12 @@ export class Node {
     const end = Date.now() + waitMs;
     while (this.roles.client?.busy && Date.now() < end) await sleep(10);
     this.stopped = true;
-    for (const timer of this.timers) clearTimeout(timer);
+    this.dialer.stop();
+    this.trust.stop();
     for (const role of ['voter', 'leader', 'client']) this.roles[role]?.stop();
     for (const link of [...this.links]) link.leave();
     this.server?.close();
+    await this.saving;
     return { sessions: this.roles.client?.outcomes() };
   }
 }

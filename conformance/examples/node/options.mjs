@@ -2,14 +2,13 @@
 // then selects its behavior wherever the specification allows several, which tests the suite for false failures.
 
 import crypto from 'node:crypto';
+import { minimal, seed } from './arguments.mjs';
 import { ROLES } from './registry.mjs';
-import { testMode } from './test_mode.mjs';
 
 const ROLE_NAMES = Object.keys(ROLES);
-const { minimal, seed } = testMode;
 
 export const MINIMAL_ROLE = minimal;
-export const EXTENSIONS = { cluster: !minimal, quorum: !minimal || minimal === 'voter', layers: minimal === 'stage' };
+export const EXTENSIONS = { quorum: !minimal || minimal === 'voter', layers: minimal === 'stage' };
 
 /** The choices that differ from their defaults, by name. */
 export const CHOICES = {};

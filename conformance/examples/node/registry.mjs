@@ -8,7 +8,7 @@ export const MAX_DEPTH = 4;
 export const NO_PROFILE = Buffer.alloc(32); // S-16: no numeric profile is claimed
 
 export const ROLES = { client: 1, leader: 2, drafter: 3, verifier: 4, voter: 5, stage: 7 };
-export const FEATURES = { TREES: 1, SCORES: 3, ORIGINS: 5, LAYERS: 23 };
+export const FEATURES = { TREES: 1, SCORES: 3, ORIGINS: 5, RENEWAL: 13, LAYERS: 23, ROLES: 27, PLACEMENT: 35 };
 export const GREASE_FEATURES = [0x0a0b, 0x1a1b, 0x2a2b, 0x3a3b, 0x4a4b, 0x5a5b, 0x6a6b, 0x7a7b];
 export const GREASE_KEYS = [33, 35, 37, 39];
 export const METHODS = { COUPLED: 0, OWN: 4 };

@@ -1,8 +1,6 @@
 // The fields of every message and record: the tables of SPEC.md sections 5, 9, 11, 12, 14 and 16, in the notation of
 // section 2.3. messages.mjs parses these strings; no other module maps fields to keys.
 
-import { EXTENSIONS } from './options.mjs';
-
 // Registry "message types" (20.3): number, plane, who sends it, whether it opens a channel.
 export const TYPES = {
   HELLO: { type: 0x02, plane: 'connection', from: ['any'], opens: false },
@@ -13,6 +11,10 @@ export const TYPES = {
   ERROR: { type: 0x0c, plane: 'any', from: ['any'], opens: false },
   STATUS_REQUEST: { type: 0x0e, plane: 'connection', from: ['any'], opens: false },
   STATUS: { type: 0x10, plane: 'connection', from: ['any'], opens: false },
+  RENEW: { type: 0x13, plane: 'connection', from: ['any'], opens: false, feature: 'RENEWAL' },
+  RENEWED: { type: 0x15, plane: 'connection', from: ['any'], opens: false, feature: 'RENEWAL' },
+  REVOKED: { type: 0x17, plane: 'connection', from: ['any'], opens: false },
+  PEER_REPORT: { type: 0x1b, plane: 'connection', from: ['any'], opens: false, feature: 'PLACEMENT' },
   OPEN: { type: 0x20, plane: 'session', from: ['client'], opens: true },
   OPENED: { type: 0x22, plane: 'session', from: ['leader', 'voter'], opens: false },
   BLOCK: { type: 0x24, plane: 'session', from: ['leader', 'voter'], opens: false },
@@ -37,11 +39,6 @@ export const TYPES = {
   DISMISS: { type: 0x5a, plane: 'commit', from: ['leader'], opens: false },
   JOIN: { type: 0x70, plane: 'join', from: ['any'], opens: false },
   JOINED: { type: 0x72, plane: 'join', from: ['any'], opens: false },
-  SEAT: { type: 0xa0, plane: 'layers', from: ['verifier'], opens: true },
-  SEATED: { type: 0xa2, plane: 'layers', from: ['stage'], opens: false },
-  ROWS: { type: 0xa4, plane: 'layers', from: ['verifier'], opens: false },
-  PASSED: { type: 0xa6, plane: 'layers', from: ['stage'], opens: false },
-  VACATE: { type: 0xa8, plane: 'layers', from: ['verifier', 'stage'], opens: false },
 };
 
 // Field: [key, name, type].
@@ -94,6 +91,14 @@ export const RECORDS = {
     [1, 'number', 'uint 1..255'],
     [2, 'node_id', 'bstr 32'],
     [3, 'model', 'tstr 0..128'],
+  ],
+  Addresses: [
+    [1, 'own', 'tstr 0..64, optional'],
+    [2, 'neighbours', '[Neighbour] 0..64, optional'],
+  ],
+  Neighbour: [
+    [1, 'node_id', 'bstr 32'],
+    [2, 'address', 'tstr 0..64'],
   ],
   Stats: [
     [1, 'rounds', 'uint 0..18446744073709551615'],
@@ -282,48 +287,27 @@ export const MESSAGES = {
     [3, 'public_key', 'bstr 0..1024'],
     [4, 'proof', 'bstr 0..256'],
     [5, 'name', 'tstr 0..64'],
+    [13, 'certificate', 'bstr 0..8192, optional'],
   ],
   JOINED: [
     [1, 'certificate', 'bstr 0..8192'],
     [2, 'authority', 'bstr 0..8192'],
     [3, 'cluster', 'bstr 16'],
+    [9, 'addresses', 'tstr 0..4096, optional'],
   ],
-  SEAT: [
-    [1, 'model', 'tstr 0..128'],
-    [2, 'first', 'uint 0..65535'],
-    [3, 'last', 'uint 1..65535'],
-    [4, 'slots', 'uint 1..16777216'],
-    [5, 'max_context', 'uint 1..4294967295'],
+  RENEW: [
+    [1, 'name', 'tstr 0..64'],
+    [2, 'public_key', 'bstr 0..1024'],
   ],
-  SEATED: [],
-  ROWS: [
-    [1, 'job', 'uint 0..4294967295'],
-    [2, 'slots', 'tokens 1..4096'],
-    [3, 'parents', 'tokens 1..4096'],
-    [4, 'rows', 'bstr 1..16777215'],
-    [5, 'quiet', 'uint 0..1, optional'],
+  RENEWED: [
+    [1, 'certificate', 'bstr 0..8192, optional'],
   ],
-  PASSED: [
-    [1, 'job', 'uint 0..4294967295'],
-    [2, 'rows', 'bstr 0..16777215'],
-    [3, 'compute_us', 'uint 0..4294967295, optional'],
+  REVOKED: [
+    [1, 'number', 'uint 0..4294967295'],
+    [2, 'nodes', 'bstr 0..32768'],
+    [3, 'signature', 'bstr 0..256'],
   ],
-  VACATE: [],
+  PEER_REPORT: [
+    [1, 'addresses', 'Addresses, optional'], // The other fields have odd keys, and are about placing models.
+  ],
 };
-
-// Section 2.5: a node treats the code points of an extension that it does not implement as unknown.
-function removeMessages(...names) {
-  for (const name of names) {
-    delete TYPES[name];
-    delete MESSAGES[name];
-  }
-}
-
-if (!EXTENSIONS.cluster) removeMessages('JOIN', 'JOINED');
-if (!EXTENSIONS.quorum) {
-  removeMessages('RESUME', 'ENLIST', 'ENLISTED', 'PREPARE', 'VOTE', 'COMMIT', 'DISMISS');
-  MESSAGES.OPENED = MESSAGES.OPENED.filter(([, name]) => name !== 'group' && name !== 'view');
-}
-if (EXTENSIONS.layers) {
-  RECORDS.ModelOffer.push([11, 'layers', '[uint 0..65535] 0..2, optional'], [13, 'digests', 'bstr 32..16384, optional']);
-} else removeMessages('SEAT', 'SEATED', 'ROWS', 'PASSED', 'VACATE');

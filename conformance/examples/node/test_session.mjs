@@ -1,6 +1,7 @@
 // The session that the adapter's client opens on every link to a leader (IMPLEMENTERS.md).
 
 import crypto from 'node:crypto';
+import { Client } from './client.mjs';
 import { EXTENSIONS, choice } from './options.mjs';
 import { offer } from './tm1.mjs';
 
@@ -13,7 +14,7 @@ const NAMES_MODEL = choice('client names the model', true, false);
 const NAMES_PROFILE = choice('client S-6 profile', false, true);
 
 /** Returns the fields of OPEN for the settings `s`: `quorum` where the leader is a voter, else `solo`. */
-export function testSession(link, target, s = {}) {
+function testSession(link, target, s = {}) {
   const usual = EXTENSIONS.quorum && link.connection.peerHas('voter') ? 2 : 0;
   const { vocabulary_size: size, vocabulary_digest: digest, profile } = offer(target);
   const contract = {
@@ -35,4 +36,16 @@ export function testSession(link, target, s = {}) {
   };
   const { max_drafters: drafters = MAX_DRAFTERS, origins = ORIGINS } = s;
   return { session: crypto.randomBytes(16), contract, max_drafters: drafters, origins };
+}
+
+export class TestClient extends Client {
+  constructor(node, target) {
+    super(node);
+    this.target = target;
+  }
+
+  opened(link) {
+    if (link.connection.peerHas('leader')) this.open(link, testSession(link, this.target, this.node.config.session));
+    super.opened(link);
+  }
 }

@@ -3,14 +3,14 @@
 import net from 'node:net';
 import { Duplex } from 'node:stream';
 import tls from 'node:tls';
+import { splitAddress } from './addresses.mjs';
 import { ALERT, alertRecord } from './alert.mjs';
-import { isOfNode, spkiOf } from './certificate.mjs';
+import { isOfNode, peerCertificate, spkiOf } from './certificate.mjs';
 import { nodeId } from './identity.mjs';
-import { choice } from './options.mjs';
+import { openWebSocket } from './websocket.mjs';
 
 const ALPN = 'dsdp/1';
 const HANDSHAKE_MS = 10000;
-const CHECKS_USAGES = choice('T-4 checks usages', true, false);
 const WHY = { CERT_HAS_EXPIRED: ALERT.CERTIFICATE_EXPIRED, CERT_NOT_YET_VALID: ALERT.BAD_CERTIFICATE };
 
 /** Wraps a TCP socket as the stream under TLS, so that an alert can be written directly to the socket. */
@@ -44,8 +44,8 @@ const options = ({ certificate, key, authority }) => ({
 
 /** The peer's node id by its certificate (T-6). */
 function peerOf(secure) {
-  const certificate = secure.getPeerX509Certificate();
-  if (!certificate || (CHECKS_USAGES && !isOfNode(certificate))) throw new Error('no certificate of a node');
+  const certificate = peerCertificate(secure);
+  if (!certificate || !isOfNode(certificate)) throw new Error('no certificate of a node');
   return nodeId(spkiOf(certificate.raw));
 }
 
@@ -88,20 +88,20 @@ export function accept(socket, identity, done) {
   });
 }
 
-export function splitAddress(address) {
-  const [, host, port] = address.match(/^\[?([^\]/]+)\]?:(\d+)$/) ?? [];
-  if (!host || port > 65535) throw new Error(`${JSON.stringify(address)} is not an address; write HOST:PORT`);
-  return { host, port: Number(port) };
+/** Starts TLS with an address, over TCP or inside a WebSocket. */
+export function connect(address, settings) {
+  const { scheme, host, port } = splitAddress(address);
+  return tls.connect({ ...(scheme ? { socket: openWebSocket({ scheme, host, port }) } : { host, port }), ...settings });
 }
 
-/** Dials host:port; calls done(error) or done(null, secure socket, peer's node id). */
+/** Dials an address and returns the socket; calls done(error) or done(null, secure socket, peer's node id). */
 export function dial(address, identity, done) {
   let finished = false;
   const finish = (...result) => {
     if (!finished) done(...result);
     finished = true;
   };
-  const secure = tls.connect({ ...splitAddress(address), ...options(identity), servername: 'dsdp.internal' });
+  const secure = connect(address, { ...options(identity), servername: 'dsdp.internal' });
   secure.setTimeout(HANDSHAKE_MS, () => !finished && secure.destroy(new Error('timeout')));
   secure.setNoDelay(true);
   secure.on('error', (error) => finish(error));
@@ -116,6 +116,7 @@ export function dial(address, identity, done) {
       finish(error);
     }
   });
+  return secure;
 }
 
 export function listen(identity, done) {

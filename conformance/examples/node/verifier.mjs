@@ -1,25 +1,41 @@
 // The verifier role on TM-1 (SPEC.md section 14).
 
+import { choose } from './coupled.mjs';
 import { choice } from './options.mjs';
 import { VerifyPlane } from './planes.mjs';
+import { extend, short } from './prefix.mjs';
 import { refuse } from './refusal.mjs';
-import { METHODS } from './registry.mjs';
 import { finishOf } from './stream.mjs';
-import { contextOf, offer } from './tm1.mjs';
-import { walk } from './verifying.mjs';
+import { contextOf, offer, row, step } from './tm1.mjs';
+import { Tree } from './tree.mjs';
+import { checkContract } from './verifying.mjs';
 
 const MAX_SESSIONS = 64; // V-9
 const ROUND_SESSIONS = choice('verifier V-7 batch size', 32, 1); // in one "forward pass"
 const REPORTS_TIMING = choice('verifier V-13 timing', true, false);
 
-/** Contract checks that drafters and verifiers share (S-3, S-4). `mine` is the model offer. */
-export function checkContract(contract, mine, methods = [METHODS.COUPLED]) {
-  const { method } = contract.sampling;
-  if (!methods.includes(method)) throw refuse('METHOD_UNSUPPORTED', 'S-4', `method ${method}`);
-  const digest = contract.vocabulary_digest;
-  if (contract.vocabulary_size !== mine.vocabulary_size || !digest.equals(mine.vocabulary_digest)) {
-    const text = `${contract.vocabulary_size} ${digest.toString('hex')}, here ${mine.vocabulary_size} ${mine.vocabulary_digest.toString('hex')}`;
-    throw refuse('VOCABULARY_MISMATCH', 'S-3', text);
+/** V-10, S-SAMP-12: the target's walk down a tree. base: {position, digest, context}. */
+export function walk(model, contract, base, maxContext, verify) {
+  const tree = new Tree(verify.tokens, verify.parents);
+  let { position, digest, context } = base;
+  let [node, margin] = [0, 2 ** 32 - 1];
+  const tokens = [];
+  for (;;) {
+    const chosen = choose(row(model, context), contract.sampling, position);
+    const { token } = chosen;
+    margin = Math.min(margin, chosen.margin);
+    tokens.push(token);
+    position += 1;
+    digest = extend(digest, token);
+    context = step(context, token);
+    const child = tree.child(node, token);
+    const finish = finishOf(contract, maxContext, position, token);
+    if (child) node = child;
+    if (!child || finish !== undefined) {
+      const verdict = { round: verify.round, accepted: node, digest: short(digest), margin, finish };
+      if (!child) verdict.token = token;
+      return { verdict, tokens, position, digest, context };
+    }
   }
 }
 
