@@ -43,7 +43,7 @@ func (n *nodes) start(r *startRequest) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := node.Config{Identity: identity, Listen: r.Listen, Peers: r.Peers, Target: r.Config.Target, Draft: r.Config.Draft,
+	c := node.Config{Identity: identity, Listen: r.Listen, Peers: append([]string{}, r.Peers...), Target: r.Config.Target, Draft: r.Config.Draft,
 		MaxContext: r.Config.MaxContext, MaxNodes: r.Config.MaxNodes, HeartbeatMs: r.Config.HeartbeatMs,
 		GroupSize: r.Config.GroupSize, Store: r.Config.Store, Session: r.Config.Session}
 	for _, name := range r.Roles {

@@ -1,25 +1,12 @@
 package node
 
 import (
+	"math"
 	"time"
 
 	"example.org/dsdp/protocol"
 	"example.org/dsdp/wire"
 )
-
-// Request holds a client's session parameters. The target model comes from Config.
-type Request struct {
-	Prompt        wire.Tokens
-	Temperature   uint64 // in 1/65536; 0 is greedy
-	TopK          uint64
-	TopP          *uint64 // in 1/65536
-	Seed          uint64
-	MaxTokens     uint64
-	StopTokens    wire.Tokens // ascending
-	CommitProfile *uint64     // default: solo; with TM-1, quorum if the leader is also a voter
-	MaxDrafters   *uint64
-	Origins       uint64
-}
 
 // Outcome is a session's result. The stream is complete only if Finish is set (E-4).
 type Outcome struct {
@@ -29,7 +16,7 @@ type Outcome struct {
 	Error   *string
 }
 
-// client runs the sessions of Generate. With TM-1, it also opens one on every link to a leader.
+// client runs the sessions of Generate.
 type client struct {
 	node     *Node
 	sessions []*streaming
@@ -60,18 +47,12 @@ type streaming struct {
 	changed chan struct{}
 }
 
-func (c *client) linked(b *neighbour) {
-	if c.node.has(wire.RoleClient) && c.node.target.test != nil && plays(b.hello, wire.RoleLeader) {
-		c.open(b, &c.node.Session)
-	}
-}
-
-func (c *client) opening(r *Request, leader *wire.Hello) *wire.Open {
-	return &wire.Open{Session: random(16), Contract: *c.contract(r, leader), MaxDrafters: wire.Or(r.MaxDrafters, 4), Origins: r.Origins}
+func (c *client) opening(r *Request) *wire.Open {
+	return &wire.Open{Session: random(16), Contract: *c.contract(r), MaxDrafters: wire.Or(r.MaxDrafters, 8), Origins: r.Origins}
 }
 
 func (c *client) open(b *neighbour, request *Request) *streaming {
-	m := c.opening(request, b.hello)
+	m := c.opening(request)
 	s := &streaming{client: c, outcome: Outcome{Session: m.Session, Tokens: wire.Tokens{}}, changed: make(chan struct{}, 1)}
 	c.sessions = append(c.sessions, s)
 	s.held = protocol.NewHeld(&m.Contract)
@@ -99,22 +80,12 @@ func plays(hello *wire.Hello, role wire.Role) bool {
 	return false
 }
 
-func (c *client) contract(r *Request, hello *wire.Hello) *wire.Contract {
+func (c *client) contract(r *Request) *wire.Contract {
 	target := c.node.target
-	contract := &wire.Contract{Prompt: r.Prompt, MaxTokens: or(r.MaxTokens, 32), StopTokens: r.StopTokens,
+	return &wire.Contract{Prompt: r.Prompt, MaxTokens: or(r.MaxTokens, math.MaxUint32), StopTokens: r.StopTokens,
+		CommitProfile:  wire.Or(r.CommitProfile, wire.ProfileSolo),
 		Sampling:       wire.Sampling{Temperature: r.Temperature, TopK: r.TopK, TopP: wire.Or(r.TopP, 1<<16), Seed: r.Seed},
 		VocabularySize: target.vocabulary.Size, VocabularyDigest: target.vocabulary.Digest, Model: target.Name()}
-	if contract.Prompt == nil {
-		contract.Prompt = wire.Tokens{4, 5, 6}
-	}
-	if contract.StopTokens == nil {
-		contract.StopTokens = wire.Tokens{0}
-	}
-	if target.test != nil && plays(hello, wire.RoleVoter) {
-		contract.CommitProfile = wire.ProfileQuorum
-	}
-	contract.CommitProfile = wire.Or(r.CommitProfile, contract.CommitProfile)
-	return contract
 }
 
 func (s *streaming) take(message wire.Message) *wire.Refusal {

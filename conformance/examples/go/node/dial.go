@@ -4,16 +4,39 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
+	"errors"
 	"fmt"
 	"net"
 	"time"
+
+	"example.org/dsdp/wire"
 )
 
 const (
-	handshakeTime = 10 * time.Second // C-5
-	firstPause    = 50 * time.Millisecond
-	longestPause  = 2 * time.Second
+	handshakeTime       = 10 * time.Second // C-5
+	firstPause          = 50 * time.Millisecond
+	longestPause        = 2 * time.Second
+	longestLearnedPause = 5 * time.Second
+	quietAttempts       = 3
 )
+
+// dialTarget is an address that is dialed whenever its node has no link.
+type dialTarget struct {
+	address  string
+	peer     []byte // the id of the node last known to be there
+	link     *link  // from the TLS handshake until the connection closes
+	attempts int
+}
+
+// linkError is ErrRefused or ErrUnreachable, and wraps its cause.
+type linkError struct {
+	error
+	kind error
+}
+
+func (e linkError) Is(kind error) bool { return kind == e.kind }
+func (e linkError) Unwrap() error      { return e.error }
 
 func (n *Node) accept() {
 	for {
@@ -21,91 +44,146 @@ func (n *Node) accept() {
 		if err != nil {
 			return
 		}
-		go n.run(tls.Server(connection, &n.Identity.settings), false)
+		go n.run(tls.Server(connection, n.Identity.tlsConfig()), nil)
 	}
 }
 
-// dial keeps reconnecting to an address, with exponential backoff (SEC-2).
-func (n *Node) dial(address string) {
-	pause := firstPause
-	var answered []byte
-	reported := false
-	for {
-		if !n.reaches(answered) {
-			connection, err := net.DialTimeout("tcp", address, handshakeTime)
+// dialAll sets the addresses to dial.
+func (n *Node) dialAll(addresses []string) {
+	n.addresses = addresses
+	for _, address := range addresses {
+		if n.targets[address] == nil {
+			t := &dialTarget{address: address}
+			n.targets[address] = t
+			n.soon(func() { n.dial(t) })
+		}
+	}
+}
+
+func (n *Node) dial(t *dialTarget) {
+	switch {
+	case !contains(n.addresses, t.address):
+		delete(n.targets, t.address)
+		n.setProblem(t.address, nil)
+	case n.reaches(t.peer):
+		n.redial(t, nil)
+	default:
+		go func() {
+			connection, err := connect(n.ctx, t.address)
 			if err == nil {
-				var up bool
-				if answered, up, err = n.run(tls.Client(connection, &n.Identity.settings), true); up {
-					pause = firstPause
-					reported = false
-				}
+				err = n.run(tls.Client(connection, n.Identity.tlsConfig()), t)
 			}
-			if err != nil && !reported {
-				reported = true
-				n.report(fmt.Errorf("no link to %s (%w); retrying", address, err))
-			}
+			n.do(func() { n.redial(t, err) })
+		}()
+	}
+}
+
+// redial reports a failure, and schedules the next attempt with exponential backoff (SEC-2).
+func (n *Node) redial(t *dialTarget, err error) {
+	if err != nil && n.refusal() == nil {
+		failure := classify(t.address, err)
+		// Learned addresses go stale, which matters only if no leader is left.
+		if n.fixedPeers || failure.kind == ErrRefused || t.attempts >= quietAttempts && n.neighbours(wire.RoleLeader) == nil {
+			n.setProblem(t.address, failure)
 		}
-		select {
-		case <-n.stopped:
-			return
-		case <-time.After(pause):
+	}
+	pause := longestLearnedPause
+	if n.fixedPeers {
+		pause = longestPause
+	}
+	if backoff := firstPause << t.attempts; backoff < pause {
+		pause = backoff
+		t.attempts++
+	}
+	t.link = nil
+	n.after(pause, func() { n.dial(t) })
+}
+
+// classify also strips local ports and times from an error, which would make each repetition look new.
+func classify(address string, err error) linkError {
+	kind := ErrUnreachable
+	var network *net.OpError
+	var invalid x509.CertificateInvalidError
+	switch {
+	case errors.As(err, &invalid):
+		invalid.Detail = "the peer's"
+		kind, err = ErrRefused, invalid
+	case errors.Is(err, ErrRefused) || errors.As(err, new(x509.UnknownAuthorityError)):
+		kind = ErrRefused
+	case errors.As(err, &network):
+		if err = (&net.OpError{Op: network.Op, Err: network.Err}); network.Op == "remote error" { // a TLS alert
+			kind = ErrRefused
 		}
-		if pause *= 2; pause > longestPause {
-			pause = longestPause
+	}
+	return linkError{fmt.Errorf("no link to %s (%w); retrying", address, err), kind}
+}
+
+func (n *Node) dialSucceeded(t *dialTarget) {
+	if t == nil || n.refusal() != nil {
+		return
+	}
+	t.attempts = 0
+	for subject, err := range n.problems {
+		if subject == t.address || !n.fixedPeers && errors.Is(err, ErrUnreachable) {
+			n.setProblem(subject, nil)
 		}
 	}
 }
 
 // reaches reports whether a link to the node exists, whichever side dialed (C-14).
 func (n *Node) reaches(id []byte) bool {
-	found := make(chan bool, 1)
-	n.do(func() {
-		for _, l := range n.links {
-			if bytes.Equal(l.Peer, id) {
-				found <- true
-				return
-			}
+	for _, l := range n.links {
+		if bytes.Equal(l.Peer, id) {
+			return true
 		}
-		found <- false
-	})
-	select {
-	case there := <-found:
-		return there
-	case <-n.stopped:
-		return true
 	}
+	return false
 }
 
-// run serves a connection from the TLS handshake until it closes. It returns the peer's node id,
-// whether the link came up, and why the peer refused it.
-func (n *Node) run(connection *tls.Conn, dialer bool) (peer []byte, up bool, failure error) {
+// admit starts a link's handshake, unless this node has already dialed its peer. Two addresses of
+// one node may answer at once, and the second link would end the first.
+func (n *Node) admit(l *link) bool {
+	if t := l.target; t != nil {
+		t.peer = l.Peer
+		for _, other := range n.targets {
+			if other.link != nil && !other.link.over && bytes.Equal(other.link.Peer, t.peer) {
+				return false
+			}
+		}
+		t.link = l
+	}
+	l.begin()
+	return true
+}
+
+// run serves a connection from the TLS handshake until it closes, and returns why it failed.
+func (n *Node) run(connection *tls.Conn, target *dialTarget) (err error) {
 	defer connection.Close()
-	limit, cancel := context.WithTimeout(context.Background(), handshakeTime)
+	limit, cancel := context.WithTimeout(n.ctx, handshakeTime)
 	defer cancel()
 	if err := connection.HandshakeContext(limit); err != nil {
-		return nil, false, err
+		return err
 	}
-	l := newLink(n, connection, dialer)
-	n.do(l.begin)
+	l := newLink(n, connection, target)
+	admitted := false
+	if n.call(func() { admitted = n.admit(l) }); !admitted {
+		return nil
+	}
 	go l.out.write(connection)
 	buffer := make([]byte, 1<<16)
-	for {
-		count, err := connection.Read(buffer)
-		if count > 0 {
+	for err == nil {
+		var count int
+		if count, err = connection.Read(buffer); count > 0 {
 			data := append([]byte(nil), buffer[:count]...)
 			n.do(func() { l.received(data) })
 		}
-		if err != nil {
-			break
+	}
+	n.call(func() {
+		if l.over {
+			err = l.failure
 		}
-	}
-	opened := make(chan bool, 1)
-	n.do(func() { l.lost(); opened <- l.wasOpen })
+		l.lost()
+	})
 	l.out.close()
-	select {
-	case up = <-opened:
-		failure = l.failure
-	case <-n.stopped:
-	}
-	return l.Peer, up, failure
+	return err
 }

@@ -18,7 +18,6 @@ type drafter struct {
 	rule     wire.Sampling
 	drafts   *protocol.Drafts
 	credit   uint64
-	window   uint64
 	end      uint64           // nothing is proposed beyond this position (D-16)
 	ahead    *protocol.Prefix // the verified prefix and the chain drafted below it
 	stopped  bool             // ahead ends with a stop token
@@ -58,7 +57,7 @@ func (n *Node) attach(p *port, m *wire.Attach) *wire.Refusal {
 	if n.drafting >= maxSessions {
 		return busy("D-2")
 	}
-	d := &drafter{port: p, model: n.draft, contract: &m.Contract, rule: rule, credit: m.Credit, window: m.Window}
+	d := &drafter{port: p, model: n.draft, contract: &m.Contract, rule: rule, credit: m.Credit}
 	d.drafts = protocol.NewDrafts(&m.Contract, m.Committed)
 	d.end = uint64(len(m.Contract.Prompt)) + m.Contract.MaxTokens
 	if d.end > n.MaxContext {
@@ -107,7 +106,7 @@ func (d *drafter) advance(m *wire.Advance) *wire.Refusal {
 	if refusal := d.drafts.Advance(m); refusal != nil {
 		return refusal
 	}
-	d.credit, d.window = wire.Or(m.Credit, d.credit), wire.Or(m.Window, d.window)
+	d.credit = wire.Or(m.Credit, d.credit)
 	verified := d.drafts.Verified
 	digest := verified.Digest()
 	if moved := verified.Position() - before; d.ahead.Has(moved, digest[:]) {
@@ -130,9 +129,8 @@ func (d *drafter) draft() {
 	free := int64(d.credit) - int64(d.drafts.Outstanding())
 	position := d.drafts.Verified.Position() + d.ahead.Position()
 	more := int64(d.unsent) < free && position < d.end && !d.stopped
-	// With a real model, the leader would run out of drafts while a window is collected (D-17).
-	ready := !more || d.unsent >= d.window || d.model.test == nil
-	if ready && d.unsent > 0 && free > 0 {
+	// The leader would run out of drafts while a window is collected (D-17).
+	if d.unsent > 0 && free > 0 {
 		d.propose(uint64(free))
 	}
 	if more && !d.busy {
@@ -145,10 +143,6 @@ func (d *drafter) propose(limit uint64) {
 	m := &wire.Propose{Position: d.drafts.Verified.Position() + sent, Base: d.ahead.At(sent).Short(), Tokens: d.ahead.From(sent)}
 	if d.unsent > limit {
 		m.Tokens = m.Tokens[:limit]
-	}
-	if d.model.test != nil && d.port.peer.features.Has(wire.FeatureScores) {
-		score := byte(sampling.Score(d.model.test.Agreement, 1<<16))
-		m.Scores = bytes.Repeat([]byte{score}, len(m.Tokens))
 	}
 	d.unsent -= uint64(len(m.Tokens))
 	d.drafts.Propose(m)

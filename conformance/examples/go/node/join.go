@@ -2,22 +2,20 @@ package node
 
 import (
 	"bytes"
+	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/json"
-	"encoding/pem"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"net"
 	"os"
 	"path/filepath"
-	"strconv"
 	"strings"
-	"time"
 
 	"example.org/dsdp/identity"
 	"example.org/dsdp/wire"
@@ -26,21 +24,21 @@ import (
 const (
 	joinALPN       = "dsdp-join/1"
 	maxJoinPayload = 32768 // J-10
-	maxPortOffset  = 2     // `dsdp up` accepts joins on its node's port, or on one of the next two.
 )
 
-// storedIdentity is the content of identity.json. Credentials are in PEM format.
-type storedIdentity struct {
-	Certificate string   `json:"certificate"`
-	Key         string   `json:"key"`
-	Authority   string   `json:"authority"`
-	Peers       []string `json:"peers"`
+// Join is JoinContext without cancellation.
+func Join(directory, name, token string) (*Identity, error) {
+	return JoinContext(context.Background(), directory, name, token)
 }
 
-// Join returns the identity stored in a directory. If it is missing or has expired, Join first
-// joins the cluster under the given name (section 5). Otherwise the token may be empty.
-func Join(directory, name, token string) (*Identity, error) {
-	file := filepath.Join(directory, "identity.json")
+// JoinContext returns the identity stored in a directory. It first joins the cluster under the given
+// name if the token is new (section 5), and renews an expired certificate. Only the first call needs
+// a token. If a new one fails but the stored identity works, Start reports that to Config.OnError.
+func JoinContext(ctx context.Context, directory, name, token string) (*Identity, error) {
+	file, err := filepath.Abs(filepath.Join(directory, "identity.json"))
+	if err != nil {
+		return nil, err
+	}
 	old, err := loadIdentity(file)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("cannot read %s: %w; fix it, or delete it and join again", file, err)
@@ -54,106 +52,105 @@ func Join(directory, name, token string) (*Identity, error) {
 	switch {
 	case old != nil && parsed != nil && !bytes.Equal(old.Cluster, parsed.Cluster):
 		return nil, fmt.Errorf("%s belongs to another cluster than the token; use another directory", file)
-	case old != nil && time.Now().Before(old.expires):
+	case old == nil && parsed == nil:
+		return nil, fmt.Errorf("%s does not exist; pass a join token", file)
+	// Programs are often restarted with the token that they have already spent.
+	case old == nil || parsed != nil && old.stored.TokenID != hex.EncodeToString(parsed.SecretID):
+		joined, err := joinAndStore(ctx, file, name, parsed, old)
+		if err == nil || old == nil || ctx.Err() != nil {
+			return joined, err
+		}
+		old.joinError = fmt.Errorf("using the stored identity: %w", err)
+	}
+	old.token = parsed
+	if isValid(old.current) {
 		return old, nil
-	case parsed == nil:
-		return nil, fmt.Errorf("%s does not exist or has expired; pass a join token", file)
 	}
-	key, err := keyFor(old)
-	if err != nil {
-		return nil, err
+	if err = old.renewDirectly(ctx, nil); err == nil {
+		return old, old.save()
 	}
-	if err := joinAndStore(file, name, parsed, key); err != nil {
-		return nil, err
+	if old.joinError != nil {
+		err = fmt.Errorf("%w; with this token: %v", err, errors.Unwrap(old.joinError))
 	}
-	return loadIdentity(file)
+	return nil, err
 }
 
-// keyFor reuses the key of an expired identity, so that the node keeps its id (J-9).
+// keyFor reuses the key of a stored identity, so that the node keeps its id (J-9).
 func keyFor(old *Identity) (*ecdsa.PrivateKey, error) {
 	if old != nil {
-		if key, ok := old.settings.Certificates[0].PrivateKey.(*ecdsa.PrivateKey); ok {
+		if key, ok := old.key.(*ecdsa.PrivateKey); ok {
 			return key, nil
 		}
 	}
 	return ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 }
 
-func loadIdentity(file string) (*Identity, error) {
-	data, err := os.ReadFile(file)
-	if err != nil {
-		return nil, err
-	}
-	var stored storedIdentity
-	if err := json.Unmarshal(data, &stored); err != nil {
-		return nil, err
-	}
-	return stored.parse()
-}
-
-func (s *storedIdentity) parse() (*Identity, error) {
-	i, err := ReadIdentity([]byte(s.Certificate), []byte(s.Key), []byte(s.Authority))
-	if err == nil {
-		i.Peers = s.Peers
-	}
-	return i, err
-}
-
-func joinAndStore(file, name string, token *identity.Token, key *ecdsa.PrivateKey) error {
+func joinAndStore(ctx context.Context, file, name string, token *identity.Token, old *Identity) (*Identity, error) {
 	// A token works once, so find out first whether the result can be stored.
 	if err := os.MkdirAll(filepath.Dir(file), 0o700); err != nil {
-		return err
+		return nil, err
 	}
-	temporary, err := os.CreateTemp(filepath.Dir(file), "identity")
-	if err != nil {
-		return err
+	if err := replaceFile(file, func() (storedIdentity, error) { return enroll(ctx, name, token, old) }); err != nil {
+		return nil, err
 	}
-	defer os.Remove(temporary.Name())
-	defer temporary.Close()
-	stored, err := enroll(name, token, key)
-	if err != nil {
-		return err
+	joined, err := loadIdentity(file)
+	if err == nil {
+		joined.token = token
 	}
-	for _, err := range []error{json.NewEncoder(temporary).Encode(stored), temporary.Sync(), temporary.Close()} {
-		if err != nil {
-			return err
-		}
-	}
-	return os.Rename(temporary.Name(), file)
+	return joined, err
 }
 
 // enroll tries the token's addresses in order.
-func enroll(name string, token *identity.Token, key *ecdsa.PrivateKey) (*storedIdentity, error) {
+func enroll(ctx context.Context, name string, token *identity.Token, old *Identity) (stored storedIdentity, err error) {
+	if old != nil {
+		stored = old.stored
+	}
+	key, err := keyFor(old)
+	if err != nil {
+		return stored, err
+	}
 	request, err := identity.NewJoin(token, key, name)
 	if err != nil {
-		return nil, err
+		return stored, err
 	}
 	private, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
-		return nil, err
-	}
-	encode := func(kind string, der []byte) string {
-		return string(pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}))
+		return stored, err
 	}
 	var failures []string
 	for _, address := range token.Addresses {
-		joined, err := requestCertificate(address, token, request)
-		if err != nil {
-			failures = append(failures, fmt.Sprintf("%s: %v", address, err))
-			continue
-		}
-		stored := &storedIdentity{Certificate: encode("CERTIFICATE", joined.Certificate),
-			Key: encode("PRIVATE KEY", private), Authority: encode("CERTIFICATE", joined.Authority)}
-		own, err := stored.parse()
+		joined, err := requestCertificate(ctx, address, token, request)
 		if err == nil {
-			stored.Peers = findNode(address, own)
+			stored.Certificate = encodePEM("CERTIFICATE", joined.Certificate)
+			stored.Authority = encodePEM("CERTIFICATE", joined.Authority)
+			stored.Key = encodePEM("PRIVATE KEY", private)
+			stored.TokenID = hex.EncodeToString(token.SecretID)
+			stored.Peers = mergeAddresses(nodeAddresses(joined, address, token), stored.Peers)
+			return stored, nil
 		}
-		return stored, err
+		if ctx.Err() != nil {
+			return stored, ctx.Err()
+		}
+		failures = append(failures, fmt.Sprintf("%s: %v", address, err))
 	}
-	return nil, fmt.Errorf("cannot join (%s); check the network, or use a new token", strings.Join(failures, "; "))
+	return stored, fmt.Errorf("cannot join (%s); check the network, or use a new token", strings.Join(failures, "; "))
 }
 
-func requestCertificate(address string, token *identity.Token, request *wire.Join) (*wire.Joined, error) {
+// nodeAddresses returns where to find the cluster after joining at an address (J-17).
+func nodeAddresses(joined *wire.Joined, joinedAt string, token *identity.Token) []string {
+	if joined.Addresses == nil {
+		return token.Addresses
+	}
+	addresses := strings.Fields(*joined.Addresses)
+	for i, address := range addresses {
+		if address[0] == ':' {
+			addresses[i] = joinedAt[:strings.LastIndex(joinedAt, ":")] + address
+		}
+	}
+	return addresses
+}
+
+func requestCertificate(ctx context.Context, address string, token *identity.Token, request *wire.Join) (*wire.Joined, error) {
 	// The token pins the server's key, which replaces the usual certificate check (J-3).
 	settings := &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{joinALPN}, InsecureSkipVerify: true}
 	settings.VerifyConnection = func(state tls.ConnectionState) error {
@@ -163,12 +160,18 @@ func requestCertificate(address string, token *identity.Token, request *wire.Joi
 		}
 		return nil
 	}
-	connection, err := tls.DialWithDialer(&net.Dialer{Timeout: handshakeTime}, "tcp", address, settings)
+	transport, err := connect(ctx, address)
 	if err != nil {
 		return nil, err
 	}
-	defer connection.Close()
-	if err := connection.SetDeadline(time.Now().Add(handshakeTime)); err != nil {
+	connection := tls.Client(transport, settings)
+	ctx, cancel := context.WithTimeout(ctx, handshakeTime)
+	defer cancel()
+	go func() {
+		<-ctx.Done()
+		connection.Close()
+	}()
+	if err := connection.HandshakeContext(ctx); err != nil {
 		return nil, err
 	}
 	if _, err := connection.Write(wire.Encode(0, request).Append(nil)); err != nil {
@@ -205,7 +208,7 @@ func receiveJoined(connection net.Conn) (*wire.Joined, error) {
 		case nil:
 			continue // R-1
 		case *wire.Error:
-			return nil, fmt.Errorf("refused: %q", m.Text)
+			return nil, fmt.Errorf("%w: %q", ErrRefused, m.Text)
 		case *wire.Joined:
 			if frame.Channel == 0 {
 				return m, nil
@@ -213,19 +216,4 @@ func receiveJoined(connection net.Conn) (*wire.Joined, error) {
 		}
 		return nil, fmt.Errorf("unexpected %s", wire.InfoOf(message).Name)
 	}
-}
-
-// findNode returns the address of the node on the machine that issued the token, if it has one.
-func findNode(joinAddress string, own *Identity) []string {
-	host, text, _ := net.SplitHostPort(joinAddress) // ReadToken has validated it.
-	port, _ := strconv.Atoi(text)
-	for offset := 0; offset <= maxPortOffset && offset < port; offset++ {
-		address := net.JoinHostPort(host, strconv.Itoa(port-offset))
-		connection, err := tls.DialWithDialer(&net.Dialer{Timeout: handshakeTime}, "tcp", address, &own.settings)
-		if err == nil {
-			connection.Close()
-			return []string{address}
-		}
-	}
-	return nil
 }

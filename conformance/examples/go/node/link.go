@@ -3,8 +3,10 @@ package node
 import (
 	"bytes"
 	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"fmt"
+	"net"
 	"sort"
 	"time"
 
@@ -25,7 +27,7 @@ type link struct {
 	in      wire.Splitter
 	out     *outbox
 	wasOpen bool
-	failure error // the ERROR with which the peer closed the link
+	failure error // why either side closed the link with ERROR
 	over    bool
 	heard   time.Time
 	pings   uint64
@@ -33,12 +35,25 @@ type link struct {
 	leaving bool // the peer's verifier is draining (C-15)
 	useless float64
 	counted time.Time
+
+	target      *dialTarget // nil if the peer dialed
+	address     string
+	local       bool // the peer is on this machine
+	certificate *x509.Certificate
+	listNumber  uint64 // of the revocation list that was last sent
 }
 
-func newLink(n *Node, connection *tls.Conn, dialer bool) *link {
+func newLink(n *Node, connection *tls.Conn, target *dialTarget) *link {
 	l := &link{node: n, out: newOutbox(), heard: time.Now(), counted: time.Now()}
-	l.Connection = protocol.NewConnection(dialer, n.Identity.NodeID, peerOf(connection))
+	l.Connection = protocol.NewConnection(target != nil, n.Identity.NodeID, peerOf(connection))
 	l.Cluster = n.Identity.Cluster
+	l.certificate = connection.ConnectionState().PeerCertificates[0]
+	l.CertifiedRoles = uriValues(l.certificate, "role")
+	remote := connection.RemoteAddr().(*net.TCPAddr)
+	l.address, l.local = remote.String(), remote.IP.IsLoopback()
+	if target != nil {
+		l.target, l.address = target, target.address
+	}
 	return l
 }
 
@@ -59,8 +74,8 @@ func (l *link) greet() {
 	hello := l.node.hello
 	hello.Nonce = random(16)
 	hello.Features = append([]uint64{protocol.GreaseFeatures[draw(len(protocol.GreaseFeatures))]}, protocol.Implemented...)
-	// A follower must compute ahead (V-15), which only the test model does at no cost.
-	if l.node.has(wire.RoleVerifier) && l.node.target.test != nil {
+	hello.Features = append(hello.Features, wire.FeatureRenewal, wire.FeatureRoles, wire.FeaturePlacement)
+	if l.node.has(wire.RoleVerifier) && l.node.Follow {
 		hello.Features = append(hello.Features, wire.FeatureFollowers)
 	}
 	sort.Slice(hello.Features, func(i, j int) bool { return hello.Features[i] < hello.Features[j] })
@@ -175,6 +190,9 @@ func (l *link) end(last wire.Message) {
 	if l.over {
 		return
 	}
+	if m, ok := last.(*wire.Error); ok {
+		l.failure = fmt.Errorf("%s (%s)", wire.Code(m.Code), m.Clause)
+	}
 	l.send(0, last)
 	l.out.finish()
 	l.lost()
@@ -218,6 +236,20 @@ func (l *link) here(message wire.Message) {
 		if m.Role == uint64(wire.RoleVerifier) {
 			l.leaving = m.LeavingMs != nil
 		}
+	case *wire.PeerReport:
+		l.count()
+		l.node.learn(l, m.Addresses)
+	case *wire.Renew:
+		l.count()
+		l.send(0, &wire.Renewed{}) // This node does not hold the CA.
+	case *wire.Renewed:
+		l.count()
+		if l.node.Identity.adopt(m.Certificate) {
+			l.node.save()
+		}
+	case *wire.Revoked:
+		l.count()
+		l.node.receiveRevocations(m)
 	case *wire.StatusRequest:
 		l.count()
 		document, _ := json.Marshal(map[string]any{
@@ -225,7 +257,7 @@ func (l *link) here(message wire.Message) {
 		l.send(0, &wire.Status{Document: string(document)})
 	case *wire.Goodbye, *wire.Error:
 		if failure, ok := m.(*wire.Error); ok {
-			l.failure = fmt.Errorf("refused: %q", failure.Text)
+			l.failure = fmt.Errorf("%w: %q", ErrRefused, failure.Text)
 		}
 		l.out.finish()
 		l.lost()

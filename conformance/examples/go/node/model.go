@@ -2,7 +2,7 @@ package node
 
 import (
 	"context"
-	"errors"
+	"crypto/sha256"
 	"fmt"
 
 	"example.org/dsdp/sampling"
@@ -53,28 +53,31 @@ type model struct {
 	vocabulary  Vocabulary
 	profile     []byte
 	profileText string
-	test        *sampling.Model // nil unless this is TM-1
 }
 
 func (m *model) Name() string { return m.name }
 
-// loadModel returns the caller's model for a role, or TM-1 if the caller has no vocabulary.
-func (n *Node) loadModel(role wire.Role, name, testName string, supplied Model) (*model, error) {
-	if n.Vocabulary.Size != 0 {
-		if n.has(role) && (supplied == nil || name == "") {
-			return nil, fmt.Errorf("the %s role needs a model and its name in Config", role)
+func newModel(m Model, name string, vocabulary Vocabulary, profileText string) *model {
+	profile := noProfile
+	if profileText != "" {
+		digest := sha256.Sum256([]byte(profileText))
+		profile = digest[:]
+	}
+	return &model{m, name, vocabulary, profile, profileText}
+}
+
+func (n *Node) loadModels() error {
+	if n.Vocabulary.Size == 0 {
+		return n.useTM1()
+	}
+	n.target = newModel(n.TargetModel, n.Target, n.Vocabulary, n.ProfileText)
+	n.draft = newModel(n.DraftModel, n.Draft, n.Vocabulary, "")
+	for role, m := range map[wire.Role]*model{wire.RoleVerifier: n.target, wire.RoleDrafter: n.draft} {
+		if n.has(role) && (m.Model == nil || m.name == "") {
+			return fmt.Errorf("the %s role needs a model and its name in Config", role)
 		}
-		return &model{Model: supplied, name: name, vocabulary: n.Vocabulary, profile: noProfile}, nil
 	}
-	if supplied != nil {
-		return nil, errors.New("a model needs Config.Vocabulary; see ReadVocabulary")
-	}
-	test, err := sampling.ParseModel(or(name, testName))
-	if err != nil {
-		return nil, err
-	}
-	return &model{Model: testModel{test}, name: test.Name(), test: test, profile: test.Profile(),
-		profileText: test.ProfileText(), vocabulary: Vocabulary{test.Vocabulary, test.VocabularyDigest()}}, nil
+	return nil
 }
 
 // forward calls the model, validates its result, and drops the padding of its output head.
@@ -107,26 +110,4 @@ func (m *model) forward(ctx context.Context, q *Query) (rows []sampling.Row, err
 func (n *Node) modelFailed(p *port, clause string, err error) {
 	p.refuse(wire.Refuse(wire.ComputeFailed, clause, "the model failed"))
 	n.report(fmt.Errorf("the model failed: %w", err))
-}
-
-// testModel is TM-1 as a Model. Its state is the context after each prefix length.
-type testModel struct{ *sampling.Model }
-
-func (m testModel) Logits(_ context.Context, q *Query) ([]sampling.Row, error) {
-	contexts, known := q.State.([]sampling.Context)
-	if !known {
-		contexts = []sampling.Context{sampling.EmptyContext}
-	}
-	contexts = contexts[:q.Cached+1]
-	for i := q.Cached; i < len(q.Tokens); i++ {
-		contexts = append(contexts, contexts[i].After(q.Tokens[i]))
-	}
-	q.State = contexts
-	tree := []sampling.Context{contexts[len(q.Tokens)]}
-	rows := []sampling.Row{m.Row(tree[0])}
-	for i, token := range q.Drafts {
-		tree = append(tree, tree[q.Parents[i]].After(token))
-		rows = append(rows, m.Row(tree[i+1]))
-	}
-	return rows, nil
 }

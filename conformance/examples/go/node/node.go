@@ -8,7 +8,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"log"
 	"net"
 	"sync"
 	"time"
@@ -22,7 +21,7 @@ type Config struct {
 	Roles       []wire.Role
 	Identity    *Identity
 	Listen      bool     // on a free port of 127.0.0.1
-	Peers       []string // addresses to dial, and to dial again when a link is lost; default: Identity.Peers
+	Peers       []string // dial only these, each HOST:PORT or wss://HOST:PORT; default: all nodes of the cluster
 	Target      string   // name of the model that a verifier serves and a client requests
 	Draft       string   // name of a drafter's model
 	MaxContext  uint64
@@ -36,6 +35,11 @@ type Config struct {
 	Vocabulary  Vocabulary
 	DraftModel  Model
 	TargetModel Model
+	// ProfileText describes TargetModel's arithmetic (S-16). Setting it promises identical logits for
+	// a prefix, whatever the drafts (S-17).
+	ProfileText string
+	// Follow lets leaders keep this verifier on standby for other verifiers' sessions (V-14).
+	Follow bool
 	// ListenAddress is a HOST:PORT to listen on. A node that only dials needs none.
 	ListenAddress string
 	// OnError receives the connection and model errors that the node survives, each in a new
@@ -63,6 +67,15 @@ type Node struct {
 	client   *client
 	drafting int // number of sessions as drafter
 	judging  int // number of sessions as verifier
+
+	onLink       func(*neighbour)
+	fixedPeers   bool     // the caller has set Config.Peers
+	addresses    []string // what to dial
+	targets      map[string]*dialTarget
+	problems     map[string]error // the reported errors that still apply, by subject
+	renewalAsked time.Time
+	renewing     bool
+	workers      sync.WaitGroup // the event loop, and the writes of the identity that it starts
 }
 
 // maxSessions bounds the sessions of a leader, drafter or verifier (L-2, D-2, V-9).
@@ -78,20 +91,17 @@ func or[T comparable](value, otherwise T) T {
 
 // Start runs a node until Stop.
 func Start(c Config) (*Node, error) {
-	n := &Node{Config: c, events: make(chan func()), stopped: make(chan struct{})}
+	n := &Node{Config: c, events: make(chan func()), stopped: make(chan struct{}),
+		onLink: func(*neighbour) {}, targets: map[string]*dialTarget{}, problems: map[string]error{}}
 	n.MaxContext, n.MaxNodes = or(c.MaxContext, 16384), or(c.MaxNodes, 64)
 	n.HeartbeatMs, n.GroupSize = or(c.HeartbeatMs, 3000), or(c.GroupSize, 3)
 	err := n.resolveAddresses()
 	if err != nil {
 		return nil, err
 	}
-	if n.target, err = n.loadModel(wire.RoleVerifier, c.Target, "tm-1:v=4096,s=7", c.TargetModel); err != nil {
+	if err := n.loadModels(); err != nil {
 		return nil, err
 	}
-	if n.draft, err = n.loadModel(wire.RoleDrafter, c.Draft, "tm-1:v=4096,s=7,a=52429,d=1", c.DraftModel); err != nil {
-		return nil, err
-	}
-	n.Target, n.Draft = n.target.name, n.draft.name
 	n.greet()
 	if err := validate(&n.hello); err != nil {
 		return nil, fmt.Errorf("invalid configuration: %w", err)
@@ -110,9 +120,12 @@ func Start(c Config) (*Node, error) {
 		}
 		go n.accept()
 	}
-	for _, address := range n.Peers {
-		go n.dial(address)
+	if n.Identity.joinError != nil {
+		n.report(n.Identity.joinError)
 	}
+	n.dialAll(n.Peers)
+	n.after(renewalCheckInterval, n.renew)
+	n.workers.Add(1)
 	go n.loop()
 	return n, nil
 }
@@ -125,22 +138,13 @@ func (n *Node) resolveAddresses() error {
 	if n.Listen {
 		n.ListenAddress = or(n.ListenAddress, "127.0.0.1:0")
 	}
-	if n.Peers == nil {
-		n.Peers = n.Identity.Peers
+	if n.fixedPeers = n.Peers != nil; !n.fixedPeers {
+		n.Peers = mergeAddresses(n.Identity.snapshot().Peers, n.Identity.Peers)
 	}
 	if n.Vocabulary.Size != 0 && len(n.Peers) == 0 && n.ListenAddress == "" && !n.has(wire.RoleLeader) {
-		return errors.New("no address of a leader is known; set Config.Peers")
+		return errors.New("no address of a leader is known; set Config.Peers, or pass a new join token")
 	}
 	return nil
-}
-
-// report passes an error to the caller, without blocking.
-func (n *Node) report(err error) {
-	if n.OnError != nil {
-		go n.OnError(err)
-	} else if n.Vocabulary.Size != 0 {
-		go log.Print("dsdp: ", err)
-	}
 }
 
 // greet builds the HELLO that every link uses.
@@ -160,7 +164,7 @@ func (n *Node) greet() {
 		}
 		o := wire.ModelOffer{Role: uint64(role), Name: model.Name(), MaxContext: n.MaxContext,
 			VocabularySize: model.vocabulary.Size, VocabularyDigest: model.vocabulary.Digest}
-		if role == wire.RoleVerifier && model.test != nil {
+		if role == wire.RoleVerifier && model.profileText != "" {
 			o.Profile, o.ProfileText = model.profile, wire.Some(model.profileText)
 		}
 		n.hello.Models = append(n.hello.Models, o)
@@ -200,6 +204,7 @@ func (n *Node) Address() string {
 }
 
 func (n *Node) loop() {
+	defer n.workers.Done()
 	for {
 		for len(n.next) > 0 {
 			event := n.next[0]
@@ -275,6 +280,7 @@ func (n *Node) Stop(patience time.Duration) []Outcome {
 	}
 	n.end.Do(func() { close(n.stopped) })
 	n.cancel()
+	n.workers.Wait()
 	if n.voter != nil {
 		n.voter.store.close()
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"time"
 
 	"example.org/dsdp/wire"
@@ -22,7 +23,10 @@ var ErrStopped = errors.New("the node is stopped")
 // an error, the Outcome has the tokens so far, and errors.As finds the *wire.Refusal if there is one.
 func (n *Node) Generate(ctx context.Context, request Request, onTokens func(wire.Tokens)) (Outcome, error) {
 	request.Prompt = append(wire.Tokens{}, request.Prompt...)
-	request.StopTokens = append(wire.Tokens{}, request.StopTokens...)
+	request, err := request.normalized()
+	if err != nil {
+		return Outcome{}, err
+	}
 	if err := n.checkRequest(&request); err != nil {
 		return Outcome{}, err
 	}
@@ -41,11 +45,15 @@ func (n *Node) Generate(ctx context.Context, request Request, onTokens func(wire
 		}
 		delivered := len(outcome.Tokens)
 		var refusal *wire.Refusal
-		if !n.call(func() { outcome, refusal = s.outcome, s.refusal }) {
+		var revoked error
+		if !n.call(func() { outcome, refusal, revoked = s.outcome, s.refusal, n.problems[aboutRevocation] }) {
 			return outcome, ErrStopped
 		}
 		if onTokens != nil && delivered < len(outcome.Tokens) {
 			onTokens(append(wire.Tokens{}, outcome.Tokens[delivered:]...))
+		}
+		if outcome.Error != nil && revoked != nil {
+			return outcome, revoked
 		}
 		if outcome.Error != nil && refusal != nil {
 			return outcome, fmt.Errorf("the session failed: %w", refusal)
@@ -58,15 +66,15 @@ func (n *Node) Generate(ctx context.Context, request Request, onTokens func(wire
 }
 
 func (n *Node) checkRequest(r *Request) error {
-	if !n.has(wire.RoleClient) || r.MaxTokens == 0 {
-		return errors.New("generating needs the client role and Request.MaxTokens")
+	if !n.has(wire.RoleClient) {
+		return errors.New("generating needs the client role")
 	}
 	for _, tokens := range []wire.Tokens{r.Prompt, r.StopTokens} {
 		if token, found := wire.Outside(tokens, n.target.vocabulary.Size); found {
 			return fmt.Errorf("token %d is outside the vocabulary", token)
 		}
 	}
-	return validate(n.client.opening(r, &wire.Hello{}))
+	return validate(n.client.opening(r))
 }
 
 // validate returns the error with which a peer would refuse a message's fields.
@@ -77,12 +85,27 @@ func validate(message wire.Message) error {
 	return nil
 }
 
+var engineTarget = regexp.MustCompile(`^(sidecar-[0-9a-f]{8}|vllm-[0-9a-f]{12})$`)
+
+// isEngine reports whether a leader belongs to an inference engine, and serves only its sessions.
+func isEngine(hello *wire.Hello) bool {
+	for _, offer := range hello.Models {
+		if offer.Role == uint64(wire.RoleVerifier) && offer.Profile == nil && engineTarget.MatchString(offer.Name) {
+			return true
+		}
+	}
+	return false
+}
+
 // openSession waits for a leader, and prefers one that is also a verifier.
 func (n *Node) openSession(ctx context.Context, request *Request) (s *streaming, err error) {
 	open := func() {
+		if err = n.refusal(); errors.Is(err, ErrRevoked) {
+			return
+		}
 		var best *neighbour
 		for _, leader := range n.neighbours(wire.RoleLeader) {
-			if best == nil || plays(leader.hello, wire.RoleVerifier) {
+			if !isEngine(leader.hello) && (best == nil || plays(leader.hello, wire.RoleVerifier)) {
 				best = leader
 			}
 		}
@@ -90,7 +113,7 @@ func (n *Node) openSession(ctx context.Context, request *Request) (s *streaming,
 			s = n.client.open(best, request)
 		}
 	}
-	for start := time.Now(); time.Since(start) < leaderTimeout; time.Sleep(leaderPollInterval) {
+	for start := time.Now(); time.Since(start) < leaderTimeout && !errors.Is(err, ErrRevoked); time.Sleep(leaderPollInterval) {
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
@@ -101,7 +124,10 @@ func (n *Node) openSession(ctx context.Context, request *Request) (s *streaming,
 			return s, nil
 		}
 	}
-	return nil, fmt.Errorf("no leader is reachable at %v", n.Peers)
+	if err == nil {
+		err = fmt.Errorf("no leader is reachable: %v", n.Status().Problems)
+	}
+	return nil, err
 }
 
 // call runs a function on the event loop and waits for it. It returns false if the node is stopped.

@@ -14,12 +14,17 @@ type known struct {
 
 // linked is called for each link that comes up.
 func (n *Node) linked(l *link) {
-	if n.twin(l) {
+	l.enforceRevocations()
+	if l.over || n.twin(l) {
 		return
+	}
+	n.dialSucceeded(l.target)
+	if l.Features.Has(wire.FeaturePlacement) {
+		l.send(0, &wire.PeerReport{}) // PL-1
 	}
 	n.links = append(n.links, l)
 	n.leader.linked()
-	n.client.linked(l.neighbour())
+	n.onLink(l.neighbour())
 }
 
 // twin closes one of two duplicate links between the same nodes (C-14). It reports whether the

@@ -45,10 +45,8 @@ func (n *Node) assign(p *port, m *wire.Assign) *wire.Refusal {
 		cancel()
 	}
 	rounds := &protocol.Rounds{Contract: c, Prefix: prefix, MaxNodes: n.MaxNodes, MaxContext: n.MaxContext}
-	query := &Query{}
+	f := &follower{ctx: ctx, port: p, rounds: rounds, query: &Query{}}
 	p.lost = func(*wire.Refusal) { over() }
-	// As a follower (standby verifier), the test model has nothing to compute ahead (V-15).
-	followed := func() { p.send(&wire.Followed{Position: prefix.Position()}) }
 	p.take = func(message wire.Message) *wire.Refusal {
 		switch m := message.(type) {
 		case *wire.Release:
@@ -57,22 +55,25 @@ func (n *Node) assign(p *port, m *wire.Assign) *wire.Refusal {
 			if rounds.Waiting != nil {
 				return wire.Refuse(wire.Overloaded, "V-3", "round %d has no verdict yet", rounds.Waiting.Round)
 			}
+			if len(f.owed) >= maxOwed {
+				return wire.Refuse(wire.Overloaded, "V-15", "%d responses are outstanding", maxOwed)
+			}
 			if refusal := rounds.Follow(m); refusal != nil {
 				return refusal
 			}
-			followed()
+			f.follow()
 		case *wire.Verify:
 			if refusal := rounds.Verify(m, p.peer.features); refusal != nil {
 				return refusal
 			}
-			n.judge(ctx, p, rounds, query)
+			f.work()
 		}
 		return nil
 	}
 	p.send(&wire.Assigned{Model: n.target.Name(), Profile: n.target.profile, ProfileText: n.target.profileText,
 		MaxNodes: n.MaxNodes, MaxContext: n.MaxContext})
 	if wire.Or(m.Follow, 0) == 1 {
-		followed()
+		f.follow()
 	}
 	return nil
 }

@@ -2,6 +2,7 @@ package protocol
 
 import (
 	"bytes"
+	"strings"
 
 	"example.org/dsdp/wire"
 )
@@ -33,6 +34,8 @@ type Connection struct {
 	Peer   []byte // node id, as authenticated by TLS (T-6)
 	// Cluster is this side's cluster id. A dialer knows it before it sends HELLO.
 	Cluster []byte
+	// CertifiedRoles names the roles to which the peer's certificate restricts it (RC-1). Nil grants all.
+	CertifiedRoles []string
 	Agreement
 	Channels map[uint32]*Channel
 	own      stream
@@ -176,6 +179,8 @@ func (c *Connection) withoutFeature(info *wire.Info) bool {
 		return true // this node does not announce CLEARING
 	case "FOLLOW", "FOLLOWED":
 		return !c.Features.Has(wire.FeatureFollowers)
+	case "PEER_REPORT":
+		return !c.Features.Has(wire.FeaturePlacement)
 	case "RENEW", "RENEWED":
 		return !c.Features.Has(wire.FeatureRenewal)
 	}
@@ -239,8 +244,32 @@ func (c *Connection) greeted(hello *wire.Hello, payload []byte) *wire.Refusal {
 	if refusal := CheckHello(hello); refusal != nil {
 		return refusal
 	}
+	if refusal := c.checkRoles(hello); refusal != nil {
+		return everywhere(refusal)
+	}
 	c.peer.hello, c.peer.payload = hello, payload
 	c.agree()
+	return nil
+}
+
+// checkRoles refuses known roles that the peer's certificate does not grant (RC-2).
+func (c *Connection) checkRoles(hello *wire.Hello) *wire.Refusal {
+	claimed := map[wire.Role]bool{}
+	for _, role := range hello.Roles {
+		claimed[wire.Role(role)] = true
+	}
+	for _, offer := range hello.Models {
+		claimed[wire.Role(offer.Role)] = true
+	}
+	for _, role := range []wire.Role{wire.RoleClient, wire.RoleLeader, wire.RoleDrafter, wire.RoleVerifier, wire.RoleVoter, wire.RoleStage} {
+		granted := c.CertifiedRoles == nil
+		for _, name := range c.CertifiedRoles {
+			granted = granted || name == strings.ToLower(role.String())
+		}
+		if claimed[role] && !granted {
+			return wire.Refuse(wire.RoleUnsupported, "RC-2", "the certificate does not grant the %s role", role)
+		}
+	}
 	return nil
 }
 
