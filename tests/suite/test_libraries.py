@@ -1,8 +1,9 @@
 """The Go and JavaScript libraries, used from outside the checkout by the programs in their READMEs."""
 
 import json
+import re
+import shlex
 import threading
-from contextlib import ExitStack
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -14,13 +15,12 @@ from dsdproto.identity import JoinToken
 from dsdproto.sampling import SamplingParameters
 from dsdproto.testmodel import TestModel, context_of
 from reference_nodes.client import make_contract
-from tests.lan.terminals import Terminal
-from tests.support.libraries import build, needs_toolchains, readme_programs
+from tests.support.libraries import EXAMPLES, LANGUAGES, build, needs_toolchains, readme_programs, start_cluster
+from tests.support.libraries import start as start
 from tests.support.live_nodes import TARGET, vocabulary
-from tests.support.ports import free_ports
 from tests.support.printed_commands import ROOT
-from tests.support.processes import DSDP
 from tests.support.simulated_cluster import target_only
+from tests.support.waiting import block_until
 
 pytestmark = needs_toolchains
 
@@ -28,33 +28,6 @@ PROMPT = [5, 6, 7]
 FAILING_PROMPT = [1]
 HANGING_PROMPT = [2]
 CONTRACT = make_contract(vocabulary(), PROMPT, max_tokens=32, sampling=SamplingParameters.from_floats(0.8), seed=1)
-
-
-@pytest.fixture
-def start(tmp_path, monkeypatch):
-    """Return a function that starts a process in a directory that has the test model's tokenizer.json."""
-    monkeypatch.chdir(tmp_path)
-    entries = {str(token): token for token in range(vocabulary()[0])}
-    (tmp_path / "tokenizer.json").write_text(json.dumps({"model": {"vocab": entries}}), "utf-8")
-    with ExitStack() as stack:
-
-        def start(*command):
-            if command[0] == "dsdp":
-                command = (*DSDP, *command[1:], "--interface=127.0.0.1", "--no-mdns", "--json")
-            environment = {"DSDP_HOME": str(tmp_path / "home"), "PYTHONPATH": str(ROOT)}
-            terminal = Terminal(command, environment, " ".join(command))
-            stack.callback(terminal.close)
-            return terminal
-
-        yield start
-
-
-def start_cluster(start):
-    """Return a running `dsdp up`, its port and its join token."""
-    port, _, _ = free_ports(3)
-    node = start("dsdp", "up", f"--model={TARGET}", "--roles=leader,verifier", f"--port={port}", "--no-http")
-    node.wait_for_output('"ready"')
-    return node, port, node.wait_for_output(r"dsdp-join-[\w-]+")
 
 
 @pytest.fixture
@@ -162,6 +135,12 @@ func main() {
 	_, err = n.Generate(ctx, request, func(wire.Tokens) { cancel() })
 	fmt.Println("cancelled", errors.Is(err, context.Canceled))
 	request.MaxTokens = 32
+	released, _ := n.Generate(context.Background(), request, nil)
+	fmt.Println("released", released.Tokens)
+	request.Sampling = node.Sampling{Temperature: 0.8, Seed: wire.Some[uint64](1)}
+	_, err = n.Generate(context.Background(), request, nil)
+	fmt.Println("mixed", err)
+	request.Temperature, request.Seed = 0, 0
 	var streamed wire.Tokens
 	n.Generate(context.Background(), request, func(tokens wire.Tokens) { streamed = append(streamed, tokens...) })
 	fmt.Println("streamed", streamed)
@@ -183,7 +162,9 @@ def test_go_verifier_serves_its_own_client_and_dsdp_run(start, tmp_path):
     start("dsdp", "serve", "--roles=leader,drafter", f"--draft-model={TARGET}", f"--port={port}")
     verifier = start(*command, "")
     assert verifier.wait_for_output(r"refused (\w+)") == verifier.wait_for_output(r"cancelled (\w+)") == "true"
-    assert verifier.wait_for_output(r"streamed \[(.*)\]").split() == list(map(str, target_only(CONTRACT)))
+    verifier.wait_for_output("mixed .*Request.Sampling")
+    for label in ("released", "streamed"):
+        assert verifier.wait_for_output(rf"{label} \[(.*)\]").split() == list(map(str, target_only(CONTRACT)))
     assert json.loads(start(*run).wait_for_output(r"\{.*\}"))["text"] == expected
 
 
@@ -195,7 +176,7 @@ for (const invalid of [{ prompt: [] }, { prompt: [-1] }, { topP: 2 }, { maxToken
 }
 for await (const _ of client.generate(request)) break;
 await assert.rejects(client.generate({ ...request, signal: AbortSignal.abort() }).next(), { name: 'AbortError' });
-const interrupted = client.generate(request);
+const interrupted = client.generate({ prompt: [5] });
 await interrupted.next();
 await client.stop();
 await assert.rejects(async () => { for await (const _ of interrupted); }, { code: 'CONNECTION_LOST' });
@@ -229,3 +210,29 @@ def test_vocabulary_digest_matches_the_reference(language, start, tmp_path):
     for folder in (tmp_path, ROOT / "dsdpmodels" / "shipped" / "smollm2-135m-instruct"):
         size, digest = read_vocabulary(folder)
         assert start(*command, str(folder / "tokenizer.json")).wait_for_exit().split() == [str(size), digest.hex()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("language", LANGUAGES)
+def test_installation_commands_work_as_printed(language, model_server, start, tmp_path, monkeypatch):
+    monkeypatch.setenv("GOPROXY", "off")
+    monkeypatch.setenv("npm_config_offline", "true")
+    readme = (EXAMPLES / language / "README.md").read_text("utf-8")
+    name, commands = re.search(r"Save it as `(.*?)`.*\n\n((?:    .*\n)+)", readme).groups()
+    (tmp_path / name).write_text(readme_programs(language)[0], "utf-8")
+    node, _, token = start_cluster(start)
+    values = {"URL": shlex.quote(str(ROOT)), "TOKEN": token, "http://127.0.0.1:8080": model_server[0]}
+    program = start("sh", "-ec", re.sub("|".join(values), lambda found: values[found[0]], commands))
+    block_until(lambda: program.over or '"linked"' in "".join(node.lines))
+    assert not program.over, "".join(program.lines)
+    package = tmp_path / ("node_modules/dsdp" if language == "node" else "dsdp/conformance/examples/go")
+    assert (package / "LICENSE").read_bytes() == (ROOT / "LICENSE").read_bytes()
+
+
+def test_npm_package_has_the_library_and_no_test_code():
+    folder = EXAMPLES / "node"
+    modules = ["index.mjs"]
+    for name in modules:
+        modules += set(re.findall(r"from '\./(.*)';", (folder / name).read_text("utf-8"))) - set(modules)
+    assert json.loads((folder / "package.json").read_bytes())["files"] == sorted([*modules, "index.d.mts"])
+    assert not {"options.mjs", "tm1.mjs"} & set(modules)
