@@ -2,12 +2,12 @@
 // [token, logit] that excludes all other tokens. Rows can have 250,000 entries, so only their best tokens are sorted.
 
 import { F, G, L, S, W, below } from './fixed.mjs';
-import { DOMAIN, wordsAt } from './philox.mjs';
+import { DOMAIN, Words } from './philox.mjs';
 import { worthless } from './refusal.mjs';
 
 const MOST = 2 ** 32 - 1;
 const BIT = 2 ** 24;
-const MAX_NOISE = 33 * BIT;
+const NO_WEIGHT = 41 * BIT;
 const BUCKET_SHIFT = 20;
 
 const bestFirst = (a, b) => b[1] - a[1] || a[0] - b[0];
@@ -32,13 +32,24 @@ class Selection {
   }
 }
 
+// These return the next index whose logit is not below `floor`. V8 compiles a tight loop for each kind of row.
+function seekDense(row, i, floor) {
+  while (i < row.length && row[i] < floor) i++;
+  return i;
+}
+
+function seekPairs(row, i, floor) {
+  while (i < row.length && Math.fround(row[i][1]) < floor) i++;
+  return i;
+}
+
 /** S-SAMP-2, S-SAMP-3: the first `count` tokens by rank. */
 function ranked(row, count = Infinity) {
   const dense = !Array.isArray(row);
   const best = new Selection(count, -Number.MAX_VALUE);
-  for (let i = 0; i < row.length; i++) {
+  const seek = dense ? seekDense : seekPairs;
+  for (let i = seek(row, 0, best.floor); i < row.length; i = seek(row, i + 1, best.floor)) {
     const logit = dense ? row[i] : Math.fround(row[i][1]);
-    if (logit < best.floor) continue;
     if (Number.isNaN(logit)) throw worthless('S-SAMP-2', 'a row that contains a NaN');
     best.add(dense ? i : row[i][0], logit);
   }
@@ -46,12 +57,16 @@ function ranked(row, count = Infinity) {
   return best.sorted();
 }
 
+/** A lower bound for the logits within a distance of the peak. Distances and logits are clamped, so there may be none. */
+function lowestLogit(peak, factor, limit) {
+  const estimate = (peak - ((limit + BIT) * 2 ** 32) / factor) / BIT - 1;
+  return limit < 2 ** 30 && estimate > -(2 ** 28) ? estimate : -Number.MAX_VALUE;
+}
+
 /** Calls visit(token, x, logit) for each token whose distance x from the `peak` is at most `limit` (S-SAMP-6). */
 function scan(row, { peak, factor, limit }, visit) {
   const dense = !Array.isArray(row);
-  // A cheap test with a margin comes before the exact one. Distances and logits are clamped, which defeats it.
-  const estimate = (peak - ((limit + BIT) * 2 ** 32) / factor) / BIT - 1;
-  const lowest = limit < 2 ** 30 && estimate > -(2 ** 28) ? estimate : -Number.MAX_VALUE;
+  const lowest = lowestLogit(peak, factor, limit);
   for (let i = 0; i < row.length; i++) {
     const logit = dense ? row[i] : Math.fround(row[i][1]);
     if (logit < lowest) continue;
@@ -62,10 +77,16 @@ function scan(row, { peak, factor, limit }, visit) {
 
 /** S-SAMP-7: the tokens that top-p keeps. A histogram of the weights shows which few of them need sorting. */
 function nucleus(row, scale, topP) {
-  const masses = new BigUint64Array((2 ** 30 >> BUCKET_SHIFT) + 1);
-  scan(row, scale, (_, x) => {
-    masses[x >> BUCKET_SHIFT] += BigInt(W(x));
+  const masses = new BigUint64Array((NO_WEIGHT >> BUCKET_SHIFT) + 1);
+  const pending = new Float64Array(masses.length); // BigInt is slow, so sums stay doubles while they are exact.
+  const flush = (bucket) => {
+    masses[bucket] += BigInt(pending[bucket]);
+    pending[bucket] = 0;
+  };
+  scan(row, { ...scale, limit: Math.min(scale.limit, NO_WEIGHT) }, (_, x) => {
+    if ((pending[x >> BUCKET_SHIFT] += W(x)) > 2 ** 52) flush(x >> BUCKET_SHIFT);
   });
+  pending.forEach((mass, bucket) => mass && flush(bucket));
   let need = (masses.reduce((a, b) => a + b) * BigInt(topP)) / 65536n || 1n;
   let last = 0;
   while (masses[last] < need) need -= masses[last++];
@@ -88,19 +109,29 @@ function scored(row, { temperature, top_k: topK, top_p: topP, min_p: minP, seed 
   const scale = { peak: F(rank[0][1]), factor: S(temperature), limit: minP ? 16 * BIT - L(minP) : 2 ** 30 };
   let kept = topK ? rank : row;
   if (topP < 65536) kept = nucleus(kept, scale, topP);
-  const wordOf = wordsAt(seed, DOMAIN.NOISE, position);
-  // The scores of the likeliest tokens rule out most others before their noise is computed.
+  const words = new Words(seed, DOMAIN.NOISE, position);
+  // The scores of the likeliest tokens rule out most others before their exact noise is computed.
   let floor = Infinity;
   scan(kept === row ? rank : ranked(kept, count), scale, (token, x) => {
-    floor = Math.min(floor, G(wordOf(token)) - x);
+    floor = Math.min(floor, G(words.of(token)) - x);
   });
   const best = new Selection(count, floor);
-  scan(kept, { ...scale, limit: Math.min(scale.limit, MAX_NOISE - floor) }, (token, x) => {
-    const word = wordOf(token);
-    // A word with n leading ones has less than n + 1 bits of noise.
-    if ((Math.clz32(~word) + 1) * BIT - x >= best.floor) best.add(token, G(word) - x);
-  });
+  addScores(kept, scale, words, best);
   return best.sorted();
+}
+
+function addScores(row, { peak, factor, limit }, words, best) {
+  const dense = !Array.isArray(row);
+  // A word with n leading ones has less than n + 1 bits of noise.
+  const lowest = [];
+  for (let n = 0; n <= 32; n++) lowest.push(lowestLogit(peak, factor, (n + 1) * BIT - best.floor));
+  for (let i = 0; i < row.length; i++) {
+    const logit = dense ? row[i] : Math.fround(row[i][1]);
+    const token = dense ? i : row[i][0];
+    if (logit < lowest[32] || logit < lowest[Math.clz32(~words.of(token))]) continue;
+    const x = below(peak - F(logit), factor);
+    if (x <= limit && (Math.clz32(~words.of(token)) + 1) * BIT - x >= best.floor) best.add(token, G(words.of(token)) - x);
+  }
 }
 
 /** The token at `position` and its margin (S-SAMP-9). */

@@ -12,6 +12,7 @@ export const TAIL = table((j) => {
   return TWO24 * Math.log2(j ? -Math.log1p(-t) / Math.LN2 / t : Math.LOG2E);
 });
 export const EXP2 = table((j) => 2 ** 32 * 2 ** (-j / 4096));
+const HALVINGS = Array.from({ length: 65 }, (_, n) => 1 / Number(1n << BigInt(n)));
 
 export function digestOf(entries) {
   const bytes = Buffer.alloc(8 * entries.length);
@@ -49,10 +50,10 @@ export function G(w) {
 
 /** Weight of a token that is x (Q24) below the best before noise, in Q40 (S-SAMP-5). */
 export function W(x) {
-  const j = Math.floor(x / 4096) % 4096;
-  const r = x % 4096;
+  const j = (x >> 12) & 4095;
+  const r = x & 4095;
   const value = (EXP2[j] - Math.floor(((EXP2[j] - EXP2[j + 1]) * r) / 4096)) * 256;
-  return Math.floor(value / 2 ** Math.floor(x / TWO24));
+  return Math.floor(value * HALVINGS[x >> 24]);
 }
 
 /** A logit in Q24, clamped to +/-2^28; exact (S-SAMP-6). */
