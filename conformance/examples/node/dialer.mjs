@@ -47,12 +47,9 @@ export class Dialer {
   }
 
   opened(link) {
-    if (!link.address || this.node.trust.refusal) return;
-    this.targets.get(link.address).attempts = 0;
-    for (const { address } of this.targets.values()) {
-      const isObsolete = !this.fixed && this.node.problems.get(address)?.code === 'UNREACHABLE';
-      if (address === link.address || isObsolete) this.node.problems.delete(address);
-    }
+    if (!link.address) return;
+    this.node.problems.delete(link.address);
+    if (!this.node.trust.refusal) this.targets.get(link.address).attempts = 0;
   }
 
   lost(link) {
@@ -76,7 +73,8 @@ export class Dialer {
     const code = /^(REFUSED$|ERR_SSL_)|CERT|SIGNATURE/.test(cause?.code) ? 'REFUSED' : 'UNREACHABLE';
     // Learned addresses go stale, which matters only if no leader is left.
     const matters = this.fixed || code === 'REFUSED' || (target.attempts >= QUIET_ATTEMPTS && !node.leaders.length);
-    if (cause && matters && !node.trust.refusal) {
+    if (!matters) node.problems.delete(target.address);
+    else if (cause && !node.trust.refusal) {
       node.report(target.address, code, `no link to ${target.address} (${cause.reason ?? (cause.message || cause.code)}); retrying`);
     }
     this.#schedule(target, Math.min(FIRST_DELAY_MS * 2 ** target.attempts++, this.fixed ? MAX_DELAY_MS : MAX_LEARNED_DELAY_MS));

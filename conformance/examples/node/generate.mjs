@@ -68,14 +68,17 @@ export async function* generate(node, vocabulary, { signal, ...request }) {
   const fields = openFields(vocabulary, request);
   const { client } = node.roles;
   const stream = client.open(await findLeader(node, signal), fields);
-  const close = () => client.close(stream);
+  const close = () => {
+    client.close(stream);
+    stream.emit('change');
+  };
   signal?.addEventListener('abort', close); // The caller may never resume this generator.
   try {
     let delivered = 0;
     while (delivered < stream.tokens.length || !stream.done) {
       signal?.throwIfAborted();
       if (delivered < stream.tokens.length) yield stream.tokens[delivered++];
-      else await once(stream, 'change', { signal });
+      else await once(stream, 'change');
     }
     signal?.throwIfAborted();
     if (stream.finish === undefined) {

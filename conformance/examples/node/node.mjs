@@ -82,7 +82,7 @@ export class Node {
 
   // C-14: keep only one of two links between the same nodes.
   opened(link) {
-    this.trust.enforce(link);
+    this.trust.opened(link);
     if (!link.open) return;
     this.dialer.opened(link);
     const { instance } = link.connection.hello.in.fields;

@@ -57,8 +57,13 @@ export class Trust {
     return membersOf(list.nodes).some((listed) => entries.some((entry) => entry.equals(listed)));
   }
 
+  opened(link) {
+    this.requestedAt = 0; // This peer may hold the CA, so a renewal that is due need not wait.
+    this.#enforce(link);
+  }
+
   /** Sends the list if it is new on this link, and closes the link if its peer is revoked. */
-  enforce(link) {
+  #enforce(link) {
     const list = this.#list;
     if (!list || !link.open || link.listNumber === list.number) return;
     link.listNumber = list.number;
@@ -85,7 +90,7 @@ export class Trust {
     if (this.isRevoked(this.certificate)) {
       node.report('revocation', 'REVOKED', 'this node is revoked; run `dsdp revoke --undo`, or delete its identity and join again');
     } else node.problems.delete('revocation');
-    for (const link of [...node.links]) this.enforce(link);
+    for (const link of [...node.links]) this.#enforce(link);
   }
 
   // Asks the peers in the first half of the renewal window, and after that also the CA directly.

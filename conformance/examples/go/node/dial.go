@@ -80,12 +80,13 @@ func (n *Node) dial(t *dialTarget) {
 
 // redial reports a failure, and schedules the next attempt with exponential backoff (SEC-2).
 func (n *Node) redial(t *dialTarget, err error) {
-	if err != nil && n.refusal() == nil {
-		failure := classify(t.address, err)
-		// Learned addresses go stale, which matters only if no leader is left.
-		if n.fixedPeers || failure.kind == ErrRefused || t.attempts >= quietAttempts && n.neighbours(wire.RoleLeader) == nil {
-			n.setProblem(t.address, failure)
-		}
+	failure := classify(t.address, err)
+	// Learned addresses go stale, which matters only if no leader is left.
+	matters := n.fixedPeers || failure.kind == ErrRefused || t.attempts >= quietAttempts && n.neighbours(wire.RoleLeader) == nil
+	if !matters {
+		n.setProblem(t.address, nil)
+	} else if err != nil && n.refusal() == nil {
+		n.setProblem(t.address, failure)
 	}
 	pause := longestLearnedPause
 	if n.fixedPeers {
@@ -119,14 +120,12 @@ func classify(address string, err error) linkError {
 }
 
 func (n *Node) dialSucceeded(t *dialTarget) {
-	if t == nil || n.refusal() != nil {
+	if t == nil {
 		return
 	}
-	t.attempts = 0
-	for subject, err := range n.problems {
-		if subject == t.address || !n.fixedPeers && errors.Is(err, ErrUnreachable) {
-			n.setProblem(subject, nil)
-		}
+	n.setProblem(t.address, nil)
+	if n.refusal() == nil {
+		t.attempts = 0
 	}
 }
 

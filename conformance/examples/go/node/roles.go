@@ -2,6 +2,7 @@ package node
 
 import (
 	"bytes"
+	"time"
 
 	"example.org/dsdp/wire"
 )
@@ -19,6 +20,7 @@ func (n *Node) linked(l *link) {
 		return
 	}
 	n.dialSucceeded(l.target)
+	n.renewalAsked = time.Time{} // This peer may hold the CA, so a renewal that is due need not wait.
 	if l.Features.Has(wire.FeaturePlacement) {
 		l.send(0, &wire.PeerReport{}) // PL-1
 	}
