@@ -47,6 +47,7 @@ def run(options: argparse.Namespace) -> int:
     version = load(options.spec)
     everything = _registry()
     registry = said(everything, version)
+    applicable = {case.id for case in registry}
     selection = _selection(options)
     if options.dial and not selection.rungs:
         selection = replace(selection, rungs=(Rung.LIVE,))  # the others have nothing to ask a node that already runs
@@ -98,6 +99,7 @@ def run(options: argparse.Namespace) -> int:
         suite=registry,
         roles=selection.roles,
         judged_by="" if version.name == NOW else version.name,
+        newer=[case for case in everything if case.id not in applicable],
     )
     made = _with_selftest(made, options.selftest)
     if options.strict:

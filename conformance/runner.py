@@ -85,6 +85,14 @@ class Result:
     reached: tuple[tuple[str, str], ...] = ()
     """see :attr:`conformance.trial.Trial.reached`"""
 
+    @property
+    def violated_clauses(self) -> set[str]:
+        """The clauses of which the case found a MUST violated, even if that was an expected failure."""
+        if self.outcome.verdict not in (Verdict.FAIL, Verdict.XFAIL):
+            return set()
+        findings = [finding for finding in self.outcome.findings if finding.clause in known()]
+        return {finding.clause for finding in findings if _binds(self.case, finding, known())}
+
 
 class Progress(Protocol):
     """Told while the run goes on."""

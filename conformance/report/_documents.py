@@ -7,7 +7,9 @@ untested, so that document is partial at best.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from enum import StrEnum
 from functools import cache
 
 from conformance._implementation_order import FIRST
@@ -25,6 +27,15 @@ GOOD = (Verdict.PASS, Verdict.INFO, Verdict.WARN)
 FAILED = (Verdict.FAIL, Verdict.XPASS)
 UNSURE = (Verdict.ERROR, Verdict.INCONCLUSIVE)
 SHOWN_GAPS = 3
+
+
+class _Status(StrEnum):
+    """What a run shows about one requirement."""
+
+    HELD = "held"
+    VIOLATED = "in violated clauses"
+    UNCONFIRMED = "unconfirmed"
+    NOT_SELECTED = "not selected"
 
 
 @cache
@@ -82,28 +93,28 @@ def _document(
     selected = [found[case.id] for case in cases if case.id in found]
     verdicts = [result.outcome.verdict for result in selected]
     # A violated clause counts against its document, whichever case found the violation.
-    violations = [
-        result
-        for result in found.values()
-        if result.outcome.verdict is Verdict.FAIL and violates_document(result, name)
-    ]
+    violations = [result for result in found.values() if violates_document(result, name)]
+    with_violations = {*verdicts, *(result.outcome.verdict for result in violations)}
     num_external = sum(result.case.document != name for result in violations)
     gaps = _gaps(name, cases, selected, roles)
     if not violations and not any(result.case.document == name for result in found.values()):
         state = BadgeState.NOT_RUN
     elif not violations and not _offered(name, cases, found, votes):
         state = BadgeState.UNSUPPORTED
-    elif violations or any(verdict in FAILED for verdict in verdicts):
+    elif any(verdict in FAILED for verdict in with_violations):
         state = BadgeState.FAILED
     elif any(verdict in UNSURE for verdict in verdicts):
         state = BadgeState.INCOMPLETE
-    elif Verdict.XFAIL in verdicts:
+    elif Verdict.XFAIL in with_violations:
         state = BadgeState.KNOWN_FAILURES
     else:
         state = BadgeState.PARTIAL if gaps else BadgeState.PASSED
-    satisfied = _requirement_results(name, {case.id for case in relevant}, found, case_ids)
+    statuses = Counter(_requirement_statuses(name, {case.id for case in relevant}, found, case_ids))
     parts = [f"{sum(verdict in GOOD for verdict in verdicts)} of {len(cases)} cases passed"]
-    parts += [f"{sum(satisfied)} of {len(satisfied)} requirements held"] * bool(satisfied)
+    if statuses:
+        others = ", ".join(f"{statuses[each]} {each}" for each in _Status if each != _Status.HELD and statuses[each])
+        held = f"{statuses[_Status.HELD]} of {statuses.total()} requirements held"
+        parts.append(f"{held} ({others})" if others else held)
     if num_skipped := sum(result.outcome.verdict is Verdict.SKIP and result.asked for result in selected):
         parts.append(f"{num_skipped} of the cases skipped")
     parts += [f"violated in {num_external} of the other documents' cases"] * bool(num_external)
@@ -111,16 +122,17 @@ def _document(
         parts.append(f"without {', '.join(features)}")
     parts += gaps[:SHOWN_GAPS] + [f"{len(gaps) - SHOWN_GAPS} more gaps"] * (len(gaps) > SHOWN_GAPS)
     if state in (BadgeState.UNSUPPORTED, BadgeState.NOT_RUN):
-        satisfied, parts = [], ["not selected" if state is BadgeState.NOT_RUN else "not offered by the implementation"]
+        statuses.clear()
+        parts = ["not selected" if state is BadgeState.NOT_RUN else "not offered by the implementation"]
+    text = "; ".join(parts)
     return Document(
-        name, state, "; ".join(parts), counts(verdicts), len(selected), len(cases), len(satisfied), sum(satisfied)
+        name, state, text, counts(verdicts), len(selected), len(cases), statuses.total(), statuses[_Status.HELD]
     )
 
 
 def violates_document(result: Result, name: str) -> bool:
-    """Return whether a result has a finding against a clause of the document ``name``."""
-    clauses = known()
-    return any(each.clause in clauses and clauses[each.clause].document == name for each in result.outcome.findings)
+    """Return whether a case found a violation of a clause of the document ``name``."""
+    return any(known()[clause].document == name for clause in result.violated_clauses)
 
 
 def _offered(name: str, cases: Sequence[Case], found: Mapping[str, Result], votes: bool) -> bool:
@@ -154,7 +166,7 @@ def is_gap(result: Result) -> bool:
 
 def _gaps(name: str, cases: Sequence[Case], selected: Sequence[Result], roles: Collection[Role]) -> list[str]:
     """Return the reasons that the run does not cover the whole document."""
-    gaps = [f"{len(cases) - len(selected)} not selected"] * (len(selected) < len(cases))
+    gaps = [f"{len(cases) - len(selected)} of the cases not selected"] * (len(selected) < len(cases))
     gaps += ["no role was tested"] * (name == CORE and not roles)
     return gaps + list(dict.fromkeys(result.outcome.reason for result in selected if is_gap(result)))
 
@@ -169,17 +181,38 @@ def _untested_features(selected: Sequence[Result]) -> list[str]:
     return sorted({f"{need} as {role.name.lower()}" if need in had and role else need for need, role in lacks})
 
 
-def _requirement_results(
+def _requirement_statuses(
     name: str, relevant: Collection[str], found: Mapping[str, Result], case_ids: Mapping[str, Sequence[str]]
-) -> list[bool]:
-    """Return, for each of a document's requirements with applicable cases, whether all of those cases passed."""
-    satisfied = []
-    for requirement, ids in case_ids.items():
-        if known()[requirement.rpartition(".")[0]].document == name:
-            results = [found.get(case) for case in ids if case in relevant]
-            apply = [each for each in results if each is None or _applies(each)]
-            satisfied += [all(each is not None and each.outcome.verdict in GOOD for each in apply)] * bool(apply)
-    return satisfied
+) -> Iterator[_Status]:
+    """Yield the status of each of a document's requirements that has applicable cases or is in a violated clause.
+
+    A finding names a clause and not a sentence, so it counts against all requirements of that clause.
+    """
+    if not case_ids:  # Earlier versions of the specification have no list of requirements.
+        return
+    violated = {clause for result in found.values() for clause in result.violated_clauses}
+    # A crash or a timeout names no clause, but leaves those of its case in doubt.
+    in_doubt = {clause for result in found.values() if _is_unexplained(result) for clause in result.case.clauses}
+    for requirement in requirements():
+        clause = requirement.rpartition(".")[0]
+        if known()[clause].document != name:
+            continue
+        results = [found.get(case) for case in case_ids.get(requirement, ()) if case in relevant]
+        verdicts = [each.outcome.verdict for each in results if each is not None and _applies(each)]
+        if clause in violated:
+            yield _Status.VIOLATED
+        elif None in results:
+            yield _Status.NOT_SELECTED
+        elif verdicts:
+            passed = clause not in in_doubt and all(verdict in GOOD for verdict in verdicts)
+            yield _Status.HELD if passed else _Status.UNCONFIRMED
+
+
+def _is_unexplained(result: Result) -> bool:
+    """Return whether a case went wrong without a finding against any clause."""
+    outcome = result.outcome
+    has_clause = any(finding.clause in known() for finding in outcome.findings)
+    return outcome.verdict in UNSURE or (outcome.verdict in (Verdict.FAIL, Verdict.XFAIL) and not has_clause)
 
 
 def _applies(result: Result) -> bool:

@@ -36,6 +36,8 @@ class Comparison:
     """Cases that demand something else now: their verdicts are not the same question's answers."""
     versions: list[str] = field(default_factory=list)
     """What else differs: suite, specification, testee."""
+    deselected: list[Change] = field(default_factory=list)
+    """Cases that still exist, but that the later run left out."""
 
     @property
     def worse(self) -> bool:
@@ -53,9 +55,11 @@ def compare(before: Report, after: Report) -> Comparison:
             found.added.append(Change(case.id, case.title, "", case.verdict.value))
         else:
             _judge(found, was[case.id], case)
+    deselected = set(after.deselected)
     for case in before.cases:
         if case.id not in now:
-            found.removed.append(Change(case.id, case.title, case.verdict.value, ""))
+            changes = found.deselected if case.id in deselected else found.removed
+            changes.append(Change(case.id, case.title, case.verdict.value, ""))
     return found
 
 
@@ -94,6 +98,7 @@ def text(found: Comparison) -> str:
     for title, changes in (
         ("new failures", found.new_failures), ("fixed", found.fixed), ("still failing", found.still_failing),
         ("other changes", found.other), ("added", found.added), ("removed", found.removed), ("revised", found.revised),
+        ("not selected", found.deselected),
     ):  # fmt: skip
         if changes:
             lines += ["", f"{title} ({len(changes)})"]

@@ -49,6 +49,7 @@ def _properties(suite: tree.Element, report: Report) -> None:
         ("suite", f"{report.suite.name} {report.suite.version}"),
         ("specification", f"DSDP version {report.spec.protocol}, clauses {report.spec.digest[:16]}"),
         ("seed", str(report.run.seed)),
+        ("deselected", str(len(report.deselected))),
     ):
         tree.SubElement(properties, "property", name=name, value=clean(value))
 

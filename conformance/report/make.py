@@ -69,6 +69,7 @@ def report(
     suite: Iterable[Case] | None = None,
     roles: Collection[Role] = (),
     judged_by: str = "",
+    newer: Iterable[Case] = (),
 ) -> model.Report:
     """:param started: UTC, ISO 8601.
 
@@ -77,6 +78,7 @@ def report(
 
     :param command: the command line of the run.
     :param judged_by: the version of the specification by which the testee is; empty: this suite's own.
+    :param newer: the cases that ``suite`` lacks because they need a later version.
     """
     results = list(results)
     holders = (
@@ -121,6 +123,7 @@ def report(
         requirements={name: requirements()[name].text for case in cases for name in case.requirements},
         pairs=_pairs.pair_coverage(results),
         role_verdicts=[_roles.role_verdict(role, everything, results) for role in dict.fromkeys(roles)],
+        deselected=[case.id for case in (*everything, *newer) if case.id not in selected and scope.takes(case)],
     )
 
 

@@ -26,7 +26,7 @@ from dsdproto.registry import Role
 FORMAT = 1
 LATER = frozenset(
     {"selftests", "judged_by", "timed", "again", "document", "documents", "judged_roles", "requirements", "pairs"}
-    | {"role_verdicts", "last_messages", "suite_violations", "strict_failures"}
+    | {"role_verdicts", "last_messages", "suite_violations", "strict_failures", "deselected"}
 )
 """Keys that reports of format 1 did not have from the beginning."""
 T = TypeVar("T")
@@ -163,9 +163,9 @@ class Document:
     available: int
     """How many cases the suite has for this document and the testee's roles."""
     with_cases: int
-    """How many of its requirements have cases that apply to the testee."""
+    """How many of its requirements have cases that apply to the testee, or are in a violated clause."""
     held: int
-    """Those of them whose cases all passed."""
+    """Those of them whose cases all passed, and whose clause no other case found violated or left in doubt."""
 
 
 @dataclass(frozen=True)
@@ -211,6 +211,8 @@ class Report:
     """One for each role given with `--role`."""
     strict_failures: list[str] = field(default_factory=list)
     """What `--strict` requires and the run did not test."""
+    deselected: list[str] = field(default_factory=list)
+    """Ids of the cases for the selected roles that a filter or `--spec` left out."""
 
     def held_by(self, case: CaseReport) -> dict[str, str]:
         """Sentences by id of the requirements that a case holds; of the clauses that it found broken, if it has any."""

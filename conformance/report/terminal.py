@@ -155,6 +155,7 @@ def summary(report: Report, *, colour: bool) -> str:
     counts = "  ".join(
         painted(f"{count} {name}", COLOURS[Verdict(name)], colour) for name, count in report.summary.items()
     )
+    counts += f"  {len(report.deselected)} not selected" * bool(report.deselected)
     result = painted(headline(report), "1;32" if report.passed else "1;31", colour)
     lines += ["", f"{counts}   in {run.seconds:.1f} s", result]
     lines += [f"  --strict: {safe(item)}" for item in report.strict_failures[:SHOWN_REASONS]]

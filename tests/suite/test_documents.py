@@ -11,7 +11,9 @@ import pytest
 from conformance import cli
 from conformance.case import Case, load
 from conformance.report import _documents
+from conformance.report.compare import compare
 from conformance.report.html import page
+from conformance.report.junit import xml
 from conformance.report.make import report
 from conformance.report.model import Document, Report
 from conformance.report.terminal import summary
@@ -49,6 +51,10 @@ def failed(clause: str) -> Outcome:
     return Outcome(Verdict.FAIL, "wrong", [Finding(clause, "wrong")])
 
 
+def num_requirements(clause: str) -> int:
+    return sum(each.clause.id == clause for each in requirements().values())
+
+
 def result(case: Case, outcome: Outcome | None = None) -> Result:
     return Result(case, outcome or Outcome(Verdict.PASS), 0.0, WireLog(lambda: 0.0))
 
@@ -72,7 +78,8 @@ def by_document(
         ({TRIE_CASE: UNSUPPORTED, "leader/solo-greedy": UNSUPPORTED}, "passed", "4 of 4"),
         ({SAMPLING_CASE: UNSUPPORTED}, "partial", "it says no"),
         ({"verifier/greedy": UNSUPPORTED}, "partial", "it says no"),
-        ({"frame/one": None}, "partial", "1 not selected"),
+        ({"frame/one": None}, "partial", "1 of the cases not selected"),
+        ({FOLLOWERS_CASE: replace(failed("V-10"), verdict=Verdict.XFAIL)}, "known failures", "violated in 1 of the"),
         ({TREES_CASE: Outcome(Verdict.INCONCLUSIVE)}, "incomplete", "3 of 4"),
         ({TREES_CASE: Outcome(Verdict.XFAIL)}, "known failures", "3 of 4"),
         ({TREES_CASE: failed("door")}, "failed", "3 of 4"),  # A violation of the adapter's protocol, not of a clause.
@@ -139,8 +146,45 @@ def test_requirement_is_met_when_all_applicable_cases_pass() -> None:
         "Q-10.1": ["voter/promise"],
     }
     core = by_document({TREES_CASE: UNSUPPORTED, SAMPLING_CASE: failed("V-10")}, cases_by_requirement)["core"]
-    assert (core.held, core.with_cases) == (2, 3) and "2 of 3 requirements held" in core.text
-    assert by_document({"frame/one": None}, cases_by_requirement)["core"].held == 3
+    assert (core.held, core.with_cases) == (2, 2 + num_requirements("V-10"))
+    core = by_document({"frame/one": None}, cases_by_requirement)["core"]
+    assert "3 of 4 requirements held (1 not selected)" in core.text
+
+
+@pytest.mark.parametrize("case_id", [TREES_CASE, FOLLOWERS_CASE, "leader/solo-greedy"])
+@pytest.mark.parametrize("verdict", [Verdict.FAIL, Verdict.XFAIL])
+@pytest.mark.parametrize(("clause", "held"), [("H-2", 1), ("C-5", 2)], ids=["with cases", "without cases"])
+def test_violation_counts_against_its_clause_whichever_case_found_it(case_id, verdict, clause, held):
+    outcome = replace(failed(clause), verdict=verdict)
+    core = by_document({case_id: outcome}, {"F-1.1": ["frame/one"], "H-2.1": ["frame/one"]})["core"]
+    violated = num_requirements(clause)
+    assert f"{held} of {held + violated} requirements held ({violated} in violated clauses)" in core.text
+
+
+def test_expected_warning_is_no_violation():
+    outcome = replace(failed("D-16"), verdict=Verdict.XFAIL)
+    assert by_document({FOLLOWERS_CASE: outcome})["core"].state == "passed"
+
+
+@pytest.mark.parametrize("outcome", [failed("door"), Outcome(Verdict.INCONCLUSIVE), Outcome(Verdict.ERROR)])
+def test_crash_or_timeout_leaves_the_clauses_of_its_case_unconfirmed(outcome):
+    core = by_document({"verifier/greedy": outcome}, {f"{CASES['verifier/greedy'].clauses[0]}.1": ["frame/one"]})
+    assert "0 of 1 requirements held (1 unconfirmed)" in core["core"].text
+
+
+def test_deselected_cases_are_reported_in_every_format():
+    def report_of(*results):
+        run = {"started": "", "seconds": 1, "command": "", "platform": "", "roles": [Role.VERIFIER]}
+        about = About("x", "1", "--exec x", ("verifier",))
+        return report(results, about, Options(1), suite=SUITE, newer=[CASES["pairs/verifier-1"]], **run)
+
+    made = Report.from_json(report_of(result(CASES["frame/one"])).to_json())
+    assert made.deselected == [SAMPLING_CASE, "verifier/greedy", TREES_CASE, "pairs/verifier-1"]
+    assert "1 PASS  4 not selected" in summary(made, colour=False)
+    assert "Cases not selected: 4" in page(made)
+    assert 'name="deselected" value="4"' in xml(made)
+    changes = compare(report_of(result(CASES[TREES_CASE], failed("V-10"))), made)
+    assert ([change.case for change in changes.deselected], changes.removed) == ([TREES_CASE], [])
 
 
 def test_requirement_with_a_skipped_case_is_not_held() -> None:
@@ -159,7 +203,7 @@ def test_a_failed_case_names_its_requirements(monkeypatch: pytest.MonkeyPatch) -
     output, shown = summary(made, colour=False), page(made)
     assert f"  requirement C-5.1: {requirements()['C-5.1'].text}\n" in output and "F-1.1" not in output
     assert "by document, as verifier:\n  core:       failed " in output and "  followers:  unsupported " in output
-    assert "<b>C-5.1</b>" in shown and "0 of 2 requirements held" in shown
+    assert "<b>C-5.1</b>" in shown and f"0 of {1 + num_requirements('C-5')} requirements held" in shown
     assert (made.cases[0].requirements, made.cases[1].document) == (["C-5.1", "F-1.1"], "followers")
 
 
