@@ -1,6 +1,6 @@
-"""Shared helpers of the cases for integer overflow (`counters/*`) and limits across state changes (`transitions/*`).
+"""Shared helpers of the cases for overflow (`counters/*`), state changes (`transitions/*`) and size (`scale/*`).
 
-Both families register one check many times, with different parameters.
+These families register one check many times, with different parameters.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from dsdproto.registry import Role
 Check = Callable[..., Awaitable[None]]
 COUNTERS = "counters"
 TRANSITIONS = "transitions"
+SCALE = "scale"
 BOUNDARIES = {8: 1 << 8, 16: 1 << 16, 32: 1 << 31}
 """The lowest value that does not fit in a u8, u16 or i32."""
 WITH_VOTERS: dict[str, Any] = {"serial": "voters", "timeout": 180.0, "extension": "quorum"}
@@ -56,7 +57,12 @@ def max_payload(peer: Peer) -> int:
     return peer.their.limits.max_payload
 
 
+def max_tokens_per_message(peer: Peer) -> int:
+    """Return how many tokens fit within the node's frame size limit."""
+    return (max_payload(peer) - _OTHER_FIELDS_BYTES) // 3
+
+
 def require_payload(peer: Peer, tokens: int) -> None:
     """Raise Skipped if the node does not accept a message with this many tokens."""
-    if 3 * tokens + _OTHER_FIELDS_BYTES > max_payload(peer):
+    if tokens > max_tokens_per_message(peer):
         raise Skipped(f"{tokens} tokens exceed the node's max_payload of {max_payload(peer)} bytes (F-2)")

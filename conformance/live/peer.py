@@ -14,7 +14,7 @@ import math
 import socket
 import ssl
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
@@ -57,6 +57,7 @@ from dsdproto.wire.messages import (
 M = TypeVar("M")
 
 CHUNK = 1 << 16
+BATCH_YIELD_FRAMES = 64  # Building a large batch must not stall the heartbeats of other cases.
 ANSWERS = frozenset(plane.answer for plane in PLANES)
 CROSSES = 5.0
 """Seconds for which what a busy testee says may have crossed what the suite said."""
@@ -161,6 +162,7 @@ class Peer:
         self._inbox: list[Arrival] = []
         self._pulse = trio.Event()
         self._sending = trio.Lock()
+        self._batches: dict[trio.lowlevel.Task, list[bytes]] = {}
         self._next = 1 if dialer else 2
         self._pings_paid_until = 0.0
         self._hello_payload = b""
@@ -220,6 +222,11 @@ class Peer:
 
         A connection that the testee has closed by now is no fault here: whoever waits for something will see it.
         """
+        if (batch := self._batches.get(trio.lowlevel.current_task())) is not None:
+            batch.append(data)
+            if len(batch) % BATCH_YIELD_FRAMES == 0:
+                await trio.lowlevel.checkpoint()
+            return
         self.trial.wire.sent(self.name, data, remark)
         pieces = pieces or self.fragment
         cuts = range(pieces, len(data), pieces) if pieces else cuts
@@ -236,6 +243,17 @@ class Peer:
         except (trio.BrokenResourceError, trio.ClosedResourceError, OSError) as error:
             self.reset = self.reset or isinstance(error.__cause__, ConnectionResetError)
             self.trial.wire.event(self.name, f"could not be sent: {why(error)[0]}")
+
+    @contextlib.asynccontextmanager
+    async def batch(self) -> AsyncIterator[None]:
+        """Collect the valid messages that this task sends within the block, and send them in one write at its end."""
+        task = trio.lowlevel.current_task()
+        self._batches[task] = []
+        try:
+            yield
+        finally:
+            frames = self._batches.pop(task)
+        await self.raw(b"".join(frames), audit=True)
 
     def _record_send(self) -> None:
         now = self.trial.elapsed

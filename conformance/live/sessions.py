@@ -22,6 +22,7 @@ from dsdproto.wire.parameters import decode_parameters
 NO_PROFILE = bytes(32)
 MAX_CONTEXT = 4096
 CHECKPOINT_TOKENS = 250
+RECENT_TOKENS = 25  # The distance between cached digests after a checkpoint.
 WARM = 52429
 """Temperature 0.8."""
 DRAWN = 4092
@@ -120,16 +121,23 @@ class Model:
 
 @functools.lru_cache(maxsize=1 << 16)
 def context_of(prefix: tuple[int, ...]) -> int:
-    if not prefix:
-        return reference.context_of([])
-    c = (context_of(prefix[:-1]) ^ prefix[-1]) * 0x9E3779B97F4A7C15 % 2**64 if len(prefix) < 300 else None
-    return reference.context_of(list(prefix)) if c is None else c ^ (c >> 32)
+    if len(prefix) % CHECKPOINT_TOKENS == 0:
+        return reference.context_of(list(prefix))
+    cached = len(prefix) - (1 if len(prefix) < CHECKPOINT_TOKENS else len(prefix) % CHECKPOINT_TOKENS)
+    return functools.reduce(reference.context_after, prefix[cached:], context_of(prefix[:cached]))
 
 
 @functools.lru_cache(maxsize=256)
 def _checkpoint(contract: bytes, tokens: tuple[int, ...]) -> bytes:
     """Hashing a long prefix for every message would stall the event loop, and with it all concurrent cases."""
     return reference.chain(contract, list(tokens))[-1]
+
+
+@functools.lru_cache(maxsize=1024)
+def _extended(digest: bytes, tokens: tuple[int, ...]) -> bytes:
+    for token in tokens:
+        digest = sha256(digest + pack(">I", token)).digest()
+    return digest
 
 
 @dataclass(frozen=True)
@@ -192,9 +200,8 @@ class Session:
         """Full digest of any prefix of this contract (clause S-PFX-1)."""
         cached = len(tokens) - len(tokens) % CHECKPOINT_TOKENS
         digest = _checkpoint(self.contract_bytes, tuple(tokens[:cached]))
-        for token in tokens[cached:]:
-            digest = sha256(digest + pack(">I", token)).digest()
-        return digest
+        recent = len(tokens) - len(tokens) % RECENT_TOKENS
+        return _extended(_extended(digest, tuple(tokens[cached:recent])), tuple(tokens[recent:]))
 
     def digests(self, tokens: tuple[int, ...]) -> list[bytes]:
         """d(0) up to that of all ``tokens``."""

@@ -1,4 +1,7 @@
-"""The cases `counters/*` and `transitions/*` pass for conforming nodes. See test_suite_go.py for broken ones."""
+"""The cases `counters/*`, `transitions/*` and `scale/*` pass for conforming nodes.
+
+See test_suite_go.py and test_scale.py for broken ones.
+"""
 
 from __future__ import annotations
 
@@ -10,13 +13,13 @@ import pytest
 from conformance.case import Rung as SuiteLevel
 from conformance.case import load
 from conformance.door.exec import ExecDoor as ExecAdapter
-from conformance.live._dimensions import COUNTERS, TRANSITIONS
+from conformance.live._dimensions import COUNTERS, SCALE, TRANSITIONS
 from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
 from tests.support.example_adapters import ROOT
 
-FAMILIES = (COUNTERS, TRANSITIONS)
+FAMILIES = (COUNTERS, TRANSITIONS, SCALE)
 REFERENCE_COMMAND = [sys.executable, "-m", "reference_nodes.door"]
 NODEJS_COMMAND = ["node", str(ROOT / "conformance" / "examples" / "node" / "testee.mjs")]
 MAY_SKIP = ("-ref-16-bits", "-ping-8-bits")

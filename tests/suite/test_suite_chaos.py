@@ -306,7 +306,7 @@ def test_model_variants_share_a_name_but_differ_in_output() -> None:
 def test_there_are_cases_for_every_role() -> None:
     cases = chaos_cases()
     assert len(cases) >= 15
-    assert {case.role for case in cases} == set(Role) - {Role.STAGE}
+    assert {case.role for case in cases} == set(Role)
 
 
 def test_dial_adapter_skips_chaos_cases(tmp_path: Any) -> None:
@@ -328,5 +328,7 @@ def test_the_reference_nodes_pass_a_sample() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [REFERENCE_COMMAND, EXAMPLE], ids=["reference", "example"])
 def test_every_case_passes(command: list[str]) -> None:
-    cases = [case for case in chaos_cases() if command is REFERENCE_COMMAND or case.family not in ("member", "fetcher")]
+    cases = chaos_cases()
+    if command is EXAMPLE:
+        cases = [case for case in cases if case.family not in ("member", "fetcher") and case.role is not Role.STAGE]
     assert not not_passed(run(command, cases))

@@ -12,11 +12,13 @@ import trio
 from conformance.live._cases_counters.links import ShortSessions
 from conformance.live._cases_transitions.links import (
     BURST_FRAMES,
+    FLOOD_FRAMES,
     GREASE_FRAME,
+    GREASE_TYPE,
     HANDSHAKE_PAYLOAD,
     HANDSHAKE_TIMEOUT_S,
 )
-from conformance.live._dimensions import TRANSITIONS, register
+from conformance.live._dimensions import TRANSITIONS, max_payload, register
 from conformance.live.cases_liveness import BEAT_MS
 from conformance.live.cases_liveness import MOST_SLOW as MAX_SLOWDOWN
 from conformance.live.drafting import attach
@@ -24,13 +26,24 @@ from conformance.live.every_role import EVERY as TESTED_ROLES
 from conformance.live.peer import Peer
 from conformance.live.serving import serve
 from conformance.live.testee import LiveTestee as LiveHarness
+from conformance.verdict import Failed, Wrong
 from dsdproto.registry import ErrorCode, MessageType, Role
+from dsdproto.wire import cbor
 from dsdproto.wire import messages as m
 from dsdproto.wire.codec import encode_message
+from dsdproto.wire.frames import MAX_LENGTH, encode_frame
 
 FRAMES_PER_S = 8  # The average that clause C-11 allows.
 SUSTAINED_S = 20
-"""Long enough to exhaust three times the required burst allowance, if it does not refill."""
+SUSTAINED_FRAMES = SUSTAINED_S * FRAMES_PER_S
+MAX_SUSTAINED_FRAMES = 2 * FLOOD_FRAMES
+"""Exhausts the largest allowance, if it refills at half the required rate."""
+MAX_CATCH_UP_S = 2.0  # After a delay, this much of the missed traffic is made up for.
+PROBE_RESERVE_FRAMES = 8  # What a probe's burst leaves of the allowance.
+PROBE_FRAMES = 12 * FRAMES_PER_S
+"""Exhausts that reserve, if the refill is short by one frame per second."""
+VOLUME_BYTES = 2 * MAX_LENGTH  # Twice the largest `max_payload` that a node may announce.
+CBOR_OVERHEAD_BYTES = 7
 DRAFT_SESSIONS = 8
 DRAFT_CREDIT = 64
 
@@ -74,16 +87,82 @@ async def draft_volume(t: LiveHarness) -> None:
         await attachment.follows()
 
 
+async def byte_volume(t: LiveHarness) -> None:
+    """Send a burst of the largest frames that the node accepts, and then run a session."""
+    peer, run_session = await _link(t)
+    frame = encode_frame(GREASE_TYPE, 0, cbor.encode({1: bytes(max_payload(peer) - CBOR_OVERHEAD_BYTES)}))
+    for _ in range(min(BURST_FRAMES, VOLUME_BYTES // len(frame) + 1)):
+        await peer.raw(frame, "an unknown frame of the largest size")
+    await peer.alive("F-2")
+    await run_session()
+
+
+async def _burst(peer: Peer, frames: int) -> None:
+    await peer.raw(GREASE_FRAME * frames, "a burst")
+    await peer.alive("C-11")
+
+
+async def _sustain(peer: Peer, frames: int) -> None:
+    """Send at the legal rate. Each PING is awaited, so that a stalled node never reads many frames as a burst."""
+    due = trio.current_time()
+    for _ in range(frames // 2):
+        due = max(due + 2 / FRAMES_PER_S, trio.current_time() - MAX_CATCH_UP_S)
+        await trio.sleep_until(due)
+        await peer.grease()
+        try:
+            await peer.alive("C-11")
+        except Failed as failure:
+            if ErrorCode.FLOODED.name not in failure.finding.got:
+                raise
+            # A stall only lowers the rate, so it is no reason to repeat this long case.
+            raise Wrong("C-11", "the node takes the legal rate for a flood", "PONG", failure.finding.got) from None
+
+
+async def _probe(t: LiveHarness, burst: int, frames: int = 0) -> int | None:
+    """On a new link, send a burst and then ``frames`` at the legal rate.
+
+    Return how many of the latter it took to lose the link, or None if it survived. The burst is more than a node must
+    accept, so neither result is a violation.
+    """
+    peer = await t.connect(Role.DRAFTER, name="probe")
+    try:
+        await _burst(peer, burst)
+        await _sustain(peer, frames)
+    except Failed:
+        return 2 * sum(isinstance(arrival.message, m.Pong) for arrival in peer.arrivals)
+    finally:
+        await peer.hang_up()
+    return None
+
+
+async def _frames_to_exhaust(t: LiveHarness) -> int:
+    """Estimate after how many frames at the legal rate the node's flood allowance runs out. Return 0 for never."""
+    accepted, refused = BURST_FRAMES, FLOOD_FRAMES
+    while refused - accepted > 1:
+        burst = (accepted + refused) // 2
+        if await _probe(t, burst) is None:
+            accepted = burst
+        else:
+            refused = burst
+    lasted = await _probe(t, accepted - PROBE_RESERVE_FRAMES, PROBE_FRAMES)
+    return 0 if lasted is None else max(lasted, PROBE_RESERVE_FRAMES) * accepted // PROBE_RESERVE_FRAMES
+
+
 async def sustained_rate(t: LiveHarness) -> None:
-    """Each round waits for its response, so that a stalled node never reads several rounds as a burst."""
+    """Keep to the legal rate for as long as the node's own allowance requires.
+
+    An allowance may hold almost 1,000 frames, which hides a missing refill for two minutes. Other links measure it
+    meanwhile, so that only a suspect node is tested for that long.
+    """
     peer, run_session = await _link(t)
     await run_session()
-    await peer.raw(GREASE_FRAME * BURST_FRAMES, "a burst")
-    for _ in range(SUSTAINED_S * FRAMES_PER_S // 2):
-        await peer.alive("C-11")
-        await trio.sleep(1 / FRAMES_PER_S)
-        await peer.grease()
-        await trio.sleep(1 / FRAMES_PER_S)
+    await _burst(peer, BURST_FRAMES)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_sustain, peer, SUSTAINED_FRAMES)
+        frames = await _frames_to_exhaust(t)
+    if frames:
+        t.trial.note(f"the flood allowance seems to run out after about {frames} frames at the legal rate")
+        await _sustain(peer, min(frames, MAX_SUSTAINED_FRAMES))
 
 
 async def crossing(t: LiveHarness) -> None:
@@ -135,9 +214,10 @@ HANDSHAKE_CHECKS = (  # Columns: case name, title, clauses, check, seconds of wa
 _register = partial(register, TRANSITIONS, since="draft-7")
 for _role in Role:
     _register(_role, "volume", "No response is lost when many are due at once", "C-12", volume)
+    _register(_role, "byte-volume", "A burst of the largest frames is accepted", "F-2 C-11", byte_volume)
     _register(_role, "crossing", "Other traffic may come between PING and PONG", "H-1 H-2", crossing)
     _title = "The legal rate of unproductive frames can be sustained"
-    _register(_role, "sustained-rate", _title, "C-11", sustained_rate, waits=SUSTAINED_S)
+    _register(_role, "sustained-rate", _title, "C-11", sustained_rate, waits=SUSTAINED_S, timeout=360.0, revision=2)
 _register(Role.DRAFTER, "draft-volume", "Many sessions propose at once", "D-10 D-7", draft_volume)
 for _role, _side, _awaited in product(TESTED_ROLES, ("acceptor", "dialer"), (MessageType.HELLO, MessageType.READY)):
     for _name, _title, _clauses, _check, _waits in HANDSHAKE_CHECKS:

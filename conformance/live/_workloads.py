@@ -1,0 +1,346 @@
+"""Run sessions of a given size against a node, with one driver per role. The cases `scale/*` choose the sizes.
+
+A driver plays the node's peers on one link and checks every response. What its sessions send in one round goes out in
+one write, because the suite is too slow to fill a node's queues one message at a time.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import cycle, islice
+from random import Random
+from typing import Any, Generic, TypeVar
+
+import trio
+
+from conformance.live import _mock_head
+from conformance.live import hands as mocks
+from conformance.live._dimensions import max_payload, max_tokens_per_message
+from conformance.live.drafting import Attachment, attach
+from conformance.live.sessions import Model, Session, make_session
+from conformance.live.streams import Stream, open_stream
+from conformance.live.testee import LiveTestee as LiveHarness
+from conformance.live.verifying import Assignment, assign
+from conformance.live.voting import Leading as LeaderChannel
+from conformance.live.voting import make_group, resume_at
+from conformance.trial import STEP_SECONDS
+from conformance.verdict import Failed, Skipped, Unsupported
+from dsdproto.registry import MAX_ROWS, UNANSWERED_ROWS, CommitProfile, DismissReason, ErrorCode, Finish, Role
+from dsdproto.wire import messages as m
+
+Job = TypeVar("Job")
+DRAFT_CREDIT = 2
+QUIET_S = 0.2  # Seconds without a message after which a drafter is taken to have finished.
+MIN_PREFILL_TOKENS_PER_S = 1000
+ROW_BYTES = 20  # Upper bound for one position in ROWS: slot, parent and activation.
+
+
+@dataclass(frozen=True)
+class Workload:
+    """Sessions of one size that run at the same time."""
+
+    prompt: int = 8
+    """Length in tokens, like ``committed``."""
+    committed: int = 0
+    steps: tuple[int, ...] = (1, 2, 2)
+    """Tokens that each message adds to the prefix."""
+    pipelined: bool = False
+    """Whether to send as many steps without waiting as the role's flow control allows."""
+    sessions: int = 1
+    """An upper bound, since a node may refuse all but the first."""
+    credit: int = DRAFT_CREDIT
+    """A drafter's credit before the first step."""
+    sampling: Mapping[str, int] = field(default_factory=dict)
+    stop_token: bool = False
+    """Whether a stop token ends the stream, in the roles that must recognize one."""
+
+    @property
+    def context(self) -> int:
+        """Positions needed, including those of the last draft tokens."""
+        return self.prompt + self.committed + sum(self.steps) + DRAFT_CREDIT
+
+    def rounds(self) -> Iterator[tuple[int, ...]]:
+        """Yield the steps to send together, for a role without flow control."""
+        return iter([self.steps]) if self.pipelined else zip(self.steps)
+
+    def prefix(self, rng: Random, model: Model) -> tuple[int, ...]:
+        """Return the prompt and the committed tokens."""
+        count = self.prompt + self.committed
+        if not model.known:  # Repetition gives a lookup drafter something to propose.
+            return tuple(islice(cycle(model.target.prompt(rng)), count))
+        return (model.v - 1, *rng.choices(range(4, model.v), k=count - 1))
+
+    def session(self, rng: Random, model: Model, **changes: Any) -> Session:
+        """Return a session that ends with the last step. ``changes`` are as for :func:`make_session`."""
+        prefix = self.prefix(rng, model)
+        changes.setdefault("max_tokens", self.committed + sum(self.steps))
+        session = make_session(rng, model, prompt=prefix[: self.prompt], **self.sampling, **changes)
+        session.extend(prefix[self.prompt :])
+        if not self.stop_token or "stop_tokens" in changes:
+            return session
+        stream = session.ahead(sum(self.steps))
+        # These must not end the stream, although they match its tokens in their low 16 bits.
+        aliases = {token & 0xFFFF for token in stream} - set(stream)
+        return replace(session, contract=replace(session.contract, stop_tokens=tuple(sorted({stream[-1], *aliases}))))
+
+
+class Driver(ABC, Generic[Job]):
+    """Runs workloads against one role. A job is the state of one open session."""
+
+    def __init__(self, t: LiveHarness, model: Model, max_context: int) -> None:
+        """A role that offers a model replaces ``model`` and ``max_context`` with those of its offer."""
+        self.t = t
+        self.model = model
+        self.max_context = max_context
+
+    async def connect(self) -> None:
+        self.peer = await self.t.connect()
+
+    def fits(self, workload: Workload) -> bool:
+        """Return whether a workload is within the limits that the node announced."""
+        return workload.context <= min(self.max_context, max_tokens_per_message(self.peer))
+
+    @abstractmethod
+    async def open(self, workload: Workload) -> Job:
+        """Open one session, and wait until the node has accepted it."""
+
+    @abstractmethod
+    async def finish(self, workload: Workload, jobs: Sequence[Job]) -> None:
+        """Run all steps of these sessions, and close them."""
+
+    async def run(self, workloads: Sequence[Workload]) -> None:
+        """Run the workloads that fit, one after another. Raise Skipped if none does."""
+        fitting = [workload for workload in workloads if self.fits(workload)]
+        if too_long := [workload.context for workload in workloads if workload not in fitting]:
+            reason = f"not tested from {min(too_long)} tokens on, which exceed the node's context or max_payload"
+            if not fitting:
+                raise Skipped(reason)
+            self.t.trial.note(reason)
+        for workload in fitting:
+            try:
+                await self.finish(workload, await self._open_all(workload))
+            except Failed:
+                self.t.trial.note(f"the session began with {workload.prompt} + {workload.committed} tokens")
+                raise
+
+    async def _open_all(self, workload: Workload) -> list[Job]:
+        limit = min(workload.sessions, (await self.t.hello()).limits.max_channels)
+        jobs = [await self.open(workload)]
+        try:
+            while len(jobs) < limit:
+                jobs.append(await self.open(workload))
+        except (Failed, Skipped) as refusal:  # Skipped means that a known capacity is used up.
+            if isinstance(refusal, Failed) and ErrorCode.OVERLOADED.name not in refusal.finding.got:
+                raise
+        if workload.sessions > 1:
+            self.t.trial.note(f"concurrent sessions: {len(jobs)}")
+        return jobs
+
+
+class _WorkerDriver(Driver[Job]):
+    async def connect(self) -> None:
+        await super().connect()
+        self.model = await self.t.model()
+        self.max_context = await self.t.max_context()
+
+
+class _VerifierDriver(_WorkerDriver[Assignment]):
+    async def open(self, workload: Workload) -> Assignment:
+        return await assign(self.peer, workload.session(self.t.rng, self.model, max_context=self.max_context))
+
+    async def finish(self, workload: Workload, jobs: Sequence[Assignment]) -> None:
+        for count in workload.steps:
+            active = [job for job in jobs if job.session.finish_at(job.session.tokens) is None]
+            chains = [job.fit(_ending_in_rejection(job.session, count)) for job in active]
+            async with self.peer.batch():
+                for job, chain in zip(active, chains):
+                    await self.peer.send(job.request(chain), job.channel)
+            for job, chain in zip(active, chains):
+                await job.judge(chain, within=STEP_SECONDS + workload.context / MIN_PREFILL_TOKENS_PER_S)
+        for job in jobs:
+            await job.release()
+
+
+def _ending_in_rejection(session: Session, count: int) -> tuple[int, ...]:
+    """Return the target's next tokens with a wrong last one, which forces a rollback."""
+    *accepted, last = session.drafts(count)
+    return (*accepted, (last + 4) % session.model.v)
+
+
+class _DrafterDriver(_WorkerDriver[Attachment]):
+    """A lost PROPOSE or a wrong prefix shows in the base of the next proposal, or in the refusal of a `ref`."""
+
+    _proposes = True
+
+    async def open(self, workload: Workload) -> Attachment:
+        max_tokens = workload.context + workload.credit
+        session = workload.session(self.t.rng, self.model, max_tokens=max_tokens, stop_tokens=())
+        return await attach(self.peer, session, self.model, credit=0, window=1)
+
+    async def finish(self, workload: Workload, jobs: Sequence[Attachment]) -> None:
+        async with self.peer.batch():
+            for job in jobs:
+                await job.advance((), credit=workload.credit)
+        await self._expect_proposals(jobs)
+        while workload.credit > DRAFT_CREDIT:  # A drafter need not use all of its credit.
+            await trio.sleep(QUIET_S)
+            if not any(self.peer.waiting(job.channel) for job in jobs):
+                break
+            for job in jobs:
+                await job.take_waiting()
+        for counts in workload.rounds():
+            async with self.peer.batch():
+                for job in jobs:
+                    for index, count in enumerate(counts):
+                        await job.advance(self._path(job, count), ref=0 if index else None, credit=DRAFT_CREDIT)
+            await self._expect_proposals(jobs)
+        await self.peer.alive("H-2")
+        for job in jobs:
+            await job.take_waiting()
+            await job.detach()
+
+    def _path(self, job: Attachment, count: int) -> tuple[int, ...]:
+        """Return tokens that follow the drafts, if there is room, and then leave them."""
+        if not self.model.known:
+            return job.session.ahead(count)
+        accepted = job.ahead[0][job.session.position :][:1] if count > 1 and job.ahead else ()
+        return (*accepted, *self.t.rng.choices(range(4, self.model.v), k=count - len(accepted)))
+
+    async def _expect_proposals(self, jobs: Sequence[Attachment]) -> None:
+        if not self.model.known:  # Only TM-1 has a draft for every prefix (D-11).
+            await self.peer.alive("H-2")
+        elif self._proposes:
+            try:
+                for job in jobs:
+                    await job.gather(1)
+            except Unsupported:
+                self._proposes = False
+        for job in jobs:
+            await job.take_waiting()
+
+
+async def _propose_chain(mock: mocks.DrafterHand, drafts: mocks.DraftSession) -> None:
+    session = drafts.session
+    remaining = session.contract.max_tokens - len(session.committed)
+    if (count := min(drafts.credit, remaining, mocks.MAX_NODES)) and not drafts.outstanding:
+        await drafts.propose(_ending_in_rejection(session, count))
+
+
+class _LeaderDriver(Driver[Stream]):
+    """The leader chooses the size of each round, so only the sum of the steps matters."""
+
+    async def connect(self) -> None:
+        await super().connect()
+        self._all_open = trio.Event()
+        draft_model = self.model.drafter()
+        drafter = await self.t.connect(Role.DRAFTER, models=(draft_model.offer(self.max_context),))
+        self.t.nursery.start_soon(mocks.DrafterHand(self.t, drafter, draft_model, _propose_chain).serve)
+        await mocks.verifier(self.t, self.model, max_context=self.max_context, twist=self._hold_verdict)
+
+    async def _hold_verdict(
+        self, mock: mocks.VerifierHand, channel: int, session: Session, request: m.Verify, verdict: m.Verdict
+    ) -> m.Verdict:
+        await self._all_open.wait()
+        return verdict
+
+    async def open(self, workload: Workload) -> Stream:
+        session = workload.session(self.t.rng, self.model, max_context=self.max_context)
+        # Without a drafter, each token takes a round.
+        stream = await open_stream(self.t, session, peer=self.peer, max_drafters=0 if workload.pipelined else 1)
+        await stream.start()
+        return stream
+
+    async def finish(self, workload: Workload, jobs: Sequence[Stream]) -> None:
+        self._all_open.set()
+        for stream in jobs:
+            await stream.finish()
+        self._all_open = trio.Event()
+
+
+class _VoterDriver(Driver[LeaderChannel]):
+    async def connect(self) -> None:
+        self._group = await make_group(self.t)
+        self.peer = await self._group.link(0)
+        self._client = await self.t.connect(Role.CLIENT)
+
+    async def open(self, workload: Workload) -> LeaderChannel:
+        contract = {"commit_profile": int(CommitProfile.QUORUM), "stop_tokens": (), "max_context": self.max_context}
+        session = workload.session(self.t.rng, self.model, **contract)
+        leader = await replace(self._group, session=session).lead(peer=self.peer)
+        leader.blocks[0] = session.prompt
+        return leader
+
+    async def finish(self, workload: Workload, jobs: Sequence[LeaderChannel]) -> None:
+        for counts in workload.rounds():
+            async with self.peer.batch():
+                sent = [[await self._prepare(job, count) for count in counts] for job in jobs]
+            for job, prepares in zip(jobs, sent):
+                await self._expect_votes(job, prepares)
+            async with self.peer.batch():
+                for job, prepares in zip(jobs, sent):
+                    for prepare in prepares:
+                        await job.commit(prepare.height)
+        for job in jobs:
+            reader = await resume_at(self._client, job.group, job.blocks[0])
+            await reader.started()
+            await reader.read_to(job.blocks[job.height])
+            await reader.ends(int(Finish.LENGTH))
+            await job.dismiss(int(DismissReason.SESSION_ENDED))
+
+    async def _prepare(self, job: LeaderChannel, count: int) -> m.Prepare:
+        log = job.blocks[job.height]
+        tokens = tuple(self.t.rng.choices(range(4, self.model.v), k=count))
+        prepare = job.prepare_of(log, tokens, finish=job.group.session.finish_at(log + tokens))
+        await self.peer.send(prepare, job.channel)
+        job.height += 1
+        job.blocks[job.height] = log + tokens
+        return prepare
+
+    async def _expect_votes(self, job: LeaderChannel, prepares: Sequence[m.Prepare]) -> None:
+        """Votes are cumulative (Q-24), so only the last one is required."""
+        valid = {(prepare.view, prepare.height, prepare.digest) for prepare in prepares}
+        while True:
+            vote = await self.peer.expect(m.Vote, job.channel, "Q-24")
+            if (vote.view, vote.height, vote.digest) not in valid:
+                raise Failed("Q-24", "VOTE matches no unanswered PREPARE", f"a height up to {job.height}", vote)
+            if vote.height == job.height:
+                return
+
+
+class _StageDriver(Driver[_mock_head.MockHead]):
+    async def connect(self) -> None:
+        self.peer = await self.t.connect(features=_mock_head.FEATURES)
+        offer = await _mock_head.offer_of(self.t)
+        self.model = Model.parse(offer.name)
+        self.max_context = min(offer.max_context, offer.slots or offer.max_context)
+
+    def fits(self, workload: Workload) -> bool:
+        return workload.context <= self.max_context
+
+    async def open(self, workload: Workload) -> _mock_head.MockHead:
+        return await _mock_head.reserve_stage(self.t, self.peer, slots=workload.context, max_context=workload.context)
+
+    async def finish(self, workload: Workload, jobs: Sequence[_mock_head.MockHead]) -> None:
+        (head,) = jobs
+        rows = iter(_mock_head.chain(replace(workload, prompt=workload.context).prefix(self.t.rng, self.model)))
+        chunk = min(MAX_ROWS, max_payload(self.peer) // ROW_BYTES)
+        counts = [*(min(chunk, left) for left in range(workload.prompt, 0, -chunk)), *workload.steps]
+        for start in range(0, len(counts), UNANSWERED_ROWS):
+            async with self.peer.batch():
+                for count in counts[start : start + UNANSWERED_ROWS]:
+                    await head.ask(list(islice(rows, count)))
+            while head.due:
+                await head.answered()
+        await self.peer.send(m.Vacate(), head.channel)
+
+
+DRIVERS: dict[Role, type[Driver[Any]]] = {
+    Role.LEADER: _LeaderDriver,
+    Role.DRAFTER: _DrafterDriver,
+    Role.VERIFIER: _VerifierDriver,
+    Role.VOTER: _VoterDriver,
+    Role.STAGE: _StageDriver,
+}
+"""A client has none, because it opens its own sessions."""
