@@ -196,16 +196,18 @@ class _DrafterDriver(_WorkerDriver[Attachment]):
                     for index, count in enumerate(counts):
                         await job.advance(self._path(job, count), ref=0 if index else None, credit=DRAFT_CREDIT)
             await self._expect_proposals(jobs)
+        for job in jobs:
+            await job.advance((), credit=0)  # A drafter that missed a step refuses this position.
         await self.peer.alive("H-2")
         for job in jobs:
             await job.take_waiting()
             await job.detach()
 
     def _path(self, job: Attachment, count: int) -> tuple[int, ...]:
-        """Return tokens that follow the drafts, if there is room, and then leave them."""
+        """Return tokens that leave the drafts. A step of two accepts one first; longer ones keep their full size."""
         if not self.model.known:
             return job.session.ahead(count)
-        accepted = job.ahead[0][job.session.position :][:1] if count > 1 and job.ahead else ()
+        accepted = job.ahead[0][job.session.position :][:1] if count == 2 and job.ahead else ()
         return (*accepted, *self.t.rng.choices(range(4, self.model.v), k=count - len(accepted)))
 
     async def _expect_proposals(self, jobs: Sequence[Attachment]) -> None:
@@ -216,6 +218,12 @@ class _DrafterDriver(_WorkerDriver[Attachment]):
                 for job in jobs:
                     await job.gather(1)
             except Unsupported:
+                self._proposes = False
+            except Failed as failure:
+                if failure.finding.clause != "D-16":
+                    raise
+                # Silence is only a warning, so continue: its cause may be a violation.
+                self.t.trial.findings.append(failure.finding)
                 self._proposes = False
         for job in jobs:
             await job.take_waiting()
