@@ -29,7 +29,7 @@ IN_GO = (
             (Edit("node/drafter.go", "\tp.lost = func(*wire.Refusal) { over() }\n\tp.send(&wire.Attached", "\tp.lost = func(*wire.Refusal) {}\n\tp.send(&wire.Attached"),)),
     # Resets the flow control limit when a message omits it.
     Planted("go-drafter-forgets-its-credit", "has all its credit again with the next ADVANCE that names none", "D-6", "drafter",
-            (Edit("node/drafter.go", "wire.Or(m.Credit, d.credit)", "wire.Or(m.Credit, 48)"),)),
+            (Edit("node/drafter.go", "d.credit, d.window = wire.Or(m.Credit, d.credit), ", "d.credit, d.window = wire.Or(m.Credit, 48), "),)),
     Planted("go-follower-counts-anew", "expects round 1 again after FOLLOW", "V-14", "verifier",
             (Edit("protocol/rounds.go", "\tr.Prefix.Append(m.Tokens...)\n\treturn nil\n", "\tr.Prefix.Append(m.Tokens...)\n\tr.Verdicts = 0\n\treturn nil\n"),)),
     Planted("go-client-takes-another-model", "takes tokens of another model without a word after an interruption", "S-14", "client",

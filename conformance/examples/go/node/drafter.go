@@ -3,11 +3,16 @@ package node
 import (
 	"bytes"
 	"context"
+	"time"
 
 	"example.org/dsdp/protocol"
 	"example.org/dsdp/sampling"
 	"example.org/dsdp/wire"
 )
+
+// maxHoldTime is how long finished drafts wait for the model's next token. With a slower model, the
+// leader would run out of drafts while a window is collected (D-17).
+const maxHoldTime = time.Millisecond
 
 // drafter is this node's drafting state for one session (section 12).
 type drafter struct {
@@ -18,6 +23,7 @@ type drafter struct {
 	rule     wire.Sampling
 	drafts   *protocol.Drafts
 	credit   uint64
+	window   uint64
 	end      uint64           // nothing is proposed beyond this position (D-16)
 	ahead    *protocol.Prefix // the verified prefix and the chain drafted below it
 	stopped  bool             // ahead ends with a stop token
@@ -25,6 +31,8 @@ type drafter struct {
 	query    Query            // belongs to the model while busy
 	stable   int              // how many tokens of query were verified when it was made
 	busy     bool
+	empty    bool // the model has no draft until the next ADVANCE
+	slow     bool // the model's latest call has exceeded maxHoldTime
 }
 
 // checkVocabulary is the check that drafters and verifiers share (S-3).
@@ -57,7 +65,7 @@ func (n *Node) attach(p *port, m *wire.Attach) *wire.Refusal {
 	if n.drafting >= maxSessions {
 		return busy("D-2")
 	}
-	d := &drafter{port: p, model: n.draft, contract: &m.Contract, rule: rule, credit: m.Credit}
+	d := &drafter{port: p, model: n.draft, contract: &m.Contract, rule: rule, credit: m.Credit, window: m.Window}
 	d.drafts = protocol.NewDrafts(&m.Contract, m.Committed)
 	d.end = uint64(len(m.Contract.Prompt)) + m.Contract.MaxTokens
 	if d.end > n.MaxContext {
@@ -106,7 +114,8 @@ func (d *drafter) advance(m *wire.Advance) *wire.Refusal {
 	if refusal := d.drafts.Advance(m); refusal != nil {
 		return refusal
 	}
-	d.credit = wire.Or(m.Credit, d.credit)
+	d.credit, d.window = wire.Or(m.Credit, d.credit), wire.Or(m.Window, d.window)
+	d.empty = false
 	verified := d.drafts.Verified
 	digest := verified.Digest()
 	if moved := verified.Position() - before; d.ahead.Has(moved, digest[:]) {
@@ -128,9 +137,9 @@ func (d *drafter) draft() {
 	}
 	free := int64(d.credit) - int64(d.drafts.Outstanding())
 	position := d.drafts.Verified.Position() + d.ahead.Position()
-	more := int64(d.unsent) < free && position < d.end && !d.stopped
-	// The leader would run out of drafts while a window is collected (D-17).
-	if d.unsent > 0 && free > 0 {
+	more := int64(d.unsent) < free && position < d.end && !d.stopped && !d.empty
+	ready := !more || d.unsent >= d.window || d.slow
+	if ready && d.unsent > 0 && free > 0 {
 		d.propose(uint64(free))
 	}
 	if more && !d.busy {
@@ -154,13 +163,20 @@ func (d *drafter) predict(position uint64) {
 	n := d.port.node
 	base := d.ahead.Digest()
 	d.updateQuery()
-	d.busy = true
+	d.busy, d.slow = true, false
+	hold := time.AfterFunc(maxHoldTime, func() {
+		n.do(func() {
+			d.slow = true
+			d.draft()
+		})
+	})
 	go func() {
 		var next wire.Tokens
 		rows, err := d.model.forward(d.ctx, &d.query)
 		if err == nil && len(rows[0]) > 0 {
 			next, err = sampling.Siblings(rows[0], &d.rule, position, 1)
 		}
+		hold.Stop()
 		n.do(func() {
 			d.busy = false
 			switch {
@@ -171,6 +187,9 @@ func (d *drafter) predict(position uint64) {
 				d.draft()
 			case len(next) > 0:
 				d.extend(next[0])
+			default:
+				d.empty = true
+				d.draft()
 			}
 		})
 	}()
