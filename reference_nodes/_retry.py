@@ -136,7 +136,10 @@ class RetryLoop:
         any_leader = started is None or contract.profile is not None  # It checks the profile itself (clause S-14).
         while session.cut is not None:
             await self._load_if_lost(at_once=self._stalled_s >= deadline or failure.cause is DownCause.TIMED_OUT)
-            for link in self.node.leaders_for(self._model, started, lost, self.features, self._offers, any_leader):
+            links = self.node.leaders_for(self._model, started, lost, self.features, self._offers, any_leader)
+            if lost and failure.code == ErrorCode.MODEL_UNAVAILABLE and self._model not in self.node.targets():
+                links = [link for link in links if link != self.node.link_to(lost)]  # It would only refuse again.
+            for link in links:
                 if session.cut is None or not await self._is_refused(link, contract, lost):
                     return None
             if timeout_s and self._is_loading_layers() and self._stalled_s < LAYERS_TIMEOUT_S:
