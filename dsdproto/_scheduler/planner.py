@@ -163,9 +163,7 @@ class DraftPlanner(VerifierEstimate):
             loss = max(loss + self._prefill(option) / rounds[0], tuning.MIN_TRIAL_COST)
             # Without a head, a new drafter runs on its prior. Beside one, the budget would take minutes to measure it.
             is_new = option.mode is Mode.TURNS and head > tuning.MIN_GAIN and self._free_trials
-            # Each trial needs a better chance than the last, so only a close contest uses all of them.
-            sigmas = tuning.BESIDE_HEAD_SIGMAS * self._free_trials / tuning.BESIDE_HEAD_TRIALS
-            if is_new and score(option, sigmas) > score_to_beat:
+            if is_new and score(option, tuning.BESIDE_HEAD_SIGMAS) > score_to_beat:
                 self._free_trials -= 1
                 return Decision(option.mode, max(expected, 1.0), trial=True)
             # Reserve half a pass of the budget for timing the baseline. Skip gains below the measurement error.

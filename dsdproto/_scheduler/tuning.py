@@ -66,7 +66,7 @@ HEAD_DECAY = 0.99  # decay per draft token of a draft (multi-token prediction) h
 HEAD_SIGMAS = 1.0  # standard deviations subtracted from its acceptance, so that luck does not keep a useless one on
 HEAD_TRIALS = 80  # trials after which a head is compared with drafters without optimism
 HEAD_MARGIN = 1.1  # speedup over the head at which a remote drafter replaces it; closer ones complement each other
-BESIDE_HEAD_TRIALS = 8  # most trials of a new local drafter beside a head that the exploration budget does not pay
+BESIDE_HEAD_TRIALS = 4  # trials of a new local drafter beside a head that are not charged to the exploration budget
 BESIDE_HEAD_SIGMAS = 2.0  # standard deviations by which a remote drafter or a new head must trail to be paused
 
 # Routing, migration, probes and shared prefill. On 500 simulated clusters, test_home_network.py requires 0.95 of the
