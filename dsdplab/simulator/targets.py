@@ -97,6 +97,6 @@ def _check_imported_blocks(item: PrefillItem, done: VerifyDone) -> None:
         raise Violation("state", f"correct KV cache blocks from position {item.start} on were reported as corrupt")
 
 
-def _check_block(item: ExportItem, block: bytes) -> None:
+def _check_block(item: ExportItem, block: bytes | memoryview) -> None:
     if block != block_of(item.prefix):
         raise Violation("state", f"the KV cache block for the 64 positions before {len(item.prefix)} is wrong")
