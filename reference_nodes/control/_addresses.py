@@ -46,6 +46,7 @@ class _AddressBook:
     def __init__(self, node: Node, directory: Path, known: KnownAddresses) -> None:
         self._node, self._directory, self._known = node, directory, known
         self._written: KnownAddresses | None = None
+        node.peers.encoders.by_node = {**known.encoders, **node.peers.encoders.by_node}
 
     def _record_peer(self, link: Link, addresses: tuple[str, ...]) -> None:
         """Remember where the peer of ``link`` listens, replacing any stale addresses for it."""
@@ -67,7 +68,11 @@ class _AddressBook:
         hosts = node.presence.hosts if node.presence is not None else ()
         own = tuple(address_text(host, node.port) for host in hosts if node.port is not None)
         nodes = {name: addresses for name, addresses in self._known.nodes.items() if not self._is_revoked(name)}
-        self._known = known = replace(self._known, own=own, nodes=nodes)
+        encoders = node.peers.encoders
+        for link in node.links_to():
+            encoders.record(link)
+        encoders.by_node = {name: each for name, each in encoders.by_node.items() if not self._is_revoked(name)}
+        self._known = known = replace(self._known, own=own, nodes=nodes, encoders=dict(encoders.by_node))
         linked = {node.node_id, *(link.peer_id for link in node.links_to())}
         reported_by_peer = [
             _usable([each.address for each in reported.neighbours if each.node_id not in linked], link.address)

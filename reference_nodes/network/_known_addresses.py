@@ -24,6 +24,16 @@ SECTION = "network"
 
 
 @dataclass(frozen=True, slots=True)
+class KnownEncoder:
+    """A peer that encodes images."""
+
+    day: int
+    """when it was last seen, in days since 1970"""
+    targets: tuple[str, ...] | None
+    """the models whose images it may see (clause EN-1); None: all"""
+
+
+@dataclass(frozen=True, slots=True)
 class KnownAddresses:
     """A node's stored network state. Addresses are HOST:PORT, and any of them may be stale."""
 
@@ -37,6 +47,8 @@ class KnownAddresses:
     """listen addresses of the nodes that it has linked to, by node ID, most recent last"""
     reached: tuple[str, ...] = ()
     """addresses of the node through which it joined; stored under the key ``peers``"""
+    encoders: Mapping[str, KnownEncoder] = field(default_factory=dict)
+    """by node ID"""
 
 
 def load_known(directory: Path) -> KnownAddresses:
@@ -49,6 +61,11 @@ def load_known(directory: Path) -> KnownAddresses:
         texts(section.get("interfaces")),
         {node: _addresses(addresses) for node, addresses in mapping(section.get("nodes")).items()},
         _addresses(document.get("peers")),
+        {
+            node: KnownEncoder(each["day"], None if each.get("targets") is None else texts(each["targets"]))
+            for node, each in mapping(section.get("encoders")).items()
+            if isinstance(mapping(each).get("day"), int)
+        },
     )
 
 

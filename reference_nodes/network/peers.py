@@ -22,10 +22,11 @@ import trio
 from dsdproto.effects import DownCause
 from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.policy._bounds import forget_departed
-from dsdproto.registry import ALPN_STATE, Feature, Role
+from dsdproto.registry import ALPN_STATE, Role
 from reference_nodes.addresses import EACH, address_text, split_way
 from reference_nodes.errors import NodeError
 from reference_nodes.network._happy_eyeballs import first_success
+from reference_nodes.network._known_encoders import KnownEncoders
 from reference_nodes.network._link_limits import link_refusal, prune_names
 from reference_nodes.network._log_once import MAX_MESSAGES, LogOnce
 from reference_nodes.network._lookup import follow
@@ -153,8 +154,7 @@ class Peers:
         """by number, from the end of the HELLO exchange to the end of the link"""
         self.names: dict[bytes, str] = {}
         """by node id, of all but mere clients that have had a link; read by :mod:`reference_nodes._display.names`"""
-        self.departed_encoders: dict[bytes, tuple[float, tuple[str, ...] | None]] = {}
-        """when each peer that encodes images was lost, and the targets that it may encode for; None: all"""
+        self.encoders = KnownEncoders()
         self.departed: dict[bytes, tuple[float, tuple[str, ...]]] = {}
         """by node id, when its last link ended and which targets it offered then; the latest, without mere clients"""
         self.changed = trio.Condition()
@@ -546,9 +546,8 @@ class Peers:
             self.departed.pop(link.peer_id, None)
             self.departed[link.peer_id] = trio.current_time(), targets
             forget_departed(self.departed, (), MAX_DEPARTED)
-            if Feature.ENCODING in link.peer.features:
-                self.departed_encoders[link.peer_id] = trio.current_time(), None if link.certified is None else targets
-                forget_departed(self.departed_encoders, (), MAX_DEPARTED)
+            if self.encoders.record(link):
+                self.encoders.lost_at = trio.current_time()
         await self._notify()
 
     async def _notify(self) -> None:

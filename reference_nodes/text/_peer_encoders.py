@@ -6,7 +6,6 @@ import logging
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from math import inf
 
 import trio
 
@@ -67,10 +66,7 @@ class PeerEncoders:
         return self._is_away(vocabulary) or await self._next(vocabulary, ()) is not None
 
     def _is_away(self, vocabulary: Vocabulary) -> bool:
-        return any(
-            self._node.link_to(peer) is None and (targets is None or vocabulary.name in targets)
-            for peer, (_, targets) in self._node.peers.departed_encoders.items()
-        )
+        return self._node.peers.encoders.any_away(vocabulary.name, self._node.links_to())
 
     async def _next(self, vocabulary: Vocabulary, tried: Collection[Link]) -> Link | None:
         """Return the best untried peer. Wait for one just after this node's start or an encoder's loss."""
@@ -78,7 +74,7 @@ class PeerEncoders:
         while True:
             links = [link for link in encoding_peers(node, vocabulary.name) if link not in tried]
             link = next((link for link in links if addresses_of(node, link)), None)
-            lost_at = max((at for at, _ in node.peers.departed_encoders.values()), default=-inf)
+            lost_at = node.peers.encoders.lost_at
             if link or not ((node.is_starting() and not tried) or trio.current_time() < lost_at + RELINK_TIMEOUT_S):
                 return link
             await trio.sleep(POLL_INTERVAL_S)

@@ -170,6 +170,7 @@ def dialed_after(directory: Path, *lists: list[str]) -> list[tuple[str, int]]:
         for number, addresses in enumerate(lists, 1)
     }
     node = Mock(node_id=bytes(32), presence=None, links_to=reports.keys, reports=Mock(of=reports.get))
+    node.peers.encoders.by_node = {}
     _AddressBook(node, directory, KnownAddresses()).update()
     return list(node.peers.dial_known.call_args.args[0])
 
@@ -179,7 +180,9 @@ def test_only_addresses_of_single_remote_hosts_are_dialed(tmp_path: Path) -> Non
     assert dialed_after(tmp_path, reported) == [("192.0.2.2", 7171)]
 
 
-KEYS = st.sampled_from(["links", "node", "listens", "address", "dialed", "network", "nodes", "own", "peers"])
+KEYS = st.sampled_from(
+    ["links", "node", "listens", "address", "dialed", "network", "nodes", "own", "peers", "encoders", "day", "targets"]
+)
 LEAVES = st.none() | st.integers() | st.text("1.:[]%a", max_size=8) | st.just("192.0.2.1:1")
 VALUES = st.recursive(LEAVES, lambda inner: st.lists(inner, max_size=2) | st.dictionaries(KEYS, inner, max_size=3))
 

@@ -20,6 +20,9 @@ from dsdproto.wire.codec import decode_payload, encode_payload
 from dsdproto.wire.messages import Contract, Encoded, Image
 from reference_nodes.client import make_contract
 from reference_nodes.http import HttpOptions, serve_http
+from reference_nodes.control._addresses import _AddressBook
+from reference_nodes.network import _known_encoders
+from reference_nodes.network._known_addresses import load_known
 from reference_nodes.node import open_node
 from reference_nodes.text import _image_encoding, _image_pool, _peer_encoders
 from reference_nodes.text._encoding_messages import check_rows, check_tiles
@@ -164,6 +167,21 @@ async def test_follow_up_is_never_blind_while_the_encoder_is_away(tmp_path, enco
         asleep = await post(cached, chat, server)
         assert asleep.json()["content"] == awake.json()["content"] and "dsdp-ignored" not in asleep.headers
         assert (await post(cold, chat)).status_code == 503
+
+
+@in_trio
+async def test_restarted_node_remembers_a_sleeping_encoder_for_a_week(tmp_path, encoder, monkeypatch):
+    monkeypatch.setattr(_known_encoders, "today", lambda: 100)
+    chat = [*TOOL_RESULT, {"role": "assistant", "content": "A circle."}, {"role": "user", "content": "Which color?"}]
+    async with open_cluster(tmp_path / "before") as (start, _):
+        await start(Role.VOTER, encodes=True)
+        _AddressBook(await start(Role.LEADER), tmp_path, load_known(tmp_path)).update()
+    async with open_cluster(tmp_path / "after") as (start, _):
+        laptop = await start(Role.CLIENT, Role.LEADER, Role.VERIFIER)
+        _AddressBook(laptop, tmp_path, load_known(tmp_path)).update()
+        for day, status in (100, 503), (107, 503), (108, 200):
+            monkeypatch.setattr(_known_encoders, "today", lambda day=day: day)
+            assert (await post(laptop, chat)).status_code == status
 
 
 @in_trio
