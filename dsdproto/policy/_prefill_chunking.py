@@ -22,6 +22,10 @@ MAX_SHRINK = 8
 
 A model asks for large chunks because small ones are much slower per position. A GPU even leaves them to the CPU, for
 the weights that it does not hold."""
+EFFICIENT_CHUNK, MAX_EFFICIENT_S = 128, 10.0
+"""Without other sessions, such a model gets at least this many positions, or as many as take this many seconds.
+
+In llama.cpp on a CPU, chunks of 32 cost about 15% more per position. Only a slow machine then reports progress late."""
 
 
 @dataclass(slots=True)
@@ -41,6 +45,8 @@ class ChunkSizer:
     def most(self, others: bool) -> int:
         """Return the next chunk size. ``others``: whether there are sessions besides the one being prefilled."""
         if not others:
+            if self.limit > EFFICIENT_CHUNK and self.position_s:
+                return max(self.alone, min(EFFICIENT_CHUNK, int(MAX_EFFICIENT_S / self.position_s)))
             return self.alone
         return max(self.size, min(self.limit // MAX_SHRINK, self.alone)) if self.known else MIN_CHUNK
 
