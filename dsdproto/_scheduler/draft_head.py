@@ -15,6 +15,14 @@ from dsdproto.policy.acceptance import AcceptanceEstimator
 from dsdproto.registry import MAX_GUESSES
 
 
+def optimism(acceptance: HitRate) -> float:
+    """Return the standard deviations in favor of a head, or of a local drafter, when the two are compared.
+
+    The loser is paused and gets few trials, so an unlucky start must not decide.
+    """
+    return tuning.BESIDE_HEAD_SIGMAS * max(1.0 - acceptance.trials / tuning.HEAD_TRIALS, 0.0)
+
+
 @dataclass(slots=True)
 class DraftHeadStats:
     """Statistics of one target's draft head on one verifier, across all sessions."""
@@ -43,9 +51,7 @@ class DraftHeadStats:
         """Return the expected speedup from the head alone, at least 1. ``rounds``: as for :meth:`count`."""
         if not self._plan(rounds, sigmas=-tuning.HEAD_SIGMAS).depth:
             return 1.0  # It would not run.
-        # A paused head gets few trials, so an unlucky start must not make it lose to a drafter.
-        doubt = max(1.0 - self._by_depth[0].trials / tuning.HEAD_TRIALS, 0.0)
-        return self._plan(rounds, sigmas=doubt * tuning.BESIDE_HEAD_SIGMAS).speedup
+        return self._plan(rounds, sigmas=optimism(self._by_depth[0])).speedup
 
     def _plan(self, rounds: Sequence[float], price: float = 0.0, sigmas: float = 0.0) -> Plan:
         acceptance = [self._by_depth[0].estimate(sigmas=sigmas)]

@@ -13,6 +13,7 @@ from enum import Enum
 from math import exp
 
 from dsdproto._scheduler import tuning
+from dsdproto._scheduler.draft_head import optimism
 from dsdproto._scheduler.drafter import DrafterEstimate, DrafterId, Pairing
 from dsdproto._scheduler.estimates import ExplorationBudget, MeasuredGain
 from dsdproto._scheduler.forward_time import Contender
@@ -68,7 +69,6 @@ class DraftPlanner(VerifierEstimate):
     """the best mode at the last decision"""
     gain: MeasuredGain = field(default_factory=MeasuredGain)
     """measured speedup over all rounds of sessions that had drafters and did not share the verifier"""
-    _free_trials: int = tuning.BESIDE_HEAD_TRIALS
 
     def pair(self, drafter: DrafterId, contender: Contender) -> Pairing:
         """Return a drafter's statistics with this verifier.
@@ -77,8 +77,6 @@ class DraftPlanner(VerifierEstimate):
         """
         if drafter not in self.pairings:
             self.forward.forget(contender)
-            if contender is Contender.COLOCATED:
-                self._free_trials = tuning.BESIDE_HEAD_TRIALS
         pairing = touch(self.pairings, drafter, Pairing, tuning.MAX_DRAFTERS)
         pairing.drafter = touch(self.drafters, drafter, DrafterEstimate, tuning.MAX_DRAFTERS)
         return pairing
@@ -126,12 +124,17 @@ class DraftPlanner(VerifierEstimate):
         def score(option: Option | None, sigmas: float) -> float:
             if option is None:
                 return head
+            if option.mode is Mode.TURNS and head > tuning.MIN_GAIN:
+                # Only one of the two runs and is measured, so the drafter gets the same optimism as the head.
+                sigmas = max(sigmas, optimism(option.costs.acceptance))
             speedup = self.net_speedup(option, rounds, tokens, sigmas, sessions)
             return speedup / tuning.CONCURRENT_MARGIN if option.mode is Mode.CONCURRENT else speedup
 
         def rank(scored: tuple[Option | None, float]) -> float:
             option, speedup = scored
-            if option is None or speedup < head * tuning.SWITCH_MARGIN:
+            # Returning to the head costs a round without drafts, so that switch needs the margin too.
+            replaces_head = option is not None and option.mode is self.mode is Mode.TURNS and head > tuning.MIN_GAIN
+            if option is None or (speedup < head * tuning.SWITCH_MARGIN and not replaces_head):
                 return head * (option is None)
             if option.mode is Mode.REMOTE and (own := [each for each in options if each.mode is Mode.TURNS]):
                 # Uncertainty favors a nearby drafter, which frees the target's cores, and counts against a far one.
@@ -161,15 +164,12 @@ class DraftPlanner(VerifierEstimate):
                 # The trial pauses the node's own drafter, and may end before any draft has arrived.
                 loss += (tuning.TRIAL_ROUNDS + option.costs.rtt / rounds[0]) * (1.0 - 1.0 / speedup)
             loss = max(loss + self._prefill(option) / rounds[0], tuning.MIN_TRIAL_COST)
-            # Without a head, a new drafter runs on its prior. Beside one, the budget would take minutes to measure it.
-            is_new = option.mode is Mode.TURNS and head > tuning.MIN_GAIN and self._free_trials
-            if is_new and score(option, tuning.BESIDE_HEAD_SIGMAS) > score_to_beat:
-                self._free_trials -= 1
-                return Decision(option.mode, max(expected, 1.0), trial=True)
             # Reserve half a pass of the budget for timing the baseline. Skip gains below the measurement error.
             if loss + 0.5 <= self.budget.balance and score(option, 1.0) > exp(self.forward.error) * score_to_beat:
                 self.budget.spend(loss)
                 return Decision(option.mode, max(expected, 1.0), trial=True)
+        if best is not None and best.mode is Mode.TURNS:  # Draft lengths follow from this, so it has no optimism.
+            speedup = max(self.net_speedup(best, rounds, tokens, sessions=sessions), 1.0)
         return Decision(self.mode, speedup)
 
     def _baseline_due(self, speedup: float) -> bool:

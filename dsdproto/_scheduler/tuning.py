@@ -62,12 +62,11 @@ MIN_LOOKUP_REACH = 0.1  # probability; the same for n-gram lookup
 # these.
 MIN_UNIQUE = 0.12  # a drafter pauses below this many accepted tokens per round that no other drafter proposed
 RETRY_UNIQUE = 0.3  # it resumes when that estimate, which decays toward its prior, is back at this value
-HEAD_DECAY = 0.99  # decay per draft token of a draft (multi-token prediction) head's acceptance statistics
+HEAD_DECAY = 0.995  # decay per draft token of a draft (multi-token prediction) head's acceptance statistics
 HEAD_SIGMAS = 1.0  # standard deviations subtracted from its acceptance, so that luck does not keep a useless one on
-HEAD_TRIALS = 80  # trials after which a head is compared with drafters without optimism
+HEAD_TRIALS = 150  # trials after which a head, or a local drafter beside one, is judged without optimism
 HEAD_MARGIN = 1.1  # speedup over the head at which a remote drafter replaces it; closer ones complement each other
-BESIDE_HEAD_TRIALS = 4  # trials of a new local drafter beside a head that are not charged to the exploration budget
-BESIDE_HEAD_SIGMAS = 2.0  # standard deviations by which a remote drafter or a new head must trail to be paused
+BESIDE_HEAD_SIGMAS = 2.0  # standard deviations by which a drafter or a new head must trail to be paused
 
 # Routing, migration, probes and shared prefill. On 500 simulated clusters, test_home_network.py requires 0.95 of the
 # first machine's speed. docs/benchmarks.md has the results for an emulated link.

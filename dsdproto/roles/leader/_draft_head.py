@@ -6,6 +6,7 @@ A draft head is a small predictor built into the target model. Its tokens arrive
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 
 from dsdproto._scheduler import tuning
 from dsdproto._scheduler.draft_head import DraftHeadStats
@@ -39,10 +40,10 @@ def drafts_to_request(verifier: Peer, session: Session, seat: VerifierHandle, pl
         return 0
     cost, stats = verifier.cost_of(session.model), verifier.heads.setdefault(session.model, DraftHeadStats())
     decision, rival = session.drafting.decision, 1.0
-    if decision is not None and decision.mode is Mode.TURNS and decision.trial:
-        return 0  # Beside the head's drafts, the drafter would get no turn in which to be measured.
-    if decision is not None and decision.mode is not Mode.NONE and not decision.trial:
-        rival = decision.speedup / (1.0 if decision.mode is Mode.TURNS else tuning.HEAD_MARGIN)
+    if decision is not None and decision.mode is Mode.TURNS:
+        rival = inf  # Both run between forward passes, and the planner has chosen the drafter.
+    elif decision is not None and decision.mode is not Mode.NONE and not decision.trial:
+        rival = decision.speedup / tuning.HEAD_MARGIN
     return stats.count(planner.rounds(limit), cost.price, planner.budget, rival)
 
 
@@ -102,7 +103,8 @@ def add_drafts(
     if handle.round > 1 or verdict.guess_us is None:
         stats.step.observe((verdict.guess_us or 0) / 1e6 / len(verdict.guesses))
     scores = verdict.guess_scores or bytes([UNSCORED]) * len(verdict.guesses)
+    handle.guesses = tuple(map(HeadDraft, verdict.guesses, scores))
+    if session.drafting.mode is Mode.TURNS:
+        return  # The probe is only scored. In the trie, it could cost the local drafter its turn.
     costs, trie = [stats.acceptance.cost(score, True) for score in scores], session.trie
-    grafted = trie.graft(trie.position, trie.digest, verdict.guesses, None, session.heads[verifier.node_id], costs)
-    nodes = [None if number is None else trie.node(number) for number in grafted.nodes]
-    handle.guesses = tuple(HeadDraft(node.token, score, node.sources) for node, score in zip(nodes, scores) if node)
+    trie.graft(trie.position, trie.digest, verdict.guesses, None, session.heads[verifier.node_id], costs)

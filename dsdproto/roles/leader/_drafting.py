@@ -186,8 +186,9 @@ def plan(leader: LeaderState, session: Session) -> None:
         explore = session.rounds > 0 and state.sessions == 1 and horizon > 2 * tuning.TRIAL_ROUNDS
         options = _options(session, planner)
         head = 1.0
-        if verifier and session.heads:
-            head = _draft_head.speedup(verifier, session.model, planner.rounds(sessions=state.sessions))
+        if verifier and verifier.heads:
+            model = session.model or session.contract.model or verifier.default_target
+            head = _draft_head.speedup(verifier, model, planner.rounds(sessions=state.sessions))
         state.decision = planner.decide(options, horizon, state.sessions, explore, head)
         # The local drafter runs between forward passes while the remote ones are prefilling, or silent.
         waiting = state.mode is Mode.REMOTE and all(each.costs.behind for each in _useful_remote(session))

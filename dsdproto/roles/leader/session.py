@@ -207,8 +207,8 @@ class HeadDraft:
 
     token: int
     score: int
-    sources: list[Source]
-    """the source list of its trie node, which also gains drafters that propose the token later"""
+    sources: list[Source] = field(default_factory=list)
+    """unused; accepted for programs written against 0.8.0"""
 
 
 @dataclass(slots=True)
