@@ -67,9 +67,9 @@ function lowestLogit(peak, factor, limit) {
 function scan(row, { peak, factor, limit }, visit) {
   const dense = !Array.isArray(row);
   const lowest = lowestLogit(peak, factor, limit);
-  for (let i = 0; i < row.length; i++) {
+  const seek = dense ? seekDense : seekPairs;
+  for (let i = seek(row, 0, lowest); i < row.length; i = seek(row, i + 1, lowest)) {
     const logit = dense ? row[i] : Math.fround(row[i][1]);
-    if (logit < lowest) continue;
     const x = below(peak - F(logit), factor);
     if (x <= limit) visit(dense ? i : row[i][0], x, logit);
   }
