@@ -82,7 +82,8 @@ class ForwardTime:
             return sum(values[:last]) + share * values[last] + sum([values[each] for each in running])
 
         error = log(seconds) - project(self.mean)
-        cross_cov = [project(row) for row in covariance]
+        is_baseline = rows == 1 and not running
+        cross_cov = [row[0] if is_baseline else project(row) for row in covariance]
         # A drafter runs for only a part of some passes, so the larger its slowdown, the more that varies.
         variance = project(cross_cov) + tuning.NOISE + sum([0.5 * self.mean[each] ** 2 for each in running])
         outlier = error * error > tuning.OUTLIER_SIGMAS**2 * variance
@@ -90,7 +91,9 @@ class ForwardTime:
             variance = (error / tuning.OUTLIER_SIGMAS) ** 2
         gains = [each / variance for each in cross_cov]
         self.mean = [value + gain * error for value, gain in zip(self.mean, gains)]
-        self.covariance = [[c - gain * s for c, s in zip(row, cross_cov)] for row, gain in zip(covariance, gains)]
+        self.covariance = [
+            [c - gain * s for c, s in zip(row, cross_cov)] if gain else row for row, gain in zip(covariance, gains)
+        ]
         # While drafters run, the time of a whole pass is known better than the single-row time.
         remaining = min(self.covariance[0][0], project(cross_cov) * (1.0 - project(gains)))
         self.error = sqrt(abs(remaining) + tuning.NOISE)
@@ -98,7 +101,7 @@ class ForwardTime:
             self.covariance[0][0] += variance
         self.passes += 1
         self.since_baseline += 1
-        if rows == 1 and not running:
+        if is_baseline:
             self.baselines, self.since_baseline = self.baselines + 1, 0
 
     def expect_new_level(self, sigma: float = 0.15) -> None:

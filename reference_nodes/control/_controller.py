@@ -284,7 +284,7 @@ class Controller:
                     self._dispatch(scanned)
             await trio.sleep_until(next_poll(SCAN_INTERVAL_S))
             with trio.move_on_after(SETTLE):  # Scanning a large cache would slow down active responses.
-                while self.state.snapshot.busy:
+                while has_active_sessions(self._node):
                     await trio.sleep_until(next_poll(SCAN_INTERVAL_S))
 
     def _clear_request(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -16,6 +17,9 @@ from dsdproto.registry import Role
 from reference_nodes.runtime.executors import Executor
 
 log = logging.getLogger("dsdp.host")
+
+_YIELD_S = 0.0001
+"""About the time that a worker thread needs to wake up."""
 
 _QueueKey = tuple[Role, bool]
 """(role, whether the job may run concurrently with the role's main work). The jobs of one queue run in order."""
@@ -30,6 +34,7 @@ class JobRunner:
         self._queues: dict[_QueueKey, deque[tuple[Executor, Compute]]] = {}
         """The first job of each queue is running."""
         self._waiting = trio.lowlevel.ParkingLot()
+        self._just_started = False
 
     def is_busy(self, role: Role) -> bool:
         """Return whether a job of this role is running or queued."""
@@ -41,6 +46,12 @@ class JobRunner:
         jobs.append((executor, effect))
         if len(jobs) == 1:
             self._start(key)
+
+    def yield_to_workers(self) -> None:
+        """Release the GIL once after a job was started. Otherwise it waits until the event loop has nothing to do."""
+        if self._just_started:
+            self._just_started = False
+            time.sleep(_YIELD_S)
 
     async def wait(self) -> None:
         """Wait until the jobs that were submitted so far have ended."""
@@ -68,6 +79,7 @@ class JobRunner:
 
         # `trio.to_thread` adds two tasks, a limiter and a cancel scope to every round, and jobs need none of them.
         trio.lowlevel.start_thread_soon(job, deliver)
+        self._just_started = True
 
     def _ended(self, key: _QueueKey, computed: Computed) -> None:
         jobs = self._queues.get(key)

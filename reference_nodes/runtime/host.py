@@ -300,7 +300,7 @@ class Host:
             raise _bug(event, error) from error
 
     def _perform(self, effects: Sequence[Effect]) -> None:
-        for effect in effects:
+        for effect in _jobs_before_records(effects):
             match effect:
                 case Send(link, channel, message):
                     if (port := self.links.get(link)) is not None:
@@ -336,6 +336,8 @@ class Host:
         journal = self._journal_of(effect.record[0])
         if journal.immediate:
             journal.append([effect.record])
+            if not self._gathered:  # Peers must not wait for this.
+                self._jobs.yield_to_workers()
             self._perform(self.machine.persisted(effect, trio.current_time()))
             return
         if (waiting := self._writer.queued) >= MAX_UNSTORED:
@@ -383,6 +385,17 @@ class Host:
     def _job_ended(self, computed: Computed) -> None:
         if not self.take(deque((computed,))):
             self._actor.put_own(computed)
+
+
+def _jobs_before_records(effects: Sequence[Effect]) -> Sequence[Effect]:
+    """Move jobs ahead of the first record, so that a block is delivered during the next forward pass.
+
+    A job that needs a record to be stored is in that record's ``then``.
+    """
+    for index, effect in enumerate(effects):
+        if isinstance(effect, Persist):
+            return [*effects[:index], *sorted(effects[index:], key=lambda each: not isinstance(each, Compute))]
+    return effects
 
 
 def _of_sessions(event: Event) -> bool:

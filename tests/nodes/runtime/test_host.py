@@ -282,6 +282,17 @@ def test_a_memory_journal_stores_at_once() -> None:
     run_with_host(test, journal=journal)
 
 
+def test_the_next_job_starts_before_a_stored_block_is_delivered() -> None:
+    async def test(harness: HostHarness) -> None:
+        harness.host.executors = {ROLE: Work(harness.items.append, inline=True)}
+        effects = [Deliver("first"), Persist("x", (Deliver("stored"),)), Deliver("last"), Compute(1, "job")]
+        harness.script.answers[Received] = lambda event: effects
+        await harness.host.post(PROPOSAL)
+        assert await harness.until(4) == ["first", "job", "stored", "last"]
+
+    run_with_host(test)
+
+
 def test_a_journal_that_cannot_store_ends_the_node() -> None:
     disk = Disk(fault=OSError(28, "No space left on device"))
     disk.gate.set()

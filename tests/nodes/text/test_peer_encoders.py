@@ -19,8 +19,8 @@ from dsdproto.registry import CHUNK_BYTES, Role
 from dsdproto.wire.codec import decode_payload, encode_payload
 from dsdproto.wire.messages import Contract, Encoded, Image
 from reference_nodes.client import make_contract
-from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.control._addresses import _AddressBook
+from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.network import _known_encoders
 from reference_nodes.network._known_addresses import load_known
 from reference_nodes.node import open_node
