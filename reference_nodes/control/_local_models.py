@@ -14,9 +14,14 @@ from dsdpmodels._memory_check import estimate_from_headers
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import _peers
+from dsdpmodels.files._gguf.conversion_cache import read_metadata
 from dsdpmodels.files._hub import partial_download as hub_layers
 from dsdpmodels.files._hub.cache import parse_name
+from dsdpmodels.files._hub.download import hub_errors
+from dsdpmodels.files._hub.listing import plan_download
+from dsdpmodels.files._model_name import ModelName
 from dsdpmodels.files._revision import weights_id
+from dsdpmodels.files._store import TEXT_OF
 from dsdpmodels.files._store import absolute_name as absolute_name
 from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, quiet
 from dsdpmodels.files.models_store import locate_text as locate_tokenizer
@@ -49,6 +54,7 @@ def source_at(location: str) -> Source:
 
 def identify(location: str, compute: Compute | None) -> Source:
     """Like :func:`source_at`, but check that the weights are available and, given ``compute``, can run here."""
+    location = _with_gguf_file(location)
     source = source_at(location)
     if not source.available:
         locate(location)
@@ -57,6 +63,18 @@ def identify(location: str, compute: Compute | None) -> Source:
     elif compute is not None:
         memory_for(location, compute)
     return source
+
+
+def _with_gguf_file(location: str) -> str:
+    """Replace ORG/NAME[:QUANTIZATION] with the file that it selects, whose name the model has once it is downloaded."""
+    name = ModelName.parse(location)
+    if name.hub is None or is_here(location) or not read_metadata(locate_tokenizer(location).directory).get(TEXT_OF):
+        return location
+    with suppress(ModelError), hub_errors(name.hub):  # Without the hub, a peer may still have a model of this name.
+        file = plan_download(name.hub, text_only=True)[1][0]
+        if file.endswith(".gguf"):
+            return f"{name.hub.repository}:{file}{Q4 * name.q4}"
+    return location
 
 
 def weights_at(location: str) -> str:
