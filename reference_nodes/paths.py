@@ -72,6 +72,11 @@ def default_node(base: Path) -> str:
     return names[0] if len(names) == 1 else DEFAULT_NAME
 
 
+def no_node(name: str) -> str:
+    """Return the subject of a message about a missing node. Users who never chose a name do not know the default."""
+    return "no node" if name == DEFAULT_NAME else f"no node named {name!r}"
+
+
 def asking_name(base: Path, name: str | None) -> str:
     """Return ``name``, or else the name of this machine's client identity if it has one."""
     if name is not None:

@@ -18,7 +18,7 @@ from reference_nodes.cli.output import say
 from reference_nodes.control._options import read_options
 from reference_nodes.errors import NodeError
 from reference_nodes.http.options import KEY_VARIABLE, find_key
-from reference_nodes.paths import node_dir
+from reference_nodes.paths import no_node, node_dir
 
 NO_KEY = "none"
 """Agents insist on a key, even if the node has none."""
@@ -36,7 +36,7 @@ def connect(home: Path, name: str, model: str | None) -> Connection:
     url = read_url(directory / ADMIN_URL_FILE)
     if url is None:
         raise NodeError(
-            f"no node named {name!r} in {home} is serving the API.",
+            f"{no_node(name)} in {home} is serving the API.",
             "Start it with `dsdp up`. For a service, pass its data directory with --home.",
         )
     address = url.partition("/#")[0]  # An agent must not get the admin key.

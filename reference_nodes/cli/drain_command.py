@@ -93,13 +93,14 @@ async def _request_drain(directory: Path, process: int, timeout_s: float) -> Non
 
 async def _drain(args: argparse.Namespace) -> int:
     from reference_nodes._local.pid_file import process_of
+    from reference_nodes.paths import no_node
     from reference_nodes.trust import load_identity
 
     directory = load_identity(home_of(args), args.name, check=False).directory
     process = process_of(directory)
     if process is None:
         raise NotRunning(
-            f"no node named {args.name!r} is running on this machine.",
+            f"{no_node(args.name)} is running on this machine.",
             "Use --name for another node. If another user started it, run this command as that user.",
         )
     begin, timeout_s = time.monotonic(), getattr(args, "timeout", inf)

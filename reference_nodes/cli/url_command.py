@@ -11,7 +11,7 @@ from reference_nodes.cli._url_files import ADMIN_URL_FILE, read_url
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_node, home_of
 from reference_nodes.errors import NodeError
-from reference_nodes.paths import node_dir
+from reference_nodes.paths import no_node, node_dir
 
 
 def add(parsers: Any) -> None:
@@ -33,7 +33,7 @@ def run(args: argparse.Namespace) -> int:
     url = read_url(node_dir(home, args.name) / ADMIN_URL_FILE)
     if url is None:
         raise NodeError(
-            f"no node named {args.name!r} in {home} is serving the web UI.",
+            f"{no_node(args.name)} in {home} is serving the web UI.",
             "Start it with `dsdp up`. For a service, pass its data directory with --home.",
         )
     print(json.dumps({"page": url}) if args.json else one_line(url))

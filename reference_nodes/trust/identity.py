@@ -241,8 +241,11 @@ def load_identity(
         others = sorted(path.name for path in directory.parent.glob("*") if (path / NODE_FILES[0]).exists())
         known = f" It has: {', '.join(others)}." if others else ""
         named = "" if name == DEFAULT_NAME else f" --name {name}"
+        problem = f"has no node named {name!r} in {directory.parent}"
+        if not (named or others):
+            problem = f"is not in a cluster yet (data directory: {base})"
         raise NoIdentity(
-            f"this machine has no node named {name!r} in {directory.parent}.{known}",
+            f"this machine {problem}.{known}",
             f"`dsdp up{named}` starts a cluster here, and `dsdp up TOKEN{named}` joins the cluster that issued the "
             "token. For manual setup, use `dsdp init` or `dsdp join TOKEN`.",
         )

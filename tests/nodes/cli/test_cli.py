@@ -133,7 +133,7 @@ def test_sampling_becomes_integers() -> None:
         (["serve", "--roles", "drafter", "--no-mdns"], 1, "`dsdp join TOKEN`"),
         (["serve", "--roles", "verifier"], 2, "needs --model"),
         (["serve", "--roles", "leader", "--no-mdns"], 1, "`dsdp init`"),
-        (["run", "hello", "--no-mdns"], 1, "has no node named 'default'"),
+        (["run", "hello", "--no-mdns"], 1, "is not in a cluster yet"),
         (["run", ""], 2, "the prompt is empty"),
         (["run", "hello", "--top-p", "0"], 2, "top_p = 0.0: must be above 0 and at most 1"),
         (["token"], 1, "Tokens are issued on the machine that created the cluster"),
