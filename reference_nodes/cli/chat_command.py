@@ -31,8 +31,11 @@ if TYPE_CHECKING:
 
 COMMAND = re.compile(r"/([a-z]+|\?)")
 HELP = f"""\
+commands:
 /help, /?       show this help
-/system TEXT    set the system prompt for later messages; omit TEXT to clear it
+/model NAME     continue with another model; omit NAME to list the models
+/temperature T  set the sampling temperature; 0 is greedy
+/system TEXT    set the system prompt; omit TEXT to clear it
 /think on|off|N turn reasoning on or off, or limit it to N tokens
 /image FILE     attach an image to the next message; omit FILE to remove it
 /again          regenerate the last response
@@ -129,6 +132,8 @@ class Chat:
     def __init__(self, args: argparse.Namespace, cluster: Cluster) -> None:
         self._args, self._cluster = args, cluster
         self._painter = Painter()
+        self._model: str | None = None
+        self._temperature: float | None = None
         self._num_truncated = 0
         self._warnings: list[str] = []
         self._image_detail: str = getattr(args, "image_detail", "auto")
@@ -149,6 +154,10 @@ class Chat:
         match command:
             case "/help" | "/?":
                 say(HELP)
+            case "/model":
+                self._set_model(rest.strip())
+            case "/temperature":
+                self._set_temperature(rest.strip())
             case "/system":
                 self.system = rest.strip() or None
             case "/think":
@@ -201,6 +210,30 @@ class Chat:
         if message:
             self._send(message)
 
+    def _set_model(self, name: str) -> None:
+        from dsdproto.errors import DsdpError
+
+        try:
+            thread = self._cluster._open()
+            if name:
+                self._model = thread.resolve(name)
+            else:
+                say("\n".join(["available models:", *thread.available_models()]))
+            if not (name and self._args.quiet):
+                say(f"using {self._model or thread.resolve(None)}")
+        except DsdpError as error:
+            say(with_details(str(error)))
+            self.unanswered += bool(name)
+
+    def _set_temperature(self, value: str) -> None:
+        try:
+            sampling_of(_with_temperature(self._args, float(value)))
+            self._temperature = float(value)
+        except UsageError as error:
+            say(str(error))
+        except ValueError:
+            say("use /temperature with a number, such as 0.7")
+
     def _set_reasoning(self, value: str) -> None:
         if not re.fullmatch("on|off|[0-9]{1,9}", value):
             say("use /think on, /think off, or /think N for at most N reasoning tokens")
@@ -211,7 +244,8 @@ class Chat:
     def _request(self, messages: Sequence[dict[str, Any]]) -> Request:
         args = self._args
         system = [] if self.system is None else [{"role": "system", "content": self.system}]
-        request = replace(request_of(args, [*system, *messages]), retention_s=MAX_RETENTION_S, truncate=True)
+        request = request_of(_with_temperature(args, self._temperature), [*system, *messages])
+        request = replace(request, model=self._model, retention_s=MAX_RETENTION_S, truncate=True)
         if not sys.stdin.isatty():
             return request
         if not was_given(args, "max_tokens"):
@@ -259,6 +293,13 @@ class Chat:
             report_cutoff(usage.completion_tokens, request.max_tokens)
         if sys.stderr.isatty():
             say(Painter(sys.stderr).dim(_figures(answer)))
+
+
+def _with_temperature(args: argparse.Namespace, temperature: float | None) -> argparse.Namespace:
+    if temperature is None:
+        return args
+    given = (*getattr(args, "given", ()), "temperature")
+    return argparse.Namespace(**vars(args) | {"temperature": temperature, "given": given})
 
 
 def _figures(answer: Answer) -> str:

@@ -60,6 +60,25 @@ class NodeThread:
         names = [name for name in self._models if not os.path.exists(os.path.expanduser(name))]
         return self.catalogue.chosen() or (names[0] if names and cluster_models(self.node).reported() else None)
 
+    def resolve(self, name: str | None) -> str | None:
+        """Return the model that a request with this name would get, without loading it. Raises RequestError."""
+
+        async def resolve() -> str | None:
+            decision = await self.catalogue.resolve(name or self.model())
+            if isinstance(decision, Refuse):
+                raise decision.error()
+            return decision.name
+
+        return trio.from_thread.run(resolve, trio_token=self._token)
+
+    def available_models(self) -> list[str]:
+        """Return the models that are served, then those that load on demand."""
+
+        async def names() -> list[str]:
+            return [*self.catalogue.offers(), *await self.catalogue.loadable()]
+
+        return trio.from_thread.run(names, trio_token=self._token)
+
     def start(self, task: Callable[..., Awaitable[None]], *args: Any) -> None:
         """Start ``task`` in the node's event loop. The task must not raise."""
         trio.from_thread.run_sync(self._nursery.start_soon, task, *args, trio_token=self._token)

@@ -22,7 +22,7 @@ from dsdproto.wire.parameters import Parameters
 from reference_nodes.text._chat_sampling import FALLBACK, REPEAT_WINDOW, chat_sampling
 from reference_nodes.text._field_aliases import standard_name
 from reference_nodes.text._node_defaults import NodeDefaults
-from reference_nodes.text._reasoning_setting import reasoning_of, with_switch
+from reference_nodes.text._reasoning_setting import can_reason, reasoning_of, with_switch
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -88,7 +88,9 @@ def with_model_defaults(
     :param extended: see :func:`default_values`.
     """
     if request.chat_defaults:
-        request = replace(chat_sampling(vocabulary.files.path).apply(request), chat_defaults=False)
+        chat = chat_sampling(vocabulary.files.path)
+        chat = replace(chat, temperature=(request.given or {}).get("temperature", chat.temperature))
+        request = replace(chat.apply(request), chat_defaults=False)
     if (given := request.given) is None:
         return request
     request = replace(request, given=None)
@@ -125,10 +127,9 @@ def _with_reasoning(request: Request, vocabulary: Vocabulary, default: bool | st
     setting = reasoning_of(request)
     if default is None or setting.enabled is False or not request.messages or request.prefix is not None:
         return request
-    support = vocabulary.reasoning_support
-    if not (vocabulary.dialect.thought or support.has_switch or support.has_efforts):
+    if not can_reason(vocabulary):
         return request
-    if isinstance(default, str) and support.has_efforts:
+    if isinstance(default, str) and vocabulary.reasoning_support.has_efforts:
         request = replace(request, variables={"reasoning_effort": default, **request.variables})
     elif type(default) is int and "budget" not in request.reasoning_fields:
         request = replace(request, reasoning_budget=default)

@@ -39,6 +39,12 @@ def reasoning_of(request: Request) -> ReasoningSetting:
     return ReasoningSetting(enabled, effort, budget)
 
 
+def can_reason(vocabulary: Vocabulary) -> bool:
+    """Return whether any reasoning setting applies to a model. Raises UnsupportedModel for a broken template."""
+    support = vocabulary.reasoning_support
+    return bool(vocabulary.dialect.thought or support.has_switch or support.has_efforts)
+
+
 def with_switch(request: Request, default: bool | None = None) -> Request:
     """Return the request with its decision, or else ``default``, under each name that chat templates read."""
     enabled = reasoning_of(request).enabled

@@ -65,8 +65,8 @@ class RecordedRequests:
     sessions: list[dict[str, Any]]
     """arguments of ``open_session``"""
 
-    async def command(self, *argv: str) -> int:
-        sys.stdin = TtyInput("Hi\n" if argv[0] == "run" else "")
+    async def command(self, *argv: str, typed: str = "") -> int:
+        sys.stdin = TtyInput("Hi\n" if argv[0] == "run" else typed)
         where = ["--home", str(self.testbed.home), "--name", self.name, *(f"--peer={peer}" for peer in self.peers)]
         return await trio.to_thread.run_sync(main, [*argv, *where])
 
@@ -152,6 +152,35 @@ async def test_only_chats_without_sampling_options_get_chat_defaults(open_cluste
     for script in (seeded, single):
         assert (script.sampling.temperature, script.sampling.seed, script.parameters) == (0, 0, None)
     assert single.max_tokens == 256
+
+
+@in_trio
+async def test_temperature_command_changes_nothing_else(open_cluster: Serve) -> None:
+    typed = "".join(f"/temperature {value}\n" for value in ("0.25", "", "warm", "-1", "nan", "inf")) + "Hi\n"
+    async with open_cluster() as recorded:
+        for options in ([], ["--top-k", "7"]):
+            assert await recorded.command("chat", "-n", "1", *options, typed=typed) == 0
+    samplings = [received.contract.sampling for received in recorded.opens]
+    assert [(each.temperature, each.top_k) for each in samplings] == [(16384, 40), (16384, 7)]
+
+
+@in_trio
+async def test_model_command_continues_the_chat(open_cluster: Serve, capsys: pytest.CaptureFixture[str]) -> None:
+    other = "tm-1:v=1024,s=8"
+    async with open_cluster() as recorded:
+        config = recorded.testbed.config(Role.VERIFIER, target=other, peers=tuple(recorded.peers))
+        async with open_node(config) as node:
+            await node.wait_for(Role.LEADER, 1)
+            recorded.peers.append(str(node.address))
+            typed = f"Hi\n/model {other}\n/model qwen3:8b\n/model\nHi\n/help\n"
+            assert await recorded.command("chat", "-n", "1", "-m", TARGET, typed=typed) == 1
+    first, second = recorded.opens
+    assert (first.contract.model, second.contract.model) == (TARGET, other)
+    assert len(second.contract.prompt) > len(first.contract.prompt)
+    output, _, help_text = capsys.readouterr().err.partition("commands:\n")
+    assert "'qwen3:8b' is not served" in output
+    assert all(text in output.partition("available models:")[2] for text in (TARGET, f"using {other}"))
+    assert len({line.index("/") for line in help_text.splitlines()[:5]}) == 1
 
 
 @pytest.mark.parametrize(("voters", "profile"), [(1, CommitProfile.SOLO), (3, CommitProfile.QUORUM)])
