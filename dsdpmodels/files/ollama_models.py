@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 
-from ._names import existing_spelling
+from ._names import existing_spelling, without_latest
 from .safetensors_files import read_json
 
 PREFIX = "ollama:"
 DEFAULT_FOLDERS = ("~/.ollama/models", "/usr/share/ollama/.ollama/models")
 """Ollama's default model folders: the user's, and that of the Linux system service."""
+_DEFAULT_PLACE = ("registry.ollama.ai", "library")
+"""The host and namespace that a name may omit."""
 MEDIA_TYPE = "application/vnd.ollama.image."
 WEIGHTS, ADAPTER = f"{MEDIA_TYPE}model", f"{MEDIA_TYPE}adapter"
 
@@ -21,6 +25,21 @@ def folders() -> list[Path]:
     """Return Ollama's model folders. OLLAMA_MODELS overrides the defaults, as it does in Ollama."""
     places = [os.environ["OLLAMA_MODELS"]] if os.environ.get("OLLAMA_MODELS") else DEFAULT_FOLDERS
     return [Path(os.path.expanduser(place)) for place in places]  # does not fail for a user without a home
+
+
+def installed(exclude: Iterable[str] = ()) -> dict[str, int]:
+    """Return the bytes of each of Ollama's GGUF models, by its name in DSDP. Skips cloud models and damaged ones."""
+    excluded = {without_latest(name).lower() for name in exclude}
+    found = {}
+    for folder in folders():
+        with suppress(OSError):  # The system service's folder may be private.
+            for manifest in sorted(folder.glob("manifests/*/*/*/*")):
+                *place, model, tag = manifest.parts[-4:]
+                omitted = 2 if tuple(place) == _DEFAULT_PLACE else int(place[0] == _DEFAULT_PLACE[0])
+                name = without_latest("/".join([*place[omitted:], f"{model}:{tag}"]))
+                with suppress(ModelError, UnsupportedModel, OSError, ValueError):
+                    found[PREFIX + name] = ollama_file(name).stat().st_size
+    return {name: size for name, size in found.items() if name.lower() not in excluded}
 
 
 def ollama_file(name: str) -> Path:
@@ -61,7 +80,7 @@ def _find_manifest(name: str) -> tuple[Path, Path]:
     parts = model.split("/")
     if not all(parts) or ".." in parts or "/" in tag:
         raise ModelError(f"{name!r} is not a valid Ollama model name; see `ollama list`")
-    place = [*["registry.ollama.ai", "library"][: max(0, 3 - len(parts))], *parts, tag or "latest"]
+    place = [*_DEFAULT_PLACE[: max(0, 3 - len(parts))], *parts, tag or "latest"]
     for folder in folders():
         manifest = folder / "manifests"
         for part in place:

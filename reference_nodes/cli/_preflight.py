@@ -63,7 +63,7 @@ async def require_running_node(args: argparse.Namespace) -> None:
     Scripts wait for the whole of ``--wait``, because they may have just started a node.
     """
     home = home_of(args)
-    if args.peer or was_given(args, "wait") or not sys.stderr.isatty() or _runs_locally(home):
+    if args.peer or was_given(args, "wait") or not sys.stderr.isatty() or runs_locally(home):
         return
     config, _ = await client_config(args)
     if not config.known:
@@ -71,11 +71,11 @@ async def require_running_node(args: argparse.Namespace) -> None:
     async with open_node(config) as node:
         with suppress(NoLeader):
             await node.leader_link(None, DISCOVERY_TIMEOUT_S)
-        if node.peers.all_down() and not _runs_locally(home):
+        if node.peers.all_down() and not runs_locally(home):
             raise NoLeader("no node is running.", "Start one with `dsdp up`.")
 
 
-def _runs_locally(home: Path) -> bool:
+def runs_locally(home: Path) -> bool:
     try:
         return any(process_of(node_dir(home, name)) for name in node_names(home))
     except NodeNotLocal:

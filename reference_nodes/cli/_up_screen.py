@@ -66,7 +66,8 @@ def print_ready(
     hosts = announced_hosts(node.config)
     better = advice and advice.better
     name_option = "" if args.name == DEFAULT_NAME else f" --name {args.name}"
-    command = f"dsdp up{name_option} --model {better.name}" if better else None
+    home = "" if args.home is None else f" --home {quoted(str(args.home))}"
+    command = f"dsdp up{name_option}{home} --model {better.name}" if better else None
     rows = rows | loaded_rows(node)
     if warning := determinism_warning(node):
         rows = rows | {"promise": warning}
@@ -99,7 +100,10 @@ def print_ready(
     if advice is not None:
         print_row("good for", advice.expect)
     if better:
-        print_row("larger model", f"{command} ({better.text()})")
+        print_row("larger model", f"{command}")
+        print_row("", f"{better.text()}; others: dsdp models")
+    elif advice is not None:
+        print_row("other models", "to list those that fit, run: dsdp models")
     ports = f"port {node.port}"
     if membership.cluster and not node.config.advertised and not args.unattended and node.port:
         ports += f"; {node.port + 1} and {node.port + 2} for joining"
@@ -110,7 +114,6 @@ def print_ready(
         print_row("web UI", f"{ui_url}")
         print_row("API", server.api)
     if guest_url is not None:
-        home = "" if args.home is None else f" --home {quoted(str(args.home))}"
         hint = f"to show a QR code, run: dsdp qr{name_option}{home}"
         if sys.stdout.isatty():
             print_row("phone", hint)

@@ -40,7 +40,7 @@ from reference_nodes.control._controller import Controller, with_assignment
 from reference_nodes.control._initial_roles import Preparation, prefetch
 from reference_nodes.control._local_models import absolute_name
 from reference_nodes.control._membership import Membership, enter
-from reference_nodes.control._model_advice import Advice, advise
+from reference_nodes.control._model_advice import Advice, advise, local_hardware
 from reference_nodes.control._saved_state import SavedState, is_damaged, load_state, save_state
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._sharing import Sharing, save_consent
@@ -161,10 +161,16 @@ async def _up(
         sharing.attach(node, controller.state)
         await controller.attach(node)
 
+    async def measure_hardware() -> None:
+        # The test model must run without the model packages, one of which measures memory.
+        if controller.hardware is None and not (assignment.model or "").startswith("tm-1"):
+            controller.hardware = await trio.to_thread.run_sync(local_hardware, settings.compute)
+
     async def background(node: Node) -> None:
         """Run the background tasks that last as long as the node."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(controller.run)
+            nursery.start_soon(measure_hardware)
             nursery.start_soon(maintain_addresses, node, member.identity.directory, args.peer, args.interface)
             if member.cluster is not None:
                 nursery.start_soon(suggest_backup, member.cluster, node)
@@ -175,11 +181,10 @@ async def _up(
         nonlocal advice, rows
         config = with_assignment(network, assignment)
         with still("checking the models", say_in_silence):
-            advice = (
-                await trio.to_thread.run_sync(advise, config.target)
-                if config.target and not assignment.layers
-                else None
-            )
+            advice = None
+            if config.target and not assignment.layers:
+                await measure_hardware()
+                advice = await trio.to_thread.run_sync(advise, config.target, controller.hardware)
             computed = config.target or config.draft, config.compute, assignment.layers is not None
             rows = await trio.to_thread.run_sync(engine_rows, *computed, abandon_on_cancel=True)
         return await serve(

@@ -14,11 +14,12 @@ GROUPS = {
         "demo": "compare speed with and without drafters on this machine",
     },
     "models": {
+        "models": "list local models, and suggest others that fit",
         "pull": "download a model",
         "list": "list the models on this machine's disk",
         "ps": "list the models that are loaded in the cluster",
         "rm": "delete a model from this machine",
-        "models": "show a model's details, engine and draft models",
+        "show": "show a model's details, engine and draft models",
         "cache": "show or clear the prompts that are cached on disk",
     },
     "cluster administration": {

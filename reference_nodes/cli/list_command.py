@@ -15,7 +15,7 @@ def add(parsers: Any) -> None:
         "list",
         models_command.run,
         COMMANDS["list"],
-        "List the models on this machine's disk, with their sizes, as `dsdp models` does. Other machines in the "
+        "List the models on this machine's disk, with their sizes. Other machines in the "
         "cluster have their own. `dsdp ps` lists the models that are loaded.",
         "dsdp list\ndsdp list --json",
     )

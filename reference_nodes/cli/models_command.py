@@ -31,7 +31,8 @@ def add(parsers: Any) -> None:
         run,
         COMMANDS["models"],
         "List the models on this machine: downloads, the Hugging Face cache, .gguf files that were served, and cached "
-        "4-bit versions (NAME:q4). With MODEL, show its details, which engine runs it and why, and suitable draft "
+        "4-bit versions (NAME:q4). Then list Ollama's models, and suggest downloads that fit this machine or its "
+        "running cluster. With MODEL, show its details, which engine runs it and why, and suitable draft "
         "models. For a Hugging Face model that is not on disk, only the configuration and tokenizer are downloaded. "
         "The exit code is 1 if no engine can run it.",
         "dsdp models\n"
@@ -73,6 +74,7 @@ def run(args: argparse.Namespace) -> int:
         print(json.dumps(written) if args.json else f"wrote {args.export}, {size_text(args.export.stat().st_size)}")
     elif args.model is None:
         models = _model_info.stored()
+        suggests = getattr(args, "command", None) == "models" and not args.json
         if args.json:
             print(
                 json.dumps([{"model": m.name, "bytes": m.size, "path": str(m.path), "state": m.state} for m in models])
@@ -86,7 +88,11 @@ def run(args: argparse.Namespace) -> int:
                 )
             )
         else:
-            print("no models yet: dsdp pull smollm2, or dsdp pull ORG/NAME from the Hugging Face hub")
+            print("no models yet" + ("" if suggests else "; `dsdp models` suggests some"))
+        if suggests:
+            from reference_nodes.cli._suggested_models import print_suggestions
+
+            print_suggestions([model.name for model in models], compute_of(args))
     else:
         found = describe_model(args.model, compute_of(args))
         print(json.dumps(found) if args.json else text_of(found))

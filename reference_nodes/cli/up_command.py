@@ -68,7 +68,7 @@ def add(parsers: Any) -> None:
         "-m",
         metavar="MODEL",
         help="model to serve: a name, ORG/NAME on the Hugging Face hub, a directory or a .gguf file (default: the "
-        f"cluster's model, or {MODEL})",
+        f"cluster's model, or {MODEL}); `dsdp models` suggests some",
     )
     parser.add_argument(
         "--forget",

@@ -10,7 +10,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +46,7 @@ from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._sharing import TARGET, may_share
 from reference_nodes.control._startup import CLUSTER_ERRORS, LOAD_ERRORS
 from reference_nodes.control._state_writer import StateWriter
+from reference_nodes.control._suggestions import Hardware
 from reference_nodes.control.placement import SETTLE
 from reference_nodes.draft_models import is_here
 from reference_nodes.errors import UsageError
@@ -96,6 +97,8 @@ class Controller:
         self._running = False
         self._reconciler = Reconciler(node_id_text(identity.node_id), settings, load_state(identity.directory))
         self.state = self._reconciler.state
+        self.hardware: Hardware | None = None
+        """Measured once at startup, to suggest models."""
         self._scopes: dict[e.Request, trio.CancelScope] = {}
         self._preferred: tuple[bytes, ...] = ()
         self._forwards: dict[str, int] = {}
@@ -152,6 +155,8 @@ class Controller:
         if self._document is None or trio.current_time() >= self._document[1]:
             assert self._node.placement is not None
             more = {"doing": next(iter(self.runner.activities.values()), None), "facts": to_facts(self._node.placement)}
+            if self.hardware and (self.state.saved.keeps or not self.state.saved.pinned):  # It may get a new model.
+                more["hardware"] = asdict(self.hardware)
             self._document = _status.document(self.state, self._name) | more, trio.current_time() + DOCUMENT_TTL_S
         return self._document[0]
 

@@ -1,18 +1,28 @@
-"""Describe the response quality to expect from a model, and suggest a better one that this machine can run."""
+"""Describe the response quality to expect from a model, and find the hardware for which to suggest others."""
 
 from __future__ import annotations
 
+import os
 import time
-from dataclasses import dataclass
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, fields
 
 import numpy as np
 
-from dsdpmodels import memory
-from dsdpmodels._memory_check import BYTES_4BIT, BYTES_16BIT, KNOWN, builtin_engine_bytes, estimate_from_headers
+from dsdpmodels._gpu.detection import llama_cpp_card, llama_cpp_finds_gpu
+from dsdpmodels._memory_check import BYTES_4BIT, BYTES_16BIT, DEFAULT, estimate_from_headers
+from dsdpmodels.compute import NO_GPU, Compute
+from dsdpmodels.cores import usual_threads
+from dsdpmodels.engines import OWN
 from dsdpmodels.files._modelfile import renderer_of
-from dsdpmodels.files.models_store import Q4, ModelError, locate
+from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.scratch import size_text
 from dsdpmodels.files.tokens import Text
+from reference_nodes._display.status_view import StatusView, trusted_fields
+from reference_nodes.control._local_models import capacity
+from reference_nodes.control._suggestions import Hardware, suggest
+from reference_nodes.draft_models import is_here
 
 QUALITY_BY_SIZE = (
     (250_000_000, "a quick first run: its answers are often wrong"),
@@ -27,8 +37,12 @@ MAX_SECONDS_PER_TOKEN = 0.25
 """Maximum seconds per token, without drafting, for a model to be recommended."""
 MAX_MEMORY_FRACTION = 0.6
 """Fraction of the free memory that a recommended model may fill. Its KV cache and a draft model need the rest."""
+MAX_GPU_FRACTION = 0.85
+"""The same for a GPU with its own memory, where the context shrinks to fit."""
 BANDWIDTH_PROBE_VALUES = 1 << 23
 """Number of float64 values that are read to measure memory bandwidth."""
+MAX_PROBE_THREADS = 4
+"""With more, the cores' caches would hold much of the probe."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,11 +56,13 @@ class Recommendation:
     """bytes to download"""
     slower: float
     """its time per token, relative to the current model"""
+    tokens_per_s: float | None = None
+    """estimated for a CPU without drafts; None on a GPU"""
 
     def text(self) -> str:
-        fetched = f"{size_text(self.fetch)} to download, " if self.fetch else ""
-        pace = f"; a token takes about {self.slower:.0f} times as long" if self.slower >= 1.5 else ""
-        return f"{fetched}{size_text(self.memory)} of memory{pace}"
+        fetched = f"{size_text(self.fetch)} download" if self.fetch else "downloaded"
+        speed = "fits on the GPU" if self.tokens_per_s is None else f"estimated {self.tokens_per_s:.0f} tokens/s"
+        return f"{fetched}, {speed}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +73,7 @@ class Advice:
     better: Recommendation | None = None
 
 
-def advise(model: str) -> Advice:
+def advise(model: str, hardware: Hardware | None = None) -> Advice:
     """Return advice on a model that is about to be loaded here. Blocks for a few tenths of a second.
 
     Raises ModelError, BackendError.
@@ -67,49 +83,57 @@ def advise(model: str) -> Advice:
     if files.path is None or not weights:
         return Advice("none: the protocol's test model writes numbers")
     is_q4 = files.options == "q4"
-    better = better_than(weights, is_q4, int(MAX_MEMORY_FRACTION * memory.free_bytes()), measure_memory_bandwidth())
+    hardware = hardware or local_hardware()
+    better = better_than(weights, is_q4, int(hardware.memory_bytes), hardware.bytes_per_s, hardware.gpu_bytes)
     if not Text(files.path, renderer_of(files.name)).chats:
         return Advice("text completion only: it was not trained to answer questions", better)
     return Advice(next((text for limit, text in QUALITY_BY_SIZE if weights < limit), BEST), better)
 
 
-def better_than(weights: int, four: bool, room: int, rate: float) -> Recommendation | None:
-    """Return the best model with a short name that fits and is fast enough, or None if none is clearly larger.
+def better_than(weights: int, four: bool, room: int, rate: float, gpu_bytes: float = 0) -> Recommendation | None:
+    """Return the largest tested model that fits and is fast enough, or None if none is clearly larger.
 
     :param weights: the current model's parameter count.
     :param four: whether the current model is quantized to 4 bits.
     :param room: bytes of memory available.
-    :param rate: memory bandwidth in bytes per second. Each token reads all weights.
+    :param rate: memory bandwidth in bytes per second.
     """
     current_bytes = weights * (BYTES_4BIT if four else BYTES_16BIT)  # bytes per weight at 4 or 16 bits
-    for name, count in KNOWN.items():
-        for variant, bytes_per_weight, size in (
-            (name, BYTES_16BIT, builtin_engine_bytes({"BF16": count})),
-            (name + Q4, BYTES_4BIT, builtin_engine_bytes({"BF16": count}, four_bits=True)),
-        ):
-            if count > 1.5 * weights and size <= room and count * bytes_per_weight <= MAX_SECONDS_PER_TOKEN * rate:
-                return Recommendation(
-                    variant,
-                    size,
-                    0 if _is_here(variant) else int(count * BYTES_16BIT),
-                    count * bytes_per_weight / current_bytes,
-                )
+    for each in suggest([Hardware(room, rate, gpu_bytes)]):
+        model, speed = each.model, each.tokens_per_s
+        if model.tested and model.parameters > 1.5 * weights and (speed is None or 1 / speed <= MAX_SECONDS_PER_TOKEN):
+            download = 0 if is_here(model.name) else int(model.download_bytes)
+            return Recommendation(model.name, model.memory_bytes, download, model.token_bytes / current_bytes, speed)
     return None
 
 
-def measure_memory_bandwidth() -> float:
-    """Estimate the memory read bandwidth of one core, in bytes per second."""
+def local_hardware(compute: Compute = DEFAULT) -> Hardware:
+    """Measure this machine, which blocks for about a tenth of a second."""
+    disabled = compute.device == "auto" and os.environ.get(NO_GPU, "0") not in ("", "0")
+    on_cpu = disabled or compute.device == "cpu" or compute.engine == OWN or not llama_cpp_finds_gpu()
+    card = None if on_cpu else llama_cpp_card(compute.device)
+    gpu_bytes = 0.0
+    if card is not None and not card.is_integrated:
+        gpu_bytes = card.free * (MAX_MEMORY_FRACTION if card.shared else MAX_GPU_FRACTION)
+    bandwidth = measure_memory_bandwidth(compute.threads or usual_threads())
+    return Hardware(int(MAX_MEMORY_FRACTION * max(capacity(), 0)), int(bandwidth), int(gpu_bytes))
+
+
+def reported_hardware(documents: Iterable[StatusView]) -> list[Hardware]:
+    """Return the hardware in these status documents, once for each node that reports it. For display only (C-12)."""
+    reports = {each["node"].text: trusted_fields(each)["up"]["hardware"] for each in documents}
+    found = [Hardware(*(report[field.name].number for field in fields(Hardware))) for report in reports.values()]
+    return [each for each in found if each.bytes_per_s]
+
+
+def measure_memory_bandwidth(threads: int = 1) -> float:
+    """Estimate the memory read bandwidth of this many cores, in bytes per second."""
     data = np.ones(BANDWIDTH_PROBE_VALUES)
+    parts = np.array_split(data, min(threads, MAX_PROBE_THREADS))
     times = []
-    for _ in range(5):
-        begin = time.perf_counter()
-        data.sum()
-        times.append(time.perf_counter() - begin)
+    with ThreadPoolExecutor(len(parts)) as pool:
+        for _ in range(5):
+            begin = time.perf_counter()
+            list(pool.map(np.sum, parts))
+            times.append(time.perf_counter() - begin)
     return data.nbytes / min(times)
-
-
-def _is_here(name: str) -> bool:
-    try:
-        return locate(name).path is not None
-    except ModelError:
-        return False

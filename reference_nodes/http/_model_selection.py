@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import trio
 from starlette.requests import Request as Http
 from starlette.responses import JSONResponse, Response
@@ -10,14 +12,19 @@ from dsdpmodels import _model_info
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.files._embedding import is_embedding
 from dsdpmodels.files.models_store import meant as match_model_name
+from dsdpmodels.files.ollama_models import installed
+from dsdproto.registry import Role
+from reference_nodes._display.names import STATUS_TIMEOUT_S, peer_status
+from reference_nodes._display.status_view import StatusView
+from reference_nodes.control._model_advice import local_hardware, reported_hardware
+from reference_nodes.control._suggestions import Hardware, Suggestion, suggest
 from reference_nodes.http._asgi import ClientGone, read_body
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._listing import list_targets, served_as
 from reference_nodes.http.fields import Fields, read_json
 from reference_nodes.http.service import Service
-
-SUGGESTED = {"smollm2": 270_000_000, "smollm2-360m": 720_000_000, "smollm2-1.7b": 3_400_000_000}
-"""Models with short names, and their approximate download sizes in bytes."""
+from reference_nodes.network.link import Link
+from reference_nodes.running import Node
 
 
 async def list_models(http: Http) -> Response:
@@ -25,7 +32,7 @@ async def list_models(http: Http) -> Response:
 
     ``here`` has the name and bytes of each downloaded model that is not served, with its name in ``loadable`` as
     ``listed``. It is null without the admin key, because names may reveal private file paths. ``suggested`` has the
-    name and bytes of models that could be downloaded.
+    models to download that suit the cluster, and ``ollama`` the name and bytes of Ollama's unregistered models.
     """
     service: Service = http.app.state.service
     service.access.check(http.headers)
@@ -34,7 +41,7 @@ async def list_models(http: Http) -> Response:
     try:
         service.access.check_change(http.headers)
     except ApiError:
-        return JSONResponse({"served": served, "loadable": loadable, "here": None, "suggested": []})
+        return JSONResponse({"served": served, "loadable": loadable, "here": None, "suggested": [], "ollama": []})
     stored = [model for model in await trio.to_thread.run_sync(_model_info.stored) if model.ready or model.in_part]
     embedding = await trio.to_thread.run_sync(lambda: [model for model in stored if is_embedding(model.path)])
     downloaded = [
@@ -44,10 +51,40 @@ async def list_models(http: Http) -> Response:
         if served_as(model.name, served) is None
     ]
     known = {*served, *loadable, *(model.name for model in stored)}
-    suggested = [
-        {"name": name, "bytes": size} for name, size in SUGGESTED.items() if match_model_name(name, known) is None
-    ]
-    return JSONResponse({"served": served, "loadable": loadable, "here": downloaded, "suggested": suggested})
+    fitting = suggest(await _hardware(service.node))
+    suggested = [_entry(each) for each in fitting if match_model_name(each.model.name, known) is None]
+    ollama = [{"name": name, "bytes": size} for name, size in (await trio.to_thread.run_sync(installed, known)).items()]
+    return JSONResponse(
+        {"served": served, "loadable": loadable, "here": downloaded, "suggested": suggested, "ollama": ollama}
+    )
+
+
+def _entry(suggestion: Suggestion) -> dict[str, Any]:
+    model = suggestion.model
+    return {
+        "name": model.name,
+        "bytes": int(model.download_bytes),
+        "features": model.features,
+        "tested": model.tested,
+        "estimated_tokens_per_s": suggestion.tokens_per_s,
+        "machines": suggestion.num_machines,
+    }
+
+
+async def _hardware(node: Node) -> list[Hardware]:
+    """Return the machines that ``dsdp up`` could place a model on, or else this one."""
+    documents = []
+
+    async def ask(link: Link) -> None:
+        documents.append(await peer_status(link))
+
+    if node.upkeep is not None:
+        documents.append(StatusView({"up": node.upkeep.document()}))
+        with trio.move_on_after(STATUS_TIMEOUT_S):
+            async with trio.open_nursery() as nursery:
+                for link in {*node.links_to(Role.VOTER), *node.links_to(Role.VERIFIER)}:
+                    nursery.start_soon(ask, link)
+    return reported_hardware(documents) or [await trio.to_thread.run_sync(local_hardware, node.config.compute)]
 
 
 async def set_default_model(http: Http) -> Response:

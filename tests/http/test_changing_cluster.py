@@ -10,10 +10,11 @@ import pytest
 import trio
 
 from dsdpmodels import _model_info
-from dsdpmodels.files._hub.cache import ALIASES
-from dsdpmodels.files.models_store import PULLABLE
+from dsdproto.registry import Role
 from reference_nodes._lifecycle.draining import leave
+from reference_nodes.control._suggestions import MODELS
 from reference_nodes.http import _generation, _model_selection, serving
+from reference_nodes.node import open_node
 from reference_nodes.text.catalogue import Catalogue, Target
 from tests.http.plain_requests import CHAT, HELLO, ask, serve_node
 from tests.support.http_node import ControllerStub
@@ -122,8 +123,27 @@ async def test_only_the_owner_changes_the_clusters_model(testbed: LiveCluster) -
         assert await select_model(UNLOADED_MODEL) == (202, "") and controller.model == UNLOADED_MODEL
 
 
-def test_every_short_name_is_suggested() -> None:
-    assert set(_model_selection.SUGGESTED) == {*PULLABLE, *ALIASES}
+@in_trio
+async def test_suggestions_use_the_memory_of_peers(testbed: LiveCluster, tmp_path: Path, monkeypatch: Any) -> None:
+    largest, document = MODELS[0], ControllerStub.document
+    hardware = {"memory_bytes": 0.6 * largest.memory_bytes, "bytes_per_s": 10 * largest.token_bytes}
+    monkeypatch.setattr(ControllerStub, "document", lambda self: document(self) | {"hardware": hardware})
+    monkeypatch.setattr(_model_info, "stored", list)
+    monkeypatch.setattr(_model_selection, "STATUS_TIMEOUT_S", 60)
+    monkeypatch.setattr(_model_selection, "installed", lambda known: {"ollama:a": 5})
+    async with (
+        serve_node(testbed) as (node, server),
+        open_node(testbed.config(Role.VOTER, peers=(node.address,), store=tmp_path / "votes.db")) as peer,
+    ):
+        await peer.wait_for(Role.LEADER, 1)
+        await node.wait_for(Role.VOTER, 1)
+        node.upkeep = peer.upkeep = ControllerStub(TARGET)
+        found = (await ask(server, "GET", "/dsdp/models", x_api_key=server.page_key))[2]
+        first = found["suggested"][0]
+        assert (first["name"], first["machines"], round(first["estimated_tokens_per_s"])) == (largest.name, 2, 10)
+        assert found["ollama"] == [{"name": "ollama:a", "bytes": 5}]
+        public = (await ask(server, "GET", "/dsdp/models"))[2]
+        assert public["suggested"] == public["ollama"] == []
 
 
 @in_trio

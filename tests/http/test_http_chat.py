@@ -174,8 +174,20 @@ def test_messages_can_branch(page: Browser) -> None:
     assert texts(page, ".question > p") == ["How do I sort?"] and len(texts(page, ".text")) == 1
 
 
-def test_reasoning_settings_are_sent(page: Browser) -> None:
+def test_responses_are_labelled(page: Browser) -> None:
+    ask(page, "How do I sort? " * 20)
+    ask(page)
+    labels = texts(page, "#now .answer footer > p:first-child > span")
+    assert re.match(r"parrot;1\d tokens in \d+\.\d s;.*\d+ prompt tokens cached;", ";".join(labels))
+
+
+def test_only_supported_settings_are_shown_and_sent(page: Browser) -> None:
     page.js(RECORD_REQUEST_JS)
+    page.until("![reasoning, reasoning_budget, image_detail].some((field) => field.checkVisibility())")
+    page.js("reasoning.value = 'on'")  # as saved for another model
+    ask(page)
+    assert reasoning_of(read_chat(page.js("sent"))).enabled is None
+    page.js("import('/page/settings.js').then(({ showFeatures }) => showFeatures({ reasoning: true }))")
     page.type("#reasoning_budget", "5")
     for mode, expected in (("", (True, 5)), ("on", (True, 5)), ("off", (False, 0))):
         page.js(f"document.getElementById('reasoning').value = {mode!r}; window.sent = null")

@@ -36,7 +36,7 @@ pytestmark = pytest.mark.skipif(find_chromium() is None, reason="there is no Chr
 MESSAGES = [{"role": "user", "content": "Count."}]
 LAST_REPLY_JS = "document.querySelector('#now > li:last-child .text p')"
 RESPONSE_DONE_JS = "document.querySelector('.answer:not(.open)')"
-MODEL_ROWS_JS = "[...document.querySelectorAll('#models li')].map((row) => row.textContent)"
+MODEL_ROWS_JS = "[...document.querySelectorAll('#models-text li')].map((row) => row.textContent)"
 TEXT_BY_ID_JS = "document.getElementById('%s').textContent"
 CAN_RESUME_JS = """(async () => {
     const { all } = await import("/page/store.js");
@@ -141,6 +141,7 @@ async def test_reasoning_is_collapsed_stored_and_continued(tmp_path: Path, chrom
     )
     with serve_scripted_model(tmp_path, FAMILIES["gpt-oss"]) as actor:
         await page.open(actor.side.page)
+        assert await page.js("fetch('/dsdp/features').then(async (reply) => (await reply.json()).reasoning)")
         first, second = (
             "<|channel|>analysis<|message|><b>One",
             " two.<|end|><|start|>assistant<|channel|>final<|message|>Y",
@@ -278,8 +279,7 @@ async def test_model_download_selection_and_fallback_links(
             await page.js("document.getElementById('model').click()")
             await page.until("!document.getElementById('fetch').hidden && document.querySelector('#models li')")
             assert await page.js(MODEL_ROWS_JS) == [f"{TARGET}Selected"]
-            await page.js("document.querySelector('#suggested button:last-child').click()")
-            assert await page.js("document.getElementById('fetch-name').value") == "smollm2-1.7b"
+            assert await page.js("document.querySelector('#suggested button').textContent") == "Copy"
             for name, expected in (("tiny", "no model 'tiny' to pull"), ("acme/tiny", "acme/tiny has been downloaded")):
                 await page.js("document.getElementById('fetch-name').value = ''")
                 await page.type("#fetch-name", name)
@@ -296,16 +296,15 @@ async def test_model_download_selection_and_fallback_links(
             assert await page.js(TEXT_BY_ID_JS % "quorum-needs") == "No other machine has the model."
             selected = "import('/page/settings.js').then(({ settings }) => settings().model)"
             assert await page.js(selected) == TARGET
-            await page.js("document.querySelector('#models li:last-child button').click()")
+            await page.js("document.querySelector('#models-text li:last-child button').click()")
             assert (await page.js(selected), controller.model) == ("acme/tiny", TARGET)
             controller.trouble, controller.safe = "<b>The disk is full.", True
-            await page.js("document.querySelector('#models li:last-child button:last-child').click()")
+            await page.js("document.querySelector('#models-text li:last-child button:last-child').click()")
             await page.until(f"{TEXT_BY_ID_JS % 'doing'} === 'This machine is loading acme/tiny …'")
             assert [await page.js(TEXT_BY_ID_JS % name) for name in ("trouble", "quorum-needs")] == [
                 controller.trouble,
                 "An answer outlives any one machine.",
             ]
-            await page.until("document.getElementById('target').value === ''")
             controller.model = TARGET  # set by another machine; the page no longer has its own selection
             await page.until(f"{TEXT_BY_ID_JS % 'model'} === {json.dumps(TARGET)}")
             assert await page.js(selected) == TARGET

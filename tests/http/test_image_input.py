@@ -547,6 +547,7 @@ def test_web_ui_sends_stores_and_exports_images(page, server, encoder, contracts
     assert [has_images(contract, *small[:2], scaled) for contract in contracts] == [True] * 2
     assert len(encoder.files) == 4
 
+    assert page.js("fetch('/dsdp/features').then((reply) => reply.json())") == {"reasoning": False, "images": True}
     page.js("document.getElementById('image_detail').value = 'high'")
     send("Closer.")
     assert has_images(contracts[-1], *small[:2], scaled, detail="high")

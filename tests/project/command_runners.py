@@ -22,6 +22,7 @@ RUN_BY = {
     "dsdp chat": "tests/nodes/cli/test_chat.py::test_a_conversation_is_remembered",
     "dsdp check": "tests/nodes/test_receipts.py::test_command_verifies_a_session_receipt",
     "dsdp models": "tests/nodes/cli/test_models_command.py::test_list_explain_remove",
+    "dsdp show": "tests/nodes/cli/test_models_command.py::test_list_explain_remove",
     "dsdp pull": "tests/models/test_pull.py::test_pull_fetches_and_rounds_once",
     "dsdp qr": "tests/http/test_guests.py::test_dsdp_qr_shows_the_current_guest_url",
     "dsdp launch": "tests/nodes/cli/test_launch.py::test_printed_command_is_the_launch_without_the_key",

@@ -4,6 +4,7 @@ The events, by JSON key:
 
 - ``answer``: the id for resuming the stream.
 - ``context``: the context ``size``, the tokens ``used`` by the prompt and the number of messages ``left_out``.
+  The same event has the ``model``.
 - ``warnings``: texts about images that were reduced or replaced, and reasoning settings without an effect.
 - ``thought``: a reasoning delta, with the running counts ``tokens`` and ``accepted``.
 - ``pieces``: a text delta, as spans with their drafter's short id (null: the target), and the same counts.
@@ -35,6 +36,7 @@ from reference_nodes.http._openai_responses import KEEPALIVE, event
 from reference_nodes.http.api import Api
 from reference_nodes.http.chat._attachments import read_file
 from reference_nodes.http.chat._context_usage import fit
+from reference_nodes.http.chat._features import model_features
 from reference_nodes.http.chat._incremental_markdown import as_json
 from reference_nodes.http.chat._parser_process import GUEST_HISTORY_PARSER, HISTORY_PARSER
 from reference_nodes.http.chat._response_buffer import ResponseBuffer
@@ -103,7 +105,7 @@ class ChatEndpoint(GenerationEndpoint):
         if images_in(request.messages):  # The response outlives the request's body, which holds the files.
             encoded = await self._encode_images(api, replace(request, stream=True), target, sender)
             request = replace(request, messages=encoded.messages)
-        api.heard.note({"context": context})
+        api.heard.note({"context": context, "model": target.name})
         await api.heard.go_on(api.begun)  # the Markdown parser needs the text that this response continues
         with api.heard.seat():  # count as a reader, or the next request could evict it before its first event is sent
             self._answers.begin(api.heard, partial(super().answer, api, request, target, sender))
@@ -195,20 +197,30 @@ class _MarkdownEndpoint:
             await response(scope, receive, send)
 
 
-async def _sampling(service: Service, http: Http) -> Response:
-    """Return the default chat settings for ``?model=``, without loading it."""
+async def _queried_target(service: Service, http: Http) -> Target | None:
+    """Return the target for ``?model=``, without loading it."""
     service.access.check(http.headers)
-    target = None
     with suppress(RequestError):  # The web UI asks again when the model becomes available.
-        target = (await describe_model(service, http.query_params.get("model"))).target
+        return (await describe_model(service, http.query_params.get("model"))).target
+    return None
+
+
+async def _sampling(service: Service, http: Http) -> Response:
+    """Return a model's default chat settings."""
+    target = await _queried_target(service, http)
     return JSONResponse(ui_sampling(target.vocabulary if target else None, service.options.defaults))
+
+
+async def _features(service: Service, http: Http) -> Response:
+    return JSONResponse(model_features(service.node, await _queried_target(service, http)))
 
 
 def chat_routes(service: Service) -> list[Route]:
     """Return the routes of the web UI's chat."""
     answers = ResponseStore(service.node)
     sampling = Route("/dsdp/sampling", partial(_sampling, service), methods=["GET"])
-    return [*routes_of(service, answers, ChatEndpoint(service, answers)), sampling]
+    features = Route("/dsdp/features", partial(_features, service), methods=["GET"])
+    return [*routes_of(service, answers, ChatEndpoint(service, answers)), sampling, features]
 
 
 def routes_of(service: Service, answers: ResponseStore, chatting: ChatEndpoint) -> list[Route]:

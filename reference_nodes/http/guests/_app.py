@@ -22,6 +22,7 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.http._status_stream import PollingEndpoint
 from reference_nodes.http.access import Access
 from reference_nodes.http.api import Api
+from reference_nodes.http.chat._features import model_features
 from reference_nodes.http.chat._response_store import ResponseStore
 from reference_nodes.http.chat.api import ChatEndpoint, routes_of
 from reference_nodes.http.fields import Fields, read_json
@@ -95,6 +96,7 @@ class GuestApp:
             status = {"model": target.name, "draft": draft, "why": offer.why}
             status["target_ms"] = self._models.token_ms(target)
             status["sampling"] = ui_sampling(target.vocabulary, self.service.options.defaults)
+            status["features"] = model_features(self.service.node, target)
         guest = self._registry.guests.get(self._guest)
         status |= {"id": self._guest.hex(), "name": guest and guest.name}
         status["linked"] = self._guest in self.service.node.guests.links

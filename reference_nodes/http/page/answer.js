@@ -1,4 +1,4 @@
-// Renders one assistant message: streamed text, reasoning, failover notices, drafter share and speed.
+// Renders one assistant message: streamed text, reasoning, failover notices, and its model and statistics.
 
 import { nameOf } from "./cluster.js";
 import { colour } from "./colours.js";
@@ -35,7 +35,7 @@ export class AnswerView {
     this.fold.hidden = !text;
   }
 
-  say({ pieces, units, tokens, accepted }) {
+  say({ pieces, units, model, tokens, accepted }) {
     if (pieces) {
       this.words.add(named(pieces));
       this.text.show(...units);
@@ -46,7 +46,7 @@ export class AnswerView {
     // Start the clock at the first block, to exclude the prefill.
     if (this.begin === null) [this.begin, this.before] = [now, tokens];
     const seconds = (now - this.begin) / 1000;
-    this.figures({ tokens, accepted, rate: seconds > 0.3 ? (tokens - this.before) / seconds : null });
+    this.figures({ model, tokens, accepted, rate: seconds > 0.3 ? (tokens - this.before) / seconds : null });
   }
 
   // Shows the stored text as parsed by the server, unless newer text has been streamed meanwhile.
@@ -74,14 +74,17 @@ export class AnswerView {
     this.element.append(element("div", { class: "offer" }, element("p", { role: "status" }, text), ...buttons));
   }
 
-  figures({ tokens, accepted, rate, by = [...this.words.nodes].map(nameOf) }) {
+  figures({ model, tokens, accepted, rate, seconds, cached, by = [...this.words.nodes].map(nameOf) }) {
     const share = Math.round((100 * accepted) / (tokens || 1));
     // Phones have no tooltips, so the name is colored like this device's words to serve as a legend.
     const names = by.flatMap((name) => [", ", name === THIS_DEVICE ? element("span", { class: colour(name) }, name) : name]).slice(1);
     const who = accepted && by.length ? [`${share}% drafted by `, ...names] : ["generated without drafts"];
+    const time = seconds ? ` in ${Number(seconds).toFixed(1)} s` : "";
+    const counts = [`${tokens} token${tokens === 1 ? "" : "s"}${time}`, rate && `${rate.toFixed(1)} tokens/s`, cached && `${cached} prompt tokens cached`];
     this.facts.replaceChildren(
+      model ? element("span", { class: "model" }, model) : "",
+      ...counts.filter(Boolean).map((text) => element("span", {}, text)),
       element("span", { class: "share" }, ...who),
-      element("span", {}, rate ? `${rate.toFixed(1)} tokens/s` : ""),
     );
   }
 

@@ -8,7 +8,7 @@ import { brought } from "./keys.js";
 import { showOnly } from "./models.js";
 import { nameProposers } from "./proposers.js";
 import { inBrowser } from "./remembered.js";
-import { recommend } from "./settings.js";
+import { recommend, showFeatures } from "./settings.js";
 
 const [KEY, ID] = ["dsdp.guest.key", "dsdp.guest.id"];
 const SCAN = "Ask the server's owner for a new QR code, and scan it.";
@@ -85,6 +85,7 @@ export function showGuest(guest) {
   known = guest;
   showOnly(guest.model);
   if (guest.sampling) recommend(guest.sampling);
+  if (guest.features) showFeatures(guest.features);
   byId("lost").hidden = true;
   followGuest({ ...guest, key: keys[0] });
 }

@@ -61,7 +61,7 @@ const summarize = (warnings) => `Note: ${warnings.slice(-2).join("; ")}${warning
 // Returns whether the response has ended, as opposed to the user having left it.
 export async function hear(chat, message, view, source, fitted) {
   const mine = (reading = { message, controller: new AbortController(), stopped: false });
-  const { length = 0, thought = 0, tokens = 0, accepted = 0 } = message.begun ?? {};
+  const { length = 0, thought = 0, tokens = 0, accepted = 0, seconds = 0 } = message.begun ?? {};
   send.textContent = "Stop";
   byId("said").textContent = "Generating a response.";
   let figures = { tokens, accepted, cut: "Stopped" };
@@ -89,6 +89,7 @@ export async function hear(chat, message, view, source, fitted) {
         Object.assign(figures, { tokens: tokens + event.tokens, accepted: accepted + event.accepted });
         view.say({ ...event, ...figures });
       }
+      if (event.model) figures.model = event.model;
       if (event.warnings) message.warning = summarize(event.warnings);
       if (event.context) [message.context, prompt] = [event.context, event.context.used];
       if (prompt !== null && reading === mine) {
@@ -102,7 +103,9 @@ export async function hear(chat, message, view, source, fitted) {
       if (event.done) {
         const { finish, timings } = event.done;
         const why = message.context && message.context.used >= message.context.size ? "Context limit reached" : "Max tokens reached";
-        figures = { ...figures, rate: timings.predicted_per_second, cut: finish === "length" ? why : null };
+        figures = { ...figures, rate: timings.predicted_per_second, cached: timings.cache_n, cut: finish === "length" ? why : null };
+        // The time of a stopped part is not known.
+        if (seconds || !tokens) figures.seconds = seconds + (timings.prompt_ms + timings.predicted_ms) / 1000;
       }
       follow();
       if (performance.now() > saved + SAVE_MS) {

@@ -1,18 +1,19 @@
-// The model picker and the Models dialog: select a model, set the cluster's default, and download models.
+// The Models dialog: select a model, set the cluster's default, and download models.
 
 import { copyButton } from "./copying.js";
 import { button, byId, element, size, withCode } from "./element.js";
 import { ask, events } from "./events.js";
 
-const target = byId("target");
+const STARTER = /^smollm2(:q4)?$/;
 const [fetching, wanted, news] = ["fetch", "fetch-name", "fetch-news"].map(byId);
 let up = null; // the status from `dsdp up`; null under `dsdp serve`
 let listed = []; // the entries of /v1/models
 let seen = ""; // the cluster state for which `listed` was fetched
-let picked = ""; // the user's explicit choice; without one, the picker shows its first entry
+let picked = ""; // the user's explicit choice
+let first = ""; // used without a default, so that a model that joins later does not take over the chat
 
 // Returns the model for the next message. Without an explicit choice, this follows the cluster's default.
-export const chosen = () => target.value || up?.model || "";
+export const chosen = () => picked || up?.model || first;
 
 // Registers a listener for changes of the chosen model or its availability.
 const listeners = [];
@@ -30,18 +31,16 @@ export async function followModels(event) {
   if (up) showChosen(); // The next message already goes to the new default.
   listed = (await (await ask("/v1/models")).json()).data.filter(({ embedding }) => !embedding);
   seen = now;
-  const before = up ? picked : target.value;
-  const usual = up?.model ? [element("option", { value: "" }, "Default")] : [];
-  const names = new Set(listed.map(({ id }) => id));
-  if (up && before) names.add(before); // Keep the choice while its machine is offline, rather than silently switching models.
-  target.replaceChildren(...usual, ...[...names].map((name) => element("option", { value: name, selected: name === before }, name)));
-  byId("targets").hidden = names.size < 2;
+  const names = listed.map(({ id }) => id);
+  if (!names.includes(first)) first = names[0] ?? "";
+  if (!up && !names.includes(picked)) picked = ""; // Under `dsdp up`, keep the choice while its machine is offline.
   modelChanged();
   if (byId("models").open) list();
 }
 
 function modelChanged() {
   showChosen();
+  byId("starter").hidden = !STARTER.test(chosen());
   for (const listener of listeners) listener(chosen());
 }
 
@@ -58,27 +57,28 @@ export function showOnly(model) {
 }
 
 function pick(name) {
-  target.value = picked = name;
+  picked = name;
   modelChanged();
 }
-target.addEventListener("change", () => pick(target.value));
 
 // Returns a waiting message if the chosen model is not loaded, else an empty string.
 export const loadingText = () =>
   up && chosen() && !listed.some(({ id, status }) => id === chosen() && status.value === "loaded") ? `Waiting for ${chosen()} to load …` : "";
 
-byId("model").addEventListener("click", () => {
+function openDialog() {
   byId("models-text").replaceChildren("…");
+  byId("suggested").replaceChildren(); // Otherwise a download button would get the focus.
   byId("models").showModal();
   list();
-});
+}
+for (const id of ["model", "larger"]) byId(id).addEventListener("click", openDialog);
 
 async function list() {
   try {
-    const { served, loadable, here, suggested } = await (await ask("/dsdp/models")).json();
-    byId("models-text").replaceChildren(answering(served, loadable, here), ...others(here));
+    const { served, loadable, here, suggested, ollama } = await (await ask("/dsdp/models")).json();
+    byId("models-text").replaceChildren(answering(served, loadable, here), ...others(here && [...here, ...ollama]));
     fetching.hidden = !here; // `here` is only sent with the admin key
-    byId("suggested").replaceChildren(...suggested.map(suggestion));
+    byId("suggested").replaceChildren(...suggestions(suggested));
   } catch (fault) {
     byId("models-text").replaceChildren(fault.message);
   }
@@ -105,24 +105,26 @@ function answering(served, loadable, here) {
 }
 
 function others(here) {
-  if (!here) return [];
+  if (!here) return [element("p", { class: "hint" }, ...withCode("To add models, open the URL that `dsdp url` prints."))];
   const rows = here
     .filter(({ listed }) => !listed)
     .map(({ name, bytes, embedding }) => {
       const action = embedding ? element("small", {}, "For the embeddings API") : up ? wishing(name) : command(name);
       return element("li", {}, element("span", {}, name, element("small", {}, size(bytes))), action);
     });
-  if (!rows.length) return [element("p", { class: "hint" }, "No other models are on this machine.")];
-  const how = up ? "" : " To use one, copy its command, stop this node and run the command.";
-  return [element("p", { class: "hint" }, `Also on this machine.${how}`), element("ul", {}, ...rows)];
+  if (!rows.length) return [];
+  return [element("p", { class: "hint" }, `Also on this machine.${howToUse()}`), element("ul", {}, ...rows)];
 }
+
+const howToUse = () => (up ? "" : " To use one, copy its command, stop this node and run the command.");
 
 const command = (name) =>
   copyButton(() => `dsdp up --model ${/^[\w./:-]+$/.test(name) ? name : `'${name.replaceAll("'", "'\\''")}'`}`, `Copy the command for ${name}`);
 
 // Loading progress and later errors arrive with the cluster's status events.
-const wishing = (name) =>
-  button("Set as default", async () => {
+const wishing = (name, label = "Set as default") =>
+  button(label, async ({ target }) => {
+    target.disabled = true; // The server first checks the model on the hub.
     try {
       await ask("/dsdp/wish", { name });
       news.textContent = "";
@@ -133,13 +135,20 @@ const wishing = (name) =>
       news.replaceChildren(...withCode(fault.message));
       news.scrollIntoView();
     }
+    target.disabled = false;
   });
 
-const suggestion = ({ name, bytes }) =>
-  button(`${name}, ${size(bytes)}`, () => {
-    wanted.value = name;
-    wanted.focus();
+function suggestions(models) {
+  if (!models.length) return [];
+  const rows = models.map(({ name, bytes, features, tested, machines, estimated_tokens_per_s: rate }) => {
+    const speed = rate ? `estimated ${Math.round(rate)} tokens/s` : "fits on the GPU";
+    const facts = [size(bytes), speed, machines > 1 && `split across ${machines} machines`, ...features].filter(Boolean).join(", ");
+    const mark = tested ? element("small", {}, element("b", {}, "Tested with trained weights")) : "";
+    return element("li", {}, element("span", {}, name, element("small", {}, facts), mark), up ? wishing(name, "Download and use") : command(name));
   });
+  const note = "Unmarked models were tested only with random weights. Speeds are for a CPU without drafts. Sizes exclude the image encoder and draft head.";
+  return [element("h3", {}, "Suggested for your hardware"), element("ul", {}, ...rows), element("p", { class: "hint" }, note + howToUse())];
+}
 
 // The download continues on the server if the dialog is closed. Submitting the name again shows its progress.
 fetching.addEventListener("submit", async (event) => {

@@ -43,10 +43,20 @@ export function recommend(values) {
   if (!isCustom()) showSampling();
 }
 
+// Hides the settings that the model does not support. They stay visible while that is not known.
+export function showFeatures({ reasoning = true, images = true }) {
+  for (const [id, shown] of Object.entries({ reasoning, reasoning_budget: reasoning, image_detail: images })) {
+    byId(id).disabled = byId(id).parentElement.hidden = !shown;
+  }
+}
+
 onModelChange(async (model) => {
+  const get = async (path) => (await ask(`${path}?${new URLSearchParams({ model })}`)).json();
   try {
-    const values = await (await ask(`/dsdp/sampling?${new URLSearchParams({ model })}`)).json();
-    if (model === chosen()) recommend(values);
+    const [values, features] = await Promise.all(["/dsdp/sampling", "/dsdp/features"].map(get));
+    if (model !== chosen()) return;
+    recommend(values);
+    showFeatures(features);
   } catch {
     // The status stream reports a lost server.
   }
@@ -72,6 +82,7 @@ export function settingsAreRight() {
 }
 
 function reasoning() {
+  if (byId("reasoning").disabled) return {};
   const mode = byId("reasoning").value;
   const budget = byId("reasoning_budget").value;
   return { enable_thinking: mode ? mode === "on" : undefined, reasoning_budget: budget ? Number(budget) : undefined };

@@ -123,9 +123,9 @@ function again(message) {
 
 function goOn(message) {
   if (!settingsAreRight()) return;
-  const { tokens, accepted } = message.figures;
+  const { tokens, accepted, seconds } = message.figures;
   const [text, thought] = [textOf(message), message.thought ?? ""];
-  message.begun = { length: text.length, thought: thought.length, tokens, accepted };
+  message.begun = { length: text.length, thought: thought.length, tokens, accepted, seconds };
   now.lastChild.remove();
   listen(message, (signal) => events("/dsdp/chat", { ...request(message), begun: text, thought }, signal));
 }

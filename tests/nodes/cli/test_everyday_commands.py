@@ -104,7 +104,7 @@ async def test_list_and_rm(testbed, dsdp, tmp_path):
     paths = [str(write_gguf(tmp_path / f"{name}.gguf", seed=seed)) for seed, name in enumerate("ab")]
     for path in paths:
         await dsdp("models", path)  # Converts it.
-    assert await dsdp("list") == await dsdp("models")
+    assert (await dsdp("list")).rstrip() == (await dsdp("models")).partition("\n\n")[0].rstrip()
     assert {row["model"] for row in json.loads(await dsdp("list", "--json"))} == set(paths)
     assert [json.loads(line)["removed"] for line in (await dsdp("rm", *paths, "--json")).splitlines()] == paths
     assert await dsdp("list", "--json") == "[]\n" and (tmp_path / "a.gguf").exists()

@@ -66,7 +66,7 @@ def write_ollama_model(tmp_path, name, tag):
     manifest = tmp_path / "ollama/manifests/registry.ollama.ai/library" / name / tag
     manifest.parent.mkdir(parents=True)
     manifest.write_text(json.dumps({"layers": [{"mediaType": ollama_models.WEIGHTS, "digest": "sha256:abc"}]}))
-    (tmp_path / "ollama/blobs").mkdir()
+    (tmp_path / "ollama/blobs").mkdir(exist_ok=True)
     write_gguf(tmp_path / "ollama/blobs/sha256-abc")
     return f"ollama:{name}:{tag}"
 
@@ -187,7 +187,7 @@ async def test_every_spelling_works_at_every_entry_point(typed, tmp_path, monkey
 
 @pytest.mark.parametrize(("name", "tag"), [("llama3.2", ""), ("qwen3", ":8b")])
 def test_ollama_name_gets_the_commands_that_work(name, tag, tmp_path, capsys):
-    for command in ("pull", "models"):
+    for command in ("pull", "models", "show"):
         assert main([command, name + tag]) == 1
         assert f"`ollama pull {name}{tag}`, then `dsdp pull ollama:{name}{tag}`" in capsys.readouterr().err
     write_ollama_model(tmp_path, name, tag[1:] or "latest")
@@ -339,3 +339,22 @@ def test_remove_follows_a_repository_to_another_disk(moved, tmp_path):
     (root / moved).symlink_to(disk)
     assert _model_info.remove("acme/tiny").size >= size
     assert (list(disk.iterdir()), _model_info.stored()) == ([], [])
+
+
+def test_ollamas_models_are_offered_until_they_are_registered(tmp_path, capsys):
+    for name, tag in (("a", "latest"), ("b", "8B"), ("../me/c", "1"), ("../../hf.co/org/d", "Q4_0")):
+        write_ollama_model(tmp_path, name, tag)
+    missing = json.dumps({"layers": [{"mediaType": ollama_models.WEIGHTS, "digest": "sha256:0"}]})
+    for tag, text in {"cloud": '{"layers": null}', "damaged": "{", "list": "[]", "missing": missing}.items():
+        (next(tmp_path.glob("ollama/manifests/*/library/a")) / tag).write_text(text)
+    names = ["ollama:a", "ollama:b:8B", "ollama:hf.co/org/d:Q4_0", "ollama:me/c:1"]
+
+    def offered():
+        assert main(["models"]) == 0
+        words = capsys.readouterr().out.partition("installed in Ollama")[2].split()
+        return sorted(word for word in words if word.startswith("ollama:"))
+
+    assert offered() == names
+    for name in names[:-1]:
+        assert main(["pull", name]) == 0
+    assert offered() == names[-1:]

@@ -36,9 +36,10 @@ def run_models(capsys: pytest.CaptureFixture[str], *words: str) -> str:
 def test_list_explain_remove(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert run_models(capsys).startswith("no models yet: dsdp pull smollm2")
+    assert run_models(capsys).startswith("no models yet\n")
     path = str(write_gguf(tmp_path / "m.gguf"))
     text = run_models(capsys, path)
+    assert main(["show", path]) == 0 and capsys.readouterr().out == text
     assert "LlamaForCausalLM" in text and "own: the model is of the Llama type" in text and "F32 100 %" in text
     assert path in run_models(capsys) and json.loads(run_models(capsys, "--json"))[0]["model"] == path
     assert run_models(capsys, path, "--remove").startswith(f"unregistered {path} and kept its own files, ")

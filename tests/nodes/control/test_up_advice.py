@@ -14,12 +14,12 @@ def test_a_better_model_is_recommended_where_it_fits_and_is_quick_enough() -> No
         found = better_than(weights, four, int(room), rate)
         return found and found.name
 
-    assert (
-        recommended(small) == recommended(middle) == "smollm2-1.7b"
-        and recommended(large) is recommended(large, four=True) is None
-    )
-    assert recommended(small, room=3e9) == recommended(small, rate=8e9) == "smollm2-1.7b:q4"
-    assert recommended(small, room=1e9) == "smollm2-360m" and recommended(small, rate=1e9) == "smollm2-360m:q4"
-    assert recommended(small, room=1e8) is None
-    found = better_than(small, False, 3 * 10**9, quick)
-    assert found is not None and round(found.slower) == 4 and "1.4 GB of memory" in found.text()
+    assert recommended(small) == recommended(large, four=True) == "ibm-granite/granite-3.3-8b-instruct:q4"
+    assert recommended(small, room=3e9) == recommended(middle, rate=8e9) == "HuggingFaceTB/SmolLM3-3B:q4"
+    assert recommended(small, room=2e9) == recommended(small, rate=5e9) == "smollm2-1.7b:q4"
+    assert recommended(small, room=1e9) == recommended(small, rate=1e9) == "smollm2-360m:q4"
+    assert recommended(small, room=1e8) is recommended(large, room=2e9) is recommended(7 * 10**9) is None
+    found = better_than(small, False, 2 * 10**9, 1e10)
+    assert found is not None and round(found.slower) == 4 and found.text().endswith("estimated 9 tokens/s")
+    found = better_than(small, False, 0, 1, gpu_bytes=3e9)
+    assert found is not None and "SmolLM3" in found.name and found.text().endswith("fits on the GPU")

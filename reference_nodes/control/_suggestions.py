@@ -1,0 +1,100 @@
+"""The models that users are offered, and which of them suit given machines. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from dsdpmodels._memory_check import OVERHEAD, builtin_engine_bytes
+from dsdpmodels.files.models_store import Q4
+
+MIN_TOKENS_PER_S = 2.0
+MAX_TESTED, MAX_UNTESTED = 3, 4
+"""The list's length. Counting the kinds separately keeps tested models in the list of a large machine."""
+
+
+@dataclass(frozen=True, slots=True)
+class KnownModel:
+    """A published model that the built-in engine runs. Tests check it against ``dsdplab/bench/published``."""
+
+    name: str
+    parameters: float
+    download_bytes: float
+    """Without the image encoder and a separate draft head."""
+    token_bytes: float
+    """The weights that are read for one token."""
+    features: tuple[str, ...] = ()
+    tested: bool = False
+    """Whether it has run in DSDP with trained weights."""
+    splits: bool = True
+
+    @property
+    def memory_bytes(self) -> int:
+        """Excludes the KV cache."""
+        if self.name.endswith(Q4):
+            return builtin_engine_bytes({"BF16": int(self.parameters)}, four_bits=True)
+        return int(OVERHEAD * self.download_bytes)
+
+
+TOOLS, IMAGES, DRAFT_HEAD = FEATURES = ("tools", "images", "draft head")
+MODELS = (
+    KnownModel("unsloth/Qwen3.6-35B-A3B-GGUF", 34.7e9, 22.1e9, 2.6e9, FEATURES),
+    KnownModel("unsloth/Qwen3.8-27B-GGUF", 27.3e9, 17.1e9, 16.4e9, FEATURES),
+    KnownModel("unsloth/gpt-oss-20b-GGUF", 20.9e9, 11.6e9, 2.3e9, (TOOLS,)),
+    KnownModel("unsloth/gemma-4-12b-it-GGUF", 11.9e9, 7.3e9, 7.3e9, (TOOLS, DRAFT_HEAD)),
+    KnownModel("ibm-granite/granite-3.3-8b-instruct:q4", 8.17e9, 16.3e9, 5.11e9, (TOOLS,), tested=True),
+    KnownModel("unsloth/gemma-4-E4B-it-GGUF", 7.5e9, 5.3e9, 3.0e9, FEATURES, splits=False),
+    KnownModel("unsloth/Qwen3.5-4B-GGUF:UD-Q4_K_XL", 4.21e9, 2.9e9, 2.9e9, (TOOLS, IMAGES)),
+    KnownModel("HuggingFaceTB/SmolLM3-3B:q4", 3.08e9, 6.15e9, 1.92e9, (TOOLS,), tested=True),
+    KnownModel("smollm2-1.7b:q4", 1.71e9, 3.42e9, 1.07e9, tested=True),
+    KnownModel("smollm2-360m:q4", 362e6, 724e6, 226e6, tested=True),
+)
+"""Largest first."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hardware:
+    """What one machine offers a model's weights, after a reserve for the KV cache and a draft model."""
+
+    memory_bytes: float
+    bytes_per_s: float
+    """The CPU's memory bandwidth, above 0."""
+    gpu_bytes: float = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Suggestion:
+    """A model that fits."""
+
+    model: KnownModel
+    tokens_per_s: float | None
+    """An estimate without drafts. None on a GPU, whose speed is not known."""
+    num_machines: int = 1
+
+
+def suggest(machines: Sequence[Hardware]) -> list[Suggestion]:
+    """Return a short list of the models that fit these machines and run at a usable speed, largest first."""
+    placed = filter(None, (_place(model, machines) for model in MODELS))
+    usable = [each for each in placed if each.tokens_per_s is None or each.tokens_per_s >= MIN_TOKENS_PER_S]
+    tested = [each for each in usable if each.model.tested][:MAX_TESTED]
+    untested = [each for each in usable if not each.model.tested][:MAX_UNTESTED]
+    return [each for each in usable if each in tested + untested]
+
+
+def _place(model: KnownModel, machines: Sequence[Hardware]) -> Suggestion | None:
+    """Like the cluster's placement, split only what fits nowhere, and use the largest machines first."""
+    needed = model.memory_bytes
+    if any(needed <= each.gpu_bytes for each in machines):
+        return Suggestion(model, None)
+    if rates := [each.bytes_per_s for each in machines if needed <= each.memory_bytes]:
+        return Suggestion(model, max(rates) / model.token_bytes)
+    if not model.splits:
+        return None
+    left, seconds = 1.0, 0.0
+    for count, machine in enumerate(sorted(machines, key=lambda each: (-each.memory_bytes, -each.bytes_per_s)), 1):
+        share = min(left, machine.memory_bytes / needed)
+        seconds += share * model.token_bytes / machine.bytes_per_s
+        left -= share
+        if left <= 0:
+            return Suggestion(model, 1 / seconds, count)
+    return None
