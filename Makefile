@@ -13,10 +13,10 @@ BIOME  := $(VENV)/biome@2.6.11
 # For installs with --no-deps, as in docs/install.md. A test holds the three lists against pyproject.toml.
 CORE       := 'cbor2>=6.3,<7' 'cryptography>=45' 'numpy>=2.0,<3'
 FOR_VLLM   := $(CORE) 'trio>=0.30,<1'
-CORE_TESTS := 'cddl-verifier>=1.5' 'pytest>=9' 'hypothesis>=6.150' 'pytest-xdist>=3.6' 'pytest-timeout>=2.4'
-# A file's tests stay together, and files in the order of tests/conftest.py; ARGS="-n 0" runs all in one process.
+CORE_TESTS := 'cddl-verifier>=1.5' 'pytest>=9' 'hypothesis>=6.150' 'pytest-xdist>=3.9' 'pytest-timeout>=2.4'
+# tests/support/balancing.py groups and orders the tests for the workers; ARGS="-n 0" runs all in one process.
 # Tests start hundreds of processes. Where Python is told to keep no bytecode, each would compile the project anew.
-PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -n auto --maxprocesses 4 --dist loadfile --no-loadscope-reorder
+PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -n auto --maxprocesses 4 --dist loadgroup --no-loadscope-reorder
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test core slow campaign lint docs vllm programs platforms fuzz bench-wire bench-speed bench-identity screenshots clean
@@ -34,7 +34,7 @@ core: $(VENV)/.core ## the tests of the protocol's core alone, in under two minu
 	$(PYTEST) tests/core $(ARGS)
 
 # Both parts run, unless the first is interrupted (2). ARGS may leave one of them without a test (5), but not both.
-slow: $(VENV)/.tests ## long tests, and the other cases of those that `make test` samples; over four hours on two cores
+slow: $(VENV)/.tests ## long tests, and the other cases of those that `make test` samples (ARGS="--slice=3/10" runs a tenth)
 	$(PYTEST) -m 'slow and not alone' $(ARGS); first=$$?; [ $$first != 2 ] || exit 2; \
 	$(PYTEST) -m 'slow and alone' -n 0 $(ARGS); case $$first$$? in 00|05|50) ;; *) exit 1;; esac
 

@@ -12,7 +12,6 @@ import ssl
 import subprocess
 import sys
 import tempfile
-import zlib
 from collections.abc import Generator
 from pathlib import Path
 
@@ -56,20 +55,6 @@ gc.set_threshold(100_000)
 
 MODEL = "smollm2"
 
-LONG = (
-    "lab/test_printed_lab.py",
-    "suite/test_suite_versions.py",
-    "suite/test_suite_live_nodes.py",
-    "suite/test_suite_nodejs.py",
-    "lan/",
-    "nodes/cli/test_demo.py",
-    "nodes/test_engines_end_to_end.py",
-    "models/test_families.py",
-    "http/test_http_chat.py",
-    "lab/test_swarm.py",
-    "http/test_http_page.py",
-)
-"""The longest files. They begin first, so that no process is left alone with one at the end."""
 TIMEOUTS_S = {"campaign": 0, "vllm": 7200, "programs": 7200, "platforms": 7200, "slow": 3600}
 """Timeouts by marker, overriding ``timeout`` in pyproject.toml. 0 means no timeout."""
 
@@ -124,14 +109,6 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, p
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` deselects tests
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    def place(item: pytest.Item) -> tuple[int, str]:
-        path = item.path.as_posix()
-        # Mix the folders, so that some workers compute while others wait for nodes and browsers.
-        mixed = zlib.crc32(item.path.name.encode()) if hasattr(config, "workerinput") else 0
-        rank = next((n for n, name in enumerate(LONG) if f"tests/{name}" in path), len(LONG) + mixed)
-        return rank, path if mixed else ""  # Workers must agree on the order.
-
-    items.sort(key=place)
     missing = _mark_unusual_cases(items)
     if missing and not any("::" in argument for argument in config.args):
         raise pytest.UsageError(f"`usual` names cases that do not exist: {', '.join(sorted(missing))}")

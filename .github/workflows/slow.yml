@@ -12,7 +12,11 @@ permissions:
 jobs:
   slow:
     runs-on: ubuntu-latest
-    timeout-minutes: 240
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        slice: [0, 1, 2, 3]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -24,4 +28,4 @@ jobs:
       - name: Install system packages
         run: sudo .ci/install
       - name: Run the slow tests, as root for network namespaces
-        run: sudo env "PATH=$PATH" make slow
+        run: sudo env "PATH=$PATH" make slow ARGS=--slice=${{ matrix.slice }}/${{ strategy.job-total }}
