@@ -35,8 +35,8 @@ core: $(VENV)/.core ## the tests of the protocol's core alone, in under two minu
 
 # Both parts run, unless the first is interrupted (2). ARGS may leave one of them without a test (5), but not both.
 slow: $(VENV)/.tests ## long tests, and the other cases of those that `make test` samples (ARGS="--slice=3/10" runs a tenth)
-	$(PYTEST) -m 'slow and not alone' $(ARGS); first=$$?; [ $$first != 2 ] || exit 2; \
-	$(PYTEST) -m 'slow and alone' -n 0 $(ARGS); case $$first$$? in 00|05|50) ;; *) exit 1;; esac
+	$(PYTEST) -m 'slow and not alone and not campaign' $(ARGS); first=$$?; [ $$first != 2 ] || exit 2; \
+	$(PYTEST) -m 'slow and alone and not campaign' -n 0 $(ARGS); case $$first$$? in 00|05|50) ;; *) exit 1;; esac
 
 campaign: $(VENV)/.tests ## long campaigns
 	$(PYTEST) -m campaign $(ARGS)

@@ -37,6 +37,17 @@ KNOWN_LIVE_FAILURES = {
     "draft-7": "transitions/(leader|voter)-volume",
 }
 """Patterns of the cases that a release's nodes sometimes fail through their own fault."""
+*OLDER_SPECS, LATEST_SPEC = RELEASE_BY_SPEC
+SAMPLE_STEP = 29
+"""A prime, so that a sample does not follow the period of cases that are generated for each role."""
+each_release = pytest.mark.parametrize(
+    ("name", "step"),
+    [
+        *(pytest.param(name, SAMPLE_STEP, id=f"{name}-sample", marks=pytest.mark.slow) for name in OLDER_SPECS),
+        *(pytest.param(name, 1, id=name, marks=pytest.mark.campaign) for name in OLDER_SPECS),
+        pytest.param(LATEST_SPEC, 1, id=LATEST_SPEC, marks=pytest.mark.slow),
+    ],
+)
 
 
 def make_case(**options: Any) -> Case:
@@ -90,11 +101,13 @@ def release_command(name: str, folder: Path) -> list[str]:
     return [sys.executable, "-c", f"{script}; os.environ['PYTHONPATH'] = {str(folder)!r}; {run}"]
 
 
-def run_suite(command: list[str], name: str, *levels: SuiteLevel) -> list[Result]:
-    """Run the cases at these levels that apply to specification version ``name``, with tripled timeouts."""
+def run_suite(command: list[str], name: str, step: int, *levels: SuiteLevel) -> list[Result]:
+    """Run one in ``step`` of the cases at these levels that apply to version ``name``, with tripled timeouts."""
     old = version(name)
+    cases = [each for each in said(load(), old) if each.rung in levels]
+    offset = names().index(name) % step  # Each release gets a different sample.
+    cases = [each for index, each in enumerate(cases) if index % step == offset or each.id in KNOWN_FAILURES]
     with ExecAdapter(command) as adapter:
-        cases = [each for each in said(load(), old) if each.rung in levels]
         return Runner(adapter, Options(seed=1, jobs=8, patience=3.0, clauses=old.clauses)).run(cases)
 
 
@@ -107,18 +120,17 @@ def count_passed(results: list[Result]) -> int:
     return sum(result.outcome.verdict is Verdict.PASS for result in results)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", RELEASE_BY_SPEC)
-def test_release_conforms_to_its_specification(name: str, tmp_path: Path) -> None:
-    results = run_suite(release_command(name, tmp_path), name, SuiteLevel.STATIC, SuiteLevel.TRANSCRIPT)
+@each_release
+def test_release_conforms_to_its_specification(name: str, step: int, tmp_path: Path) -> None:
+    results = run_suite(release_command(name, tmp_path), name, step, SuiteLevel.STATIC, SuiteLevel.TRANSCRIPT)
     assert failed_case_ids(results) == (KNOWN_FAILURES if name == "draft-1" else set())
-    assert count_passed(results) > 3000
+    assert count_passed(results) > 3000 / step
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", RELEASE_BY_SPEC)
-def test_released_nodes_pass_the_live_cases_of_their_spec(name: str, tmp_path: Path) -> None:
-    results = run_suite([*release_command(name, tmp_path), "--nodes", "reference_nodes.door"], name, SuiteLevel.LIVE)
+@each_release
+def test_released_nodes_pass_the_live_cases_of_their_spec(name: str, step: int, tmp_path: Path) -> None:
+    command = [*release_command(name, tmp_path), "--nodes", "reference_nodes.door"]
+    results = run_suite(command, name, step, SuiteLevel.LIVE)
     failed = {case for case in failed_case_ids(results) if not re.fullmatch(KNOWN_LIVE_FAILURES.get(name, ""), case)}
     assert not failed, [result.outcome for result in results if result.case.id in failed]
-    assert count_passed(results) > 800
+    assert count_passed(results) > 800 / step

@@ -161,7 +161,12 @@ def test_repeated_join_command_needs_no_first_machine(machine, tmp_path: Path) -
         two.stop()
 
 
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
+OLDEST, *BETWEEN, LATEST = list(RELEASES)[list(RELEASES).index("0.4.0") :]
+
+
+@pytest.mark.parametrize(
+    "version", [OLDEST, *(pytest.param(each, marks=pytest.mark.campaign) for each in BETWEEN), LATEST]
+)
 def test_rolling_upgrade_keeps_serving(machine, version: str, tmp_path: Path) -> None:
     released = unpack(version, tmp_path / "released")
     machines = [machine("--model", TARGET, "--draft-model", "ngram"), machine(), machine(), machine()]
