@@ -27,6 +27,7 @@ PLACEHOLDER = re.compile(r"\b[A-Z]{2,}\b|\.\.\.")
 """A placeholder, which a command quoted in a sentence may contain."""
 TOO_SLOW = re.compile(r"sim paper(?! --quick)")
 """The full run prints nothing until its first cell finishes. `--quick` produces the same tables."""
+DATA_FILE = re.compile(r"[\w-]+\.(?:jsonl?|csv)\b")
 # Commands from code blocks and help texts, and inline mentions in the guides that have no placeholder.
 DOCUMENTED_COMMANDS = [
     each
@@ -36,6 +37,10 @@ DOCUMENTED_COMMANDS = [
     if "--cluster" not in each.line  # It needs a running cluster.
     if not TOO_SLOW.search(each.line) and len(each.line.split()) > 2  # shorter ones refer to a command group
 ]
+DISTINCT_COMMANDS = sorted(
+    {each.line: each for each in DOCUMENTED_COMMANDS}.values(), key=lambda each: DATA_FILE.findall(each.line)
+)
+"""Commands that use the same file are adjacent, so that one worker writes it once for all of them."""
 LONG_RUNNING = re.compile(r"dsdp (bench|profile|sim (swarm|explore|mutants))\b|times=1,10,100")
 """These take minutes, so they get Ctrl-C after starting. Other tests run short versions to completion."""
 MISSING_REQUIREMENT = "this benchmark needs"
@@ -57,6 +62,7 @@ class Workspace:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self._completed: dict[tuple[str, str], tuple[int, str]] = {}
         self._environment = {
             **os.environ,
             **write_family(folder / "home", folder / "cache"),
@@ -83,7 +89,9 @@ class Workspace:
         :param whole: wait for completion even if the command is long-running.
         """
         line, folder = printed.line, self._page(page)
-        for name in re.findall(r"[\w-]+\.(?:jsonl?|csv)\b", re.sub(OUTPUT_OPTION + r"\S+", "", line)):
+        if (line, page) in self._completed:  # It has already run, to create another command's input.
+            return self._completed[line, page]
+        for name in DATA_FILE.findall(re.sub(OUTPUT_OPTION + r"\S+", "", line)):
             if not (folder / name).exists():
                 writers = [
                     each
@@ -95,6 +103,7 @@ class Workspace:
                 writer = min(writers, key=lambda each: (page_of(each) != page, "--quick" not in each.line))
                 code, output = self.run(writer, page, whole=True)
                 assert code == 0, output
+                self._completed[writer.line, page] = code, output
         environment = dict(self._environment)
         if "--live" in line:
             del environment["OMP_NUM_THREADS"]  # Each of two machines needs a core.
@@ -121,7 +130,7 @@ def workspace(tmp_path_factory: pytest.TempPathFactory) -> Workspace:
     return Workspace(tmp_path_factory.mktemp("printed"))
 
 
-@pytest.mark.parametrize("printed", DOCUMENTED_COMMANDS, ids=lambda each: each.line)
+@pytest.mark.parametrize("printed", DISTINCT_COMMANDS, ids=lambda each: each.line)
 def test_commands_work_as_printed(workspace: Workspace, printed: Printed) -> None:
     code, output = workspace.run(printed, page_of(printed))
     # Ctrl-C can arrive when a command is already exiting, and Python then reports it itself.

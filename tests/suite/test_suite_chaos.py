@@ -1,7 +1,6 @@
 """Conformance level 4, in which the suite is the network between nodes.
 
-The network and the stream checker are tested alone, and then with real nodes. The default run has one case of each kind
-against the reference nodes. The full set and the example implementation are slow tests.
+The network and the stream checker are tested alone, and then with real nodes in slow tests.
 """
 
 from __future__ import annotations
@@ -34,7 +33,6 @@ from dsdproto.wire.messages import Block, End, Error, Opened, Stats
 
 REFERENCE_COMMAND = [sys.executable, "-m", "reference_nodes.door"]
 EXAMPLE = [sys.executable, "-m", "conformance.examples.python"]
-QUICK_CASES = ("chaos/votes-survive",)
 SEED = 20261123
 
 
@@ -316,13 +314,6 @@ def test_dial_adapter_skips_chaos_cases(tmp_path: Any) -> None:
     adapter = DialDoor(Dial("127.0.0.1", 1, Authority.new()))
     lacks = adapter.lacks(chaos_cases()[0])
     assert lacks is not None and lacks.verdict is Verdict.SKIP
-
-
-@pytest.mark.slow
-def test_the_reference_nodes_pass_a_sample() -> None:
-    cases = [case for case in chaos_cases() if case.id in QUICK_CASES]
-    assert len(cases) == len(QUICK_CASES)
-    assert not not_passed(run(REFERENCE_COMMAND, cases))
 
 
 @pytest.mark.slow

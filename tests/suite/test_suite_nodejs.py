@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.suite.node_processes import all_cases, some_cases
+from tests.suite.node_processes import all_cases
 from tests.suite.nodejs_example import EXAMPLE, needs_node
 from tests.support.example_adapters import passed_except, run_suite
 
@@ -26,23 +26,20 @@ def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @needs_node
-@some_cases(2, 68)
-def test_level_3(part: slice, tmp_path: Path) -> None:
-    cases = all_cases()[part]
+def test_level_3(tmp_path: Path) -> None:
+    cases = all_cases()
     named = [word for case in cases for word in ("--case", case.id)]
     found = run_suite([EXAMPLE_COMMAND], tmp_path / "report.json", "--rung", "3", *named)["3"]
     assert found.total() == len(cases)
     assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED", "WARN"} and found["SKIP"] <= 2, found
-    if part == slice(None):
-        lacks = ("roles", "websocket", "guests")
-        assert found["PASS"] > 0.9 * sum(case.document not in lacks for case in cases)
-    else:
-        # A sample's share of extension cases changes with each new case, so check each required one instead.
-        results = json.loads((tmp_path / "report.json").read_text())["cases"]
-        core = [case for case in cases if case.document in ("core", "quorum")]
-        # Upper-case requirements are optional protocol features.
-        required = {case.id for case in core if not any(need.isupper() for need in case.needs)}
-        assert {result["verdict"] for result in results if result["id"] in required} == {"PASS"}
+    lacks = ("roles", "websocket", "guests")
+    assert found["PASS"] > 0.9 * sum(case.document not in lacks for case in cases)
+    results = json.loads((tmp_path / "report.json").read_text())["cases"]
+    # The bounds on skips and warnings apply to all cases, and this sample may have none.
+    core = [case for case in cases[2::68] if case.document in ("core", "quorum")]
+    # Upper-case requirements are optional protocol features.
+    required = {case.id for case in core if not any(need.isupper() for need in case.needs)}
+    assert {result["verdict"] for result in results if result["id"] in required} == {"PASS"}
     assert found["WARN"] <= 1  # it ignores that a verifier is draining (L-17)
 
 
