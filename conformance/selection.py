@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from functools import cached_property
 
 from conformance._role_scope import adds_evidence, binds, documents_of
 from conformance.case import Case, Level, Rung
@@ -38,12 +39,20 @@ class Selection:
         return (
             (not self.rungs or case.rung in self.rungs)
             and self._fits_roles(case)
-            and (not self.ids or any(_matches(case, pattern) for pattern in self.ids))
+            and (not self.ids or self._fits_ids(case))
             and (not self.sections or any(_within(case, section) for section in self.sections))
             and (not self.clauses or any(name in case.clauses for name in self.clauses))
             and (not self.levels or case.level in self.levels)
             and (not self.documents or case.document in self.documents)
         )
+
+    @cached_property
+    def _wildcards(self) -> list[str]:
+        return [pattern for pattern in self.ids if set(pattern) & set("*?[")]
+
+    def _fits_ids(self, case: Case) -> bool:
+        is_named = case.id in self.ids or case.family in self.ids
+        return is_named or any(fnmatchcase(case.id, pattern) for pattern in self._wildcards)
 
     def _fits_roles(self, case: Case) -> bool:
         """A role selects what it must do, unless another filter asks for more by name."""
@@ -58,8 +67,9 @@ class Selection:
         """The cases taken, by rung; those of chosen roles in the order in which one builds. Raises SelectionError where
         a pattern, clause or section fits no case."""
         everything = list(cases)
+        names = {name for case in everything for name in (case.id, case.family)}
         for pattern in self.ids:
-            if not any(_matches(case, pattern) for case in everything):
+            if pattern not in names and not any(fnmatchcase(case.id, pattern) for case in everything):
                 families = ", ".join(sorted({case.family for case in everything})) or "none yet"
                 raise SelectionError(f"no case matches {pattern!r}; the families are: {families}")
         for name in self.clauses:
@@ -72,10 +82,6 @@ class Selection:
         if not taken:
             raise SelectionError("no case is left after these filters; try them with `dsdp-conformance list`")
         return in_order(taken, self.roles) if self.roles else sorted(taken, key=lambda case: case.rung)
-
-
-def _matches(case: Case, pattern: str) -> bool:
-    return fnmatchcase(case.id, pattern) or case.family == pattern
 
 
 def _inside(section: str, asked: str) -> bool:
