@@ -95,23 +95,23 @@ def test_interrupted_run_merges_only_passed_tests(pytester):
     stale = {"test_quick_now": 9, "test_quick_cases[1]": 9, "test_deleted": 9}
     write_durations(pytester.path, {"test_a.py": kept | stale, "test_deleted.py": kept, **other})
     pytester.inline_run(*PLUGINS, "--record-durations", "test_a.py")
-    assert durations.load(pytester.path) == {"test_a.py": {**kept, "test_new": 6, "test_quick_cases": 0.3}, **other}
+    measured = {"test_new": 6, "test_quick_cases[0]": 0.3}
+    assert durations.load(pytester.path) == {"test_a.py": kept | measured, **other}
     assert json.loads((pytester.path / "before_exit.json").read_text())["test_a.py"]["test_new"] == 6
 
 
 @pytest.mark.parametrize(
     ("name", "is_slow", "seconds"),
     [
-        ("long[a]", False, 10),
+        ("long[a]", False, 0.2),
         ("long[new]", True, 20),
         ("long[new]", False, durations.DEFAULT_TEST_S),
-        ("mixed[new]", True, 0.2),
         ("new[a]", True, durations.SLOW_CASE_S),
         ("new", True, durations.SLOW_TEST_S),
     ],
 )
 def test_estimates(name, is_slow, seconds):
-    recorded = {"file": {"long[a]": 10, "long[b]": 20, "long[c]": 90, "mixed": 0.2, "mixed[a]": 50}}
+    recorded = {"file": {"long[a]": 0.2, "long[b]": 20, "long[c]": 90}}
     assert durations.estimate(recorded, f"file::{name}", is_slow) == seconds
 
 

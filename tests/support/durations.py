@@ -1,12 +1,12 @@
 """Measured test durations, and estimates for tests that have none.
 
-The file maps each test file to its tests' seconds, including setup and teardown. To keep it small, quick default tests
-have no entry, and the quick cases of a slow test share one under the function's name.
+The file maps each test file to its tests' seconds, including setup and teardown. To keep it small, a quick test has
+no entry if its estimate is quick too.
 """
 
 import json
 import os
-from statistics import median
+from statistics import median_low
 
 PATH = "tests/durations.json"
 QUICK_S = 1.0
@@ -28,10 +28,8 @@ def estimate(durations, nodeid, is_slow):
         return recorded[name]
     if not is_slow:
         return DEFAULT_TEST_S
-    if function in recorded:
-        return recorded[function]
     if cases := [seconds for other, seconds in recorded.items() if _function(other) == function]:
-        return median(cases)
+        return median_low(cases)
     return SLOW_TEST_S if name == function else SLOW_CASE_S
 
 
@@ -60,8 +58,8 @@ class Recorder:
         previous = recorded.pop(name, None)
         if seconds >= QUICK_S:
             recorded[name] = round(seconds)
-        elif is_slow:
-            recorded[_function(name)] = max(round(seconds, 1), 0.1)
+        elif estimate(self.durations, nodeid, is_slow) >= QUICK_S:
+            recorded[name] = max(round(seconds, 1), 0.1)
         elif previous is None:
             return
         self._save()
