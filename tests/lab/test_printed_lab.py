@@ -11,6 +11,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,8 @@ import pytest
 from dsdplab.bench._random_families import Widths, write_qwen
 from tests.lab.stub_models import write_family
 from tests.project.command_runners import LAB_TEST, runner_of
+from tests.support.http_node import http_server
+from tests.support.live_nodes import TARGET
 from tests.support.printed_commands import ROOT, Printed, all_lines
 from tests.support.processes import spawn
 
@@ -48,6 +51,8 @@ MISSING_REQUIREMENT = "this benchmark needs"
 ERROR_LINE = re.compile(r"dsdp \w+: |usage: |Traceback ")
 """A command that starts with an error gets no Ctrl-C, which would replace its exit status."""
 OUTPUT_OPTION = r"(?:-o|--out|--rows|--over-time|>) "
+SERVER_URL = re.compile(r"http://[\w.]+:\d+")
+"""Each is replaced by a server that the test starts, because a developer's own may listen on the printed port."""
 QUESTIONS = '{"prompt": "Why is the sky blue?"}\n{"prompt": "Name three kinds of fruit."}\n'
 SETUP_COMMANDS = [Printed(f"dsdp sim run lan-laptops --json > {name}.json", "") for name in ("before", "after")]
 """Commands that create files that the docs assume to exist."""
@@ -131,8 +136,14 @@ def workspace(tmp_path_factory: pytest.TempPathFactory) -> Workspace:
 
 
 @pytest.mark.parametrize("printed", DISTINCT_COMMANDS, ids=lambda each: each.line)
-def test_commands_work_as_printed(workspace: Workspace, printed: Printed) -> None:
-    code, output = workspace.run(printed, page_of(printed))
+def test_commands_work_as_printed(workspace: Workspace, printed: Printed, tmp_path_factory) -> None:
+    with ExitStack() as servers:
+
+        def start_server(_):
+            return servers.enter_context(http_server(tmp_path_factory.mktemp("server"), TARGET)).address
+
+        line = SERVER_URL.sub(start_server, printed.line)
+        code, output = workspace.run(Printed(line, printed.where), page_of(printed))
     # Ctrl-C can arrive when a command is already exiting, and Python then reports it itself.
     during_exit = r"(?s)Exception ignored in( atexit|: <module 'threading').*?KeyboardInterrupt"
     assert "Traceback" not in re.sub(during_exit, "", output), output
