@@ -27,10 +27,10 @@ help: ## list the targets
 demo: $(VENV)/.nodes ## a cluster on this machine: run a model with and without drafts (ARGS="--prompt ...")
 	@$(BIN)/dsdp demo $(ARGS)
 
-test: $(VENV)/.tests ## the tests, in 9 to 15 minutes on two cores (ARGS="tests/nodes/cli/test_cli.py")
+test: $(VENV)/.tests ## the default tests (ARGS="tests/nodes/cli/test_cli.py")
 	$(PYTEST) $(ARGS)
 
-core: $(VENV)/.core ## the tests of the protocol's core alone, in under two minutes, without PyTorch and models
+core: $(VENV)/.core ## the tests of the protocol's core alone, without PyTorch and models
 	$(PYTEST) tests/core $(ARGS)
 
 # Both parts run, unless the first is interrupted (2). ARGS may leave one of them without a test (5), but not both.
