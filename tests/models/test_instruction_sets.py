@@ -58,7 +58,8 @@ def emulated_dot(e: Emitter, sums: ir.Value, weights: ir.Value, values: ir.Value
 def test_the_bits_are_the_same(monkeypatch: pytest.MonkeyPatch, bits: int, option: bool, avx512: bool) -> None:
     """``option`` enables VNNI for weights below 8 bits, and the single-stream kernel for 16 bits."""
     vnni = option and bits not in (8, 16)
-    if avx512 and not HOST_ISA.avx512 and not vnni:
+    can_emulate = vnni and bits not in ("4mx", "4nl")  # LLVM aborts on these types' 512-bit table lookups.
+    if avx512 and not HOST_ISA.avx512 and not can_emulate:
         pytest.skip("this processor has no AVX-512")
     if vnni and not (HOST_ISA.vnni and avx512 <= HOST_ISA.avx512):
         monkeypatch.setattr(_x86, "_dot", emulated_dot)
