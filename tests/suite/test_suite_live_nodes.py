@@ -125,7 +125,7 @@ def test_guest_never_receives_another_users_prompt() -> None:
 @pytest.mark.slow
 def test_example_alone_passes_level_3() -> None:
     """The example implementation has its own networking and storage, on asyncio. It lacks some extensions."""
-    features = [f"feature {name}" for name in ("STATE", "ROLES", "PLACEMENT", "WEIGHTS")]
+    features = [f"feature {name}" for name in ("STATE", "ROLES", "PLACEMENT", "WEIGHTS", "CLEARING")]
     unsupported = (*features, "accepts no WebSocket", "support welcome", "UNSUPPORTED verifier/images")
     found = faults(run_exec_cases(EXAMPLE))
     assert [fault for fault in found if not any(each in fault for each in unsupported)] == []

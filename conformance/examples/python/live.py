@@ -53,7 +53,7 @@ from dsdproto.wire.messages import Hello, Limits, Status, StatusRequest
 TARGET = "tm-1:v=4096,s=7"
 AGAIN_SECONDS = 0.3
 
-_UNSUPPORTED = {Feature.STATE, Feature.ROLES, Feature.PLACEMENT, Feature.WEIGHTS, Feature.ENCODING}
+_UNSUPPORTED = {Feature.STATE, Feature.ROLES, Feature.PLACEMENT, Feature.WEIGHTS, Feature.ENCODING, Feature.CLEARING}
 
 
 class Node:
