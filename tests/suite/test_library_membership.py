@@ -1,6 +1,5 @@
 """Programs that use the Go and JavaScript libraries stay members of a changing cluster."""
 
-import glob
 import json
 import re
 from datetime import datetime, timedelta
@@ -11,6 +10,7 @@ import pytest
 
 from reference_nodes.trust._home import local_identities
 from reference_nodes.trust.certificates import utc_now
+from tests.support.faketime import needs_faketime, use_faketime
 from tests.support.libraries import LANGUAGES, TOKEN, build, needs_toolchains, program_source, start_cluster
 from tests.support.libraries import start as start
 from tests.support.live_nodes import TARGET
@@ -18,7 +18,6 @@ from tests.support.ports import free_ports
 from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.slow, needs_toolchains]
-FAKETIME = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
 GO_CLOCK = """package node
 import ("fmt"; "os"; "time")
 func init() {
@@ -65,7 +64,7 @@ def tokens_of(terminal):
         yield block_until(lambda index=index: re.findall(TOKEN, "".join(terminal.lines))[index:])[0]
 
 
-@pytest.mark.skipif(not FAKETIME, reason="needs libfaketime")
+@needs_faketime
 def test_two_years_a_moved_node_and_a_lost_first_machine(programs, start, tmp_path, monkeypatch):
     def set_day(day):
         (tmp_path / "next").write_text(f"+{day}d\n")
@@ -87,11 +86,8 @@ def test_two_years_a_moved_node_and_a_lost_first_machine(programs, start, tmp_pa
         sidecar.close()
 
     set_day(0)
-    monkeypatch.setenv("LD_PRELOAD", FAKETIME[0])
-    monkeypatch.setenv("FAKETIME_TIMESTAMP_FILE", str(tmp_path / "clock"))
-    monkeypatch.setenv("FAKETIME_FORCE_MONOTONIC_FIX", "0")
-    for name in ("FAKETIME_NO_CACHE", "FAKETIME_DONT_FAKE_MONOTONIC", "NO_FAKE_STAT"):
-        monkeypatch.setenv(name, "1")
+    use_faketime(monkeypatch, tmp_path / "clock")
+    monkeypatch.setenv("FAKETIME_NO_CACHE", "1")
     first, first_port, _ = start_cluster(start)
     tokens = tokens_of(first)
     drafters = [start(*program, next(tokens), "drafter") for program in programs]

@@ -1,6 +1,5 @@
 """Three ``dsdp up`` processes through two years of HTTP-only use. libfaketime moves their wall clock."""
 
-import glob
 import subprocess
 from datetime import timedelta
 
@@ -10,13 +9,12 @@ from reference_nodes.trust._home import local_identities
 from reference_nodes.trust.certificates import utc_now
 from tests.nodes.control.up_processes import machine as machine
 from tests.nodes.control.up_processes import until
+from tests.support.faketime import needs_faketime, use_faketime
 from tests.support.live_nodes import TARGET
-
-LIBRARIES = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not LIBRARIES, reason="needs libfaketime")
+@needs_faketime
 def test_commands_work_after_two_years_of_http_only_use(machine, tmp_path, monkeypatch):
     def set_day(clock, day):
         (tmp_path / "next").write_text(f"+{day}d\n")
@@ -35,11 +33,8 @@ def test_commands_work_after_two_years_of_http_only_use(machine, tmp_path, monke
 
     set_day("issuer-clock", 0)
     set_day("clock", 0)
-    monkeypatch.setenv("LD_PRELOAD", LIBRARIES[0])
-    monkeypatch.setenv("FAKETIME_TIMESTAMP_FILE", str(tmp_path / "issuer-clock"))
-    monkeypatch.setenv("FAKETIME_FORCE_MONOTONIC_FIX", "0")
-    for name in ("FAKETIME_CACHE_DURATION", "FAKETIME_DONT_FAKE_MONOTONIC", "NO_FAKE_STAT"):
-        monkeypatch.setenv(name, "1")
+    use_faketime(monkeypatch, tmp_path / "issuer-clock")
+    monkeypatch.setenv("FAKETIME_CACHE_DURATION", "1")
     first = machine("--model", TARGET, "--draft-model", "ngram").start()
     monkeypatch.setenv("FAKETIME_TIMESTAMP_FILE", str(tmp_path / "clock"))
     second = machine().start()
