@@ -26,6 +26,8 @@ EFFICIENT_CHUNK, MAX_EFFICIENT_S = 128, 10.0
 """Without other sessions, such a model gets at least this many positions, or as many as take this many seconds.
 
 In llama.cpp on a CPU, chunks of 32 cost about 15% more per position. Only a slow machine then reports progress late."""
+TILE_ROWS = 16
+"""Larger chunks are multiples of this, because llama.cpp computes leftover rows with slower kernels."""
 
 
 @dataclass(slots=True)
@@ -46,7 +48,8 @@ class ChunkSizer:
         """Return the next chunk size. ``others``: whether there are sessions besides the one being prefilled."""
         if not others:
             if self.limit > EFFICIENT_CHUNK and self.position_s:
-                return max(self.alone, min(EFFICIENT_CHUNK, int(MAX_EFFICIENT_S / self.position_s)))
+                size = max(self.alone, min(EFFICIENT_CHUNK, int(MAX_EFFICIENT_S / self.position_s)))
+                return size - size % TILE_ROWS if size > EFFICIENT_CHUNK else size
             return self.alone
         return max(self.size, min(self.limit // MAX_SHRINK, self.alone)) if self.known else MIN_CHUNK
 

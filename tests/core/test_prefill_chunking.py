@@ -67,7 +67,9 @@ def test_a_model_with_large_chunks_keeps_efficient_ones_beside_other_sessions(ro
     assert sizer.most(others=True) == size
 
 
-@pytest.mark.parametrize(("row", "size"), [(1e-4, 512), (1 / 64, 192), (1 / 16, 128), (1 / 4, 40), (4, MIN_CHUNK)])
+@pytest.mark.parametrize(
+    ("row", "size"), [(1e-4, 512), (1 / 64, 192), (1 / 53, 144), (1 / 16, 128), (1 / 4, 40), (4, MIN_CHUNK)]
+)
 def test_a_slow_model_with_large_chunks_keeps_efficient_ones_when_alone(row, size):
     sizer = ChunkSizer(limit=512)
     prefill(sizer, 2000, 0.0, row, others=False)
