@@ -367,6 +367,7 @@ def test_vision_capability_needs_an_encoder(http, monkeypatch, state):
     monkeypatch.setattr(_image_encoding, "image_support", lambda _: ImageSupport(state))
     listed = "vision" in http.post("/api/show", json={}).json()["capabilities"]
     assert listed == http.get("/props").json()["modalities"]["vision"] == (state == "ready")
+    assert http.get("/dsdp/features").json() == {"reasoning": True, "images": listed}
     assert listed == ("image" in http.get("/v1/models").json()["data"][0]["architecture"]["input_modalities"])
 
 
@@ -547,7 +548,6 @@ def test_web_ui_sends_stores_and_exports_images(page, server, encoder, contracts
     assert [has_images(contract, *small[:2], scaled) for contract in contracts] == [True] * 2
     assert len(encoder.files) == 4
 
-    assert page.js("fetch('/dsdp/features').then((reply) => reply.json())") == {"reasoning": False, "images": True}
     page.js("document.getElementById('image_detail').value = 'high'")
     send("Closer.")
     assert has_images(contracts[-1], *small[:2], scaled, detail="high")
