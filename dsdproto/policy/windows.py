@@ -11,7 +11,7 @@ fix a size and wait for it, as synchronous speculative decoding does. One object
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import log
 from typing import Protocol
@@ -141,9 +141,20 @@ class AsTheyCome:
     """Verifies what is there and waits for nobody: for a target that goes on by itself (clause V-19).
 
     :param size: largest window, the drafts of one step of the engine.
+    :param ahead: returns the tokens that the engine has generated for a session id since the last verdict.
     """
 
     size: int
+    ahead: Callable[[bytes], Sequence[int]] | None = None
+
+    def max_depth(self, session: bytes) -> int:
+        """Return the longest chain to verify next.
+
+        The verdict comes when the engine's tokens leave the chain (clause V-19). If the engine is ahead, a chain that
+        covers all of them would hide them from drafters until its next step.
+        """
+        num_ahead = len(self.ahead(session)) if self.ahead else 0
+        return num_ahead - 1 if num_ahead else self.size
 
     def choose(self, outlook: Outlook) -> Choice:
         return Choice(min(self.size, len(outlook.reach)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -61,7 +62,7 @@ def run(args: argparse.Namespace) -> int:
 async def _serve(args: argparse.Namespace) -> int:
     from dsdproto.roles._external_verifier import ExternalVerifier
     from reference_nodes.cli.serving import json_ready, serve
-    from reference_nodes.engine._sidecar import Sidecar
+    from reference_nodes.engine._sidecar import Sidecar, sidecar_leader_config
     from reference_nodes.engine._sidecar_http import serve_sidecar
     from reference_nodes.http import HttpOptions, find_key, parse_place
     from reference_nodes.http.access import Access
@@ -71,6 +72,7 @@ async def _serve(args: argparse.Namespace) -> int:
     http = HttpOptions(port, host, api_key=find_key(args.api_key, args.api_key_file, os.environ))
     config = await _config(args)
     verifier = ExternalVerifier(_offer(args), args.num_speculative_tokens)
+    config = replace(config, leader=sidecar_leader_config(verifier, args.max_sessions))
     listeners = await open_listeners(http.host, http.port)
     port = listeners[0].socket.getsockname()[1]
     url = f"http://[{host}]:{port}/drafts" if ":" in host else f"http://{host}:{port}/drafts"
@@ -105,7 +107,6 @@ def _offer(args: argparse.Namespace) -> ModelOffer:
 async def _config(args: argparse.Namespace) -> NodeConfig:
     from reference_nodes.cli.network import multicast_fault, serving_places
     from reference_nodes.config import NodeConfig
-    from reference_nodes.engine._sidecar import sidecar_leader_config
     from reference_nodes.trust import load_identity
 
     identity = load_identity(home_of(args), args.name)
@@ -123,5 +124,4 @@ async def _config(args: argparse.Namespace) -> NodeConfig:
         port=args.port,
         peers=tuple(args.peer),
         interfaces=None if args.no_mdns or fault else interfaces,
-        leader=sidecar_leader_config(args.num_speculative_tokens, args.max_sessions),
     )

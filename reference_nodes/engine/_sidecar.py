@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from math import inf
 
 import trio
@@ -12,6 +13,7 @@ import trio
 from dsdproto.effects import Effect
 from dsdproto.errors import DsdpError
 from dsdproto.node import NodeMachine
+from dsdproto.policy.windows import AsTheyCome
 from dsdproto.registry import Role
 from dsdproto.roles._external_verifier import ExternalVerifier
 from dsdproto.roles.drafter import MAX_WIDTH
@@ -32,11 +34,12 @@ TREE_CREDIT = 128
 Result = tuple[int, ...] | ApiError
 
 
-def sidecar_leader_config(max_drafts: int, max_sessions: int) -> LeaderConfig:
+def sidecar_leader_config(verifier: ExternalVerifier, max_sessions: int) -> LeaderConfig:
     """Return leader settings that ask for wide trees, so that the trie has drafts after likely corrections."""
-    config = leader_config(max_drafts, max_sessions)
+    config = leader_config(verifier.max_nodes, max_sessions)
     return replace(
         config,
+        window_policy=partial(AsTheyCome, verifier.max_nodes, verifier.ahead),
         width=MAX_WIDTH,
         credit=TREE_CREDIT,
         window=1,  # The engine can take drafts at any moment, so none may be held back.

@@ -48,7 +48,8 @@ async def open_sidecar(api_key=None, peers=()):
     offer = {"name": "engine", "vocabulary_size": size, "vocabulary_digest": digest.hex(), "max_context": CONTEXT}
     verifier = ExternalVerifier(offer_of(offer), 4)
     roles = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
-    config = NodeConfig(roles=roles, host=None, plain_loopback=True, peers=peers, leader=sidecar_leader_config(4, 2))
+    leader = sidecar_leader_config(verifier, 2)
+    config = NodeConfig(roles=roles, host=None, plain_loopback=True, peers=peers, leader=leader)
     async with open_node(config, seats=verifier) as node:
         sidecar = Sidecar(node, verifier, IDLE_TIMEOUT_S)
         node.nursery.start_soon(sidecar.expire_requests)

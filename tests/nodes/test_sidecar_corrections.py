@@ -1,6 +1,8 @@
 """With the sidecar's settings, an engine that never waits has drafts after a rejection. The clock is simulated."""
 
 import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
 
 from dsdplab.simulator.world import SimNode
 from dsdproto.node import NodeMachine
@@ -33,7 +35,7 @@ class Engine:
         self.world.observe = lambda node, event: None  # Checking large tries after every event is slow.
         self.verifier = ExternalVerifier(offer(Role.VERIFIER, "engine"), MAX_DRAFTS)
         self.machine = NodeMachine(hello("target", [Role.CLIENT, Role.LEADER, Role.VERIFIER], [self.verifier.offer]))
-        leader = Leader(sidecar_leader_config(MAX_DRAFTS, 1), self.machine.channel)
+        leader = Leader(sidecar_leader_config(self.verifier, 1), self.machine.channel)
         self.machine.roles.update({Role.CLIENT: Clients(), Role.LEADER: leader, Role.VERIFIER: self.verifier})
         self.world.add(SimNode("target", self.machine))
         for name in map(str, range(num_drafters)):
@@ -60,6 +62,19 @@ def test_drafts_are_ready_after_a_likely_correction(correction):
     assert engine.step(0)
     assert engine.step(correction)
     assert engine.verifier.ahead(engine.request.session) == [], "the drafter must learn of the correction at once"
+
+
+@settings(max_examples=20)
+@given(st.lists(st.tuples(st.integers(0, MAX_DRAFTS), st.booleans()), max_size=8))
+@example([(0, False), (MAX_DRAFTS, True), (MAX_DRAFTS, True)])
+def test_drafter_learns_of_every_token_of_an_engine_that_waits(passes):
+    # This drafter stops a few tokens after the prefix that it knows, so a late verdict shortens the next drafts.
+    engine = Engine(scores=(16,))
+    for num_accepted, is_predicted in passes:
+        engine.step()  # The engine waits for drafts, so it takes more than the pending VERIFY has.
+        engine.step(*[0] * num_accepted, 0 if is_predicted and num_accepted == MAX_DRAFTS else 99)
+        assert engine.verifier.ahead(engine.request.session) == []
+        assert engine.step() == (0,) * MAX_DRAFTS
 
 
 def test_costs_choose_the_chain_only_among_several_drafters():

@@ -119,7 +119,7 @@ def plan_round(
     room = min(len(contract.prompt) + contract.max_tokens, seat.max_context) - position
     if isinstance(session.window, AsTheyCome):
         # Verify the chain that the engine takes. A correction inside the tree would delay the verdict (clause V-19).
-        subtree = _best_chain(session.trie, min(seat.max_nodes, room))
+        subtree = _best_chain(session.trie, min(seat.max_nodes, room, session.window.max_depth(session.id)))
     else:
         subtree = session.trie.best_subtree(seat.max_nodes, max_depth=room)
     if not trees:
