@@ -1,7 +1,9 @@
 """Programs that use the Go and JavaScript libraries stay members of a changing cluster."""
 
 import json
+import os
 import re
+import signal
 from datetime import datetime, timedelta
 from itertools import count
 
@@ -39,6 +41,10 @@ def programs(tmp_path):
 def statuses(member, since=0):
     assert not member.over, "".join(member.lines)
     return [json.loads(line) for line in member.lines[since:] if line.startswith("{")]
+
+
+def reports(member):
+    return [line for line in member.lines if not line.startswith("{")]
 
 
 def wait_for_status(members, condition):
@@ -114,7 +120,7 @@ def test_two_years_a_moved_node_and_a_lost_first_machine(programs, start, tmp_pa
     first.close()
     check_drafts("engine-731", moved_port)
     for drafter in drafters:
-        assert all(line.startswith("{") for line in drafter.lines), "nothing was worth reporting"
+        assert reports(drafter) == [], "nothing was worth reporting"
         drafter.close()
     drafters = [start(*program, "", "drafter") for program in programs]
     check_drafts("engine-731", moved_port)
@@ -145,6 +151,22 @@ def test_new_token_replaces_a_lost_address_and_a_spent_one_is_harmless(programs,
         node.interrupt()
     for program, token in zip(programs, spent):
         start(*program, token, "drafter").wait_for_output("reported .*using the stored identity")
+
+
+def test_member_that_slept_reconnects_without_a_report(programs, start):
+    node, port, _ = start_cluster(start)
+    tokens = tokens_of(node)
+    drafters = [start(*program, next(tokens), "drafter") for program in programs]
+    wait_for_leaders(drafters, port)
+    for drafter in drafters:
+        os.kill(drafter.pid, signal.SIGSTOP)
+    block_until(lambda: "".join(node.lines).count('"unlinked"') >= len(drafters))
+    num_links = "".join(node.lines).count('"linked"')
+    for drafter in drafters:
+        os.kill(drafter.pid, signal.SIGCONT)
+    block_until(lambda: "".join(node.lines).count('"linked"') >= num_links + len(drafters))
+    wait_for_leaders(drafters, port)
+    assert [line for drafter in drafters for line in reports(drafter)] == []
 
 
 def test_restricted_token_for_dsdp_serve(programs, start):

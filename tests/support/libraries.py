@@ -1,6 +1,7 @@
 """Build and run programs against the Go and JavaScript libraries, outside the checkout."""
 
 import json
+import os
 import shutil
 import subprocess
 from contextlib import ExitStack
@@ -57,6 +58,7 @@ def build(language, source, folder, go_overlay=None):
 def start(tmp_path, monkeypatch):
     """Return a function that starts a process in a directory that has the test model's tokenizer.json."""
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
     entries = {str(token): token for token in range(vocabulary()[0])}
     (tmp_path / "tokenizer.json").write_text(json.dumps({"model": {"vocab": entries}}), "utf-8")
     with ExitStack() as stack:
@@ -65,7 +67,7 @@ def start(tmp_path, monkeypatch):
             if command[0] == "dsdp":
                 network = () if command[1] in ("init", "token", "join") else ("--interface=127.0.0.1", "--no-mdns")
                 command = (*DSDP, *command[1:], *network, "--json")
-            environment = {"DSDP_HOME": str(tmp_path / home), "PYTHONPATH": str(ROOT)}
+            environment = {"DSDP_HOME": str(tmp_path / home)}
             terminal = Terminal(command, environment, " ".join(command))
             stack.callback(terminal.close)
             return terminal

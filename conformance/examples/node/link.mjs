@@ -14,6 +14,8 @@ const HANDSHAKE_MS = 10000; // C-5
 const FLOOD = { burst: 128, perSecond: 16 }; // C-11
 const pick = (list) => list[crypto.randomInt(list.length)];
 const MEMBERSHIP = new Set(['RENEW', 'RENEWED', 'REVOKED', 'PEER_REPORT']);
+// These are no refusals: the next attempt can succeed, as after this machine has slept.
+const TRANSIENT_ERRORS = new Set([ERRORS.HEARTBEAT_TIMEOUT, ERRORS.HANDSHAKE_TIMEOUT, ERRORS.SHUTTING_DOWN]);
 const USELESS = new Set(['PING', 'STATUS_REQUEST', ...MEMBERSHIP]);
 
 function cut(text, bytes) {
@@ -152,7 +154,8 @@ export class Link {
       this.#write('READY', 0, { negotiated: this.connection.agreed.negotiated });
     }
     if (name === 'ERROR' && !next.channel) {
-      this.failure = Object.assign(new Error(`refused: ${JSON.stringify(fields.text)}`), { code: 'REFUSED' });
+      const [verb, code] = TRANSIENT_ERRORS.has(fields.code) ? ['closed', 'UNREACHABLE'] : ['refused', 'REFUSED'];
+      this.failure = Object.assign(new Error(`${verb}: ${JSON.stringify(fields.text)}`), { code });
     }
     if (MEMBERSHIP.has(name)) this.node.receive(this, name, fields);
     if (name === 'READY') this.#ready();

@@ -257,11 +257,21 @@ func (l *link) here(message wire.Message) {
 		l.send(0, &wire.Status{Document: string(document)})
 	case *wire.Goodbye, *wire.Error:
 		if failure, ok := m.(*wire.Error); ok {
-			l.failure = fmt.Errorf("%w: %q", ErrRefused, failure.Text)
+			l.failure = peerFailure(failure)
 		}
 		l.out.finish()
 		l.lost()
 	}
+}
+
+// peerFailure converts the ERROR with which a peer closed the link. A timeout or a shutdown is no
+// refusal: the next attempt can succeed, as after this machine has slept.
+func peerFailure(m *wire.Error) error {
+	switch wire.Code(m.Code) {
+	case wire.HeartbeatTimeout, wire.HandshakeTimeout, wire.ShuttingDown:
+		return fmt.Errorf("closed: %q", m.Text)
+	}
+	return fmt.Errorf("%w: %q", ErrRefused, m.Text)
 }
 
 // opened is called once both sides have sent READY.
