@@ -13,6 +13,7 @@ import base64
 import hashlib
 import re
 from dataclasses import dataclass
+from functools import lru_cache
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
@@ -122,10 +123,16 @@ def node_id_text(node_id: bytes) -> str:
     """Nine groups of six characters: 52 of base32, two check digits (clause N-3)."""
     if len(node_id) != NODE_ID_BYTES:
         raise IdentityError(f"a node id must have {NODE_ID_BYTES} bytes, not {len(node_id)}")
+    return _grouped_text(bytes(node_id))
+
+
+@lru_cache(maxsize=256)  # Nodes convert the id of every peer, in both directions, whenever one of them reports.
+def _grouped_text(node_id: bytes) -> str:
     text = checked_text(node_id)
     return "-".join(text[at : at + GROUP] for at in range(0, len(text), GROUP))
 
 
+@lru_cache(maxsize=256)
 def parse_node_id(text: str) -> bytes:
     """The 32 bytes of a node id's text form. Raises IdentityError that says what to do."""
     plain = re.sub(r"[-\s]", "", text)

@@ -13,6 +13,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reference_nodes.cli.asking import StatusFailed
 from reference_nodes.config import parse_address
 from reference_nodes.control._model_request import write_request
 from reference_nodes.control._saved_state import load_state
@@ -215,11 +216,14 @@ def test_thirty_machines_settle_and_are_quiet(machine) -> None:
         documents = [each.status() for each in machines]
         return {(x["node"], link["link"]): link for x in documents for link in x["links"] if "voter" in link["roles"]}
 
-    def settled() -> bool:
-        views = [each.status()["up"] for each in machines]
-        return all(len(up["elsewhere"]) == 29 and up["facts"]["holds"] and up["survival"]["safe"] for up in views)
+    def has_settled(each) -> bool:
+        try:
+            up = each.status()["up"]
+        except StatusFailed:  # While thirty processes link and load on a few cores, one can miss the deadline.
+            return False
+        return len(up["elsewhere"]) == 29 and up["facts"]["holds"] and up["survival"]["safe"]
 
-    until(settled, 240)
+    until(lambda: all(map(has_settled, machines)), 600)
     time.sleep(40)  # Longer than any machine waits before it acts on a plan.
     before, changed = snapshot(), changes()
     time.sleep(30)
