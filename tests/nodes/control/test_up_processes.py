@@ -223,7 +223,7 @@ def test_thirty_machines_settle_and_are_quiet(machine) -> None:
             return False
         return len(up["elsewhere"]) == 29 and up["facts"]["holds"] and up["survival"]["safe"]
 
-    until(lambda: all(map(has_settled, machines)), 600)
+    until(lambda: all(map(has_settled, machines)), 240)
     time.sleep(40)  # Longer than any machine waits before it acts on a plan.
     before, changed = snapshot(), changes()
     time.sleep(30)
