@@ -18,6 +18,13 @@ CORE_TESTS := 'cddl-verifier>=1.5' 'pytest>=9' 'hypothesis>=6.150' 'pytest-xdist
 # Tests start hundreds of processes. Where Python is told to keep no bytecode, each would compile the project anew.
 PYTEST := PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -n auto --maxprocesses 4 --dist loadgroup --no-loadscope-reorder
 
+# Runs the tests that match the marker expression $(1): first in parallel, then those marked `alone` one at a time.
+# Both parts run, unless the first is interrupted (2). ARGS may leave one of them without a test (5), but not both.
+define run_long_tests
+$(PYTEST) -m '$(1) and not alone' $(ARGS); first=$$?; [ $$first != 2 ] || exit 2; \
+$(PYTEST) -m '$(1) and alone' -n 0 $(ARGS); case $$first$$? in 00|05|50) ;; *) exit 1;; esac
+endef
+
 .DEFAULT_GOAL := help
 .PHONY: help demo test core slow campaign lint docs vllm programs platforms fuzz bench-wire bench-speed bench-identity screenshots clean
 
@@ -33,13 +40,11 @@ test: $(VENV)/.tests ## the default tests (ARGS="tests/nodes/cli/test_cli.py")
 core: $(VENV)/.core ## the tests of the protocol's core alone, without PyTorch and models
 	$(PYTEST) tests/core $(ARGS)
 
-# Both parts run, unless the first is interrupted (2). ARGS may leave one of them without a test (5), but not both.
 slow: $(VENV)/.tests ## long tests, and the other cases of those that `make test` samples (ARGS="--slice=3/10" runs a tenth)
-	$(PYTEST) -m 'slow and not alone and not campaign' $(ARGS); first=$$?; [ $$first != 2 ] || exit 2; \
-	$(PYTEST) -m 'slow and alone and not campaign' -n 0 $(ARGS); case $$first$$? in 00|05|50) ;; *) exit 1;; esac
+	$(call run_long_tests,slow and not campaign)
 
-campaign: $(VENV)/.tests ## long campaigns
-	$(PYTEST) -m campaign $(ARGS)
+campaign: $(VENV)/.tests ## large trained models, soak tests, and the other cases of those that `make slow` samples
+	$(call run_long_tests,campaign)
 
 lint: $(VENV)/.tests ## ruff over everything, Biome over JavaScript, gofmt and go vet, mypy over the sources that .ci/untyped does not name
 	$(BIN)/ruff check .

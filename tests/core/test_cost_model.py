@@ -15,9 +15,11 @@ from dsdproto.policy.windows import Sized
 from tests.core import phones
 from tests.core.phones import LARGE_TARGET, NATIVE, HomeCluster
 from tests.core.random_machines import random_setup
+from tests.support.samples import sampled
 
 
-@pytest.mark.parametrize("count", [12, pytest.param(1000, marks=pytest.mark.slow)])
+@pytest.mark.usual("12")
+@pytest.mark.parametrize("count", sampled([12, 200, 1000], 12, 200))
 def test_first_response_on_random_machines(count):
     speedups = {setup: setup.speedup() for setup in map(random_setup, range(count))}
     assert {setup.seed: speedup for setup, speedup in speedups.items() if speedup < 0.97} == {}

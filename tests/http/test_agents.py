@@ -169,7 +169,7 @@ def writes_without_a_retry(machines: Machines, name: str, command: str) -> bool:
 
 
 @pytest.mark.campaign
-@pytest.mark.skipif(not NODE_MODULES.is_dir(), reason='run it with: make programs ARGS="-m campaign -s"')
+@pytest.mark.skipif(not NODE_MODULES.is_dir(), reason='run it with: make programs ARGS="-m campaign -k test_agents -s"')
 def test_agents_write_a_long_file_at_the_speed_of_a_cpu(tmp_path: Path) -> None:
     """This runs in real time, because the timeouts are the agents' own. Runs with only a URL are just reported."""
     launched = [f"{DSDP} launch {agent} -- {arguments}" for agent, arguments in MAY_WRITE.items()]

@@ -178,7 +178,7 @@ def test_published_templates(tmp_path, name):
     assert prompts[True].isdisjoint(prompts[False])
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.skipif(snapshot(HubName(TRAINED)) is None, reason=f"needs dsdp pull {TRAINED}:q4")
 def test_trained_granite(tmp_path, monkeypatch):
     # The chat template includes the date, which would change the responses from day to day.

@@ -36,7 +36,7 @@ SCHEMA = {"type": "object", "required": ["path"], "properties": {"path": {"type"
 FUNCTION = {**TOOL, "parameters": SCHEMA}
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.campaign,
     pytest.mark.skipif(
         snapshot(HubName(REPOSITORY)) is None, reason=f"{REPOSITORY} is not on this machine: dsdp pull {MODEL}"
     ),

@@ -32,6 +32,7 @@ from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.llamacpp import open_target
 from dsdpmodels.loading import load_target
 from reference_nodes.cli.main import main
+from tests.support.samples import sampled
 
 pytestmark = pytest.mark.slow
 
@@ -103,7 +104,7 @@ def test_qwen_is_compared_on_one_file(monkeypatch: pytest.MonkeyPatch, tmp_path:
     assert "128 rows" in engines_text(found) and "a prompt: the" in engines_text(found) and not any(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("name", FAMILY_SLICES)
+@pytest.mark.parametrize("name", sampled(FAMILY_SLICES, "gemma-4-e4b", "lfm2-8b-a1b", "smollm3-3b-iq4_xs"))
 def test_both_engines_run_each_family_at_real_widths(monkeypatch, tmp_path, name):
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     monkeypatch.setattr(engines, "PROMPT_EVERY", 1)  # No round has a prompt.

@@ -23,6 +23,7 @@ from dsdproto.roles.leader._followers import on_capacity
 from dsdproto.roles.leader._gains import planner_for, speedup_over_local_drafts
 from dsdproto.wire.messages import Capacity
 from reference_nodes._drafter_status import contributions
+from tests.support.samples import sampled
 
 FIRST = Machine()
 REQUESTS = [Request(tokens=32)] * 6
@@ -213,7 +214,7 @@ def best_fixed(machines, requests, seed):
 
 
 @pytest.mark.usual("0")
-@pytest.mark.parametrize("first", range(0, 500, 2))
+@pytest.mark.parametrize("first", sampled(range(0, 500, 2), *range(0, 100, 2)))
 def test_no_random_cluster_is_slower_than_its_first_machine(first):
     for seed in range(first, first + 2):
         machines, requests = draw(seed)

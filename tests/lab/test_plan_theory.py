@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from dsdplab.simulator.plan.theory import (
     synchronous_time_per_token,
 )
 from dsdproto.policy.windows import MOST, break_even, optimal_window, tokens_per_round
+from tests.support.samples import sampled
 
 TOLERANCE = 0.02
 SEQUENCE_LENGTH = 150_000
@@ -100,9 +102,9 @@ def test_mean_tokens_per_round_matches_the_closed_form(acceptance: float) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", WINDOW_SIZES)
-@pytest.mark.parametrize("acceptance", ACCEPTANCES)
-def test_tokens_per_round_are_the_closed_form(acceptance: float, size: int) -> None:
+@pytest.mark.parametrize("case", sampled(product(ACCEPTANCES, WINDOW_SIZES), *zip(ACCEPTANCES, WINDOW_SIZES)), ids=str)
+def test_tokens_per_round_are_the_closed_form(case: tuple[float, int]) -> None:
+    acceptance, size = case
     # One answer of 1,000 tokens after another.
     seconds = 12_000 * (RTT_S + size * DRAFT_S + VERIFY_S)
     report = simulate(acceptance, size, 1000, duration=seconds, drain=0.0)

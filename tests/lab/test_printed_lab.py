@@ -1,6 +1,7 @@
-"""Run the documented `bench`, `sim`, `profile` and `record` commands verbatim.
+"""Run the documented `bench`, `sim`, `profile` and `record` commands.
 
 Each docs page gets a folder with the files that its commands use. Two-layer models replace the large SmolLM2 models.
+`make slow` shortens the long simulations, and `make campaign` runs them verbatim.
 """
 
 from __future__ import annotations
@@ -46,6 +47,13 @@ DISTINCT_COMMANDS = sorted(
 """Commands that use the same file are adjacent, so that one worker writes it once for all of them."""
 LONG_RUNNING = re.compile(r"dsdp (bench|profile|sim (swarm|explore|mutants))\b|times=1,10,100")
 """These take minutes, so they get Ctrl-C after starting. Other tests run short versions to completion."""
+LONG_SIMULATION = re.compile(r"dsdp sim (sweep \S+|run (evening-peak|system-prompt|edge-cloud))")
+SHORT_RUN_OPTIONS = "--duration 5 --set warmup=0"
+SHORT_COMMANDS = [each for each in DISTINCT_COMMANDS if "sim paper" not in each.line]
+"""No option shortens `sim paper --quick` further. test_plan_paper.py runs it on a small fleet."""
+FULL_LENGTH_COMMANDS = [
+    each for each in DISTINCT_COMMANDS if LONG_SIMULATION.search(each.line) or re.search("sim (plot|paper)", each.line)
+]
 MISSING_REQUIREMENT = "this benchmark needs"
 """The error with which a benchmark exits when a requirement is missing."""
 ERROR_LINE = re.compile(r"dsdp \w+: |usage: |Traceback ")
@@ -65,8 +73,9 @@ def page_of(printed: Printed) -> str:
 class Workspace:
     """The folders and environment in which documented commands run."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, shorten: bool) -> None:
         self._folder = folder
+        self._shorten = shorten
         self._completed: dict[tuple[str, str], tuple[int, str]] = {}
         self._environment = {
             **os.environ,
@@ -109,6 +118,8 @@ class Workspace:
                 code, output = self.run(writer, page, whole=True)
                 assert code == 0, output
                 self._completed[writer.line, page] = code, output
+        if self._shorten:
+            line = LONG_SIMULATION.sub(rf"\g<0> {SHORT_RUN_OPTIONS}", line)
         environment = dict(self._environment)
         if "--live" in line:
             del environment["OMP_NUM_THREADS"]  # Each of two machines needs a core.
@@ -132,11 +143,26 @@ def _restore_sigint() -> None:
 
 @pytest.fixture(scope="module")
 def workspace(tmp_path_factory: pytest.TempPathFactory) -> Workspace:
-    return Workspace(tmp_path_factory.mktemp("printed"))
+    return Workspace(tmp_path_factory.mktemp("printed"), shorten=True)
 
 
-@pytest.mark.parametrize("printed", DISTINCT_COMMANDS, ids=lambda each: each.line)
+@pytest.fixture(scope="module")
+def verbatim_workspace(tmp_path_factory: pytest.TempPathFactory) -> Workspace:
+    return Workspace(tmp_path_factory.mktemp("verbatim"), shorten=False)
+
+
+@pytest.mark.parametrize("printed", SHORT_COMMANDS, ids=lambda each: each.line)
 def test_commands_work_as_printed(workspace: Workspace, printed: Printed, tmp_path_factory) -> None:
+    check_command(workspace, printed, tmp_path_factory)
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("printed", FULL_LENGTH_COMMANDS, ids=lambda each: each.line)
+def test_simulations_work_at_full_length(verbatim_workspace: Workspace, printed: Printed, tmp_path_factory) -> None:
+    check_command(verbatim_workspace, printed, tmp_path_factory)
+
+
+def check_command(workspace: Workspace, printed: Printed, tmp_path_factory) -> None:
     with ExitStack() as servers:
 
         def start_server(_):

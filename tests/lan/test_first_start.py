@@ -1,7 +1,6 @@
 """The first start of two freshly installed machines, which download a model from a mock hub.
 
-``make slow ARGS=tests/lan/test_first_start.py`` runs it with a small model, and with SmolLM2-1.7B-Instruct from the
-local cache.
+`make slow` runs it with a small model, and `make campaign` with SmolLM2-1.7B-Instruct from the local cache.
 """
 
 from __future__ import annotations
@@ -99,7 +98,7 @@ def test_first_start_with_only_a_hub_model_name(machines: HubMachines, tmp_path:
         assert output == EXPECTED_TEXT and int(count) > 0
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.alone
 @pytest.mark.skipif(snapshot(HubName(LARGE)) is None, reason=f"{LARGE} is not on this machine: dsdp pull {LARGE}")
 def test_first_start_with_a_real_model(machines: HubMachines, tmp_path: Path) -> None:

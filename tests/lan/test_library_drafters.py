@@ -30,7 +30,7 @@ FOLDER = snapshot(HubName(TARGET))
 TEMPERATURE = 0.8
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.campaign,
     pytest.mark.model,
     needs_toolchains,
     pytest.mark.skipif(FOLDER is None, reason=f"needs `dsdp pull {TARGET}`"),

@@ -179,6 +179,7 @@ def test_phone_drafts_in_firefox(home: Home) -> None:
         assert home.received() - before < CHUNK_BYTES / 4
 
 
+@pytest.mark.campaign
 @pytest.mark.skipif(
     not all(snapshot(HubName(name)) for name in REAL_MODELS), reason=f"needs dsdp pull for each of {REAL_MODELS}"
 )

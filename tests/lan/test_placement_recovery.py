@@ -1,6 +1,6 @@
 """Check the README's claims about failover and other models, in network namespaces with no option but the model.
 
-``make slow ARGS=tests/lan/test_placement_recovery.py`` runs it with SmolLM2-360M from the local cache.
+``make campaign ARGS=tests/lan/test_placement_recovery.py`` runs it with SmolLM2-360M from the local cache.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ NO_MULTICAST = "table bridge quiet { chain pass { type filter hook forward prior
 JOIN = r"(dsdp up dsdp-join-\S+)"
 QUESTION = '"Tell a long story about a lighthouse keeper." -t 0'
 real_model_marks = [
-    pytest.mark.slow,
+    pytest.mark.campaign,
     pytest.mark.skipif(
         not all(snapshot(HubName(name)) for name in (REAL, SMALL)), reason=f"dsdp pull {REAL}; dsdp pull {SMALL}"
     ),

@@ -15,6 +15,7 @@ import pytest
 
 from tests.lan.cluster import CLIENT, DRAFTERS, NODES, Cluster, Stream, open_cluster
 from tests.lan.lan import Delay, available_networks
+from tests.support.samples import sampled
 
 LEADER, FOLLOWER, OTHER = NODES
 TOKENS_BEFORE_FAULT = 30
@@ -320,7 +321,7 @@ def inject_fault(cluster: Cluster, rng: random.Random) -> str:
 
 @pytest.mark.slow
 @on_all_networks
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", sampled(range(3), 0))
 def test_random_fault_sequence(cluster: Cluster, seed: int) -> None:
     """Ten faults, drawn by a seed, strike one stream; during the last, 3 % of all packets are lost as well."""
     rng = random.Random(seed)

@@ -1,7 +1,7 @@
 """Splitting a model that is too large for each of three machines: the output of `dsdp up`, and an HTTP response.
 
-``make slow ARGS=tests/lan/test_up_split_model.py`` runs it with a small model, and with SmolLM2-1.7B-Instruct from the
-local cache. Where possible, a cgroup limits each machine's memory to half of the model.
+`make slow` runs it with a small model, and `make campaign` with SmolLM2-1.7B-Instruct from the local cache.
+Where possible, a cgroup limits each machine's memory to half of the model.
 """
 
 from __future__ import annotations
@@ -88,6 +88,7 @@ def test_split_with_a_small_model(tmp_path: Path) -> None:
         assert cluster.ask() == expected
 
 
+@pytest.mark.campaign
 @pytest.mark.skipif(snapshot(HubName(LARGE)) is None, reason=f"{LARGE} is not on this machine: dsdp pull {LARGE}")
 def test_split_with_a_real_model(tmp_path: Path) -> None:
     for name in (LARGE, *DRAFT_CANDIDATES):

@@ -31,6 +31,7 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelError, ModelFiles
 from dsdpmodels.pytorch import attention, devices, load_draft, load_target
 from tests.models.batch_invariance import check_batch_invariance
+from tests.support.samples import sampled
 
 ONE_THREAD = Compute(threads=1)
 DEFAULT_FAMILIES = ("qwen3",)
@@ -83,7 +84,7 @@ def test_logits_match_sequential_decoding(folders: Any, family: str) -> None:
 
 
 @pytest.mark.slow
-@families()
+@pytest.mark.parametrize("family", sampled(FAMILIES, "qwen3", "gpt_oss", "qwen3_5_text"))
 def test_long_sequences_match_sequential_decoding(folders: Any, family: str) -> None:
     target = target_of(folders(family), cache_tokens=900)
     assert check_batch_invariance(target, target_of(folders(family)), seed=3, rounds=12, longest=400) > 100

@@ -382,7 +382,7 @@ def test_llama_server_vocabulary_check_with_sentencepiece(tmp_path):
     assert isinstance(load_drafter(running.listening_address, other).backend, TranslatingDraft)
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.model
 def test_llama_server_keeps_the_acceptance_rate_and_the_text(capsys):
     pytest.importorskip("xllamacpp")

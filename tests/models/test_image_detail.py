@@ -78,7 +78,7 @@ def read_with_transformers(picture, question):
     return processor.decode(tokens[0, inputs["input_ids"].shape[1] :])
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.skipif(not is_whole(HubName(TRAINED)), reason=f"needs dsdp pull {TRAINED}")
 def test_trained_model_reads_screenshots_as_transformers_does(tmp_path):
     """transformers only has to try those that we miss, which makes the test stricter and faster."""

@@ -166,7 +166,7 @@ def test_close_interrupts_encode(tiny, monkeypatch):
     assert [each.exception().reason for each in calls] == ["failed", "failed"]
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @needs_trained
 def test_trained_mtmd_matches_pytorch(tmp_path):
     files = locate(TRAINED)
@@ -178,7 +178,7 @@ def test_trained_mtmd_matches_pytorch(tmp_path):
     assert error < 0.01
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @needs_trained
 @torch.inference_mode()
 def test_trained_greedy_tokens_agree_with_transformers():

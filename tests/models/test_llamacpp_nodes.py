@@ -22,6 +22,7 @@ from reference_nodes.node import NodeConfig, open_node
 from tests.models.popular_gguf import POPULAR, VOCAB_SIZE, popular_gguf
 from tests.support.live_nodes import in_trio, vocabulary
 from tests.support.processes import DSDP
+from tests.support.samples import sampled
 
 pytest.importorskip("xllamacpp")
 
@@ -82,7 +83,7 @@ async def test_recurrent_node_offers_no_trees_and_limits_sessions(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", POPULAR)
+@pytest.mark.parametrize("name", sampled(POPULAR, *list(POPULAR)[::5]))
 def test_demo_reports_identical_output(tmp_path: Path, name: str) -> None:
     """The drafter is the same model in another quantization."""
     target, draft = (str(popular_gguf(tmp_path, name, kind)) for kind in ("Q8_0", "Q4_K"))

@@ -108,7 +108,7 @@ def test_random_models(tmp_path, monkeypatch, family):
     trio.run(check_same_tokens, tmp_path, model, with_placeholders(inputs), tuple(images), model)
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 @pytest.mark.skipif(not is_whole(HubName(PRETRAINED_MODEL)), reason=f"needs dsdp pull {PRETRAINED_MODEL}")
 def test_trained_model(tmp_path):
     files = locate(PRETRAINED_MODEL)

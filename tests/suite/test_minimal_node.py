@@ -10,10 +10,10 @@ from conformance.report.model import Report
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
 from tests.suite.nodejs_example import EXAMPLE, needs_node
+from tests.support.samples import sampled
 
 pytestmark = needs_node
 ROLES = [role.name.lower() for role in Role]
-SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed == 1 else pytest.mark.campaign) for seed in range(1, 21)]
 
 
 def run(role: str, seed: int, directory: Path, *filters: str) -> Report:
@@ -25,8 +25,9 @@ def run(role: str, seed: int, directory: Path, *filters: str) -> Report:
     return report
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("role", ROLES)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", sampled(range(1, 21), 1))
+@pytest.mark.parametrize("role", sampled(ROLES, "client", "drafter", "verifier", "stage"))
 def test_minimal_node_passes_its_role(role, seed, tmp_path, capsys):
     run(role, seed, tmp_path, "--role", role)
     assert capsys.readouterr().out.endswith(f"\n{role}: passed\n")

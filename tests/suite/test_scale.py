@@ -13,6 +13,7 @@ from conformance.mutants._scale import MUTANTS
 from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
 from tests.support.patched_example import patched_example
+from tests.support.samples import sampled
 
 FIXED_WINDOW = """
 from dsdproto import connection
@@ -31,7 +32,7 @@ def run(command, case_ids, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+@pytest.mark.parametrize("mutant", sampled(MUTANTS, *MUTANTS[:5]), ids=lambda mutant: mutant.name)
 def test_planted_bug_is_found_in_each_role(mutant):
     outcomes = run([sys.executable, "-m", "conformance.mutants", mutant.name], mutant.killers, confirm=False)
     assert {name: outcome for name, outcome in outcomes.items() if outcome.verdict is not Verdict.FAIL} == {}

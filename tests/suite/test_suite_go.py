@@ -22,6 +22,7 @@ from conformance.verdict import Verdict
 from dsdproto.registry import Role
 from tests.suite.go_example import EXAMPLE, needs_go
 from tests.support.example_adapters import ROOT, passed_except, run_suite
+from tests.support.samples import sampled
 
 
 def go(*args: str) -> str:
@@ -94,7 +95,7 @@ def outcome_of(command, case_id):
 
 @pytest.mark.slow
 @needs_go
-@pytest.mark.parametrize("case_id", DIMENSIONS)
+@pytest.mark.parametrize("case_id", sampled(DIMENSIONS, *list(DIMENSIONS)[::4]))
 def test_a_planted_bug_fails_its_case(case_id, example_command, tmp_path):
     bug = DIMENSIONS[case_id]
     assert outcome_of(example_command, case_id).verdict is Verdict.PASS

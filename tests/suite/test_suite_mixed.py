@@ -93,17 +93,32 @@ def role_pairs(report: Path) -> set[tuple[str, str]]:
     return pairs
 
 
-@pytest.mark.slow
-def test_every_case_passes_in_mixed_clusters(tmp_path: Path) -> None:
-    """Test each pair of languages, and all of them together."""
-    available = example_commands(tmp_path)
-    if len(available) < 2:
+@pytest.fixture
+def available(tmp_path: Path) -> list[str]:
+    commands = example_commands(tmp_path)
+    if len(commands) < 2:
         pytest.skip("there is neither Node.js nor Go here")
+    return commands
+
+
+def check_mixed_cluster(commands: list[str], report: Path) -> None:
+    found = run_suite(commands, report, "--rung", "4", "--case", "chaos", "--case", "lives")["4"]
+    assert set(found) == {"PASS"} and found["PASS"] >= 34, (commands, found)
+
+
+@pytest.mark.slow
+def test_every_case_passes_in_a_cluster_of_all_languages(available: list[str], tmp_path: Path) -> None:
+    check_mixed_cluster(available, tmp_path / "report.json")
+    names = {name.rpartition(" ")[0] for pair in role_pairs(tmp_path / "report.json") for name in pair}
+    assert len(names) == len(available)
+
+
+@pytest.mark.campaign
+def test_every_case_passes_for_each_pair_of_languages(available: list[str], tmp_path: Path) -> None:
     pairs: set[tuple[str, str]] = set()
-    for number, group in enumerate(dict.fromkeys([*combinations(available, 2), tuple(available)])):
+    for number, group in enumerate(combinations(available, 2)):
         report = tmp_path / f"{number}.json"
-        found = run_suite(list(group), report, "--rung", "4", "--case", "chaos", "--case", "lives")["4"]
-        assert set(found) == {"PASS"} and found["PASS"] >= 34, (group, found)
+        check_mixed_cluster(list(group), report)
         pairs |= role_pairs(report)
     names = {name.rpartition(" ")[0] for pair in pairs for name in pair}
     assert len(names) == len(available)

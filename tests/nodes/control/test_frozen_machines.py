@@ -17,6 +17,7 @@ from tests.nodes.control.up_processes import machine as machine
 from tests.nodes.control.up_processes import until
 from tests.support.live_nodes import TARGET
 from tests.support.mock_encoder import write_vision_model
+from tests.support.samples import sampled
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="needs SIGSTOP")]
 
@@ -63,7 +64,7 @@ def ask(node, body, started):
     return text
 
 
-@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("count", sampled([2, 3], 3))
 def test_random_freezes_change_no_response(machine, tmp_path, count):
     """Two machines have an image encoder. Set DSDP_TEST_SEED for another sequence."""
     seed = int(os.environ.get("DSDP_TEST_SEED", count))

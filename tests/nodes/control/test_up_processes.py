@@ -23,6 +23,7 @@ from tests.nodes.control.up_processes import Machine, until
 from tests.nodes.control.up_processes import machine as machine
 from tests.support.live_nodes import TARGET
 from tests.support.releases import RELEASES, ROOT, unpack
+from tests.support.samples import sampled
 from tests.support.scripted_model import write_scripted_model
 
 pytestmark = pytest.mark.slow
@@ -165,9 +166,7 @@ def test_repeated_join_command_needs_no_first_machine(machine, tmp_path: Path) -
 OLDEST, *BETWEEN, LATEST = list(RELEASES)[list(RELEASES).index("0.4.0") :]
 
 
-@pytest.mark.parametrize(
-    "version", [OLDEST, *(pytest.param(each, marks=pytest.mark.campaign) for each in BETWEEN), LATEST]
-)
+@pytest.mark.parametrize("version", sampled([OLDEST, *BETWEEN, LATEST], OLDEST, LATEST))
 def test_rolling_upgrade_keeps_serving(machine, version: str, tmp_path: Path) -> None:
     released = unpack(version, tmp_path / "released")
     machines = [machine("--model", TARGET, "--draft-model", "ngram"), machine(), machine(), machine()]
@@ -205,9 +204,10 @@ def test_rolling_upgrade_keeps_serving(machine, version: str, tmp_path: Path) ->
 
 
 @pytest.mark.alone
-def test_thirty_machines_settle_and_are_quiet(machine) -> None:
+@pytest.mark.parametrize("count", sampled([12, 30], 12))
+def test_many_machines_settle_and_are_quiet(machine, count) -> None:
     machines = [machine("--model", TARGET, "--draft-model", "ngram").start()]
-    machines += [machine("--no-http").start() for _ in range(29)]
+    machines += [machine("--no-http").start() for _ in range(count - 1)]
 
     def changes() -> int:
         return sum((each.home / "log").read_text().count('"event": "part"') for each in machines)
@@ -221,20 +221,20 @@ def test_thirty_machines_settle_and_are_quiet(machine) -> None:
             up = each.status()["up"]
         except StatusFailed:  # While thirty processes link and load on a few cores, one can miss the deadline.
             return False
-        return len(up["elsewhere"]) == 29 and up["facts"]["holds"] and up["survival"]["safe"]
+        return len(up["elsewhere"]) == count - 1 and up["facts"]["holds"] and up["survival"]["safe"]
 
     until(lambda: all(map(has_settled, machines)), 240)
     time.sleep(40)  # Longer than any machine waits before it acts on a plan.
     before, changed = snapshot(), changes()
     time.sleep(30)
     after = snapshot()
-    assert after.keys() == before.keys() and len(after) == 30 * 29 and changes() == changed
+    assert after.keys() == before.keys() and len(after) == count * (count - 1) and changes() == changed
     rates = [
         (after[key]["wire_bytes"]["sent"] - link["wire_bytes"]["sent"]) / (after[key]["age_s"] - link["age_s"])
         for key, link in before.items()
     ]
     print(f"{changed} changes of roles; at most {max(rates):.0f} bytes a second on a link")
-    assert max(rates) < 300 and sum(map(holds_model, machines)) == 30 and machines[0].answer()
+    assert max(rates) < 300 and sum(map(holds_model, machines)) == count and machines[0].answer()
 
 
 def test_stop_and_keep_alive_unload_one_model(machine, tmp_path):

@@ -51,6 +51,7 @@ from tests.support.live_nodes import (
 )
 from tests.support.members import join, restricted_identity
 from tests.support.processes import discard_output, read_event, spawn
+from tests.support.samples import sampled
 
 ROLES = (Role.CLIENT, Role.LEADER, Role.VERIFIER)
 
@@ -207,7 +208,8 @@ async def draft_over(peer, machine):
 
 @pytest.mark.slow
 @pytest.mark.trio
-async def test_a_leader_is_no_larger_after_5000_drafters_than_after_500(testbed, monkeypatch):
+@pytest.mark.parametrize("total", sampled([1000, 5000], 1000))
+async def test_leader_does_not_grow_after_500_drafters(testbed, monkeypatch, total):
     size, digest = vocabulary()
     offer = ModelOffer(role=Role.DRAFTER, name="draft", vocabulary_size=size, vocabulary_digest=digest, max_context=99)
     identity, target = (
@@ -224,7 +226,7 @@ async def test_a_leader_is_no_larger_after_5000_drafters_than_after_500(testbed,
         address, api, sizes = f"127.0.0.1:{ready['port']}", ready["api"].removesuffix("/v1"), []
         http = await outer.enter_async_context(httpx.AsyncClient(base_url=api, trust_env=False, timeout=60))
         port, drafted = SimpleNamespace(port=ready["port"]), 0
-        for count in range(5, 5001, 5):
+        for count in range(5, total + 1, 5):
             async with AsyncExitStack() as stack:
                 machines = [Drafter(DrafterConfig(replace(offer, name=f"draft-{count - n:04}"))) for n in range(5)]
                 async with trio.open_nursery() as nursery:
@@ -239,12 +241,12 @@ async def test_a_leader_is_no_larger_after_5000_drafters_than_after_500(testbed,
                     (await http.post("/v1/completions", json=question)).raise_for_status()
                     nursery.cancel_scope.cancel()
                 drafted += sum(machine.counters.proposed > 0 for machine in machines)
-            if count in (500, 5000):
+            if count in (500, total):
                 status, metrics = await ask_status(address, testbed.identity()), await http.get("/metrics")
                 shares = status["leader"]["totals"]["drafters"]
                 assert len(shares) >= MAX_DEPARTED and any(share["accepted"] for share in shares)
                 sizes.append((len(json.dumps(status)), len(metrics.text), psutil.Process(leader.pid).memory_info().rss))
     print(f"{drafted} drafted; bytes of status, metrics and memory: {sizes}")
-    assert drafted > 2500
+    assert drafted > total / 2
     assert [len(each.drafters) for each in _store.load(identity.directory / _store.FILE).values()] == [MAX_DRAFTERS]
     assert all(after <= 1.1 * before for before, after in zip(*sizes)), sizes

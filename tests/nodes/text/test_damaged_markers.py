@@ -63,7 +63,14 @@ def calls_with_valid_json(calls):
 
 
 @pytest.mark.parametrize("name", FAMILIES)
-@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 40), marks=pytest.mark.slow)], ids=["few", "many"])
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(range(1), id="few"),
+        pytest.param(range(1, 10), id="more", marks=pytest.mark.slow),
+        pytest.param(range(10, 40), id="many", marks=pytest.mark.campaign),
+    ],
+)
 def test_a_damaged_marker_never_gives_a_wrong_call(name, seeds):
     family = FAMILIES[name]
     template, in_reasoning = ChatTemplate(family.template, {}, name), bool(family.opened)

@@ -41,6 +41,7 @@ from reference_nodes.trust._tokens import RETENTION_S, TokenPolicy, load_token, 
 from reference_nodes.trust.members import members
 from reference_nodes.trust.revoked import revoke_fleet, revoke_nodes
 from tests.support.membership import join_request
+from tests.support.samples import sampled
 
 DAY = 86400
 INDEX = st.integers(0, 5)
@@ -303,7 +304,8 @@ class Cluster(RuleBasedStateMachine):
                     link.close()
 
 
-@pytest.mark.parametrize("examples", [8, pytest.param(300, marks=pytest.mark.slow)])
+@pytest.mark.usual("8")
+@pytest.mark.parametrize("examples", sampled([8, 60, 300], 8, 60))
 def test_revoked_peer_is_never_served(examples):
     options = {"deadline": None, "derandomize": True, "suppress_health_check": list(HealthCheck)}
     run_state_machine_as_test(Cluster, settings=settings(max_examples=examples, stateful_step_count=30, **options))
