@@ -445,18 +445,18 @@ class Peer:
         if self._too_slow:
             raise Inconclusive(self._too_slow)
 
-    def _own_pace(self, message: Error) -> str:
-        """How slow this side was, where the testee says so; it is asked when that comes in."""
+    def _own_pace(self, code: int, evidence: str) -> str:
+        """How slow this side was, if that justifies ending the connection with ``code``; empty otherwise."""
         since, limit = 0.0, math.inf
         was_open = self.dialer and any(isinstance(arrival.message, Ready) for arrival in self.arrivals)
-        if message.code == ErrorCode.HANDSHAKE_TIMEOUT and not was_open:
+        if code == ErrorCode.HANDSHAKE_TIMEOUT and not was_open:
             since, limit = self._born, HANDSHAKE_SECONDS
-        elif message.code == ErrorCode.HEARTBEAT_TIMEOUT and self.their is not None:
+        elif code == ErrorCode.HEARTBEAT_TIMEOUT and self.their is not None:
             interval = min(self.hello.limits.heartbeat_ms, self.their.limits.heartbeat_ms) / 1000
             since, limit = self._said, 3 * interval
         # What it says now may have crossed what this side said at last.
         took = max(self.trial.elapsed - since, self._silence)
-        return f"the suite itself sent nothing for {took:.1f} s: {described(message)}" if took > limit else ""
+        return f"the suite itself sent nothing for {took:.1f} s: {evidence}" if took > limit else ""
 
     async def next(self, channel: int) -> Arrival | None:
         """The next message on ``channel``, whatever it is; None: the connection ended. Waits without a bound."""
@@ -615,6 +615,9 @@ class Peer:
             self.ended = text if alert else f"broken off: {text}"
         except trio.ClosedResourceError:
             self.ended = "closed by the suite"
+        if self._decoder.buffered and not self._too_slow:
+            # If the suite reads slowly, the node's PING and its HEARTBEAT_TIMEOUT can both be lost behind this frame.
+            self._too_slow = self._own_pace(ErrorCode.HEARTBEAT_TIMEOUT, self.ended)
         self.trial.wire.event(self.name, self.ended)
         self.history.end(self.trial.elapsed)
         self._wake()
@@ -648,7 +651,7 @@ class Peer:
             if message.code in TIRED:
                 self.trial.delays.append(self._tired(message))
         if isinstance(message, Error) and frame.channel == 0:
-            self._too_slow = self._own_pace(message)
+            self._too_slow = self._own_pace(message.code, described(message))
         if type(message) in ANSWERS and self.site is not None:
             self.site.answered()
         if self.site is not None and self.trial.case.role in (Role.VERIFIER, Role.DRAFTER):

@@ -337,6 +337,29 @@ def test_stalled_node_may_disconnect_during_a_send() -> None:
     trio.run(partial(run_against_mock, clock=lambda: now[0]), script, act)
 
 
+@pytest.mark.parametrize(
+    ("silence_s", "is_cut", "outcome"), [(40.0, True, Inconclusive), (1.0, True, Failed), (40.0, False, Failed)]
+)
+def test_heartbeat_timeout_may_be_lost_behind_unread_data(silence_s, is_cut, outcome):
+    """A node that gives up on a slow reader closes in the middle of a frame, before its PING and ERROR are sent."""
+    now = [0.0]
+    connected = trio.Event()
+
+    async def script(stream, _):
+        await connected.wait()
+        now[0] += silence_s
+        if is_cut:
+            await stream.send_all(wire(Pong(sequence=1))[:-1])
+        await stream.transport_stream.send_eof()
+
+    async def act(peer):
+        connected.set()
+        with pytest.raises(outcome):
+            await peer.expect(Pong, 0, "H-2")
+
+    trio.run(partial(run_against_mock, clock=lambda: now[0]), script, act)
+
+
 @pytest.mark.parametrize("late", [True, False])
 @pytest.mark.parametrize("wait", WAITS)
 def test_stalled_node_may_disconnect(wait: str, late: bool) -> None:
