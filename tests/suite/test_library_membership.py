@@ -154,13 +154,19 @@ def test_new_token_replaces_a_lost_address_and_a_spent_one_is_harmless(programs,
 
 
 def test_member_that_slept_reconnects_without_a_report(programs, start):
+    """It also retries the address of a machine that has left, which fails before the new link is ready."""
     node, port, _ = start_cluster(start)
     tokens = tokens_of(node)
     drafters = [start(*program, next(tokens), "drafter") for program in programs]
-    wait_for_leaders(drafters, port)
+    departed, departed_port, _ = start_cluster(start, next(tokens), home="departed")
+    wait_for_leaders(drafters, port, departed_port)
+    departed.close()
+    for _ in range(10):  # Meanwhile, the first attempts at that address fail.
+        wait_for_leaders(drafters, port)
+    num_lost = block_until(lambda: "".join(node.lines).count('"unlinked"'))
     for drafter in drafters:
         os.kill(drafter.pid, signal.SIGSTOP)
-    block_until(lambda: "".join(node.lines).count('"unlinked"') >= len(drafters))
+    block_until(lambda: "".join(node.lines).count('"unlinked"') >= num_lost + len(drafters))
     num_links = "".join(node.lines).count('"linked"')
     for drafter in drafters:
         os.kill(drafter.pid, signal.SIGCONT)

@@ -13,7 +13,8 @@ export class Dialer {
   constructor(node, fixed) {
     this.node = node;
     this.fixed = fixed;
-    this.targets = new Map(); // by address: {address, attempts, peer: the id of the node last known to be there}
+    // By address: {address, attempts, leaderlessAttempts, peer: the id of the node last known to be there}
+    this.targets = new Map();
   }
 
   get addresses() {
@@ -24,7 +25,7 @@ export class Dialer {
   update() {
     for (const address of this.addresses) {
       if (this.targets.has(address)) continue;
-      this.targets.set(address, { address, attempts: 0 });
+      this.targets.set(address, { address, attempts: 0, leaderlessAttempts: 0 });
       this.#schedule(this.targets.get(address), 0);
     }
   }
@@ -49,7 +50,7 @@ export class Dialer {
   opened(link) {
     if (!link.address) return;
     this.node.problems.delete(link.address);
-    if (!this.node.trust.refusal) this.targets.get(link.address).attempts = 0;
+    if (!this.node.trust.refusal) Object.assign(this.targets.get(link.address), { attempts: 0, leaderlessAttempts: 0 });
   }
 
   lost(link) {
@@ -71,8 +72,9 @@ export class Dialer {
     const { node } = this;
     if (node.stopped) return;
     const code = /^(REFUSED$|ERR_SSL_)|CERT|SIGNATURE/.test(cause?.code) ? 'REFUSED' : 'UNREACHABLE';
-    // Learned addresses go stale, which matters only if no leader is left.
-    const matters = this.fixed || code === 'REFUSED' || (target.attempts >= QUIET_ATTEMPTS && !node.leaders.length);
+    // Learned addresses go stale, which matters only if no leader is left for longer than it takes to reconnect.
+    target.leaderlessAttempts = node.leaders.length ? 0 : target.leaderlessAttempts + 1;
+    const matters = this.fixed || code === 'REFUSED' || target.leaderlessAttempts > QUIET_ATTEMPTS;
     if (!matters) node.problems.delete(target.address);
     else if (cause && !node.trust.refusal) {
       node.report(target.address, code, `no link to ${target.address} (${cause.reason ?? (cause.message || cause.code)}); retrying`);

@@ -27,6 +27,8 @@ type dialTarget struct {
 	peer     []byte // the id of the node last known to be there
 	link     *link  // from the TLS handshake until the connection closes
 	attempts int
+
+	leaderlessAttempts int // consecutive attempts that ended while no leader was linked
 }
 
 // linkError is ErrRefused or ErrUnreachable, and wraps its cause.
@@ -81,8 +83,12 @@ func (n *Node) dial(t *dialTarget) {
 // redial reports a failure, and schedules the next attempt with exponential backoff (SEC-2).
 func (n *Node) redial(t *dialTarget, err error) {
 	failure := classify(t.address, err)
-	// Learned addresses go stale, which matters only if no leader is left.
-	matters := n.fixedPeers || failure.kind == ErrRefused || t.attempts >= quietAttempts && n.neighbours(wire.RoleLeader) == nil
+	// Learned addresses go stale, which matters only if no leader is left for longer than it takes to reconnect.
+	t.leaderlessAttempts++
+	if n.neighbours(wire.RoleLeader) != nil {
+		t.leaderlessAttempts = 0
+	}
+	matters := n.fixedPeers || failure.kind == ErrRefused || t.leaderlessAttempts > quietAttempts
 	if !matters {
 		n.setProblem(t.address, nil)
 	} else if err != nil && n.refusal() == nil {
@@ -125,7 +131,7 @@ func (n *Node) dialSucceeded(t *dialTarget) {
 	}
 	n.setProblem(t.address, nil)
 	if n.refusal() == nil {
-		t.attempts = 0
+		t.attempts, t.leaderlessAttempts = 0, 0
 	}
 }
 
