@@ -114,9 +114,10 @@ def test_every_case_passes_in_a_cluster_of_all_languages(available: list[str], t
 
 
 @pytest.mark.campaign
-def test_every_case_passes_for_each_pair_of_languages(available: list[str], tmp_path: Path) -> None:
+def test_every_case_passes_in_mixed_clusters(available: list[str], tmp_path: Path) -> None:
+    """Test each pair of languages, and all of them together."""
     pairs: set[tuple[str, str]] = set()
-    for number, group in enumerate(combinations(available, 2)):
+    for number, group in enumerate(dict.fromkeys([*combinations(available, 2), tuple(available)])):
         report = tmp_path / f"{number}.json"
         check_mixed_cluster(list(group), report)
         pairs |= role_pairs(report)
