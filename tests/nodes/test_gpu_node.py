@@ -136,6 +136,6 @@ def test_smollm2_serves_four_users_with_drafts(tmp_path):
     check_four_users([*DSDP_ON_MOCK_GPU, "up"], tmp_path, "CUDA0", tokens=24)
 
 
-@pytest.mark.slow
+@pytest.mark.campaign
 def test_smolvlm_reads_a_picture(tmp_path):
     check_picture([*DSDP_ON_MOCK_GPU, "up"], tmp_path, "CUDA0")
