@@ -17,6 +17,7 @@ from dsdproto.registry import Role
 from reference_nodes.http import HttpOptions, HttpSide, serve_http, static
 from reference_nodes.http.guests import _management
 from reference_nodes.http.guests._models import GuestModels
+from reference_nodes.http.guests._registry import GuestRegistry
 from reference_nodes.node import Node, open_node
 from tests.lan.programs import needs
 from tests.support.guest_page import READY_TO_DRAFT, BrowserUser, write_model
@@ -175,6 +176,60 @@ async def test_without_a_draft_model_a_guest_chats(tmp_path: Path, chromium: Bro
         await site.person.sees("No draft model for this model")
         assert "is not drafting" in (text := await site.person.text()) and "Download" not in text
         await site.person.ask("Count.", 8)
+        assert (await site.person.answer())[0]
+
+
+@pytest.fixture
+def admission(monkeypatch: pytest.MonkeyPatch) -> trio.Event:
+    """Delay the redemption of tickets until this event is set, as a slow network would."""
+    allowed, enter = trio.Event(), GuestRegistry.enter
+
+    async def delayed_enter(*args: Any) -> Any:
+        await allowed.wait()
+        return await enter(*args)
+
+    monkeypatch.setattr(GuestRegistry, "enter", delayed_enter)
+    return allowed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("revoked_key", [False, True])
+@in_trio
+async def test_a_message_sent_while_joining_is_answered(
+    tmp_path: Path, chromium: Browser, admission: trio.Event, revoked_key: bool
+) -> None:
+    async with visit(tmp_path, chromium, tiny=False) as site:
+        address = await site.read_qr_code()
+        await site.person.open(f"{address}&guest=revoked" if revoked_key else address)
+        await site.person.ask("Count.", 8)
+        admission.set()
+        assert (await site.person.answer())[0]
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_guest_who_scans_a_second_code_can_chat(tmp_path: Path, chromium: Browser) -> None:
+    """The stored key works, so the new ticket is never redeemed."""
+    async with visit(tmp_path, chromium, tiny=False) as site:
+        await site.scan()
+        await site.person.sees("No draft model for this model")
+        await site.scan()
+        await site.person.ask("Count.", 8)
+        assert (await site.person.answer())[0]
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_message_sent_while_joining_can_be_stopped(
+    tmp_path: Path, chromium: Browser, admission: trio.Event
+) -> None:
+    async with visit(tmp_path, chromium, tiny=False) as site:
+        await site.scan()
+        await site.person.ask("Count.", 8)
+        await site.person.click("Stop")
+        assert await site.person.answer() == ("", "")
+        admission.set()
+        await site.person.click("Regenerate")
         assert (await site.person.answer())[0]
 
 

@@ -104,7 +104,8 @@ class BrowserUser:
     def answer(self, seconds: float = 120.0) -> tuple[str, str]:
         """Wait for the response. Return its text, and the part attributed to this device."""
         self.browser.until(FINISHED_ANSWER, seconds)
-        assert not self.browser.js(f"{FINISHED_ANSWER}.querySelector('.fault')?.textContent")
+        error = self.browser.js(f"{FINISHED_ANSWER}.querySelector('.fault')?.textContent")
+        assert not error, f"the response ended with an error: {error}"
         marked = f"[...{FINISHED_ANSWER}.querySelectorAll('.text [title=\"drafted by this device\"]')]"
         return (
             self.browser.js(f"{FINISHED_ANSWER}.querySelector('.text').textContent"),

@@ -2,9 +2,20 @@
 
 const SILENT_MS = 40_000; // the server sends a keep-alive every 15 seconds
 let key = "";
+let hold = null; // { except, released }
 
 export function useKey(text) {
   key = text;
+}
+
+// Delays all requests, except those to the given paths, until the returned function is called.
+export function holdRequests(except) {
+  let release;
+  hold = { except, released: new Promise((done) => (release = done)) };
+  return () => {
+    hold = null;
+    release();
+  };
 }
 
 export class Refused extends Error {
@@ -31,6 +42,9 @@ export const pause = (ms, signal) =>
   });
 
 export async function ask(path, body, signal, method = body === undefined ? "GET" : "POST") {
+  if (hold && !hold.except.includes(path) && !signal?.aborted) {
+    await Promise.race([hold.released, new Promise((done) => signal?.addEventListener("abort", done, { once: true }))]);
+  }
   const headers = key ? { Authorization: `Bearer ${key}` } : {};
   const response = await fetch(path, { method, headers, signal, body: body instanceof ArrayBuffer ? body : JSON.stringify(body) });
   if (response.ok) return response;

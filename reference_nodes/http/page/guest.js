@@ -3,7 +3,7 @@
 import { copyButton } from "./copying.js";
 import { followGuest } from "./drafting.js";
 import { byId, say } from "./element.js";
-import { ask, useKey } from "./events.js";
+import { ask, holdRequests, useKey } from "./events.js";
 import { brought } from "./keys.js";
 import { showOnly } from "./models.js";
 import { nameProposers } from "./proposers.js";
@@ -12,11 +12,14 @@ import { recommend, showFeatures } from "./settings.js";
 
 const [KEY, ID] = ["dsdp.guest.key", "dsdp.guest.id"];
 const SCAN = "Ask the server's owner for a new QR code, and scan it.";
+const ENTER = "/dsdp/guest/enter";
 const name = byId("guest-name");
 // Candidate keys. The first that the server accepts is used; the ticket is redeemed only if it accepts none.
 const keys = [brought.get("guest"), inBrowser.get(KEY)].filter(Boolean);
 let ticket = brought.get("ticket");
 let known = null; // the guest status from the latest event
+// The user can send a message before the page knows which key works. It would be refused, so it waits.
+const releaseRequests = ticket || keys.length > 1 ? holdRequests([ENTER, "/dsdp/cluster"]) : () => {};
 
 const ownAddress = () => `${location.origin}/#guest=${keys[0]}`;
 const beGuest = () => document.body.classList.add("guest");
@@ -29,11 +32,12 @@ export const isGuest = () => keys.length > 0;
 // Redeems the ticket if there is no key. Call this before subscribing to cluster events.
 export async function enter() {
   if (keys.length || !ticket) return;
-  const { key } = await (await ask("/dsdp/guest/enter", { ticket, name: deviceName() })).json();
+  const { key } = await (await ask(ENTER, { ticket, name: deviceName() })).json();
   ticket = null;
   keys.push(key);
   useKey(key);
   keepKey();
+  releaseRequests();
 }
 
 // Without browser storage, keep the key in the URL so that it survives a reload.
@@ -70,6 +74,7 @@ export function tryAnotherWay(fault) {
   beGuest();
   document.body.classList.add("outside");
   followGuest(null);
+  releaseRequests();
   return false;
 }
 
@@ -77,6 +82,7 @@ export function showGuest(guest) {
   if (guest.id !== known?.id) {
     [keys.length, ticket] = [1, null]; // so that a guest who is removed later cannot rejoin with a leftover key or ticket
     keepKey();
+    releaseRequests();
     inBrowser.set(ID, guest.id);
     nameProposers(guest.id);
     byId("elsewhere").href = ownAddress();
