@@ -27,6 +27,7 @@ WITH_CONTRACT = frozenset({MessageType.OPEN, MessageType.ATTACH, MessageType.ASS
 TOKEN_BYTES = 3
 LEAK_TOKENS = 3
 """Number of consecutive prompt tokens that an error text would not contain by chance."""
+HEX_NGRAM = re.compile(rf"(?=([0-9a-fA-F]{{{2 * TOKEN_BYTES * LEAK_TOKENS}}}))")  # The lookahead finds overlaps.
 
 
 def prompt_of(type_: int, payload: bytes) -> bytes:
@@ -68,13 +69,26 @@ def check_error(trial: Trial, error: Error, prompts: Iterable[bytes] = (), secre
 
 
 def _leaks_prompt(text: str, prompt: bytes) -> bool:
-    """Return whether the text contains consecutive tokens of the prompt, in decimal or hexadecimal."""
-    tokens = [int.from_bytes(prompt[at : at + TOKEN_BYTES], "big") for at in range(0, len(prompt), TOKEN_BYTES)]
-    if len(tokens) < LEAK_TOKENS:
-        return False
-    hex_ngrams = {prompt[at : at + LEAK_TOKENS * TOKEN_BYTES].hex() for at in range(0, len(prompt) - 6, TOKEN_BYTES)}
-    if any(ngram in text.lower() for ngram in hex_ngrams):
-        return True
+    """Return whether the text contains consecutive tokens of the prompt, in decimal or hexadecimal.
+
+    This searches the prompt for the text's n-grams. Indexing a long prompt instead would stall the event loop, which
+    makes the case inconclusive.
+    """
+    for ngram in _token_ngrams(text):
+        at = prompt.find(ngram)
+        while at >= 0:
+            if at % TOKEN_BYTES == 0:
+                return True
+            at = prompt.find(ngram, at + 1)
+    return False
+
+
+def _token_ngrams(text: str) -> set[bytes]:
+    """Return every token string of ``LEAK_TOKENS`` tokens that the text spells out."""
+    ngrams = {bytes.fromhex(digits) for digits in HEX_NGRAM.findall(text)}
     numbers = [int(number) for number in re.findall(r"\d+", text)]
-    ngrams = {tuple(tokens[at : at + LEAK_TOKENS]) for at in range(len(tokens) - LEAK_TOKENS + 1)}
-    return any(tuple(numbers[at : at + LEAK_TOKENS]) in ngrams for at in range(len(numbers) - LEAK_TOKENS + 1))
+    for at in range(len(numbers) - LEAK_TOKENS + 1):
+        tokens = numbers[at : at + LEAK_TOKENS]
+        if max(tokens) < 256**TOKEN_BYTES:
+            ngrams.add(b"".join(token.to_bytes(TOKEN_BYTES, "big") for token in tokens))
+    return ngrams

@@ -5,6 +5,8 @@ from __future__ import annotations
 from base64 import b64encode
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from conformance.live._error_checks import faults, prompt_of
 from conformance.live.sessions import Model, make_session
@@ -57,6 +59,23 @@ def test_a_prompt_in_a_text_is_found(text: str) -> None:
 @pytest.mark.parametrize("text", ["token 4000 of a vocabulary of 4000", "11, 33 and 777", "position 4000, 33 allowed"])
 def test_the_values_that_are_wrong_may_be_named(text: str) -> None:
     assert findings(text) == []
+
+
+# These tokens also match at offsets inside a token, which must not count.
+SIMILAR_TOKENS = st.sampled_from([0, 1, 1 << 8, 1 << 16, (1 << 24) - 1])
+
+
+@example([1] * 10, (1 << 8,) * 3, True)
+@given(st.lists(SIMILAR_TOKENS, min_size=10, max_size=60), st.tuples(*[SIMILAR_TOKENS] * 3), st.booleans())
+def test_leak_is_three_consecutive_prompt_tokens(prompt, quoted, decimal):
+    text = str(list(quoted)) if decimal else "".join(f"{token:06x}" for token in quoted)
+    error = Error(code=int(ErrorCode.MESSAGE_INVALID), clause="V-2", text=text)
+    found = list(faults(error, [b"".join(token.to_bytes(3, "big") for token in prompt)]))
+    assert bool(found) == (quoted in zip(prompt, prompt[1:], prompt[2:], strict=False))
+
+
+def test_number_too_large_for_a_token_is_no_leak() -> None:
+    assert findings(f"11 4000 {(1 << 24) + 33}") == []
 
 
 @pytest.mark.parametrize("encoded", [SECRET.hex(), SECRET.hex().upper(), b64encode(SECRET).decode()])
