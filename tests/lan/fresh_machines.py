@@ -14,7 +14,8 @@ from dsdpmodels._cgroups import folders
 from tests.lan.namespaces import NamespaceLan
 from tests.lan.processes import DIE_WITH_PARENT, HANG_TIMEOUT_S
 from tests.lan.terminals import Machines
-from tests.support.processes import spawn
+from tests.support.processes import DSDP, spawn
+from tests.support.waiting import block_until
 
 ROOT = Path(__file__).resolve().parents[2]
 MEMORY_LIMIT_FILES = ("memory.max", "memory.limit_in_bytes")
@@ -76,6 +77,16 @@ class FreshMachines(Machines):
         )
         assert done.returncode == 0, f"{argv}: {done.stderr}"
         return done.stdout
+
+    def wait_until_ready(self, machine: str) -> None:
+        """Poll `dsdp status --check`. It runs outside the machine's memory limit, which may not leave room for it."""
+        command = [*super().command(machine), *DSDP, "status", "--check"]
+        environment = {**os.environ, **self.environment[machine], "PYTHONPATH": str(ROOT)}
+
+        def is_ready() -> bool:
+            return subprocess.run(command, env=environment, timeout=HANG_TIMEOUT_S).returncode == 0
+
+        block_until(is_ready, what="the cluster can serve requests")
 
     def ask(self, machine: str, api: str, model: str, tokens: int) -> tuple[str, int]:
         """Request an explanation over HTTP. Return the response and its number of drafted tokens."""

@@ -213,6 +213,7 @@ def test_drafter_takes_over_layers_of_a_dead_machine(tmp_path: Path, model: str,
         text = ask()
         kill(second)
         third.wait_for_output(f"reason +the cluster lacked {layers}", LOAD_TIMEOUT_S)
+        runner.machines.wait_until_ready("one")  # It refuses requests until it learns of the new stage.
         assert ask() == text
         runner.machines.type("two", "dsdp up")
         third.wait_for_output("(?s)the cluster lacked .*this machine +drafter, voter", LOAD_TIMEOUT_S)
