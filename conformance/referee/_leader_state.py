@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, reduce
 
 from conformance.referee._vote_tally import VoteTally, members_of
 from conformance.referee.history import REORDER_WINDOW_S, Broken, ChannelView, Observation, Party
-from dsdproto.prefix import PrefixChain, contract_digest
+from dsdproto.prefix import PrefixChain, contract_digest, extend_digest
 from dsdproto.registry import Finish, Role
 from dsdproto.wire.codec import encode_payload
 from dsdproto.wire.messages import Contract, Open, Opened
 
 Tokens = tuple[int, ...]
 NO_PROFILE = bytes(32)
+CHECKPOINT_TOKENS = 1000
+"""Hash chains are cached at multiples of this many tokens after the prompt."""
 
 
 @lru_cache(maxsize=512)
@@ -23,14 +25,17 @@ def first_digest(contract: Contract) -> bytes:
     return contract_digest(encode_payload(contract))
 
 
-@lru_cache(maxsize=32)  # Each channel of a session needs the chain, and a long prompt stalls all concurrent cases.
-def _hash_prompt(contract: Contract) -> PrefixChain:
-    return PrefixChain(first_digest(contract), contract.prompt)
+@lru_cache(maxsize=32)  # Each channel of a session needs the chain, and hashing a long one stalls all concurrent cases.
+def _checkpoint(contract: Contract, tokens: Tokens) -> PrefixChain:
+    return PrefixChain(first_digest(contract), (*contract.prompt, *tokens))
 
 
-def prompt_chain(contract: Contract) -> PrefixChain:
-    """Return a new hash chain over the contract's prompt."""
-    return _hash_prompt(contract).copy()
+def prompt_chain(contract: Contract, tokens: Tokens = ()) -> PrefixChain:
+    """Return a new hash chain over the contract's prompt, followed by ``tokens``."""
+    cached = len(tokens) - len(tokens) % CHECKPOINT_TOKENS
+    chain = _checkpoint(contract, tokens[:cached]).copy()
+    chain.extend(tokens[cached:])
+    return chain
 
 
 def finish_of(contract: Contract, position: int, last: int, max_context: int | None = None) -> int | None:
@@ -196,5 +201,21 @@ class LeaderSession:
             if self.watched and self.view == 0:
                 problem = f"{what} extends to position {base + len(tokens)}, but only {base + len(known)} are verified"
                 raise Broken(clause, self.leader, problem, known, tokens)
-            self.verified.extend(tokens[len(known) :])
+            if self._is_long_block(base, tokens):
+                self.verified = self._chain_with(base, tokens)
+            else:
+                self.verified.extend(tokens[len(known) :])
         self.told = max(self.told, base + len(tokens))
+
+    def digest_after(self, base: int, digest: bytes, tokens: Tokens) -> bytes:
+        """Return the digest that ``tokens`` lead to from ``digest``, which the leader claims for position ``base``."""
+        if self._is_long_block(base, tokens) and self.verified.names(base, digest):
+            return self._chain_with(base, tokens).digest
+        return reduce(extend_digest, tokens, digest)
+
+    def _is_long_block(self, base: int, tokens: Tokens) -> bool:
+        """Return whether to use the cache. A new leader sends a whole log at once, while its voters' timeout runs."""
+        return len(tokens) >= CHECKPOINT_TOKENS and base >= len(self.contract.prompt)
+
+    def _chain_with(self, base: int, tokens: Tokens) -> PrefixChain:
+        return prompt_chain(self.contract, self.verified.tokens[len(self.contract.prompt) : base] + tokens)

@@ -74,7 +74,7 @@ class DraftChannel(ObservedChannel):
             told.link.referee.suspect(told, violation, lambda: self._exceeds_limit(other_drafters, limit - 1))
         # The announced tokens must match the verified prefix.
         session.say(len(session.contract.prompt), message.committed, told, "L-12", "`committed` of ATTACH")
-        self.announced.extend(message.committed)
+        self.announced = prompt_chain(message.contract, message.committed)
 
     def _exceeds_limit(self, other_drafters: list[DraftChannel], limit: int) -> bool:
         """Return whether more than ``limit`` of ``other_drafters`` were still attached when this channel opened."""

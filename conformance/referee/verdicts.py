@@ -32,8 +32,7 @@ class VerifyChannel(ObservedChannel):
     def __init__(self, told: Observation, lead: LeaderSession) -> None:
         """Start from the observed ASSIGN, and from what is known about the leader's session."""
         message: Assign = told.message
-        self.prefix = prompt_chain(message.contract)
-        self.prefix.extend(message.committed)
+        self.prefix = prompt_chain(message.contract, message.committed)
         self.assigned: Assigned | None = None
         self.rounds = 0
         self.waiting: Verify | None = None  # The request that has no verdict yet.

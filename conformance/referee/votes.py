@@ -175,9 +175,7 @@ class CommitChannel(ObservedChannel):
         if self.sent and prepare.height <= max(self.sent):
             problem = "PREPARE's block number (`height`) did not increase"
             raise Broken("Q-33", event.by, problem, max(self.sent), prepare.height)
-        digest = prepare.base
-        for token in prepare.tokens:
-            digest = extend_digest(digest, token)
+        digest = session.digest_after(prepare.position, prepare.base, prepare.tokens)
         if digest != prepare.digest:
             problem = "PREPARE's `digest` is not the hash of the prefix plus its tokens"
             raise Broken("Q-25", event.by, problem, digest, prepare.digest)
