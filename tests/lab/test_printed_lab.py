@@ -58,6 +58,7 @@ MISSING_REQUIREMENT = "this benchmark needs"
 """The error with which a benchmark exits when a requirement is missing."""
 ERROR_LINE = re.compile(r"dsdp \w+: |usage: |Traceback ")
 """A command that starts with an error gets no Ctrl-C, which would replace its exit status."""
+INTERRUPT_RETRY_S = 60
 OUTPUT_OPTION = r"(?:-o|--out|--rows|--over-time|>) "
 SERVER_URL = re.compile(r"http://[\w.]+:\d+")
 """Each is replaced by a server that the test starts, because a developer's own may listen on the printed port."""
@@ -131,9 +132,20 @@ class Workspace:
             if LONG_RUNNING.search(line) and not whole:
                 first_line = process.stdout.readline()
                 if process.poll() is None and not ERROR_LINE.match(first_line):
-                    os.killpg(process.pid, signal.SIGINT)
+                    output = _interrupt(process)
+                    return process.returncode, first_line + output
             output, _ = process.communicate()
         return process.returncode, first_line + output
+
+
+def _interrupt(process: subprocess.Popen[str]) -> str:
+    """Press Ctrl-C and return the output. Press it again if needed: importing `numpy.random` can swallow the first."""
+    os.killpg(process.pid, signal.SIGINT)
+    try:
+        return process.communicate(timeout=INTERRUPT_RETRY_S)[0]
+    except subprocess.TimeoutExpired:
+        os.killpg(process.pid, signal.SIGINT)
+        return process.communicate()[0]
 
 
 def _restore_sigint() -> None:
