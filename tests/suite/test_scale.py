@@ -12,6 +12,7 @@ from conformance.live.sessions import Model, context_of, make_session
 from conformance.mutants._scale import MUTANTS
 from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
+from tests.suite.planted_bugs import ignore_short_stalls
 from tests.support.patched_example import patched_example
 from tests.support.samples import sampled
 
@@ -34,7 +35,8 @@ def run(command, case_ids, **options):
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", sampled(MUTANTS, *MUTANTS[:5]), ids=lambda mutant: mutant.name)
 def test_planted_bug_is_found_in_each_role(mutant):
-    outcomes = run([sys.executable, "-m", "conformance.mutants", mutant.name], mutant.killers, confirm=False)
+    with ignore_short_stalls():
+        outcomes = run([sys.executable, "-m", "conformance.mutants", mutant.name], mutant.killers, confirm=False)
     assert {name: outcome for name, outcome in outcomes.items() if outcome.verdict is not Verdict.FAIL} == {}
 
 

@@ -21,6 +21,7 @@ from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
 from tests.suite.go_example import EXAMPLE, needs_go
+from tests.suite.planted_bugs import ignore_short_stalls
 from tests.support.example_adapters import ROOT, passed_except, run_suite
 from tests.support.samples import sampled
 
@@ -99,7 +100,8 @@ def outcome_of(command, case_id):
 def test_a_planted_bug_fails_its_case(case_id, example_command, tmp_path):
     bug = DIMENSIONS[case_id]
     assert outcome_of(example_command, case_id).verdict is Verdict.PASS
-    outcome = outcome_of(build_example(bug, "go", tmp_path), case_id)
+    with ignore_short_stalls():
+        outcome = outcome_of(build_example(bug, "go", tmp_path), case_id)
     assert outcome.verdict is (Verdict.FAIL if known()[bug.clause].level is Level.MUST else Verdict.WARN)
     assert bug.clause in {finding.clause for finding in outcome.findings}
 
