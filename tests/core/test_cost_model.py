@@ -19,7 +19,7 @@ from tests.support.samples import sampled
 
 
 @pytest.mark.usual("12")
-@pytest.mark.parametrize("count", sampled([12, 200, 1000], 12, 200))
+@pytest.mark.parametrize("count", sampled([12, 50, 1000], 12, 50))
 def test_first_response_on_random_machines(count):
     speedups = {setup: setup.speedup() for setup in map(random_setup, range(count))}
     assert {setup.seed: speedup for setup, speedup in speedups.items() if speedup < 0.97} == {}

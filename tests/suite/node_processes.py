@@ -73,6 +73,12 @@ def some_cases(first: int, step: int = 8) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("part", [subset, pytest.param(slice(None), id="all", marks=pytest.mark.slow)])
 
 
+def third_of_cases(first: int) -> pytest.MarkDecorator:
+    """Parametrize ``part`` for an example: one case in three for `make slow`, and all for `make campaign`."""
+    third = pytest.param(slice(first, None, 3), id="third", marks=pytest.mark.slow)
+    return pytest.mark.parametrize("part", [third, pytest.param(slice(None), id="all", marks=pytest.mark.campaign)])
+
+
 def all_cases(stages: bool = False) -> list[Case]:
     """Return the level 3 cases of every role. ``stages`` adds the stage role, which few implementations have."""
     return [case for role in Role if stages or role is not Role.STAGE for case in cases_of(role)]

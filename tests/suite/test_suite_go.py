@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from conformance.case import Rung as SuiteLevel
 from conformance.case import load
 from conformance.clauses import Level, known
 from conformance.door.exec import ExecDoor as ExecAdapter
@@ -21,6 +22,7 @@ from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
 from dsdproto.registry import Role
 from tests.suite.go_example import EXAMPLE, needs_go
+from tests.suite.node_processes import third_of_cases
 from tests.suite.planted_bugs import ignore_short_stalls
 from tests.support.example_adapters import ROOT, passed_except, run_suite
 from tests.support.samples import sampled
@@ -74,18 +76,20 @@ def test_example_uses_only_the_standard_library() -> None:
                 assert name.startswith("example.org/dsdp/") or "." not in name.split("/")[0], f"{source.name}: {name}"
 
 
-@pytest.mark.slow
+@third_of_cases(2)
 @needs_go
-def test_level_3(example_command: str, tmp_path: Path) -> None:
-    roles = [part for role in Role if role is not Role.STAGE for part in ("--role", role.name.lower())]
-    found = run_suite([example_command], tmp_path / "report.json", "--rung", "3", "--case", "*", *roles)["3"]
+def test_level_3(part: slice, example_command: str, tmp_path: Path) -> None:
+    roles = [word for role in Role if role is not Role.STAGE for word in ("--role", role.name.lower())]
+    live_cases = [case for case in load() if case.rung is SuiteLevel.LIVE and case.role is not Role.STAGE]
+    named = [word for case in live_cases[part] for word in ("--case", case.id)]
+    found = run_suite([example_command], tmp_path / "report.json", "--rung", "3", *named, *roles)["3"]
     assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED"}, found
     cases = json.loads((tmp_path / "report.json").read_text())["cases"]
     skipped = {case["id"]: case["reason"] for case in cases if case["verdict"] == "SKIP"}
     # This client does not ask for origins. The suite cannot stage the other case in every run.
     needs_idle_machine = {name for name in skipped if name.endswith("-ping-8-bits")}
     assert set(skipped) <= {"client/origins", "leader/verdict-behind-a-stop-token", *needs_idle_machine}, skipped
-    assert found["PASS"] > 900
+    assert found["PASS"] > 900 / (part.step or 1)
 
 
 def outcome_of(command, case_id):

@@ -24,7 +24,15 @@ from dsdproto.registry import Role
 from dsdproto.wire.codec import decode_message
 from dsdproto.wire.frames import FrameDecoder
 from dsdproto.wire.schema import SPECS, wire_classes
-from tests.suite.node_processes import cases_of, faults, reference_node, run_dial_cases, run_exec_cases, some_cases
+from tests.suite.node_processes import (
+    cases_of,
+    faults,
+    reference_node,
+    run_dial_cases,
+    run_exec_cases,
+    some_cases,
+    third_of_cases,
+)
 
 LINK_CASES = (
     "acceptor-speaks-first",
@@ -122,10 +130,10 @@ def test_guest_never_receives_another_users_prompt() -> None:
     assert faults(results) == [] and [result.outcome.verdict for result in results] == [Verdict.PASS] * 3
 
 
-@pytest.mark.slow
-def test_example_alone_passes_level_3() -> None:
+@third_of_cases(0)
+def test_example_alone_passes_level_3(part: slice) -> None:
     """The example implementation has its own networking and storage, on asyncio. It lacks some extensions."""
     features = [f"feature {name}" for name in ("STATE", "ROLES", "PLACEMENT", "WEIGHTS", "CLEARING")]
     unsupported = (*features, "accepts no WebSocket", "support welcome", "UNSUPPORTED verifier/images")
-    found = faults(run_exec_cases(EXAMPLE))
+    found = faults(run_exec_cases(EXAMPLE, part=part))
     assert [fault for fault in found if not any(each in fault for each in unsupported)] == []

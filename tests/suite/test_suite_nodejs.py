@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.suite.node_processes import all_cases
+from tests.suite.node_processes import all_cases, third_of_cases
 from tests.suite.nodejs_example import EXAMPLE, needs_node
 from tests.support.example_adapters import passed_except, run_suite
 
@@ -24,10 +24,10 @@ def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
     assert passed_except(verdicts, "guests"), verdicts
 
 
-@pytest.mark.slow
+@third_of_cases(1)
 @needs_node
-def test_level_3(tmp_path: Path) -> None:
-    cases = all_cases()
+def test_level_3(part: slice, tmp_path: Path) -> None:
+    cases = all_cases()[part]
     named = [word for case in cases for word in ("--case", case.id)]
     found = run_suite([EXAMPLE_COMMAND], tmp_path / "report.json", "--rung", "3", *named)["3"]
     assert found.total() == len(cases)
@@ -36,7 +36,7 @@ def test_level_3(tmp_path: Path) -> None:
     assert found["PASS"] > 0.9 * sum(case.document not in lacks for case in cases)
     results = json.loads((tmp_path / "report.json").read_text())["cases"]
     # The bounds on skips and warnings apply to all cases, and this sample may have none.
-    core = [case for case in cases[2::68] if case.document in ("core", "quorum")]
+    core = [case for case in all_cases()[2::68] if case.document in ("core", "quorum")]
     # Upper-case requirements are optional protocol features.
     required = {case.id for case in core if not any(need.isupper() for need in case.needs)}
     assert {result["verdict"] for result in results if result["id"] in required} == {"PASS"}

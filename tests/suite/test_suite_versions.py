@@ -37,15 +37,13 @@ KNOWN_LIVE_FAILURES = {
     "draft-7": "transitions/(leader|voter)-volume",
 }
 """Patterns of the cases that a release's nodes sometimes fail through their own fault."""
-*OLDER_SPECS, LATEST_SPEC = RELEASE_BY_SPEC
 SAMPLE_STEP = 29
 """A prime, so that a sample does not follow the period of cases that are generated for each role."""
 each_release = pytest.mark.parametrize(
     ("name", "step"),
     [
-        *(pytest.param(name, SAMPLE_STEP, id=f"{name}-sample", marks=pytest.mark.slow) for name in OLDER_SPECS),
-        *(pytest.param(name, 1, id=name, marks=pytest.mark.campaign) for name in OLDER_SPECS),
-        pytest.param(LATEST_SPEC, 1, id=LATEST_SPEC, marks=pytest.mark.slow),
+        *(pytest.param(name, SAMPLE_STEP, id=f"{name}-sample", marks=pytest.mark.slow) for name in RELEASE_BY_SPEC),
+        *(pytest.param(name, 1, id=name, marks=pytest.mark.campaign) for name in RELEASE_BY_SPEC),
     ],
 )
 
