@@ -12,6 +12,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -141,11 +142,13 @@ class Workspace:
 def _interrupt(process: subprocess.Popen[str]) -> str:
     """Press Ctrl-C and return the output. Press it again if needed: importing `numpy.random` can swallow the first."""
     os.killpg(process.pid, signal.SIGINT)
+    # With a timeout, `communicate` would skip the output that `readline` has buffered.
+    retry = threading.Timer(INTERRUPT_RETRY_S, os.killpg, (process.pid, signal.SIGINT))
+    retry.start()
     try:
-        return process.communicate(timeout=INTERRUPT_RETRY_S)[0]
-    except subprocess.TimeoutExpired:
-        os.killpg(process.pid, signal.SIGINT)
         return process.communicate()[0]
+    finally:
+        retry.cancel()
 
 
 def _restore_sigint() -> None:
