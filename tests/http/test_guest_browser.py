@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 import trio
 
@@ -247,6 +248,28 @@ async def test_a_paragraph_taller_than_the_screen_stays_in_sight(tmp_path: Path,
             "const last = document.querySelector('.answer .text').lastChild; last.replaceWith(last.cloneNode(true))"
         )
         assert await site.person.js(f"(() => {{ {replace_last}; return {chat}.scrollTop; }})()") > 0
+
+
+@pytest.mark.slow
+@in_trio
+async def test_a_code_stays_on_screen_until_it_is_redeemed(tmp_path: Path, chromium: Browser) -> None:
+    async with visit(tmp_path, chromium, tiny=False) as site, httpx.AsyncClient(trust_env=False) as phone:
+
+        async def join(address: str, name: str) -> None:
+            origin, _, ticket = address.partition("/#ticket=")
+            response = await phone.post(f"{origin}/dsdp/guest/enter", json={"ticket": ticket, "name": name})
+            response.raise_for_status()
+            await site.person.until(f"document.getElementById('guests').textContent.includes('{name}')")
+
+        code_is_visible = "document.getElementById('code').checkVisibility()"
+        earlier = await site.read_qr_code()
+        await site.person.click("Close")
+        current = await site.person.show_code(tmp_path / "screen.png")
+        await join(earlier, "Ada")
+        assert await site.person.js(code_is_visible)
+        await join(current, "Grace")
+        await site.person.sees("Grace has joined.")
+        assert not await site.person.js(code_is_visible)
 
 
 @pytest.mark.slow

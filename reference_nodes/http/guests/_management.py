@@ -7,6 +7,7 @@ with a one-time ticket, which it exchanges for a key. Each guest gets a separate
 
 from __future__ import annotations
 
+import hashlib
 import math
 import time
 from contextlib import suppress
@@ -35,6 +36,11 @@ from reference_nodes.http.static import page_routes
 from reference_nodes.network.interfaces import InterfaceError, is_loopback
 
 
+def _invitation_id(ticket: str) -> str:
+    """Identify an invitation without revealing its ticket."""
+    return hashlib.sha256(ticket.encode()).hexdigest()
+
+
 class GuestManager:
     """Manages a node's guests. Its port serves them after the first invitation, or at startup if it already has any.
 
@@ -48,6 +54,8 @@ class GuestManager:
         self._models = GuestModels(service.node, service.catalogue)
         self._apps: dict[bytes, GuestApp] = {}
         self._visitors: dict[bytes, Visitor] = {}
+        self._invitation_ids: dict[bytes, str] = {}
+        """The invitation that each guest redeemed, for those who joined since the node started."""
         anonymous = anonymous_visitor(
             [*page_routes(), Route("/dsdp/guest/enter", self._enter, methods=["POST"])], service
         )
@@ -77,6 +85,7 @@ class GuestManager:
                 "since": self._registry.guests[key].since,
                 "linked": key in links and links[key].up,
                 "answers": app.answers.begun,
+                "invitation": self._invitation_ids.get(key),
             }
             for key, app in self._apps.items()
             if key in self._registry.guests
@@ -123,8 +132,9 @@ class GuestManager:
 
     async def _invite(self, http: Http) -> Response:
         self._service.access.check_change(http.headers)
-        (address, code), _ = self._invitation(VALID_SECONDS)
-        return JSONResponse({"address": address, "expires": int(time.time() + VALID_SECONDS), "code": code})
+        (address, code), ticket = self._invitation(VALID_SECONDS)
+        expires = int(time.time() + VALID_SECONDS)
+        return JSONResponse({"id": _invitation_id(ticket), "address": address, "expires": expires, "code": code})
 
     # ------------------------------------------------------------ joining and removal
 
@@ -133,6 +143,7 @@ class GuestManager:
         ticket, name = fields.need("ticket", str), fields.take("name", str)
         fields.end()
         guest, key = await self._registry.enter(ticket, name or "guest")
+        self._invitation_ids[guest.id] = _invitation_id(ticket)
         self._admit(guest)
         if (greet := self._service.options.on_guest) is not None:
             greet(guest.name)
@@ -152,6 +163,7 @@ class GuestManager:
         if guest is None:
             raise ApiError(404, "No guest device with this id is registered on this machine.", code="unknown_guest")
         await self._registry.remove(guest)
+        self._invitation_ids.pop(guest, None)
         if (app := self._apps.pop(guest, None)) is not None:
             self._node.guests.put_out(guest)
             self._visitors.pop(guest).cancel_requests()

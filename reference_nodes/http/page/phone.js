@@ -10,16 +10,18 @@ const dialog = byId("phone");
 const rows = new Map(); // by a guest's id: { item, name, doing }
 let first = true;
 let expiry = null; // timer, while a QR code is shown
+let shownInvitation = null; // id, while a QR code is shown
 
 // ---------------------------------------------------------------- the QR code
 
 async function invite() {
   withoutCode("Creating a QR code …", false);
   try {
-    const { address, expires, code } = await (await ask("/dsdp/guests", {})).json();
+    const { id, address, expires, code } = await (await ask("/dsdp/guests", {})).json();
     const until = new Date(1000 * expires).toLocaleTimeString([], { timeStyle: "short" });
     say("phone-text", `Scan this with the phone's camera before ${until}. It admits one device as a guest, which sees only its own chats.`);
     draw(code);
+    shownInvitation = id;
     byId("phone-address").textContent = address;
     byId("phone-plain").hidden = !address.startsWith("http:");
     byId("phone-code").hidden = false;
@@ -31,6 +33,7 @@ async function invite() {
 
 function withoutCode(text, again = true) {
   clearTimeout(expiry);
+  shownInvitation = null;
   say("phone-text", text);
   byId("phone-code").hidden = true;
   byId("phone-again").hidden = !again;
@@ -61,21 +64,18 @@ export function showGuests(guests) {
       item.remove();
       rows.delete(id);
     }
-  for (const [id, { name, linked, answers }] of now) {
+  for (const [id, { name, linked, answers, invitation }] of now) {
     if (!rows.has(id)) {
       rows.set(id, row(id));
-      if (!first) welcome(name);
+      if (!first) happened(`${name} joined as a guest.`);
     }
+    // A guest who used another code leaves the one on screen valid.
+    if (invitation && invitation === shownInvitation) withoutCode(`${name} has joined.`);
     rows.get(id).name.textContent = name;
     rows.get(id).doing.textContent = `${linked ? "available to draft" : "not drafting"}, ${answers} response${answers === 1 ? "" : "s"}`;
   }
   first = guests === null;
   byId("guests-part").hidden = !rows.size;
-}
-
-function welcome(name) {
-  happened(`${name} joined as a guest.`);
-  if (dialog.open) withoutCode(`${name} has joined.`);
 }
 
 // A removed guest needs a new QR code, so the first click only asks for confirmation.
