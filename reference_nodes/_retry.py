@@ -105,7 +105,7 @@ class RetryLoop:
 
     def _timeout_s(self, failure: Failed) -> float | None:
         """Return how long a failure is retried. 0 tries only the machines that are there, and None does not retry."""
-        if failure.cause is not None and self.session.contract.commit_profile == CommitProfile.QUORUM:
+        if failure.cause is not None and self._is_quorum:
             return self.patience
         if failure.cause is DownCause.TIMED_OUT:
             return self.cut_for
@@ -136,7 +136,9 @@ class RetryLoop:
         any_leader = started is None or contract.profile is not None  # It checks the profile itself (clause S-14).
         while session.cut is not None:
             await self._load_if_lost(at_once=self._stalled_s >= deadline or failure.cause is DownCause.TIMED_OUT)
-            links = self.node.leaders_for(self._model, started, lost, self.features, self._offers, any_leader)
+            links = self.node.leaders_for(
+                self._model, started, lost, self.features, self._offers, any_leader, voting=self._is_quorum
+            )
             if lost and failure.code == ErrorCode.MODEL_UNAVAILABLE and self._model not in self.node.targets():
                 links = [link for link in links if link != self.node.link_to(lost)]  # It would only refuse again.
             for link in links:
@@ -165,6 +167,10 @@ class RetryLoop:
             return False
         # If the request was valid for the lost leader, any other refusal is only about this leader.
         return session.cut.code in TRANSIENT or (accepted is not None and session.leader != lost)
+
+    @property
+    def _is_quorum(self) -> bool:
+        return self.session.contract.commit_profile == CommitProfile.QUORUM
 
     @property
     def _model(self) -> str:

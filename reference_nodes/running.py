@@ -192,7 +192,7 @@ class Node:
         :param features: the features that the link must support.
         :param waited: the seconds of ``wait`` that have already passed.
         """
-        roles = {Role.LEADER, Role.VOTER} if voting else {Role.LEADER}
+        roles = _leader_roles(voting)
         own = self.host.machine.roles.get(Role.LEADER)
         may_use_local = leader is not None or len(self.requests) > 0 or not (isinstance(own, Leader) and own.leaves)
         if roles <= self.host.machine.roles.keys() and leader in (None, self.node_id) and may_use_local:
@@ -218,6 +218,8 @@ class Node:
         features: Collection[Feature],
         known: Collection[ModelOffer] = (),
         any_leader: bool = False,
+        *,
+        voting: bool = False,
     ) -> list[int]:
         """Return the links to the leaders that may continue a stream after the leader ``lost``, best first.
 
@@ -225,6 +227,7 @@ class Node:
 
         :param known: the lost leader's offers, which identify its weights for other engines.
         :param any_leader: also return those that offer no such target. They may have verifiers that only they see.
+        :param voting: as for :meth:`leader_link`.
         """
 
         def has_target(hello: Hello) -> bool:
@@ -236,8 +239,9 @@ class Node:
             weights = weights_in_text(started.profile_text)
             return bool(weights) and any(weights in replica_ids(offer, known) for offer in offers)
 
-        leaders = {LOCAL_NEAR: self.hello} if Role.LEADER in self.hello.roles else {}
-        leaders |= {x.number: x.peer for x in self.nearest(Role.LEADER) if x.peer and set(features) <= set(x.features)}
+        roles = _leader_roles(voting)
+        leaders = {LOCAL_NEAR: self.hello} if roles <= set(self.hello.roles) else {}
+        leaders |= {x.number: x.peer for x in self.nearest(*roles) if x.peer and set(features) <= set(x.features)}
         ranks = {link: (hello.node_id == lost, has_target(hello)) for link, hello in leaders.items()}
         return sorted((link for link in ranks if any_leader or any(ranks[link])), key=ranks.__getitem__, reverse=True)
 
@@ -261,6 +265,11 @@ class Node:
         capacity = self.host.machine.capacities.get((link.number, Role.LEADER))
         report = self.reports.of(link)
         return (capacity is not None and capacity.leaving_ms is not None) or bool(report and report.leaving)
+
+
+def _leader_roles(voting: bool) -> set[Role]:
+    """Return the roles that a session's leader needs. One that does not vote refuses `quorum` (clause Q-3)."""
+    return {Role.LEADER, Role.VOTER} if voting else {Role.LEADER}
 
 
 def _named(features: Collection[Feature]) -> str:

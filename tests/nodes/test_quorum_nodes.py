@@ -15,6 +15,7 @@ from dsdproto.roles.client import Committed, Interrupted, Resumed, Started
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.voter import Voter, VoterConfig
 from dsdproto.wire.messages import Open
+from reference_nodes._retry import RetryLoop
 from reference_nodes.cli.main import main
 from reference_nodes.client import NoLeader, SessionFailed, open_session
 from reference_nodes.node import ConfigError, Node, NodeConfig, open_node
@@ -102,6 +103,40 @@ async def test_leader_lost_before_responding_is_replaced(tmp_path: Path) -> None
             assert session.id != first and session.group[0] in {node.node_id for node in cluster.nodes[1:]}
             assert list(cluster.client.book.sessions) == [session.id]
         assert not cluster.client.book.sessions
+
+
+@pytest.mark.parametrize("where", ["local", "remote"])
+@in_trio
+async def test_retry_skips_a_leader_that_does_not_vote(tmp_path, monkeypatch, where):
+    """Such a leader must refuse the request (Q-3), so it has no reason to receive the prompt."""
+    async with open_quorum_cluster(tmp_path) as cluster:
+        peers = tuple(str(node.address) for node in cluster.nodes)
+        async with (
+            open_node(cluster.testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER, peers=peers)) as non_voter,
+            open_node(cluster.testbed.config(Role.CLIENT, peers=(*peers, str(non_voter.address)))) as remote,
+        ):
+            await non_voter.wait_for(Role.VOTER, 3)
+            await remote.wait_for(Role.LEADER, 4)
+
+            def non_voter_first(*roles):
+                return sorted(remote.links_to(*roles), key=lambda link: link.peer_id != non_voter.node_id)
+
+            monkeypatch.setattr(remote, "nearest", non_voter_first)
+            leaders, send_open = [], RetryLoop.open
+
+            async def record_leader(retries, link):
+                await send_open(retries, link)
+                leaders.append(retries.session.leader)
+
+            monkeypatch.setattr(RetryLoop, "open", record_leader)
+            client = non_voter if where == "local" else remote
+            request, received = quorum_contract(), drop_open_messages(cluster.nodes[0])
+            async with open_session(client, request, leader=cluster.nodes[0].node_id) as session:
+                await received.wait()
+                await cluster.members[0].leave()
+                await session.finish()
+            assert session.tokens == target_only(request)
+            assert len(leaders) > 1 and set(leaders) <= {node.node_id for node in cluster.nodes}
 
 
 @in_trio
