@@ -9,7 +9,7 @@ import trio
 
 from conformance.case import Rung, case
 from conformance.live._recovery import Recovery, repeat_after
-from conformance.live.serving import Serving, serve, serve_after
+from conformance.live.serving import Serving, serve, serve_after, serve_idle_quorum
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Skipped
 from dsdproto.registry import ErrorCode, MessageType, Role
@@ -152,7 +152,7 @@ def _refused(
 ) -> None:
     async def check(t: LiveTestee, after: Recovery | None = None) -> None:
         if clause == "Q-1":
-            await serve(t, quorum=True)  # A client without `quorum` rightly ignores its fields (section 2.5).
+            await serve_idle_quorum(t)  # A client without `quorum` rightly ignores its fields (section 2.5).
         beside = await serve(t)
         await beside.start()
         serving = await serve_after(t, after)

@@ -130,6 +130,17 @@ async def serve(
     return await serve_over(t, peer, quorum=quorum, group=group)
 
 
+async def serve_idle_quorum(t: LiveTestee, **hello: Any) -> Serving:
+    """Accept a `quorum` session that the case does not continue. The group's other voters never connect.
+
+    If its OPEN stayed unanswered, the client could retry it at another case's leader when this case ends (S-20).
+    """
+    leader = t.identity("leader")
+    serving = await serve(t, quorum=True, identity=leader, group=leader.node_id + t.rng.randbytes(64), **hello)
+    await serving.start()
+    return serving
+
+
 async def serve_resumable(t: LiveTestee, **hello: Any) -> Serving:
     """Like :func:`serve`, with a voter at which the client can resume."""
     if Role.LEADER in (await t.hello()).roles:

@@ -19,7 +19,7 @@ from conformance.live.cases_leader import whole as run_stream
 from conformance.live.cases_quorum import VOTING, quorum_session
 from conformance.live.every_role import every_role
 from conformance.live.members import Member as MockMember
-from conformance.live.serving import serve
+from conformance.live.serving import serve, serve_idle_quorum
 from conformance.live.streams import Stream, open_stream
 from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.voting import make_group, resume_at
@@ -103,7 +103,7 @@ async def client_shares_limit(t: LiveHarness) -> None:
     """Disconnect the client's leader while another session occupies the only channel to one of the voters."""
     if Role.LEADER in (await t.hello()).roles:
         await t.keep("voters")
-    full = await serve(t, quorum=True, max_channels=1)
+    full = await serve_idle_quorum(t, max_channels=1)
     free = await t.connect(Role.VOTER)
     leader = t.identity("leader")
     group = leader.node_id + full.peer.identity.node_id + free.identity.node_id
