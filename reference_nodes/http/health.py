@@ -10,6 +10,8 @@ from starlette.datastructures import Headers
 from starlette.responses import JSONResponse
 from starlette.types import Receive, Scope, Send
 
+from dsdproto._private_models import public_targets
+from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from reference_nodes._display.status_view import StatusView, is_engine_entry
 from reference_nodes._lifecycle.draining import is_leaving
@@ -17,6 +19,7 @@ from reference_nodes.http._alternates import for_client
 from reference_nodes.http._listing import is_loaded
 from reference_nodes.http._status_stream import leader_status
 from reference_nodes.http.service import Service
+from reference_nodes.network._own_report import head_report
 from reference_nodes.running import Node
 from reference_nodes.text.catalogue import RETRY_AFTER_S
 
@@ -54,8 +57,22 @@ class Health:
 
 async def has_verifier(node: Node) -> bool:
     """Return whether a verifier is available for this node's requests."""
-    if node.links_to(Role.LEADER, Role.VERIFIER):
+    incomplete = _incomplete_verifiers(node)
+    if any(node_id_text(link.peer_id) not in incomplete for link in node.links_to(Role.LEADER, Role.VERIFIER)):
         return True
     status = StatusView(await leader_status(node))
-    entries = [entry for entry in (status, *status["links"]) if not is_engine_entry(entry)]
+    entries = [x for x in (status, *status["links"]) if not is_engine_entry(x) and x["node"].text not in incomplete]
     return any(role.text == "verifier" for entry in entries for role in entry["roles"])
+
+
+def _incomplete_verifiers(node: Node) -> set[str]:
+    """Return the ids of the nodes, of this one and its peers, whose only target is a split model with missing layers.
+
+    Such a node keeps its verifier role and goes on announcing the model, so only its report shows the loss.
+    """
+    heads = [(peer.hello, peer.report.head) for peer in node.reports.peers() if peer.report]
+    return {
+        node_id_text(hello.node_id)
+        for hello, head in [(node.hello, head_report(node.verifiers)), *heads]
+        if head and not head.complete and all(offer.name == head.model for offer in public_targets(hello))
+    }
