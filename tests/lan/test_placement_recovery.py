@@ -19,7 +19,6 @@ from pathlib import Path
 import pytest
 
 from dsdpmodels.files._hub.cache import HubName, snapshot
-from reference_nodes._display.overview import Overview
 from tests.lan.fresh_machines import FreshMachines
 from tests.lan.lan import why_no_namespaces
 from tests.lan.namespaces import open_namespaces, run
@@ -27,6 +26,7 @@ from tests.lan.terminals import Streaming, Terminal
 from tests.support.live_nodes import TARGET
 from tests.support.processes import DSDP
 from tests.support.scripted_model import make_heavy, write_scripted_model
+from tests.support.status import summary_without_timing
 
 pytestmark = pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}")
 
@@ -89,17 +89,6 @@ def start_cluster(folder: Path, model: str, memory: Mapping[str, int] | None = N
         yield CommandRunner(machines, machines.type("one", f"dsdp up --model {model}"))
 
 
-def status_text(runner, machine, *, ignore_load):
-    """Return the summary of `dsdp status`. With a real model, the machines share cores and report each other's load."""
-    if not ignore_load:
-        return runner.machines.run(machine, *DSDP, "status")
-    nodes = json.loads(runner.machines.run(machine, *DSDP, "status", "--json"))["nodes"]
-    for node in nodes:
-        for verifier in (node.get("leader") or {}).get("verifiers", ()):
-            verifier["busy"] = False
-    return "\n".join(Overview(nodes).lines())
-
-
 def kill(terminal: Terminal) -> None:
     os.killpg(terminal.pid, signal.SIGKILL)
 
@@ -140,7 +129,7 @@ def test_response_survives_first_machine_and_model_can_change(
         for name in (model, other):
             assert runner.machines.ask("two", API, name, 4)[0]
             assert runner.machines.run("one", *DSDP, "chat", "-n", "4", "-m", name, text="Hello\n").strip()
-        status = status_text(runner, "two", ignore_load=model == REAL)
+        status = summary_without_timing(runner.machines.run("two", *DSDP, "status", "--json"))
         assert re.match(f"All is well: .*{re.escape(other)}", status), status
 
 
