@@ -70,6 +70,8 @@ class DraftHeadStats:
         depth = 0 if outdone else self._plan(rounds, price, -tuning.HEAD_SIGMAS).depth
         step = self.step.estimate(tuning.PRIOR_STEP * rounds[0])
         self.paused = not depth
+        if self.paused and step > rounds[0]:  # Probably a stall, which could make every probe unaffordable.
+            self.step.age(tuning.PRIOR_STEP * rounds[0])
         if 0 < depth < MAX_GUESSES:  # The next depth gets no trials, so bad luck would otherwise exclude it forever.
             self._by_depth[depth].age(tuning.HEAD_DECAY)
         # A probe costs one step, and one row if its draft looks good enough to be verified.

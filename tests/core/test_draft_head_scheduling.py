@@ -10,8 +10,10 @@ import pytest
 from dsdplab.simulator.world import SimNode
 from dsdpmodels.base import BackendError
 from dsdpmodels.tm1 import tm1_draft, tm1_target
+from dsdproto._scheduler.draft_head import DraftHeadStats
 from dsdproto._scheduler.estimates import ExplorationBudget, Finding
 from dsdproto.node import NodeMachine
+from dsdproto.policy.acceptance import UNSCORED
 from dsdproto.registry import MAX_GUESSES, Feature, Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
 from dsdproto.roles.leader import Leader, LeaderConfig
@@ -104,6 +106,21 @@ def test_useless_head_is_paused(acceptance: float, costs: tuple[float, float]) -
     assert speedup(cluster) > 0.97 * speedup(cluster_with_head(acceptance, costs), drafters=0) and not planned_drafts(
         cluster, costs
     )
+
+
+@pytest.mark.parametrize("stall_passes", [3, 10, 100])
+def test_head_resumes_after_its_first_timed_step_stalled(stall_passes):
+    """A probe that is expected to cost more than the budget can hold never runs, so it cannot correct the estimate."""
+    stats, budget = DraftHeadStats(), ExplorationBudget()
+    rounds = [FORWARD_S * (1 + DENSE[0] * drafts) for drafts in range(4)]
+    stats.step.observe(stall_passes * FORWARD_S)
+    assert not stats.count(rounds, 0.0, budget)
+    for _ in range(1000):
+        budget.earn(1.0)
+        if stats.count(rounds, 0.0, budget):
+            stats.step.observe(DENSE[1] * FORWARD_S)
+            stats.observe(0, UNSCORED, accepted=True)
+    assert not stats.paused
 
 
 @pytest.mark.parametrize("options", [{"leader": "earlier"}, {"drafters": 0}])
