@@ -25,9 +25,13 @@ REQUESTS = [
     {"temperature": 0.8, "structured_outputs": {"regex": "[a-n]{900}"}},
 ]
 MAIN = """
+from dsdproto._scheduler import tuning
 from dsdproto.roles.verifier._prefix_cache import saving
 from reference_nodes.cli.main import main
 saving.MIN_COMPUTE_S = 0  # A tiny model's prompts are too cheap for the disk cache.
+# The first drafts of this text are mostly wrong. Depending on measured times, that pauses the head, and the usual
+# budget for probes resumes it only after hundreds of tokens.
+tuning.EXPLORATION_SHARE = 1.0
 raise SystemExit(main())
 """
 

@@ -80,7 +80,9 @@ async def test_one_name_is_answered_from_one_set_of_weights(testbed, capsys):
 
 
 @in_trio
-async def test_remote_model_works_with_a_local_tokenizer(testbed, capsys):
+async def test_remote_model_works_with_a_local_tokenizer(testbed, capsys, monkeypatch):
+    for threshold in ("MIN_BUSY_PASS_S", "MIN_SLOW_RTT_S"):  # Status would report the load of other tests.
+        monkeypatch.setattr(f"dsdproto._scheduler.tuning.{threshold}", float("inf"))
     own, foreign = (write_scripted_model(testbed.home / name, RESPONSE) for name in ("own", "foreign"))
     async with cluster(testbed, own, foreign) as leader:
         leader.upkeep, catalogue = ControllerStub("own"), Catalogue(leader)
