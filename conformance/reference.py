@@ -1,7 +1,7 @@
 """A second implementation of the sampling and TM-1 sections, straight from the text of SPEC.md.
 
 Slow and plain, in unbounded integers, sharing no code with `dsdproto`: it produces the test vectors, so that
-these check the fast code instead of repeating it. The tables come from 50-digit decimals.
+these check the fast code instead of repeating it. A test compares the tables with 50-digit decimals.
 """
 
 from __future__ import annotations
@@ -10,30 +10,24 @@ from collections.abc import Iterable
 from decimal import ROUND_FLOOR, Decimal, localcontext
 from functools import cache, lru_cache
 from hashlib import sha256
+from math import log, log1p, log2
 from struct import pack, unpack
 
 M32, M64 = 2**32 - 1, 2**64 - 1
 
 
-def nearest(x: Decimal) -> int:
-    return int((x + Decimal("0.5")).to_integral_value(rounding=ROUND_FLOOR))
+def nearest(x: Decimal | float) -> int:
+    return int((Decimal(x) + Decimal("0.5")).to_integral_value(rounding=ROUND_FLOOR))
 
 
 @cache
 def tables() -> tuple[list[int], list[int], list[int]]:
-    with localcontext() as context:
-        context.prec = 50
-        ln2 = Decimal(2).ln()
-
-        def log2(x: Decimal) -> Decimal:
-            return x.ln() / ln2
-
-        log_table = [nearest(2**24 * log2(1 + Decimal(j) / 4096)) for j in range(4097)]
-        tail_table = [nearest(2**24 * log2(1 / ln2))]
-        for j in range(1, 4097):
-            t = Decimal(j) / 8192
-            tail_table.append(nearest(2**24 * log2(-log2(1 - t) / t)))
-        exp_table = [nearest(2**32 * (-Decimal(j) / 4096 * ln2).exp()) for j in range(4097)]
+    log_table = [nearest(2**24 * log2(1 + j / 4096)) for j in range(4097)]
+    tail_table = [nearest(2**24 * log2(1 / log(2)))]
+    for j in range(1, 4097):
+        t = j / 8192
+        tail_table.append(nearest(2**24 * log2(-log1p(-t) / log(2) / t)))
+    exp_table = [nearest(2**32 * 2 ** (-j / 4096)) for j in range(4097)]
     return log_table, tail_table, exp_table
 
 

@@ -19,7 +19,7 @@ from typing import Protocol
 
 import trio
 
-from conformance import _retry, reference
+from conformance import _retry
 from conformance._last_messages import last_messages
 from conformance.case import Case, Rung
 from conformance.clauses import Clause, Level, known
@@ -170,7 +170,6 @@ class Runner:
                     self._one(case)
             live = [case for case in cases if case.is_async]
             if live and not self._over():
-                reference.tables()  # a second of work: done in the middle of a case, it would keep a testee waiting
                 trio.run(self._all_live, live, clock=self._stalls, instruments=[self._stalls])
         except BaseException as error:
             # Trio puts an interrupt that came while tasks ran into a group.

@@ -207,18 +207,6 @@ def test_failure_during_a_suite_stall_is_retried() -> None:
     assert "stalled for 3" in result.outcome.notes[0] or "stalled for 2.9" in result.outcome.notes[0]
 
 
-def test_tables_are_built_before_the_first_case() -> None:
-    """Computing them stalls the suite for a second, which could make a real failure look like a legitimate timeout."""
-    reference.tables.cache_clear()
-    ready: list[int] = []
-
-    async def check(t: Any) -> None:
-        ready.append(reference.tables.cache_info().currsize)
-
-    Runner(FakeAdapter(), Options(seed=1)).run([make_case(check)])
-    assert ready == [1]
-
-
 def test_constrained_stream_does_not_scan_the_vocabulary(monkeypatch):
     """Vocabularies grow during a run, so a late case would stall the suite for seconds, and again in its retry."""
     session = make_session(random.Random(1), Model(4096), **contract_with(ENDLESS, max_tokens=400))
