@@ -66,14 +66,14 @@ def shared_ca_bundle() -> Generator[None]:
     cached = functools.cache(create)
 
     def create_once(*args, **kwargs) -> ssl.SSLContext:
-        is_bundle = not args and list(kwargs) == ["cafile"] and kwargs["cafile"] == bundle
+        is_bundle = not args and list(kwargs) == ["cafile"] and kwargs["cafile"] in bundles
         return cached(**kwargs) if is_bundle else create(*args, **kwargs)
 
-    bundle = os.environ.get("SSL_CERT_FILE")
+    bundles = [os.environ.get("SSL_CERT_FILE", "")]
     with contextlib.suppress(ImportError):  # `make core` installs no HTTP client.
         import certifi
 
-        bundle = bundle or certifi.where()
+        bundles.append(certifi.where())  # Clients with `trust_env=False` ignore the variable.
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ssl, "create_default_context", create_once)
         yield

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -216,19 +217,27 @@ def popular_gguf(folder: Path, name: str, kind: str = "Q4_K", layout: Layout | N
 
 
 def contents_of(layout: Layout) -> tuple[dict[str, Any], dict[str, np.ndarray]]:
-    """Return a layout's keys and float32 tensors, by their full names."""
-    rng = np.random.default_rng(1)
+    """Return a layout's keys and float32 tensors, by their full names. Copy a tensor before you modify it."""
     own = COMMON_KEYS | {"block_count": len(layout.layers)} | dict(layout.keys)
     keys = {f"{layout.family}.{key}": value for key, value in own.items()} | _tokenizer(layout.pre_tokenizer)
     keys |= {f"{layout.family}.{key}": np.array(value, np.uint64) for key, value in layout.wide.items()}
-    tensors = {}
-    for prefix, specs in [("", layout.top), *((f"blk.{number}.", layer) for number, layer in enumerate(layout.layers))]:
-        for tensor, sizes in (each.split(":") for each in specs.split()):
-            shape = [int(size) for size in sizes.split("x")]
-            tensors[prefix + tensor + "weight" * tensor.endswith(".")] = _random_tensor(rng, tensor, shape)
+    tensors = dict(_random_tensors(layout.top, *layout.layers))
     if layout.family == "gemma4":  # It does not scale scores, so random weights would magnify rounding errors.
         tensors |= {name: value / 8 for name, value in tensors.items() if "q_norm" in name}
     return {"general.architecture": layout.family} | keys, tensors
+
+
+@lru_cache(maxsize=16)
+def _random_tensors(top: str, *layers: str) -> dict[str, np.ndarray]:
+    rng = np.random.default_rng(1)
+    tensors = {}
+    for prefix, specs in [("", top), *((f"blk.{number}.", layer) for number, layer in enumerate(layers))]:
+        for tensor, sizes in (each.split(":") for each in specs.split()):
+            shape = [int(size) for size in sizes.split("x")]
+            tensors[prefix + tensor + "weight" * tensor.endswith(".")] = _random_tensor(rng, tensor, shape)
+    for value in tensors.values():
+        value.flags.writeable = False  # Tests share them.
+    return tensors
 
 
 def _random_tensor(rng: np.random.Generator, tensor: str, shape: list[int]) -> np.ndarray:

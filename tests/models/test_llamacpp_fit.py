@@ -43,6 +43,11 @@ def cards(monkeypatch):
     )
 
 
+@pytest.fixture(scope="module")
+def tiny_model(tmp_path_factory):
+    return popular_gguf(tmp_path_factory.mktemp("tiny"), "qwen3-8b")
+
+
 def plan(path, compute=ALONE, **more):
     demand = Demand(compute, compute.cache_tokens, compute.max_context or CONTEXT, True, **more)
     return plan_gpus(load_library(), path, choose_gpus(load_library(), compute.device), demand)
@@ -102,13 +107,11 @@ def test_room_is_left_for_a_drafter_a_head_and_an_encoder(tmp_path, cards, metho
     assert plan(path, replace(ALONE, drafter_gpu_bytes=5 * GIB)).cells == cells, "such a drafter runs on the CPU"
 
 
-def test_only_a_drafter_with_weights_gets_room(tmp_path, cards):
+def test_only_a_drafter_with_weights_gets_room(tiny_model, cards):
     cards(RTX_3060)
-    path = popular_gguf(tmp_path, "qwen3-8b")
-    sizes = [
-        with_room_for_drafter(Compute(), name and locate(name)).drafter_gpu_bytes for name in (None, "ngram", str(path))
-    ]
-    assert sizes[:2] == [0, 0] and sizes[2] > path.stat().st_size
+    drafters = None, locate("ngram"), locate(str(tiny_model))
+    sizes = [with_room_for_drafter(Compute(), files).drafter_gpu_bytes for files in drafters]
+    assert sizes[:2] == [0, 0] and sizes[2] > tiny_model.stat().st_size
 
 
 @pytest.mark.slow
@@ -135,28 +138,27 @@ def test_a_mixture_on_two_cards_and_the_cpu_computes_the_same(tmp_path, cards, m
     assert error(found, expected) < 0.01
 
 
-def test_the_cache_shrinks_if_the_card_grants_less_than_it_reports(tmp_path, cards):
+def test_the_cache_shrinks_if_the_card_grants_less_than_it_reports(tiny_model, cards):
     (gpu,) = cards(2 * GIB, computes=True)
-    path = popular_gguf(tmp_path, "qwen3-8b")
     gpu.hidden = gpu.size - 12 * MIB
     with pytest.raises(BackendError, match="--cache-tokens"):
-        open_target(path, "m", ALONE, 8192, 4096)
-    target = open_target(path, "m", ALONE, None, 4096)
+        open_target(tiny_model, "m", ALONE, 8192, 4096)
+    target = open_target(tiny_model, "m", ALONE, None, 4096)
     assert gpu.refused and 256 <= target.max_context < 4096
     assert target.prefill("s", tokens(200), 200) == 200
 
 
-def test_the_model_description_says_what_is_where(tmp_path, cards):
+def test_the_model_description_says_what_is_where(tiny_model, cards):
     cards(RTX_3060)
-    found = _model_info.about(locate(str(popular_gguf(tmp_path, "qwen3-8b"))), Compute())
+    found = _model_info.about(locate(str(tiny_model)), Compute())
     assert found["placement"].endswith("MB on CUDA0 mock; a context of 4,096 tokens")
     assert [*found["lacks"]] == ["shared prefill", "KV transfer"]
 
 
 @pytest.mark.parametrize(("engine", "device"), [("own", "cpu"), ("llama.cpp", "cpu"), ("llama.cpp", "cuda")])
-def test_a_cache_type_is_applied_or_reported(tmp_path, cards, engine, device):
+def test_a_cache_type_is_applied_or_reported(tiny_model, cards, engine, device):
     cards(GIB, computes=True)
-    notes, files = [], locate(str(popular_gguf(tmp_path, "qwen3-8b")))
+    notes, files = [], locate(str(tiny_model))
     target = load_target(files, 512, 256, compute=Compute(engine, device, 1, kv_cache_type="q8_0"), say=notes.append)
     assert (NO_KV_CACHE_TYPE in notes) == target.profile.identical == (device == "cpu")
     assert device == "cpu" or target.block_bytes < 0.6 * open_shared(files.gguf).block_bytes
