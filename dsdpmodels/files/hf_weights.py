@@ -170,5 +170,9 @@ def open_weights(
 
 def _rounding_is_lossy(tensor: np.ndarray) -> bool:
     """Return whether rounding the tensor to bfloat16 changes it."""
-    parts = map(np.asarray, row_chunks(tensor))
-    return any(not np.array_equal(from_bf16(bf16_bits(part)), part, equal_nan=True) for part in parts)
+    for part in map(np.asarray, row_chunks(tensor)):
+        if part.dtype == np.float32 and not np.bitwise_or.reduce(part.view(np.uint32), axis=None) & 0xFFFF:
+            continue  # bfloat16 is the upper half of float32, so this needs no rounded copy.
+        if not np.array_equal(from_bf16(bf16_bits(part)), part, equal_nan=True):
+            return True
+    return False

@@ -22,11 +22,12 @@ from dsdpmodels.files.hf_files import (
     refusal,
     weights_digest,
 )
+from dsdpmodels.files.hf_weights import _rounding_is_lossy
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.ollama_models import ollama_file
 from dsdpmodels.files.tokens import Text
 from dsdpmodels.loading import load_target
-from tests.support.tiny_gguf import write_gguf
+from tests.support.tiny_gguf import bfloat, write_gguf
 from tests.support.tiny_hf import config_json, random_tensors, write_folder, write_tokenizer
 
 PROMPT = [int(token) for token in np.random.default_rng(0).integers(0, 280, 120)]
@@ -188,6 +189,17 @@ def test_lossy_rounding_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFix
     save(path / "model.safetensors", {name: (value * 1.003).astype(kind) for name, value in random_tensors().items()})
     assert not np.array_equal(our_logits(path), exact)
     assert caplog.messages == [f"m: weights in {np.dtype(kind)} are rounded to bfloat16"]
+
+
+@pytest.mark.parametrize("bit", range(32))
+def test_one_bit_makes_rounding_lossy_as_in_pytorch(bit):
+    torch = pytest.importorskip("torch")
+    print("seed", bit)
+    rng = np.random.default_rng(bit)
+    tensor = bfloat(rng, 5, 7)
+    tensor.view(np.uint32)[rng.integers(5), rng.integers(7)] ^= 1 << bit
+    rounded = torch.from_numpy(tensor).bfloat16().float().numpy()
+    assert _rounding_is_lossy(tensor) == (not np.array_equal(rounded, tensor)) == (bit < 16)
 
 
 def test_index_selects_weight_files(tmp_path: Path) -> None:
