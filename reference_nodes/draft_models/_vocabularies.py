@@ -10,6 +10,8 @@ from enum import Enum, auto
 from functools import cache
 from pathlib import Path
 
+import numpy as np
+
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.files._hub.cache import parse_name
 from dsdpmodels.files._hub.download import cached_gguf_tokenizer
@@ -59,7 +61,11 @@ def _tokenizer_folder(name: str) -> Path | None:
 def _compare(draft: Path, target: Path) -> Match:
     if vocabulary(draft) == vocabulary(target):
         return Match.EQUAL
-    own = TokenizerFiles(draft).entries()
-    wanted = TokenizerFiles(target).entries()
-    overlap = len(set(wanted).intersection(own)) / len(set(wanted))
+    own, wanted = (TokenizerFiles(folder).memoized(_token_hashes) for folder in (draft, target))
+    overlap = len(np.intersect1d(wanted, own, assume_unique=True)) / len(wanted)
     return Match.SIMILAR if overlap >= MIN_SIMILAR_OVERLAP else Match.DIFFERENT
+
+
+def _token_hashes(files: TokenizerFiles) -> np.ndarray:
+    """Return the distinct tokens' hashes, which are small enough to keep for the other candidates."""
+    return np.unique(np.fromiter(map(hash, files.entries()), np.int64))
