@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
-from functools import cache, cached_property, partial
+from functools import cache, cached_property, lru_cache, partial
 from typing import Any
 
 from dsdpmodels.base import UnsupportedModel
@@ -125,9 +125,15 @@ class ChatTemplate:
         from jinja2 import TemplateError
 
         try:
-            return Program(self.source)
+            return _compile(self.source)
         except (TemplateError, RecursionError) as error:
             raise UnsupportedModel(f"{self._where}: the chat template is broken: {error}") from error
+
+
+@lru_cache(maxsize=16)
+def _compile(source: str) -> Program:
+    """Share a program between all readers of a model's files, and between the models of a family."""
+    return Program(source)
 
 
 def to_plain_data(data: Any, control: frozenset[str] = frozenset(), removed: frozenset[str] = frozenset()) -> Any:
