@@ -6,6 +6,7 @@ import atexit
 import contextlib
 import functools
 import gc
+import logging
 import os
 import shutil
 import ssl
@@ -77,6 +78,14 @@ def shared_ca_bundle() -> Generator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ssl, "create_default_context", create_once)
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def propagate_torch_logs() -> None:
+    """Capture PyTorch's logs at the root. Otherwise pytest attaches to each of fifty loggers, six times per test."""
+    for name, logger in logging.root.manager.loggerDict.items():
+        if name.partition(".")[0] == "torch" and isinstance(logger, logging.Logger):
+            logger.propagate = True
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:

@@ -30,7 +30,7 @@ BODIES = {
 
 
 def defaults_of(*options):
-    return http_options(make_parser().parse_args(["serve", "--http", "0", *options])).defaults
+    return http_options(make_parser(["serve"]).parse_args(["serve", "--http", "0", *options])).defaults
 
 
 def write_model(folder, config):

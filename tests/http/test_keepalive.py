@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from functools import cache
 
 import anthropic
 import ollama
@@ -113,11 +114,16 @@ def without_ids(value):
     return re.sub("_[0-9a-f]{24,}", "", repr(value))
 
 
+@pytest.fixture(scope="module")
+def without_waits(clients):
+    return cache(lambda ask: ask(clients))
+
+
 @pytest.mark.parametrize("wait", WAITS)
 @pytest.mark.parametrize("ask", [chat, completion, responses, messages, ollama_chat, llama_server])
-def test_sdk_sees_keepalives_and_assembles_the_same_message(clients, delay, ask, wait):
+def test_sdk_sees_keepalives_and_assembles_the_same_message(clients, without_waits, delay, ask, wait):
     clients.model.set_response(f"Hm.</think>I write.\n{CALL}\n{CALL}{DONE}")
-    events, message = ask(clients)
+    events, message = without_waits(ask)
     keepalives = delay(wait, 1 if wait == "computing" else 3)
     slow_events, slow_message = ask(clients)
     assert without_ids(slow_message) == without_ids(message)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import string
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +44,11 @@ def bfloat(rng: np.random.Generator, *shape: int, scale: float = 0.3) -> np.ndar
 
 def llama_tensors(seed: int = 0, layers: int = 1, rows: int = len(TOKENS)) -> dict[str, np.ndarray]:
     """Return float32 tensors that are exact in bfloat16, keyed by llama.cpp's names."""
+    return deepcopy(_llama_tensors(seed, layers, rows))
+
+
+@lru_cache(maxsize=8)
+def _llama_tensors(seed: int, layers: int, rows: int) -> dict[str, np.ndarray]:
     rng = np.random.default_rng(seed)
     found = {"token_embd.weight": bfloat(rng, rows, HIDDEN), "output_norm.weight": np.ones(HIDDEN, np.float32)}
     matrices = ("attn_q", "attn_k", "attn_v", "attn_output", "ffn_gate", "ffn_up", "ffn_down")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from copy import deepcopy
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -68,6 +70,11 @@ def config_json(**fields: Any) -> dict[str, Any]:
 
 def random_tensors(seed: int = 0, rows: int = config_json()["vocab_size"]) -> dict[str, np.ndarray]:
     """float32 by Hugging Face name, exact in bfloat16."""
+    return deepcopy(_random_tensors(seed, rows))
+
+
+@lru_cache(maxsize=8)
+def _random_tensors(seed: int, rows: int) -> dict[str, np.ndarray]:
     rng = np.random.default_rng(seed)
     found = {name: bfloat(rng, rows, 64, scale=0.2) for name in ("model.embed_tokens.weight", "lm_head.weight")}
     for layer in range(2):

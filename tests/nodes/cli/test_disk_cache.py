@@ -48,7 +48,7 @@ def model(tmp_path):
 
 
 def settings(command, *options):
-    return cache_settings(make_parser().parse_args([command, *options]), managed=command == "up")
+    return cache_settings(make_parser([command]).parse_args([command, *options]), managed=command == "up")
 
 
 async def ask(client, node, request):
@@ -78,7 +78,7 @@ def member(testbed, name, **limits):
 async def clear(testbed, address, capsys):
     """Run the command on that machine. Return its exit status and its report on the node."""
     words = ["cache", "clear", "--json", "--home", str(testbed.home / "laptop"), "--peer", address]
-    status = await trio.to_thread.run_sync(cache_command.run, make_parser().parse_args(words))
+    status = await trio.to_thread.run_sync(cache_command.run, make_parser(["cache"]).parse_args(words))
     (machine,) = json.loads(capsys.readouterr().out)["machines"]
     return status, machine
 
@@ -161,7 +161,7 @@ async def test_clear_names_older_and_stopped_machines(testbed, capsys, monkeypat
         status, machine = await clear(testbed, f"127.0.0.1:{node.port}", capsys)
     assert (status, machine["machine"]) == (1, "node1") and "version" in machine["error"]
     monkeypatch.setattr(_cache_peers, "known_members", lambda _: {"its id": "desktop"})
-    args = make_parser().parse_args(["cache", "clear", "--no-mdns", "--home", str(testbed.home / "laptop")])
+    args = make_parser(["cache"]).parse_args(["cache", "clear", "--no-mdns", "--home", str(testbed.home / "laptop")])
     assert await trio.to_thread.run_sync(cache_command.run, args) == 1
     assert "not cleared on desktop" in capsys.readouterr().out
 

@@ -81,7 +81,7 @@ def test_layers_fit_as_far_as_memory_goes(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 def parse_up_args(*argv: str) -> argparse.Namespace:
-    return make_parser().parse_args(["up", "--no-http", "--no-mdns", *argv])
+    return make_parser(["up"]).parse_args(["up", "--no-http", "--no-mdns", *argv])
 
 
 @pytest.fixture

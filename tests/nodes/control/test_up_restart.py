@@ -33,7 +33,7 @@ OTHER_MODEL = "tm-1:v=256,s=3"
 
 async def start(home: Path, *argv: str, joined: bool = False) -> tuple[SavedState, bool]:
     """Return the state after startup, and whether the node will request a model change."""
-    args = make_parser().parse_args(["up", "--home", str(home), "--no-http", "--no-mdns", *argv])
+    args = make_parser(["up"]).parse_args(["up", "--home", str(home), "--no-http", "--no-mdns", *argv])
     options = Options(args, lambda args: None)
     identity = (await enter(home, args.name, None)).identity
     settings = replace(settings_of(args), first=not joined)
