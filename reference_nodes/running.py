@@ -232,15 +232,19 @@ class Node:
     ) -> list[int]:
         """Return the links to the leaders that may continue a stream after the leader ``lost``, best first.
 
-        Their target must have the stream's numeric profile or, if it has none, the same weights.
+        Their target must have the stream's numeric profile or, if it has none, the same weights. A leader without
+        a target of its own assigns another node's, so every linked verifier of the model must then have them.
 
         :param known: the lost leader's offers, which identify its weights for other engines.
         :param any_leader: also return those that offer no such target. They may have verifiers that only they see.
         :param voting: as for :meth:`leader_link`.
         """
 
+        def targets_of(hello: Hello) -> list[ModelOffer]:
+            return [offer for offer in hello.models if offer.role == Role.VERIFIER and model in ("", offer.name)]
+
         def has_target(hello: Hello) -> bool:
-            offers = [offer for offer in hello.models if offer.role == Role.VERIFIER and model in ("", offer.name)]
+            offers = targets_of(hello)
             if started is None:
                 return bool(offers)
             if any(started.profile):
@@ -252,7 +256,10 @@ class Node:
         leaders = {LOCAL_NEAR: self.hello} if roles <= set(self.hello.roles) else {}
         leaders |= {x.number: x.peer for x in self.nearest(*roles) if x.peer and set(features) <= set(x.features)}
         ranks = {link: (hello.node_id == lost, has_target(hello)) for link, hello in leaders.items()}
-        return sorted((link for link in ranks if any_leader or any(ranks[link])), key=ranks.__getitem__, reverse=True)
+        verifiers = [hello for hello in self._verifier_hellos() if targets_of(hello)]
+        can_delegate = bool(verifiers) and all(map(has_target, verifiers))
+        usable = [link for link in ranks if any_leader or can_delegate or any(ranks[link])]
+        return sorted(usable, key=ranks.__getitem__, reverse=True)
 
     async def leader_again(self, lost: bytes, started: Started | None, features: Collection[Feature]) -> int:
         """Wait for the first of :meth:`leaders_for`."""
@@ -262,8 +269,11 @@ class Node:
 
     def targets(self) -> set[str]:
         """Return the names of the models that this node or a linked one verifies."""
-        hellos = [self.hello, *(link.peer for link in self.links_to(Role.VERIFIER) if link.peer)]
+        hellos = self._verifier_hellos()
         return {offer.name for hello in hellos for offer in hello.models if offer.role == Role.VERIFIER}
+
+    def _verifier_hellos(self) -> list[Hello]:
+        return [self.hello, *(link.peer for link in self.links_to(Role.VERIFIER) if link.peer)]
 
     def has_lost(self, model: str) -> bool:
         """Return whether a peer with this target has disconnected, and no other node offers it."""

@@ -251,6 +251,27 @@ def test_unstreamed_request_starts_over_on_another_engine(tmp_path, monkeypatch,
     simulate(tmp_path, monkeypatch, check, {}, {"engine": "llama.cpp", "is_slow": True, "has_files": has_files})
 
 
+@pytest.mark.usual("llama.cpp")
+@pytest.mark.parametrize("engine", TOKENS_OF)
+def test_stream_continues_at_a_leader_without_a_target(tmp_path, monkeypatch, engine):
+    """The second engine claims no numeric profile, so the client itself must recognize the remaining verifier."""
+
+    async def check(cluster):
+        one, two, three = cluster.nodes
+        slow_down(two.node)
+        current.set(two)
+        target = await Catalogue(two.node).find(None)
+        async with open_answer(two.node, target, STREAM, leader=one.node.node_id) as answer:
+            async for _ in answer:
+                if not one.is_silent:
+                    cluster.lose(one, silently=False)
+        assert answer.session.leader == three.node.node_id
+        assert tuple(answer.done.tokens) == target_only(answer.session.contract, TOKENS_OF[engine])
+
+    leader = {"roles": "leader"}
+    simulate(tmp_path, monkeypatch, check, leader, {"roles": "verifier", "engine": engine}, leader)
+
+
 @pytest.mark.slow
 def test_error_names_the_missing_files(tmp_path, monkeypatch):
     async def check(cluster):
