@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dsdpmodels import memory
 from dsdpmodels._invariance_probe import Probed
-from dsdpmodels.base import BackendError, Counters, DraftBackend, NumericProfile, TargetBackend, UnsupportedModel
+from dsdpmodels.base import Counters, DraftBackend, NumericProfile, TargetBackend, UnsupportedModel
 from dsdpmodels.compute import NO_KV_CACHE_TYPE, Compute
 from dsdpmodels.cores import usable_processors, usual_threads
 from dsdpmodels.files._generation_config import digest_with_suppressed, suppressed_tokens
@@ -65,6 +65,10 @@ MAX_PADDING = 4
 """Largest batch size worth padding to for batch invariance. A CPU takes about as long for four rows as for two."""
 MAX_HEAD_SHARE = 0.25
 """The most of a GPU's free memory that a separate draft head may take from the model."""
+INVARIANCE_UNAVAILABLE = (
+    "note: llama.cpp has run without batch invariance in this process and cannot switch back, so this model claims no "
+    "numeric profile; a restart restores it"
+)
 MARGIN_SCALES = (1, 3)
 """The margins on GPUs in each attempt to load a model. A driver may report more free memory than it grants."""
 log = logging.getLogger("dsdp.models")
@@ -146,6 +150,9 @@ def open_target(
     if longrope.factors:
         library += f"; LongRoPE {longrope.factors}"
     forward, blocks, placement, cache_type = None, None, "", "F16"
+    if model.batch_invariant and select_tiled_matmul(False):  # As after a pool's layers, when a machine is lost.
+        say(INVARIANCE_UNAVAILABLE)
+        model.batch_invariant = False
     if model.batch_invariant:
         forward, probed = _invariant_forward(model, gguf, threads, max_context, f"{weights} {library}", say)
     else:
@@ -264,7 +271,7 @@ def _model(
     """Load the weights, with `kind` in place of `Model`. The plan is None if all of them are on the CPU."""
     library, compute = load_library(), demand.compute
     load = kind or Model
-    tiled = select_tiled_matmul(not compute.batch_invariant)
+    select_tiled_matmul(not compute.batch_invariant)
     gpus = choose_gpus(library, compute.device)
     for scale in MARGIN_SCALES if gpus else ():
         gpu_plan = plan_gpus(library, gguf, gpus, demand, scale)
@@ -277,11 +284,6 @@ def _model(
                 raise
             log.info("%s; trying again with less on the GPU", error)
     invariant = demand.is_target and compute.batch_invariant
-    if tiled and invariant:
-        raise BackendError(
-            "llama.cpp already runs without batch invariance in this process, and cannot switch back; "
-            "load this model in another process"
-        )
     return load(library, gguf, PROCESSOR, not invariant, None, demand.head, overrides), None
 
 

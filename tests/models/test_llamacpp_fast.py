@@ -89,15 +89,16 @@ def test_a_fast_hybrid_target_rolls_back_through_snapshots(tmp_path: Path) -> No
 
 def test_the_first_model_selects_the_tiled_matmul_for_its_process(gguf: Path) -> None:
     code = f"""
-import os, pathlib, pytest
-from dsdpmodels.base import BackendError
+import os, pathlib
 from dsdpmodels.compute import Compute
 from dsdpmodels.llamacpp import open_target
+from dsdpmodels.llamacpp.loading import INVARIANCE_UNAVAILABLE
 path = pathlib.Path({str(gguf)!r})
 open_target(path, "m", {FAST!r}, 512, 512)
 assert os.environ["GGML_CPU_TILED_MM"] == "1"
-with pytest.raises(BackendError, match="another process"):
-    open_target(path, "m", {EXACT!r}, 512, 512)
+notes = []
+assert not open_target(path, "m", {EXACT!r}, 512, 512, say=notes.append).profile.identical
+assert INVARIANCE_UNAVAILABLE in notes
 """
     subprocess.run([sys.executable, "-c", code], check=True)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 ROLES = (
@@ -73,6 +73,15 @@ def draw_layout(rng: Random, *, real: bool = False) -> Layout:
             )
         )
     return Layout(is_on_hub, nodes)
+
+
+def draw_pool(rng: Random) -> Layout:
+    """Return a ``real`` layout in which at least two nodes can join a pool."""
+    nodes = draw_layout(rng, real=True).nodes
+    for number in rng.sample(range(len(nodes)), rng.randint(2, len(nodes))):
+        nodes[number] = replace(nodes[number], roles=None, engine="llama.cpp", max_context=LONG_CONTEXT)
+    # A pinned verifier would keep the whole model.
+    return Layout(False, [replace(x, roles="voter") if x.roles and x.may_verify else x for x in nodes])
 
 
 def commands_in(text: str) -> list[list[str]]:

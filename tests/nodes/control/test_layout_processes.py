@@ -1,4 +1,4 @@
-"""A sample of random layouts with real `dsdp up` processes, a GGUF file and both engines, on loopback."""
+"""A sample of random layouts with real `dsdp up` processes, a GGUF file, both engines and pools, on loopback."""
 
 import json
 import os
@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from dsdpmodels.files.models_store import PULLABLE
-from tests.nodes.control.layouts import SHORT_CONTEXT, commands_in, draw_layout
+from tests.nodes.control.layouts import SHORT_CONTEXT, commands_in, draw_layout, draw_pool
 from tests.nodes.control.up_processes import until
 from tests.support import tiny_gguf
 from tests.support.ports import free_ports
@@ -26,6 +26,7 @@ pytest.importorskip("xllamacpp")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.name != "posix", reason="it needs SIGSTOP")]
 
 ENGINES = {"builtin": "own", "llama.cpp": "llama.cpp"}
+FIRST_POOL_SEED = 12
 TEMPLATE = "{% for m in messages %}{{ m.content }}{% endfor %}"
 
 
@@ -50,11 +51,12 @@ class Process:
         until(lambda: "Ctrl-C" in self.output or self.process.poll() is not None)
         assert self.process.poll() is None, self.output
 
-    def join(self, words, model):
+    def join(self, words, model, is_pooled):
         spec = self.spec
         words = [*words, "--interface", "127.0.0.1", "--no-mdns", "--port", self.port, "--http", self.http]
         words += ["--threads", 1, "--draft-model", "ngram", "--max-context", spec.max_context]
         words += ["--engine", ENGINES[spec.engine], *(["--roles", spec.roles] if spec.roles else [])]
+        words += ["--pool", "always"] if is_pooled and spec.engine == "llama.cpp" and not spec.roles else []
         words += ["--name", spec.name] if spec.name != spec.host else []
         if spec.has_files and spec.name == spec.host:
             words += ["--model", shutil.copy(model, self.home)]
@@ -69,13 +71,13 @@ class Process:
         return httpx.post(url, json=body, timeout=200, trust_env=False).is_success
 
 
-def write_model(path):
-    keys = {"general.architecture": "llama", **tiny_gguf.llama_fields(), **tiny_gguf.byte_level_fields()}
+def write_model(path, layers):
+    keys = {"general.architecture": "llama", **tiny_gguf.llama_fields(layers=layers), **tiny_gguf.byte_level_fields()}
     keys |= {"tokenizer.chat_template": TEMPLATE, "llama.context_length": 512}
-    return tiny_gguf.write_contents(path, keys, tiny_gguf.llama_tensors(), "Q8_0")
+    return tiny_gguf.write_contents(path, keys, tiny_gguf.llama_tensors(layers=layers), "Q8_0")
 
 
-def settled_status(first, num_nodes):
+def settled_status(first, num_nodes, is_pooled):
     """Return the first machine's `up` section once all nodes agree on it, and none is loading."""
 
     def settled():
@@ -86,6 +88,8 @@ def settled_status(first, num_nodes):
         is_final = all(
             each["facts"]["fixed"] or (each["facts"]["holds"] and each["facts"]["ready"]) for each in sections
         )
+        if is_pooled:
+            is_final = all(each["pool"] and each["pool"]["ready"] for each in sections)
         is_idle = not any(each["doing"] or each["facts"]["room"] is None for each in sections)
         return is_agreed and is_final and is_idle and (claims[0] or sections[0]["trouble"]) and sections[0]
 
@@ -93,27 +97,28 @@ def settled_status(first, num_nodes):
 
 
 def run_printed_commands(node, folder):
-    """Run all that the node and `dsdp status` have printed, except those that need the hub or a restart."""
+    """Run all that the node and `dsdp status` have printed, except those that need the hub, a restart or a token."""
     for words in commands_in(node.output + node.run("status").stdout):
         needs_hub = any(word.partition(":")[0] in PULLABLE or "/" in word for word in words)
-        if needs_hub or {"--roles", "--forget", "PATH"} & set(words) or words[-1].startswith("dsdp-join"):
+        if needs_hub or {"--roles", "--forget", "PATH", "TOKEN"} & set(words) or words[-1].startswith("dsdp-join"):
             continue
         done = node.run(*(str(folder / f"{node.spec.name}.backup") if word == "FILE" else word for word in words))
         assert done.returncode == 0, (words, done.stdout)
 
 
-@pytest.mark.parametrize("seed", sampled(range(12), 0, 1))
+@pytest.mark.parametrize("seed", sampled(range(18), 0, 1, FIRST_POOL_SEED))
 def test_status_is_true_with_real_processes(tmp_path, record_property, seed):
-    rng = Random(f"real layout {seed}")
-    layout, model = draw_layout(rng, real=True), write_model(tmp_path / "m.gguf")
+    rng, is_pooled = Random(f"real layout {seed}"), seed >= FIRST_POOL_SEED
+    layout = draw_pool(rng) if is_pooled else draw_layout(rng, real=True)
+    model = write_model(tmp_path / "m.gguf", 6 if is_pooled else 1)
     print(*layout.nodes, sep="\n")
     with ExitStack() as stack:
         first, *others = nodes = [Process(spec, tmp_path, stack) for spec in layout.nodes]
-        first.join(["up"], model)
+        first.join(["up"], model, is_pooled)
         for number, node in enumerate(others):
             tokens = until(lambda: re.findall(r"dsdp (up dsdp-join\S+)\n", first.output)[number:])  # noqa: B023
-            node.join(tokens[0].split(), model)
-        if (section := settled_status(first, len(nodes)))["trouble"]:
+            node.join(tokens[0].split(), model, is_pooled)
+        if (section := settled_status(first, len(nodes), is_pooled))["trouble"]:
             assert not first.answers()
             assert ["up", "--forget", "roles"] in commands_in(section["trouble"])
             nodes[-1].process.terminate()
@@ -126,7 +131,7 @@ def test_status_is_true_with_real_processes(tmp_path, record_property, seed):
             until(node.answers)
             run_printed_commands(node, tmp_path)
 
-        losses = settled_status(first, len(nodes))["survival"]["losses"]
+        losses = settled_status(first, len(nodes), is_pooled)["survival"]["losses"]
         ports = {
             x["node"]: int(x["address"].rpartition(":")[2])
             for x in json.loads(first.run("status", "--json").stdout)["nodes"]
