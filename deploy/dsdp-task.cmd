@@ -1,5 +1,5 @@
 @echo off
-rem What dsdp-task.xml runs: docs/deploy.md. It is expected in the virtual environment that has dsdp.
+rem What dsdp-task.xml runs: docs/guides/service.md. It is expected in the virtual environment that has dsdp.
 rem Fetched models are kept with the rest.
 set "DSDP_HOME=%ProgramData%\dsdp"
 set "HF_HOME=%DSDP_HOME%\huggingface"

@@ -1,4 +1,4 @@
-<!-- A node as a task of Windows' scheduler, from the start of the system: docs/deploy.md. -->
+<!-- A node as a task of Windows' scheduler, from the start of the system: docs/guides/service.md. -->
 <Task version="1.2" xmlns="http://schemas.microsoft.com/windows/2004/02/mit/task">
   <RegistrationInfo>
     <Description>DSDP node</Description>

@@ -22,7 +22,7 @@ from reference_nodes.cli.main import make_parser
 
 project = html_title = "DSDP"
 root_doc = "README"
-include_patterns = ["*.md", "docs/*.md", "spec/**.md", "conformance/**.md", "dsdplab/simulator/*.md"]
+include_patterns = ["*.md", "docs/**.md", "spec/**.md", "conformance/**.md", "dsdplab/*/*.md", "**/_families/README.md"]
 exclude_patterns = [".*", "build", "**/node_modules"]
 extensions = ["myst_parser", "sphinx.ext.autodoc"]
 myst_heading_anchors = 6
@@ -85,10 +85,12 @@ def moved_modules() -> str:
 def complete(app: Sphinx, name: str, source: list[str]) -> None:
     if name == root_doc:
         source[0] += "".join(manual(source[0]))
-    elif name == "docs/commands":
+    elif name == "docs/reference/commands":
         source[0] += "".join([*helps(make_parser()), *helps(suite_parser())])
-    elif name == "docs/api":
+    elif name == "docs/reference/api":
         source[0] += "".join([moved_modules(), *docstrings(source[0])])
+    elif re.fullmatch(r"docs/[^/]+", name):  # These pages only forward old links.
+        source[0] = f"---\norphan: true\nnosearch: true\n---\n{source[0]}"
     elif name in BELOW:
         listed = (Path(app.srcdir) / "README.md").read_text("utf-8").partition("\n## Manual\n")[2]
         pages = [page for pattern in BELOW[name] for page in sorted(Path(app.srcdir).glob(f"{pattern}.md"))]

@@ -45,7 +45,7 @@ class NodeController(Protocol):
     """The ``dsdp up`` controller, which changes a node's roles and models while it runs."""
 
     def document(self) -> dict[str, Any]:
-        """Return the ``up`` section of the node's status document (docs/cluster.md)."""
+        """Return the ``up`` section of the node's status document (docs/reference/status.md)."""
         ...
 
     async def wish(self, model: str) -> None:

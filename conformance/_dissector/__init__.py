@@ -47,7 +47,7 @@ examples:
   dsdp-conformance dissector > dsdp.lua
   tshark -X lua_script:dsdp.lua -o tls.keylog_file:keys.log -r dsdp.pcap -O dsdp -Y dsdp
 
-Nodes write their TLS secrets to the file named by SSLKEYLOGFILE. See docs/troubleshooting.md for the steps.
+Nodes write their TLS secrets to the file named by SSLKEYLOGFILE. See docs/reference/troubleshooting.md for the steps.
 """
 
 

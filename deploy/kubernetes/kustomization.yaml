@@ -1,4 +1,4 @@
-# A cluster on Kubernetes: docs/deploy.md has the steps, since tokens and the API key are made by hand.
+# A cluster on Kubernetes: docs/guides/kubernetes.md has the steps, since tokens and the API key are made by hand.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: dsdp

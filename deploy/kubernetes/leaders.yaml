@@ -26,7 +26,7 @@ spec:
             - |
               if [ "$POD" = dsdp-leader-0 ]; then
                 if [ ! -d "$DSDP_HOME/cluster" ]; then
-                  [ -z "$DSDP_TOKEN" ] || { echo "This volume has lost the authority: see docs/deploy.md."; exit 1; }
+                  [ -z "$DSDP_TOKEN" ] || { echo "This volume has lost the authority: see docs/guides/kubernetes.md."; exit 1; }
                   dsdp init
                 fi
                 unset DSDP_TOKEN

@@ -32,7 +32,7 @@ def add(kinds: Any) -> None:
         type=names,
         default=names(SIZES),
         metavar="MODEL,...",
-        help="random models (135m, 640m, or a few layers of a family in docs/benchmarking.md, such as gemma-3-4b), or "
+        help="random models (135m, 640m, or a few layers of a family in dsdplab/bench/README.md, such as gemma-3-4b), "
         f"any model that the built-in engine supports (default: {SIZES})",
     )
     parser.add_argument(

@@ -1,4 +1,4 @@
-"""The interface of an inference engine, and the registry of engines. docs/extend.md explains how to add one."""
+"""The interface of an inference engine, and the registry of engines (docs/reference/engine-plugins.md)."""
 
 from __future__ import annotations
 

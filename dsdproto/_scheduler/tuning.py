@@ -71,7 +71,7 @@ HEAD_MARGIN = 1.1  # speedup over the head at which a remote drafter replaces it
 BESIDE_HEAD_SIGMAS = 2.0  # standard deviations by which a drafter or a new head must trail to be paused
 
 # Routing, migration, probes and shared prefill. On 500 simulated clusters, test_home_network.py requires 0.95 of the
-# first machine's speed. docs/benchmarks.md has the results for an emulated link.
+# first machine's speed. docs/reference/benchmarks.md has the results for an emulated link.
 ROUTING_SIGMAS = 1.6  # standard deviations by which a verifier must beat the default one
 LOAD_SIGMA = 0.15  # standard deviation of the logarithm of a pass time that unobserved changes of load add
 LOAD_CHANGE_S = 30.0  # seconds over which that uncertainty builds up

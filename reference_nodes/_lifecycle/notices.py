@@ -240,7 +240,7 @@ def _unchecked(node: Node) -> Iterable[Notice]:
             "answers-not-checked",
             f"responses are not audited: the engine that runs {', '.join(inexact)} does not guarantee bit-identical "
             "results, so two correct machines may differ.",
-            "Omit --audit, or serve the model with a batch-invariant engine (docs/how-it-works.md).",
+            "Omit --audit, or serve the model with a batch-invariant engine (docs/concepts/identical-output.md).",
         )
     elif auditors and all(len(nodes) < 2 for nodes in auditors.values()):
         yield Notice(

@@ -1,4 +1,4 @@
-"""Let commands use the model cache of a service, which keeps it in its data directory (docs/deploy.md)."""
+"""Let commands use the model cache of a service, which keeps it in its data directory (docs/guides/service.md)."""
 
 from __future__ import annotations
 

@@ -240,7 +240,7 @@ async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) ->
             if as_json:
                 json_line(event="serves", models=names, max_context=context_of(node))
             else:
-                echo(f"serves   {', '.join(names)}")
+                echo(f"serves   {', '.join(names) or 'no model'}")
                 if context_of(node) not in (context, None):  # A split model now has all of its layers.
                     echo(f"context  {context_text(node)}")
             context = context_of(node)

@@ -29,7 +29,7 @@ def add(parsers: Any) -> None:
         COMMANDS["sidecar"],
         "Run next to an inference engine that has the target model. The engine sends token ids over HTTP, and gets "
         "the cluster's draft tokens without waiting. The sidecar loads no weights. If another node runs on this "
-        "machine, give the sidecar its own identity. docs/extend.md describes the requests.",
+        "machine, give the sidecar its own identity. docs/reference/external-engines.md describes the requests.",
         "dsdp sidecar --model smollm2-1.7b\ndsdp sidecar --model ./Qwen3-32B --peer 10.0.0.7:7171",
     )
     parser.add_argument("--model", required=True, help="the engine's model; only its tokenizer is read")

@@ -122,7 +122,7 @@ def _partial_views(nodes: Sequence[Peer]) -> Iterator[tuple[str, list[Peer]]]:
 
 
 def survival(desired: DesiredModel | None, nodes: Sequence[Peer], machine_name: Names) -> dict[str, Any]:
-    """Return the ``survival`` field of the status document (docs/cluster.md). ``nodes`` includes the caller's own."""
+    """Return the ``survival`` field of the status (docs/reference/status.md). ``nodes`` includes the caller's own."""
     losses = predict_losses(desired, nodes) if desired else []
     if desired is None or not losses:
         text = f"{desired.model if desired else 'The model'} is currently unavailable."

@@ -1,4 +1,7 @@
-"""The HTTP interface of ``dsdp sidecar`` (docs/extend.md). Access rules and limits are those of a node's API."""
+"""The HTTP interface of ``dsdp sidecar`` (docs/reference/external-engines.md).
+
+Access rules and limits are those of a node's API.
+"""
 
 from __future__ import annotations
 

@@ -390,5 +390,5 @@ async def _finish(close: Any) -> None:
 def _unavailable(names: str, reason: str) -> MulticastUnavailable:
     return MulticastUnavailable(
         f"multicast DNS does not work on {names}: {reason}.",
-        'You can still connect by address: --peer HOST:PORT (docs/networking.md, "Without multicast").',
+        'You can still connect by address: --peer HOST:PORT (docs/reference/networking.md, "Without multicast").',
     )

@@ -113,7 +113,7 @@ def init_cluster(directory: Path, name: str, *, now: datetime | None = None) -> 
     certificate = (
         certificate_builder(subject, subject, public, now - CLOCK_SLACK, now + LIFETIME)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        # digital_signature: the authority itself answers join requests over TLS (docs/security.md, "Join tokens")
+        # digital_signature: the authority itself answers join requests over TLS (docs/reference/certificates.md)
         .add_extension(key_usage(digital_signature=True, key_cert_sign=True, crl_sign=True), critical=True)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(public), critical=False)
         .sign(key, hashes.SHA256())

@@ -1,4 +1,4 @@
-"""A vLLM plugin that gets draft tokens from a cluster's draft nodes (docs/vllm.md).
+"""A vLLM plugin that gets draft tokens from a cluster's draft nodes (docs/guides/vllm.md).
 
 vLLM calls :func:`register` in each of its processes, even if the plugin is unused, so nothing else is imported here.
 The *coupled rule* is DSDP's deterministic sampler (SPEC.md, section 17), whose random numbers drafters share.

@@ -57,7 +57,7 @@ def run(directory, program, *arguments):
 
 def documented(program, server):
     """Return the manual's arguments for a tool, with this test's address."""
-    manual = (ROOT / "docs/benchmarking.md").read_text("utf-8").replace("\\\n", "")
+    manual = (ROOT / "docs/guides/compare-speed.md").read_text("utf-8").replace("\\\n", "")
     (line,) = re.findall(rf"^{program} ((?:profile )?--.*)", manual, re.M)
     return shlex.split(line.replace("http://127.0.0.1:7180", server.address))
 

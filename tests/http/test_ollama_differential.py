@@ -1,7 +1,7 @@
 """Send the same requests to a real Ollama and to a node that serve the same GGUF file.
 
 Statuses and content types must agree, and each field of Ollama's response must be in the node's, with the same type.
-docs/http-reference.md lists the exceptions.
+docs/reference/ollama.md lists the exceptions.
 """
 
 import json
@@ -254,7 +254,7 @@ def test_both_continue_a_response_and_call_the_tool(servers):
 
 
 def test_the_manual_lists_each_difference():
-    manual = section("http-reference.md", "Differences from Ollama")
+    manual = section("reference/ollama.md", "Differences from Ollama")
     for expected, actual, words in DIFFERENT_STATUS.values():
         assert re.search(rf"{re.escape(words)}.*\| {expected} \| {actual}", manual), words
     assert [name for name in DIFFERENT_FIELDS if f"`{name}`" not in manual] == []

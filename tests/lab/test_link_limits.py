@@ -1,4 +1,4 @@
-"""The connection limits and message sizes in docs/networking.md match the implementation."""
+"""The connection limits and message sizes in docs/reference/networking.md match the implementation."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from reference_nodes.network.discovery import MAX_SERVICES
 from reference_nodes.network.peers import Peers
 from tests.support.manual import section
 
-TEXT = section("networking.md", "Large and multi-region clusters")
+TEXT = section("reference/networking.md", "Large and multi-region clusters")
 
 
 def test_bounds_and_sizes_are_those_of_the_implementation() -> None:

@@ -27,8 +27,8 @@ def certificate(folder: Path, name: str) -> tuple[Path, Path]:
 
 
 def nginx_of_the_guide(folder: Path) -> tuple[str, Path]:
-    """The command that runs nginx as docs/networking.md sets it up for llm.example.com, and its certificate."""
-    guide = section("networking.md", "HTTPS only")
+    """The command that runs nginx for llm.example.com as in docs/guides/cloud-machine.md, and its certificate."""
+    guide = section("guides/cloud-machine.md", "HTTPS only")
     (server,) = (block for language, block in BLOCK.findall(guide) if language == "nginx")
     cert, key = certificate(folder, "DNS:llm.example.com")
     server = re.sub(r"\S+/privkey.pem", str(key), re.sub(r"\S+/fullchain.pem", str(cert), server))

@@ -1,4 +1,4 @@
-"""Run the commands of docs/networking.md verbatim on two machines behind NAT, with the test model."""
+"""Run the commands of docs/guides/cloud-machine.md verbatim on two machines behind NAT, with the test model."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Section:
     """A section of the guide."""
 
     def __init__(self, title: str) -> None:
-        self.blocks = BLOCK.findall(manual.section("networking.md", title))
+        self.blocks = BLOCK.findall(manual.section("guides/cloud-machine.md", title))
 
     def line(self, machine: str, beginning: str) -> str:
         """Return this machine's only command that starts with ``beginning``."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-from pathlib import Path
 
 import pytest
 
@@ -15,6 +14,7 @@ from tests.lan.lan import why_no_namespaces
 from tests.lan.processes import HANG_TIMEOUT_S
 from tests.lan.terminals import Machines
 from tests.support.live_nodes import TARGET, drafter
+from tests.support.manual import section
 
 pytestmark = pytest.mark.skipif(bool(why_no_namespaces()), reason=f"needs network namespaces: {why_no_namespaces()}")
 
@@ -41,7 +41,7 @@ def test_up_and_up_again(machines: Machines) -> None:
 @pytest.mark.slow
 def test_the_commands_for_manual_roles_work_as_printed(machines: Machines) -> None:
     """Each line of the guide, in order. The test model replaces those that would be downloaded."""
-    guide = (Path(__file__).parents[2] / "docs/cluster.md").read_text("utf-8").partition("## Assign roles manually")[2]
+    guide = section("reference/nodes.md", "Assign roles manually")
     steps = re.findall(r"^(big|small)\$ +(.*)", guide, re.MULTILINE)
     assert [machine for machine, _ in steps] == ["big", "big", "small", "big", "small"]
     serving, token = [], ""

@@ -108,7 +108,7 @@ def make_users(url):
 
 
 def start_nginx(folder, port, upstream_ports):
-    blocks = BLOCK.findall(section("deploy.md", "Restart a cluster without losing requests"))
+    blocks = BLOCK.findall(section("guides/restart.md", "Restart a cluster without losing requests"))
     (config,) = (block for language, block in blocks if language == "nginx")
     for name, upstream in zip(("one", "two", "three"), upstream_ports):
         config = config.replace(f"{name}:7180", f"127.0.0.1:{upstream}")

@@ -1,4 +1,4 @@
-"""Engine plugins, using the example package from docs/extend.md."""
+"""Engine plugins, using the example package from docs/reference/engine-plugins.md."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.manual import section
 from tests.support.processes import DSDP, spawn
 from tests.support.tiny_hf import write_folder
 
-DOCS_SECTION = section("extend.md", "Add an engine")
+DOCS_SECTION = section("reference/engine-plugins.md", "Add an engine")
 TIMEOUT_S = 120.0
 
 

@@ -234,7 +234,7 @@ def test_popular_targets_get_the_documented_drafter(target, name, gain, measured
     first = max(candidates(target), key=lambda each: each.expected)
     assert (first.name, round(first.expected, 1)) == (name, gain)
     assert measured == ((canonical_name(target), name) in MEASURED_ACCEPTANCE)
-    assert f"`{name}`" in (Path(__file__).parents[2] / "docs" / "drafting.md").read_text("utf-8")
+    assert f"`{name}`" in (Path(__file__).parents[2] / "docs/reference/drafting.md").read_text("utf-8")
 
 
 def test_a_round_bounds_the_speedup() -> None:

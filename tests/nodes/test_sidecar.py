@@ -300,7 +300,7 @@ def test_command_supplies_drafts_and_survives_its_drafter(start_sidecar):
 
 def documented_engine(url):
     """Return the globals of the manual's program."""
-    ((_, program),) = BLOCK.findall(section("extend.md", "A complete engine"))
+    ((_, program),) = BLOCK.findall(section("reference/external-engines.md", "A complete engine"))
     engine = {"__name__": "engine"}
     exec(program.replace("127.0.0.1:7190", url.split("/")[2]), engine)
     return engine
@@ -337,7 +337,7 @@ def timed(function, *arguments, **options):
 @pytest.mark.model
 @pytest.mark.skipif(TRAINED_FOLDER is None, reason=f"needs `dsdp pull {TRAINED}`")
 def test_sidecar_with_a_trained_model(start_sidecar):
-    """It also prints the figures of docs/benchmarks.md."""
+    """It also prints the figures of docs/reference/benchmarks.md."""
     torch = pytest.importorskip("torch")
     _, _, url = start_sidecar(TRAINED_FOLDER, "smollm2:q4")
     engine = documented_engine(url)

@@ -13,6 +13,8 @@ SERVICE_TEST = "tests/lan/test_deploy.py::test_service_runs_and_restarts"
 LAB_TEST = "tests/lab/test_printed_lab.py::test_commands_work_as_printed"
 """Runs the dsdplab commands, with small substitutes for large models."""
 CLOUD_TEST = "tests/lan/test_cloud_machine.py::test_response_survives_a_dropped_link"
+GUIDE_TEST = "tests/lan/test_guide_steps.py::test_"
+"""The start of the names of tests that follow a guide, and compare its output."""
 ALL_TESTS = "the tests themselves: whoever runs them has typed it"
 RUN_BY = {
     "dsdp": VERBATIM_TEST,
@@ -60,8 +62,11 @@ SPECIAL = {
     "--interface wg0": CLOUD_TEST,
     "--roles client,drafter": "tests/lan/test_cloud_machine.py::test_restricted_token_joins_as_a_drafter",
     "wss://dsdp.example.com": "tests/lan/test_kubernetes.py::test_the_pods_serve_and_outlive_each_other",
+    "unsloth/Qwen3.8-27B-GGUF": f"{GUIDE_TEST}pool_of_mock_gpus",
+    "SmolVLM-256M": f"{GUIDE_TEST}images",
+    "--image ": f"{GUIDE_TEST}images",
     "--commit quorum": "tests/nodes/test_quorum_nodes.py::test_dsdp_run_finds_voters_and_survives_its_leader",
-    "--draft-model http": "tests/models/test_translate.py::test_a_real_llama_server_drafts",
+    "--draft-model http": f"{GUIDE_TEST}drafts_from_other_servers",
     "--layers ": "tests/nodes/test_pipeline_processes.py::test_each_machine_is_killed_mid_response",
     "--identity DIR": "tests/suite/test_suite_cli.py::test_issue_creates_credentials_for_both_sides",
     "--prompts": "tests/nodes/cli/test_chat.py::test_many_prompts_and_one_from_a_pipe",

@@ -1,4 +1,4 @@
-"""The public API in docs/api.md matches the code and the guides' examples."""
+"""The public API in docs/reference/api.md matches the code and the guides' examples."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dsdproto.old_paths import MOVED, OLD_NAMES
 
 ROOT = Path(__file__).parents[2]
 ROW = re.compile(r"^\| `([\w.]+)` \| (.*) \|$", re.M)
-ROWS = ROW.findall((ROOT / "docs" / "api.md").read_text("utf-8"))
+ROWS = ROW.findall((ROOT / "docs/reference/api.md").read_text("utf-8"))
 PUBLIC_NAMES = {(module, name) for module, cell in ROWS for name in re.findall(r"`(\w+)`", cell)}
 FULLY_PUBLIC_MODULES = {module for module, cell in ROWS if cell.startswith("all:")}
 
@@ -42,7 +42,7 @@ def test_all_of_dsdp_is_declared() -> None:
 def test_the_guides_import_only_what_is_declared() -> None:
     imported = {
         (node.module, each.name)
-        for page in (ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("dsdplab/simulator/*.md"))
+        for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("dsdplab/simulator/*.md"))
         for program in re.findall(r"^```python\n(.*?)^```", page.read_text("utf-8"), re.M | re.S)
         for node in ast.walk(ast.parse(program))
         if isinstance(node, ast.ImportFrom) and (node.module or "").startswith(("dsdp", "reference_nodes"))

@@ -20,11 +20,16 @@ from dsdproto.sampling import CoupledSampler, SamplingParameters
 from dsdproto.testmodel import TestModel, context_of
 from reference_nodes._lifecycle.draining import LEAVE_SECONDS
 from reference_nodes.cli.main import EXAMPLES, make_parser
-from tests.project import family_table
+from tests.project import generated_tables
 from tests.support.manual import section
+from tests.support.releases import released_files
 
 ROOT = Path(__file__).resolve().parents[2]
-GUIDES = (ROOT / "README.md", *sorted(ROOT.glob("docs/*.md")), *sorted(ROOT.glob("dsdplab/simulator/*.md")))
+PAGES = ("README.md", "docs/*/*.md", "dsdplab/*/*.md", "dsdpmodels/files/_families/README.md")
+GUIDES = tuple(page for pattern in PAGES for page in sorted(ROOT.glob(pattern)))
+MOVED_PAGES = sorted(ROOT.glob("docs/*.md"))
+OTHER_PAGES = [ROOT / name for name in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")]
+MAX_NARRATIVE_WORDS = 14_000
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.M | re.S)
 LINE = re.compile(r"^(?:\S+\$)?\s*((?:[A-Z_]+=\S+ )*dsdp .*)$")
 BUILDER = next((name for name in ("docker", "podman") if shutil.which(name)), None)
@@ -35,6 +40,10 @@ def parser() -> ArgumentParser:
     return make_parser()
 
 
+def page_id(page: Path) -> str:
+    return page.relative_to(ROOT).with_suffix("").as_posix()
+
+
 def commands(text: str) -> list[str]:
     """Return the `dsdp` command lines, with or without a shell prompt. Lines with an ellipsis are skipped."""
     lines = re.sub(r"\\\n\s*", "", text).splitlines()
@@ -42,16 +51,18 @@ def commands(text: str) -> list[str]:
     return [line for line in found if " ..." not in line]
 
 
-@pytest.mark.parametrize("guide", GUIDES, ids=lambda path: path.stem)
+@pytest.mark.parametrize("guide", GUIDES, ids=page_id)
 def test_commands_of_the_guides_parse(guide: Path, parser: ArgumentParser) -> None:
     for _, block in BLOCK.findall(guide.read_text("utf-8")):
         for line in commands(block):
             for command in re.sub(r"\s--+ prints .*| > \S+$", "", line).split(" && "):
                 words = [word for word in shlex.split(command, comments=True) if not re.match(r"[A-Z_]+=", word)]
+                if words[0] != "dsdp":
+                    continue
                 try:
                     parser.parse_args(words[1:])
-                except SystemExit:
-                    pytest.fail(f"{guide.name}: `{command}` is refused")
+                except SystemExit as end:
+                    assert not end.code, f"{guide.name}: `{command}` is refused"
 
 
 def test_no_page_installs_an_unrelated_package() -> None:
@@ -67,7 +78,7 @@ def test_commands_of_the_help_parse(parser: ArgumentParser) -> None:
         parser.parse_args(shlex.split(command)[1:])
 
 
-@pytest.mark.parametrize("guide", GUIDES, ids=lambda path: path.stem)
+@pytest.mark.parametrize("guide", GUIDES, ids=page_id)
 def test_python_examples_in_guides_are_valid(guide: Path) -> None:
     for language, block in BLOCK.findall(guide.read_text("utf-8")):
         if language == "python":
@@ -75,7 +86,7 @@ def test_python_examples_in_guides_are_valid(guide: Path) -> None:
 
 
 def test_example_node_matches_the_target_alone() -> None:
-    ((_, program),) = BLOCK.findall(section("extend.md", "Run the core in your event loop"))
+    ((_, program),) = BLOCK.findall(section("reference/protocol-core.md", "Run the core in your event loop"))
     done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True)
     target = TestModel.parse("tm-1:v=4096,s=7").target
     rule, text = CoupledSampler(SamplingParameters(0, 0, 65536), seed=1), [11, 22, 33]
@@ -84,20 +95,38 @@ def test_example_node_matches_the_target_alone() -> None:
     assert done.stdout == f"{text[3:]}\n"
 
 
+def anchors_in(text: str) -> set[str]:
+    """Return GitHub's anchors for the headings, and the explicit ones."""
+    heads = re.findall(r"^#+ (.*)$", BLOCK.sub("", text), re.M)
+    explicit = re.findall(r'<a id="([^"]+)">', text)
+    return {*explicit, *(re.sub(r"[^\w\- ]", "", head.strip().lower()).replace(" ", "-") for head in heads)}
+
+
 @cache
 def anchors(page: Path) -> set[str]:
-    """Return GitHub's anchors for the page's headings."""
-    heads = re.findall(r"^#+ (.*)$", BLOCK.sub("", page.read_text("utf-8")), re.M)
-    return {re.sub(r"[^\w\- ]", "", head.strip().lower()).replace(" ", "-") for head in heads}
+    return anchors_in(page.read_text("utf-8"))
 
 
-@pytest.mark.parametrize("guide", [*GUIDES, ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md"], ids=lambda path: path.stem)
+@pytest.mark.parametrize("guide", sorted({*GUIDES, *MOVED_PAGES, *OTHER_PAGES}), ids=page_id)
 def test_guide_links_resolve(guide: Path) -> None:
     for target in re.findall(r"\]\(([^) ]+)\)", BLOCK.sub("", guide.read_text("utf-8"))):
         name, _, anchor = target.partition("#")
         page = guide.parent / name if name else guide
         assert "://" in target or page.exists(), target
         assert not anchor or page.suffix != ".md" or anchor in anchors(page), target
+        assert page.resolve() not in MOVED_PAGES, f"{target} has moved"
+
+
+def test_links_to_the_last_flat_manual_still_work() -> None:
+    pages = released_files("0.9.0", "docs", ".md")
+    assert len(pages) > 20
+    for name, text in pages.items():
+        assert anchors_in(text) <= anchors(ROOT / name), name
+
+
+def test_start_guides_and_concepts_stay_short() -> None:
+    pages = [page for part in ("start", "guides", "concepts") for page in ROOT.glob(f"docs/{part}/*.md")]
+    assert 0 < sum(len(page.read_text("utf-8").split()) for page in pages) <= MAX_NARRATIVE_WORDS
 
 
 @pytest.mark.parametrize(
@@ -114,7 +143,7 @@ def test_standard_terms_have_headings(term: str) -> None:
 
 def test_documents_cited_in_sources_exist() -> None:
     known = {path.name for path in ROOT.glob("*.md")} | {path.name for path in (ROOT / "conformance").rglob("*.md")}
-    known |= {f"docs/{path.name}" for path in ROOT.glob("docs/*.md")}
+    known |= {path.relative_to(ROOT).as_posix() for path in ROOT.glob("docs/*/*.md")}
     for package in ("conformance", "dsdp", "dsdplab", "dsdpmodels", "dsdproto", "dsdpsystem", "reference_nodes"):
         for path in (ROOT / package).rglob("*.py"):
             lines = [line for line in path.read_text("utf-8").splitlines() if ".md" in line]
@@ -177,5 +206,6 @@ def test_the_container_can_be_built_and_runs() -> None:
         subprocess.run([BUILDER, "rmi", "-f", image], capture_output=True)
 
 
-def test_table_of_families_is_current():
-    assert family_table.PAGE.read_text("utf-8") == family_table.updated_page(), family_table.__doc__
+@pytest.mark.parametrize("page", generated_tables.TABLES, ids=page_id)
+def test_generated_tables_are_current(page):
+    assert page.read_text("utf-8") == generated_tables.updated_page(page), generated_tables.__doc__

@@ -51,7 +51,7 @@ def test_base_dependencies_and_released_extras() -> None:
     assert {"trio", "zeroconf", "tokenizers", "huggingface_hub", "starlette"} <= plain_install("linux", "x86_64")
     released = "nodes models http gguf torch vllm suite bench plots parquet test-core test programs"
     assert set(released.split()) <= set(EXTRAS)
-    assert all(f"`{extra}`" in (ROOT / "docs/install.md").read_text("utf-8") for extra in EXTRAS)
+    assert all(f"`{extra}`" in (ROOT / "docs/reference/installation.md").read_text("utf-8") for extra in EXTRAS)
 
 
 def test_llvmlite_is_asked_for_where_it_has_wheels() -> None:
@@ -69,7 +69,7 @@ def test_llvmlite_is_asked_for_where_it_has_wheels() -> None:
 )
 def test_documented_dependency_lists_match_pyproject(variable: str, heading: str, names: set[str]) -> None:
     """`test_imports.py` checks that these suffice for the core, and `test_vllm_plugin.py` for the plugin."""
-    documented = shlex.split(re.findall(r"^pip install (.*)$", section("install.md", heading), re.M)[0])
+    documented = shlex.split(re.findall(r"^pip install (.*)$", section("reference/installation.md", heading), re.M)[0])
     assert (
         documented == makefile_list(variable) == [each for each in BASE_DEPENDENCIES if Requirement(each).name in names]
     )

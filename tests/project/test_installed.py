@@ -1,4 +1,4 @@
-"""Follow docs/install.md with real pipx, uv, package index and hub, from an empty folder and home directory."""
+"""Follow docs/start/install.md with real pipx, uv, package index and hub, from an empty folder and home directory."""
 
 from __future__ import annotations
 

@@ -109,7 +109,7 @@ def link_distribution(name, folder):
 def test_ci_recipe_runs_with_only_its_packages(tmp_path):
     guide = (ROOT / "conformance" / "IMPLEMENTERS.md").read_text("utf-8")
     install, _, command = re.search(r"### Continuous integration.*?```sh\n(.*?)```", guide, re.S)[1].splitlines()
-    assert install in (ROOT / "docs" / "install.md").read_text("utf-8")
+    assert install in (ROOT / "docs/reference/installation.md").read_text("utf-8")
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["dependencies"]
     for requirement in shlex.split(install)[2:]:
         assert requirement in dependencies

@@ -13,7 +13,7 @@ from tests.support.manual import section
 from tests.support.printed_commands import BLOCK, ROOT
 
 FOLDER = ROOT / "deploy" / "kubernetes"
-GUIDE = section("deploy.md", "Kubernetes")
+GUIDE = section("guides/kubernetes.md", "Deploy on Kubernetes")
 STEPS = [block for language, block in BLOCK.findall(GUIDE) if language == "sh"]
 """The guide's scripts: setup, join tokens for pods, and a join token for a laptop."""
 POD_NAME = "statefulset.kubernetes.io/pod-name"

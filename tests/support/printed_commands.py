@@ -19,7 +19,8 @@ GUIDES = (
     ROOT / "conformance" / "IMPLEMENTERS.md",
     ROOT / "conformance" / "TUTORIAL.md",
     *sorted(page for page in ROOT.glob("dsdplab/simulator/*.md") if page.name != "charts.md"),  # That is generated.
-    *sorted((ROOT / "docs").glob("*.md")),
+    ROOT / "dsdplab" / "bench" / "README.md",
+    *sorted((ROOT / "docs").glob("*/*.md")),
 )
 PACKAGES = ("dsdp", "dsdplab", "dsdpmodels", "dsdproto", "reference_nodes")
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.M | re.S)

@@ -60,6 +60,16 @@ def unpack(version: str, folder: Path) -> Path:
     return folder
 
 
+def released_files(version: str, folder: str, suffix: str) -> dict[str, str]:
+    """Return the text of a release's files in a folder, by path. Skips the test in a checkout without that history."""
+    commit = RELEASES[version].commit
+    try:
+        paths = _git("ls-tree", "--name-only", commit, f"{folder}/").decode().split()
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"this checkout has no history with commit {commit}")
+    return {path: _git("show", f"{commit}:{path}").decode() for path in paths if path.endswith(suffix)}
+
+
 def _extract(commit: str, folder: Path) -> None:
     try:
         there = _git("ls-tree", "--name-only", commit, *PACKAGES).decode().split()

@@ -1,4 +1,4 @@
-"""The model families of the block engine. Each is a short description, which docs/extend.md explains how to write.
+"""The model families of the block engine. Each is a short description, which README.md explains how to write.
 
 A `Family` turns a config.json into an `Architecture`, a list of blocks for each layer. The accepted tensors and
 settings, the memory estimate, the cache layout and the split points all follow from it. Nothing here imports LLVM.

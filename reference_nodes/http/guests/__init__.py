@@ -1,4 +1,4 @@
-"""Guests: browsers that joined by scanning a QR code. They chat, and draft for their own requests (docs/web-ui.md).
+"""Guests: browsers that joined by scanning a QR code. They chat, and draft for themselves (docs/guides/phone.md).
 
 ::
 

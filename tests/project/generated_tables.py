@@ -1,12 +1,13 @@
-"""Write the table of families in docs/engines.md: python -m tests.project.family_table"""
+"""Write the reference tables that come from the code: python -m tests.project.generated_tables"""
 
 import re
 
 from dsdpmodels._vision import _config as vision
 from dsdpmodels.files import _families, dense
+from reference_nodes.cli._agents import AGENTS
+from reference_nodes.cli.commands import COMMANDS
 from tests.support.manual import DOCS
 
-PAGE = DOCS / "engines.md"
 HEADER = "| Family | `model_type` | GGUF architecture | Images | Conditions |\n|---|---|---|---|---|\n"
 WINDOW = f"A sliding window must apply to all layers and span at least {dense.MAX_CONTEXT:,} positions"
 DESCRIPTIONS = {
@@ -43,16 +44,41 @@ def row(model_types, architecture):
     return f"| {' | '.join(cells)} |\n"
 
 
-def updated_page():
+def families():
     table = HEADER
     for name in dense.FAMILIES:
         table += row([name, *dense.MULTIMODAL] if name == "llama" else [name], name if name in dense.IN_GGUF else None)
     for family in _families.FAMILIES:
         table += row(list(family.model_types), family.gguf and family.gguf.architecture)
-    page, count = re.subn(r"(?m)^\| Family \|.*\n(\|.*\n)+", table, PAGE.read_text("utf-8"))
+    return table
+
+
+def commands():
+    rows = [f"| `{name}` | {summary[0].upper()}{summary[1:]} |\n" for name, summary in COMMANDS.items()]
+    return "".join(["| Command | Purpose |\n|---|---|\n", *rows])
+
+
+def agents():
+    rows = [f"| `{name}` | {agent.title} | `{agent.npm_package}` |\n" for name, agent in AGENTS.items()]
+    return "".join(["| Name | Agent | npm package |\n|---|---|---|\n", *rows])
+
+
+TABLES = {
+    DOCS / "reference/engines.md": families,
+    DOCS / "reference/commands.md": commands,
+    DOCS / "reference/clients.md": agents,
+}
+
+
+def updated_page(path):
+    """Return a page with the current table in place of the one that has its header."""
+    table = TABLES[path]()
+    header = re.escape(table.partition("\n")[0])
+    page, count = re.subn(rf"(?m)^{header}\n(\|.*\n)+", lambda _: table, path.read_text("utf-8"))
     assert count == 1
     return page
 
 
 if __name__ == "__main__":
-    PAGE.write_text(updated_page(), "utf-8")
+    for each in TABLES:
+        each.write_text(updated_page(each), "utf-8")
