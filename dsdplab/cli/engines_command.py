@@ -33,7 +33,7 @@ def add(kinds: Any) -> None:
         default=names(SIZES),
         metavar="MODEL,...",
         help="random models (135m, 640m, or a few layers of a family in dsdplab/bench/README.md, such as gemma-3-4b), "
-        f"any model that the built-in engine supports (default: {SIZES})",
+        f"or any model that the built-in engine supports (default: {SIZES})",
     )
     parser.add_argument(
         "--rounds", type=count(2), default=9, metavar="N", help="timings per measurement (default: %(default)s)"
