@@ -104,11 +104,17 @@ class RetryLoop:
             return None  # The verifier is still there, so the request itself makes it fail.
         # A stream that is under way had a verifier with a longer context, which may come back.
         outgrew = failure.code == ErrorCode.CONTEXT_TOO_LONG and bool(self.session.tokens or self.session.prefilled)
-        if failure.cause in RESUMABLE or failure.code == ErrorCode.VERIFIER_LOST or outgrew:
+        is_coming = failure.code == ErrorCode.MODEL_UNAVAILABLE and self._has_standby()
+        if failure.cause in RESUMABLE or failure.code == ErrorCode.VERIFIER_LOST or outgrew or is_coming:
             return min(self.patience, self.cut_for)
         if self.cut_for and (failure.cause is DownCause.CLOSED or failure.code == ErrorCode.MODEL_UNAVAILABLE):
             return 0
         return None
+
+    def _has_standby(self) -> bool:
+        """Return whether some machine is going to load the model or its missing layers, as while it moves to a pool."""
+        found = self._recovery.availability(Need(self._model))
+        return found.cause is None and bool(found.standbys)
 
     async def _recover(self, failure: Failed) -> None:
         """Return when a leader has accepted the rest of the request, has been lost too, or the session has failed."""

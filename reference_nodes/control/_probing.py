@@ -22,7 +22,7 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files import _peers
 from dsdpmodels.files.models_store import Q4, ModelFiles, locate, quiet
 from dsdproto._private_models import public_targets
-from dsdproto.registry import Role
+from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import ModelOffer, PeerReport
 from reference_nodes._display.fetching import ensure_model, read_vocabulary
 from reference_nodes._display.progress import Progress, say
@@ -60,7 +60,7 @@ from reference_nodes.network.link import Link
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.paths import CLIENT_NAME
 from reference_nodes.running import Node
-from reference_nodes.sessions import NoLeader
+from reference_nodes.sessions import NoLeader, SessionFailed
 from reference_nodes.text._default_prompts import DEFAULT_PROMPTS
 from reference_nodes.text._on_demand import announced_targets, cluster_models
 from reference_nodes.text._resolver import resolve
@@ -68,6 +68,8 @@ from reference_nodes.text.generation import generate
 from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import NodeIdentity, NoIdentity, load_identity
 
+CLUSTER_FAILURES = (ErrorCode.VERIFIER_LOST, ErrorCode.MODEL_UNAVAILABLE, ErrorCode.OVERLOADED)
+"""A sample response that ends with one of these, or with a lost link, is no fault of the joining machine."""
 LEADER_SECONDS = 20.0
 """Seconds to wait for a link to a leader."""
 STATUS_SECONDS = 5.0
@@ -144,6 +146,10 @@ async def explore(
         display = SampleProgress()
         try:
             done = await generate(node, contract, max_drafters=0, leader=link.peer_id, show=display)
+        except SessionFailed as error:
+            if error.failure.cause is None and error.failure.code not in CLUSTER_FAILURES:
+                raise
+            raise NotServing(served, is_placed=True) from error
         finally:
             display.progress.finish()
         await node.reports.gather()

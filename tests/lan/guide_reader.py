@@ -30,6 +30,10 @@ class GuideReader(FreshMachines):
         super().__init__(lan, folder, stack, memory)
         self.nodes = {}
         """The terminal of each machine's node."""
+        self.up_options = ""
+        """What is appended to each `dsdp up`."""
+        self.exit_codes = {}
+        """The commands that do not exit with 0."""
         self._used_tokens = set()
         self.hub, self.bin = folder / "hub", folder / "bin"
         self.hub.mkdir(exist_ok=True)
@@ -72,19 +76,19 @@ class GuideReader(FreshMachines):
                     self._check_output(block, terminals)
         return terminals[-1]
 
-    def enter(self, machine, line, wait=True):
-        """Run a command until it exits with 0, or until its node is ready."""
+    def enter(self, machine, line):
+        """Run a command until it exits, or until its node is ready."""
         if "TOKEN" in line:
             line = line.replace("TOKEN", self._new_token())
         words = line.split()
-        terminal = self.shell(machine, f"exec {line}", {})
+        terminal = self.shell(machine, f"exec {line} {self.up_options if words[1] == 'up' else ''}", {})
         terminal.machine, terminal.line = machine, line
         is_running = machine in self.nodes and not self.nodes[machine].over
         if words[0] == "dsdp" and words[1] in READY and not is_running:
             terminal.wait_for_output(READY[words[1]], TIMEOUT_S)
             self.nodes[machine] = terminal
-        elif wait:
-            terminal.wait_for_exit()
+        else:
+            terminal.wait_for_exit(self.exit_codes.get(line, 0))
         return terminal
 
     def _new_token(self):

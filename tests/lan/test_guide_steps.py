@@ -53,9 +53,9 @@ def test_first_cluster_and_another_model(reader):
     reader.follow(START, "Stop and restart")
     reader.nodes["two"].wait_for_exit()
     reader.follow("guides/choose-a-model.md", "Find one that fits", "Download a model", "Change the model")
-    block_until(lambda: "360m" not in reader.enter("one", "dsdp ps").wait_for_exit(), interval_s=2)
+    block_until(lambda: SMALL not in reader.enter("one", "dsdp ps").wait_for_exit(), interval_s=2)
     reader.follow("guides/choose-a-model.md", "Remove a model")
-    assert "smollm2-1.7b:q4 is available" in reader.enter("one", "dsdp status").wait_for_exit()
+    assert f"{LARGE}:q4 is available" in reader.enter("one", "dsdp status").wait_for_exit()
 
 
 def test_clients_of_a_running_node(reader):
@@ -105,8 +105,9 @@ def test_split_on_cpus(folder):
 
 
 def test_pool_of_mock_gpus(folder):
-    with open_reader(folder, gpu_bytes=250 * MB) as reader:
+    with open_reader(folder, gpu_bytes=400 * MB) as reader:
         publish_gguf(reader)
+        reader.up_options = "--pool always"  # A model this small gains nothing. test_up_pool.py has one that does.
         reader.follow(SPLIT, "On GPUs and Macs")
         assert "sky" in reader.ask("one", "http://127.0.0.1:7180/v1", "default", 20)[0]
 
@@ -114,6 +115,7 @@ def test_pool_of_mock_gpus(folder):
 def test_mock_gpu(folder):
     with open_reader(folder, gpu_bytes=4000 * MB) as reader:
         publish_gguf(reader)
+        reader.exit_codes["dsdp doctor"] = 1
         reader.follow("guides/gpu.md", "Use a GPU")
 
 

@@ -272,6 +272,36 @@ def test_stream_continues_at_a_leader_without_a_target(tmp_path, monkeypatch, en
     simulate(tmp_path, monkeypatch, check, leader, {"roles": "verifier", "engine": engine}, leader)
 
 
+def test_machine_joins_although_its_sample_response_fails(tmp_path, monkeypatch):
+    async def check(cluster):
+        one, two = cluster.nodes
+        cluster.lose(two, silently=False)
+        await cluster.join(replace(two.spec, name="c", host="c"))
+        await trio.sleep(SETTLE_S)
+        assert (await Response(one).run()).error is None
+
+    simulate(tmp_path, monkeypatch, check, {"memory": "half"}, {"memory": "half"})
+
+
+def test_request_waits_for_layers_that_placement_will_load(tmp_path, monkeypatch):
+    """After the request's name was resolved, the model's verifier restarts and lacks a stage."""
+
+    async def check(cluster):
+        one, two = cluster.nodes
+        current.set(one)
+        target = await Catalogue(one.node).find(None)
+        cluster.lose(two, silently=False)
+        await cluster.up(one, [])
+        await cluster.join(replace(two.spec, name="c", host="c"))
+        await trio.sleep(1)
+        assert TARGET not in one.node.targets()
+        async with open_answer(one.node, target, STREAM) as answer:
+            await answer.all_parts()
+        assert len(answer.done.tokens) == NUM_TOKENS
+
+    simulate(tmp_path, monkeypatch, check, {"memory": "half"}, {"memory": "half"})
+
+
 @pytest.mark.slow
 def test_error_names_the_missing_files(tmp_path, monkeypatch):
     async def check(cluster):
