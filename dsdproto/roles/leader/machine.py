@@ -190,9 +190,18 @@ class Leader(OldNames):
             if lost is not None and lost.up.guest and session.guest != lost.node_id:
                 continue
             session.forget_link(event.link)
+            had_drafter = False
             for key, owner in channels:
-                if owner.session is session and key in self.seats:
+                if owner.session is not session or key not in self.seats:
+                    continue
+                if owner.role is Role.DRAFTER:
+                    ending.unseat_drafter(self, session, key)
+                    had_drafter = True
+                else:
                     self._gone(key, owner, text, now)
+            # A new drafter's credit depends on the session's verifier, which must not still be on the lost link.
+            if had_drafter and self.sessions.get(session.id) is session:
+                workers.replace_drafter(self, session)
             self.mark_due(session)
             self._next_rounds(now)
 
