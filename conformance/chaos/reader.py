@@ -178,20 +178,13 @@ class Reader:
         await self._peer.send(Close(), self._channel)
 
     async def visit(self, other: Reader, node: Node) -> bool:
-        """As somebody else who reads another client's stream, at ``node``, from the prompt on; what both have must be
-        the same. Whether its END was here, too."""
+        """As somebody else who reads another client's stream, at ``node``, from the prompt on; the referee compares
+        what both get. Whether its END was here, too."""
         self.session, self.says, self.opened = other.session, other.says, other.opened
         peer = await self._link(node, await self.wire(node)) if node.up else None
         if peer is None:
             return False
         await self._resume(peer, node)
-        shorter = min(len(self.tokens), len(other.tokens))
-        if self.tokens[:shorter] != other.tokens[:shorter]:
-            said = f"{node.name} delivered a stream that differs from the one sent to {other.name}"
-            raise Failed("Q-51", said, other.tokens, self.tokens)
-        ends = [(each.end.finish, each.end.digest) for each in (other, self) if each.end is not None]
-        if len(set(ends)) > 1:
-            raise Failed("Q-37", f"{node.name} reports a different END", *ends, fields="finish digest")
         return self.end is not None
 
     # ------------------------------------------------------------ opening
@@ -207,7 +200,7 @@ class Reader:
                     answer = await self._open(peer)
                     if isinstance(answer, Opened):
                         self.at = node
-                        self._begin(peer, self._channel, answer, first=True)
+                        self._begin(peer, self._channel, answer)
                         return
                     last = self.failure if answer is None else described(answer)
                     if isinstance(answer, Error) and not (retry and answer.code in NOT_YET):
@@ -227,27 +220,16 @@ class Reader:
         self._channel = await peer.open(message)
         with trio.move_on_after(self.trial.seconds(20.0)):
             arrival = await peer.next(self._channel)
+            peer.check_channel(self._channel)
             match arrival and arrival.message:
                 case Opened() as opened:
                     return opened
                 case Error() as error:
                     self._judge_error(peer, error, (*NOT_YET, *AT_LEADER))
                     return error
-                case None:
-                    return None
-                case other:
-                    raise Failed("CH-7", f"{self.name}: OPENED must come first", "OPENED", described(other))
         return None
 
-    def _begin(self, peer: Peer, channel: int, opened: Opened, *, first: bool) -> None:
-        peer.check_channel(channel)
-        model = self.session.contract.model
-        if model and opened.model != model:  # RESUME has no contract that the referee could compare.
-            raise Failed("S-14", f"{self.name}: OPENED names the wrong model", model, opened.model)
-        if not first:
-            assert self.opened is not None
-            if opened.group != self.opened.group:
-                raise Failed("Q-1", "the group changed", self.opened.group, opened.group)
+    def _begin(self, peer: Peer, channel: int, opened: Opened) -> None:
         self.opened = opened
         if opened.view is not None:
             self.views.append(opened.view)
@@ -292,8 +274,6 @@ class Reader:
                 case None:
                     self._judge_link(peer)
                     return
-                case other:
-                    raise Failed("S-1", f"{self.name}: unexpected message", "BLOCK or END", described(other))
 
     async def _resuming(self) -> None:
         order = self.members
@@ -330,11 +310,12 @@ class Reader:
         opened = None
         with trio.move_on_after(self._patience):
             arrival = await peer.next(channel)
+            peer.check_channel(channel)
             match arrival and arrival.message:
                 case Opened() as opened:
                     self.resumed += 1
                     self.at = node
-                    self._begin(peer, channel, opened, first=False)
+                    self._begin(peer, channel, opened)
                 case Error() as error if error.code == ErrorCode.PREFIX_UNKNOWN:
                     said = f"{self.name}: cannot resume at {node.name}, whose tokens differ from those already read"
                     raise Failed("S-8", said, f"OPENED at {len(self.tokens)}", described(error))
@@ -344,8 +325,6 @@ class Reader:
                 case None:
                     self._judge_link(peer)
                     return
-                case other:
-                    raise Failed("CH-7", f"{self.name}: OPENED must come first", "OPENED", described(other))
         if opened is None:
             await peer.send(Error(code=ErrorCode.COMPUTE_FAILED, clause="Q-53", text="silence"), channel)
             return

@@ -101,7 +101,9 @@ class ScriptedDrafter:
             await self._next()
 
     async def _next(self) -> None:
-        match (await self.peer.anything(self.state.channel, "L-13", "DETACH")).message:
+        arrival = await self.peer.anything(self.state.channel, "L-13", "DETACH")
+        self.peer.check_channel(self.state.channel)
+        match arrival.message:
             case Advance() as advance:
                 self.state.take(advance)
                 self.max_credit = max(self.max_credit, self.state.credit)
@@ -109,8 +111,6 @@ class ScriptedDrafter:
                 self.state.detached = reason
             case Error() as error:
                 self.error = error
-            case other:
-                raise Failed("D-9", "unexpected message to a drafter", "ADVANCE or DETACH", described(other))
 
     def require_credit(self, nodes: int) -> None:
         """Raise Skipped if fewer than ``nodes`` of credit are left."""

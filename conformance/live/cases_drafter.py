@@ -267,10 +267,10 @@ async def credit_lowered(t: LiveTestee) -> None:
     await peer.alive("H-2")
     await settle(work)
     t.trial.expect("D-6", "the drafter proposes while over its limit of pending drafts", count, work.outstanding)
-    work.greatest = 1
     await work.advance(work.session.other(work.session.tokens))  # all its nodes are off the path now
     await work.gather(1)
     await settle(work)
+    t.trial.expect("D-6", "the drafter exceeds a credit that it has read", 1, work.outstanding)
 
 
 @drafter_case("credit-after-off-path", "Nodes off the verified path free their credit at once", "D-6", "D-16")

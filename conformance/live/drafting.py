@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from conformance.live.foreign import PERIOD, offered
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model, Session
-from conformance.verdict import Failed, Silence, Unsupported, Wrong
+from conformance.verdict import Failed, Silence, Unsupported
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Advance, Attach, Attached, Detach, Error, Propose
 
@@ -143,14 +143,10 @@ class Attachment:
             self.book(await self.peer.expect(Propose, self.channel, "D-7"))
 
     def book(self, message: Propose) -> None:
-        """Number the nodes of one PROPOSE. Its base must be known, and it must fit within :attr:`greatest`."""
+        """Number the nodes of one PROPOSE, unless the referee has rejected it."""
         self.peer.check_channel(self.channel)
-        base = self._names.get((message.position, message.base))
-        if base is None:
-            known = sorted(position for position, _ in self._names)
-            said = "PROPOSE builds on a prefix that the leader did not announce and the drafter did not propose"
-            raise Wrong("D-10", said, f"one of the prefixes at {known}", message)
-        paths: list[Prefix] = [base]
+        # The referee no longer follows a link that the script has ended or garbled.
+        paths: list[Prefix] = [self._names.get((message.position, message.base), ())]
         for token, parent in zip(message.tokens, message.parents or range(len(message.tokens))):
             paths.append((*paths[parent], token))
         self.nodes += paths[1:]
@@ -159,9 +155,6 @@ class Attachment:
             digests[path] = self.session.digest_of(path)[:16]
             self._names[(len(path), digests[path])] = path
         self.messages.append(message)
-        if self.outstanding > self.greatest:
-            said = "the drafter has more unverified draft tokens than the leader's limit (credit) allows"
-            raise Wrong("D-6", said, self.greatest, self.outstanding)
 
     async def advance(
         self, tokens: Prefix, *, ref: int | None = None, credit: int | None = None, window: int | None = None
@@ -231,7 +224,7 @@ def drafts_with(peer: Peer, attached: Attached, model: Model) -> Model:
         if offer.role == Role.DRAFTER and (offer.vocabulary_size, offer.vocabulary_digest) == (model.v, model.digest)
     ]
     found = offered([offer for offer in fitting if offer.name == attached.model], Role.DRAFTER)
-    if found is None:
-        said = "ATTACHED names a model that HELLO does not offer for this vocabulary"
-        raise Failed("D-2", said, " or ".join(offer.name for offer in fitting), attached.model)
+    for channel in peer.history.rejected:
+        peer.check_channel(channel)
+    assert found is not None
     return found

@@ -1,8 +1,8 @@
 """Neighbours that just do their work, for cases about a leader: verifiers and drafters. Clients: `streams`.
 
 The referee checks the protocol's rules. Each mock compares the leader's messages with the target's own stream, and
-raises :class:`~conformance.verdict.Wrong` in its own task, which ends the case. ``twist`` functions let a case make one
-of them lie, lag or die at the point that it is about.
+raises :class:`~conformance.verdict.Failed` in its own task, which ends the case. ``twist`` functions let a case make
+one of them lie, lag or die at the point that it is about.
 """
 
 from __future__ import annotations
@@ -14,11 +14,10 @@ from typing import Any
 
 import trio
 
-from conformance._formatting import name_of
-from conformance.live.peer import Peer, described
+from conformance.live.peer import Peer
 from conformance.live.sessions import NO_PROFILE, Model, Session, Walked, of_contract
 from conformance.live.testee import LiveTestee
-from conformance.verdict import Failed, Wrong
+from conformance.verdict import Failed
 from dsdproto.registry import MAX_VERDICT, DetachReason, Feature, Role
 from dsdproto.wire.codec import encode_payload
 from dsdproto.wire.messages import (
@@ -120,13 +119,10 @@ class VerifierHand:
         if assign.follow:
             await self.peer.send(self._followed(session), channel)
         while (arrival := await self.peer.next(channel)) is not None:
+            self.peer.check_channel(channel)
             message = arrival.message
             match message:
                 case Verify():
-                    self.peer.check_channel(channel)
-                    _expect_prefix(session, message, "V-4")
-                    if session.finish_at(session.tokens) is not None:
-                        raise Wrong("V-3", "VERIFY after the end of the stream", "RELEASE", described(message))
                     self.requests.append(message)
                     self.note()
                     if not await self._answer(channel, session, message, assign.logprobs):
@@ -144,13 +140,6 @@ class VerifierHand:
                     self.errors.append(message)
                     self.note()
                     return
-                case _:
-                    raise Failed(
-                        "V-1",
-                        "the leader sends an unexpected message on a verify channel",
-                        "VERIFY or RELEASE",
-                        described(message),
-                    )
 
     def _followed(self, session: Session) -> Followed:
         return Followed(position=session.position, differs=session.position - 1 if self.differs else None)
@@ -168,11 +157,8 @@ class VerifierHand:
         )
 
     def _follow(self, session: Session, message: Follow) -> None:
-        """FOLLOW goes on from where this verifier is, with what the target says (clauses V-14, S-17)."""
-        _expect_prefix(session, message, "V-14")
+        """Compare the tokens of a FOLLOW with the target's (clause S-17)."""
         for token in message.tokens:
-            if session.finish_at(session.tokens) is not None:
-                raise Wrong("V-14", "FOLLOW continues past the end of the stream", "RELEASE", described(message))
             if token != session.say(session.tokens):
                 said = f"FOLLOW differs from the target's token at position {session.position}"
                 raise Failed("S-17", said, session.say(session.tokens), token)
@@ -216,14 +202,6 @@ def delayed_by(seconds: float) -> Twist:
         return right
 
     return twist
-
-
-def _expect_prefix(session: Session, message: Verify | Follow, clause: str) -> None:
-    """Compare a request's base with the target's stream. After a twisted verdict, only the mock knows that stream."""
-    wanted, got = (session.position, session.short), (message.position, message.base)
-    if got != wanted:
-        said = f"{name_of(type(message))} does not continue the target's stream where this verifier left it"
-        raise Wrong(clause, said, wanted, got, fields="position base")
 
 
 def _with_more(session: Session, right: Walked, count: int) -> tuple[Walked, tuple[int, ...]]:
@@ -302,14 +280,12 @@ class DraftSession:
         )
 
     def take(self, advance: Advance) -> None:
-        """Follow an ADVANCE, and compare the prefix that it announces with the target's stream (clauses D-7, S-17)."""
+        """Follow an ADVANCE, and compare the prefix that it announces with the target's stream (clause S-17)."""
+        self.peer.check_channel(self.channel)
         root = self.session.tokens
-        # The referee cannot resolve a `ref` to a draft whose base it has not seen.
-        node = self.nodes[advance.ref - 1] if 0 < advance.ref <= len(self.nodes) else root
-        path = (*node, *advance.tokens)
-        if (len(node) > len(root)) != bool(advance.ref) or path[: len(root)] != root or advance.position != len(path):
-            said = "ADVANCE's `ref` and `position` do not extend the last announced prefix"
-            raise Wrong("D-7", said, f"a prefix that extends position {len(root)}", described(advance))
+        path = (*(self.nodes[advance.ref - 1] if 0 < advance.ref <= len(self.nodes) else root), *advance.tokens)
+        if path[: len(root)] != root:
+            raise Failed("S-17", "the verified prefix departs from the target's earlier tokens", root, path)
         for position in range(len(root), len(path)):
             if path[position] != self.session.say(path[:position]):
                 said = f"the verified prefix differs from the target's token at position {position}"
@@ -385,6 +361,7 @@ class DrafterHand:
         await self.peer.send(Attached(model=self.model.name), channel)
         await self.style(self, seat)
         while (arrival := await self.peer.next(channel)) is not None:
+            self.peer.check_channel(channel)
             match arrival.message:
                 case Advance() as advance:
                     seat.take(advance)
@@ -398,13 +375,6 @@ class DrafterHand:
                     self.errors.append(error)
                     self.note()
                     return
-                case other:
-                    raise Failed(
-                        "D-1",
-                        "the leader sends an unexpected message on a draft channel",
-                        "ADVANCE or DETACH",
-                        described(other),
-                    )
 
     def _judge(self, session: Session, attach: Attach) -> None:
         tokens = session.prompt

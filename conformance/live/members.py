@@ -1,6 +1,6 @@
 """Another member of a group, for cases about a leader of the `quorum` profile: it promises, stores, votes.
 
-It compares the leader's blocks with its own log and with the target's stream.
+It compares the leader's blocks with the target's stream.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from typing import Any
 import trio
 
 from conformance.live.hands import VerifierHand
-from conformance.live.peer import Peer, described
+from conformance.live.peer import Peer
 from conformance.live.sessions import Model, Session, of_contract
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Surroundings
 from conformance.reach.pki import Identity
-from conformance.verdict import Failed, Wrong
+from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.messages import Commit, Dismiss, Enlist, Enlisted, Error, Prepare, Vote
 
@@ -81,24 +81,19 @@ class MemberHand:
         await self.peer.send(answer, channel)
         if isinstance(answer, Error):
             return
-        base = log[:known]
-        height = self.label[1]
-        first = True
         self.current = channel
+        held = len(log)
         while (arrival := await self.peer.next(channel)) is not None:
+            self.peer.check_channel(channel)
             if self.current != channel and not isinstance(arrival.message, Error):
                 continue  # the leader has enlisted this voter again meanwhile
             match arrival.message:
                 case Prepare() as prepare:
                     # The first one may repeat what the voter holds, for the vote (clause Q-33).
-                    if prepare.view == enlist.view and (prepare.height, first) >= (height, True):
-                        base = self._judge_prepare(session, enlist, prepare, base, log, first)
-                        height, first = prepare.height, False
-                        self.log, self.label, self.finish = base, (prepare.view, height), prepare.finish
-                    else:
-                        said = "PREPARE's election term (`view`) or block number (`height`) does not continue the log"
-                        wanted, got = (enlist.view, height + 1), (prepare.view, prepare.height)
-                        raise Failed("Q-32", said, wanted, got, fields="view height")
+                    log = log[: prepare.position] + prepare.tokens
+                    _expect_target_tokens(session, log, held)
+                    held = len(log)
+                    self.log, self.label, self.finish = log, (prepare.view, prepare.height), prepare.finish
                     self.prepares.append(prepare)
                     vote = Vote(view=prepare.view, height=prepare.height, digest=prepare.digest)
                     said = await self.on_prepare(self, channel, prepare, vote) if self.on_prepare else vote
@@ -106,7 +101,6 @@ class MemberHand:
                         await self.peer.send(said, channel, wild=self.on_prepare is not None)
                     self.note()
                 case Commit() as commit:
-                    self._judge_commit(session, enlist, commit)
                     self.commits.append(commit)
                     self.known = max(known, commit.position)
                     self.note()
@@ -118,38 +112,14 @@ class MemberHand:
                     self.errors.append(error)
                     self.note()
                     return
-                case other:
-                    said = "the leader sends an unexpected message on a commit channel"
-                    raise Failed("Q-10", said, "PREPARE, COMMIT or DISMISS", described(other))
 
-    def _judge_prepare(
-        self, session: Session, enlist: Enlist, prepare: Prepare, base: Prefix, log: Prefix, first: bool
-    ) -> Prefix:
-        """The whole prefix after the block."""
-        wanted, got = (len(base), session.digest_of(base)), (prepare.position, prepare.base)
-        if got != wanted:
-            said = "PREPARE does not start where the previous one ended (or, for the first, at the committed prefix)"
-            raise Failed("Q-33", said, wanted, got, fields="position base")
-        end = base + prepare.tokens
-        if prepare.digest != session.digest_of(end):
-            said = "PREPARE's `digest` is not the hash of the prefix plus its tokens"
-            raise Wrong("Q-25", said, session.digest_of(end), prepare.digest)
-        for position in range(len(log) if first else len(base), len(end)):
-            right = session.say(end[:position])
-            if end[position] != right:
-                said = f"the token at position {position} in PREPARE differs from the target model's output"
-                raise Failed("S-17", said, right, end[position])
-        return end
 
-    def _judge_commit(self, session: Session, enlist: Enlist, commit: Commit) -> None:
-        """It names a prefix of what was proposed on this channel, and no later block than that (clause Q-39)."""
-        log, height = self.log or session.prompt, self.label[1]
-        if commit.view != enlist.view or commit.height > height or commit.position > len(log):
-            wanted = f"view {enlist.view}, height and position up to ({height}, {len(log)})"
-            raise Failed("Q-39", "COMMIT names a block that no PREPARE proposed", wanted, described(commit))
-        right = session.digest_of(log[: commit.position])
-        if commit.digest != right:
-            raise Failed("Q-39", "COMMIT's `digest` does not match the proposed tokens", right, commit.digest)
+def _expect_target_tokens(session: Session, log: Prefix, start: int) -> None:
+    for position in range(start, len(log)):
+        right = session.say(log[:position])
+        if log[position] != right:
+            said = f"the token at position {position} in PREPARE differs from the target model's output"
+            raise Failed("S-17", said, right, log[position])
 
 
 async def member(t: LiveTestee, model: Model, *, connect: dict[str, Any] | None = None, **options: Any) -> MemberHand:

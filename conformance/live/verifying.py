@@ -64,6 +64,8 @@ class Assignment:
         """Await the verdict on a VERIFY that is on its way."""
         self.round += 1
         verdict = await self.peer.expect(Verdict, self.channel, "V-10", within=within)
+        if not self.session.model.known:
+            self.peer.check_channel(self.channel)
         if self.session.predictable:
             wanted = self.session.walk(tokens, parents)
             if not self.session.model.known:
@@ -72,8 +74,9 @@ class Assignment:
             wanted = plausible(verdict, self.session, tokens, parents)
         if verdict.forced is not None:
             wanted = with_forced(self.session, wanted, verdict)
-        check_verdict(verdict, wanted, self.round)
+        check_verdict(verdict, wanted)
         self._check_logprobs(verdict, wanted.tokens)
+        self.peer.check_channel(self.channel)
         self.session.extend(wanted.tokens)
         return verdict
 
@@ -98,19 +101,13 @@ class Assignment:
 def plausible(
     verdict: Verdict, session: Session, tokens: tuple[int, ...], parents: tuple[int, ...] | None = None
 ) -> Walked:
-    """What a verdict on a target that the suite does not have has to be to hold together (clause V-6): the path that it
-    names, and what follows from that."""
+    """The path that a verdict names, and what follows from it, for a target that the suite does not have. The referee
+    has checked that the verdict is consistent (clause V-6)."""
     paths: list[tuple[int, ...]] = [()]
     for token, parent in zip(tokens, range(len(tokens)) if parents is None else parents):
         paths.append((*paths[parent], token))
-    if verdict.accepted >= len(paths):
-        raise Failed("V-6", "VERDICT's `accepted` is outside the draft tree", f"0 to {len(tokens)}", verdict.accepted)
     said = (*paths[verdict.accepted], *(() if verdict.token is None else (verdict.token,)))
-    if not said or max(said) >= session.model.v:
-        raise Failed("V-6", "a verdict is empty or has an invalid token", f"below {session.model.v}", said)
     prefix = session.tokens + said
-    if any(session.finish_at(prefix[:end]) is not None for end in range(session.position + 1, len(prefix))):
-        raise Failed("V-6", "a verdict continues past the end of the stream", "its end", said)
     finish, digest = session.finish_at(prefix), session.digest_of(prefix)
     return Walked(verdict.accepted, said, verdict.token, verdict.margin, finish, len(prefix), digest)
 
@@ -147,11 +144,10 @@ def with_forced(session: Session, wanted: Walked, verdict: Verdict) -> Walked:
     )
 
 
-def check_verdict(verdict: Verdict, wanted: Walked, round_: int) -> None:
-    """Every field that the specification fixes."""
+def check_verdict(verdict: Verdict, wanted: Walked, round_: int = 0) -> None:
+    """Every field that the target decides. ``round_`` is ignored: the referee checks clause V-2."""
     finish = None if wanted.finish is None else int(wanted.finish)
     for clause, said, right, got in (
-        ("V-2", "VERDICT names another round than its VERIFY", round_, verdict.round),
         ("S-SAMP-12", "`accepted` is not the deepest draft that the target chose", wanted.accepted, verdict.accepted),
         ("V-10", "`token` is not the target's own after the accepted path", wanted.own, verdict.token),
         ("V-4", "`digest` is not the hash of the newly verified prefix", wanted.digest[:16], verdict.digest),

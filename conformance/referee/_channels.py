@@ -8,8 +8,6 @@ from typing import Any
 from conformance._formatting import name_of
 from conformance.referee._leader_state import LeaderSession
 from conformance.referee.history import Broken, Obligation, Observation, Party
-from dsdproto.channels import OPENING
-from dsdproto.wire.schema import SPECS
 
 MAX_IN_FLIGHT_S = 5.0
 """Seconds after a channel closes beyond which no message can still be in flight on it."""
@@ -53,17 +51,13 @@ class ObservedChannel:
         """Check the opening message. Raises :class:`Broken` on a protocol violation."""
 
     def hear(self, told: Observation) -> None:
-        """Check that the channel is open and the sender's role may send this message, then check its content.
+        """Check that the channel is open, and then the content of a message that has passed the sender rules.
 
         Raises :class:`Broken` on a protocol violation.
         """
         if self.closed:
             self._check_after_close(told)
             return
-        plane = OPENING[type(self.opening)]
-        role = plane.opener if told.by is self.opener else plane.answerer
-        if role not in SPECS[type(told.message)].senders:
-            raise Broken("CH-6", told.by, f"a {role.name.lower()} must not send {name_of(type(told.message))}")
         if type(told.message) is self.closing:
             self.take(told)
             self.close(told.at, told)

@@ -11,7 +11,7 @@ from conformance.referee.history import Broken, ChannelView, Observation, Party
 from dsdproto.prefix import PrefixChain, contract_digest, extend_digest
 from dsdproto.registry import Finish, Role
 from dsdproto.wire.codec import encode_payload
-from dsdproto.wire.messages import Contract, Open, Opened
+from dsdproto.wire.messages import Contract, End, Open, Opened
 
 Tokens = tuple[int, ...]
 NO_PROFILE = bytes(32)
@@ -70,6 +70,10 @@ class Stream:
     """The model in the first ENLIST, the message with which a leader recruits a voter."""
     finish: int | None = None
     """The committed finish reason, as reported by a leader or voter."""
+    opened: Opened | None = None
+    """The first leader's answer to the session's OPEN."""
+    end: End | None = None
+    """The first END that a node under test sent at the end of the stream."""
 
     def deliver(self, base: int, tokens: Tokens, told: Observation, clause: str) -> None:
         """Record that a BLOCK message delivered ``tokens`` to a client, starting at position ``base``.
@@ -82,6 +86,14 @@ class Stream:
             raise Broken(clause, told.by, problem, known, tokens)
         if base + len(known) == self.sent.position:
             self.sent.extend(tokens[len(known) :])
+
+    def check_end(self, told: Observation) -> None:
+        """Raise Broken if this END differs from one that another reader of the stream received (clause Q-37)."""
+        if told.by.judged and self.opened is not None:
+            first = self.end = self.end or told.message
+            wanted, got = ((end.finish, end.digest) for end in (first, told.message))
+            if got != wanted:
+                raise Broken("Q-37", told.by, "two readers get different END", wanted, got, fields="finish digest")
 
 
 @dataclass(eq=False)

@@ -101,6 +101,12 @@ def members_of(group: bytes) -> list[bytes]:
     return [group[at : at + NODE_ID_BYTES] for at in range(0, len(group), NODE_ID_BYTES)]
 
 
+def is_group(group: bytes) -> bool:
+    """Return whether these are an odd number of distinct node ids (clause Q-1)."""
+    members = members_of(group)
+    return len(members) % 2 == 1 and len(set(members)) == len(members)
+
+
 @dataclass(eq=False)
 class VoteTally:
     """The votes of one view."""

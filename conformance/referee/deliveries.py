@@ -77,6 +77,7 @@ class ClientChannel(ObservedChannel):
             )
             raise Broken("S-16", event.by, problem, texts, opened.profile_text)
         session.opened, session.opened_at, session.target = opened, event.at, (opened.model, opened.profile)
+        session.stream.opened = opened
 
     def _may_claim_no_profile(self, opened: Opened, verifiers: list[VerifyChannel]) -> bool:
         """Return whether OPENED describes the replicas of a verifier's target, as clause RP-3 allows."""
@@ -129,6 +130,7 @@ class ClientChannel(ObservedChannel):
         needs_votes = self.quorum and session.leader.whole and not (closed and (not self.answered or members < 2))
         if needs_votes and not session.count.ended(members):
             raise Broken("Q-37", event.by, "END before a majority has voted for the end of the stream")
+        session.stream.check_end(event)
         if closed:
             return
         last = session.verified.tokens_from(self.position - 1)[0]
@@ -254,8 +256,14 @@ class ResumeChannel(ObservedChannel):
     def _check_opened(self, opened: Opened, event: Observation) -> None:
         self.answered = True
         assert opened.view is not None
-        if self.stream is not None and self.stream.group not in (None, opened.group):
-            raise Broken("Q-50", event.by, "the group in a voter's OPENED differs from the session's original group")
+        if (stream := self.stream) is not None:
+            first = stream.opened if event.by.judged else None
+            if (stream.group or (first and first.group)) not in (None, opened.group):
+                problem = "the group in a voter's OPENED differs from the session's original group"
+                raise Broken("Q-50", event.by, problem)
+            if first is not None and stream.contract.model not in ("", opened.model):
+                problem = "a voter's OPENED names a different model than the client requested"
+                raise Broken("S-14", event.by, problem, stream.contract.model, opened.model)
         if self.ballot is not None:
             problem = "a voter's OPENED has an older election term (`view`) than the one that the voter has promised"
             self.ballot.check_view(opened.view, self.opened_at, event, "Q-50", problem)
@@ -272,6 +280,8 @@ class ResumeChannel(ObservedChannel):
         known = self.stream is not None and self.position <= self.stream.sent.position
         if known and self.stream is not None and end.digest != self.stream.sent.digest_at(self.position):
             raise Broken("S-10", event.by, "the digest in END does not match the blocks")
+        if self.stream is not None and not self.wants_end:  # A reader's CLOSE ends only its own channel (clause Q-54).
+            self.stream.check_end(event)
 
     def owed(self) -> Iterator[Obligation]:
         """Yield the messages that the voter still has to send."""

@@ -60,6 +60,8 @@ class LinkView(Protocol):
     parties: tuple[Party, Party]
     seats: dict[int, Any]
     """Channels by number."""
+    rules: dict[int, Any]
+    """Their sender rules."""
     spoiled: bool
     """Whether checking has stopped, such as after a connection-level violation."""
     ended: bool

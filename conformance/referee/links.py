@@ -10,8 +10,12 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from conformance.referee._channels import ObservedChannel
+from conformance.referee._commit_rules import CommitRules
+from conformance.referee._draft_rules import DraftRules
 from conformance.referee._mocks import MockAudit, connection_violations
-from conformance.referee._sender_rules import SenderRules, rules_for
+from conformance.referee._sender_rules import SenderRules
+from conformance.referee._stream_rules import LeaderStreamRules, VoterStreamRules
+from conformance.referee._verify_rules import VerifyRules
 from conformance.referee.connection import ConnectionChecker, with_roles
 from conformance.referee.history import (
     REACTION_TIME_S,
@@ -29,7 +33,20 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode
 from dsdproto.wire.codec import decode_message
 from dsdproto.wire.frames import Frame, FrameDecoder
-from dsdproto.wire.messages import Error, Goodbye, Hello, Offers, Ping, Pong, Ready
+from dsdproto.wire.messages import (
+    Assign,
+    Attach,
+    Enlist,
+    Error,
+    Goodbye,
+    Hello,
+    Offers,
+    Open,
+    Ping,
+    Pong,
+    Ready,
+    Resume,
+)
 
 PING_OVERDUE_INTERVALS = 2.5
 """Heartbeat intervals of silence after which a PING is clearly overdue (clause H-1)."""
@@ -57,6 +74,14 @@ FAULTS = (
 """Error codes that accuse the peer of a protocol violation."""
 DUPLICATE_WINDOW_S = 1.0
 """Seconds after READY within which GOODBYE counts as dropping a duplicate link (clause C-14)."""
+_RULES: dict[type, type[SenderRules]] = {
+    Open: LeaderStreamRules,
+    Resume: VoterStreamRules,
+    Attach: DraftRules,
+    Assign: VerifyRules,
+    Enlist: CommitRules,
+}
+"""The sender rules of a channel, by its opening message."""
 
 
 class _Referee(RefereeView, Protocol):
@@ -92,7 +117,8 @@ class Link:
         """Set after an invalid frame. Only the sender rules are still checked on this link."""
         self.rejected: dict[int, tuple[Any, Breach]] = {}
         """For each channel on which a node under test broke a sender rule: the message and its violation."""
-        self._sender_rules: dict[int, SenderRules] = {}
+        self.rules: dict[int, SenderRules] = {}
+        """The sender rules of each channel whose messages can be followed."""
         self._stopped = False
         """Set once the link's messages cannot be followed at all."""
         self.ended = False
@@ -152,7 +178,7 @@ class Link:
         except PeerError:
             if frame.channel == 0:
                 raise
-            self._sender_rules.pop(frame.channel, None)
+            self.rules.pop(frame.channel, None)
             self._void_sessions()
             return None
 
@@ -202,7 +228,7 @@ class Link:
             return
         event = Observation(at, self, self.parties[by_dialer], self.parties[not by_dialer], channel, message)
         invalid = self._check_sender_rules(event)
-        if invalid is not None and event.by.judged:
+        if invalid is not None and event.by.judged and not invalid.timed:
             self.rejected.setdefault(channel, (message, invalid.breach(event)))
         if self.spoiled:
             if invalid is not None:
@@ -233,19 +259,19 @@ class Link:
 
     def _check_sender_rules(self, event: Observation) -> Broken | None:
         """Return the message's violation of a sender rule, if any. A mock peer's counts only on a checked channel."""
-        rules = self._sender_rules.get(event.channel)
+        rules = self.rules.get(event.channel)
         try:
-            if rules is None:
-                if event.channel and type(event.message) in OPENING and event.channel not in self.seats:
-                    rules = self._sender_rules[event.channel] = rules_for(event)
-                    rules.check_opening(event)
-            elif event.by is not rules.sender:
-                rules.observe(event)
-            elif rules.active:
+            if rules is not None:
                 rules.check(event)
+            elif event.channel and type(event.message) in _RULES and event.channel not in self.seats:
+                rules = self.rules[event.channel] = _RULES[type(event.message)](event)
+                rules.check_opening(event)
         except Broken as broken:
             assert rules is not None
-            rules.active = False
+            if event.by in rules.offenders:
+                return None
+            if not broken.timed:
+                rules.offenders.add(event.by)
             observed = self.seats.get(event.channel)
             if event.by.judged or observed is None or (observed.open and observed.fair):
                 return broken

@@ -7,7 +7,8 @@ from contextlib import suppress
 from dataclasses import replace
 
 from conformance.referee._channels import ObservedChannel
-from conformance.referee._leader_state import NO_PROFILE, LeaderSession, Tokens, finish_of, prompt_chain
+from conformance.referee._leader_state import NO_PROFILE, LeaderSession, Tokens
+from conformance.referee._verify_rules import VerifyRules
 from conformance.referee.history import Broken, Obligation, Observation
 from dsdproto.errors import PeerError
 from dsdproto.prefix import PrefixChain, extend_digest, short_digest
@@ -28,7 +29,7 @@ VERDICT_TIMEOUT_S = 10.0
 
 
 class VerifyChannel(ObservedChannel):
-    """Tracks one leader-to-verifier channel through the states of section 14.1, and raises Broken on a violation."""
+    """Checks a verify channel against the rest of its session. :class:`VerifyRules` checks the channel by itself."""
 
     closing = Release
     opening: Assign
@@ -36,11 +37,11 @@ class VerifyChannel(ObservedChannel):
     def __init__(self, told: Observation, lead: LeaderSession) -> None:
         """Start from the observed ASSIGN, and from what is known about the leader's session."""
         message: Assign = told.message
-        self.prefix = prompt_chain(message.contract, message.committed)
+        self._rules = VerifyRules.of(told)
+        self.prefix = self._rules.prefix
         self.assigned: Assigned | None = None
         self.rounds = 0
         self.waiting: Verify | None = None  # The request that has no verdict yet.
-        self.finished = False
         self.follows = message.follow == 1
         """Whether the verifier is a standby (follower)."""
         self.behind = int(self.follows)
@@ -50,6 +51,11 @@ class VerifyChannel(ObservedChannel):
         self.guessed: set[bytes] = set()
         """Short digests of the prefixes that end in a guess of the verifier's draft head."""
         super().__init__(told, lead)
+
+    @property
+    def finished(self) -> bool:
+        """Whether a VERDICT has ended the stream."""
+        return self._rules.finished
 
     def begin(self, told: Observation) -> None:
         """Check the observed ASSIGN that opens the channel. Raise Broken on a violation."""
@@ -130,13 +136,7 @@ class VerifyChannel(ObservedChannel):
     def _verify(self, verify: Verify, event: Observation) -> None:
         session, assigned = self.lead, self.assigned
         assert session is not None
-        if self.finished:
-            raise Broken("V-3", event.by, "VERIFY after a VERDICT that ended the stream")
         self.rounds = verify.round
-        base = self.prefix.position, self.prefix.short
-        if (verify.position, verify.base) != base:
-            problem = "VERIFY's `position` or prefix hash (`base`) does not match the tokens that the verifier has"
-            raise Broken("V-4", event.by, problem, base, (verify.position, verify.base), fields="position base")
         assert assigned is not None
         self._check_target(assigned, session, event)
         if self.link.sound:
@@ -157,16 +157,12 @@ class VerifyChannel(ObservedChannel):
             )
 
     def _follow(self, follow: Follow, event: Observation) -> None:
-        """Check that a FOLLOW extends a standby verifier's prefix, and matches the verified tokens."""
-        if (follow.position, follow.base) != (self.prefix.position, self.prefix.short):
-            problem = "FOLLOW's `position` or prefix hash (`base`) does not match the tokens that the verifier has"
-            raise Broken("V-14", event.by, problem, self.prefix.position, follow.position)
+        """Check that a standby verifier is not flooded, and is sent the verified tokens."""
         self.behind += 1
         if self.behind > 2:
             raise Broken("V-15", event.by, "FOLLOW while two responses are outstanding")
         assert self.lead is not None
         self.lead.say(follow.position, follow.tokens, event, "L-16", "FOLLOW")
-        self.prefix.extend(follow.tokens)
         self.follows = True
 
     # ------------------------------------------------------------ the verifier
@@ -178,25 +174,11 @@ class VerifyChannel(ObservedChannel):
         self.behind = max(self.behind - 1, 0)
 
     def _verdict(self, verdict: Verdict, event: Observation) -> None:
-        verify, session = self.waiting, self.lead
+        session, tokens = self.lead, self._rules.added
         assert session is not None
-        if verify is None or verdict.round != verify.round:
-            raise Broken("V-2", event.by, "VERDICT without a matching VERIFY", verify and verify.round)
         self.waiting = None
-        tokens = self._verdict_tokens(verify, verdict, event)
-        base = self.prefix.position
-        self._check_continuation(tokens, event)
-        self.prefix.extend(tokens)
-        if self.prefix.short != verdict.digest:
-            problem = "VERDICT's `digest` is not the hash of the prefix plus the accepted and sampled tokens"
-            raise Broken("V-6", event.by, problem, self.prefix.short)
-        max_context = self.assigned.max_context if self.assigned is not None else None
-        for number, token in enumerate(tokens, 1):
-            finish = finish_of(self.opening.contract, base + number, token, max_context)
-            wanted = verdict.finish if number == len(tokens) else None
-            if finish != wanted:
-                problem = f"`finish` of VERDICT does not match the token at position {base + number - 1}"
-                raise Broken("V-6", event.by, problem, finish, wanted)
+        base = self.prefix.position - len(tokens)
+        self._check_continuation(base, tokens, event)
         for clause, wanted, got in (
             ("V-23", self.opening.logprobs, verdict.logprobs),
             ("V-24", self.opening.receipt or None, verdict.signature),
@@ -205,36 +187,23 @@ class VerifyChannel(ObservedChannel):
                 raise Broken(
                     clause, event.by, "VERDICT must have exactly the fields that ASSIGN requested", wanted, got
                 )
-        self.finished = verdict.finish is not None
         digest = self.prefix.digest
         for guess in verdict.guesses or ():
             digest = extend_digest(digest, guess)
             self.guessed.add(short_digest(digest))
         session.verdict(base, tokens, verdict.finish)
 
-    def _check_continuation(self, tokens: Tokens, event: Observation) -> None:
+    def _check_continuation(self, base: int, tokens: Tokens, event: Observation) -> None:
         contract = self.opening.contract
         with suppress(PeerError):  # Other cases judge invalid parameters.
             continuation = decode_parameters(contract.parameters or b"\xa0", ignore_unknown=True).continuation
-            expected = continuation[self.prefix.position - len(contract.prompt) :][: len(tokens)]
+            expected = continuation[base - len(contract.prompt) :][: len(tokens)]
             if continuation and tuple(tokens) != expected:
                 raise Broken("SC-1", event.by, "VERDICT departs from the contract's continuation", expected, tokens)
 
     def proposed(self, prefix: PrefixChain, position: int) -> bool:
         """Return whether this verifier's draft head guessed the token at ``position`` of a prefix (clause GS-3)."""
         return position < prefix.position and prefix.short_at(position + 1) in self.guessed
-
-    def _verdict_tokens(self, verify: Verify, verdict: Verdict, event: Observation) -> Tokens:
-        if verdict.accepted > len(verify.tokens):
-            problem = "VERDICT's `accepted` is not an index into the draft tree of the VERIFY"
-            raise Broken("V-6", event.by, problem, len(verify.tokens), verdict.accepted)
-        path: list[int] = []
-        node = verdict.accepted
-        while node:
-            path.append(verify.tokens[node - 1])
-            node = node - 1 if verify.parents is None else verify.parents[node - 1]
-        sampled = () if verdict.token is None else (verdict.token,)
-        return (*reversed(path), *sampled, *(verdict.forced or ()))
 
     # ------------------------------------------------------------ pending obligations
 

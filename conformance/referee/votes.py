@@ -7,6 +7,7 @@ and sends COMMIT once a majority has voted. A violation raises an exception with
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import reduce
 
 from conformance.referee._channels import ObservedChannel
 from conformance.referee._leader_state import LeaderSession
@@ -18,7 +19,7 @@ from dsdproto.wire.messages import Commit, Dismiss, Enlist, Enlisted, Error, Pre
 
 
 class CommitChannel(ObservedChannel):
-    """Checks the messages between a leader and one voter. ``own`` tracks the voter on the leader's own node."""
+    """Checks a commit channel against the rest of its session. ``own`` tracks the voter on the leader's own node."""
 
     closing = Dismiss
     opening: Enlist
@@ -152,25 +153,13 @@ class CommitChannel(ObservedChannel):
         """Check that a proposed block follows an election, extends the log and is the same for all voters."""
         report, session = self.report, self.lead
         assert session is not None
-        if report is None or not session.founded:
-            problem = "PREPARE before ENLISTED" if report is None else "PREPARE before a majority has answered ENLIST"
-            raise Broken("Q-30", event.by, problem)
+        assert report is not None
+        if not session.founded:
+            raise Broken("Q-30", event.by, "PREPARE before a majority has answered ENLIST")
         self.own.target = self.opening.model, self.opening.profile
         session.check_active(event, "PREPARE is still sent")
-        if prepare.view != self.opening.view:
-            problem = "PREPARE has a different election term (`view`) than the ENLIST that opened its channel"
-            raise Broken("Q-21", event.by, problem, self.opening.view, prepare.view)
-        base = self.end if self.sent else report.committed
-        if prepare.position != base:
-            problem = "PREPARE does not start at the end of the previous one or, if first, of the voter's committed log"
-            raise Broken("Q-33", event.by, problem, base, prepare.position)
-        if self.sent and prepare.height <= max(self.sent):
-            problem = "PREPARE's block number (`height`) did not increase"
-            raise Broken("Q-33", event.by, problem, max(self.sent), prepare.height)
-        digest = session.digest_after(prepare.position, prepare.base, prepare.tokens)
-        if digest != prepare.digest:
-            problem = "PREPARE's `digest` is not the hash of the prefix plus its tokens"
-            raise Broken("Q-25", event.by, problem, digest, prepare.digest)
+        if event.by.judged and not self.sent:
+            self._check_catch_up(prepare, report, session, event)
         self._check_first_height(prepare, session, event)
         session.say(prepare.position, prepare.tokens, event, "Q-35", "PREPARE")  # Must match the verified prefix.
         self.end = prepare.position + len(prepare.tokens)
@@ -179,6 +168,19 @@ class CommitChannel(ObservedChannel):
         if self.count.blocks.setdefault(prepare.height, block) != block:
             problem = f"two voters were sent different blocks as block {prepare.height} of election term {prepare.view}"
             raise Broken("Q-33", event.by, problem, self.count.blocks[prepare.height], block)
+
+    def _check_catch_up(self, prepare: Prepare, report: Enlisted, session: LeaderSession, event: Observation) -> None:
+        """Check that a channel's first PREPARE has the right base, and reaches the voter's last block of this view."""
+        offset = report.committed - self.opening.committed
+        if prepare.position <= session.verified.position:
+            fits = session.verified.names(prepare.position, prepare.base)
+        else:
+            fits = offset < 0 or reduce(extend_digest, report.tokens[offset:], prepare.base) == report.digest
+        if not fits:
+            raise Broken("Q-33", event.by, "the `base` of a voter's first PREPARE is not the hash of its committed log")
+        if report.view == prepare.view and report.height in self.count.blocks and prepare.height < report.height:
+            problem = "the block number (`height`) of a voter's first PREPARE is below a block that it already has"
+            raise Broken("Q-32", event.by, problem, f"at least {report.height}", prepare.height)
 
     def _check_first_height(self, prepare: Prepare, session: LeaderSession, event: Observation) -> None:
         """Check that a term's first block number is above that of the best reported log (clause Q-32)."""

@@ -205,7 +205,7 @@ def reader_of(*, quorum: bool = False, **changes: Any) -> Reader:
     link.hear(0.0, False, 1, opened)
     peer: Any = SimpleNamespace(history=link, waiting=lambda channel: [])
     peer.check_channel = partial(Peer.check_channel, peer)
-    reader._begin(peer, 1, opened, first=True)
+    reader._begin(peer, 1, opened)
     return reader
 
 

@@ -43,6 +43,7 @@ PROFILE = bytes(range(32))
 TARGET = m.ModelOffer(
     role=4, name="target", vocabulary_size=64, vocabulary_digest=bytes(32), max_context=99, profile=PROFILE
 )
+OFFERS = {Role.VERIFIER: (TARGET,), Role.DRAFTER: (replace(TARGET, role=3, name="draft", profile=None),)}
 SESSION = b"s" * 16
 ROLES = {
     "k": Role.CLIENT,
@@ -74,7 +75,7 @@ class Cluster:
 
     def up(self, name: str, instance: bytes = bytes(8)) -> None:
         """Record a link from ``name`` to the leader, with its handshake. Both ends are fully observed and checked."""
-        models = (TARGET,) if ROLES[name] is Role.VERIFIER else ()
+        models = OFFERS.get(ROLES[name], ())
         parties = [Party(each, judged=True, whole=True) for each in (name, "a")]
         link = self.links[name] = self.referee.link(f"{name}->a", *parties, alone=False)
         link.hear(self.now, False, 0, hello("a", [Role.LEADER, Role.VOTER]))
@@ -283,31 +284,6 @@ def test_deliberate_violations_do_not_blame_peers() -> None:
     assert (cluster.referee.breaches, cluster.obligations) == ([], set())
 
 
-SENDER_VIOLATIONS = {
-    "S-8": (">k", m.Block(position=7, tokens=(13,))),
-    "S-10": (">k", m.End(finish=Finish.CLOSED, position=6, digest=bytes(32))),
-    "S-18": (">k", m.Block(position=6, tokens=(13,), origins=b"\0")),
-    "V-2": (">v", replace(SECOND_VERIFY, round=3)),
-    "V-5": (">v", replace(SECOND_VERIFY, tokens=(1,) * 9)),
-    "D-15": (">e", replace(ATTACH, width=2)),
-}
-
-
-@pytest.mark.parametrize("clause", SENDER_VIOLATIONS)
-@pytest.mark.parametrize("mock_sends", ["an invalid message", "an undecodable frame"])
-def test_sender_rules_still_apply_after_a_mock_breaks_a_rule(clause, mock_sends):
-    cluster = Cluster().play(*FIRST_ROUND)
-    for name, link in cluster.links.items():
-        link.parties[True].judged = False
-        link.parties[False].hello = replace(link.parties[False].hello, features=())
-        if mock_sends == "an undecodable frame":
-            link.feed(cluster.now, True, encode_frame(MessageType.PROPOSE, 99, b"\xff"))
-        elif name == "d":
-            cluster.send("d", replace(PROPOSE, base=bytes(16)))
-    assert not cluster.clauses and not cluster.links["k"].seats[1].fair
-    assert cluster.play(SENDER_VIOLATIONS[clause]).clauses == [clause]
-
-
 def test_link_to_a_restarted_node_must_be_kept() -> None:
     cluster = Cluster()
     cluster.up("v", b"restarts")
@@ -425,6 +401,131 @@ LAST_PREPARE = m.Prepare(
     digest=quorum_prefix(*STREAM).digest,
     finish=Finish.LENGTH,
 )
+
+
+SECOND_PREPARE = m.Prepare(
+    view=0, height=2, position=5, base=FIRST_PREPARE.digest, tokens=(12,), digest=quorum_prefix(10, 11, 12).digest
+)
+CATCH_UP = replace(SECOND_PREPARE, position=3, base=FIRST_PREPARE.base, tokens=(10, 11, 12))
+FIRST_BLOCK = [*QUORUM_OPENING, (">x", FIRST_PREPARE), ("y", ENLISTED)]
+NEXT_PROPOSE = m.Propose(position=6, base=prefix(10, 11, 12).short, tokens=(13,))
+SECOND_VERDICT = m.Verdict(round=2, accepted=0, token=13, digest=prefix(10, 11, 12, 13).short, margin=1)
+LAST_ROUND = final_round()[:2]
+AT_THE_END = {"position": 9, "base": prefix(*STREAM).short}
+# Description -> (violated clause, steps). The last step is the violation. Those of `Q-` follow the first block.
+SENDER_VIOLATIONS = {
+    "a gap between blocks": ("S-8", [(">k", m.Block(position=7, tokens=(13,)))]),
+    "END with another digest": ("S-10", [(">k", m.End(finish=Finish.CLOSED, position=6, digest=bytes(32)))]),
+    "unrequested origins": ("S-18", [(">k", m.Block(position=6, tokens=(13,), origins=b"\0"))]),
+    "a message of another plane": ("CH-6", [(">v", ADVANCE)]),
+    "a second opening message": ("CH-2", [(">v", ASSIGN)]),
+    "a skipped round": ("V-2", [(">v", replace(SECOND_VERIFY, round=3))]),
+    "too many nodes": ("V-5", [(">v", replace(SECOND_VERIFY, tokens=(1,) * 9))]),
+    "VERIFY on another base": ("V-4", [(">v", replace(SECOND_VERIFY, base=bytes(16)))]),
+    "VERIFY after a last verdict without `finish`": (
+        "V-3",
+        [LAST_ROUND[0], ("v", replace(LAST_ROUND[1][1], finish=None)),
+         (">v", m.Verify(round=3, tokens=(), **AT_THE_END))],
+    ),
+    "FOLLOW on another base": ("V-14", [(">v", m.Follow(position=6, base=bytes(16), tokens=(13,)))]),
+    "FOLLOW past the end": ("V-14", [*LAST_ROUND, (">v", m.Follow(tokens=(1,), **AT_THE_END))]),
+    "VERDICT of another round": ("V-2", [(">v", SECOND_VERIFY), ("v", replace(SECOND_VERDICT, round=1))]),
+    "VERDICT outside the tree": ("V-6", [(">v", SECOND_VERIFY), ("v", replace(SECOND_VERDICT, accepted=1))]),
+    "VERDICT outside the vocabulary": (
+        "V-6", [(">v", SECOND_VERIFY), ("v", replace(SECOND_VERDICT, token=64, digest=prefix(10, 11, 12, 64).short))],
+    ),
+    "trees without the feature": ("D-15", [(">e", replace(ATTACH, width=2))]),
+    "ATTACHED with a model that is not offered": ("D-2", [(">e", ATTACH), ("e", m.Attached(model="other"))]),
+    "more drafts than credit": ("D-6", [("d", replace(NEXT_PROPOSE, tokens=(1,) * 5))]),
+    "a base that was never announced": ("D-10", [("d", m.Propose(position=2, base=prefix().short_at(2), tokens=(1,)))]),
+    "a `ref` behind the prefix": ("D-7", [(">d", m.Advance(position=6, ref=2, tokens=(12,)))]),
+    "ADVANCE to another position": ("D-7", [(">d", m.Advance(position=8, ref=0, tokens=(13,)))]),
+    "PREPARE of another view": ("Q-21", [(">x", replace(SECOND_PREPARE, view=3))]),
+    "PREPARE at the same height": ("Q-32", [(">x", replace(SECOND_PREPARE, height=1))]),
+    "PREPARE on another base": ("Q-33", [(">x", replace(SECOND_PREPARE, base=bytes(32)))]),
+    "a first PREPARE on another base": ("Q-33", [(">y", replace(FIRST_PREPARE, base=bytes(32)))]),
+    "PREPARE with another digest": ("Q-25", [(">x", replace(SECOND_PREPARE, digest=bytes(32)))]),
+    "COMMIT before the voter has the block": ("Q-39", [(">y", COMMIT)]),
+    "COMMIT with another digest": ("Q-39", [(">x", replace(COMMIT, digest=bytes(32)))]),
+    "another digest inside a catch-up": ("Q-39", [(">y", CATCH_UP), (">y", replace(COMMIT, digest=bytes(32)))]),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("what", SENDER_VIOLATIONS)
+@pytest.mark.parametrize("mock_sends", ["an invalid message", "an undecodable frame"])
+def test_sender_rules_still_apply_after_a_mock_breaks_a_rule(what, mock_sends):
+    clause, steps = SENDER_VIOLATIONS[what]
+    cluster = Cluster().play(*(FIRST_BLOCK if clause.startswith("Q-") else FIRST_ROUND))
+    offender = "a" if steps[-1][0].startswith(">") else steps[-1][0]
+    for link in cluster.links.values():
+        for party in link.parties:
+            party.judged = party.name == offender
+            party.hello = replace(party.hello, features=())
+        if mock_sends == "an undecodable frame":
+            link.feed(cluster.now, True, encode_frame(MessageType.PROPOSE, 99, b"\xff"))
+    if mock_sends == "an invalid message":
+        cluster.send("k", BLOCK)
+    assert not cluster.play(*steps[:-1]).clauses and not cluster.links["v"].seats[2].fair
+    assert cluster.play(steps[-1]).clauses == [clause]
+    assert cluster.links[steps[-1][0].lstrip(">")].rejected, "a mock would act on the message"
+
+
+@pytest.mark.parametrize(
+    ("base", "advances", "clauses"),
+    [
+        ((13,), [(7, 0, (13,)), (9, 4, (15,))], []),
+        ((13,), [(9, 4, (15,)), (9, 0, ())], []),
+        ((9,), [(7, 0, (13,)), (9, 4, (15,))], ["D-7"]),
+        ((13,), [(8, 4, (15,))], ["D-7"]),
+        ((13,), [(9, 4, (15,)), (9, 4, (15,))], ["D-7"]),
+    ],
+    ids=["announced later", "never announced", "off the path", "wrong position", "behind the prefix"],
+)
+def test_ref_to_a_draft_whose_base_was_unknown(base, advances, clauses):
+    cluster = Cluster().play(*FIRST_ROUND)
+    cluster.links["d"].parties[True].judged = False
+    cluster.send("d", m.Propose(position=7, base=prefix(10, 11, 12, *base).short, tokens=(14,)))
+    for position, ref, tokens in advances:
+        cluster.send(">d", m.Advance(position=position, ref=ref, tokens=tokens))
+    assert cluster.clauses == clauses
+
+
+@pytest.mark.parametrize(
+    ("height", "base", "clauses"), [(2, (10, 11), []), (2, (10, 9), ["Q-33"]), (1, (10, 11), ["Q-32"])]
+)
+def test_returning_voter_is_caught_up_from_its_committed_log(height, base, clauses):
+    cluster = Cluster().play(*FIRST_BLOCK, ("x", VOTE), (">x", COMMIT))
+    verify = m.Verify(round=3, position=5, base=quorum_prefix(10, 11).short, tokens=())
+    verdict = m.Verdict(round=3, accepted=0, token=12, digest=quorum_prefix(10, 11, 12).short, margin=1)
+    cluster.play((">v", verify), ("v", verdict), (">x", SECOND_PREPARE))
+    cluster.links["x"].end(cluster.now)
+    cluster.up("x")
+    report = replace(ENLISTED, height=2, committed=5, position=6, digest=SECOND_PREPARE.digest, tokens=(10, 11, 12))
+    digests = {"base": quorum_prefix(*base).digest, "digest": quorum_prefix(*base, 12).digest}
+    cluster.play((">x", ENLIST), ("x", report), (">x", replace(SECOND_PREPARE, height=height, **digests)))
+    assert cluster.clauses == clauses
+
+
+@pytest.mark.parametrize(
+    ("opened", "end", "clauses"),
+    [
+        ({}, {}, []),
+        ({"group": GROUP[::-1]}, {}, ["Q-50"]),
+        ({"model": "other"}, {}, ["S-14"]),
+        ({}, {"finish": Finish.CLOSED}, ["Q-37"]),
+        (None, {}, ["CH-7"]),
+    ],
+)
+def test_resumed_stream_agrees_with_the_original(opened, end, clauses):
+    cluster = Cluster().play(*QUORUM_OPENING, *quorum_ending())
+    cluster.referee.streams[SESSION].contract = replace(QUORUM_CONTRACT, model="target")
+    link = cluster.referee.link("k->x", *(Party(name, judged=True) for name in "kx"), alone=False)
+    link.hear(cluster.now, False, 0, hello("x", [Role.VOTER]))
+    link.hear(cluster.now, True, 1, m.Resume(session=SESSION, position=9, digest=quorum_prefix(*STREAM).digest))
+    if opened is not None:
+        link.hear(cluster.now, False, 1, replace(OPENED, **{"position": 9, "group": GROUP, "view": 0, **opened}))
+    link.hear(cluster.now, False, 1, replace(quorum_ending()[-1][1], **end))
+    assert cluster.clauses == clauses
 
 
 def test_pending_obligations_under_quorum() -> None:
