@@ -192,6 +192,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "next_of": "next_follow",
     },
     "conformance.live.judge": {"Judge": "ConnectionChecker"},
+    "conformance.live.peer": {"TIRED": "TIMEOUT_CODES"},
     "conformance.mutants._fork_server": {"Cold": "Subprocess", "LIVES": "RUNNING", "POLL": "POLL_S"},
     "conformance.mutants._mutation_sites": {
         "MOST_LINES": "MAX_LINES",

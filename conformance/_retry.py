@@ -1,8 +1,7 @@
 """Decides whether a failure may be due to timing, in which case it is retried before it is reported.
 
-That applies if only time limits were missed, if the suite itself stalled, or if a timer of the implementation
-under test expired while the machine was busy. Wrong content and the referee's violations are never attributed to
-timing: a race that shows once is a real bug.
+Only missed time limits are retried: the suite's, and on a busy machine the node's own. Each finding is classified where
+it is raised. Everything else fails, however busy the machine is: a race that shows once is a real bug.
 """
 
 from __future__ import annotations
@@ -11,10 +10,8 @@ import gc
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from conformance.stalls import NOTABLE as MIN_STALL_S
 from conformance.trial import Trial
-from conformance.verdict import DOOR as ADAPTER_VIOLATION
-from conformance.verdict import Finding, Wrong
+from conformance.verdict import Failed, Finding
 from conformance.verdict import leaves as leaf_exceptions
 
 RETRY_TIMEOUT_FACTOR = 3.0
@@ -22,10 +19,6 @@ RETRY_TIMEOUT_FACTOR = 3.0
 MAX_FAILED_RETRIES = 5
 """Consecutive failed retries after which the implementation counts as unresponsive rather than slow. Retrying each of
 its remaining failures alone could take hours."""
-BUSY_SLOWDOWN = 2.0
-"""Slowdown factor at or above which the machine counts as busy."""
-EXACT_CLAUSES = (ADAPTER_VIOLATION, "S-10", "S-17", "K-4")
-"""Clauses on tokens and digests, and the rules of the `--exec` adapter. Delays never justify violating them."""
 
 
 def timing_explanation(trial: Trial, error: BaseException | None, findings: Sequence[Finding], stall: float) -> str:
@@ -33,22 +26,19 @@ def timing_explanation(trial: Trial, error: BaseException | None, findings: Sequ
 
     :param trial: the state of this run of the test case.
     :param findings: the violations that made it fail.
-    :param error: the exception that the case raised, if any. `Wrong` marks incorrect content, such as a bad token.
+    :param error: the exception that the case raised, if any.
     :param stall: the suite's longest significant stall during the case, in seconds, or 0.
     """
     raised = leaf_exceptions(error) if error is not None else ()
-    content_errors = [*trial.history, *trial.findings, *(inner.finding for inner in raised if isinstance(inner, Wrong))]
-    non_timeouts = [finding for finding in findings if not finding.timed]
-    if any(finding in content_errors or finding.clause in EXACT_CLAUSES for finding in non_timeouts):
+    node_timeouts = [each.finding for each in raised if isinstance(each, Failed) and each.got_timeout]
+    untimed = [finding for finding in findings if not finding.timed]
+    if any(finding not in node_timeouts for finding in untimed):
         return ""
     if stall:
         return f"the suite itself stalled for {stall:.1f} s during the case"
-    if not non_timeouts:
+    if not untimed:
         return "a time limit was missed"
-    # A timer of the node expired while the suite was stalled or the machine was slow.
-    if trial.delays and (trial.stood_still >= MIN_STALL_S or trial.slowness >= BUSY_SLOWDOWN):
-        return f"the machine was busy, and {trial.delays[0]}"
-    return ""
+    return "the machine was busy, and a timer of the node expired" if trial.is_busy else ""
 
 
 @contextmanager

@@ -357,6 +357,8 @@ class Runner:
         outcome = concluded(case, trial, error, self.options.clauses)
         stall = self._stalls.worst_since(trial.began)
         excuse = _retry.excuse(trial, error, outcome.findings, stall) if outcome.verdict in BROKEN else ""
+        if outcome.verdict in BROKEN and trial.delays and trial.is_busy:
+            trial.note(f"the machine was busy, and {trial.delays[0]}")
         if stall and excuse:
             outcome = Outcome(Verdict.INCONCLUSIVE, f"{excuse}; it failed: {outcome.reason}", [], trial.notes)
         outcome.suite_violations = trial.referee.mocks.violations()

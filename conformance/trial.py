@@ -13,11 +13,16 @@ import trio
 
 from conformance.case import Case
 from conformance.referee import Breach, Referee
-from conformance.verdict import Failed, Finding, Inconclusive, Skipped
+from conformance.stalls import NOTABLE
+from conformance.verdict import Description, Failed, Finding, Inconclusive, Skipped, is_timeout
 from conformance.wirelog import WireLog
+from dsdproto.registry import ErrorCode
+from dsdproto.wire.messages import Error
 
 STEP_SECONDS = 5.0
 """How long an awaited message may take, before patience."""
+BUSY_SLOWDOWN = 2.0
+"""Slowdown factor at or above which the machine counts as busy."""
 NAMES = (16, 32)
 """Bytes of what a testee remembers a case by: the id of a session, a cache domain."""
 
@@ -80,6 +85,9 @@ class Trial:
         )
         """Hears all links of the case."""
         self.referee.mocks.subject = case.clauses
+        self.referee.is_busy = lambda: self.is_busy or self.shares_node()
+        self.shares_node: Callable[[], bool] = lambda: False
+        """Returns whether other cases use the same node, whose work for them may block it."""
         self.history: list[Finding] = []
         """What it found, whatever the case is about."""
         self.offending_frames: dict[Finding, str] = {}
@@ -87,7 +95,7 @@ class Trial:
         self.reached: tuple[tuple[str, str], ...] = ()
         """The conditions that a pairwise scenario brought about, as (factor, value)."""
         self.delays: list[str] = []
-        """Signs that the testee was kept waiting, each as a part of a sentence."""
+        """Signs that the testee was kept waiting, each as a part of a sentence. A failure's notes quote the first."""
         self._is_binding = is_binding
         self._clock = clock
         self._stalled, self._slowness, self._starved = stalled, slowness, starved
@@ -131,6 +139,11 @@ class Trial:
         """Seconds for which the suite itself has stood still since the case began, in all."""
         return self._stalled() - self._stalled_before
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether the suite has measured load that may have delayed the node, or its own messages to the node."""
+        return self.stood_still >= NOTABLE or self.slowness >= BUSY_SLOWDOWN
+
     def own_delay(self) -> Callable[[], float]:
         """Return a meter of the seconds that the suite itself loses from now on, stalled or waiting for a core."""
         stalled, starved = self._stalled(), self._starved()
@@ -172,3 +185,8 @@ class Trial:
         """Ends the case with :class:`Failed` unless ``got == wanted``."""
         if got != wanted:
             raise Failed(clause, said, wanted, got, fields=fields)
+
+    def expect_code(self, clause: str, said: str, wanted: ErrorCode, error: Error) -> None:
+        """Ends the case with :class:`Failed` unless the ERROR has this code."""
+        if error.code != wanted:
+            raise Failed(clause, said, int(wanted), Description(str(int(error.code)), is_timeout(error)))

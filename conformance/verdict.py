@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from conformance.wording import shown
+from dsdproto.registry import DismissReason, ErrorCode
+from dsdproto.wire.messages import Dismiss, Error
 
 
 class Verdict(StrEnum):
@@ -47,6 +49,42 @@ DOOR = "door"
 FAILS_THE_RUN = frozenset({Verdict.FAIL, Verdict.XPASS, Verdict.INCONCLUSIVE, Verdict.ERROR})
 """With one of these a run does not exit with 0."""
 
+TIMEOUT_CODES = (
+    ErrorCode.HANDSHAKE_TIMEOUT,
+    ErrorCode.HEARTBEAT_TIMEOUT,
+    ErrorCode.VERIFIER_LOST,
+    ErrorCode.QUORUM_LOST,
+    ErrorCode.QUORUM_UNAVAILABLE,
+    ErrorCode.COMPUTE_FAILED,
+    ErrorCode.OVERLOADED,
+)
+"""What a node sends when it has waited long enough for a peer, or has not noticed yet that sessions have ended."""
+
+
+class Description(str):
+    """The text for a message or for the end of a connection, which remembers whether a timer of the node caused it."""
+
+    is_timeout: bool
+
+    def __new__(cls, text: str, is_timeout: bool = False) -> Description:
+        made = super().__new__(cls, text)
+        made.is_timeout = is_timeout
+        return made
+
+
+def is_timeout(got: object) -> bool:
+    """Return whether this is a node's report of an expired timer: a message, its description, or a list of them."""
+    match got:
+        case Description():
+            return got.is_timeout
+        case Error(code=code) | (ErrorCode() as code):
+            return code in TIMEOUT_CODES
+        case Dismiss(reason=reason):
+            return reason == DismissReason.RESIGNED
+        case [_, *_]:
+            return all(map(is_timeout, got))
+    return False
+
 
 class Conclusion(Exception):
     """Base of what a check raises to end its case."""
@@ -60,7 +98,7 @@ class Failed(Conclusion):
     :param clause: id of the clause, for example ``"V-7"``; :data:`DOOR` where it is the rules of the door.
     :param said: one sentence: what the testee was faced with, and what was wrong.
     :param wanted: what conforms. Any value that prints well; bytes are shown in hexadecimal.
-    :param got: what the testee did instead.
+    :param got: what the testee did instead. If that is a timeout (:func:`is_timeout`), a busy machine may explain it.
     :param fields: if ``wanted`` or ``got`` is a tuple of several values, their names, separated by spaces.
     :param timed: something came too early, too late or not in time. Such a case is asked once more before it fails.
     """
@@ -72,6 +110,13 @@ class Failed(Conclusion):
     ) -> None:
         super().__init__(f"{clause}: {said}")
         self.finding = Finding(clause, said, shown(wanted, fields), shown(got, fields), timed)
+        self.got_timeout = is_timeout(got) and not isinstance(self, Wrong)
+
+    def restated(self, clause: str, context: str) -> Failed:
+        """Return this failure as a violation of another clause. It is retried only if this one would be."""
+        found = self.finding
+        got = Description(found.got, self.got_timeout)
+        return Failed(clause, f"{context}: {found.said}", found.wanted, got, timed=found.timed)
 
 
 class Wrong(Failed):

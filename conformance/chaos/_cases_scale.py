@@ -110,9 +110,7 @@ async def on_own_node(t: ChaosCluster, *, role: Role, workloads: Sequence[Worklo
         try:
             await node.start()
         except Failed as failure:
-            found = failure.finding
-            problem = f"the node does not restart from its own store: {found.said}"
-            raise Failed("Q-61", problem, found.wanted, found.got, timed=found.timed) from failure
+            raise failure.restated("Q-61", "the node does not restart from its own store") from failure
         assert node.address is not None
         live.site.dial = Dial(*node.address, t.pool.authority)
 

@@ -161,7 +161,7 @@ async def voter_full(t: ChaosCluster) -> None:
                 await _resign(LeaderChannel(group, peer, channel, 0, answer))
         if refusals:
             reason = "a voter at its session limit refuses with the wrong ERROR code"
-            t.trial.expect("Q-63", reason, int(ErrorCode.OVERLOADED), refusals[0].code)
+            t.trial.expect_code("Q-63", reason, ErrorCode.OVERLOADED, refusals[0])
             break
     await leader.prepare(prompt, (5,))
     waiting.check_report((await waiting.lead(3, peer=peer)).answer, 0, 1, (*prompt, 5), len(prompt), len(prompt))

@@ -13,7 +13,7 @@ import trio
 
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session
-from conformance.verdict import Failed, Inconclusive
+from conformance.verdict import Description, Failed, Inconclusive, is_timeout
 from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.wire.messages import Block, Close, End, Error, Goodbye, Open, Opened, Resume
 
@@ -399,7 +399,7 @@ class Reader:
     def _why(self) -> str:
         if self.errors:
             return described(self.errors[-1])
-        return "the link was lost"
+        return Description("the link was lost", self._peer is not None and is_timeout(self._peer.ended))
 
     def _fail(self, why: str) -> None:
         self.failure = why

@@ -33,8 +33,7 @@ async def with_bystander(t: LiveTestee, act: Callable[[Peer], Awaitable[None]]) 
         await bystander.advance(bystander.session.other(bystander.session.tokens))
         await bystander.works()
     except Failed as failed:
-        said = f"the refusal affects an unrelated session: {failed.finding.said}"
-        raise Failed("E-3", said, failed.finding.wanted, failed.finding.got) from failed
+        raise failed.restated("E-3", "the refusal affects an unrelated session") from failed
 
 
 def attach_of(session: Session, **changes: Any) -> Attach:
@@ -308,7 +307,7 @@ async def overloaded(t: LiveTestee) -> None:
         arrival = await peer.anything(channel, "D-2", "ATTACHED or OVERLOADED")
         if isinstance(arrival.message, Error):
             said = "a drafter at its session limit sends the wrong ERROR code"
-            t.trial.expect("D-2", said, int(ErrorCode.OVERLOADED), arrival.message.code)
+            t.trial.expect_code("D-2", said, ErrorCode.OVERLOADED, arrival.message)
             await peer.send(Detach(reason=0), works[0])
             await peer.alive("H-2")
             await (await attach(peer, await t.session(max_tokens=40), await t.model())).works()

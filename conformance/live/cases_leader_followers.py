@@ -202,11 +202,11 @@ async def follower_of_another_profile(t: LiveHarness) -> None:
     await read_until(setup, lambda: bool(setup.other.assigns))
     refused = "ASSIGNED with another numeric profile was not refused"
     await setup.other.until(lambda: bool(setup.other.errors), "L-5", refused)
-    t.trial.expect(
+    t.trial.expect_code(
         "L-5",
         "the leader refuses a standby verifier's mismatched numeric profile with the wrong ERROR code",
-        int(ErrorCode.PROFILE_MISMATCH),
-        setup.other.errors[0].code,
+        ErrorCode.PROFILE_MISMATCH,
+        setup.other.errors[0],
     )
     await setup.stream.finish()
 

@@ -199,7 +199,7 @@ async def client_says_wrong(t: LiveTestee) -> None:
                 break
         else:
             raise Failed("CH-6", "the leader keeps streaming after an illegal client message", "ERROR", arrival.message)
-        t.trial.expect("CH-6", "an illegal message gets the wrong ERROR code", int(UNEXPECTED), arrival.message.code)
+        t.trial.expect_code("CH-6", "an illegal message gets the wrong ERROR code", UNEXPECTED, arrival.message)
     await kept.finish()
 
 
@@ -253,7 +253,7 @@ async def overloaded(t: LiveTestee) -> None:
             await peer.alive("H-2")
         refusals = _refusals(peer)
         if refusals:
-            t.trial.expect("L-2", "wrong ERROR code at session limit", int(ErrorCode.OVERLOADED), refusals[0].code)
+            t.trial.expect_code("L-2", "wrong ERROR code at session limit", ErrorCode.OVERLOADED, refusals[0])
             t.trial.note(f"full with about {count} sessions")
             break
     else:

@@ -341,11 +341,11 @@ async def verifier_of_another_profile(t: LiveTestee) -> None:
     hand = await hands.verifier(t, model, take=take)
     stream = await open_stream(t, solo(t, profile=model.profile))
     await hand.until(lambda: bool(hand.errors), "S-6", "ASSIGNED with another numeric profile was not refused")
-    t.trial.expect(
+    t.trial.expect_code(
         "S-6",
         "the leader refuses a verifier's mismatched numeric profile (weights and kernels) with the wrong ERROR code",
-        int(ErrorCode.PROFILE_MISMATCH),
-        hand.errors[0].code,
+        ErrorCode.PROFILE_MISMATCH,
+        hand.errors[0],
     )
     await stream.peer.expect(Error, stream.channel, "L-3")
 

@@ -222,7 +222,7 @@ async def flood_beyond(t: LiveTestee) -> None:
     while True:
         arrival = await peer.anything(0, "C-11", "ERROR FLOODED")
         if isinstance(arrival.message, Error):
-            t.trial.expect("C-11", "the ERROR code is not FLOODED", int(ErrorCode.FLOODED), arrival.message.code)
+            t.trial.expect_code("C-11", "the ERROR code is not FLOODED", ErrorCode.FLOODED, arrival.message)
             break
         if isinstance(arrival.message, Pong) and arrival.message.sequence == 5999:
             raise Failed("C-11", "the node does not refuse a flood of 6000 PINGs", "ERROR FLOODED", "6000 PONGs")
@@ -239,7 +239,7 @@ def _flood(name: str, what: str, count: int, make: Callable[[LiveTestee], Awaita
         while True:
             arrival = await peer.anything(0, "C-11", "ERROR FLOODED")
             if isinstance(arrival.message, Error):
-                t.trial.expect("C-11", "the ERROR code is not FLOODED", int(ErrorCode.FLOODED), arrival.message.code)
+                t.trial.expect_code("C-11", "the ERROR code is not FLOODED", ErrorCode.FLOODED, arrival.message)
                 break
             if isinstance(arrival.message, Pong):
                 raise Failed("C-11", f"a flood of {count} {what} is not refused", "ERROR FLOODED", arrival.message)

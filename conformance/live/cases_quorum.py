@@ -311,11 +311,11 @@ async def quorum_wild_vote(t: LiveTestee) -> None:
         await stream.start()
         await stream.finish()
         await _refused(members[0], "a VOTE for what was never proposed was not refused")
-        t.trial.expect(
+        t.trial.expect_code(
             "Q-24",
             "a VOTE for an unproposed block gets the wrong ERROR code",
-            int(ErrorCode.LEDGER_MISMATCH),
-            members[0].errors[0].code,
+            ErrorCode.LEDGER_MISMATCH,
+            members[0].errors[0],
         )
 
 
@@ -395,7 +395,7 @@ async def quorum_view_stale(t: LiveTestee) -> None:
         stream = await open_stream(t, quorum_session(t, max_tokens=500))
         await stream.start()
         error = await _error(stream)
-        t.trial.expect("Q-43", "wrong ERROR code from a deposed leader", int(ErrorCode.VIEW_STALE), error.code)
+        t.trial.expect_code("Q-43", "wrong ERROR code from a deposed leader", ErrorCode.VIEW_STALE, error)
         other = members[1]
         await other.until(lambda: other.dismissed is not None, "Q-43", "no DISMISS to the other voters")
         t.trial.expect("Q-43", "the DISMISS reason is not RESIGNED", int(DismissReason.RESIGNED), other.dismissed)
@@ -434,7 +434,7 @@ async def quorum_lost(t: LiveTestee) -> None:
         stream = await open_stream(t, quorum_session(t, max_tokens=500))
         await stream.start()
         error = await _error(stream)
-        t.trial.expect("Q-43", "wrong ERROR code after quorum loss", int(ErrorCode.QUORUM_LOST), error.code)
+        t.trial.expect_code("Q-43", "wrong ERROR code after quorum loss", ErrorCode.QUORUM_LOST, error)
 
 
 @leader_case(

@@ -31,8 +31,7 @@ async def with_bystander(t: LiveTestee, act: Callable[[Peer], Awaitable[None]]) 
         await bystander.ask(bystander.session.drafts(2))
         await bystander.ask()
     except Failed as failed:
-        said = f"the refusal affects an unrelated session: {failed.finding.said}"
-        raise Failed("E-3", said, failed.finding.wanted, failed.finding.got) from failed
+        raise failed.restated("E-3", "the refusal affects an unrelated session") from failed
 
 
 def assign_of(session: Session, **changes: Any) -> Assign:

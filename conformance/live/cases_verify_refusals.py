@@ -294,7 +294,7 @@ async def overloaded(t: LiveTestee) -> None:
         arrival = await peer.anything(channel, "V-9", "ASSIGNED or OVERLOADED")
         if isinstance(arrival.message, Error):
             said = "a verifier at its session limit refuses ASSIGN with the wrong ERROR code"
-            t.trial.expect("V-9", said, int(ErrorCode.OVERLOADED), arrival.message.code)
+            t.trial.expect_code("V-9", said, ErrorCode.OVERLOADED, arrival.message)
             await first.ask(first.session.drafts(2))
             await first.release()
             await peer.alive("H-2")

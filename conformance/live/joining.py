@@ -13,7 +13,7 @@ from conformance.live.peer import CHUNK, described
 from conformance.live.refusals import judge_error
 from conformance.reach.dial import why
 from conformance.trial import STEP_SECONDS, Trial
-from conformance.verdict import Failed
+from conformance.verdict import Description, Failed
 from conformance.wording import name_of
 from dsdproto.errors import PeerError
 from dsdproto.registry import GREASE_TYPES, PRIVATE_TYPES
@@ -54,6 +54,7 @@ class Line:
     def __init__(self, name: str, trial: Trial, stream: trio.SSLStream[trio.SocketStream], due: type) -> None:
         self.name = name
         self.trial = trial
+        self._began = trial.elapsed
         self.stream = stream
         # OpenSSL refuses to return it once the connection has failed.
         self._certificate = stream.getpeercert(binary_form=True)
@@ -116,6 +117,7 @@ class Line:
         except trio.ClosedResourceError:
             data, self.ended = b"", "closed by the suite"
         if self.ended:
+            self.ended = Description(self.ended, self.trial.elapsed - self._began > STEP_SECONDS)
             self.trial.wire.event(self.name, self.ended)
         return data
 

@@ -27,7 +27,7 @@ from conformance.reach.dial import why
 from conformance.reach.pki import Identity
 from conformance.referee import Judge, Party
 from conformance.trial import Trial
-from conformance.verdict import Failed, Inconclusive, Silence, Skipped, Wrong
+from conformance.verdict import TIMEOUT_CODES, Description, Failed, Inconclusive, Silence, Skipped, Wrong, is_timeout
 from conformance.wording import name_of, shown
 from dsdproto.channels import PLANES, Channels
 from dsdproto.errors import PeerError
@@ -70,16 +70,6 @@ PING_INTERVAL_S = 1 / 7
 """Somewhat below what every node must accept (clause C-11), to leave room for grease and refused messages."""
 ODD_KEYS = tuple(range(65, 256, 2))
 """Private, odd: whoever did not agree on them ignores them (clauses R-1, R-2)."""
-TIRED = (
-    ErrorCode.HANDSHAKE_TIMEOUT,
-    ErrorCode.HEARTBEAT_TIMEOUT,
-    ErrorCode.VERIFIER_LOST,
-    ErrorCode.QUORUM_LOST,
-    ErrorCode.QUORUM_UNAVAILABLE,
-    ErrorCode.COMPUTE_FAILED,
-    ErrorCode.OVERLOADED,
-)
-"""What a node says that has waited long enough for somebody, or has not noticed yet that sessions have ended."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,9 +92,9 @@ def described(message: Any) -> str:
     if isinstance(message, Error):
         known = ErrorCode._value2member_map_.get(message.code)
         name = known.name if known is not None else f"{message.code:#06x}"  # type: ignore[attr-defined]
-        return f"ERROR {name} ({message.clause}): {message.text}"
+        return Description(f"ERROR {name} ({message.clause}): {message.text}", is_timeout(message))
     text = shown(message)
-    return text if len(text) <= 300 else text[:297] + "..."
+    return Description(text if len(text) <= 300 else text[:297] + "...", is_timeout(message))
 
 
 class Peer:
@@ -437,8 +427,20 @@ class Peer:
 
     def _closure(self) -> str:
         """Describe how the connection ended, with the node's ERROR if it sent one."""
+        if (error := self._last_error()) is None:
+            return self.ended
+        return Description(f"on channel 0, {described(error)}; {self.ended}", is_timeout(error))
+
+    def _last_error(self) -> Error | None:
         errors = [each.message for each in self.arrivals if each.frame.channel == 0 and type(each.message) is Error]
-        return f"on channel 0, {described(errors[-1])}; {self.ended}" if errors else self.ended
+        return errors[-1] if errors else None
+
+    def _has_timed_out(self) -> bool:
+        """Whether a timer of the node ended the connection. A reset may have discarded the ERROR that says so."""
+        if (error := self._last_error()) is not None:
+            return is_timeout(error)
+        was_open = any(isinstance(arrival.message, Ready) for arrival in self.arrivals)
+        return bool(self._own_pace(ErrorCode.HEARTBEAT_TIMEOUT if was_open else ErrorCode.HANDSHAKE_TIMEOUT, ""))
 
     def _check_own_pace(self) -> None:
         """Raises Inconclusive where the testee was right to be tired of waiting; for cases that did not want that."""
@@ -524,7 +526,7 @@ class Peer:
         if error.code not in codes:
             wanted = " or ".join(code.name for code in codes)
             raise Failed(clause, "the node refuses with the wrong ERROR code", wanted, described(error))
-        if error.code in TIRED:
+        if error.code in TIMEOUT_CODES:
             self.trial.delays.remove(self._tired(error))  # the case asked for it
         if clause and error.clause != clause:
             self.trial.note(f"refused by clause {error.clause}, expected {clause}")
@@ -622,6 +624,7 @@ class Peer:
             self.ended = text if alert else f"broken off: {text}"
         except trio.ClosedResourceError:
             self.ended = "closed by the suite"
+        self.ended = Description(self.ended, self._has_timed_out())
         if self._decoder.buffered and not self._too_slow:
             # If the suite reads slowly, the node's PING and its HEARTBEAT_TIMEOUT can both be lost behind this frame.
             self._too_slow = self._own_pace(ErrorCode.HEARTBEAT_TIMEOUT, self.ended)
@@ -655,7 +658,7 @@ class Peer:
             return
         if isinstance(message, Error):
             judge_error(self.trial, message, self._prompts)
-            if message.code in TIRED:
+            if message.code in TIMEOUT_CODES:
                 self.trial.delays.append(self._tired(message))
         if isinstance(message, Error) and frame.channel == 0:
             self._too_slow = self._own_pace(message.code, described(message))

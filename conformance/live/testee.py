@@ -423,6 +423,7 @@ async def live_trial(trial: Trial, site: Site) -> AsyncIterator[LiveTestee]:
         raise Skipped("the case cannot run against a live node because it declares no role to test")
     async with site.gate.enter(trial.case.serial == ALONE), trio.open_nursery() as nursery:
         testee = LiveTestee(trial, site, role, nursery)
+        trial.shares_node = lambda: any(peer.trial is not trial for peer in site.at_work)
         try:
             async with refereed(trial, testee.peers, nursery):
                 yield testee

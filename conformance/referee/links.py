@@ -282,6 +282,12 @@ class Link:
         pongs = (answered for sent, answered in self.read[party] if sent > at)
         return any(self.referee.outlasts(answered, now, REACTION_TIME_S) for answered in pongs)
 
+    def was_unresponsive(self, party: Party, since: float, now: float) -> bool:
+        """Return whether ``party`` was slow to answer a PING between two times."""
+        other = self.parties[party is self.parties[0]]
+        waits = [*self.read[party], *((sent, now) for sent in self.pings[other].values() if not self.ended)]
+        return any(self.referee.outlasts(max(sent, since), answered, REACTION_TIME_S) for sent, answered in waits)
+
     def _on_channel_message(self, channel: ObservedChannel, event: Observation) -> None:
         """Check a message on a channel. After a violation has affected the channel, only track whether it closes."""
         if isinstance(event.message, Error):

@@ -63,6 +63,8 @@ class Referee:
         """Whether all mock peers follow the rules, so that any ERROR that accuses one is a violation."""
         self.suspicions: list[Suspicion] = []
         """Tentative violations, which a message that is still in flight may explain."""
+        self.is_busy: Callable[[], bool] = lambda: False
+        """Returns whether other work may have kept a node from running."""
         self.opened: set[bytes] = set()
         """Session ids that clients have used."""
 
@@ -82,16 +84,20 @@ class Referee:
         return now - since > grace_s and now - since - self._stalled(since, now) > grace_s
 
     def was_running(self, told: Observation, since: float) -> bool:
-        """Return whether the sender of a message showed, on reliable links, that it ran after the time ``since`` and
-        early enough to withhold that message."""
+        """Return whether the sender of a message ran after the time ``since``, early enough to withhold that message.
+
+        One that was silent counts as running, unless a faulty link, an unanswered PING or the load suggests otherwise.
+        """
         ends = [(link, party) for link in self.links for party in link.parties if party.run == told.by.run]
         if not all(link.sound for link, _ in ends):
             return False
-        return any(link.has_read(party, since, told.at) for link, party in ends) or any(
+        if any(link.has_read(party, since, told.at) for link, party in ends) or any(
             self.outlasts(since, at, REACTION_TIME_S) and self.outlasts(at, told.at, REACTION_TIME_S)
             for link, party in ends
             for at in link.sent_at[party]
-        )
+        ):
+            return True
+        return not self.is_busy() and not any(link.was_unresponsive(party, since, told.at) for link, party in ends)
 
     def suspect(self, told: Observation, broken: Broken, holds: Callable[[], bool]) -> None:
         """Record a tentative violation, which is reported if ``holds`` is still true a little later."""

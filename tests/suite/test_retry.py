@@ -25,6 +25,7 @@ from conformance.live._final_checks import MAX_FINDINGS, refereed
 from conformance.live._random_scenario import RandomScenario, act, execute_scenario
 from conformance.live.cases_lives.leader import LeaderScenario
 from conformance.live.joining import Line
+from conformance.live.peer import described
 from conformance.live.sessions import Model, make_session
 from conformance.referee.history import Breach, Broken, Observation, Party
 from conformance.report.html import headline, page
@@ -32,9 +33,9 @@ from conformance.report.make import report
 from conformance.report.terminal import summary
 from conformance.runner import Options, Result, Runner, concluded
 from conformance.trial import Trial
-from conformance.verdict import Failed, Finding, Gone, Inconclusive, Silence, Verdict, Wrong
-from dsdproto.registry import Role
-from dsdproto.wire.messages import Ping
+from conformance.verdict import Failed, Finding, Gone, Inconclusive, Silence, Verdict, Wrong, is_timeout
+from dsdproto.registry import DismissReason, ErrorCode, Role
+from dsdproto.wire.messages import Dismiss, Error, Ping
 from tests.suite.sample_run import FakeAdapter
 
 Step = Callable[[Trial], None]
@@ -95,6 +96,8 @@ def raises(error: Exception) -> Step:
 
 
 TIMES_OUT = raises(Silence("V-6", "nothing came"))
+VERIFIER_LOST = Error(code=int(ErrorCode.VERIFIER_LOST), clause="L-4", text="")
+INVALID = Error(code=int(ErrorCode.MESSAGE_INVALID), clause="R-5", text="")
 
 
 def add_referee_finding(trial: Trial) -> None:
@@ -134,6 +137,12 @@ def test_the_second_try_waits_for_the_other_cases() -> None:
     [
         raises(Wrong("V-10", "another token")),
         raises(Failed("S-17", "another stream")),
+        raises(Failed("ROLE-1", "too many drafters")),
+        raises(Failed("L-7", "an ERROR", [], [VERIFIER_LOST, INVALID])),
+        raises(Wrong("C-11", "it is wrong in any case", "", VERIFIER_LOST)),
+        raises(Failed("D-7", "another ERROR", "", described(INVALID)).restated("E-3", "another session")),
+        raises(ExceptionGroup("", [Failed("L-4", "it gave up", "", VERIFIER_LOST), Failed("D-13", "attached twice")])),
+        lambda trial: trial.expect_code("V-1", "another code", ErrorCode.VERDICT_INVALID, INVALID),
         add_referee_finding,
         lambda trial: trial.failed("E-1", "an ERROR quotes the prompt"),
     ],
@@ -201,16 +210,28 @@ def test_only_a_binding_violation_ends_the_case(timed, binding):
 
 
 @pytest.mark.parametrize(
-    ("delays", "slowness", "stalled_s", "excused"),
-    [(1, 1.0, 0.0, False), (0, 4.0, 1.0, False), (1, 4.0, 0.0, True), (1, 1.0, 1.0, True)],
+    ("got", "timed_out"),
+    [
+        (VERIFIER_LOST, True),
+        (described(VERIFIER_LOST), True),
+        ([VERIFIER_LOST], True),
+        (Dismiss(reason=DismissReason.RESIGNED), True),
+        (Dismiss(reason=DismissReason.SESSION_ENDED), False),
+        (described(INVALID), False),
+        (int(ErrorCode.VERIFIER_LOST), False),  # It may be a token.
+        ([], False),
+    ],
 )
-def test_node_timeout_is_excused_under_load(delays: int, slowness: float, stalled_s: float, excused: bool) -> None:
+@pytest.mark.parametrize(("slowness", "stalled_s"), [(1.0, 0.0), (4.0, 0.0), (1.0, 1.0)])
+def test_only_the_node_timeout_itself_is_excused_under_load(got, timed_out, slowness, stalled_s):
     stalled = [7.0]
     trial = Trial(load()["lives/leader-1"], seed=1, stalled=lambda: stalled[0], slowness=lambda: slowness)
     stalled[0] += stalled_s
-    trial.delays += ["it said VERIFIER_LOST"] * delays
-    error = Failed("L-4", "a session failed")
-    assert bool(_retry.timing_explanation(trial, error, [error.finding], 0.0)) is excused
+    trial.delays.append("another peer was told VERIFIER_LOST")
+    excused = timed_out and (slowness, stalled_s) != (1.0, 0.0)
+    failed = Failed("L-4", "a session failed", "END", got)
+    for error in (failed, failed.restated("L-7", "another session")):
+        assert bool(_retry.timing_explanation(trial, error, [error.finding], 0.0)) is excused
 
 
 def test_a_join_that_the_suite_sent_slowly_is_a_delay() -> None:
@@ -219,13 +240,19 @@ def test_a_join_that_the_suite_sent_slowly_is_a_delay() -> None:
     async def send_all(data: bytes) -> None:
         now[0] += 0.05
 
+    async def receive_some(size: int) -> bytes:
+        return b""
+
     trial = Trial(load()["join-authority/unknown-and-in-pieces"], seed=1, clock=lambda: now[0])
-    stream: Any = SimpleNamespace(send_all=send_all, getpeercert=lambda binary_form: None)
+    stream: Any = SimpleNamespace(send_all=send_all, receive_some=receive_some, getpeercert=lambda binary_form: None)
     line = Line("newcomer", trial, stream, object)
     trio.run(line.raw, bytes(220))
-    assert trial.delays == []
+    trio.run(line.receive)
+    assert trial.delays == [] and not is_timeout(line.ended)
     trio.run(lambda: line.raw(bytes(220), pieces=1))
     assert trial.delays == ["newcomer took 11.0 s to send 220 bytes"]
+    trio.run(line.receive)
+    assert is_timeout(line.ended)
 
 
 def test_a_session_that_ends_while_the_suite_connects_is_not_opened_twice() -> None:

@@ -354,8 +354,9 @@ def test_heartbeat_timeout_may_be_lost_behind_unread_data(silence_s, is_cut, out
 
     async def act(peer):
         connected.set()
-        with pytest.raises(outcome):
+        with pytest.raises(outcome) as caught:
             await peer.expect(Pong, 0, "H-2")
+        assert outcome is Inconclusive or caught.value.got_timeout is (silence_s == 40.0)
 
     trio.run(partial(run_against_mock, clock=lambda: now[0]), script, act)
 

@@ -259,11 +259,14 @@ LATE_MESSAGES = {
 
 
 @pytest.mark.parametrize("what", LATE_MESSAGES)
-@pytest.mark.parametrize("meanwhile", ["running", "silent", "behind a faulty link"])
+@pytest.mark.parametrize("meanwhile", ["running", "silent", "silent under load", "unresponsive", "behind a faulty link"])
 def test_late_message_is_a_missed_time_limit_only_if_the_node_may_have_been_delayed(what, meanwhile):
     clause, cause, (sender, message) = LATE_MESSAGES[what]
     cluster = Cluster().play(*FIRST_ROUND, cause)
-    if meanwhile != "silent":
+    cluster.referee.is_busy = lambda: meanwhile in ("running", "silent under load")
+    if meanwhile == "unresponsive":
+        cluster.send(">d" if sender == "d" else "d", m.Ping(sequence=1), 0)
+    if meanwhile in ("running", "behind a faulty link"):
         cluster.send(sender, m.StatusRequest(), 0, after=3.0)
     if meanwhile == "behind a faulty link":
         cluster.up("d")
@@ -271,7 +274,7 @@ def test_late_message_is_a_missed_time_limit_only_if_the_node_may_have_been_dela
         cluster.links["d"] = next(link for link in cluster.referee.links if link.name == "d->a")
     cluster.send(sender, message, after=6.0)
     found = [(each.clause, each.timed) for each in cluster.referee.breaches if each.clause != "H-1"]  # Nobody pings.
-    assert found == [(clause, meanwhile != "running")]
+    assert found == [(clause, meanwhile not in ("running", "silent"))]
 
 
 def test_deliberate_violations_do_not_blame_peers() -> None:

@@ -26,7 +26,7 @@ from conformance.stalls import TOLERATED as TOLERATED_STALL_S
 from conformance.stalls import StallClock
 from conformance.trial import Trial
 from conformance.verdict import Failed, Inconclusive, Verdict
-from dsdproto.registry import Role
+from dsdproto.registry import ErrorCode, Role
 from tests.suite.sample_run import FakeAdapter
 
 
@@ -212,7 +212,7 @@ def test_failure_during_a_suite_stall_is_retried() -> None:
             now.value += 3.0  # simulate a stall of this process
             await trio.sleep(0)
             await trio.lowlevel.checkpoint()
-            raise Failed("V-6", "the testee gave up on the suite")
+            raise Failed("V-6", "the node gave up on the suite", "VERDICT", ErrorCode.HEARTBEAT_TIMEOUT)
 
     (result,) = Runner(FakeAdapter(), Options(seed=1), clock=now).run([make_case(check)])
     assert (result.outcome.verdict, tries) == (Verdict.PASS, 2)

@@ -53,7 +53,7 @@ async def flood_of_a_thousand(t: LiveHarness) -> None:
     for _ in range(FLOOD_FRAMES):
         arrival = await peer.anything(0, "C-11", "ERROR FLOODED")
         if isinstance(arrival.message, Error):
-            return t.trial.expect("C-11", "the ERROR code is not FLOODED", int(ErrorCode.FLOODED), arrival.message.code)
+            return t.trial.expect_code("C-11", "the ERROR code is not FLOODED", ErrorCode.FLOODED, arrival.message)
     await peer.refused(0, "C-11", ErrorCode.FLOODED)
 
 

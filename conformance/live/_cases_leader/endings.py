@@ -179,5 +179,4 @@ async def other_sessions_continue(t: LiveHarness) -> None:
         try:
             await stream.finish()
         except Failed as error:
-            reason = f"a fault in another session affects this one: {error.finding.said}"
-            raise Failed("L-7", reason, error.finding.wanted, error.finding.got) from error
+            raise error.restated("L-7", "a fault in another session affects this one") from error

@@ -319,6 +319,5 @@ async def guest_limit(t: LiveHarness) -> None:
             client = await t.connect(Role.CLIENT)
             await client.alive("G-5")
         except Failed as error:
-            reason = f"a node cannot connect while guests are connected: {error.finding.said}"
-            raise Failed("G-5", reason, "a link", "none", timed=error.finding.timed) from error
+            raise error.restated("G-5", "a node cannot connect while guests are connected") from error
         await run_stream(t, solo_session(t), peer=client)

@@ -440,4 +440,4 @@ async def verdict_before_assigned(t: LiveHarness) -> None:
     mock = await mocks.verifier(t, t.own_model(), take=on_assign)
     await open_stream(t, solo_session(t))
     await mock.until(lambda: bool(mock.errors), "V-1", "a VERDICT before ASSIGNED was not refused")
-    t.trial.expect("V-1", "a VERDICT before ASSIGNED gets the wrong ERROR code", int(UNEXPECTED), mock.errors[0].code)
+    t.trial.expect_code("V-1", "a VERDICT before ASSIGNED gets the wrong ERROR code", UNEXPECTED, mock.errors[0])

@@ -15,12 +15,11 @@ from conformance.live import hands as mocks
 from conformance.live._pairwise import FAILURE, LINK_FACTORS, POLL_S, Scenario, excluded, register
 from conformance.live.members import Member
 from conformance.live.members import MemberHand as MockVoter
-from conformance.live.peer import TIRED as TIMEOUT_CODES
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import MAX_CONTEXT, Session, make_session
 from conformance.live.streams import Stream, open_stream
 from conformance.live.testee import LiveTestee as LiveHarness
-from conformance.verdict import Failed, Silence
+from conformance.verdict import Failed, Silence, is_timeout
 from dsdproto.registry import CommitProfile, Feature, Role
 from dsdproto.wire.messages import Assign, Close, Error, Opened, Prepare, Verdict, Verify, Vote
 
@@ -176,7 +175,7 @@ class Solo(Scenario):
                 refused = stream.opened is None and self.row["event"] in (*FAILOVERS, "voter is lost")
                 if stream.session.id in self.running and not refused:
                     reason = "a session fails although its peers conform and lost ones are replaced immediately"
-                    raise Failed("L-7", reason, "END", described(message), timed=message.code in TIMEOUT_CODES)
+                    raise Failed("L-7", reason, "END", described(message), timed=is_timeout(message))
                 break
             elif stream.take(message):
                 stream.whole()  # Check the tokens against the target's output.

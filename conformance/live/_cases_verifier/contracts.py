@@ -170,7 +170,7 @@ async def own_rule(t: LiveHarness) -> None:
     channel = await peer.open(assign_of(session))
     answer = (await peer.anything(channel, "V-1", "ASSIGNED or ERROR")).message
     if isinstance(answer, Error):
-        t.trial.expect("S-4", "wrong ERROR code for sampling OWN", int(ErrorCode.METHOD_UNSUPPORTED), answer.code)
+        t.trial.expect_code("S-4", "wrong ERROR code for sampling OWN", ErrorCode.METHOD_UNSUPPORTED, answer)
         return
     if not session.model.known:  # Only the test model's output is predictable.
         raise Skipped("this case must predict the sampled tokens, which the suite cannot do for this model")

@@ -49,7 +49,7 @@ def _capacity_case(name: str, title: str, end: Callable[[Assignment], Awaitable[
                 except Failed as failed:
                     if "OVERLOADED" not in failed.finding.got:
                         raise
-                    raise Failed("V-12", "ended sessions still use capacity", "ASSIGNED", "OVERLOADED") from failed
+                    raise failed.restated("V-12", "ended sessions still use capacity") from failed
                 await end(assignment)
 
     verifier_case(f"room-after-{name}", title, "V-12", "V-9", serial="lives")(check)

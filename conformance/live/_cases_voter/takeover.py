@@ -172,7 +172,7 @@ def _resignation_case(name: str, title: str, clause: str, answer: Callable[[Step
         await other.say(response)
         if isinstance(response, Enlisted):
             error = await other.expect(Error, clause)
-            t.trial.expect(clause, "ENLISTED is refused with the wrong code", ErrorCode.LEDGER_MISMATCH, error.code)
+            t.trial.expect_code(clause, "ENLISTED is refused with the wrong code", ErrorCode.LEDGER_MISMATCH, error)
         await honest.report(LONGER)  # A leader that failed to resign would continue with this.
         await honest.expect_dismiss(RESIGNED, clause)
 
@@ -378,7 +378,7 @@ async def long_log(t: LiveHarness) -> None:
     await leader.dismiss(RESIGNED)
     voter = await _enlisted_in_time(t, leader.peer, group.session)
     error = await voter.expect(Error, "Q-33")
-    t.trial.expect("Q-33", "wrong ERROR code for a token log too long to send", ErrorCode.CONTEXT_TOO_LONG, error.code)
+    t.trial.expect_code("Q-33", "wrong ERROR code for a token log too long to send", ErrorCode.CONTEXT_TOO_LONG, error)
 
 
 # ---------------------------------------------------------------- the target
