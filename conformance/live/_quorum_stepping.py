@@ -7,32 +7,25 @@ through PREPARE, VOTE and COMMIT. The test case decides when each vote is sent.
 from __future__ import annotations
 
 from collections.abc import Callable, Container
-from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from dataclasses import dataclass
+from typing import Any
 
-from conformance._formatting import name_of
 from conformance.case import CheckFunction, case
 from conformance.case import Rung as SuiteLevel
-from conformance.live.peer import Peer, described
+from conformance.live.members import MemberHand
+from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.live.streams import Stream, open_stream
 from conformance.live.testee import LiveTestee as LiveHarness
-from conformance.live.voting import Group
-from conformance.verdict import Failed, Inconclusive
-from dsdproto.registry import DismissReason, ErrorCode, Feature, Role
+from conformance.live.voting import Group, Surroundings
+from dsdproto.registry import Feature, Role
 from dsdproto.wire.codec import encode_message
-from dsdproto.wire.messages import Commit, Dismiss, Enlist, Enlisted, Error, Goodbye, Prepare, Vote
-
-M = TypeVar("M")
+from dsdproto.wire.messages import Enlist, Error, Goodbye
 
 LEADER_AND_VOTER = (Role.LEADER, Role.VOTER)
 ANOTHER_PROFILE = bytes(31) + b"\7"
 QUIET_S = 0.15
 """Seconds to watch for something that the node must not do yet."""
-VOTER_TIMEOUT_S = 1.5
-"""Seconds after ENLIST beyond which a leader may time a voter out. The default timeout is 2 s (clause Q-44)."""
-MAX_SUITE_DELAY_S = 1.0
-"""If the suite itself stalls for more seconds than this, a timeout at the leader makes the case inconclusive."""
 
 
 def group_case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], Any]:
@@ -70,116 +63,17 @@ class AnyGroup(Group):
         return self.members
 
 
-@dataclass(frozen=True)
-class Log:
-    """A voter's log. ``tokens`` and ``committed`` count from the end of the prompt."""
-
-    view: int = 0
-    height: int = 0
-    tokens: tuple[int, ...] = ()
-    finish: int | None = None
-    committed: int = 0
-
-
-@dataclass
-class SteppedVoter:
-    """A mock voter that has received ENLIST from the node under test."""
-
-    peer: Peer
-    channel: int
-    enlist: Enlist
-    session: Session
-    since: float
-    """Seconds into the test case at which the leader may have started to wait for this voter."""
-    committed: int = 0
-    """Height of the last COMMIT."""
-
-    def __post_init__(self) -> None:
-        self._own_delay = self.peer.trial.own_delay()
-
-    def report_of(self, log: Log, **changes: Any) -> Enlisted:
-        """Build the ENLISTED message that describes ``log``, with ``changes`` overriding its fields."""
-        all_tokens = self.session.prompt + log.tokens
-        correct = Enlisted(
-            view=log.view,
-            height=log.height,
-            committed=len(self.session.prompt) + log.committed,
-            position=len(all_tokens),
-            digest=self.session.digest_of(all_tokens),
-            tokens=all_tokens[self.enlist.committed :],
-            finish=log.finish,
-        )
-        return replace(correct, **changes)
-
-    async def say(self, message: Any) -> None:
-        """Send a message and wait until the leader has read it. Raise Inconclusive if the voter has timed out."""
-        if self.channel in self.peer.channels.open:
-            await self.peer.send(message, self.channel)
-            await self.peer.alive("H-2")
-        elif self.waited > VOTER_TIMEOUT_S:
-            self._check_suite_delay()
-            raise Inconclusive(f"the leader dropped {self.peer.name} after {self.waited:.1f} s, before it could answer")
-
-    async def report(self, log: Log | None = None) -> None:
-        """Answer ENLIST with this log, by default an empty one."""
-        await self.say(self.report_of(log or Log()))
-
-    async def vote(self, prepare: Prepare) -> None:
-        await self.say(Vote(view=prepare.view, height=prepare.height, digest=prepare.digest))
-
-    async def expect(self, kind: type[M], clause: str) -> M:
-        """Return the next message, which must be a ``kind``. COMMIT messages before it are recorded and skipped."""
-        while True:
-            message = (await self.peer.anything(self.channel, clause, name_of(kind))).message
-            if isinstance(message, Commit):
-                self.committed = message.height
-            timed_out = isinstance(message, Error) and message.code == ErrorCode.COMPUTE_FAILED
-            # A leader may step down after too long without a majority (clause Q-43).
-            timed_out |= isinstance(message, Dismiss) and kind is not Dismiss and self.waited > VOTER_TIMEOUT_S
-            if timed_out:
-                self._check_suite_delay()
-            if isinstance(message, kind):
-                return message
-            if not isinstance(message, Commit):
-                reason = f"{self.peer.name} expected {name_of(kind)} but received another message"
-                raise Failed(clause, reason, name_of(kind), described(message), timed=timed_out)
-
-    async def wait_for_prepare(self, tokens: int, clause: str) -> Prepare:
-        """Return the PREPARE that extends the log to at least ``tokens`` tokens after the prompt."""
-        while True:
-            prepare = await self.expect(Prepare, clause)
-            if prepare.position + len(prepare.tokens) >= len(self.session.prompt) + tokens:
-                return prepare
-
-    async def wait_for_commit(self, height: int, clause: str) -> None:
-        """Wait for a COMMIT of at least this height."""
-        while self.committed < height:
-            await self.expect(Commit, clause)
-
-    async def expect_dismiss(self, reason: DismissReason, clause: str) -> None:
-        got = (await self.expect(Dismiss, clause)).reason
-        self.peer.trial.expect(clause, f"DISMISS to {self.peer.name} has the wrong reason", reason, got)
-
-    @property
-    def waited(self) -> float:
-        """Seconds for which the leader may have waited for this voter."""
-        return self.peer.trial.elapsed - self.since
-
-    def _check_suite_delay(self) -> None:
-        if self.waited > VOTER_TIMEOUT_S and (delay_s := self._own_delay()) > MAX_SUITE_DELAY_S:
-            raise Inconclusive(
-                f"the suite itself was delayed by {delay_s:.1f} s, and the leader dropped {self.peer.name}"
-            )
-
-
 async def wait_for_enlist(
-    peer: Peer, session: Session, clause: str, *, within: float | None = None, skip: Container[int] = ()
-) -> SteppedVoter:
+    t: Surroundings, peer: Peer, session: Session, clause: str,
+    *, within: float | None = None, skip: Container[int] = ()
+) -> MemberHand:
     """Wait for this session's ENLIST, ignoring those for the views in ``skip``."""
     channel, enlist = await peer.opening(
         Enlist, clause, lambda each: each.session == session.id and each.view not in skip, within=within
     )
-    return SteppedVoter(peer, channel, enlist, session, peer.trial.elapsed)
+    voter = MemberHand(t, peer, session.model)
+    voter.accept(channel, enlist, session)
+    return voter
 
 
 async def lock_voters(t: LiveHarness) -> None:
@@ -199,18 +93,19 @@ async def followers(t: LiveHarness, count: int) -> int | None:
 
 async def start_group(
     t: LiveHarness, session: Session, *peers: Peer, **opening: Any
-) -> tuple[Stream, SteppedVoter, SteppedVoter]:
+) -> tuple[Stream, MemberHand, MemberHand]:
     """Send OPEN and wait until both other voters have ENLIST. Pass them as ``peers`` if they are already connected."""
     peers = peers or (await t.connect(Role.VOTER), await t.connect(Role.VOTER))
     for peer in peers:
         await peer.alive("H-2")
     stream = await open_stream(t, session, **{"max_drafters": 0, **opening})
-    return stream, await wait_for_enlist(peers[0], session, "Q-30"), await wait_for_enlist(peers[1], session, "Q-30")
+    one, other = [await wait_for_enlist(t, peer, session, "Q-30") for peer in peers[:2]]
+    return stream, one, other
 
 
 async def open_group(
     t: LiveHarness, session: Session, *peers: Peer, **opening: Any
-) -> tuple[Stream, SteppedVoter, SteppedVoter]:
+) -> tuple[Stream, MemberHand, MemberHand]:
     """Like :func:`start_group`, but also answer ENLIST and wait for OPENED."""
     stream, one, other = await start_group(t, session, *peers, **opening)
     await one.report()

@@ -7,12 +7,11 @@ from dataclasses import dataclass, field
 
 from conformance.live.foreign import PERIOD, offered
 from conformance.live.peer import Peer
-from conformance.live.sessions import Model, Session
+from conformance.live.sessions import Model, Prefix, Session
 from conformance.verdict import Failed, Silence, Unsupported
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Advance, Attach, Attached, Detach, Error, Propose
 
-Prefix = tuple[int, ...]
 SHORT, SOON = 0.2, 0.4
 """Seconds to wait for a drafter that has not proposed anything in this run, and for one that may have nothing to say
 before the text comes back."""

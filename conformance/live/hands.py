@@ -14,11 +14,11 @@ from typing import Any
 
 import trio
 
-from conformance.live.peer import Peer
-from conformance.live.sessions import NO_PROFILE, Model, Session, Walked, of_contract
+from conformance.live.peer import Peer, described
+from conformance.live.sessions import NO_PROFILE, Model, Prefix, Session, Walked, of_contract
 from conformance.live.testee import LiveTestee
-from conformance.verdict import Failed
-from dsdproto.registry import MAX_VERDICT, DetachReason, Feature, Role
+from conformance.verdict import Failed, Skipped
+from dsdproto.registry import MAX_VERDICT, DetachReason, ErrorCode, Feature, Role
 from dsdproto.wire.codec import encode_payload
 from dsdproto.wire.messages import (
     Advance,
@@ -39,10 +39,36 @@ from dsdproto.wire.messages import (
 Twist = Callable[["VerifierHand", int, Session, Verify, Verdict], Awaitable[Verdict | None]]
 """(hand, channel, session, request, right answer) -> what to answer; None: nothing."""
 MAX_NODES = 31
+LIKELY_SCORE = 4
+"""A quantized negative log-probability that is low enough for the leader to verify the draft token."""
+
+
+class Mock:
+    """A mock that records what it receives, so that a case can wait for it."""
+
+    peer: Peer
+    change: trio.Event
+
+    def note(self) -> None:
+        self.change.set()
+        self.change = trio.Event()
+
+    async def until(self, what: Callable[[], bool], clause: str, said: str, within: float | None = None) -> None:
+        """Wait until ``what`` holds; :class:`Failed` if it does not in time. Where the node has said something that
+        this mock has not come to yet, it gets as long again: that is not the node's doing."""
+        for _ in range(2):
+            with trio.move_on_after(self.peer.trial.seconds(within or 5.0)):
+                while not what():
+                    self.peer.check()
+                    await self.change.wait()
+                return
+            if not self.peer.unread:
+                break
+        raise Failed(clause, said, timed=True)
 
 
 @dataclass
-class VerifierHand:
+class VerifierHand(Mock):
     """A verifier on TM-1. ``twist`` may replace its answers, and ``allowed`` lets a case step it round by round."""
 
     t: LiveTestee
@@ -75,23 +101,6 @@ class VerifierHand:
         async with trio.open_nursery() as nursery:
             while (opened := await self.peer.next_opening(Assign)) is not None:
                 nursery.start_soon(self._session, *opened)
-
-    def note(self) -> None:
-        self.change.set()
-        self.change = trio.Event()
-
-    async def until(self, what: Callable[[], bool], clause: str, said: str, within: float | None = None) -> None:
-        """Wait until ``what`` holds; :class:`Failed` if it does not in time. Where the testee has said something that
-        this hand has not come to yet, it gets as long again: that is not the testee's doing."""
-        for _ in range(2):
-            with trio.move_on_after(self.t.trial.seconds(within or 5.0)):
-                while not what():
-                    self.peer.check()
-                    await self.change.wait()
-                return
-            if not self.peer.unread:
-                break
-        raise Failed(clause, said, timed=True)
 
     def allow(self, rounds: float = inf) -> None:
         """Allow ``rounds`` verdicts in total on each channel; by default, all."""
@@ -243,45 +252,108 @@ async def verifier(
 
 @dataclass
 class DraftSession:
-    """One session at a drafter's hand: what was announced, what it has sent."""
+    """One session at a mock drafter. ``session`` holds the prefix that the leader has announced."""
 
     peer: Peer
     channel: int
     attach: Attach
     session: Session
     credit: int
-    nodes: list[tuple[int, ...]] = field(default_factory=list)
-    """prefix of each node; number 1 comes first"""
+    nodes: list[Prefix] = field(default_factory=list)
+    """The prefix that each draft token stands for. Number 1 comes first."""
     detached: int | None = None
+    error: Error | None = None
+    stepped: bool = False
+    """Whether the case reads this channel itself. Each message that it sends then waits for the leader."""
+    max_credit: int = field(init=False)
+    """The highest flow control limit, in outstanding draft tokens, that the leader has announced."""
+
+    def __post_init__(self) -> None:
+        self.max_credit = self.credit
+
+    @classmethod
+    def of(cls, peer: Peer, channel: int, attach: Attach, target: Model, *, stepped: bool = True) -> DraftSession:
+        """Start from an ATTACH, whose `committed` tokens must be the target's (clause S-17)."""
+        session = of_contract(attach.session, attach.contract, target)
+        peer.check_channel(channel)
+        for token in attach.committed:
+            if token != (right := session.say(session.tokens)):
+                said = "the `committed` tokens in ATTACH differ from the target model's output"
+                raise Failed("S-17", said, right, token)
+            session.extend((token,))
+        return cls(peer, channel, attach, session, attach.credit, stepped=stepped)
 
     @property
     def outstanding(self) -> int:
         root = self.session.tokens
         return sum(len(node) > len(root) and node[: len(root)] == root for node in self.nodes)
 
-    async def propose(
-        self, tokens: tuple[int, ...], parents: tuple[int, ...] | None = None, base: tuple[int, ...] | None = None
-    ) -> None:
-        """Nodes below ``base``, a whole prefix; by default the announced one."""
+    @property
+    def credit_left(self) -> int:
+        """Number of further draft tokens that the leader must accept (clause D-6)."""
+        return self.max_credit - self.outstanding
+
+    def require_credit(self, nodes: int) -> None:
+        """Raise Skipped if fewer than ``nodes`` of credit are left."""
+        if self.credit_left < nodes:
+            reason = f"the case must propose {nodes} more draft tokens, but the leader allows only {self.credit_left}"
+            raise Skipped(reason)
+
+    async def say(self, message: Any, *, wild: bool = False) -> None:
+        """Send a message. ``wild`` marks it as deliberately invalid."""
+        await self.peer.send(message, self.channel, wild=wild)
+        if self.stepped:
+            await self.receive_pending()
+
+    async def answer(self) -> None:
+        """Accept the leader's ATTACH."""
+        await self.say(Attached(model=self.peer.hello.models[0].name))
+
+    def proposal(
+        self, tokens: Prefix, parents: Prefix | None = None, base: Prefix | None = None, score: int = LIKELY_SCORE
+    ) -> Propose:
+        """Build the next PROPOSE, and number its nodes (clause D-4). ``base`` defaults to the announced prefix."""
         base = self.session.tokens if base is None else base
         paths = [base]
         for token, parent in zip(tokens, parents or range(len(tokens))):
             paths.append((*paths[parent], token))
         self.nodes += paths[1:]
-        await self.peer.send(
-            Propose(
-                position=len(base),
-                base=self.session.digest_of(base)[:16],
-                tokens=tokens,
-                parents=None if parents is None else bytes(parents),
-                scores=bytes(4 for _ in tokens) if Feature.SCORES in self.peer.features else None,
-            ),
-            self.channel,
+        return Propose(
+            position=len(base),
+            base=self.session.digest_of(base)[:16],
+            tokens=tokens,
+            parents=None if parents is None else bytes(parents),
+            scores=bytes([score]) * len(tokens) if Feature.SCORES in self.peer.features else None,
         )
+
+    async def propose(
+        self, tokens: Prefix, parents: Prefix | None = None, base: Prefix | None = None, score: int = LIKELY_SCORE
+    ) -> None:
+        await self.say(self.proposal(tokens, parents, base, score))
+
+    async def propose_at_position(self, base: Prefix, position: int, tokens: Prefix) -> None:
+        """Send PROPOSE with the digest of ``base`` but a wrong position. Its tokens are numbered but invalid."""
+        message = replace(self.proposal(tokens, base=base), position=position)
+        self.nodes[-len(tokens) :] = [()] * len(tokens)
+        await self.say(message)
+
+    async def leave(self, last: Detach | Error) -> None:
+        await self.say(last)
+        self.detached = last.reason if isinstance(last, Detach) else -1
+
+    def receive(self, message: object) -> None:
+        """Follow a message of the leader."""
+        self.peer.check_channel(self.channel)
+        match message:
+            case Advance():
+                self.take(message)
+            case Detach(reason=reason):
+                self.detached = reason
+            case Error():
+                self.error = message
 
     def take(self, advance: Advance) -> None:
         """Follow an ADVANCE, and compare the prefix that it announces with the target's stream (clause S-17)."""
-        self.peer.check_channel(self.channel)
         root = self.session.tokens
         path = (*(self.nodes[advance.ref - 1] if 0 < advance.ref <= len(self.nodes) else root), *advance.tokens)
         if path[: len(root)] != root:
@@ -293,6 +365,32 @@ class DraftSession:
         self.session.extend(path[len(root) :])
         if advance.credit is not None:
             self.credit = advance.credit
+            self.max_credit = max(self.max_credit, advance.credit)
+
+    async def receive_pending(self) -> None:
+        """Process everything that the leader has sent so far."""
+        await self.peer.alive("H-2")
+        while self.peer.waiting(self.channel):
+            await self._next()
+
+    async def receive_until(self, position: float = inf) -> None:
+        """Wait until the leader has announced ``position`` or closed the channel. Sends no PING (clause C-11)."""
+        while self.error is None and self.detached is None and self.session.position < position:
+            await self._next()
+
+    async def _next(self) -> None:
+        self.receive((await self.peer.anything(self.channel, "L-13", "DETACH")).message)
+
+    async def refused(self, clause: str, *codes: ErrorCode) -> None:
+        """Check that the leader closes this channel with one of ``codes`` and keeps the link."""
+        self.peer.trial.referee.mocks.expect_error(self.peer.history, self.channel)
+        with trio.move_on_after(self.peer.trial.seconds()):
+            await self.receive_until()
+        if self.error is None or self.error.code not in codes:
+            said, wanted = "a drafter's violation is not refused with the required code", [code.name for code in codes]
+            got = "no ERROR" if self.error is None else described(self.error)
+            raise Failed(clause, said, " or ".join(wanted), got)
+        await self.peer.alive("E-3")
 
 
 Style = Callable[["DrafterHand", DraftSession], Awaitable[None]]
@@ -323,8 +421,8 @@ async def silent(hand: DrafterHand, seat: DraftSession) -> None:
 
 
 @dataclass
-class DrafterHand:
-    """A drafter with a style of its own."""
+class DrafterHand(Mock):
+    """A drafter that accepts every session, and steps each by its ``style``."""
 
     t: LiveTestee
     peer: Peer
@@ -341,18 +439,8 @@ class DrafterHand:
             while (opened := await self.peer.next_opening(Attach)) is not None:
                 nursery.start_soon(self._session, *opened)
 
-    def note(self) -> None:
-        self.change.set()
-        self.change = trio.Event()
-
-    until = VerifierHand.until
-
     async def _session(self, channel: int, attach: Attach) -> None:
-        session = of_contract(attach.session, attach.contract, self.model.target)
-        self.peer.check_channel(channel)
-        self._judge(session, attach)
-        session.extend(attach.committed)
-        seat = DraftSession(self.peer, channel, attach, session, attach.credit)
+        seat = DraftSession.of(self.peer, channel, attach, self.model.target, stepped=False)
         self.seats.append(seat)
         self.note()
         if self.refuse is not None:
@@ -361,28 +449,13 @@ class DrafterHand:
         await self.peer.send(Attached(model=self.model.name), channel)
         await self.style(self, seat)
         while (arrival := await self.peer.next(channel)) is not None:
-            self.peer.check_channel(channel)
-            match arrival.message:
-                case Advance() as advance:
-                    seat.take(advance)
-                    self.note()
-                    await self.style(self, seat)
-                case Detach(reason=reason):
-                    seat.detached = reason
-                    self.note()
-                    return
-                case Error() as error:
-                    self.errors.append(error)
-                    self.note()
-                    return
-
-    def _judge(self, session: Session, attach: Attach) -> None:
-        tokens = session.prompt
-        for token in attach.committed:
-            if token != session.say(tokens):
-                said = "the `committed` tokens in ATTACH differ from the target model's output"
-                raise Failed("S-17", said, session.say(tokens), token)
-            tokens = (*tokens, token)
+            seat.receive(arrival.message)
+            if seat.error is not None:
+                self.errors.append(seat.error)
+            self.note()
+            if isinstance(arrival.message, Detach | Error):
+                return
+            await self.style(self, seat)
 
 
 async def drafter(

@@ -19,6 +19,7 @@ from dsdproto.wire.codec import encode_payload
 from dsdproto.wire.messages import Contract, ModelOffer, Sampling
 from dsdproto.wire.parameters import decode_parameters
 
+Prefix = tuple[int, ...]
 NO_PROFILE = bytes(32)
 MAX_CONTEXT = 4096
 CHECKPOINT_TOKENS = 250

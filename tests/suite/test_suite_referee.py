@@ -259,16 +259,16 @@ LATE_MESSAGES = {
 
 
 @pytest.mark.parametrize("what", LATE_MESSAGES)
-@pytest.mark.parametrize("meanwhile", ["running", "silent", "silent under load", "unresponsive", "behind a faulty link"])
+@pytest.mark.parametrize("meanwhile", ["running", "silent", "silent under load", "unresponsive", "on a faulty link"])
 def test_late_message_is_a_missed_time_limit_only_if_the_node_may_have_been_delayed(what, meanwhile):
     clause, cause, (sender, message) = LATE_MESSAGES[what]
     cluster = Cluster().play(*FIRST_ROUND, cause)
     cluster.referee.is_busy = lambda: meanwhile in ("running", "silent under load")
     if meanwhile == "unresponsive":
         cluster.send(">d" if sender == "d" else "d", m.Ping(sequence=1), 0)
-    if meanwhile in ("running", "behind a faulty link"):
+    if meanwhile in ("running", "on a faulty link"):
         cluster.send(sender, m.StatusRequest(), 0, after=3.0)
-    if meanwhile == "behind a faulty link":
+    if meanwhile == "on a faulty link":
         cluster.up("d")
         cluster.links["d"].doubts = lambda: True
         cluster.links["d"] = next(link for link in cluster.referee.links if link.name == "d->a")

@@ -11,8 +11,9 @@ from functools import partial
 from conformance.live import hands as mocks
 from conformance.live._dimensions import BOUNDARIES, WITH_VOTERS, counter, filler
 from conformance.live._leader_recovery import TAKEOVER_TIMEOUT_S
-from conformance.live._quorum_stepping import Log, disconnect, lock_voters, wait_for_enlist
+from conformance.live._quorum_stepping import disconnect, lock_voters, wait_for_enlist
 from conformance.live.cases_client_quorum import circle as mock_group
+from conformance.live.members import Log
 from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.voting import Group, make_group, resume
 from conformance.live.voting import Leading as LeaderChannel
@@ -107,7 +108,7 @@ async def takeover(t: LiveHarness, *, boundary: int, field: str) -> None:
     await mocks.verifier(t, t.own_model(), max_context=context)
     peer = await t.connect(Role.VOTER, identity=group.last)
     await disconnect(second.peer)
-    voter = await wait_for_enlist(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+    voter = await wait_for_enlist(t, peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     view = voter.enlist.view
     if view < second.view or view % GROUP_SIZE != 1:
         t.trial.failed("Q-2", "the node requests a view that is stale or not its own", second.view + 1, view)

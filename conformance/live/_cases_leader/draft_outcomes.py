@@ -38,10 +38,10 @@ async def same_node(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
     other.require_credit(5)
-    await drafter.propose(session.root, (4, 5))
-    await drafter.propose(session.root, (4,))
-    await other.propose(session.root, (4, 5, 6))
-    await other.propose(session.root, (7, 5))
+    await drafter.propose((4, 5), base=session.root)
+    await drafter.propose((4,), base=session.root)
+    await other.propose((4, 5, 6), base=session.root)
+    await other.propose((7, 5), base=session.root)
     await _expect_stats(session, "TRIE-1", {"duplicate": 3, "unverified": 5})
 
 
@@ -53,12 +53,12 @@ async def base_ahead_of_root(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
     drafter.require_credit(6)
-    await drafter.propose(session.root, (4, 5))
-    await drafter.propose(session.root, (9,))
-    await drafter.propose((*session.root, 4, 5), (6,))
-    await drafter.propose((*session.root, 4), (7,))
-    await other.propose(session.root, (4, 5, 6))
-    await other.propose(session.root, (4, 7))
+    await drafter.propose((4, 5), base=session.root)
+    await drafter.propose((9,), base=session.root)
+    await drafter.propose((6,), base=(*session.root, 4, 5))
+    await drafter.propose((7,), base=(*session.root, 4))
+    await other.propose((4, 5, 6), base=session.root)
+    await other.propose((4, 7), base=session.root)
     await _expect_stats(session, "TRIE-2", {"duplicate": 5, "unverified": 5})
 
 
@@ -70,8 +70,8 @@ async def unknown_base(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     drafter.require_credit(4)
-    await drafter.propose(session.root, (4, 5))
-    await drafter.propose((*session.root, 6), (5, 7))
+    await drafter.propose((4, 5), base=session.root)
+    await drafter.propose((5, 7), base=(*session.root, 6))
     await _expect_stats(session, "TRIE-2", {"unverified": 4}, {"unverified": 2, "orphan": 2})
 
 
@@ -83,7 +83,7 @@ async def other_position(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     drafter.require_credit(1)
-    await drafter.propose(session.root, (4,))
+    await drafter.propose((4,), base=session.root)
     for base in (session.root, (*session.root, 4)):
         for position in (0, len(base) - 1, len(base) + 1, FAR_POSITION):
             await drafter.propose_at_position(base, position, (5, 6))
@@ -104,11 +104,11 @@ async def base_behind_root(t: LiveHarness) -> None:
     (x,), (y,) = session.verified.other(session.root[:-1]), session.verified.other((*base, a))
     await session.step(2)
     drafter.require_credit(2)
-    await drafter.propose(base, (a, b, c, 4))  # two are stale, two live
-    await drafter.propose(base, (a, y, c))  # one is stale, two are wrong
-    await drafter.propose(base, (*session.verified.other(base), b))
-    await drafter.propose((*base[:-1], x), (a, b, 5))
-    await drafter.propose((*base, a, y), (6,))
+    await drafter.propose((a, b, c, 4), base=base)  # two are stale, two live
+    await drafter.propose((a, y, c), base=base)  # one is stale, two are wrong
+    await drafter.propose((*session.verified.other(base), b), base=base)
+    await drafter.propose((a, b, 5), base=(*base[:-1], x))
+    await drafter.propose((6,), base=(*base, a, y))
     await _expect_stats(session, "TRIE-3", {"stale": 3, "wrong": 8, "unverified": 2}, {"stale": 12, "wrong": 1})
 
 
@@ -121,9 +121,9 @@ async def root_moves(t: LiveHarness) -> None:
     drafter = await session.drafter()
     drafter.require_credit(6)
     start, right = len(session.root), session.verified.ahead(3)
-    await drafter.propose(session.root, right)
-    await drafter.propose(session.root, (*session.verified.other(session.root), 4))
-    await drafter.propose((*session.root, right[0]), session.verified.other((*session.root, right[0])))
+    await drafter.propose(right, base=session.root)
+    await drafter.propose((*session.verified.other(session.root), 4), base=session.root)
+    await drafter.propose(session.verified.other((*session.root, right[0])), base=(*session.root, right[0]))
     await session.step(2)
     passed = min(len(session.root) - start, len(right))
     expected = {
@@ -140,9 +140,9 @@ async def next_draft(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     drafter.require_credit(5)
-    await drafter.propose(session.root, (*session.verified.ahead(1), 4, 5))
+    await drafter.propose((*session.verified.ahead(1), 4, 5), base=session.root)
     await session.step()
-    await drafter.propose(session.root, (4, 5))
+    await drafter.propose((4, 5), base=session.root)
     await _expect_stats(session, "TRIE-8", {"late": 1, "duplicate": 2, "unverified": 2})
 
 
@@ -151,9 +151,9 @@ async def drafter_left(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
     drafter.require_credit(3)
-    await drafter.propose(session.root, (4, 5, 6))
+    await drafter.propose((4, 5, 6), base=session.root)
     await drafter.leave(DETACH_LEAVING)
-    await other.propose(session.root, (4, 5))
+    await other.propose((4, 5), base=session.root)
     await _expect_stats(session, "D-13", {"duplicate": 2, "unverified": 3})
 
 
@@ -176,14 +176,14 @@ async def full_trie(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     drafter.require_credit(4)
-    await drafter.propose(session.root, session.verified.ahead(4), score=8)
+    await drafter.propose(session.verified.ahead(4), base=session.root, score=8)
     await session.step()
     # `v` is the vocabulary size.
     tokens = iter(token for token in range(4, session.verified.model.v) if token != session.verified.say(session.root))
     for _ in range(DRAFTER_COUNT):
         other = await session.drafter()
         for _, token in zip(range(min(other.credit_left, MAX_NODES_EACH)), tokens):
-            await other.peer.send(other.proposal(session.root, (token,), score=0), other.state.channel)
+            await other.peer.send(other.proposal((token,), base=session.root, score=0), other.channel)
         await other.receive_pending()
     await session.step()
     stats = await session.final_stats()
@@ -199,8 +199,8 @@ async def origin_stays(t: LiveHarness) -> None:
     session = await start_stepped_session(t, origins=True)
     later, first = await session.drafter(), await session.drafter()
     first.require_credit(4)
-    await first.propose(session.root, session.verified.ahead(4))
-    await later.propose(session.root, session.verified.ahead(4), score=0)
+    await first.propose(session.verified.ahead(4), base=session.root)
+    await later.propose(session.verified.ahead(4), base=session.root, score=0)
     await first.leave(DETACH_LEAVING)
     await session.step(2)
     if not session.accepted:

@@ -1,7 +1,7 @@
 """Conformance cases for which draft proposals a leader accepts, counts, refuses and announces (SPEC.md, section 12).
 
 The suite mocks the client, the drafters and the verifier, and releases one verdict per step. A proposal is given as
-(base prefix, tokens, optional parents), where parent 0 is the base. The root of the draft tree is the verified prefix.
+(tokens, optional parents, base prefix), where parent 0 is the base. The root of the draft tree is the verified prefix.
 The leader limits each drafter's outstanding draft nodes with flow-control credit, and announces progress in ADVANCE.
 """
 
@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from conformance.live._stepping import WASTE_CAUSES, Prefix, ScriptedDrafter, SteppedSession, start_stepped_session
+from conformance.live._stepping import WASTE_CAUSES, SteppedSession, start_stepped_session
 from conformance.live.cases_leader import leader_case
+from conformance.live.hands import DraftSession
+from conformance.live.sessions import Prefix
 from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DetachReason, ErrorCode, Feature, MessageType
@@ -27,7 +29,7 @@ MAX_WAIT_ROUNDS = 100
 INVALID, PROPOSAL = ErrorCode.MESSAGE_INVALID, ErrorCode.PROPOSAL_INVALID
 
 
-def _require_trees(drafter: ScriptedDrafter) -> None:
+def _require_trees(drafter: DraftSession) -> None:
     if Feature.TREES not in drafter.peer.features:
         raise Skipped("the leader does not support TREES")
 
@@ -44,9 +46,9 @@ async def at_the_bounds(t: LiveHarness) -> None:
     drafter = await session.drafter()
     drafter.require_credit(6)  # Skip the case unless the leader grants credit for this many draft nodes.
     max_token_id = session.verified.model.v - 1  # `v` is the vocabulary size.
-    await drafter.propose(session.root, (max_token_id, max_token_id, 0))
-    if Feature.TREES in drafter.peer.features and drafter.state.attach.width > 1:
-        await drafter.propose(session.root, (4, 5, 5), (0, 0, 1))
+    await drafter.propose((max_token_id, max_token_id, 0), base=session.root)
+    if Feature.TREES in drafter.peer.features and drafter.attach.width > 1:
+        await drafter.propose((4, 5, 5), (0, 0, 1), base=session.root)
     await session.close()
 
 
@@ -54,10 +56,10 @@ async def at_the_bounds(t: LiveHarness) -> None:
 async def wider(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
-    count = drafter.state.attach.width + 1
+    count = drafter.attach.width + 1
     drafter.require_credit(count + 1)
-    await drafter.propose(session.root, tuple(range(4, 4 + count)), (0,) * count)
-    await drafter.propose(session.root, (4 + count,))
+    await drafter.propose(tuple(range(4, 4 + count)), (0,) * count, base=session.root)
+    await drafter.propose((4 + count,), base=session.root)
     await session.close("D-15")
 
 
@@ -69,9 +71,9 @@ async def sure_and_wrong(t: LiveHarness) -> None:
         drafter.require_credit(4)
         (right,) = session.verified.ahead(1)
         # Give wrong tokens the best score (0), and the target's next token the worst (255).
-        await drafter.propose(session.root, session.verified.other(session.root), score=0)
-        await drafter.propose(session.root, (right,), score=255)
-        await drafter.propose((*session.root, right), session.verified.other((*session.root, right)), score=0)
+        await drafter.propose(session.verified.other(session.root), base=session.root, score=0)
+        await drafter.propose((right,), base=session.root, score=255)
+        await drafter.propose(session.verified.other((*session.root, right)), base=(*session.root, right), score=0)
         await session.step()
     await session.close()
 
@@ -88,12 +90,12 @@ async def all_numbered(t: LiveHarness) -> None:
     for _ in range(2):
         drafter.require_credit(6)
         root, wrong = session.root, session.verified.other(session.root)
-        await drafter.propose(root[:-1], root[-1:])
-        await drafter.propose(root[:-1], session.verified.other(root[:-1]))
-        await drafter.propose(root, wrong)
-        await drafter.propose(root, wrong)
-        await drafter.propose((*root, *wrong, 4), (5,))
-        await drafter.propose(root, session.verified.ahead(3))
+        await drafter.propose(root[-1:], base=root[:-1])
+        await drafter.propose(session.verified.other(root[:-1]), base=root[:-1])
+        await drafter.propose(wrong, base=root)
+        await drafter.propose(wrong, base=root)
+        await drafter.propose((5,), base=(*root, *wrong, 4))
+        await drafter.propose(session.verified.ahead(3), base=root)
         await session.step(3)
     await session.close()
 
@@ -104,9 +106,9 @@ async def own_numbers(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
     other.require_credit(3)
-    await drafter.propose(session.root, session.verified.ahead(2))
-    await other.propose(session.root, session.verified.other(session.root))
-    await other.propose(session.root, session.verified.ahead(2))
+    await drafter.propose(session.verified.ahead(2), base=session.root)
+    await other.propose(session.verified.other(session.root), base=session.root)
+    await other.propose(session.verified.ahead(2), base=session.root)
     await session.step(2)
     await session.close()
 
@@ -120,13 +122,13 @@ async def all_get_advance(t: LiveHarness) -> None:
     await session.drafter()
     slow = await session.drafter(answers=False)
     await session.step(2)
-    if slow.state.detached is None and slow.error is None:
+    if slow.detached is None and slow.error is None:
         await slow.answer()
     await session.drafter()
     await session.step()
     reached = len(session.root)
     for _ in range(MAX_WAIT_ROUNDS):
-        active = [each.state for each in session.drafters if each.state.credit and each.state.detached is None]
+        active = [each for each in session.drafters if each.credit and each.detached is None]
         announced = min((state.session.position for state in active), default=reached)
         if announced >= reached:
             return
@@ -139,12 +141,12 @@ async def all_get_advance(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- credit
 
 
-async def _exhaust_credit(drafter: ScriptedDrafter, base: Prefix, first: Prefix) -> None:
+async def _exhaust_credit(drafter: DraftSession, base: Prefix, first: Prefix) -> None:
     """Exhaust the credit with a chain below ``base`` that begins with ``first``."""
     if drafter.credit_left > MAX_CREDIT_USED:
         raise Skipped(f"this case must fill the draft token allowance, but {drafter.max_credit} tokens are too many")
     if drafter.credit_left > 0:
-        await drafter.propose(base, (*first, *(4,) * drafter.credit_left)[: drafter.credit_left])
+        await drafter.propose((*first, *(4,) * drafter.credit_left)[: drafter.credit_left], base=base)
 
 
 @leader_case(
@@ -158,8 +160,8 @@ async def credit_in_full(t: LiveHarness) -> None:
         await _exhaust_credit(other, session.root, session.verified.ahead(1))
         before = session.root
         await session.step()
-        if drafter.state.session.position > len(before):
-            await drafter.propose(before, session.verified.other(before))  # as if sent before ADVANCE arrived
+        if drafter.session.position > len(before):
+            await drafter.propose(session.verified.other(before), base=before)  # as if sent before ADVANCE arrived
     for each in (drafter, other):
         await _exhaust_credit(each, session.root, (5,))
     await session.close("D-6")
@@ -171,10 +173,10 @@ async def credit_over_rounds(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     drafter.require_credit(3)
-    await drafter.propose(session.root, (*session.verified.ahead(1), 4, 5))
+    await drafter.propose((*session.verified.ahead(1), 4, 5), base=session.root)
     await session.step()
     await _exhaust_credit(drafter, session.root, (6,))
-    await drafter.propose(session.root, (7,))
+    await drafter.propose((7,), base=session.root)
     try:
         stats = await session.final_stats()
     except (Failed, Skipped):
@@ -189,7 +191,7 @@ async def credit_over_rounds(t: LiveHarness) -> None:
 
 # ---------------------------------------------------------------- refused proposals
 
-Act = Callable[[SteppedSession, ScriptedDrafter], Awaitable[None]]
+Act = Callable[[SteppedSession, DraftSession], Awaitable[None]]
 
 
 def _refusal_case(name: str, title: str, clause: str, act: Act, *codes: ErrorCode) -> None:
@@ -210,30 +212,30 @@ def _refusal_case(name: str, title: str, clause: str, act: Act, *codes: ErrorCod
 def _propose_with_field(key: int, feature: Feature, *values: int) -> Act:
     """Return an action that proposes two tokens, with the bytes ``values`` in field ``key``."""
 
-    async def act(session: SteppedSession, drafter: ScriptedDrafter) -> None:
+    async def act(session: SteppedSession, drafter: DraftSession) -> None:
         if feature not in drafter.peer.features:
             raise Skipped(f"the leader does not support {feature.name}")
         message = Propose(position=len(session.root), base=session.verified.short, tokens=(4, 5))
         item = {**cbor.decode(encode_payload(message)), key: bytes(values)}
-        await drafter.peer.frame(int(MessageType.PROPOSE), drafter.state.channel, cbor.encode(item), "violates D-3")
+        await drafter.peer.frame(int(MessageType.PROPOSE), drafter.channel, cbor.encode(item), "violates D-3")
 
     return act
 
 
-async def _duplicate_siblings(session: SteppedSession, drafter: ScriptedDrafter) -> None:
+async def _duplicate_siblings(session: SteppedSession, drafter: DraftSession) -> None:
     _require_trees(drafter)
-    await drafter.propose(session.root, (4, 5, 5), (0, 1, 1))
+    await drafter.propose((4, 5, 5), (0, 1, 1), base=session.root)
 
 
-async def _bad_id_later(session: SteppedSession, drafter: ScriptedDrafter) -> None:
-    await drafter.propose(session.root, (4, session.verified.model.v, 5))
+async def _bad_id_later(session: SteppedSession, drafter: DraftSession) -> None:
+    await drafter.propose((4, session.verified.model.v, 5), base=session.root)
 
 
-async def _bad_id_stale(session: SteppedSession, drafter: ScriptedDrafter) -> None:
-    await drafter.propose(session.root[:-1], (session.verified.model.v,))
+async def _bad_id_stale(session: SteppedSession, drafter: DraftSession) -> None:
+    await drafter.propose((session.verified.model.v,), base=session.root[:-1])
 
 
-async def _send_advance(session: SteppedSession, drafter: ScriptedDrafter) -> None:
+async def _send_advance(session: SteppedSession, drafter: DraftSession) -> None:
     # Deliberately invalid, so exempt from the suite's own checks.
     await drafter.say(Advance(position=len(session.root), ref=0, tokens=()), wild=True)
 
@@ -241,8 +243,9 @@ async def _send_advance(session: SteppedSession, drafter: ScriptedDrafter) -> No
 def _flood(make: Callable[[SteppedSession], tuple[Prefix, Prefix]]) -> Act:
     """Return an action that sends the same proposal many times. ``make`` returns its (base prefix, tokens)."""
 
-    async def act(session: SteppedSession, drafter: ScriptedDrafter) -> None:
-        frame = encode_message(drafter.state.channel, drafter.proposal(*make(session)))
+    async def act(session: SteppedSession, drafter: DraftSession) -> None:
+        base, tokens = make(session)
+        frame = encode_message(drafter.channel, drafter.proposal(tokens, base=base))
         await drafter.peer.raw(frame * FLOOD_MESSAGES, f"{FLOOD_MESSAGES} PROPOSE messages without a new node")
 
     return act
@@ -303,7 +306,7 @@ async def stay_out(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     failed, wrong, early = await session.drafter(), await session.drafter(), await session.drafter(answers=False)
     await failed.leave(Error(code=int(ErrorCode.COMPUTE_FAILED), clause="D-8", text="failure simulated by the suite"))
-    await wrong.propose(session.root, (session.verified.model.v,))
+    await wrong.propose((session.verified.model.v,), base=session.root)
     await wrong.refused("D-4", PROPOSAL)
     await early.leave(Detach(reason=int(DetachReason.LEAVING)))
     await _expect_no_reattach(session)
@@ -314,9 +317,9 @@ async def released_stays_out(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
     for _ in range(MAX_WAIT_ROUNDS):
-        if drafter.state.detached is not None:
+        if drafter.detached is not None:
             return await _expect_no_reattach(session)
-        if drafter.state.credit > drafter.state.outstanding:
-            await drafter.propose(session.root, session.verified.other(session.root))
+        if drafter.credit > drafter.outstanding:
+            await drafter.propose(session.verified.other(session.root), base=session.root)
         await session.step()
     raise Skipped(f"this case needs the leader to drop an always-wrong drafter; it did not in {MAX_WAIT_ROUNDS} rounds")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from conformance.live import hands as mocks
 from conformance.live._quorum_stepping import (
     QUIET_S,
-    Log,
     disconnect,
     group_case,
     lock_voters,
@@ -14,6 +13,7 @@ from conformance.live._quorum_stepping import (
     start_group,
     wait_for_enlist,
 )
+from conformance.live.members import Log
 from conformance.live.streams import Stream, quorum_session
 from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed
@@ -95,7 +95,7 @@ async def voter_returns(t: LiveHarness) -> None:
     for log in (Log(0, 2, tokens[:2], committed=1), Log(0, 4, tokens, committed=3), Log(0, 4, tokens, committed=4)):
         await disconnect(one.peer)
         await t.connect(Role.VOTER, name="stranger")
-        one = await wait_for_enlist(await t.connect(Role.VOTER, identity=one.peer.identity), session, "Q-44")
+        one = await wait_for_enlist(t, await t.connect(Role.VOTER, identity=one.peer.identity), session, "Q-44")
         t.trial.expect("Q-1", "the commit group changed when a voter reconnected", other.enlist.group, one.enlist.group)
         await one.report(log)
         first = await one.expect(Prepare, "Q-33")

@@ -88,7 +88,7 @@ async def lost_last(t: LiveHarness) -> None:
     await connected.alive("H-2")
     verifier, session = await mocks.verifier(t, t.own_model(), allowed=0), quorum_session(t)
     stream = await open_stream(t, session, max_drafters=0)
-    voter = await wait_for_enlist(connected, session, "Q-4")
+    voter = await wait_for_enlist(t, connected, session, "Q-4")
     expected_ids = [peer.identity.node_id for peer in (connected, wanted)]
     t.trial.expect("Q-4", "the commit group has the wrong voters", expected_ids, members_of(voter.enlist.group)[1:3])
     await voter.report()  # Accept the ENLIST, with an empty log.
@@ -96,7 +96,8 @@ async def lost_last(t: LiveHarness) -> None:
     verifier.allow(1)
     await voter.vote(await voter.wait_for_prepare(1, "Q-33"))
     await read_tokens(stream, 1)
-    rejoined_voter = await wait_for_enlist(await t.connect(*LEADER_AND_VOTER, identity=wanted.identity), session, "Q-4")
+    rejoined = await t.connect(*LEADER_AND_VOTER, identity=wanted.identity)
+    rejoined_voter = await wait_for_enlist(t, rejoined, session, "Q-4")
     await rejoined_voter.report()
     await rejoined_voter.wait_for_prepare(1, "Q-33")
 

@@ -6,17 +6,15 @@ from functools import partial
 
 import trio
 
-from conformance.live import _quorum_stepping as quorum
 from conformance.live import hands as mocks
 from conformance.live._dimensions import TRANSITIONS, WITH_VOTERS, filler, register, require_payload
 from conformance.live._leader_recovery import TAKEOVER_TIMEOUT_S, prepare_takeover
-from conformance.live._quorum_stepping import disconnect, error_of
+from conformance.live._quorum_stepping import disconnect, error_of, open_group, wait_for_enlist
 from conformance.live._recovery import Recovery
 from conformance.live._session_helpers import WATCH_S, run_until_paused
-from conformance.live._stepping import ScriptedDrafter
 from conformance.live.cases_quorum import MOST_AHEAD as MAX_UNCOMMITTED
+from conformance.live.members import VOTER_TIMEOUT_S
 from conformance.live.peer import described
-from conformance.live.sessions import of_contract
 from conformance.live.streams import open_stream, quorum_session, run_stream, solo_session
 from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Skipped
@@ -79,17 +77,17 @@ async def credit(t: LiveHarness, *, state: str) -> None:
     peer = await t.connect(Role.DRAFTER, models=(model.drafter().offer(),))
     await driver.advance_to("running")
     channel, attach = await peer.opening(m.Attach, "L-12")
-    session = of_contract(attach.session, attach.contract, model)
-    drafter = ScriptedDrafter(mocks.DraftSession(peer, channel, attach, session, attach.credit), attach.credit)
+    drafter = mocks.DraftSession.of(peer, channel, attach, model)
+    session = drafter.session
     await drafter.answer()  # Send ATTACHED.
     drafter.require_credit(1)
-    await drafter.propose(session.prompt, (1,))
+    await drafter.propose((1,), base=session.prompt)
     await driver.advance_to(state)
     await drafter.receive_pending()
-    if drafter.state.detached is not None or drafter.credit_left >= MAX_NODES:
+    if drafter.detached is not None or drafter.credit_left >= MAX_NODES:
         raise Skipped("the leader released the drafter, or gave more credit than one PROPOSE can use (D-6, D-19)")
     # Deliberately invalid, so exempt from the suite's own checks.
-    await drafter.say(drafter.proposal(session.prompt, filler(drafter.credit_left + 1)), wild=True)
+    await drafter.say(drafter.proposal(filler(drafter.credit_left + 1), base=session.prompt), wild=True)
     await drafter.refused("D-6", ErrorCode.CREDIT_EXCEEDED)
 
 
@@ -172,16 +170,16 @@ async def pipeline(t: LiveHarness, *, after: Recovery) -> None:
         await mocks.verifier(t, t.own_model())
         peer = await t.connect(Role.VOTER, identity=before.group.last)
         await disconnect(before.leading.peer)
-        voter = await quorum.wait_for_enlist(peer, before.group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+        voter = await wait_for_enlist(t, peer, before.group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
         await voter.report()
     else:
         await t.keep("voters")  # Keep other cases from connecting voters until this one ends.
         first = await mocks.verifier(t, t.own_model(), allowed=0)
-        _, voter, _ = await quorum.open_group(t, quorum_session(t, max_tokens=max_tokens))
+        _, voter, _ = await open_group(t, quorum_session(t, max_tokens=max_tokens))
         await mocks.verifier(t, t.own_model())
         await first.peer.hang_up()
     lowest = (await voter.expect(m.Prepare, "Q-33")).height
-    with trio.move_on_after(quorum.VOTER_TIMEOUT_S):
+    with trio.move_on_after(VOTER_TIMEOUT_S):
         while (arrival := await voter.peer.next(voter.channel)) and isinstance(arrival.message, m.Prepare):
             if arrival.message.height - lowest > MAX_UNCOMMITTED:
                 raise Failed("Q-36", f"the leader proposes more than {MAX_UNCOMMITTED} blocks without a vote")

@@ -72,7 +72,7 @@ async def _without_majority(t: LiveHarness, outage_s: float | None) -> float:
     if outage_s is not None:
         await voter.peer.hang_up()
         await trio.sleep(outage_s)
-        voter = await wait_for_enlist(await t.connect(Role.VOTER, identity=voter.peer.identity), session, "Q-44")
+        voter = await wait_for_enlist(t, await t.connect(Role.VOTER, identity=voter.peer.identity), session, "Q-44")
         await voter.report()
         verifier.allow(1)
         await voter.vote(await voter.expect(m.Prepare, "Q-33"))
@@ -91,7 +91,7 @@ async def _without_vote(t: LiveHarness, outage_s: float | None) -> float:
     peer = await t.connect(Role.VOTER)
     session = quorum_session(t)
     await open_stream(t, session)
-    voter = await wait_for_enlist(peer, session, "Q-30")
+    voter = await wait_for_enlist(t, peer, session, "Q-30")
     await voter.report()
     verifier.allow(1)
     prepare = await voter.expect(m.Prepare, "Q-33")
@@ -147,7 +147,7 @@ async def enlist_timeout(t: LiveHarness) -> None:
     _, silent, other = await start_group(t, session)
     await other.report()
     await silent.expect(m.Error, "Q-44")
-    again = await wait_for_enlist(silent.peer, session, "Q-44")
+    again = await wait_for_enlist(t, silent.peer, session, "Q-44")
     await again.expect(m.Error, "Q-44")
 
 
@@ -158,7 +158,7 @@ async def resigns_after_takeover(t: LiveHarness, *, lost: Role) -> None:
     verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))
     peer = await t.connect(Role.VOTER, identity=setup.group.last)
     await disconnect(setup.leading.peer)
-    voter = await wait_for_enlist(peer, setup.group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+    voter = await wait_for_enlist(t, peer, setup.group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     await voter.report()
     channel, _ = await verifier.opening(m.Assign, "Q-30")
     await verifier.send(mocks.VerifierHand(t, verifier, t.own_model()).assigned(), channel)
@@ -181,7 +181,7 @@ async def suspects_again(t: LiveHarness, *, how: str) -> None:
     await mocks.verifier(t, t.own_model())
     peer = await t.connect(Role.VOTER, identity=group.last)
     await disconnect(setup.leading.peer)
-    attempt = await wait_for_enlist(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+    attempt = await wait_for_enlist(t, peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     await attempt.say(error_of(ErrorCode.VIEW_STALE))
     view = 30
     leader = await group.lead(view)
@@ -193,7 +193,7 @@ async def suspects_again(t: LiveHarness, *, how: str) -> None:
     else:
         await leader.peer.hang_up()
     # Any later view will do: the node skips one if its leader is still busy with the failed attempt.
-    await wait_for_enlist(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S, skip=range(view))
+    await wait_for_enlist(t, peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S, skip=range(view))
 
 
 async def keeps_suspecting(t: LiveHarness, *, message: str) -> None:
@@ -211,7 +211,7 @@ async def keeps_suspecting(t: LiveHarness, *, message: str) -> None:
         channel = await peer.open(group.enlist_of(0), remark="for another member's view")
         await peer.refused(channel, "Q-11", ErrorCode.LEDGER_MISMATCH)
     await mocks.verifier(t, t.own_model())
-    await wait_for_enlist(peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+    await wait_for_enlist(t, peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
 
 
 TIMERS = (  # Columns: role under test, timer name, clause, measuring function, case options.

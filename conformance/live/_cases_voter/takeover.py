@@ -18,10 +18,7 @@ from conformance.live._quorum_stepping import (
     ANOTHER_PROFILE,
     LEADER_AND_VOTER,
     QUIET_S,
-    VOTER_TIMEOUT_S,
     AnyGroup,
-    Log,
-    SteppedVoter,
     disconnect,
     error_of,
     followers,
@@ -31,6 +28,7 @@ from conformance.live._quorum_stepping import (
     wait_for_enlist,
 )
 from conformance.live.cases_leader_followers import FEATURES, NEEDS, SLOW_FORWARD_US
+from conformance.live.members import VOTER_TIMEOUT_S, Log, MemberHand
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.live.streams import quorum_session
@@ -64,15 +62,15 @@ class TakeoverSetup:
     peers: list[Peer]
     leading: LeaderChannel  # The outgoing mock leader's channel to the node's voter.
 
-    async def resign(self) -> list[SteppedVoter]:
+    async def resign(self) -> list[MemberHand]:
         """Resign, and wait until the node under test has sent ENLIST for its view to all other members."""
         # On a busy machine, the node may already have tried to take over between two views of the setup.
         received = [arrival.message for peer in self.peers for arrival in peer.arrivals]
         stale = {each.view for each in received if isinstance(each, Enlist) and each.view < self.leading.view}
         await self.leading.dismiss(RESIGNED)
         session = self.group.session
-        last = await wait_for_enlist(self.peers[-1], session, "Q-41", within=TAKEOVER_TIMEOUT_S, skip=stale)
-        return [*[await wait_for_enlist(peer, session, "Q-30", skip=stale) for peer in self.peers[:-1]], last]
+        last = await wait_for_enlist(self.t, self.peers[-1], session, "Q-41", within=TAKEOVER_TIMEOUT_S, skip=stale)
+        return [*[await wait_for_enlist(self.t, peer, session, "Q-30", skip=stale) for peer in self.peers[:-1]], last]
 
     async def reader(self) -> ResumedClient:
         """Return a resumed client that has read the first block."""
@@ -162,7 +160,7 @@ _adoption_case(
 _adoption_case("nothing-new", "With nothing to adopt, a lagging voter waits for the first new block", FIRST, Log())
 
 
-def _resignation_case(name: str, title: str, clause: str, answer: Callable[[SteppedVoter], Enlisted | Error]) -> None:
+def _resignation_case(name: str, title: str, clause: str, answer: Callable[[MemberHand], Enlisted | Error]) -> None:
     @group_case(VOTER, f"takeover-{name}", title, *dict.fromkeys((clause, "Q-43")))
     async def check(t: LiveHarness) -> None:
         setup = await prepare_takeover(t)
@@ -255,7 +253,7 @@ async def of_five(t: LiveHarness) -> None:
     await one.vote(await one.expect(Prepare, "Q-33"))
     await disconnect(one.peer)
     one = await wait_for_enlist(
-        await t.connect(*LEADER_AND_VOTER, identity=one.peer.identity), setup.group.session, "Q-44"
+        t, await t.connect(*LEADER_AND_VOTER, identity=one.peer.identity), setup.group.session, "Q-44"
     )
     await one.report(replace(LONGER, view=block.view, height=block.height))
     await one.vote(await one.expect(Prepare, "Q-33"))
@@ -292,7 +290,7 @@ async def after_resigning(t: LiveHarness) -> None:
     setup.leading = await setup.group.lead(3, peer=setup.peers[0])
     await setup.leading.prepare(setup.group.session.prompt + LONGER.tokens, ())
     await setup.leading.dismiss(RESIGNED)
-    await wait_for_enlist(setup.peers[1], setup.group.session, "Q-43", within=TAKEOVER_TIMEOUT_S)
+    await wait_for_enlist(t, setup.peers[1], setup.group.session, "Q-43", within=TAKEOVER_TIMEOUT_S)
 
 
 @group_case(
@@ -342,7 +340,7 @@ async def long_prompt(t: LiveHarness) -> None:
     small = await t.connect(VOTER, identity=group.last, max_payload=SMALLEST_MAX_PAYLOAD)
     await small.alive("H-2")
     await leader.dismiss(RESIGNED)
-    voter = await wait_for_enlist(leader.peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+    voter = await wait_for_enlist(t, leader.peer, group.session, "Q-41", within=TAKEOVER_TIMEOUT_S)
     await voter.report()
     await voter.vote(await voter.expect(Prepare, "Q-33"))
     await voter.expect_dismiss(DismissReason.SESSION_ENDED, "Q-33")
@@ -350,7 +348,7 @@ async def long_prompt(t: LiveHarness) -> None:
     t.trial.expect("Q-33", "the leader opens a channel for an ENLIST over the voter's max_payload", False, small.unread)
 
 
-async def _enlisted_in_time(t: LiveHarness, peer: Peer, session: Session) -> SteppedVoter:
+async def _enlisted_in_time(t: LiveHarness, peer: Peer, session: Session) -> MemberHand:
     """Answer ENLIST until a takeover outlasts the leader's own timers, and return that voter.
 
     A leader may start its timers before it reads a long log. On a busy machine they then expire right after ENLIST,
@@ -358,7 +356,7 @@ async def _enlisted_in_time(t: LiveHarness, peer: Peer, session: Session) -> Ste
     """
     for _ in range(TAKEOVER_ATTEMPTS):
         began = t.trial.elapsed
-        voter = await wait_for_enlist(peer, session, "Q-41", within=TAKEOVER_TIMEOUT_S)
+        voter = await wait_for_enlist(t, peer, session, "Q-41", within=TAKEOVER_TIMEOUT_S)
         await voter.report()
         arrival = await peer.anything(voter.channel, "Q-33", "ERROR")
         answer = arrival.message
