@@ -18,6 +18,8 @@ import pkgutil
 import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from typing import Any
@@ -76,8 +78,23 @@ _EXTENSIONS: dict[str | Role | None, str] = {
 """The document that a need or a role belongs to, where that is not the core."""
 
 
-def _declaring_line() -> str:
+_table_row: ContextVar[str] = ContextVar("table_row", default="")
+
+
+@contextmanager
+def declared_at(source: str) -> Iterator[None]:
+    """Report this line, a row of a table, as the source of the cases that are created within the block."""
+    token = _table_row.set(source)
+    try:
+        yield
+    finally:
+        _table_row.reset(token)
+
+
+def declaring_line() -> str:
     """Return the module-level statement that is creating a case, skipping the suite's shared factories."""
+    if row := _table_row.get():
+        return row
     frame = sys._getframe(1)
     while frame.f_back and frame.f_code.co_name != "<module>" and frame.f_globals["__name__"].startswith("conformance"):
         frame = frame.f_back
@@ -117,7 +134,7 @@ class Case:
     """The document whose messages it uses, where neither its clauses, needs nor role tell."""
     vector_roles: frozenset[Role] = frozenset()
     """At levels 1 and 2, the roles that handle its messages. Empty means any role."""
-    source: str = field(default_factory=_declaring_line, compare=False)
+    source: str = field(default_factory=declaring_line, compare=False)
     """The line that declares it, such as `conformance/live/cases_verifier.py:41`."""
 
     @property

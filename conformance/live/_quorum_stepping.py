@@ -6,12 +6,10 @@ through PREPARE, VOTE and COMMIT. The test case decides when each vote is sent.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Container
 from dataclasses import dataclass
 from typing import Any
 
-from conformance.case import CheckFunction, case
-from conformance.case import Rung as SuiteLevel
 from conformance.live.members import MemberHand
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
@@ -26,12 +24,6 @@ LEADER_AND_VOTER = (Role.LEADER, Role.VOTER)
 ANOTHER_PROFILE = bytes(31) + b"\7"
 QUIET_S = 0.15
 """Seconds to watch for something that the node must not do yet."""
-
-
-def group_case(role: Role, name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], Any]:
-    """Register a live-node (level 3) case that connects voters to a leader. Such cases run one at a time."""
-    name = f"{role.name.lower()}/{name}"
-    return case(name, title, clauses=clauses, rung=SuiteLevel.LIVE, role=role, timeout=180.0, serial="voters", **more)
 
 
 def error_of(code: int) -> Error:

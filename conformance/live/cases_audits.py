@@ -5,11 +5,11 @@ A verifier should audit only while it is idle, so a case that waits for an audit
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 from conformance.case import ALONE as EXCLUSIVE
-from conformance.live.cases_verifier import verifier_case
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
 from conformance.live.cases_verifier_followers import next_follow
 from conformance.live.cases_verifier_refusals import assign_of
 from conformance.live.peer import Peer, described
@@ -41,14 +41,9 @@ async def _expect_followed(audit: Assignment, **wanted: Any) -> None:
         raise Failed("V-25", "FOLLOWED misreports the verifier's re-check of given tokens", Followed(**wanted), got)
 
 
-@verifier_case(
-    "audit",
-    "An audit checks a stream to its end, and reports the first token that differs from the target's choice",
-    "V-25",
-    "V-10",
-    needs=NEEDS,
-    serial=EXCLUSIVE,
-)
+@live_case("verifier/audit",
+           "An audit checks a stream to its end, and reports the first token that differs from the target's choice",
+           "V-25", "V-10", needs=NEEDS, serial=EXCLUSIVE)  # fmt: skip
 async def full_audit(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for wrong in (None, 0, 21, 39):
@@ -66,13 +61,8 @@ async def full_audit(t: LiveHarness) -> None:
         await peer.send(Release(), audit.channel)
 
 
-@verifier_case(
-    "audit-of-a-part",
-    "Only tokens from position `audit` on are checked; earlier ones are context",
-    "V-25",
-    needs=NEEDS,
-    serial=EXCLUSIVE,
-)
+@live_case("verifier/audit-of-a-part", "Only tokens from position `audit` on are checked; earlier ones are context",
+           "V-25", needs=NEEDS, serial=EXCLUSIVE)  # fmt: skip
 async def partial_audit(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     session = await t.session(max_tokens=40)
@@ -82,9 +72,8 @@ async def partial_audit(t: LiveHarness) -> None:
     await _expect_followed(await _start_audit(peer, session, start), position=session.position)
 
 
-@verifier_case(
-    "audit-and-verify", "VERIFY and FOLLOW are refused on an audit channel", "V-25", needs=NEEDS, serial=EXCLUSIVE
-)
+@live_case("verifier/audit-and-verify", "VERIFY and FOLLOW are refused on an audit channel", "V-25", needs=NEEDS,
+           serial=EXCLUSIVE)  # fmt: skip
 async def no_session(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for follow in (False, True):
@@ -99,19 +88,21 @@ async def no_session(t: LiveHarness) -> None:
         await peer.send(Release(), bystander.channel)
 
 
-def _refused(name: str, title: str, count: int, start: Callable[[Session], int], **more: Any) -> None:
-    async def check(t: LiveHarness) -> None:
-        peer = await t.connect(Role.LEADER, features=FEATURES)
-        session = await t.session(max_tokens=8)
-        session.extend(session.ahead(count))
-        # Deliberately invalid, so exempt from the suite's own checks.
-        channel = await peer.open(assign_of(session, audit=start(session), **more), wild=True)
-        await peer.refused(channel, "V-25", ErrorCode.CONTRACT_INVALID)
-
-    verifier_case(f"audit-{name}", title, "V-25", "E-3", needs=NEEDS, bracket=True)(check)
+async def _refuse_audit(t: LiveHarness, row: Refusal, *, count: int, **more: Any) -> None:
+    peer = await t.connect(Role.LEADER, features=FEATURES)
+    session = await t.session(max_tokens=8)
+    session.extend(session.ahead(count))
+    # Deliberately invalid, so exempt from the suite's own checks.
+    channel = await peer.open(assign_of(session, audit=row.invalid(session), **more), wild=True)
+    await peer.refused(channel, "V-25", ErrorCode.CONTRACT_INVALID)
 
 
-_refused("of-the-prompt", "An audit of the prompt is refused", 4, lambda session: len(session.prompt) - 1, follow=1)
-_refused("of-nothing", "An audit of zero tokens is refused", 4, lambda session: session.position, follow=1)
-_refused("beyond-the-end", "An audit past the stream's end is refused", 9, lambda s: len(s.prompt), follow=1)
-_refused("without-follow", "`audit` needs `follow`", 4, lambda session: len(session.prompt))
+refusals(_refuse_audit, "verifier/audit-", also="E-3", needs=NEEDS, bracket=True, rows=[
+    Refusal("of-the-prompt", "An audit of the prompt is refused", "V-25", lambda session: len(session.prompt) - 1,
+            count=4, follow=1),
+    Refusal("of-nothing", "An audit of zero tokens is refused", "V-25", lambda session: session.position, count=4,
+            follow=1),
+    Refusal("beyond-the-end", "An audit past the stream's end is refused", "V-25", lambda s: len(s.prompt), count=9,
+            follow=1),
+    Refusal("without-follow", "`audit` needs `follow`", "V-25", lambda session: len(session.prompt), count=4),
+])  # fmt: skip

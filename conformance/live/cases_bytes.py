@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from conformance.live._refusal_tables import Refusal, refusals
 from conformance.live.every_role import every_role
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed
-from dsdproto.registry import GREASE_TYPES, PRIVATE_TYPES, RESERVED_TYPES, ErrorCode, MessageType, Role
+from dsdproto.registry import GREASE_TYPES, PRIVATE_TYPES, RESERVED_TYPES, ErrorCode, MessageType
 from dsdproto.wire import cbor
 from dsdproto.wire.codec import encode_message, encode_payload
 from dsdproto.wire.frames import encode_frame
@@ -113,19 +114,18 @@ WRONG: tuple[tuple[str, str, ErrorCode, tuple[str, ...]], ...] = (
 """Each in a PING (whose key 1 is known), and in a frame of an unknown odd type, where nothing of it is looked at."""
 
 
-def _wrong(name: str, clause: str, code: ErrorCode, payloads: tuple[str, ...]) -> None:
-    async def check(t: LiveTestee) -> None:
-        for text in payloads:
-            for type_ in (int(MessageType.PING), t.rng.choice(GREASE_TYPES)):
-                peer = await t.connect()
-                await peer.frame(type_, 0, bytes.fromhex(text), f"violates {clause}")
-                await peer.refused(0, clause, code)
-
-    every_role(f"cbor-{name}", f"Invalid CBOR is refused, even in ignored frames: {name}", clause, bracket=True)(check)
+async def _refuse_cbor(t: LiveTestee, row: Refusal) -> None:
+    for text in row.invalid:
+        for type_ in (int(MessageType.PING), t.rng.choice(GREASE_TYPES)):
+            peer = await t.connect()
+            await peer.frame(type_, 0, bytes.fromhex(text), f"violates {row.clause}")
+            await peer.refused(0, row.clause, *row.codes)
 
 
-for _entry in WRONG:
-    _wrong(*_entry)
+refusals(_refuse_cbor, "cbor-", title="Invalid CBOR is refused, even in ignored frames: {name}", register=every_role,
+         bracket=True, rows=[
+    Refusal(name, "", clause, payloads, code) for name, clause, code, payloads in WRONG
+])  # fmt: skip
 
 
 @every_role(
@@ -180,21 +180,20 @@ async def keys_odd(t: LiveTestee) -> None:
         t.trial.expect("H-2", "PONG has the wrong sequence", key, pong.sequence)
 
 
-def _field(name: str, title: str, clause: str, item: dict[int, Any]) -> None:
-    async def check(t: LiveTestee) -> None:
-        peer = await t.connect()
-        await peer.frame(int(MessageType.PING), 0, cbor.encode(item), f"violates {clause}")
-        error = await peer.refused(0, clause, ErrorCode.MESSAGE_INVALID)
-        if error.message_type not in (None, int(MessageType.PING)):
-            raise Failed("E-1", "ERROR names the wrong message type", int(MessageType.PING), error.message_type)
-
-    every_role(name, title, clause, "E-1", bracket=True)(check)
+async def _refuse_field(t: LiveTestee, row: Refusal) -> None:
+    peer = await t.connect()
+    await peer.frame(int(MessageType.PING), 0, cbor.encode(row.invalid), f"violates {row.clause}")
+    error = await peer.refused(0, row.clause, ErrorCode.MESSAGE_INVALID)
+    if error.message_type not in (None, int(MessageType.PING)):
+        raise Failed("E-1", "ERROR names the wrong message type", int(MessageType.PING), error.message_type)
 
 
-_field("key-even", "An unknown even key is refused", "R-1", {1: 7, 2: 0})
-_field("field-missing", "A mandatory field that is missing is refused", "R-4", {})
-_field("field-kind", "A field of the wrong type is refused", "R-5", {1: "7"})
-_field("field-bounds", "A value out of bounds is refused", "R-5", {1: 1 << 32})
+refusals(_refuse_field, "", also="E-1", register=every_role, bracket=True, rows=[
+    Refusal("key-even", "An unknown even key is refused", "R-1", {1: 7, 2: 0}),
+    Refusal("field-missing", "A mandatory field that is missing is refused", "R-4", {}),
+    Refusal("field-kind", "A field of the wrong type is refused", "R-5", {1: "7"}),
+    Refusal("field-bounds", "A value out of bounds is refused", "R-5", {1: 1 << 32}),
+])  # fmt: skip
 
 
 @every_role("join-here", "JOIN is refused on a dsdp/1 connection", "J-2", bracket=True, revision=2)
@@ -204,6 +203,3 @@ async def join_here(t: LiveTestee) -> None:
     await peer.frame(int(MessageType.JOIN), 0, cbor.encode(item))
     # HELLO does not announce the cluster extension, and a node without it does not know the type (section 2.5).
     await peer.refused(0, "J-2", ErrorCode.MESSAGE_UNEXPECTED, ErrorCode.MESSAGE_UNKNOWN)
-
-
-__all__ = ["Role"]

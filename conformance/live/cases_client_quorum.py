@@ -8,7 +8,8 @@ from typing import Any
 
 import trio
 
-from conformance.live.cases_client import client_case, content
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_client import content
 from conformance.live.peer import Peer
 from conformance.live.serving import Resumed, Serving, serve
 from conformance.live.testee import LiveTestee
@@ -85,7 +86,7 @@ def _interrupted(name: str, title: str, how: Callable[[Serving], Awaitable[None]
         await how(at.serving)
         await at.go_on(await at.anywhere())
 
-    client_case(f"resume-after-{name}", title, "Q-53", "Q-50", *more, timeout=90.0)(check)
+    live_case(f"client/resume-after-{name}", title, "Q-53", "Q-50", *more, timeout=90.0)(check)
 
 
 async def _hang_up(serving: Serving) -> None:
@@ -163,14 +164,8 @@ _interrupted(
 )
 
 
-@client_case(
-    "resume-twice",
-    "A voter dies too: the client resumes at the next one",
-    "Q-53",
-    "Q-50",
-    "S-8",
-    timeout=90.0,
-)
+@live_case("client/resume-twice", "A voter dies too: the client resumes at the next one", "Q-53", "Q-50", "S-8",
+           timeout=90.0)  # fmt: skip
 async def resume_twice(t: LiveTestee) -> None:
     at = await circle(t)
     await at.serving.peer.hang_up()
@@ -184,12 +179,8 @@ async def resume_twice(t: LiveTestee) -> None:
     await at.go_on(await at.anywhere(), view=2)
 
 
-@client_case(
-    "resume-refused",
-    "A voter that does not know the session: the client asks another one",
-    "Q-53",
-    timeout=90.0,
-)
+@live_case("client/resume-refused", "A voter that does not know the session: the client asks another one", "Q-53",
+           timeout=90.0)  # fmt: skip
 async def resume_refused(t: LiveTestee) -> None:
     at = await circle(t)
     await at.serving.peer.hang_up()
@@ -200,12 +191,7 @@ async def resume_refused(t: LiveTestee) -> None:
     await at.go_on(await at.anywhere())
 
 
-@client_case(
-    "resume-silent",
-    "A silent voter: the client times out and tries another one",
-    "Q-53",
-    timeout=90.0,
-)
+@live_case("client/resume-silent", "A silent voter: the client times out and tries another one", "Q-53", timeout=90.0)
 async def resume_silent(t: LiveTestee) -> None:
     at = await circle(t)
     await at.serving.peer.hang_up()
@@ -216,14 +202,9 @@ async def resume_silent(t: LiveTestee) -> None:
         raise Failed("Q-53", "the client abandons a silent voter without an ERROR", "COMPUTE_FAILED", "nothing")
 
 
-@client_case(
-    "resume-other-stream",
-    "PREFIX_UNKNOWN in answer to RESUME is final: that voter has a different stream",
-    "Q-53",
-    "Q-52",
-    bracket=True,
-    timeout=90.0,
-)
+@live_case("client/resume-other-stream",
+           "PREFIX_UNKNOWN in answer to RESUME is final: that voter has a different stream", "Q-53", "Q-52",
+           bracket=True, timeout=90.0)  # fmt: skip
 async def resume_other_stream(t: LiveTestee) -> None:
     at = await circle(t)
     await at.serving.peer.hang_up()
@@ -235,14 +216,8 @@ async def resume_other_stream(t: LiveTestee) -> None:
     t.trial.expect("Q-53", "the client retries RESUME after a voter answered PREFIX_UNKNOWN", 1, len(again))
 
 
-@client_case(
-    "resume-answered-elsewhere",
-    "OPENED at another position than RESUME named is refused",
-    "S-7",
-    "Q-50",
-    "Q-53",
-    timeout=90.0,
-)
+@live_case("client/resume-answered-elsewhere", "OPENED at another position than RESUME named is refused", "S-7", "Q-50",
+           "Q-53", timeout=90.0)  # fmt: skip
 async def resume_answered_elsewhere(t: LiveTestee) -> None:
     at = await circle(t)
     await at.serving.peer.hang_up()
@@ -252,14 +227,8 @@ async def resume_answered_elsewhere(t: LiveTestee) -> None:
     await first.peer.refused(first.channel, "S-7", ErrorCode.PREFIX_UNKNOWN)
 
 
-@client_case(
-    "resume-duplicates",
-    "A voter resends earlier tokens: the client does not accept them twice",
-    "S-8",
-    "Q-50",
-    "Q-53",
-    timeout=90.0,
-)
+@live_case("client/resume-duplicates", "A voter resends earlier tokens: the client does not accept them twice", "S-8",
+           "Q-50", "Q-53", timeout=90.0)  # fmt: skip
 async def resume_duplicates(t: LiveTestee) -> None:
     at = await circle(t)
     await at.serving.peer.hang_up()
@@ -272,14 +241,14 @@ async def resume_duplicates(t: LiveTestee) -> None:
     await first.peer.refused(first.channel, "S-8", ADVANCE)
 
 
-@client_case("group-missing", "OPENED without a group under `quorum` is refused", "Q-1", "E-3", bracket=True)
+@live_case("client/group-missing", "OPENED without a group under `quorum` is refused", "Q-1", "E-3", bracket=True)
 async def group_missing(t: LiveTestee) -> None:
     serving = await serve(t, quorum=True)
     await serving.say(serving.opened_of(), wild=True)
     await serving.peer.refused(serving.channel, "Q-1", INVALID)
 
 
-@client_case("group-even", "A group must be an odd number of distinct ids", "Q-1", "E-3", bracket=True)
+@live_case("client/group-even", "A group must be an odd number of distinct ids", "Q-1", "E-3", bracket=True)
 async def group_even(t: LiveTestee) -> None:
     for ids in (bytes(32) + bytes(31) + b"\1", bytes(96)):
         serving = await serve(t, quorum=True)

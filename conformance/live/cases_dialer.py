@@ -8,6 +8,7 @@ from typing import Any
 import trio
 
 from conformance.case import Level
+from conformance.live._refusal_tables import Refusal, refusals
 from conformance.live.cases_channels import opening
 from conformance.live.drafting import attach
 from conformance.live.every_role import every_role
@@ -80,22 +81,22 @@ def _hello(t: LiveTestee, identity: Identity) -> Hello:
     return hello_of(identity, t.rng, (int(t.usual_role),))
 
 
-def _flawed(flaw: Flaw, name: str, *clauses: str, level: Level | None = None, since: str = "") -> None:
-    async def check(t: LiveTestee) -> None:
-        identity = t.site.dial.authority.identity("stranger", flaw, accepts=True)
-        await not_trusted(t, identity, clauses[0], flaw.value)
-
-    title = f"A dialer refuses an acceptor with an invalid certificate: {flaw.value}"
-    every_role(f"dials-{name}", title, *clauses, bracket=True, needs=PEERS, level=level, since=since)(check)
+async def _refuse_acceptor_certificate(t: LiveTestee, row: Refusal) -> None:
+    identity = t.site.dial.authority.identity("stranger", row.invalid, accepts=True)
+    await not_trusted(t, identity, row.clause, row.invalid.value)
 
 
-_flawed(Flaw.EXPIRED, "an-expired-certificate", "T-5")
-_flawed(Flaw.FOREIGN, "another-cluster", "T-3")
-_flawed(Flaw.FORGED, "a-false-authority", "T-3")
-_flawed(Flaw.BY_A_NODE, "a-certificate-from-a-node", "T-3")
-_flawed(Flaw.OTHER_CURVE, "a-certificate-of-another-curve", "T-4", "N-2", since="draft-2")
-_flawed(Flaw.AN_AUTHORITY, "a-certificate-of-an-authority", "T-4", level=Level.SHOULD, since="draft-2")
-_flawed(Flaw.ONE_SIDE, "a-certificate-of-servers-alone", "T-4", level=Level.SHOULD, since="draft-2")
+refusals(_refuse_acceptor_certificate, "dials-",
+         title="A dialer refuses an acceptor with an invalid certificate: {invalid.value}", register=every_role,
+         bracket=True, needs=PEERS, rows=[
+    Refusal("an-expired-certificate", "", "T-5", Flaw.EXPIRED),
+    Refusal("another-cluster", "", "T-3", Flaw.FOREIGN),
+    Refusal("a-false-authority", "", "T-3", Flaw.FORGED),
+    Refusal("a-certificate-from-a-node", "", "T-3", Flaw.BY_A_NODE),
+    Refusal("a-certificate-of-another-curve", "", "T-4 N-2", Flaw.OTHER_CURVE, since="draft-2"),
+    Refusal("a-certificate-of-an-authority", "", "T-4", Flaw.AN_AUTHORITY, level=Level.SHOULD, since="draft-2"),
+    Refusal("a-certificate-of-servers-alone", "", "T-4", Flaw.ONE_SIDE, level=Level.SHOULD, since="draft-2"),
+])  # fmt: skip
 
 
 @every_role(
@@ -139,45 +140,23 @@ async def dials_into_silence(t: LiveTestee) -> None:
     await peer.refused(0, "C-5", ErrorCode.HANDSHAKE_TIMEOUT, within=15.0)
 
 
-def _refused(name: str, title: str, clause: str, *codes: ErrorCode, **changes: Any) -> None:
-    async def check(t: LiveTestee) -> None:
-        values = {key: value(t) if callable(value) else value for key, value in changes.items()}
-        peer = await t.accept(greet=False, **values)
-        await peer.say_hello()
-        await peer.refused(0, clause, *codes)
-
-    every_role(f"dials-{name}", title, clause, "C-3", bracket=True, needs=PEERS)(check)
+async def _refuse_acceptor_hello(t: LiveTestee, row: Refusal) -> None:
+    values = {key: value(t) if callable(value) else value for key, value in row.invalid.items()}
+    peer = await t.accept(greet=False, **values)
+    await peer.say_hello()
+    await peer.refused(0, row.clause, *row.codes)
 
 
-_refused(
-    "another-node-id",
-    "A dialer refuses a HELLO whose node id differs from the certificate's",
-    "C-5",
-    ErrorCode.IDENTITY_MISMATCH,
-    node_id=lambda t: t.rng.randbytes(32),
-)
-_refused(
-    "a-hello-of-another-cluster",
-    "HELLO of another cluster is refused by a dialer too",
-    "C-5",
-    ErrorCode.CLUSTER_MISMATCH,
-    cluster=lambda t: t.rng.randbytes(16),
-)
-_refused(
-    "a-version-of-the-future",
-    "A dialer also sends VERSION_UNSUPPORTED",
-    "C-7",
-    ErrorCode.VERSION_UNSUPPORTED,
-    version_min=2,
-    version_max=9,
-)
-_refused(
-    "an-unknown-feature",
-    "An unknown even feature is refused by a dialer too",
-    "R-1",
-    ErrorCode.VERSION_UNSUPPORTED,
-    features=lambda t: (1, 3, 5, 0xC000 + 2 * t.rng.randrange(1000)),
-)
+refusals(_refuse_acceptor_hello, "dials-", also="C-3", register=every_role, bracket=True, needs=PEERS, rows=[
+    Refusal("another-node-id", "A dialer refuses a HELLO whose node id differs from the certificate's", "C-5",
+            {"node_id": lambda t: t.rng.randbytes(32)}, ErrorCode.IDENTITY_MISMATCH),
+    Refusal("a-hello-of-another-cluster", "HELLO of another cluster is refused by a dialer too", "C-5",
+            {"cluster": lambda t: t.rng.randbytes(16)}, ErrorCode.CLUSTER_MISMATCH),
+    Refusal("a-version-of-the-future", "A dialer also sends VERSION_UNSUPPORTED", "C-7",
+            {"version_min": 2, "version_max": 9}, ErrorCode.VERSION_UNSUPPORTED),
+    Refusal("an-unknown-feature", "An unknown even feature is refused by a dialer too", "R-1",
+            {"features": lambda t: (1, 3, 5, 0xC000 + 2 * t.rng.randrange(1000))}, ErrorCode.VERSION_UNSUPPORTED),
+])  # fmt: skip
 
 
 @every_role(

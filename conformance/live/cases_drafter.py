@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import trio
 
-from conformance.case import Level, Rung, case
+from conformance.case import Level
+from conformance.live._session_helpers import live_case
 from conformance.live.drafting import Attachment, attach, drafts_with
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee
@@ -18,11 +19,6 @@ from dsdproto.wire.messages import Advance, Attach, Attached, Error, Propose
 SESSIONS, ATTEMPTS = 4, 8
 QUIET = 0.3
 """Seconds in which a drafter that has something to say would say it; only ever used to show that nothing comes."""
-
-
-def drafter_case(name: str, title: str, *clauses: str, **more: object):  # type: ignore[no-untyped-def]
-    """A case of rung 3 for a drafter under test."""
-    return case(f"drafter/{name}", title, clauses=clauses, rung=Rung.LIVE, role=Role.DRAFTER, **more)  # type: ignore[arg-type]
 
 
 async def settle(work: Attachment, rounds: int = 2) -> None:
@@ -41,21 +37,15 @@ async def settle(work: Attachment, rounds: int = 2) -> None:
 # ---------------------------------------------------------------- proposing
 
 
-@drafter_case("attached-first", "ATTACH is answered with ATTACHED before any PROPOSE", "D-14", "D-10", "CH-7")
+@live_case("drafter/attached-first", "ATTACH is answered with ATTACHED before any PROPOSE", "D-14", "D-10", "CH-7")
 async def attached_first(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     work = await attach(peer, await t.session(max_tokens=40), await t.model())
     await work.propose()
 
 
-@drafter_case(
-    "proposals-legal",
-    "Proposals use known bases, valid tokens and correct node numbers",
-    "D-3",
-    "D-4",
-    "D-10",
-    "D-6",
-)
+@live_case("drafter/proposals-legal", "Proposals use known bases, valid tokens and correct node numbers", "D-3", "D-4",
+           "D-10", "D-6")  # fmt: skip
 async def proposals_legal(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     for temperature in (0, 65536):
@@ -68,7 +58,7 @@ async def proposals_legal(t: LiveTestee) -> None:
         await work.detach()
 
 
-@drafter_case("coupled", "A drafter chooses by the coupled rule from its own logits", "D-11", "S-SAMP-10")
+@live_case("drafter/coupled", "A drafter chooses by the coupled rule from its own logits", "D-11", "S-SAMP-10")
 async def coupled(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     model = await t.model()
@@ -86,13 +76,8 @@ async def coupled(t: LiveTestee) -> None:
             )
 
 
-@drafter_case(
-    "own-rule",
-    "Under the method OWN, a drafter that accepts the session drafts greedily",
-    "S-22",
-    level=Level.SHOULD,
-    revision=2,
-)
+@live_case("drafter/own-rule", "Under the method OWN, a drafter that accepts the session drafts greedily", "S-22",
+           level=Level.SHOULD, revision=2)  # fmt: skip
 async def own_rule(t: LiveTestee) -> None:
     peer, model = await t.connect(Role.LEADER), await t.model()
     session = await t.session(max_tokens=40, method=int(Method.OWN), temperature=10 << 16)
@@ -115,9 +100,8 @@ async def own_rule(t: LiveTestee) -> None:
             raise Failed("S-22", f"draft is not {model.name}'s top token at position {len(path) - 1}", own, path[-1])
 
 
-@drafter_case(
-    "chains-only", "With width 1, or without TREES, there are chains only; without SCORES no scores", "D-15", "C-10"
-)
+@live_case("drafter/chains-only", "With width 1, or without TREES, there are chains only; without SCORES no scores",
+           "D-15", "C-10")  # fmt: skip
 async def chains_only(t: LiveTestee) -> None:
     for features in ((1, 3, 5), (3,), (1,), ()):
         peer = await t.connect(Role.LEADER, features=features)
@@ -129,9 +113,8 @@ async def chains_only(t: LiveTestee) -> None:
         await work.gather(1)
 
 
-@drafter_case(
-    "trees-and-scores", "With TREES and SCORES: trees whose siblings differ, one score a node", "D-3", "D-5", "R-8"
-)
+@live_case("drafter/trees-and-scores", "With TREES and SCORES: trees whose siblings differ, one score a node", "D-3",
+           "D-5", "R-8")  # fmt: skip
 async def trees_and_scores(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     work = await attach(peer, await t.session(max_tokens=60, temperature=100_000), await t.model(), credit=40, width=4)
@@ -143,7 +126,8 @@ async def trees_and_scores(t: LiveTestee) -> None:
     t.trial.note(f"{sum(m.parents is not None for m in work.messages)} of {len(work.messages)} PROPOSE were trees")
 
 
-@drafter_case("drafts-ahead", "Within its credit, a drafter extends its own nodes without waiting for ADVANCE", "D-16")
+@live_case("drafter/drafts-ahead", "Within its credit, a drafter extends its own nodes without waiting for ADVANCE",
+           "D-16")  # fmt: skip
 async def drafts_ahead(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     for _ in range(ATTEMPTS):
@@ -157,9 +141,8 @@ async def drafts_ahead(t: LiveTestee) -> None:
     raise Failed("D-16", said, "drafting ahead", "one PROPOSE each")
 
 
-@drafter_case(
-    "from-the-middle", "After ATTACH in mid-stream, bases start at the committed prefix", "D-10", "L-12", "S-PFX-2"
-)
+@live_case("drafter/from-the-middle", "After ATTACH in mid-stream, bases start at the committed prefix", "D-10", "L-12",
+           "S-PFX-2")  # fmt: skip
 async def from_the_middle(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     session = await t.session(max_tokens=40)
@@ -170,7 +153,7 @@ async def from_the_middle(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case("any-target", "A drafter accepts any target name in `model` if the vocabulary matches", "D-2")
+@live_case("drafter/any-target", "A drafter accepts any target name in `model` if the vocabulary matches", "D-2")
 async def any_target(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     for name in ("", "some-target-that-nobody-knows"):
@@ -178,7 +161,7 @@ async def any_target(t: LiveTestee) -> None:
         await (await attach(peer, session, await t.model())).works()
 
 
-@drafter_case("end-of-stream", "Nothing is proposed past the end of the stream, nor below a stop token", "D-16")
+@live_case("drafter/end-of-stream", "Nothing is proposed past the end of the stream, nor below a stop token", "D-16")
 async def end_of_stream(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     model = await t.model()
@@ -198,13 +181,8 @@ async def end_of_stream(t: LiveTestee) -> None:
         raise Failed("D-16", "the drafter proposes a token after a stop token", "none", below[0][len(plain.prompt) :])
 
 
-@drafter_case(
-    "attach-in-full",
-    "ATTACH and ADVANCE are accepted with boundary values and all optional fields",
-    "R-5",
-    "D-6",
-    "D-7",
-)
+@live_case("drafter/attach-in-full", "ATTACH and ADVANCE are accepted with boundary values and all optional fields",
+           "R-5", "D-6", "D-7")  # fmt: skip
 async def attach_in_full(t: LiveTestee) -> None:
     peer, model = await t.connect(Role.LEADER), await t.model()
     stop = tuple(range(6, min(70, model.v)))
@@ -236,16 +214,15 @@ def _credit(credit: int) -> None:
             await work.follow_target(step)
         await settle(work)
 
-    drafter_case(f"credit-{credit}", f"Never more than {credit} nodes outstanding", "D-6", "D-10")(check)
+    live_case(f"drafter/credit-{credit}", f"Never more than {credit} nodes outstanding", "D-6", "D-10")(check)
 
 
 for _n in (1, 2, 5, 17):
     _credit(_n)
 
 
-@drafter_case(
-    "credit-zero", "Credit 0 pauses a drafter; ADVANCE with an empty path can resume it", "D-6", "D-7", "D-14"
-)
+@live_case("drafter/credit-zero", "Credit 0 pauses a drafter; ADVANCE with an empty path can resume it", "D-6", "D-7",
+           "D-14")  # fmt: skip
 async def credit_zero(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     work = await attach(peer, await t.session(max_tokens=40), await t.model(), credit=0)
@@ -258,7 +235,8 @@ async def credit_zero(t: LiveTestee) -> None:
     await peer.silent(work.channel, "D-6", QUIET)
 
 
-@drafter_case("credit-lowered", "After the credit drops below the count, no nodes are sent until credit is free", "D-6")
+@live_case("drafter/credit-lowered", "After the credit drops below the count, no nodes are sent until credit is free",
+           "D-6")  # fmt: skip
 async def credit_lowered(t: LiveTestee) -> None:
     work = await _drafted(t)
     peer = work.peer
@@ -273,7 +251,7 @@ async def credit_lowered(t: LiveTestee) -> None:
     t.trial.expect("D-6", "the drafter exceeds a credit that it has read", 1, work.outstanding)
 
 
-@drafter_case("credit-after-off-path", "Nodes off the verified path free their credit at once", "D-6", "D-16")
+@live_case("drafter/credit-after-off-path", "Nodes off the verified path free their credit at once", "D-6", "D-16")
 async def credit_after_off_path(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     work = await attach(peer, await t.session(max_tokens=80, temperature=0), await t.model(), credit=3, window=1)
@@ -336,7 +314,7 @@ async def _attached(t: LiveTestee) -> Attachment:
     return work
 
 
-@drafter_case("advance-by-reference", "ADVANCE along the drafter's own nodes, by `ref` alone", "D-7", "D-4")
+@live_case("drafter/advance-by-reference", "ADVANCE along the drafter's own nodes, by `ref` alone", "D-7", "D-4")
 async def advance_by_reference(t: LiveTestee) -> None:
     work = await _drafted(t)
     root = work.session.tokens
@@ -345,7 +323,7 @@ async def advance_by_reference(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case("advance-by-tokens", "ADVANCE by tokens alone, though the drafter has proposed them", "D-7")
+@live_case("drafter/advance-by-tokens", "ADVANCE by tokens alone, though the drafter has proposed them", "D-7")
 async def advance_by_tokens(t: LiveTestee) -> None:
     work = await _drafted(t)
     root = work.session.tokens
@@ -353,13 +331,9 @@ async def advance_by_tokens(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case(
-    "advance-by-tokens-keeps-nodes",
-    "Nodes below a token of ADVANCE stay, even with `ref` 0: they use credit and are valid as `ref`",
-    "D-7",
-    "D-4",
-    "D-6",
-)
+@live_case("drafter/advance-by-tokens-keeps-nodes",
+           "Nodes below a token of ADVANCE stay, even with `ref` 0: they use credit and are valid as `ref`", "D-7",
+           "D-4", "D-6")  # fmt: skip
 async def advance_by_tokens_keeps_nodes(t: LiveTestee) -> None:
     work = await _drafted(t, credit=3)
     root = work.session.tokens
@@ -371,7 +345,7 @@ async def advance_by_tokens_keeps_nodes(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case("advance-by-both", "ADVANCE by `ref`, followed by tokens from other drafters or the target", "D-7")
+@live_case("drafter/advance-by-both", "ADVANCE by `ref`, followed by tokens from other drafters or the target", "D-7")
 async def advance_by_both(t: LiveTestee) -> None:
     work = await _drafted(t)
     root = work.session.tokens
@@ -380,7 +354,7 @@ async def advance_by_both(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case("advance-by-upper-node", "`ref` need not be the deepest node on the path", "D-7")
+@live_case("drafter/advance-by-upper-node", "`ref` need not be the deepest node on the path", "D-7")
 async def advance_by_upper_node(t: LiveTestee) -> None:
     work = await _drafted(t)
     root = work.session.tokens
@@ -390,20 +364,15 @@ async def advance_by_upper_node(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case("advance-many-steps", "Several steps merged into one ADVANCE", "D-7", "D-18")
+@live_case("drafter/advance-many-steps", "Several steps merged into one ADVANCE", "D-7", "D-18")
 async def advance_many_steps(t: LiveTestee) -> None:
     work = await _attached(t)
     await work.advance(work.session.ahead(20))
     await _goes_on(work)
 
 
-@drafter_case(
-    "advance-off-path",
-    "After an ADVANCE off all drafts, the drafter restarts from the new prefix",
-    "D-7",
-    "D-10",
-    "D-16",
-)
+@live_case("drafter/advance-off-path", "After an ADVANCE off all drafts, the drafter restarts from the new prefix",
+           "D-7", "D-10", "D-16")  # fmt: skip
 async def advance_off_path(t: LiveTestee) -> None:
     work = await _attached(t)
     for _ in range(3):
@@ -412,13 +381,8 @@ async def advance_off_path(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case(
-    "advance-keeps-what-hangs",
-    "Nodes below the new prefix keep their numbers and stay valid as `ref`",
-    "D-4",
-    "D-16",
-    "D-7",
-)
+@live_case("drafter/advance-keeps-what-hangs", "Nodes below the new prefix keep their numbers and stay valid as `ref`",
+           "D-4", "D-16", "D-7")  # fmt: skip
 async def advance_keeps_what_hangs(t: LiveTestee) -> None:
     work = await _drafted(t)
     root = work.session.tokens
@@ -430,7 +394,7 @@ async def advance_keeps_what_hangs(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case("advance-before-attached", "ADVANCE directly after ATTACH, before ATTACHED", "D-1", "CH-7", "D-7")
+@live_case("drafter/advance-before-attached", "ADVANCE directly after ATTACH, before ATTACHED", "D-1", "CH-7", "D-7")
 async def advance_before_attached(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     session, model = await t.session(max_tokens=40), await t.model()
@@ -447,7 +411,7 @@ async def advance_before_attached(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case("advance-byte-by-byte", "ATTACH and ADVANCE byte by byte", "F-4", "D-7")
+@live_case("drafter/advance-byte-by-byte", "ATTACH and ADVANCE byte by byte", "F-4", "D-7")
 async def advance_byte_by_byte(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     session = await t.session(max_tokens=40)
@@ -460,9 +424,8 @@ async def advance_byte_by_byte(t: LiveTestee) -> None:
     await _goes_on(work)
 
 
-@drafter_case(
-    "numbers-count-on", "Node numbers run through the whole channel, including stale and wrong nodes", "D-4", "D-7"
-)
+@live_case("drafter/numbers-count-on", "Node numbers run through the whole channel, including stale and wrong nodes",
+           "D-4", "D-7")  # fmt: skip
 async def numbers_count_on(t: LiveTestee) -> None:
     work = await _drafted(t)
     for _ in range(4):
@@ -478,9 +441,8 @@ async def numbers_count_on(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- several at once, and the end
 
 
-@drafter_case(
-    "sessions-apart", "Sessions on different links and channels stay apart, even with one id", "S-13", "D-10", "D-6"
-)
+@live_case("drafter/sessions-apart", "Sessions on different links and channels stay apart, even with one id", "S-13",
+           "D-10", "D-6")  # fmt: skip
 async def sessions_apart(t: LiveTestee) -> None:
     t.trial.referee.mocks.allow("D-18")  # The referee takes sessions with one id for one stream.
     peers = [await t.connect(Role.LEADER) for _ in range(2)]
@@ -499,7 +461,7 @@ async def sessions_apart(t: LiveTestee) -> None:
         await _goes_on(work)
 
 
-@drafter_case("detach", "After DETACH nothing is sent for the session; the link stays up", "D-13", "CH-8", "CH-4")
+@live_case("drafter/detach", "After DETACH nothing is sent for the session; the link stays up", "D-13", "CH-8", "CH-4")
 async def detach(t: LiveTestee) -> None:
     work = await _attached(t)
     peer = work.peer
@@ -513,9 +475,8 @@ async def detach(t: LiveTestee) -> None:
         await work.works()
 
 
-@drafter_case(
-    "error-from-leader", "The leader's ERROR closes the channel, whatever its code, and is not answered", "E-5", "E-6"
-)
+@live_case("drafter/error-from-leader", "The leader's ERROR closes the channel, whatever its code, and is not answered",
+           "E-5", "E-6")  # fmt: skip
 async def error_from_leader(t: LiveTestee) -> None:
     work = await _attached(t)
     peer = work.peer
@@ -528,7 +489,7 @@ async def error_from_leader(t: LiveTestee) -> None:
         await work.works()
 
 
-@drafter_case("link-lost", "A lost link ends only its own sessions", "E-3", "CH-8")
+@live_case("drafter/link-lost", "A lost link ends only its own sessions", "E-3", "CH-8")
 async def link_lost(t: LiveTestee) -> None:
     kept, lost = await _attached(t), await _attached(t)
     await lost.peer.hang_up()

@@ -8,8 +8,10 @@ from typing import Any
 import trio
 
 from conformance.case import ALONE
-from conformance.live._recovery import Recovery, repeat_after
-from conformance.live.cases_drafter import drafter_case, settle
+from conformance.live._recovery import Recovery
+from conformance.live._refusal_tables import Refusal, in_contract, invalid_token, refusals
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_drafter import settle
 from conformance.live.drafting import Attachment, attach
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
@@ -44,37 +46,32 @@ def attach_of(session: Session, **changes: Any) -> Attach:
 # ---------------------------------------------------------------- ATTACH
 
 
-def _attach_refused(name: str, title: str, clause: str, code: ErrorCode, **contract: Any) -> None:
-    async def check(t: LiveTestee) -> None:
-        model = await t.model()
-        changes = {key: value(model) if callable(value) else value for key, value in contract.items()}
-        session = await t.session(**changes)
+async def _refuse_attach(t: LiveTestee, row: Refusal) -> None:
+    model = await t.model()
+    changes = {key: value(model) if callable(value) else value for key, value in row.invalid.items()}
+    session = await t.session(**changes)
 
-        async def act(peer: Peer) -> None:
-            channel = await peer.open(attach_of(session))
-            await peer.refused(channel, clause, code)
+    async def act(peer: Peer) -> None:
+        channel = await peer.open(attach_of(session))
+        await peer.refused(channel, row.clause, *row.codes)
 
-        await with_bystander(t, act)
-
-    drafter_case(f"attach-{name}", title, clause, "E-1", "E-3", bracket=True)(check)
+    await with_bystander(t, act)
 
 
 MISMATCH = ErrorCode.VOCABULARY_MISMATCH
-_attach_refused("vocabulary-digest", "Another vocabulary is refused", "S-3", MISMATCH, vocabulary_digest=bytes(32))
-_attach_refused(
-    "vocabulary-size",
-    "A vocabulary of another size is refused",
-    "S-3",
-    MISMATCH,
-    vocabulary_size=lambda model: model.v + 4,
-)
-_attach_refused("method", "A method that is reserved is refused", "S-4", ErrorCode.METHOD_UNSUPPORTED, method=2)
-_attach_refused(
-    "method-odd", "An unknown odd method is refused too", "S-4", ErrorCode.METHOD_UNSUPPORTED, method=0xC001
-)
 
 
-@drafter_case("attach-context-too-long", "A prefix that fills the context is refused", "D-2", "E-3", bracket=True)
+refusals(_refuse_attach, "drafter/attach-", also="E-1 E-3", bracket=True, rows=[
+    Refusal("vocabulary-digest", "Another vocabulary is refused", "S-3", {"vocabulary_digest": bytes(32)}, MISMATCH),
+    Refusal("vocabulary-size", "A vocabulary of another size is refused", "S-3",
+            {"vocabulary_size": lambda model: model.v + 4}, MISMATCH),
+    Refusal("method", "A method that is reserved is refused", "S-4", {"method": 2}, ErrorCode.METHOD_UNSUPPORTED),
+    Refusal("method-odd", "An unknown odd method is refused too", "S-4", {"method": 0xC001},
+            ErrorCode.METHOD_UNSUPPORTED),
+])  # fmt: skip
+
+
+@live_case("drafter/attach-context-too-long", "A prefix that fills the context is refused", "D-2", "E-3", bracket=True)
 async def attach_context_too_long(t: LiveTestee) -> None:
     limit, model = await t.max_context(), await t.model()
     if limit > 1 << 17:
@@ -88,142 +85,87 @@ async def attach_context_too_long(t: LiveTestee) -> None:
     await with_bystander(t, act)
 
 
-Spoil = Callable[[dict[int, Any], Session], Any]
+async def _refuse_attach_field(t: LiveTestee, row: Refusal) -> None:
+    session = await t.session()
+
+    async def act(peer: Peer) -> None:
+        item = cbor.decode(encode_payload(attach_of(session)))
+        row.invalid(item, session)
+        channel = peer.channel()
+        payload = cbor.encode(dict(sorted(item.items())))
+        await peer.frame(int(MessageType.ATTACH), channel, payload, f"violates {row.clause}")
+        await peer.refused(channel, row.clause, ErrorCode.MESSAGE_INVALID)
+
+    await with_bystander(t, act)
 
 
-def _attach_spoilt(name: str, title: str, clause: str, spoil: Spoil) -> None:
-    async def check(t: LiveTestee) -> None:
-        session = await t.session()
-
-        async def act(peer: Peer) -> None:
-            item = cbor.decode(encode_payload(attach_of(session)))
-            spoil(item, session)
-            channel = peer.channel()
-            payload = cbor.encode(dict(sorted(item.items())))
-            await peer.frame(int(MessageType.ATTACH), channel, payload, f"violates {clause}")
-            await peer.refused(channel, clause, ErrorCode.MESSAGE_INVALID)
-
-        await with_bystander(t, act)
-
-    drafter_case(f"attach-{name}", title, clause, "E-2", "E-3", bracket=True)(check)
-
-
-def _contract(item: dict[int, Any], key: int, value: Any) -> None:
-    item[2] = dict(sorted({**item[2], key: value}.items()))
-
-
-def _outside(session: Session) -> bytes:
-    return session.contract.vocabulary_size.to_bytes(3, "big")
-
-
-_attach_spoilt(
-    "contract-odd-key", "A contract with an unknown odd key is refused", "S-12", lambda i, s: _contract(i, 13, 0)
-)
-_attach_spoilt(
-    "contract-even-key", "A contract with an unknown even key is refused", "S-12", lambda i, s: _contract(i, 64, 0)
-)
-_attach_spoilt(
-    "prompt-outside",
-    "An id of the prompt outside the vocabulary is refused",
-    "R-7",
-    lambda i, s: _contract(i, 1, _outside(s)),
-)
-_attach_spoilt(
-    "committed-outside",
-    "A committed id outside the vocabulary is refused",
-    "R-7",
-    lambda i, s: i.update({3: _outside(s)}),
-)
-_attach_spoilt(
-    "stop-descends",
-    "Stop tokens in descending order are refused",
-    "R-6",
-    lambda i, s: _contract(i, 4, bytes.fromhex("000006000005")),
-)
-_attach_spoilt("window-zero", "A window of 0 is out of bounds", "R-5", lambda i, s: i.update({5: 0}))
-_attach_spoilt("width-wide", "A width of 17 is out of bounds", "R-5", lambda i, s: i.update({6: 17}))
-_attach_spoilt("no-credit", "ATTACH without credit is refused", "R-4", lambda i, s: i.pop(4))
+refusals(_refuse_attach_field, "drafter/attach-", also="E-2 E-3", bracket=True, rows=[
+    Refusal("contract-odd-key", "A contract with an unknown odd key is refused", "S-12",
+            lambda i, s: in_contract(i, 13, 0)),
+    Refusal("contract-even-key", "A contract with an unknown even key is refused", "S-12",
+            lambda i, s: in_contract(i, 64, 0)),
+    Refusal("prompt-outside", "An id of the prompt outside the vocabulary is refused", "R-7",
+            lambda i, s: in_contract(i, 1, invalid_token(s))),
+    Refusal("committed-outside", "A committed id outside the vocabulary is refused", "R-7",
+            lambda i, s: i.update({3: invalid_token(s)})),
+    Refusal("stop-descends", "Stop tokens in descending order are refused", "R-6",
+            lambda i, s: in_contract(i, 4, bytes.fromhex("000006000005"))),
+    Refusal("window-zero", "A window of 0 is out of bounds", "R-5", lambda i, s: i.update({5: 0})),
+    Refusal("width-wide", "A width of 17 is out of bounds", "R-5", lambda i, s: i.update({6: 17})),
+    Refusal("no-credit", "ATTACH without credit is refused", "R-4", lambda i, s: i.pop(4)),
+])  # fmt: skip
 
 
 # ---------------------------------------------------------------- ADVANCE
 
 
-def _advance_refused(
-    name: str, title: str, make: Callable[[Attachment], Advance], *more: str, step: bool = False
-) -> None:
+async def _refuse_advance(t: LiveTestee, row: Refusal, after: Recovery | None = None, *, step: bool = False) -> None:
     """:param step: behind an ADVANCE to a node of the drafter's, which it has to have proposed."""
+    async def act(peer: Peer) -> None:
+        session = await t.session(max_tokens=60, temperature=0)
+        if after:
+            lost = await attach(await t.connect(Role.LEADER), session, await t.model())
+            await lost.follow_target(2)
+            await lost.peer.alive("H-2")
+            await lost.peer.hang_up()
+        work = await attach(peer, session, await t.model(), credit=10, window=2)
+        await (work.gather(1) if step else work.chance())
+        await settle(work)
+        if step:
+            root = session.tokens
+            await work.advance(work.nodes[0][len(root) :])
+        await peer.send(row.invalid(work), work.channel, "violates D-7")
+        await work.refused("D-7", INVALID)
+        await peer.send(Advance(position=session.position, ref=0, tokens=()), work.channel, "crosses", wild=True)
+        await peer.silent(work.channel, "CH-4", 0.1)
 
-    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
-        async def act(peer: Peer) -> None:
-            session = await t.session(max_tokens=60, temperature=0)
-            if after:
-                lost = await attach(await t.connect(Role.LEADER), session, await t.model())
-                await lost.follow_target(2)
-                await lost.peer.alive("H-2")
-                await lost.peer.hang_up()
-            work = await attach(peer, session, await t.model(), credit=10, window=2)
-            await (work.gather(1) if step else work.chance())
-            await settle(work)
-            if step:
-                root = session.tokens
-                await work.advance(work.nodes[0][len(root) :])
-            await peer.send(make(work), work.channel, "violates D-7")
-            await work.refused("D-7", INVALID)
-            await peer.send(Advance(position=session.position, ref=0, tokens=()), work.channel, "crosses", wild=True)
-            await peer.silent(work.channel, "CH-4", 0.1)
-
-        await with_bystander(t, act)
-
-    drafter_case(f"advance-{name}", title, "D-7", *more, "E-3", bracket=True)(check)
-    repeat_after(f"drafter/advance-{name}", Recovery.REASSIGNMENT)
+    await with_bystander(t, act)
 
 
 def _one(work: Attachment) -> tuple[int, ...]:
     return work.session.ahead(1)
 
 
-_advance_refused(
-    "unknown-node",
-    "A `ref` that is not a node of this channel is refused",
-    lambda w: Advance(position=w.session.position + 1, ref=len(w.nodes) + 100, tokens=()),
-)
-_advance_refused(
-    "unknown-node-then-tokens",
-    "An unknown `ref` is refused even if the position matches `tokens` alone",
-    lambda w: Advance(position=w.session.position + 1, ref=len(w.nodes) + 100, tokens=_one(w)),
-)
-_advance_refused(
-    "node-behind",
-    "A `ref` that does not descend from the announced prefix is refused",
-    lambda w: Advance(position=w.session.position, ref=1, tokens=()),
-    step=True,
-)
-_advance_refused(
-    "position-too-high",
-    "A position beyond the path is refused",
-    lambda w: Advance(position=w.session.position + 2, ref=0, tokens=_one(w)),
-)
-_advance_refused(
-    "position-too-low",
-    "A position short of the path is refused",
-    lambda w: Advance(position=w.session.position, ref=0, tokens=_one(w)),
-)
-_advance_refused(
-    "position-of-stream",
-    "A position that does not count the prompt is refused",
-    lambda w: Advance(position=len(w.session.committed) + 1, ref=0, tokens=_one(w)),
-    "S-PFX-2",
-)
-_advance_refused(
-    "token-outside",
-    "A token outside the vocabulary is refused",
-    lambda w: Advance(position=w.session.position + 1, ref=0, tokens=(w.session.contract.vocabulary_size,)),
-)
+refusals(_refuse_advance, "drafter/advance-", also="E-3", bracket=True, repeat=[Recovery.REASSIGNMENT], rows=[
+    Refusal("unknown-node", "A `ref` that is not a node of this channel is refused", "D-7",
+            lambda w: Advance(position=w.session.position + 1, ref=len(w.nodes) + 100, tokens=())),
+    Refusal("unknown-node-then-tokens", "An unknown `ref` is refused even if the position matches `tokens` alone",
+            "D-7", lambda w: Advance(position=w.session.position + 1, ref=len(w.nodes) + 100, tokens=_one(w))),
+    Refusal("node-behind", "A `ref` that does not descend from the announced prefix is refused", "D-7",
+            lambda w: Advance(position=w.session.position, ref=1, tokens=()), step=True),
+    Refusal("position-too-high", "A position beyond the path is refused", "D-7",
+            lambda w: Advance(position=w.session.position + 2, ref=0, tokens=_one(w))),
+    Refusal("position-too-low", "A position short of the path is refused", "D-7",
+            lambda w: Advance(position=w.session.position, ref=0, tokens=_one(w))),
+    Refusal("position-of-stream", "A position that does not count the prompt is refused", "D-7 S-PFX-2",
+            lambda w: Advance(position=len(w.session.committed) + 1, ref=0, tokens=_one(w))),
+    Refusal("token-outside", "A token outside the vocabulary is refused", "D-7",
+            lambda w: Advance(position=w.session.position + 1, ref=0, tokens=(w.session.contract.vocabulary_size,))),
+])  # fmt: skip
 
 
-@drafter_case(
-    "advance-replayed", "An ADVANCE that is replayed is refused, not applied twice", "D-7", "E-3", bracket=True
-)
+@live_case("drafter/advance-replayed", "An ADVANCE that is replayed is refused, not applied twice", "D-7", "E-3",
+           bracket=True)  # fmt: skip
 async def advance_replayed(t: LiveTestee) -> None:
     async def act(peer: Peer) -> None:
         session = await t.session(max_tokens=60)
@@ -236,9 +178,8 @@ async def advance_replayed(t: LiveTestee) -> None:
     await with_bystander(t, act)
 
 
-@drafter_case(
-    "advance-reordered", "ADVANCE messages in the wrong order are refused", "D-7", "D-18", "E-3", bracket=True
-)
+@live_case("drafter/advance-reordered", "ADVANCE messages in the wrong order are refused", "D-7", "D-18", "E-3",
+           bracket=True)  # fmt: skip
 async def advance_reordered(t: LiveTestee) -> None:
     async def act(peer: Peer) -> None:
         session = await t.session(max_tokens=60)
@@ -251,15 +192,8 @@ async def advance_reordered(t: LiveTestee) -> None:
     await with_bystander(t, act)
 
 
-@drafter_case(
-    "advance-behind-a-refused-one",
-    "A valid ADVANCE after a refused one has no effect",
-    "CH-8",
-    "CH-4",
-    "D-7",
-    "E-3",
-    bracket=True,
-)
+@live_case("drafter/advance-behind-a-refused-one", "A valid ADVANCE after a refused one has no effect", "CH-8", "CH-4",
+           "D-7", "E-3", bracket=True)  # fmt: skip
 async def advance_behind_a_refused_one(t: LiveTestee) -> None:
     async def act(peer: Peer) -> None:
         session = await t.session(max_tokens=60)
@@ -289,15 +223,8 @@ QUIET = 0.1
 """Seconds for a testee to see that a connection has ended."""
 
 
-@drafter_case(
-    "overloaded",
-    "A full drafter refuses with OVERLOADED; the link stays up",
-    "D-2",
-    "D-13",
-    "E-3",
-    timeout=120.0,
-    serial=ALONE,
-)
+@live_case("drafter/overloaded", "A full drafter refuses with OVERLOADED; the link stays up", "D-2", "D-13", "E-3",
+           timeout=120.0, serial=ALONE)  # fmt: skip
 async def overloaded(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     works = []
@@ -317,14 +244,8 @@ async def overloaded(t: LiveTestee) -> None:
     t.trial.note(f"{MANY} sessions were accepted")
 
 
-@drafter_case(
-    "lost-links-make-room",
-    "The sessions of a lost connection free their capacity",
-    "CH-8",
-    "D-2",
-    timeout=120.0,
-    serial=ALONE,
-)
+@live_case("drafter/lost-links-make-room", "The sessions of a lost connection free their capacity", "CH-8", "D-2",
+           timeout=120.0, serial=ALONE)  # fmt: skip
 async def lost_links_make_room(t: LiveTestee) -> None:
     for _ in range(LOST):
         peer = await t.connect(Role.LEADER)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from conformance.live._refusal_tables import Refusal, refusals
 from conformance.live.every_role import every_role
 from conformance.live.peer import Peer, described
 from conformance.live.testee import LiveTestee
@@ -394,38 +395,32 @@ async def hello_odd_keys(t: LiveTestee) -> None:
     await peer.alive("H-2")
 
 
-def _spoilt(name: str, title: str, clause: str, spoil: Any) -> None:
-    async def check(t: LiveTestee) -> None:
-        peer = await t.connect(greet=False)
-        await peer.meet()
-        item = hello_item(peer)
-        spoil(item)
-        await peer.say_hello(cbor.encode(dict(sorted(item.items()))))
-        error = await peer.refused(0, clause, ErrorCode.MESSAGE_INVALID)
-        if error.message_type not in (None, int(MessageType.HELLO)):
-            raise Failed("E-1", "ERROR names a message type other than HELLO", int(MessageType.HELLO), described(error))
-
-    every_role(name, title, clause, "E-1", bracket=True)(check)
+async def _refuse_hello_field(t: LiveTestee, row: Refusal) -> None:
+    peer = await t.connect(greet=False)
+    await peer.meet()
+    item = hello_item(peer)
+    row.invalid(item)
+    await peer.say_hello(cbor.encode(dict(sorted(item.items()))))
+    error = await peer.refused(0, row.clause, ErrorCode.MESSAGE_INVALID)
+    if error.message_type not in (None, int(MessageType.HELLO)):
+        raise Failed("E-1", "ERROR names a message type other than HELLO", int(MessageType.HELLO), described(error))
 
 
-_spoilt(
-    "version-range-empty", "version_min above version_max is refused", "C-7", lambda item: item.update({1: 2, 2: 1})
-)
-_spoilt("hello-even-key", "An unknown even key in HELLO is refused", "R-1", lambda item: item.update({64: 0}))
-_spoilt(
-    "hello-even-key-inside",
-    "An unknown even key in a record of HELLO is refused",
-    "R-1",
-    lambda item: item[8].update({66: 0}),
-)
-_spoilt("hello-without-nonce", "HELLO without a mandatory field is refused", "R-4", lambda item: item.pop(10))
-_spoilt(
-    "hello-short-id", "HELLO with a node id of 31 bytes is refused", "R-5", lambda item: item.update({3: bytes(31)})
-)
-_spoilt("hello-roles-descend", "Roles that do not ascend are refused", "R-6", lambda item: item.update({5: [4, 2]}))
-_spoilt("hello-roles-twice", "A role that is named twice is refused", "R-6", lambda item: item.update({5: [2, 2]}))
-_spoilt(
-    "hello-features-descend", "Features that do not ascend are refused", "R-6", lambda item: item.update({7: [5, 1]})
-)
-_spoilt("hello-small-payload", "A max_payload below 65536 is refused", "R-5", lambda item: item[8].update({1: 65535}))
-_spoilt("hello-text-for-number", "A field of the wrong type is refused", "R-5", lambda item: item.update({1: "1"}))
+refusals(_refuse_hello_field, "", also="E-1", register=every_role, bracket=True, rows=[
+    Refusal("version-range-empty", "version_min above version_max is refused", "C-7",
+            lambda item: item.update({1: 2, 2: 1})),
+    Refusal("hello-even-key", "An unknown even key in HELLO is refused", "R-1", lambda item: item.update({64: 0})),
+    Refusal("hello-even-key-inside", "An unknown even key in a record of HELLO is refused", "R-1",
+            lambda item: item[8].update({66: 0})),
+    Refusal("hello-without-nonce", "HELLO without a mandatory field is refused", "R-4", lambda item: item.pop(10)),
+    Refusal("hello-short-id", "HELLO with a node id of 31 bytes is refused", "R-5",
+            lambda item: item.update({3: bytes(31)})),
+    Refusal("hello-roles-descend", "Roles that do not ascend are refused", "R-6",
+            lambda item: item.update({5: [4, 2]})),
+    Refusal("hello-roles-twice", "A role that is named twice is refused", "R-6", lambda item: item.update({5: [2, 2]})),
+    Refusal("hello-features-descend", "Features that do not ascend are refused", "R-6",
+            lambda item: item.update({7: [5, 1]})),
+    Refusal("hello-small-payload", "A max_payload below 65536 is refused", "R-5",
+            lambda item: item[8].update({1: 65535})),
+    Refusal("hello-text-for-number", "A field of the wrong type is refused", "R-5", lambda item: item.update({1: "1"})),
+])  # fmt: skip

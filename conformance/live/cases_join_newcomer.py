@@ -9,6 +9,7 @@ from typing import Any
 import trio
 
 from conformance.case import JOIN_COMMAND, CheckFunction
+from conformance.live._refusal_tables import Refusal, refusals
 from conformance.live.authority import NewcomerTestee, der
 from conformance.live.joining import MAX_JOIN_PAYLOAD, join_case
 from conformance.live.newcomer import new_key
@@ -135,22 +136,17 @@ async def no_protocol(t: NewcomerTestee) -> None:
 # ---------------------------------------------------------------- answers that are none
 
 
-def _discarded(name: str, what: str, change: Callable[[NewcomerTestee, Join, Joined], dict[str, Any]]) -> None:
-    async def check(t: NewcomerTestee) -> None:
-        async with t.invited() as guest:
-            line, join = await guest.asks()
-            answer = t.answer(join)
-            changed = dataclasses.replace(answer, **change(t, join, answer))
-            await line.send(changed, f"JOINED with {what}")
-            await line.close()
-            await guest.stayed_out("J-7", f"the joining node reports success after JOINED with {what}")
-        own = [each for each in (changed.certificate, changed.authority) if each != der(t.authority.certificate)]
-        if found := t.stored(*own):
-            raise Failed("J-7", f"the joining node stores an invalid JOINED with {what}", "nothing", found)
-
-    title = f"An answer with {what} is discarded"
-    quote = "else it MUST discard the answer"
-    newcomer_case(name, title, "J-7", bracket=True, quote=quote)(check)
+async def _discard_joined(t: NewcomerTestee, row: Refusal) -> None:
+    async with t.invited() as guest:
+        line, join = await guest.asks()
+        answer = t.answer(join)
+        changed = dataclasses.replace(answer, **row.invalid(t, join, answer))
+        await line.send(changed, f"JOINED with {row.title}")
+        await line.close()
+        await guest.stayed_out("J-7", f"the joining node reports success after JOINED with {row.title}")
+    own = [each for each in (changed.certificate, changed.authority) if each != der(t.authority.certificate)]
+    if found := t.stored(*own):
+        raise Failed("J-7", f"the joining node stores an invalid JOINED with {row.title}", "nothing", found)
 
 
 def _foreign(t: NewcomerTestee, join: Join, _: Joined) -> dict[str, Any]:
@@ -167,78 +163,26 @@ def _foreign_certificate(t: NewcomerTestee, join: Join, _: Joined) -> dict[str, 
     return {"certificate": der(false.certify(join.name, load_spki(join.public_key)))}
 
 
-_discarded("answer-of-another-cluster", "the CA, certificate and id of another cluster", _foreign)
-_discarded("answer-by-another-authority", "a certificate that the CA did not issue", _foreign_certificate)
-_discarded(
-    "answer-for-another-key",
-    "a certificate for another key",
-    lambda t, join, _: {"certificate": der(t.authority.certify(join.name, new_key().public_key()))},
-)
-_discarded("answer-with-another-cluster-id", "another cluster id", lambda t, join, _: {"cluster": t.rng.randbytes(16)})
-_discarded(
-    "answer-with-a-broken-signature",
-    "a certificate whose signature is broken",
-    lambda t, join, answer: {"certificate": answer.certificate[:-1] + bytes([answer.certificate[-1] ^ 1])},
-)
-_discarded("answer-without-certificate", "no certificate", lambda t, join, _: {"certificate": b""})
+refusals(_discard_joined, "", title="An answer with {title} is discarded", register=newcomer_case, bracket=True,
+         quote="else it MUST discard the answer", rows=[
+    Refusal("answer-of-another-cluster", "the CA, certificate and id of another cluster", "J-7", _foreign),
+    Refusal("answer-by-another-authority", "a certificate that the CA did not issue", "J-7", _foreign_certificate),
+    Refusal("answer-for-another-key", "a certificate for another key", "J-7",
+            lambda t, join, _: {"certificate": der(t.authority.certify(join.name, new_key().public_key()))}),
+    Refusal("answer-with-another-cluster-id", "another cluster id", "J-7",
+            lambda t, join, _: {"cluster": t.rng.randbytes(16)}),
+    Refusal("answer-with-a-broken-signature", "a certificate whose signature is broken", "J-7",
+            lambda t, join, answer: {"certificate": answer.certificate[:-1] + bytes([answer.certificate[-1] ^ 1])}),
+    Refusal("answer-without-certificate", "no certificate", "J-7", lambda t, join, _: {"certificate": b""}),
+])  # fmt: skip
 
 
-def _no_node(
-    name: str, title: str, clause: str, data: Callable[[NewcomerTestee, Join], bytes], remark: str, **more: Any
-) -> None:
-    async def check(t: NewcomerTestee) -> None:
-        async with t.invited() as guest:
-            line, join = await guest.asks()
-            await line.raw(data(t, join), remark)
-            await line.close()
-            await guest.stayed_out(clause, f"the joining node reports success after {remark}")
-
-    newcomer_case(name, title, clause, bracket=True, **more)(check)
-
-
-_no_node(
-    "refused",
-    "After ERROR, the join command reports failure",
-    "J-3",
-    lambda t, join: encode_message(
-        0, Error(code=int(ErrorCode.JOIN_REFUSED), clause="J-6", text="the token was used already")
-    ),
-    "ERROR JOIN_REFUSED",
-    quote="The server MUST answer with JOINED or ERROR, and close",
-)
-_no_node(
-    "hung-up-on",
-    "A connection that ends in the middle of JOINED is a failure",
-    "F-5",
-    lambda t, join: encode_message(0, t.answer(join))[:-1],
-    "JOINED but for its last byte",
-)
-_no_node(
-    "other-message",
-    "Another message in place of the answer is refused, whatever follows",
-    "J-2",
-    lambda t, join: encode_message(0, Ping(sequence=1)) + encode_message(0, t.answer(join)),
-    "PING, then JOINED",
-    quote="any other message except ERROR on this one",
-)
-_no_node(
-    "other-channel",
-    "JOINED on a nonzero channel is refused",
-    "J-2",
-    lambda t, join: encode_message(1, t.answer(join)),
-    "JOINED on channel 1",
-)
-_no_node(
-    "payload-too-long",
-    "A payload beyond 32768 bytes is refused, whatever follows",
-    "J-10",
-    lambda t, join: (
-        encode_frame(GREASE_TYPES[0], 0, b"\xa1\x01\x59" + (MAX_JOIN_PAYLOAD - 4).to_bytes(2, "big") + bytes(32764))
-        + encode_message(0, t.answer(join))
-    ),
-    "a frame of 32769 bytes, then JOINED",
-    quote="On a joining connection a payload MUST have at most 32768 bytes",
-)
+async def _fail_to_join(t: NewcomerTestee, row: Refusal, *, remark: str) -> None:
+    async with t.invited() as guest:
+        line, join = await guest.asks()
+        await line.raw(row.invalid(t, join), remark)
+        await line.close()
+        await guest.stayed_out(row.clause, f"the joining node reports success after {remark}")
 
 
 def _with_even_key(t: NewcomerTestee, join: Join) -> bytes:
@@ -246,10 +190,28 @@ def _with_even_key(t: NewcomerTestee, join: Join) -> bytes:
     return encode_frame(type_of(answer), 0, encode_payload(answer, {t.rng.randrange(64, 256, 2): 1}))
 
 
-_no_node(
-    "even-key",
-    "JOINED with an unknown even key is refused",
-    "R-1",
-    _with_even_key,
-    "JOINED with an unknown even key",
-)
+refusals(_fail_to_join, "", register=newcomer_case, bracket=True, rows=[
+    Refusal("refused", "After ERROR, the join command reports failure", "J-3",
+            lambda t, join: encode_message(
+                0, Error(code=int(ErrorCode.JOIN_REFUSED), clause="J-6", text="the token was used already")
+            ),
+            remark="ERROR JOIN_REFUSED", quote="The server MUST answer with JOINED or ERROR, and close"),
+    Refusal("hung-up-on", "A connection that ends in the middle of JOINED is a failure", "F-5",
+            lambda t, join: encode_message(0, t.answer(join))[:-1], remark="JOINED but for its last byte"),
+    Refusal("other-message", "Another message in place of the answer is refused, whatever follows", "J-2",
+            lambda t, join: encode_message(0, Ping(sequence=1)) + encode_message(0, t.answer(join)),
+            remark="PING, then JOINED", quote="any other message except ERROR on this one"),
+    Refusal("other-channel", "JOINED on a nonzero channel is refused", "J-2",
+            lambda t, join: encode_message(1, t.answer(join)), remark="JOINED on channel 1"),
+    Refusal(
+        "payload-too-long", "A payload beyond 32768 bytes is refused, whatever follows", "J-10",
+        lambda t, join: (
+            encode_frame(GREASE_TYPES[0], 0, b"\xa1\x01\x59" + (MAX_JOIN_PAYLOAD - 4).to_bytes(2, "big") + bytes(32764))
+            + encode_message(0, t.answer(join))
+        ),
+        remark="a frame of 32769 bytes, then JOINED",
+        quote="On a joining connection a payload MUST have at most 32768 bytes",
+    ),
+    Refusal("even-key", "JOINED with an unknown even key is refused", "R-1", _with_even_key,
+            remark="JOINED with an unknown even key"),
+])  # fmt: skip

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import trio
 
-from conformance.case import Rung, case
 from conformance.live import hands
+from conformance.live._session_helpers import live_case
 from conformance.live.hands import VerifierHand
 from conformance.live.hands import delayed_by as pace
 from conformance.live.sessions import NO_PROFILE, Session, make_session
@@ -16,21 +16,14 @@ from conformance.live.streams import run_stream as whole
 from conformance.live.streams import solo_session as solo
 from conformance.live.testee import LiveTestee
 from conformance.verdict import Failed, Skipped
-from dsdproto.registry import ErrorCode, Finish, Role
+from dsdproto.registry import ErrorCode, Finish
 from dsdproto.wire.messages import Block, Close, End, Error, Verdict, Verify
-
-
-def leader_case(name: str, title: str, *clauses: str, **more: object):  # type: ignore[no-untyped-def]
-    """A case of rung 3 for a leader under test."""
-    return case(f"leader/{name}", title, clauses=clauses, rung=Rung.LIVE, role=Role.LEADER, **more)  # type: ignore[arg-type]
-
 
 # ---------------------------------------------------------------- the target alone
 
 
-@leader_case(
-    "solo-greedy", "A solo session without drafters, temperature 0", "S-17", "S-8", "S-10", "L-6", "K-4", "S-7", "L-1"
-)
+@live_case("leader/solo-greedy", "A solo session without drafters, temperature 0", "S-17", "S-8", "S-10", "L-6", "K-4",
+           "S-7", "L-1")  # fmt: skip
 async def solo_greedy(t: LiveTestee) -> None:
     hand = await hands.verifier(t, t.own_model())
     session = solo(t, temperature=0)
@@ -41,14 +34,14 @@ async def solo_greedy(t: LiveTestee) -> None:
     await hand.until(lambda: bool(hand.released), "L-13", "no RELEASE after the end of the session")
 
 
-@leader_case("solo-warm", "Solo sessions at several temperatures", "S-17", "S-12", "S-2", "L-6", "S-4", "K-1")
+@live_case("leader/solo-warm", "Solo sessions at several temperatures", "S-17", "S-12", "S-2", "L-6", "S-4", "K-1")
 async def solo_warm(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model())
     for changes in ({"temperature": 40_000}, {"temperature": 90_000, "top_k": 2}, {"top_p": 30_000}):
         await whole(t, solo(t, **changes))
 
 
-@leader_case("cached", "`cached` of the first VERDICT reaches the client, and none beyond the prompt", "V-26")
+@live_case("leader/cached", "`cached` of the first VERDICT reaches the client, and none beyond the prompt", "V-26")
 async def cached(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
         return replace(right, cached=claimed if request.round == 1 else 1)
@@ -66,14 +59,8 @@ async def cached(t: LiveTestee) -> None:
         )
 
 
-@leader_case(
-    "open-in-full",
-    "OPEN is accepted with all optional fields and boundary values",
-    "R-5",
-    "S-17",
-    "S-6",
-    since="draft-2",
-)
+@live_case("leader/open-in-full", "OPEN is accepted with all optional fields and boundary values", "R-5", "S-17", "S-6",
+           since="draft-2")  # fmt: skip
 async def open_in_full(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model)
@@ -82,7 +69,7 @@ async def open_in_full(t: LiveTestee) -> None:
         await whole(t, session, max_drafters=(1 << 16) - 1, followers=8, domain=domain)
 
 
-@leader_case("stop-token", "A stop token ends the stream and is its last token", "S-9", "S-8", "S-10", "K-3")
+@live_case("leader/stop-token", "A stop token ends the stream and is its last token", "S-9", "S-8", "S-10", "K-3")
 async def stop_token(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model())
     plain = solo(t)
@@ -91,7 +78,7 @@ async def stop_token(t: LiveTestee) -> None:
     await whole(t, session)
 
 
-@leader_case("context-full", "A full context ends the stream with CONTEXT_FULL", "S-9", "TRIE-11")
+@live_case("leader/context-full", "A full context ends the stream with CONTEXT_FULL", "S-9", "TRIE-11")
 async def context_full(t: LiveTestee) -> None:
     model = t.own_model()
     session = solo(t, max_tokens=100)
@@ -105,7 +92,7 @@ async def context_full(t: LiveTestee) -> None:
     hands.same_contract(hand.assigns[0], session)
 
 
-@leader_case("contract-unchanged", "Contract and session id are forwarded unchanged", "S-12", "S-13", "L-12")
+@live_case("leader/contract-unchanged", "Contract and session id are forwarded unchanged", "S-12", "S-13", "L-12")
 async def contract_unchanged(t: LiveTestee) -> None:
     model = t.own_model()
     verifier = await hands.verifier(t, model, twist=pace(0.05))
@@ -118,14 +105,15 @@ async def contract_unchanged(t: LiveTestee) -> None:
     hands.same_contract(drafter.seats[0].attach, session)
 
 
-@leader_case("with-profile", "A contract with a numeric profile: OPENED names it", "S-14", "S-6", "S-16", "S-2")
+@live_case("leader/with-profile", "A contract with a numeric profile: OPENED names it", "S-14", "S-6", "S-16", "S-2")
 async def with_profile(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model)
     await whole(t, solo(t, profile=model.profile))
 
 
-@leader_case("without-profile", "A verifier that claims no profile: OPENED has 32 zero bytes", "S-14", "S-16", "L-5")
+@live_case("leader/without-profile", "A verifier that claims no profile: OPENED has 32 zero bytes", "S-14", "S-16",
+           "L-5")  # fmt: skip
 async def without_profile(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model(), profile=NO_PROFILE)
     stream = await whole(t, solo(t))
@@ -133,7 +121,7 @@ async def without_profile(t: LiveTestee) -> None:
     t.trial.expect("S-14", "OPENED claims bit-exact output; its verifier does not", NO_PROFILE, stream.opened.profile)
 
 
-@leader_case("two-sessions", "Concurrent sessions of two clients, and two of one client", "L-7", "S-17", "V-3")
+@live_case("leader/two-sessions", "Concurrent sessions of two clients, and two of one client", "L-7", "S-17", "V-3")
 async def two_sessions(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model, twist=pace(0.01))
@@ -153,7 +141,7 @@ async def _start_and_finish(stream: Stream) -> None:
 # ---------------------------------------------------------------- what a peer can take
 
 
-@leader_case("max-nodes", "VERIFY has at most max_nodes nodes; with 0, none", "V-5", "TRIE-11")
+@live_case("leader/max-nodes", "VERIFY has at most max_nodes nodes; with 0, none", "V-5", "TRIE-11")
 async def max_nodes(t: LiveTestee) -> None:
     for bound in (0, 2):
         model = replace(t.own_model(), v=t.site.vocabulary())
@@ -162,13 +150,8 @@ async def max_nodes(t: LiveTestee) -> None:
         await whole(t, make_session(t.rng, model, max_tokens=20))
 
 
-@leader_case(
-    "chains-for-the-old",
-    "Only chains are used with a verifier and a drafter without TREES",
-    "C-10",
-    "V-5",
-    "D-15",
-)
+@live_case("leader/chains-for-the-old", "Only chains are used with a verifier and a drafter without TREES", "C-10",
+           "V-5", "D-15")  # fmt: skip
 async def chains_for_the_old(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model, twist=pace(0.02), connect={"features": (3, 5)})
@@ -177,7 +160,7 @@ async def chains_for_the_old(t: LiveTestee) -> None:
     await whole(t, solo(t, max_tokens=30))
 
 
-@leader_case("origins", "BLOCK has `origins` exactly if they were requested and negotiated", "S-18", "C-10", "C-8")
+@live_case("leader/origins", "BLOCK has `origins` exactly if they were requested and negotiated", "S-18", "C-10", "C-8")
 async def origins(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model, twist=pace(0.02))
@@ -186,7 +169,7 @@ async def origins(t: LiveTestee) -> None:
         await whole(t, solo(t, max_tokens=16), origins=asked, features=features)
 
 
-@leader_case("max-channels", "Open channels never exceed the peer's max_channels", "CH-5")
+@live_case("leader/max-channels", "Open channels never exceed the peer's max_channels", "CH-5")
 async def max_channels(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model, twist=pace(0.02))
@@ -197,13 +180,9 @@ async def max_channels(t: LiveTestee) -> None:
         await stream.finish()
 
 
-@leader_case(
-    "max-payload",
-    "No frame beyond the peer's max_payload: a long prompt is refused with CONTEXT_TOO_LONG",
-    "L-11",
-    "F-2",
-    bracket=True,
-)
+@live_case("leader/max-payload",
+           "No frame beyond the peer's max_payload: a long prompt is refused with CONTEXT_TOO_LONG", "L-11", "F-2",
+           bracket=True)  # fmt: skip
 async def max_payload(t: LiveTestee) -> None:
     hand = await hands.verifier(t, t.own_model(), max_context=1 << 20, connect={"max_payload": 65536})
     session = solo(t, prompt=tuple(t.rng.randrange(4, t.own_model().v) for _ in range(30_000)))
@@ -217,9 +196,8 @@ async def max_payload(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- the client's part
 
 
-@leader_case(
-    "close", "CLOSE gets END with finish CLOSED at the last block; all peers are released", "S-15", "S-10", "L-13"
-)
+@live_case("leader/close", "CLOSE gets END with finish CLOSED at the last block; all peers are released", "S-15",
+           "S-10", "L-13")  # fmt: skip
 async def close(t: LiveTestee) -> None:
     model = t.own_model()
     hand = await hands.verifier(t, model, twist=pace(0.05))
@@ -236,7 +214,7 @@ async def close(t: LiveTestee) -> None:
         await drafter.until(lambda: seat.detached is not None, "L-13", "no DETACH after CLOSE")
 
 
-@leader_case("close-before-opened", "CLOSE before OPENED: an empty stream", "S-15", "S-10", "L-13")
+@live_case("leader/close-before-opened", "CLOSE before OPENED: an empty stream", "S-15", "S-10", "L-13")
 async def close_before_opened(t: LiveTestee) -> None:
     hold = trio.Event()
 
@@ -253,7 +231,7 @@ async def close_before_opened(t: LiveTestee) -> None:
     t.trial.expect("S-15", problem, wanted, (end.finish, end.position, end.digest), fields="finish position digest")
 
 
-@leader_case("close-crosses-end", "CLOSE that crosses END is ignored", "S-15", "CH-4")
+@live_case("leader/close-crosses-end", "CLOSE that crosses END is ignored", "S-15", "CH-4")
 async def close_crosses_end(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model())
     stream = await whole(t, solo(t, max_tokens=3))
@@ -262,9 +240,8 @@ async def close_crosses_end(t: LiveTestee) -> None:
     await stream.peer.alive("CH-4")
 
 
-@leader_case(
-    "client-gone", "The client's link is lost: a solo session ends, and all peers are released", "L-13", "L-14", "L-7"
-)
+@live_case("leader/client-gone", "The client's link is lost: a solo session ends, and all peers are released", "L-13",
+           "L-14", "L-7")  # fmt: skip
 async def client_gone(t: LiveTestee) -> None:
     model = t.own_model()
     hand = await hands.verifier(t, model, twist=pace(0.05))
@@ -280,7 +257,8 @@ async def client_gone(t: LiveTestee) -> None:
     )
 
 
-@leader_case("client-gives-up", "A client's ERROR ends its session, and is not answered", "S-20", "E-6", "E-5", "L-13")
+@live_case("leader/client-gives-up", "A client's ERROR ends its session, and is not answered", "S-20", "E-6", "E-5",
+           "L-13")  # fmt: skip
 async def client_gives_up(t: LiveTestee) -> None:
     hand = await hands.verifier(t, t.own_model(), twist=pace(0.05))
     for count, code in enumerate((0x0122, 0x7FFE), 1):

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import trio
 
 from conformance.live import hands
 from conformance.live._leader_recovery import recover
-from conformance.live._recovery import Recovery, repeat_after
-from conformance.live.cases_leader import leader_case
+from conformance.live._recovery import Recovery
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
 from conformance.live.hands import DrafterHand, DraftSession, VerifierHand
 from conformance.live.hands import delayed_by as pace
 from conformance.live.sessions import Session, make_session
@@ -33,63 +33,56 @@ PROPOSAL, INVALID = ErrorCode.PROPOSAL_INVALID, ErrorCode.MESSAGE_INVALID
 UNEXPECTED = ErrorCode.MESSAGE_UNEXPECTED
 
 
-Act = Callable[[DrafterHand, DraftSession], Awaitable[None]]
+async def _expect_refusal(drafter: DrafterHand, row: Refusal) -> None:
+    await drafter.until(lambda: bool(drafter.errors), row.clause, "a drafter's violation was not refused")
+    error = drafter.errors[0]
+    if error.code not in row.codes:
+        wanted = " or ".join(code.name for code in row.codes)
+        raise Failed(row.clause, "wrong ERROR code sent to drafter", wanted, error)
+    await drafter.peer.alive("E-3")
 
 
-def _bad_drafter(
-    name: str, title: str, clause: str, act: Act, *codes: ErrorCode, more: tuple[str, ...] = (), **connect: Any
-) -> None:
+async def _bad_drafter_after(t: LiveTestee, row: Refusal, after: Recovery, connect: dict[str, Any]) -> None:
+    drafter = await hands.drafter(t, t.own_model().drafter(), hands.silent, connect=connect)
+    recovered = await recover(t, after)
+    await drafter.until(lambda: bool(drafter.seats), "L-1", "no ATTACH")
+    await drafter.peer.alive("H-2")
+    await row.invalid(drafter, drafter.seats[-1])
+    await _expect_refusal(drafter, row)
+    recovered.verifier.allow()
+    await recovered.read_to_end()
+
+
+async def _refuse_drafter(t: LiveTestee, row: Refusal, after: Recovery | None = None, **connect: Any) -> None:
     """The drafter misbehaves once while a VERIFY is held back; it loses its channel, and nobody else notices."""
+    t.trial.referee.mocks.allow(row.clause)
+    if after:
+        return await _bad_drafter_after(t, row, after, connect)
+    model = t.own_model()
+    done = trio.Event()
 
-    async def expect_refusal(drafter: DrafterHand) -> None:
-        await drafter.until(lambda: bool(drafter.errors), clause, "a drafter's violation was not refused")
-        error = drafter.errors[0]
-        if error.code not in codes:
-            raise Failed(clause, "wrong ERROR code sent to drafter", " or ".join(code.name for code in codes), error)
-        await drafter.peer.alive("E-3")
+    async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
+        if request.round == 2:
+            with trio.move_on_after(t.trial.seconds(8.0)):
+                await done.wait()
+        return right
 
-    async def check_after(t: LiveTestee, after: Recovery) -> None:
-        drafter = await hands.drafter(t, t.own_model().drafter(), hands.silent, connect=connect)
-        recovered = await recover(t, after)
-        await drafter.until(lambda: bool(drafter.seats), "L-1", "no ATTACH")
-        await drafter.peer.alive("H-2")
-        await act(drafter, drafter.seats[-1])
-        await expect_refusal(drafter)
-        recovered.verifier.allow()
-        await recovered.read_to_end()
+    async def style(hand: DrafterHand, seat: DraftSession) -> None:
+        if seat.session.committed:
+            await row.invalid(hand, seat)
+            hand.style = hands.silent
 
-    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
-        t.trial.referee.mocks.allow(clause)
-        if after:
-            return await check_after(t, after)
-        model = t.own_model()
-        done = trio.Event()
-
-        async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
-            if request.round == 2:
-                with trio.move_on_after(t.trial.seconds(8.0)):
-                    await done.wait()
-            return right
-
-        async def style(hand: DrafterHand, seat: DraftSession) -> None:
-            if seat.session.committed:
-                await act(hand, seat)
-                hand.style = hands.silent
-
-        verifier = await hands.verifier(t, model, twist=twist)
-        drafter = await hands.drafter(t, model.drafter(), style, connect=connect)
-        good = await hands.drafter(t, model.drafter(60_000, 2), connect={"name": "good-drafter"})
-        stream = await open_stream(t, solo(t, max_tokens=16))
-        await stream.start()
-        await verifier.until(lambda: len(verifier.requests) >= 2, "L-6", "no second VERIFY")
-        await expect_refusal(drafter)
-        done.set()
-        await stream.finish()
-        t.trial.expect("D-13", "a drafter removed by ERROR is wrongly reattached", 1, len(drafter.seats))
-        t.trial.expect("L-7", "one drafter's violation causes an ERROR to another drafter", [], good.errors)
-
-    leader_case(f"drafter-{name}", title, clause, *more, "E-3", "L-7", "S-17", bracket=True)(check)
-    repeat_after(f"leader/drafter-{name}", Recovery.REASSIGNMENT, Recovery.TAKEOVER)
+    verifier = await hands.verifier(t, model, twist=twist)
+    drafter = await hands.drafter(t, model.drafter(), style, connect=connect)
+    good = await hands.drafter(t, model.drafter(60_000, 2), connect={"name": "good-drafter"})
+    stream = await open_stream(t, solo(t, max_tokens=16))
+    await stream.start()
+    await verifier.until(lambda: len(verifier.requests) >= 2, "L-6", "no second VERIFY")
+    await _expect_refusal(drafter, row)
+    done.set()
+    await stream.finish()
+    t.trial.expect("D-13", "a drafter removed by ERROR is wrongly reattached", 1, len(drafter.seats))
+    t.trial.expect("L-7", "one drafter's violation causes an ERROR to another drafter", [], good.errors)
 
 
 async def _outside_vocabulary(hand: DrafterHand, seat: DraftSession) -> None:
@@ -150,47 +143,27 @@ async def _verdict(hand: DrafterHand, seat: DraftSession) -> None:
     await seat.peer.send(Verdict(round=1, accepted=0, token=4, digest=bytes(16), margin=0), seat.channel, wild=True)
 
 
-_bad_drafter(
-    "token-outside",
-    "A proposed token outside the vocabulary is refused",
-    "D-4",
-    _outside_vocabulary,
-    PROPOSAL,
-)
-_bad_drafter("sibling-twice", "The same token twice below one node is refused", "D-3", _siblings, PROPOSAL)
-_bad_drafter("parent-wild", "A parent that does not exist is refused", "R-8", _wild_parent, INVALID, more=("D-3",))
-_bad_drafter("parent-cycle", "A cycle of parents is refused", "R-8", _cycle, INVALID, more=("D-3",))
-_bad_drafter("scores-short", "Fewer scores than tokens are refused", "R-8", _short_scores, INVALID)
-_bad_drafter(
-    "beyond-credit",
-    "More nodes than the credit allows are refused",
-    "D-6",
-    _beyond_credit,
-    ErrorCode.CREDIT_EXCEEDED,
-)
-_bad_drafter(
-    "useless-flood",
-    "A flood of proposals without new nodes is refused",
-    "D-19",
-    _useless_flood,
-    ErrorCode.FLOODED,
-    ErrorCode.CREDIT_EXCEEDED,
-)
-_bad_drafter("attached-twice", "A second ATTACHED is refused", "CH-7", _attached_again, UNEXPECTED, more=("D-1",))
-_bad_drafter("says-verdict", "VERDICT from a drafter is refused", "CH-6", _verdict, UNEXPECTED, more=("D-1",))
-_bad_drafter(
-    "trees-unagreed",
-    "`parents` without the feature TREES is refused",
-    "C-10",
-    _tree,
-    INVALID,
-    features=(3, 5),
-)
+refusals(_refuse_drafter, "leader/drafter-", also="E-3 L-7 S-17", bracket=True,
+         repeat=[Recovery.REASSIGNMENT, Recovery.TAKEOVER], rows=[
+    Refusal("token-outside", "A proposed token outside the vocabulary is refused", "D-4", _outside_vocabulary,
+            PROPOSAL),
+    Refusal("sibling-twice", "The same token twice below one node is refused", "D-3", _siblings, PROPOSAL),
+    Refusal("parent-wild", "A parent that does not exist is refused", "R-8 D-3", _wild_parent, INVALID),
+    Refusal("parent-cycle", "A cycle of parents is refused", "R-8 D-3", _cycle, INVALID),
+    Refusal("scores-short", "Fewer scores than tokens are refused", "R-8", _short_scores, INVALID),
+    Refusal("beyond-credit", "More nodes than the credit allows are refused", "D-6", _beyond_credit,
+            ErrorCode.CREDIT_EXCEEDED),
+    Refusal("useless-flood", "A flood of proposals without new nodes is refused", "D-19", _useless_flood,
+            ErrorCode.FLOODED, ErrorCode.CREDIT_EXCEEDED),
+    Refusal("attached-twice", "A second ATTACHED is refused", "CH-7 D-1", _attached_again, UNEXPECTED),
+    Refusal("says-verdict", "VERDICT from a drafter is refused", "CH-6 D-1", _verdict, UNEXPECTED),
+    Refusal("trees-unagreed", "`parents` without the feature TREES is refused", "C-10", _tree, INVALID,
+            features=(3, 5)),
+])  # fmt: skip
 
 
-@leader_case(
-    "drafter-before-attached", "PROPOSE before ATTACHED is refused", "CH-7", "D-14", "D-1", "E-3", bracket=True
-)
+@live_case("leader/drafter-before-attached", "PROPOSE before ATTACHED is refused", "CH-7", "D-14", "D-1", "E-3",
+           bracket=True)  # fmt: skip
 async def before_attached(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model, twist=pace(0.05))

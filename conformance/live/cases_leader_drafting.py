@@ -8,7 +8,7 @@ from typing import Any
 import trio
 
 from conformance.live import hands
-from conformance.live.cases_leader import leader_case
+from conformance.live._session_helpers import live_case
 from conformance.live.hands import ENDED, DrafterHand, DraftSession, VerifierHand
 from conformance.live.hands import delayed_by as pace
 from conformance.live.sessions import Session
@@ -33,16 +33,8 @@ async def _with_drafters(
     return drafters
 
 
-@leader_case(
-    "drafter-honest",
-    "An honest drafter: its tokens are verified and become part of the stream",
-    "S-17",
-    "D-7",
-    "D-18",
-    "TRIE-8",
-    "S-18",
-    "L-13",
-)
+@live_case("leader/drafter-honest", "An honest drafter: its tokens are verified and become part of the stream", "S-17",
+           "D-7", "D-18", "TRIE-8", "S-18", "L-13")  # fmt: skip
 async def drafter_honest(t: LiveTestee) -> None:
     (drafter,) = await _with_drafters(t, hands.honest)
     seat = drafter.seats[0]
@@ -52,31 +44,21 @@ async def drafter_honest(t: LiveTestee) -> None:
         t.trial.note("no draft came in time to be verified")
 
 
-@leader_case(
-    "drafter-lying",
-    "A drafter that never matches the target does not change the stream",
-    "S-17",
-    "TRIE-8",
-    "D-5",
-)
+@live_case("leader/drafter-lying", "A drafter that never matches the target does not change the stream", "S-17",
+           "TRIE-8", "D-5")  # fmt: skip
 async def drafter_lying(t: LiveTestee) -> None:
     await _with_drafters(t, hands.lying)
 
 
-@leader_case(
-    "drafters-mixed", "Honest, lying and silent drafters together", "S-17", "TRIE-1", "TRIE-9", "TRIE-12", "S-19"
-)
+@live_case("leader/drafters-mixed", "Honest, lying and silent drafters together", "S-17", "TRIE-1", "TRIE-9", "TRIE-12",
+           "S-19")  # fmt: skip
 async def drafters_mixed(t: LiveTestee) -> None:
     await _with_drafters(t, hands.honest, hands.lying, hands.silent, hands.honest, max_tokens=60)
 
 
-@leader_case(
-    "drafter-equivocating",
-    "A drafter that contradicts itself below one prefix does not change the stream",
-    "S-17",
-    "D-9",
-    "TRIE-9",
-)
+@live_case("leader/drafter-equivocating",
+           "A drafter that contradicts itself below one prefix does not change the stream", "S-17", "D-9",
+           "TRIE-9")  # fmt: skip
 async def drafter_equivocating(t: LiveTestee) -> None:
     async def style(hand: DrafterHand, seat: DraftSession) -> None:
         session = seat.session
@@ -88,9 +70,8 @@ async def drafter_equivocating(t: LiveTestee) -> None:
     await _with_drafters(t, style)
 
 
-@leader_case(
-    "drafter-slow", "Stale and wrong nodes from a lagging drafter are not errors", "S-17", "D-9", "TRIE-3", "L-6"
-)
+@live_case("leader/drafter-slow", "Stale and wrong nodes from a lagging drafter are not errors", "S-17", "D-9",
+           "TRIE-3", "L-6")  # fmt: skip
 async def drafter_slow(t: LiveTestee) -> None:
     async def style(hand: DrafterHand, seat: DraftSession) -> None:
         session = seat.session
@@ -103,15 +84,8 @@ async def drafter_slow(t: LiveTestee) -> None:
     t.trial.expect("D-9", "proposals that came late were answered with ERROR", [], drafters[0].errors)
 
 
-@leader_case(
-    "drafter-odd-but-legal",
-    "Stale, wrong, orphaned, duplicate and unnameable bases are never an error",
-    "D-9",
-    "TRIE-2",
-    "TRIE-3",
-    "TRIE-4",
-    "S-19",
-)
+@live_case("leader/drafter-odd-but-legal", "Stale, wrong, orphaned, duplicate and unnameable bases are never an error",
+           "D-9", "TRIE-2", "TRIE-3", "TRIE-4", "S-19")  # fmt: skip
 async def drafter_odd(t: LiveTestee) -> None:
     t.trial.referee.mocks.allow("D-10")  # A leader must tolerate any base (clause D-9).
     async def style(hand: DrafterHand, seat: DraftSession) -> None:
@@ -129,7 +103,7 @@ async def drafter_odd(t: LiveTestee) -> None:
     t.trial.expect("D-9", "legal proposals were answered with ERROR", [], drafters[0].errors)
 
 
-@leader_case("drafter-trees", "Trees from several drafters that share nodes", "TRIE-1", "TRIE-12", "S-18", "S-17")
+@live_case("leader/drafter-trees", "Trees from several drafters that share nodes", "TRIE-1", "TRIE-12", "S-18", "S-17")
 async def drafter_trees(t: LiveTestee) -> None:
     async def style(hand: DrafterHand, seat: DraftSession) -> None:
         session = seat.session
@@ -143,13 +117,8 @@ async def drafter_trees(t: LiveTestee) -> None:
     await _with_drafters(t, style, style)
 
 
-@leader_case(
-    "origin",
-    "If two drafters propose the same tokens, the first one is their origin",
-    "TRIE-12",
-    "S-18",
-    needs=("ORIGINS",),
-)
+@live_case("leader/origin", "If two drafters propose the same tokens, the first one is their origin", "TRIE-12", "S-18",
+           needs=("ORIGINS",))  # fmt: skip
 async def origin(t: LiveTestee) -> None:
     """The verifier answers when both have proposed."""
     first, both = trio.Event(), trio.Event()
@@ -185,7 +154,7 @@ async def origin(t: LiveTestee) -> None:
         raise Failed("TRIE-12", said, leader.peer.identity.node_id, follower.peer.identity.node_id)
 
 
-@leader_case("drafter-dies", "A drafter that dies mid-stream costs only its drafts", "L-7", "S-17", "L-6", "K-4")
+@live_case("leader/drafter-dies", "A drafter that dies mid-stream costs only its drafts", "L-7", "S-17", "L-6", "K-4")
 async def drafter_dies(t: LiveTestee) -> None:
     async def style(hand: DrafterHand, seat: DraftSession) -> None:
         await hands.honest(hand, seat)
@@ -195,7 +164,7 @@ async def drafter_dies(t: LiveTestee) -> None:
     await _with_drafters(t, style)
 
 
-@leader_case("drafter-refuses", "A drafter that refuses ATTACH is not asked again", "L-7", "D-13", "S-17")
+@live_case("leader/drafter-refuses", "A drafter that refuses ATTACH is not asked again", "L-7", "D-13", "S-17")
 async def drafter_refuses(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model, twist=pace(0.02))
@@ -205,9 +174,8 @@ async def drafter_refuses(t: LiveTestee) -> None:
     t.trial.expect("D-13", "the leader repeats ATTACH to a drafter that refused it", 1, len(drafter.seats))
 
 
-@leader_case(
-    "drafter-leaves", "A drafter that detached is not attached to the session again over the same link", "D-13", "S-17"
-)
+@live_case("leader/drafter-leaves", "A drafter that detached is not attached to the session again over the same link",
+           "D-13", "S-17")  # fmt: skip
 async def drafter_leaves(t: LiveTestee) -> None:
     from dsdproto.wire.messages import Detach
 
@@ -230,7 +198,7 @@ async def drafter_leaves(t: LiveTestee) -> None:
     t.trial.expect("D-13", "a drafter that left the session is wrongly reattached", 1, len(drafter.seats))
 
 
-@leader_case("drafter-of-another-vocabulary", "Drafters of another vocabulary are not attached", "S-3", "ROLE-1")
+@live_case("leader/drafter-of-another-vocabulary", "Drafters of another vocabulary are not attached", "S-3", "ROLE-1")
 async def drafter_of_another_vocabulary(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model, twist=pace(0.01))
@@ -240,7 +208,7 @@ async def drafter_of_another_vocabulary(t: LiveTestee) -> None:
     t.trial.expect("S-3", "the leader attached a drafter whose vocabulary does not match", 0, len(drafter.seats))
 
 
-@leader_case("drafters-at-most", "Never more drafters than the client allowed; with 0, none", "ROLE-1", "L-12")
+@live_case("leader/drafters-at-most", "Never more drafters than the client allowed; with 0, none", "ROLE-1", "L-12")
 async def drafters_at_most(t: LiveTestee) -> None:
     model = t.own_model()
     await hands.verifier(t, model, twist=pace(0.02))
@@ -253,7 +221,7 @@ async def drafters_at_most(t: LiveTestee) -> None:
             raise Failed("ROLE-1", "more drafters than the client allowed got the prompt", allowed, used)
 
 
-@leader_case("drafter-comes-late", "A drafter that connects in the middle of a stream is attached", "L-12")
+@live_case("leader/drafter-comes-late", "A drafter that connects in the middle of a stream is attached", "L-12")
 async def drafter_comes_late(t: LiveTestee) -> None:
     model = t.own_model()
     hand = await hands.verifier(t, model, twist=pace(0.05))

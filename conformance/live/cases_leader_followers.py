@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from conformance.live import hands as mocks
-from conformance.live.cases_leader import leader_case
+from conformance.live._session_helpers import live_case
 from conformance.live.hands import VerifierHand as MockVerifier
 from conformance.live.sessions import Session
 from conformance.live.streams import Stream, open_stream, solo_session
@@ -82,16 +82,9 @@ async def read_until(at: FollowerSetup, what: Any) -> None:
             raise Unsupported("this leader does not use standby verifiers (followers), which are optional (L-1)")
 
 
-@leader_case(
-    "follower-takes-over",
-    "The verifier is lost: the follower gets the missing tokens and continues without another ASSIGN",
-    "L-4",
-    "L-16",
-    "L-10",
-    "V-14",
-    "S-17",
-    needs=NEEDS,
-)
+@live_case("leader/follower-takes-over",
+           "The verifier is lost: the follower gets the missing tokens and continues without another ASSIGN", "L-4",
+           "L-16", "L-10", "V-14", "S-17", needs=NEEDS)  # fmt: skip
 async def follower_takes_over(t: LiveHarness) -> None:
     setup = await start_with_standby(t)
     await read_until(setup, lambda: len(setup.other.follows) > 1)
@@ -107,14 +100,8 @@ async def follower_takes_over(t: LiveHarness) -> None:
         raise Failed("L-4", "the leader did not fail over to the standby verifier", "VERIFY", "nothing")
 
 
-@leader_case(
-    "followers-as-allowed",
-    "A session has no follower unless its client allows one",
-    "ROLE-1",
-    "L-1",
-    "S-17",
-    needs=NEEDS,
-)
+@live_case("leader/followers-as-allowed", "A session has no follower unless its client allows one", "ROLE-1", "L-1",
+           "S-17", needs=NEEDS)  # fmt: skip
 async def followers_as_allowed(t: LiveHarness) -> None:
     for allowed in (None, 0):
         setup = await start_with_standby(t, followers=allowed, tokens=40)
@@ -125,15 +112,9 @@ async def followers_as_allowed(t: LiveHarness) -> None:
         await setup.other.peer.hang_up()
 
 
-@leader_case(
-    "follower-of-an-earlier-version",
-    "A verifier without FOLLOWERS is not asked to follow, but can still take over",
-    "C-10",
-    "C-17",
-    "L-4",
-    "S-17",
-    needs=NEEDS,
-)
+@live_case("leader/follower-of-an-earlier-version",
+           "A verifier without FOLLOWERS is not asked to follow, but can still take over", "C-10", "C-17", "L-4",
+           "S-17", needs=NEEDS)  # fmt: skip
 async def follower_of_an_earlier_version(t: LiveHarness) -> None:
     setup = await start_with_standby(t, features=FEATURES[:3], tokens=60)
     for _ in range(20):
@@ -146,14 +127,8 @@ async def follower_of_an_earlier_version(t: LiveHarness) -> None:
         raise Failed("C-10", reason, "ASSIGN without `follow`", "`follow`")
 
 
-@leader_case(
-    "follower-refuses",
-    "A follower's OVERLOADED is not a failure: it may still take over later",
-    "L-9",
-    "L-4",
-    "S-17",
-    needs=NEEDS,
-)
+@live_case("leader/follower-refuses", "A follower's OVERLOADED is not a failure: it may still take over later", "L-9",
+           "L-4", "S-17", needs=NEEDS)  # fmt: skip
 async def follower_refuses(t: LiveHarness) -> None:
     async def on_assign(assign: Any) -> Error | None:
         return (
@@ -169,14 +144,8 @@ async def follower_refuses(t: LiveHarness) -> None:
     await setup.stream.finish()
 
 
-@leader_case(
-    "follower-differs",
-    "The stream continues if a follower reports a different token",
-    "L-18",
-    "V-21",
-    "S-17",
-    needs=NEEDS,
-)
+@live_case("leader/follower-differs", "The stream continues if a follower reports a different token", "L-18", "V-21",
+           "S-17", needs=NEEDS)  # fmt: skip
 async def follower_differs(t: LiveHarness) -> None:
     setup = await start_with_standby(t)
     await read_until(setup, lambda: bool(setup.other.follows))
@@ -184,14 +153,9 @@ async def follower_differs(t: LiveHarness) -> None:
     await setup.stream.finish()
 
 
-@leader_case(
-    "follower-of-another-profile",
-    "A follower that answers with another numeric profile is refused, and never continues the stream",
-    "L-5",
-    "L-1",
-    "S-17",
-    needs=NEEDS,
-)
+@live_case("leader/follower-of-another-profile",
+           "A follower that answers with another numeric profile is refused, and never continues the stream", "L-5",
+           "L-1", "S-17", needs=NEEDS)  # fmt: skip
 async def follower_of_another_profile(t: LiveHarness) -> None:
     model = t.own_model()
 
@@ -211,13 +175,8 @@ async def follower_of_another_profile(t: LiveHarness) -> None:
     await setup.stream.finish()
 
 
-@leader_case(
-    "verifier-is-to-leave",
-    "A verifier announces that it will leave: the running session moves",
-    "L-17",
-    "C-15",
-    needs=NEEDS,
-)
+@live_case("leader/verifier-is-to-leave", "A verifier announces that it will leave: the running session moves", "L-17",
+           "C-15", needs=NEEDS)  # fmt: skip
 async def verifier_is_to_leave(t: LiveHarness) -> None:
     setup = await start_with_standby(t, followers=None)
     leaving = Capacity(role=int(Role.VERIFIER), sessions=1, room=0, leaving_ms=30_000)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 from conformance.live import hands as mocks
-from conformance.live.cases_leader import leader_case
-from conformance.live.cases_leader_verifiers import lying_verifier
+from conformance.live._recovery import Recovery
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_leader_verifiers import refuse_verdict
 from conformance.live.cases_parameters import FEATURES, GRAMMAR, NEEDS, PENALTIES, contract_with
 from conformance.live.cases_quorum import VOTING, check_group, group_of
 from conformance.live.hands import delayed_by
@@ -23,15 +24,8 @@ WITH_FEATURE: dict[str, Any] = {"features": FEATURES}  # HELLO options of a mock
 UNSUPPORTED = ErrorCode.PARAMETERS_UNSUPPORTED
 
 
-@leader_case(
-    "parameters",
-    "Contracts with parameters are forwarded unchanged, and only to peers with the feature",
-    "S-PAR-1",
-    "S-PAR-3",
-    "S-12",
-    "S-17",
-    needs=NEEDS,
-)
+@live_case("leader/parameters", "Contracts with parameters are forwarded unchanged, and only to peers with the feature",
+           "S-PAR-1", "S-PAR-3", "S-12", "S-17", needs=NEEDS)  # fmt: skip
 async def parameters(t: LiveHarness) -> None:
     """A session with a grammar must go only to the verifier that has its engine, and the drafter with the feature."""
     model = t.own_model()
@@ -53,36 +47,24 @@ async def parameters(t: LiveHarness) -> None:
     t.trial.expect("L-12", "a PARAMETERS-capable drafter was not attached to every session", 2, len(drafter.seats))
 
 
-def _open_refused(name: str, title: str, *clauses: str, codes: tuple[ErrorCode, ...], **contract: Any) -> None:
-    """Register a case in which the leader must refuse this request, and then serve a plain one on the same link."""
-
-    async def check(t: LiveHarness) -> None:
-        verifier = await mocks.verifier(t, t.own_model(), connect=WITH_FEATURE, grammars="table/1")
-        stream = await open_stream(t, solo_session(t, **contract), **WITH_FEATURE)
-        await stream.peer.refused(stream.channel, clauses[0], *codes)
-        t.trial.expect(clauses[0], "an unsupported session is assigned to a verifier", [], verifier.assigns)
-        await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
-
-    leader_case(f"parameters-{name}", title, *clauses, "E-3", needs=NEEDS, bracket=True)(check)
+async def _refuse_open_parameters(t: LiveHarness, row: Refusal) -> None:
+    """The leader must refuse the row's contract, and then serve a plain one on the same link."""
+    verifier = await mocks.verifier(t, t.own_model(), connect=WITH_FEATURE, grammars="table/1")
+    stream = await open_stream(t, solo_session(t, **row.invalid), **WITH_FEATURE)
+    await stream.peer.refused(stream.channel, row.clause, *row.codes)
+    t.trial.expect(row.clause, "an unsupported session is assigned to a verifier", [], verifier.assigns)
+    await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
 
 
-_open_refused(
-    "no-engine",
-    "A grammar whose engine no verifier has is refused at OPEN",
-    "S-PAR-3",
-    codes=(UNSUPPORTED,),
-    **contract_with(replace(GRAMMAR, engine="table/2")),
-)
+refusals(_refuse_open_parameters, "leader/parameters-", also="E-3", needs=NEEDS, bracket=True, rows=[
+    Refusal("no-engine", "A grammar whose engine no verifier has is refused at OPEN", "S-PAR-3",
+            contract_with(replace(GRAMMAR, engine="table/2")), UNSUPPORTED),
+])  # fmt: skip
 
 
-@leader_case(
-    "parameters-no-verifier",
-    "If no verifier supports parameters, OPEN is refused, and plain sessions still work",
-    "S-PAR-1",
-    "L-3",
-    needs=NEEDS,
-    bracket=True,
-)
+@live_case("leader/parameters-no-verifier",
+           "If no verifier supports parameters, OPEN is refused, and plain sessions still work", "S-PAR-1", "L-3",
+           needs=NEEDS, bracket=True)  # fmt: skip
 async def no_verifier(t: LiveHarness) -> None:
     verifier = await mocks.verifier(t, t.own_model())
     stream = await open_stream(t, solo_session(t, **contract_with(PENALTIES)), **WITH_FEATURE)
@@ -91,13 +73,8 @@ async def no_verifier(t: LiveHarness) -> None:
     await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
 
 
-@leader_case(
-    "parameters-unknown",
-    "Parameters unknown to the leader are forwarded for the verifier to validate",
-    "S-PAR-1",
-    "S-12",
-    needs=NEEDS,
-)
+@live_case("leader/parameters-unknown", "Parameters unknown to the leader are forwarded for the verifier to validate",
+           "S-PAR-1", "S-12", needs=NEEDS)  # fmt: skip
 async def unknown(t: LiveHarness) -> None:
     verifier = await mocks.verifier(t, t.own_model(), connect=WITH_FEATURE)
     session = solo_session(t, **contract_with(cbor.encode({13: 1, 14: 2}), max_tokens=5))
@@ -105,14 +82,8 @@ async def unknown(t: LiveHarness) -> None:
     mocks.same_contract(verifier.assigns[0], session)
 
 
-@leader_case(
-    "parameters-without-feature",
-    "Without PARAMETERS, OPEN with them is refused",
-    "S-PAR-1",
-    "C-10",
-    needs=NEEDS,
-    bracket=True,
-)
+@live_case("leader/parameters-without-feature", "Without PARAMETERS, OPEN with them is refused", "S-PAR-1", "C-10",
+           needs=NEEDS, bracket=True)  # fmt: skip
 async def without_feature(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model(), connect=WITH_FEATURE)
     session, peer = solo_session(t, **contract_with(PENALTIES)), await t.connect(Role.CLIENT)
@@ -121,14 +92,8 @@ async def without_feature(t: LiveHarness) -> None:
     await peer.refused(channel, "S-PAR-1", ErrorCode.MESSAGE_INVALID)
 
 
-@leader_case(
-    "grammar-invalid",
-    "A verifier's GRAMMAR_INVALID reaches the client, and no other verifier is tried",
-    "S-PAR-8",
-    "L-3",
-    needs=NEEDS,
-    bracket=True,
-)
+@live_case("leader/grammar-invalid", "A verifier's GRAMMAR_INVALID reaches the client, and no other verifier is tried",
+           "S-PAR-8", "L-3", needs=NEEDS, bracket=True)  # fmt: skip
 async def grammar_invalid(t: LiveHarness) -> None:
     async def on_assign(_: Assign) -> Error:
         return Error(code=int(ErrorCode.GRAMMAR_INVALID), clause="S-PAR-8", text="unknown keyword 'frobnicate'")
@@ -147,15 +112,9 @@ async def grammar_invalid(t: LiveHarness) -> None:
     t.trial.expect("S-PAR-8", "an invalid grammar is retried at another verifier", 1, num_assigns)
 
 
-@leader_case(
-    "quorum-parameters",
-    "Voters without PARAMETERS are left out of the group of a session with parameters",
-    "S-PAR-1",
-    "Q-4",
-    "S-17",
-    needs=NEEDS,
-    **VOTING,
-)
+@live_case("leader/quorum-parameters",
+           "Voters without PARAMETERS are left out of the group of a session with parameters", "S-PAR-1", "Q-4", "S-17",
+           needs=NEEDS, **VOTING)  # fmt: skip
 async def quorum_parameters(t: LiveHarness) -> None:
     new = {"connect": WITH_FEATURE}
     async with group_of(t, {}, new, new) as (old, *members):
@@ -170,15 +129,8 @@ async def quorum_parameters(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- forced text
 
 
-@leader_case(
-    "forced-text",
-    "Tokens that the grammar forces become part of the stream",
-    "V-22",
-    "V-6",
-    "S-17",
-    "D-7",
-    needs=NEEDS,
-)
+@live_case("leader/forced-text", "Tokens that the grammar forces become part of the stream", "V-22", "V-6", "S-17",
+           "D-7", needs=NEEDS)  # fmt: skip
 async def forced_text(t: LiveHarness) -> None:
     """The mock verifier appends grammar-forced tokens to its verdicts, so the leader must need fewer rounds."""
     model = t.own_model()
@@ -201,7 +153,6 @@ async def forced_text(t: LiveHarness) -> None:
 
 ENDLESS = replace(GRAMMAR, grammar=b"\x0f\x00\x00\x00\x00")
 """A grammar that allows any text and never ends."""
-Lie = Callable[[Verdict, Session, Verify], Verdict]
 
 
 def _with_forced(session: Session, verdict: Verdict, request: Verify, forced: tuple[int, ...], **more: Any) -> Verdict:
@@ -211,40 +162,16 @@ def _with_forced(session: Session, verdict: Verdict, request: Verify, forced: tu
     return replace(verdict, forced=forced, digest=digest[:16], **more)
 
 
-def _wrong_forced(name: str, title: str, corrupt: Lie, contract: dict[str, Any] | None = None) -> None:
-    """Register a case in which the leader must refuse a verdict with invalid forced tokens."""
-    lying_verifier(
-        f"forced-{name}",
-        title,
-        "V-22",
-        corrupt,
-        ErrorCode.VERDICT_INVALID,
-        more=("V-6",),
-        needs=NEEDS,
-        hello=WITH_FEATURE,
-        grammars="table/1",
-        contract=contract_with(ENDLESS) if contract is None else contract,
-    )
-
-
-_wrong_forced(
-    "digest",
-    "A verdict whose digest leaves the forced text out is refused",
-    lambda v, s, r: replace(v, forced=(4, 5)),
-)
-_wrong_forced(
-    "outside",
-    "Forced text outside the vocabulary is refused",
-    lambda v, s, r: _with_forced(s, v, r, (4, s.model.v)),  # The vocabulary size is the first invalid token id.
-)
-_wrong_forced(
-    "behind-the-end",
-    "Forced text that continues past a stop token is refused",
-    lambda v, s, r: _with_forced(s, v, r, (0, 4)),
-)
-_wrong_forced(
-    "without-grammar",
-    "Forced text in a session without a grammar is refused",
-    lambda v, s, r: _with_forced(s, v, r, s.ahead(9)[-2:]),
-    contract_with(PENALTIES),
-)
+refusals(refuse_verdict, "leader/verdict-forced-", also="L-4 L-9 S-17", needs=NEEDS, bracket=True, hello=WITH_FEATURE,
+         grammars="table/1", contract=contract_with(ENDLESS), repeat=[Recovery.REASSIGNMENT], rows=[
+    Refusal("digest", "A verdict whose digest leaves the forced text out is refused", "V-22 V-6",
+            lambda v, s, r: replace(v, forced=(4, 5)), ErrorCode.VERDICT_INVALID),
+    # The vocabulary size is the first invalid token id.
+    Refusal("outside", "Forced text outside the vocabulary is refused", "V-22 V-6",
+            lambda v, s, r: _with_forced(s, v, r, (4, s.model.v)), ErrorCode.VERDICT_INVALID),
+    Refusal("behind-the-end", "Forced text that continues past a stop token is refused", "V-22 V-6",
+            lambda v, s, r: _with_forced(s, v, r, (0, 4)), ErrorCode.VERDICT_INVALID),
+    Refusal("without-grammar", "Forced text in a session without a grammar is refused", "V-22 V-6",
+            lambda v, s, r: _with_forced(s, v, r, s.ahead(9)[-2:]), ErrorCode.VERDICT_INVALID,
+            contract=contract_with(PENALTIES)),
+])  # fmt: skip

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 import trio
 
 from conformance.case import ALONE
 from conformance.live import hands
-from conformance.live.cases_leader import leader_case
+from conformance.live._refusal_tables import Refusal, in_contract, invalid_token, refusals
+from conformance.live._session_helpers import live_case
 from conformance.live.hands import delayed_by as pace
 from conformance.live.peer import Peer
-from conformance.live.sessions import Session
 from conformance.live.streams import open_stream
 from conformance.live.streams import run_stream as whole
 from conformance.live.streams import solo_session as solo
@@ -35,132 +33,68 @@ INVALID = ErrorCode.MESSAGE_INVALID
 UNEXPECTED = ErrorCode.MESSAGE_UNEXPECTED
 
 
-def _open_refused(name: str, title: str, clause: str, *codes: ErrorCode, serve: bool = True, **contract: Any) -> None:
-    async def check(t: LiveTestee) -> None:
-        model = t.own_model()
-        if serve:
-            await hands.verifier(t, model)
-        changes = {key: value(model) if callable(value) else value for key, value in contract.items()}
-        stream = await open_stream(t, solo(t, **changes))
-        await stream.peer.refused(stream.channel, clause, *codes)
-        await stream.peer.alive("E-3")
-        if serve:
-            await whole(t, solo(t, max_tokens=3), peer=stream.peer)
-
-    leader_case(f"open-{name}", title, clause, "E-3", bracket=True)(check)
+async def _refuse_open(t: LiveTestee, row: Refusal, *, serve: bool = True) -> None:
+    model = t.own_model()
+    if serve:
+        await hands.verifier(t, model)
+    changes = {key: value(model) if callable(value) else value for key, value in row.invalid.items()}
+    stream = await open_stream(t, solo(t, **changes))
+    await stream.peer.refused(stream.channel, row.clause, *row.codes)
+    await stream.peer.alive("E-3")
+    if serve:
+        await whole(t, solo(t, max_tokens=3), peer=stream.peer)
 
 
-_open_refused("method", "A method that is reserved is refused", "S-4", ErrorCode.METHOD_UNSUPPORTED, method=2)
-_open_refused(
-    "method-odd",
-    "An unknown odd method is refused as well",
-    "S-4",
-    ErrorCode.METHOD_UNSUPPORTED,
-    method=0xC001,
-)
-_open_refused(
-    "commit-profile",
-    "A reserved commit profile is refused",
-    "K-1",
-    ErrorCode.COMMIT_PROFILE_UNSUPPORTED,
-    commit_profile=4,
-)
-_open_refused(
-    "commit-profile-odd",
-    "An unknown odd commit profile is refused as well",
-    "K-1",
-    ErrorCode.COMMIT_PROFILE_UNSUPPORTED,
-    commit_profile=0xC001,
-)
-_open_refused(
-    "no-such-model",
-    "A model that no verifier has is refused",
-    "L-3",
-    ErrorCode.MODEL_UNAVAILABLE,
-    model="tm-1:v=8,s=9",
-)
-_open_refused(
-    "vocabulary",
-    "A vocabulary that no verifier has is refused",
-    "S-3",
-    ErrorCode.VOCABULARY_MISMATCH,
-    ErrorCode.MODEL_UNAVAILABLE,
-    vocabulary_digest=bytes(32),
-)
-_open_refused(
-    "vocabulary-of-any-model",
-    "If no model is named and none has the vocabulary, the code is VOCABULARY_MISMATCH",
-    "S-3",
-    ErrorCode.VOCABULARY_MISMATCH,
-    model="",
-    vocabulary_digest=bytes(32),
-)
-_open_refused(
-    "no-verifier",
-    "Without a matching verifier, OPEN is refused at once",
-    "L-3",
-    ErrorCode.MODEL_UNAVAILABLE,
-    ErrorCode.VOCABULARY_MISMATCH,
-    serve=False,
-)
+refusals(_refuse_open, "leader/open-", also="E-3", bracket=True, rows=[
+    Refusal("method", "A method that is reserved is refused", "S-4", {"method": 2}, ErrorCode.METHOD_UNSUPPORTED),
+    Refusal("method-odd", "An unknown odd method is refused as well", "S-4", {"method": 0xC001},
+            ErrorCode.METHOD_UNSUPPORTED),
+    Refusal("commit-profile", "A reserved commit profile is refused", "K-1", {"commit_profile": 4},
+            ErrorCode.COMMIT_PROFILE_UNSUPPORTED),
+    Refusal("commit-profile-odd", "An unknown odd commit profile is refused as well", "K-1", {"commit_profile": 0xC001},
+            ErrorCode.COMMIT_PROFILE_UNSUPPORTED),
+    Refusal("no-such-model", "A model that no verifier has is refused", "L-3", {"model": "tm-1:v=8,s=9"},
+            ErrorCode.MODEL_UNAVAILABLE),
+    Refusal("vocabulary", "A vocabulary that no verifier has is refused", "S-3", {"vocabulary_digest": bytes(32)},
+            ErrorCode.VOCABULARY_MISMATCH, ErrorCode.MODEL_UNAVAILABLE),
+    Refusal("vocabulary-of-any-model",
+            "If no model is named and none has the vocabulary, the code is VOCABULARY_MISMATCH", "S-3",
+            {"model": "", "vocabulary_digest": bytes(32)}, ErrorCode.VOCABULARY_MISMATCH),
+    Refusal("no-verifier", "Without a matching verifier, OPEN is refused at once", "L-3", {},
+            ErrorCode.MODEL_UNAVAILABLE, ErrorCode.VOCABULARY_MISMATCH, serve=False),
+])  # fmt: skip
 
 
-def _open_spoilt(name: str, title: str, clause: str, spoil: Callable[[dict[int, Any], Session], Any]) -> None:
-    async def check(t: LiveTestee) -> None:
-        await hands.verifier(t, t.own_model())
-        session = solo(t)
-        peer = await t.connect(Role.CLIENT)
-        item = cbor.decode(
-            encode_payload(Open(session=session.id, contract=session.contract, max_drafters=0, origins=0))
-        )
-        spoil(item, session)
-        channel = peer.channel()
-        await peer.frame(int(MessageType.OPEN), channel, cbor.encode(dict(sorted(item.items()))), f"violates {clause}")
-        await peer.refused(channel, clause, INVALID)
-        await whole(t, solo(t, max_tokens=3), peer=peer)
-
-    leader_case(f"open-{name}", title, clause, "E-2", "E-3", bracket=True)(check)
+async def _refuse_open_field(t: LiveTestee, row: Refusal) -> None:
+    await hands.verifier(t, t.own_model())
+    session = solo(t)
+    peer = await t.connect(Role.CLIENT)
+    item = cbor.decode(
+        encode_payload(Open(session=session.id, contract=session.contract, max_drafters=0, origins=0))
+    )
+    row.invalid(item, session)
+    channel = peer.channel()
+    await peer.frame(int(MessageType.OPEN), channel, cbor.encode(dict(sorted(item.items()))), f"violates {row.clause}")
+    await peer.refused(channel, row.clause, INVALID)
+    await whole(t, solo(t, max_tokens=3), peer=peer)
 
 
-def _contract(item: dict[int, Any], key: int, value: Any) -> None:
-    item[2] = dict(sorted({**item[2], key: value}.items()))
+refusals(_refuse_open_field, "leader/open-", also="E-2 E-3", bracket=True, rows=[
+    Refusal("contract-odd-key", "A contract with an unknown odd key is refused", "S-12",
+            lambda i, s: in_contract(i, 63, 0)),
+    Refusal("contract-even-key", "A contract with an unknown even key is refused", "S-12",
+            lambda i, s: in_contract(i, 64, 0)),
+    Refusal("prompt-outside", "A prompt outside the vocabulary is refused", "R-7",
+            lambda i, s: in_contract(i, 1, invalid_token(s))),
+    Refusal("prompt-empty", "An empty prompt is refused", "R-5", lambda i, s: in_contract(i, 1, b"")),
+    Refusal("no-max-drafters", "OPEN without max_drafters is refused", "R-4", lambda i, s: i.pop(3)),
+    Refusal("origins-two", "`origins` is 0 or 1", "R-5", lambda i, s: i.update({4: 2})),
+    Refusal("even-key", "An unknown even key in OPEN is refused", "R-1", lambda i, s: i.update({66: b""})),
+])  # fmt: skip
 
 
-def _outside(session: Session) -> bytes:
-    return session.contract.vocabulary_size.to_bytes(3, "big")
-
-
-_open_spoilt(
-    "contract-odd-key",
-    "A contract with an unknown odd key is refused",
-    "S-12",
-    lambda i, s: _contract(i, 63, 0),
-)
-_open_spoilt(
-    "contract-even-key",
-    "A contract with an unknown even key is refused",
-    "S-12",
-    lambda i, s: _contract(i, 64, 0),
-)
-_open_spoilt(
-    "prompt-outside",
-    "A prompt outside the vocabulary is refused",
-    "R-7",
-    lambda i, s: _contract(i, 1, _outside(s)),
-)
-_open_spoilt("prompt-empty", "An empty prompt is refused", "R-5", lambda i, s: _contract(i, 1, b""))
-_open_spoilt("no-max-drafters", "OPEN without max_drafters is refused", "R-4", lambda i, s: i.pop(3))
-_open_spoilt("origins-two", "`origins` is 0 or 1", "R-5", lambda i, s: i.update({4: 2}))
-_open_spoilt("even-key", "An unknown even key in OPEN is refused", "R-1", lambda i, s: i.update({66: b""}))
-
-
-@leader_case(
-    "open-twice",
-    "OPEN for a running session is refused from any client; the session continues",
-    "S-1",
-    "L-7",
-    bracket=True,
-)
+@live_case("leader/open-twice", "OPEN for a running session is refused from any client; the session continues", "S-1",
+           "L-7", bracket=True)  # fmt: skip
 async def open_twice(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model(), twist=pace(0.03))
     session = solo(t, max_tokens=12)
@@ -172,14 +106,8 @@ async def open_twice(t: LiveTestee) -> None:
     await stream.finish()
 
 
-@leader_case(
-    "client-says-wrong",
-    "A client that sends a leader-only message loses only that session",
-    "CH-6",
-    "S-1",
-    "E-3",
-    bracket=True,
-)
+@live_case("leader/client-says-wrong", "A client that sends a leader-only message loses only that session", "CH-6",
+           "S-1", "E-3", bracket=True)  # fmt: skip
 async def client_says_wrong(t: LiveTestee) -> None:
     await hands.verifier(t, t.own_model(), twist=pace(0.02))
     peer = await t.connect(Role.CLIENT)
@@ -203,14 +131,8 @@ async def client_says_wrong(t: LiveTestee) -> None:
     await kept.finish()
 
 
-@leader_case(
-    "offer-without-role",
-    "Offers from a node that lacks their role are ignored, without an error",
-    "C-9",
-    "L-1",
-    "L-7",
-    bracket=True,
-)
+@live_case("leader/offer-without-role", "Offers from a node that lacks their role are ignored, without an error", "C-9",
+           "L-1", "L-7", bracket=True)  # fmt: skip
 async def offer_without_role(t: LiveTestee) -> None:
     model = t.own_model()
     offers = (model.offer(), model.drafter().offer())
@@ -229,14 +151,8 @@ ATTEMPTS = 10
 """To find room again: a leader may have something to store first."""
 
 
-@leader_case(
-    "overloaded",
-    "A full leader refuses with OVERLOADED, and accepts again once a session ends",
-    "L-2",
-    "E-3",
-    timeout=120.0,
-    serial=ALONE,
-)
+@live_case("leader/overloaded", "A full leader refuses with OVERLOADED, and accepts again once a session ends", "L-2",
+           "E-3", timeout=120.0, serial=ALONE)  # fmt: skip
 async def overloaded(t: LiveTestee) -> None:
     """The verifier never answers, so that sessions stay where they are."""
 

@@ -10,8 +10,9 @@ import trio
 
 from conformance.live import hands
 from conformance.live._leader_recovery import recover
-from conformance.live._recovery import Recovery, repeat_after
-from conformance.live.cases_leader import leader_case
+from conformance.live._recovery import Recovery
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
 from conformance.live.hands import VerifierHand
 from conformance.live.sessions import Model, Session
 from conformance.live.streams import open_stream
@@ -31,9 +32,6 @@ from dsdproto.wire.messages import (
 
 VERDICT = ErrorCode.VERDICT_INVALID
 UNEXPECTED = ErrorCode.MESSAGE_UNEXPECTED
-
-
-Lie = Callable[[Verdict, Session, Verify], Verdict]
 
 
 async def _passed_on(
@@ -75,36 +73,20 @@ async def _told(liar: VerifierHand, clause: str, what: str, *codes: ErrorCode) -
         raise Failed(clause, f"{what} is refused with the wrong code", wanted, liar.errors[0])
 
 
-def lying_verifier(
-    name: str,
-    title: str,
-    clause: str,
-    lie: Lie,
-    *codes: ErrorCode,
-    more: tuple[str, ...] = (),
-    needs: tuple[str, ...] = (),
-    **scene: Any,
-) -> None:
+async def refuse_verdict(t: LiveTestee, row: Refusal, after: Recovery | None = None, **scene: Any) -> None:
     """The liar answers wrong in its second round. It is told so, and a second verifier brings the stream to its end.
 
     :param scene: see :func:`_passed_on`.
     """
+    async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
+        await trio.sleep(0.02)
+        if request.round < 2 and not after:
+            return right
+        return row.invalid(right, session, request)
 
-    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
-        async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
-            await trio.sleep(0.02)
-            if request.round < 2 and not after:
-                return right
-            return lie(right, session, request)
-
-        liar, other, session = await _passed_on(t, twist, after=after, **scene)
-        await _told(liar, clause, "a verdict that contradicts itself", *codes)
-        _continued(other, session)
-
-    leader_case(f"verdict-{name}", title, clause, *more, "L-4", "L-9", "S-17", needs=needs, bracket=True)(check)
-    repeat_after(f"leader/verdict-{name}", Recovery.REASSIGNMENT)
-    if not scene:
-        repeat_after(f"leader/verdict-{name}", Recovery.TAKEOVER)
+    liar, other, session = await _passed_on(t, twist, after=after, **scene)
+    await _told(liar, row.clause, "a verdict that contradicts itself", *row.codes)
+    _continued(other, session)
 
 
 def _continued(other: VerifierHand, session: Session) -> None:
@@ -116,79 +98,44 @@ def _continued(other: VerifierHand, session: Session) -> None:
         raise Failed("L-4", "ASSIGN's `committed` differs from the verified tokens", session.committed, committed)
 
 
-lying_verifier(
-    "digest", "A verdict with a wrong digest is refused", "V-6", lambda v, s, r: replace(v, digest=bytes(16)), VERDICT
-)
-lying_verifier(
-    "accepted",
-    "A verdict that accepts a node that was not in VERIFY is refused",
-    "V-6",
-    lambda v, s, r: replace(v, accepted=200),
-    VERDICT,
-)
-lying_verifier(
-    "outside",
-    "A verdict with a token outside the vocabulary is refused",
-    "V-6",
-    lambda v, s, r: replace(v, token=s.model.v, digest=s.digest_of((*s.tokens, s.model.v))[:16]),
-    VERDICT,
-)
-lying_verifier(
-    "ends-too-early",
-    "A verdict that ends the stream for no reason is refused",
-    "V-6",
-    lambda v, s, r: replace(v, finish=2),
-    VERDICT,
-    more=("S-9",),
-)
-lying_verifier(
-    "of-another-round",
-    "A verdict for the wrong round is refused",
-    "V-2",
-    lambda v, s, r: replace(v, round=r.round + 1),
-    VERDICT,
-)
-lying_verifier(
-    "of-the-round-before",
-    "A verdict that is replayed is refused",
-    "V-2",
-    lambda v, s, r: replace(v, round=r.round - 1),
-    VERDICT,
-)
-lying_verifier(
-    "says-nothing",
-    "A verdict without tokens is refused",
-    "V-6",
-    lambda v, s, r: replace(v, accepted=0, token=None, finish=0, digest=s.short),
-    VERDICT,
-)
+refusals(refuse_verdict, "leader/verdict-", also="L-4 L-9 S-17", bracket=True,
+         repeat=[Recovery.REASSIGNMENT, Recovery.TAKEOVER], rows=[
+    Refusal("digest", "A verdict with a wrong digest is refused", "V-6", lambda v, s, r: replace(v, digest=bytes(16)),
+            VERDICT),
+    Refusal("accepted", "A verdict that accepts a node that was not in VERIFY is refused", "V-6",
+            lambda v, s, r: replace(v, accepted=200), VERDICT),
+    Refusal("outside", "A verdict with a token outside the vocabulary is refused", "V-6",
+            lambda v, s, r: replace(v, token=s.model.v, digest=s.digest_of((*s.tokens, s.model.v))[:16]), VERDICT),
+    Refusal("ends-too-early", "A verdict that ends the stream for no reason is refused", "V-6 S-9",
+            lambda v, s, r: replace(v, finish=2), VERDICT),
+    Refusal("of-another-round", "A verdict for the wrong round is refused", "V-2",
+            lambda v, s, r: replace(v, round=r.round + 1), VERDICT),
+    Refusal("of-the-round-before", "A verdict that is replayed is refused", "V-2",
+            lambda v, s, r: replace(v, round=r.round - 1), VERDICT),
+    Refusal("says-nothing", "A verdict without tokens is refused", "V-6",
+            lambda v, s, r: replace(v, accepted=0, token=None, finish=0, digest=s.short), VERDICT),
+])  # fmt: skip
 
 
-def _verifier_says(name: str, title: str, clause: str, make: Callable[[VerifierHand], Any], *codes: ErrorCode) -> None:
-    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
-        async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
-            return right if request.round < 2 and not after else make(hand)
+async def _refuse_verifier_message(t: LiveTestee, row: Refusal, after: Recovery | None = None) -> None:
+    async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
+        return right if request.round < 2 and not after else row.invalid(hand)
 
-        liar, other, session = await _passed_on(t, twist, after=after)
-        await _told(liar, clause, "a message that a verifier may not send here", *codes)
-        _continued(other, session)
-        await liar.peer.alive("E-3")
-
-    leader_case(f"verifier-{name}", title, clause, "L-4", "E-3", "S-17", bracket=True)(check)
-    repeat_after(f"leader/verifier-{name}", Recovery.REASSIGNMENT, Recovery.TAKEOVER)
+    liar, other, session = await _passed_on(t, twist, after=after)
+    await _told(liar, row.clause, "a message that a verifier may not send here", *row.codes)
+    _continued(other, session)
+    await liar.peer.alive("E-3")
 
 
-_verifier_says("assigned-twice", "A second ASSIGNED is refused", "CH-7", lambda hand: hand.assigned(), UNEXPECTED)
-_verifier_says(
-    "proposes",
-    "PROPOSE from a verifier is refused",
-    "CH-6",
-    lambda hand: Propose(position=3, base=bytes(16), tokens=(4,)),
-    UNEXPECTED,
-)
+refusals(_refuse_verifier_message, "leader/verifier-", also="L-4 E-3 S-17", bracket=True,
+         repeat=[Recovery.REASSIGNMENT, Recovery.TAKEOVER], rows=[
+    Refusal("assigned-twice", "A second ASSIGNED is refused", "CH-7", lambda hand: hand.assigned(), UNEXPECTED),
+    Refusal("proposes", "PROPOSE from a verifier is refused", "CH-6",
+            lambda hand: Propose(position=3, base=bytes(16), tokens=(4,)), UNEXPECTED),
+])  # fmt: skip
 
 
-@leader_case("verdict-unasked", "An unsolicited VERDICT is refused", "V-1", "L-4", "S-17", bracket=True)
+@live_case("leader/verdict-unasked", "An unsolicited VERDICT is refused", "V-1", "L-4", "S-17", bracket=True)
 async def verdict_unasked(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
         await trio.sleep(0.02)
@@ -212,7 +159,7 @@ def _verifier_fails(name: str, title: str, *clauses: str, how: Callable[[Verifie
         _, other, session = await _passed_on(t, twist, contract={"max_tokens": 14})
         _continued(other, session)
 
-    leader_case(f"verifier-{name}", title, *clauses, "S-17", "S-8")(check)
+    live_case(f"leader/verifier-{name}", title, *clauses, "S-17", "S-8")(check)
 
 
 async def _die(hand: VerifierHand, channel: int) -> None:
@@ -239,15 +186,8 @@ _verifier_fails("fails", "A verifier's model fails: another one continues the se
 _verifier_fails("leaves", "A verifier sends GOODBYE: another one continues the session", "L-4", "C-13", how=_leave)
 
 
-@leader_case(
-    "verifier-lost",
-    "The last verifier is lost: VERIFIER_LOST in time, never an END",
-    "L-4",
-    "E-4",
-    "L-13",
-    bracket=True,
-    waits=10.0,
-)
+@live_case("leader/verifier-lost", "The last verifier is lost: VERIFIER_LOST in time, never an END", "L-4", "E-4",
+           "L-13", bracket=True, waits=10.0)  # fmt: skip
 async def verifier_lost(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
         if request.round < 2:
@@ -263,13 +203,9 @@ async def verifier_lost(t: LiveTestee) -> None:
     await stream.peer.refused(stream.channel, "L-4", ErrorCode.VERIFIER_LOST, within=30.0)
 
 
-@leader_case(
-    "verifier-lost-links-come",
-    "The timeout for finding a verifier does not restart when other links come up",
-    "L-4",
-    bracket=True,
-    waits=10.0,
-)
+@live_case("leader/verifier-lost-links-come",
+           "The timeout for finding a verifier does not restart when other links come up", "L-4", bracket=True,
+           waits=10.0)  # fmt: skip
 async def verifier_lost_links_come(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
         if request.round < 2:
@@ -290,7 +226,7 @@ async def verifier_lost_links_come(t: LiveTestee) -> None:
     await stream.peer.refused(stream.channel, "L-4", ErrorCode.VERIFIER_LOST, within=22.0)
 
 
-@leader_case("verifier-returns", "A verifier that connects while the session waits is used", "L-4", "S-17")
+@live_case("leader/verifier-returns", "A verifier that connects while the session waits is used", "L-4", "S-17")
 async def verifier_returns(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Any:
         if request.round < 3:
@@ -309,12 +245,8 @@ async def verifier_returns(t: LiveTestee) -> None:
     _continued(other, stream.session)
 
 
-@leader_case(
-    "verifier-refuses",
-    "Every verifier refuses ASSIGN: the client gets the last one's code",
-    "L-3",
-    bracket=True,
-)
+@live_case("leader/verifier-refuses", "Every verifier refuses ASSIGN: the client gets the last one's code", "L-3",
+           bracket=True)  # fmt: skip
 async def verifier_refuses(t: LiveTestee) -> None:
     async def take(_: object) -> Error:
         return Error(code=int(ErrorCode.OVERLOADED), clause="V-9", text="no room, says the suite")
@@ -325,13 +257,9 @@ async def verifier_refuses(t: LiveTestee) -> None:
     t.trial.expect("L-9", "the leader repeats ASSIGN to a verifier that refused it", 1, len(hand.assigns))
 
 
-@leader_case(
-    "verifier-of-another-profile",
-    "A verifier that answers with another profile than the contract's is refused",
-    "S-6",
-    "L-5",
-    bracket=True,
-)
+@live_case("leader/verifier-of-another-profile",
+           "A verifier that answers with another profile than the contract's is refused", "S-6", "L-5",
+           bracket=True)  # fmt: skip
 async def verifier_of_another_profile(t: LiveTestee) -> None:
     model = t.own_model()
 
@@ -350,13 +278,8 @@ async def verifier_of_another_profile(t: LiveTestee) -> None:
     await stream.peer.expect(Error, stream.channel, "L-3")
 
 
-@leader_case(
-    "verifier-changes-profile",
-    "After OPENED, no verifier with another profile continues the stream",
-    "L-5",
-    "S-14",
-    "L-4",
-)
+@live_case("leader/verifier-changes-profile", "After OPENED, no verifier with another profile continues the stream",
+           "L-5", "S-14", "L-4")  # fmt: skip
 async def verifier_changes_profile(t: LiveTestee) -> None:
     model = t.own_model()
 
@@ -378,7 +301,7 @@ async def verifier_changes_profile(t: LiveTestee) -> None:
     await stream.finish()
 
 
-@leader_case("verifier-times-lie", "False durations and rows in a verdict change no token", "V-13", "S-17")
+@live_case("leader/verifier-times-lie", "False durations and rows in a verdict change no token", "V-13", "S-17")
 async def verifier_times_lie(t: LiveTestee) -> None:
     async def twist(hand: VerifierHand, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
         await trio.sleep(0.01)
@@ -392,13 +315,8 @@ async def verifier_times_lie(t: LiveTestee) -> None:
     await whole(t, solo(t, max_tokens=40))
 
 
-@leader_case(
-    "verifiers-two",
-    "With two verifiers a session is verified at one of them at a time",
-    "L-10",
-    "L-1",
-    "S-17",
-)
+@live_case("leader/verifiers-two", "With two verifiers a session is verified at one of them at a time", "L-10", "L-1",
+           "S-17")  # fmt: skip
 async def verifiers_two(t: LiveTestee) -> None:
     busy: list[str] = []
 
@@ -418,7 +336,8 @@ async def verifiers_two(t: LiveTestee) -> None:
         raise Failed("L-1", "a session is assigned to two verifiers at once", "one", "two")
 
 
-@leader_case("offers-later", "A connected verifier may offer a target later", "C-18", "L-1", "S-17", needs=("LAYERS",))
+@live_case("leader/offers-later", "A connected verifier may offer a target later", "C-18", "L-1", "S-17",
+           needs=("LAYERS",))  # fmt: skip
 async def offers_later(t: LiveTestee) -> None:
     """Its HELLO had another model."""
     hello = {"features": (1, 3, 5, int(Feature.LAYERS))}

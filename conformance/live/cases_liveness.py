@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Awaitable, Callable
-from typing import Any
 
 import trio
 
+from conformance.live._refusal_tables import Refusal, refusals
 from conformance.live.cases_channels import opening
 from conformance.live.every_role import every_role
 from conformance.live.peer import Peer
@@ -229,25 +228,19 @@ async def flood_beyond(t: LiveTestee) -> None:
     await peer.over("E-6")
 
 
-def _flood(name: str, what: str, count: int, make: Callable[[LiveTestee], Awaitable[bytes]], **how: Any) -> None:
-    """``make`` gives ``count`` frames, none of which alone would end the connection."""
-
-    async def check(t: LiveTestee) -> None:
-        data = await make(t)
-        peer = await t.connect(*((await opening(t))[0],) if t.role is not Role.CLIENT else ())
-        await peer.raw(data + encode_message(0, Ping(sequence=7)), f"{count} {what} at once")
-        while True:
-            arrival = await peer.anything(0, "C-11", "ERROR FLOODED")
-            if isinstance(arrival.message, Error):
-                t.trial.expect_code("C-11", "the ERROR code is not FLOODED", ErrorCode.FLOODED, arrival.message)
-                break
-            if isinstance(arrival.message, Pong):
-                raise Failed("C-11", f"a flood of {count} {what} is not refused", "ERROR FLOODED", arrival.message)
-        await peer.over("E-6")
-
-    every_role(f"flood-of-{name}", f"A flood of {what} ends the connection with FLOODED", "C-11", bracket=True, **how)(
-        check
-    )
+async def _refuse_flood(t: LiveTestee, row: Refusal, *, count: int) -> None:
+    """The row gives ``count`` frames, none of which alone would end the connection."""
+    data = await row.invalid(t)
+    peer = await t.connect(*((await opening(t))[0],) if t.role is not Role.CLIENT else ())
+    await peer.raw(data + encode_message(0, Ping(sequence=7)), f"{count} {row.title} at once")
+    while True:
+        arrival = await peer.anything(0, "C-11", "ERROR FLOODED")
+        if isinstance(arrival.message, Error):
+            t.trial.expect_code("C-11", "the ERROR code is not FLOODED", ErrorCode.FLOODED, arrival.message)
+            break
+        if isinstance(arrival.message, Pong):
+            raise Failed("C-11", f"a flood of {count} {row.title} is not refused", "ERROR FLOODED", arrival.message)
+    await peer.over("E-6")
 
 
 async def _status_requests(t: LiveTestee) -> bytes:
@@ -264,9 +257,12 @@ async def _faulty_openings(t: LiveTestee) -> bytes:
     return b"".join(encode_frame(kind, 2 * n + 1, b"\xa0") for n in range(2000))
 
 
-_flood("status-requests", "STATUS_REQUEST messages", 2000, _status_requests)
-_flood("unknown-types", "frames of unknown types", 3000, _unknown_types)
-_flood("faults", "session-scope violations", 2000, _faulty_openings, but=(Role.CLIENT,))
+refusals(_refuse_flood, "flood-of-", title="A flood of {title} ends the connection with FLOODED", register=every_role,
+         bracket=True, rows=[
+    Refusal("status-requests", "STATUS_REQUEST messages", "C-11", _status_requests, count=2000),
+    Refusal("unknown-types", "frames of unknown types", "C-11", _unknown_types, count=3000),
+    Refusal("faults", "session-scope violations", "C-11", _faulty_openings, count=2000, but=(Role.CLIENT,)),
+])  # fmt: skip
 
 
 @every_role("error-arrives", "A peer that is refused while still sending can read the ERROR", "E-6", bracket=True)

@@ -7,12 +7,12 @@ from dataclasses import replace
 from typing import Any
 
 from conformance.live import hands as mocks
-from conformance.live.cases_client import client_case
-from conformance.live.cases_leader import leader_case
-from conformance.live.cases_leader_verifiers import lying_verifier
+from conformance.live._recovery import Recovery
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_leader_verifiers import refuse_verdict
 from conformance.live.cases_parameters import FEATURES as PARAMETERS
 from conformance.live.cases_parameters import GRAMMAR, PENALTIES, STOPS, contract_with
-from conformance.live.cases_verifier import verifier_case
 from conformance.live.cases_verifier_refusals import assign_of
 from conformance.live.hands import delayed_by
 from conformance.live.serving import serve
@@ -30,15 +30,8 @@ ONE_TOKEN = replace(GRAMMAR, grammar=b"\x0f\x01\x01\x01\x01\x10\x00\x00\x00\x00"
 """A grammar that allows any one token, and then only the end."""
 
 
-@verifier_case(
-    "logprobs",
-    "Each token of a verdict has its cost and the likeliest tokens, drafted or not",
-    "V-23",
-    "S-23",
-    "S-SAMP-15",
-    "S-17",
-    needs=NEEDS,
-)
+@live_case("verifier/logprobs", "Each token of a verdict has its cost and the likeliest tokens, drafted or not", "V-23",
+           "S-23", "S-SAMP-15", "S-17", needs=NEEDS)  # fmt: skip
 async def verdicts_have_logprobs(t: LiveHarness) -> None:
     """Each output token must have its negative log probability, and those of the top 0, 2 or 20 tokens."""
     peer = await t.connect(Role.LEADER, **WITH_FEATURE)
@@ -51,13 +44,9 @@ async def verdicts_have_logprobs(t: LiveHarness) -> None:
             continue
 
 
-@verifier_case(
-    "logprobs-of-the-target",
-    "Costs come from the target's raw logits, before grammar and penalties, and no text is forced",
-    "V-23",
-    "S-SAMP-15",
-    needs=(*NEEDS, "PARAMETERS"),
-)
+@live_case("verifier/logprobs-of-the-target",
+           "Costs come from the target's raw logits, before grammar and penalties, and no text is forced", "V-23",
+           "S-SAMP-15", needs=(*NEEDS, "PARAMETERS"))  # fmt: skip
 async def uses_raw_logits(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, **WITH_FEATURE)
     # Columns: sampling parameters, stop tokens, correct draft tokens per round.
@@ -68,9 +57,8 @@ async def uses_raw_logits(t: LiveHarness) -> None:
             continue
 
 
-@verifier_case(
-    "logprobs-without-feature", "Without LOGPROBS, ASSIGN with them is refused", "C-10", needs=NEEDS, bracket=True
-)
+@live_case("verifier/logprobs-without-feature", "Without LOGPROBS, ASSIGN with them is refused", "C-10", needs=NEEDS,
+           bracket=True)  # fmt: skip
 async def without_feature(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=PARAMETERS)
     # Deliberately invalid, so exempt from the suite's own checks.
@@ -81,13 +69,8 @@ async def without_feature(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- leaders
 
 
-@leader_case(
-    "logprobs",
-    "Logprobs reach the client that asks for them, from verifiers that support them",
-    "S-23",
-    "S-17",
-    needs=NEEDS,
-)
+@live_case("leader/logprobs", "Logprobs reach the client that asks for them, from verifiers that support them", "S-23",
+           "S-17", needs=NEEDS)  # fmt: skip
 async def logprobs_are_forwarded(t: LiveHarness) -> None:
     """Of two mock verifiers, only the slower one supports logprobs. The leader must still choose it."""
     model = t.own_model()
@@ -101,61 +84,47 @@ async def logprobs_are_forwarded(t: LiveHarness) -> None:
     await run_stream(t, solo_session(t, max_tokens=5), **WITH_FEATURE)
 
 
-def _open_refused_case(name: str, title: str, code: ErrorCode, verifier: dict[str, Any], **contract: Any) -> None:
-    """Register a case in which the leader must refuse a logprobs request, and then serve an ordinary one."""
-
-    async def check(t: LiveHarness) -> None:
-        mock = await mocks.verifier(t, t.own_model(), connect=verifier)
-        stream = await open_stream(t, solo_session(t, **contract), logprobs=0, **WITH_FEATURE)
-        await stream.peer.refused(stream.channel, "S-23", code)
-        t.trial.expect("S-23", "a refused logprobs session is still assigned to a verifier", [], mock.assigns)
-        await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
-
-    leader_case(f"logprobs-{name}", title, "S-23", "E-3", needs=NEEDS, bracket=True)(check)
+async def _refuse_open_logprobs(t: LiveHarness, row: Refusal, *, verifier: dict[str, Any]) -> None:
+    """The leader must refuse a logprobs request, and then serve an ordinary one."""
+    mock = await mocks.verifier(t, t.own_model(), connect=verifier)
+    stream = await open_stream(t, solo_session(t, **row.invalid), logprobs=0, **WITH_FEATURE)
+    await stream.peer.refused(stream.channel, "S-23", *row.codes)
+    t.trial.expect("S-23", "a refused logprobs session is still assigned to a verifier", [], mock.assigns)
+    await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
 
 
-_open_refused_case("no-verifier", "If no verifier has LOGPROBS, OPEN is refused", ErrorCode.PARAMETERS_UNSUPPORTED, {})
-_open_refused_case(
-    "quorum",
-    "Logprobs under `quorum` are refused",
-    ErrorCode.COMMIT_PROFILE_UNSUPPORTED,
-    WITH_FEATURE,
-    commit_profile=2,
-)
+refusals(_refuse_open_logprobs, "leader/logprobs-", also="E-3", needs=NEEDS, bracket=True, rows=[
+    Refusal("no-verifier", "If no verifier has LOGPROBS, OPEN is refused", "S-23", {}, ErrorCode.PARAMETERS_UNSUPPORTED,
+            verifier={}),
+    Refusal("quorum", "Logprobs under `quorum` are refused", "S-23", {"commit_profile": 2},
+            ErrorCode.COMMIT_PROFILE_UNSUPPORTED, verifier=WITH_FEATURE),
+])  # fmt: skip
 
 
-def _bad_logprobs_case(name: str, title: str, corrupt: Callable[[bytes], bytes | None]) -> None:
-    """Register a case in which the leader must reject a verdict whose encoded logprobs are corrupted."""
-
+def _with_logprobs(corrupt: Callable[[bytes], bytes | None]) -> Callable[[Verdict, Session, Verify], Verdict]:
     def corrupt_verdict(verdict: Verdict, session: Session, request: Verify) -> Verdict:
         assert verdict.logprobs is not None
         return replace(verdict, logprobs=corrupt(verdict.logprobs))
 
-    lying_verifier(
-        f"logprobs-{name}",
-        title,
-        "S-23",
-        corrupt_verdict,
-        ErrorCode.VERDICT_INVALID,
-        needs=NEEDS,
-        hello=WITH_FEATURE,
-        logprobs=2,
-    )
+    return corrupt_verdict
 
 
-_bad_logprobs_case("absent", "A verdict without the logprobs that were asked for is refused", lambda data: None)
-_bad_logprobs_case("short", "A verdict with too few logprobs is refused", lambda data: data[:-3])
-_bad_logprobs_case(
-    "outside", "Logprobs of an invalid token id are refused", lambda data: data[:3] + b"\xff\xff\xff" + data[6:]
-)
+refusals(refuse_verdict, "leader/verdict-logprobs-", also="L-4 L-9 S-17", needs=NEEDS, bracket=True, hello=WITH_FEATURE,
+         logprobs=2, repeat=[Recovery.REASSIGNMENT], rows=[
+    Refusal("absent", "A verdict without the logprobs that were asked for is refused", "S-23",
+            _with_logprobs(lambda data: None), ErrorCode.VERDICT_INVALID),
+    Refusal("short", "A verdict with too few logprobs is refused", "S-23", _with_logprobs(lambda data: data[:-3]),
+            ErrorCode.VERDICT_INVALID),
+    Refusal("outside", "Logprobs of an invalid token id are refused", "S-23",
+            _with_logprobs(lambda data: data[:3] + b"\xff\xff\xff" + data[6:]), ErrorCode.VERDICT_INVALID),
+])  # fmt: skip
 
 
 # ---------------------------------------------------------------- clients
 
 
-@client_case(
-    "logprobs-unasked", "A client refuses logprobs that it did not request", "S-23", "E-3", needs=NEEDS, bracket=True
-)
+@live_case("client/logprobs-unasked", "A client refuses logprobs that it did not request", "S-23", "E-3", needs=NEEDS,
+           bracket=True)  # fmt: skip
 async def unasked(t: LiveHarness) -> None:
     server = await serve(t, **WITH_FEATURE)  # A mock leader that has received the client's OPEN.
     await server.start()

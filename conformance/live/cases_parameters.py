@@ -7,11 +7,11 @@ from typing import Any
 
 import trio
 
-from conformance.live.cases_drafter import drafter_case
-from conformance.live.cases_verifier import decode, verifier_case
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_verifier import decode
 from conformance.live.cases_verifier_followers import expect_followed
 from conformance.live.cases_verifier_refusals import assign_of
-from conformance.live.cases_voter import voter_case
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
 from conformance.live.sessions import WARM as SAMPLED
@@ -98,7 +98,7 @@ def _applied_case(
             while (await work.ask((*drafted.ahead(3), *drafted.other(drafted.tokens)))).finish is None:
                 continue
 
-    verifier_case(f"parameters-{name}", title, *clauses, "S-17", needs=NEEDS)(check)
+    live_case(f"verifier/parameters-{name}", title, *clauses, "S-17", needs=NEEDS)(check)
 
 
 _applied_case(
@@ -116,14 +116,9 @@ _applied_case(
 )  # fmt: skip
 
 
-@verifier_case(
-    "parameters-taken-over",
-    "A verifier that takes over a session rebuilds grammar state and penalty counts from the tokens",
-    "S-PAR-3",
-    "S-PAR-5",
-    "V-14",
-    needs=(*NEEDS, "FOLLOWERS"),
-)
+@live_case("verifier/parameters-taken-over",
+           "A verifier that takes over a session rebuilds grammar state and penalty counts from the tokens", "S-PAR-3",
+           "S-PAR-5", "V-14", needs=(*NEEDS, "FOLLOWERS"))  # fmt: skip
 async def taken_over(t: LiveHarness) -> None:
     """Assign a session in mid-stream, first directly and then as a hot standby."""
     peer = await t.connect(Role.LEADER, features=FEATURES)
@@ -138,62 +133,33 @@ async def taken_over(t: LiveHarness) -> None:
         await decode(work)
 
 
-def _refusal_case(
-    name: str, title: str, parameters: Parameters | bytes, code: ErrorCode, *clauses: str, **contract: Any
-) -> None:
-    """Register a case in which ASSIGN is refused, also for a hot standby, and another session is unaffected."""
-
-    async def check(t: LiveHarness) -> None:
-        peer = await t.connect(Role.LEADER, features=FEATURES)
-        bystander = await assign(peer, await t.session(max_tokens=30))
-        for follow in (None, 1) if Feature.FOLLOWERS in peer.features else (None,):
-            session = await t.session(**{**contract_with(parameters), **contract})
-            channel = await peer.open(assign_of(session, follow=follow))
-            await peer.refused(channel, clauses[0], code)
-            await bystander.ask(bystander.session.drafts(2))
-
-    verifier_case(f"parameters-{name}", title, *clauses, "E-3", needs=NEEDS, bracket=True)(check)
+async def _refuse_parameters(t: LiveHarness, row: Refusal, **contract: Any) -> None:
+    """ASSIGN is refused, also for a hot standby, and another session is unaffected."""
+    peer = await t.connect(Role.LEADER, features=FEATURES)
+    bystander = await assign(peer, await t.session(max_tokens=30))
+    for follow in (None, 1) if Feature.FOLLOWERS in peer.features else (None,):
+        session = await t.session(**{**contract_with(row.invalid), **contract})
+        channel = await peer.open(assign_of(session, follow=follow))
+        await peer.refused(channel, row.clause, *row.codes)
+        await bystander.ask(bystander.session.drafts(2))
 
 
-_refusal_case(
-    "unknown-key",
-    "A parameter that the verifier does not know is refused, never ignored",
-    cbor.encode({6: 85197, 13: 1}),
-    UNSUPPORTED,
-    "S-PAR-1",
-)
-_refusal_case(
-    "other-engine",
-    "A grammar for an unknown engine is refused",
-    replace(GRAMMAR, engine="table/1 of somebody else"),
-    UNSUPPORTED,
-    "S-PAR-1",
-    "S-PAR-3",
-)
-_refusal_case(
-    "wrong-grammar",
-    "A grammar that the engine rejects is refused before ASSIGNED",
-    replace(GRAMMAR, grammar=TABLE[:-1]),
-    ErrorCode.GRAMMAR_INVALID,
-    "S-PAR-8",
-    "S-PAR-7",
-)
-_refusal_case(
-    "other-kind",
-    "A grammar of a kind that the engine does not have is refused",
-    replace(GRAMMAR, kind=GrammarKind.REGEX),
-    ErrorCode.GRAMMAR_INVALID,
-    "S-PAR-8",
-    "S-PAR-7",
-)
-_refusal_case("no-map", "`parameters` that are not a map are refused", b"\x07", INVALID, "S-PAR-1")
-_refusal_case("no-stop-token", "A grammar without a stop token is refused", GRAMMAR, INVALID, "S-PAR-4", stop_tokens=())
+refusals(_refuse_parameters, "verifier/parameters-", also="E-3", needs=NEEDS, bracket=True, rows=[
+    Refusal("unknown-key", "A parameter that the verifier does not know is refused, never ignored", "S-PAR-1",
+            cbor.encode({6: 85197, 13: 1}), UNSUPPORTED),
+    Refusal("other-engine", "A grammar for an unknown engine is refused", "S-PAR-1 S-PAR-3",
+            replace(GRAMMAR, engine="table/1 of somebody else"), UNSUPPORTED),
+    Refusal("wrong-grammar", "A grammar that the engine rejects is refused before ASSIGNED", "S-PAR-8 S-PAR-7",
+            replace(GRAMMAR, grammar=TABLE[:-1]), ErrorCode.GRAMMAR_INVALID),
+    Refusal("other-kind", "A grammar of a kind that the engine does not have is refused", "S-PAR-8 S-PAR-7",
+            replace(GRAMMAR, kind=GrammarKind.REGEX), ErrorCode.GRAMMAR_INVALID),
+    Refusal("no-map", "`parameters` that are not a map are refused", "S-PAR-1", b"\x07", INVALID),
+    Refusal("no-stop-token", "A grammar without a stop token is refused", "S-PAR-4", GRAMMAR, INVALID, stop_tokens=()),
+])  # fmt: skip
 
 
-@verifier_case(
-    "parameters-without-feature", "Without PARAMETERS, a contract with them is refused", "S-PAR-1", "C-10",
-    needs=NEEDS, bracket=True,
-)  # fmt: skip
+@live_case("verifier/parameters-without-feature", "Without PARAMETERS, a contract with them is refused", "S-PAR-1",
+           "C-10", needs=NEEDS, bracket=True)  # fmt: skip
 async def without_feature(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES[:3])
     # Deliberately invalid, so exempt from the suite's own checks.
@@ -204,7 +170,7 @@ async def without_feature(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- roles that do not apply parameters
 
 
-@drafter_case("parameters", "A drafter accepts sessions with unknown parameters", "S-PAR-1", "D-14", needs=NEEDS)
+@live_case("drafter/parameters", "A drafter accepts sessions with unknown parameters", "S-PAR-1", "D-14", needs=NEEDS)
 async def drafter_accepts_parameters(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for parameters in (replace(GRAMMAR, engine="somebody's/9"), PENALTIES, cbor.encode({13: 1, 14: 2})):
@@ -213,9 +179,8 @@ async def drafter_accepts_parameters(t: LiveHarness) -> None:
         await work.detach()
 
 
-@voter_case(
-    "parameters", "A voter stores a session whose parameters it does not know", "S-PAR-1", "Q-10", "Q-20", needs=NEEDS
-)
+@live_case("voter/parameters", "A voter stores a session whose parameters it does not know", "S-PAR-1", "Q-10", "Q-20",
+           needs=NEEDS)  # fmt: skip
 async def voter_stores_parameters(t: LiveHarness) -> None:
     group = await make_group(t, t.own_model(), **contract_with(cbor.encode({13: 1, 14: 2})))
     peer: Peer = await group.link(0, features=FEATURES)

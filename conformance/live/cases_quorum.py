@@ -9,7 +9,7 @@ from typing import Any
 import trio
 
 from conformance.live import hands
-from conformance.live.cases_leader import leader_case
+from conformance.live._session_helpers import live_case
 from conformance.live.hands import delayed_by as pace
 from conformance.live.members import MemberHand, member
 from conformance.live.peer import described
@@ -19,7 +19,7 @@ from conformance.verdict import Failed, Inconclusive
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Block, Close, Enlist, Enlisted, Error, Prepare, Vote
 
-VOTING = {"timeout": 180.0, "serial": "voters"}
+VOTING: dict[str, Any] = {"timeout": 180.0, "serial": "voters"}
 """These cases wait for each other: who votes cannot be kept apart."""
 
 
@@ -56,18 +56,8 @@ def check_group(t: LiveTestee, stream: Stream, members: list[MemberHand]) -> Non
     t.trial.expect("Q-1", "the group has members that are not connected", [], strangers)
 
 
-@leader_case(
-    "quorum",
-    "A session of the quorum profile: promised, voted for, committed, delivered, ended",
-    "Q-1",
-    "Q-2",
-    "Q-30",
-    "Q-33",
-    "Q-37",
-    "Q-39",
-    "S-17",
-    **VOTING,
-)
+@live_case("leader/quorum", "A session of the quorum profile: promised, voted for, committed, delivered, ended", "Q-1",
+           "Q-2", "Q-30", "Q-33", "Q-37", "Q-39", "S-17", **VOTING)  # fmt: skip
 async def quorum(t: LiveTestee) -> None:
     async with group_of(t, {}, {}) as members:
         await hands.verifier(t, t.own_model())
@@ -91,12 +81,9 @@ async def quorum(t: LiveTestee) -> None:
             t.trial.expect("Q-10", "the first ENLIST is not for election term (view) 0", 0, hand.enlists[0].view)
 
 
-@leader_case(
-    "quorum-end-without-vote",
-    "A voter that did not vote for the end gets DISMISS with RESIGNED, not SESSION_ENDED",
-    "Q-37",
-    **VOTING,
-)
+@live_case("leader/quorum-end-without-vote",
+           "A voter that did not vote for the end gets DISMISS with RESIGNED, not SESSION_ENDED", "Q-37",
+           **VOTING)  # fmt: skip
 async def quorum_end_without_vote(t: LiveTestee) -> None:
     async def silent(hand: MemberHand, channel: int, prepare: Prepare, right: Vote) -> None:
         return None
@@ -114,14 +101,8 @@ async def quorum_end_without_vote(t: LiveTestee) -> None:
         )
 
 
-@leader_case(
-    "quorum-with-drafters",
-    "Under quorum too the stream is that of the target, whoever drafts",
-    "S-17",
-    "Q-36",
-    "Q-35",
-    **VOTING,
-)
+@live_case("leader/quorum-with-drafters", "Under quorum too the stream is that of the target, whoever drafts", "S-17",
+           "Q-36", "Q-35", **VOTING)  # fmt: skip
 async def quorum_with_drafters(t: LiveTestee) -> None:
     async with group_of(t, {}, {}):
         model = t.own_model()
@@ -133,14 +114,8 @@ async def quorum_with_drafters(t: LiveTestee) -> None:
         await stream.finish()
 
 
-@leader_case(
-    "quorum-too-few",
-    "Too few voters: QUORUM_UNAVAILABLE, and no smaller group",
-    "Q-1",
-    "Q-3",
-    bracket=True,
-    **VOTING,
-)
+@live_case("leader/quorum-too-few", "Too few voters: QUORUM_UNAVAILABLE, and no smaller group", "Q-1", "Q-3",
+           bracket=True, **VOTING)  # fmt: skip
 async def quorum_too_few(t: LiveTestee) -> None:
     async with group_of(t):
         await hands.verifier(t, t.own_model())
@@ -148,15 +123,9 @@ async def quorum_too_few(t: LiveTestee) -> None:
         await stream.peer.refused(stream.channel, "Q-1", ErrorCode.QUORUM_UNAVAILABLE)
 
 
-@leader_case(
-    "quorum-waits-for-votes",
-    "Nothing is delivered before a majority has voted; one vote besides the leader's own is enough",
-    "Q-34",
-    "Q-35",
-    "Q-36",
-    "K-3",
-    **VOTING,
-)
+@live_case("leader/quorum-waits-for-votes",
+           "Nothing is delivered before a majority has voted; one vote besides the leader's own is enough", "Q-34",
+           "Q-35", "Q-36", "K-3", **VOTING)  # fmt: skip
 async def quorum_waits(t: LiveTestee) -> None:
     gate = trio.Event()
 
@@ -177,14 +146,9 @@ async def quorum_waits(t: LiveTestee) -> None:
         await stream.finish()
 
 
-@leader_case(
-    "quorum-ahead-of-votes",
-    "With slow votes, the leader limits the blocks that await votes, and pauses at that limit",
-    "Q-36",
-    waits=4.0,
-    revision=2,
-    **VOTING,
-)
+@live_case("leader/quorum-ahead-of-votes",
+           "With slow votes, the leader limits the blocks that await votes, and pauses at that limit", "Q-36",
+           waits=4.0, revision=2, **VOTING)  # fmt: skip
 async def quorum_ahead_of_votes(t: LiveTestee) -> None:
     """Each voter answers often enough to be kept, and far more slowly than blocks come."""
 
@@ -214,14 +178,8 @@ async def quorum_ahead_of_votes(t: LiveTestee) -> None:
         await verifier.until(lambda: len(verifier.requests) > verified, "Q-36", "rounds do not resume after votes")
 
 
-@leader_case(
-    "quorum-one-silent",
-    "One silent voter out of three does not stall the session",
-    "Q-30",
-    "Q-34",
-    "L-7",
-    **VOTING,
-)
+@live_case("leader/quorum-one-silent", "One silent voter out of three does not stall the session", "Q-30", "Q-34",
+           "L-7", **VOTING)  # fmt: skip
 async def quorum_one_silent(t: LiveTestee) -> None:
     async def nothing(hand: MemberHand, enlist: Enlist, right: Enlisted) -> None:
         return None
@@ -233,7 +191,8 @@ async def quorum_one_silent(t: LiveTestee) -> None:
         await stream.finish()
 
 
-@leader_case("quorum-voter-dies", "Losing one voter of three does not stall a session", "Q-34", "Q-43", "L-7", **VOTING)
+@live_case("leader/quorum-voter-dies", "Losing one voter of three does not stall a session", "Q-34", "Q-43", "L-7",
+           **VOTING)  # fmt: skip
 async def quorum_voter_dies(t: LiveTestee) -> None:
     async def die(hand: MemberHand, channel: int, prepare: Prepare, vote: Vote) -> Vote | None:
         if prepare.height < 3:
@@ -248,13 +207,8 @@ async def quorum_voter_dies(t: LiveTestee) -> None:
         await stream.finish()
 
 
-@leader_case(
-    "quorum-catches-up",
-    "A late voter is sent everything after its committed prefix in one PREPARE",
-    "Q-33",
-    "Q-39",
-    **VOTING,
-)
+@live_case("leader/quorum-catches-up", "A late voter is sent everything after its committed prefix in one PREPARE",
+           "Q-33", "Q-39", **VOTING)  # fmt: skip
 async def quorum_catches_up(t: LiveTestee) -> None:
     gate = trio.Event()
 
@@ -286,15 +240,8 @@ async def _refused(member: MemberHand, otherwise: str) -> None:
     await member.until(lambda: bool(member.errors), "Q-24", otherwise)
 
 
-@leader_case(
-    "quorum-wild-vote",
-    "A VOTE for a block that was never proposed ends only that voter's channel",
-    "Q-24",
-    "Q-43",
-    "L-7",
-    "E-3",
-    **VOTING,
-)
+@live_case("leader/quorum-wild-vote", "A VOTE for a block that was never proposed ends only that voter's channel",
+           "Q-24", "Q-43", "L-7", "E-3", **VOTING)  # fmt: skip
 async def quorum_wild_vote(t: LiveTestee) -> None:
     async def wild(hand: MemberHand, channel: int, prepare: Prepare, vote: Vote) -> Vote:
         return Vote(view=vote.view, height=vote.height + 50, digest=bytes(32)) if prepare.height >= 2 else vote
@@ -319,13 +266,8 @@ async def quorum_wild_vote(t: LiveTestee) -> None:
         )
 
 
-@leader_case(
-    "quorum-other-digest",
-    "A VOTE with a wrong digest is not counted: the voter equivocates",
-    "Q-24",
-    "Q-34",
-    **VOTING,
-)
+@live_case("leader/quorum-other-digest", "A VOTE with a wrong digest is not counted: the voter equivocates", "Q-24",
+           "Q-34", **VOTING)  # fmt: skip
 async def quorum_other_digest(t: LiveTestee) -> None:
     async def equivocate(hand: MemberHand, channel: int, prepare: Prepare, vote: Vote) -> Vote:
         return Vote(view=vote.view, height=vote.height, digest=bytes(32))
@@ -343,13 +285,8 @@ async def quorum_other_digest(t: LiveTestee) -> None:
         await _refused(members[0], "a VOTE with another digest was not refused")
 
 
-@leader_case(
-    "quorum-false-report",
-    "An impossible ENLISTED is refused; the other voters carry the session",
-    "Q-31",
-    "L-7",
-    **VOTING,
-)
+@live_case("leader/quorum-false-report", "An impossible ENLISTED is refused; the other voters carry the session",
+           "Q-31", "L-7", **VOTING)  # fmt: skip
 async def quorum_false_report(t: LiveTestee) -> None:
     t.trial.referee.mocks.allow("Q-17")
     async def lie(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Enlisted:
@@ -376,14 +313,8 @@ async def quorum_false_report(t: LiveTestee) -> None:
         t.trial.note(f"the false report was {'refused' if members[0].errors else 'not used'}")
 
 
-@leader_case(
-    "quorum-view-stale",
-    "A voter has promised a higher view: the leader resigns and reports it",
-    "Q-43",
-    "Q-53",
-    bracket=True,
-    **VOTING,
-)
+@live_case("leader/quorum-view-stale", "A voter has promised a higher view: the leader resigns and reports it", "Q-43",
+           "Q-53", bracket=True, **VOTING)  # fmt: skip
 async def quorum_view_stale(t: LiveTestee) -> None:
     async def stale(hand: MemberHand, channel: int, prepare: Prepare, vote: Vote) -> Any:
         if prepare.height < 2:
@@ -413,15 +344,9 @@ async def _error(stream: Stream, within: float = 15.0) -> Error:
     raise Failed("Q-43", "the leader does not resign by sending ERROR to the client", "ERROR", "nothing", timed=True)
 
 
-@leader_case(
-    "quorum-lost",
-    "A leader that lost its majority resigns with QUORUM_LOST, and delivers nothing that was not voted for",
-    "Q-43",
-    "Q-34",
-    "E-4",
-    bracket=True,
-    **VOTING,
-)
+@live_case("leader/quorum-lost",
+           "A leader that lost its majority resigns with QUORUM_LOST, and delivers nothing that was not voted for",
+           "Q-43", "Q-34", "E-4", bracket=True, **VOTING)  # fmt: skip
 async def quorum_lost(t: LiveTestee) -> None:
     async def die(hand: MemberHand, channel: int, prepare: Prepare, vote: Vote) -> Vote | None:
         if prepare.height < 3:
@@ -437,14 +362,8 @@ async def quorum_lost(t: LiveTestee) -> None:
         t.trial.expect_code("Q-43", "wrong ERROR code after quorum loss", ErrorCode.QUORUM_LOST, error)
 
 
-@leader_case(
-    "quorum-not-founded",
-    "Without promises from a majority: QUORUM_UNAVAILABLE in time, before OPENED",
-    "Q-43",
-    "Q-30",
-    bracket=True,
-    **VOTING,
-)
+@live_case("leader/quorum-not-founded", "Without promises from a majority: QUORUM_UNAVAILABLE in time, before OPENED",
+           "Q-43", "Q-30", bracket=True, **VOTING)  # fmt: skip
 async def quorum_not_founded(t: LiveTestee) -> None:
     async def nothing(hand: MemberHand, enlist: Enlist, right: Enlisted) -> None:
         return None
@@ -455,14 +374,8 @@ async def quorum_not_founded(t: LiveTestee) -> None:
         await stream.peer.refused(stream.channel, "Q-43", ErrorCode.QUORUM_UNAVAILABLE, within=15.0)
 
 
-@leader_case(
-    "quorum-close",
-    "CLOSE under quorum: the end is voted on, END names all blocks before it",
-    "Q-38",
-    "S-15",
-    "S-10",
-    **VOTING,
-)
+@live_case("leader/quorum-close", "CLOSE under quorum: the end is voted on, END names all blocks before it", "Q-38",
+           "S-15", "S-10", **VOTING)  # fmt: skip
 async def quorum_close(t: LiveTestee) -> None:
     async with group_of(t, {}, {}) as members:
         await hands.verifier(t, t.own_model(), twist=pace(0.03))
@@ -478,14 +391,8 @@ async def quorum_close(t: LiveTestee) -> None:
         t.trial.expect("Q-38", "no voter got the CLOSED block and SESSION_ENDED", True, int(Finish.CLOSED) in finishes)
 
 
-@leader_case(
-    "quorum-client-gone",
-    "Under quorum the stream continues to its end without its client",
-    "L-14",
-    "Q-40",
-    "Q-53",
-    **VOTING,
-)
+@live_case("leader/quorum-client-gone", "Under quorum the stream continues to its end without its client", "L-14",
+           "Q-40", "Q-53", **VOTING)  # fmt: skip
 async def quorum_client_gone(t: LiveTestee) -> None:
     async with group_of(t, {}, {}) as members:
         await hands.verifier(t, t.own_model(), twist=pace(0.02))
@@ -498,13 +405,9 @@ async def quorum_client_gone(t: LiveTestee) -> None:
         t.trial.expect("L-14", "a voter's log lacks the final block", int(Finish.LENGTH), hand.finish)
 
 
-@leader_case(
-    "quorum-member-away",
-    "With a majority connected, a previously connected voter is also named in the group",
-    "Q-4",
-    "Q-34",
-    **VOTING,
-)
+@live_case("leader/quorum-member-away",
+           "With a majority connected, a previously connected voter is also named in the group", "Q-4", "Q-34",
+           **VOTING)  # fmt: skip
 async def quorum_member_away(t: LiveTestee) -> None:
     async with group_of(t, {}, {}) as members:
         await hands.verifier(t, t.own_model())

@@ -9,11 +9,11 @@ import trio
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from conformance.live import hands as mocks
-from conformance.live.cases_client import client_case
+from conformance.live._recovery import Recovery
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
 from conformance.live.cases_client import content as expect_accepted
-from conformance.live.cases_leader import leader_case
-from conformance.live.cases_leader_verifiers import lying_verifier
-from conformance.live.cases_verifier import verifier_case
+from conformance.live.cases_leader_verifiers import refuse_verdict
 from conformance.live.cases_verifier_followers import next_follow
 from conformance.live.hands import VerifierHand as MockVerifier
 from conformance.live.serving import serve
@@ -62,7 +62,7 @@ async def _assign_with_receipt(t: LiveHarness, **contract: Any) -> Assignment:
     return work
 
 
-@verifier_case("receipt", "Each verdict is signed, for all that was verified so far", "V-24", "N-6", needs=NEEDS)
+@live_case("verifier/receipt", "Each verdict is signed, for all that was verified so far", "V-24", "N-6", needs=NEEDS)
 async def signed(t: LiveHarness) -> None:
     assignment = await _assign_with_receipt(t, max_tokens=20)
     start = assignment.session.position
@@ -75,13 +75,8 @@ async def signed(t: LiveHarness) -> None:
     t.trial.expect("V-24", problem, (None, None), (verdict.signed_at, verdict.signature), fields="signed_at signature")
 
 
-@verifier_case(
-    "receipt-after-others",
-    "A verifier does not sign tokens that another verifier produced",
-    "V-24",
-    "V-14",
-    needs=(*NEEDS, "FOLLOWERS"),
-)
+@live_case("verifier/receipt-after-others", "A verifier does not sign tokens that another verifier produced", "V-24",
+           "V-14", needs=(*NEEDS, "FOLLOWERS"))  # fmt: skip
 async def after_others(t: LiveHarness) -> None:
     assignment = await _assign_with_receipt(t, max_tokens=20)
     session = assignment.session
@@ -143,13 +138,8 @@ class Signer:
         return replace(right, signed_at=SIGNED_AT, signature=signature)
 
 
-@leader_case(
-    "receipt",
-    "END has each verifier's last signature, even from one that died",
-    "S-24",
-    "L-4",
-    needs=NEEDS,
-)
+@live_case("leader/receipt", "END has each verifier's last signature, even from one that died", "S-24", "L-4",
+           needs=NEEDS)  # fmt: skip
 async def signatures_are_forwarded(t: LiveHarness) -> None:
     model = t.own_model()
     first, second = Signer(t, model, last=4), Signer(t, model)
@@ -165,9 +155,8 @@ async def signatures_are_forwarded(t: LiveHarness) -> None:
     t.trial.expect("S-24", "a session needing signed output went to a verifier without RECEIPTS", [], old.assigns)
 
 
-@leader_case(
-    "receipt-no-verifier", "Where no verifier signs, OPEN is refused", "S-24", "E-3", needs=NEEDS, bracket=True
-)
+@live_case("leader/receipt-no-verifier", "Where no verifier signs, OPEN is refused", "S-24", "E-3", needs=NEEDS,
+           bracket=True)  # fmt: skip
 async def nobody_signs(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model())
     stream = await open_stream(t, solo_session(t), receipt=1, **WITH_FEATURE)
@@ -175,21 +164,17 @@ async def nobody_signs(t: LiveHarness) -> None:
     await run_stream(t, solo_session(t, max_tokens=3), peer=stream.peer)
 
 
-lying_verifier(
-    "signed-unasked",
-    "An unrequested signature is refused",
-    "S-24",
-    lambda verdict, session, request: replace(verdict, signed_at=SIGNED_AT, signature=b"\1"),
-    ErrorCode.VERDICT_INVALID,
-    needs=NEEDS,
-    hello=WITH_FEATURE,
-)
+refusals(refuse_verdict, "leader/verdict-", also="L-4 L-9 S-17", needs=NEEDS, bracket=True, hello=WITH_FEATURE,
+         repeat=[Recovery.REASSIGNMENT], rows=[
+    Refusal("signed-unasked", "An unrequested signature is refused", "S-24",
+            lambda v, s, r: replace(v, signed_at=SIGNED_AT, signature=b"\1"), ErrorCode.VERDICT_INVALID),
+])  # fmt: skip
 
 
 # ---------------------------------------------------------------- clients
 
 
-@client_case("receipt-unasked", "An unrequested receipt affects no other session", "E-3", needs=NEEDS)
+@live_case("client/receipt-unasked", "An unrequested receipt affects no other session", "E-3", needs=NEEDS)
 async def unrequested_receipt(t: LiveHarness) -> None:
     """END closes its channel, so the client's reaction is not observable there."""
     # A mock leader that has received the client's OPEN.

@@ -9,16 +9,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from conformance.case import Rung as SuiteLevel
-from conformance.case import case
 from conformance.live import hands as mocks
 from conformance.live._random_scenario import retry_if_overloaded
+from conformance.live._session_helpers import live_case
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
 from conformance.live.sessions import Model, make_session
 from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import assign
-from dsdproto.registry import ErrorCode, Role
+from dsdproto.registry import ErrorCode
 from dsdproto.wire.messages import Close, Detach, Error, Open, Opened, Release
 
 NUM_LINKS, SESSIONS_PER_LINK = 60, 5
@@ -46,10 +45,9 @@ async def _churn_sessions(
             await peer.hang_up()
 
 
-@case(
-    "verifier/room-comes-back", "Hundreds of sessions are assigned, then released, failed or lost: capacity is freed",
-    clauses=("V-9", "V-12", "CH-8"), rung=SuiteLevel.LIVE, role=Role.VERIFIER, serial="lives",
-)  # fmt: skip
+@live_case("verifier/room-comes-back",
+           "Hundreds of sessions are assigned, then released, failed or lost: capacity is freed", "V-9", "V-12", "CH-8",
+           serial="lives")  # fmt: skip
 async def verifier_capacity(t: LiveHarness) -> None:
     session = await t.session(max_tokens=4)
 
@@ -60,10 +58,9 @@ async def verifier_capacity(t: LiveHarness) -> None:
     await t.happy_path()
 
 
-@case(
-    "drafter/room-comes-back", "Hundreds of sessions are attached, then detached, failed or lost: capacity is freed",
-    clauses=("D-2", "D-13", "CH-8"), rung=SuiteLevel.LIVE, role=Role.DRAFTER, serial="lives",
-)  # fmt: skip
+@live_case("drafter/room-comes-back",
+           "Hundreds of sessions are attached, then detached, failed or lost: capacity is freed", "D-2", "D-13", "CH-8",
+           serial="lives")  # fmt: skip
 async def drafter_capacity(t: LiveHarness) -> None:
     session, model = await t.session(max_tokens=4), await t.model()
 
@@ -74,10 +71,8 @@ async def drafter_capacity(t: LiveHarness) -> None:
     await t.happy_path()
 
 
-@case(
-    "leader/room-comes-back", "Hundreds of sessions are opened, then closed, aborted or lost: capacity is freed",
-    clauses=("L-2", "L-13", "S-15"), rung=SuiteLevel.LIVE, role=Role.LEADER, serial="lives",
-)  # fmt: skip
+@live_case("leader/room-comes-back", "Hundreds of sessions are opened, then closed, aborted or lost: capacity is freed",
+           "L-2", "L-13", "S-15", serial="lives")  # fmt: skip
 async def leader_capacity(t: LiveHarness) -> None:
     model = Model(t.site.vocabulary())
 

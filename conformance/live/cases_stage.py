@@ -6,7 +6,6 @@ checks the output (PASSED). Each input row is given as (KV cache slot, parent's 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Any
 
 from conformance.case import Rung as SuiteLevel
@@ -16,13 +15,13 @@ from conformance.live._mock_head import (
     FEATURES,
     INITIAL_STATE,
     SLOTS,
-    RowInput,
     chain,
     offer_of,
     reservation_for,
     reserve_stage,
 )
-from conformance.live._recovery import Recovery, repeat_after
+from conformance.live._recovery import Recovery
+from conformance.live._refusal_tables import Refusal, refusals
 from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, MessageType, Role
@@ -147,30 +146,28 @@ async def second_seat(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- refused requests
 
 
-def _refusal_case(name: str, title: str, rows: Sequence[RowInput], **changes: Any) -> None:
-    """Register a case in which the stage must reject ``rows`` as invalid, and then serve a new reservation."""
-
-    async def check(t: LiveHarness, after: Recovery | None = None) -> None:
-        if after:
-            lost = await reserve_stage(t)
-            await lost.compute(chain(range(5, 17)))
-            await lost.peer.hang_up()
-        verifier = await reserve_stage(t)
-        await verifier.compute(chain([5, 6]))
-        verifier.contexts = {**dict.fromkeys(range(SLOTS), INITIAL_STATE), **verifier.contexts}
-        await verifier.ask(rows, **changes)
-        await verifier.peer.refused(verifier.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
-        await (await reserve_stage(t, verifier.peer)).compute(chain([5, 6]))
-
-    stage_case(name, title, "LY-4", "E-3")(check)
-    repeat_after(f"stage/{name}", Recovery.REASSIGNMENT)
+async def _refuse_rows(t: LiveHarness, row: Refusal, after: Recovery | None = None, **changes: Any) -> None:
+    """The stage must reject these inputs as invalid, and then serve a new reservation."""
+    if after:
+        lost = await reserve_stage(t)
+        await lost.compute(chain(range(5, 17)))
+        await lost.peer.hang_up()
+    verifier = await reserve_stage(t)
+    await verifier.compute(chain([5, 6]))
+    verifier.contexts = {**dict.fromkeys(range(SLOTS), INITIAL_STATE), **verifier.contexts}
+    await verifier.ask(row.invalid, **changes)
+    await verifier.peer.refused(verifier.channel, "LY-4", ErrorCode.MESSAGE_INVALID)
+    await (await reserve_stage(t, verifier.peer)).compute(chain([5, 6]))
 
 
-_refusal_case("place-beyond", "A place out of range is refused", [(SLOTS, 1, 7)])
-_refusal_case("no-parent", "A row whose parent place is empty is refused", [(2, 9, 7)])
-_refusal_case("parent-after-child", "A row that precedes its parent in ROWS is refused", [(3, 2, 7), (2, 1, 7)])
-_refusal_case("job-out-of-turn", "A job out of order is refused", [(2, 1, 7)], job=3)
-_refusal_case("too-long", "A sequence beyond `max_context` is refused", [(n, n - 1, 7) for n in range(2, CONTEXT + 1)])
+refusals(_refuse_rows, "stage/", also="E-3", needs=("LAYERS",), serial="seat", repeat=[Recovery.REASSIGNMENT], rows=[
+    Refusal("place-beyond", "A place out of range is refused", "LY-4", [(SLOTS, 1, 7)]),
+    Refusal("no-parent", "A row whose parent place is empty is refused", "LY-4", [(2, 9, 7)]),
+    Refusal("parent-after-child", "A row that precedes its parent in ROWS is refused", "LY-4", [(3, 2, 7), (2, 1, 7)]),
+    Refusal("job-out-of-turn", "A job out of order is refused", "LY-4", [(2, 1, 7)], job=3),
+    Refusal("too-long", "A sequence beyond `max_context` is refused", "LY-4",
+            [(n, n - 1, 7) for n in range(2, CONTEXT + 1)]),
+])  # fmt: skip
 
 
 @stage_case("uneven", "ROWS with mismatched list lengths is refused", "LY-4", "E-3")

@@ -15,7 +15,8 @@ from typing import Any
 import trio
 
 from conformance import reference
-from conformance.live.cases_verifier import verifier_case
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee as LiveHarness
@@ -102,8 +103,8 @@ async def read_parts(taker: Peer, channel: int, until: int, offset: int = 0) -> 
     return data
 
 
-@verifier_case("state-names", "Block names and contents follow ST-14 and ST-15; a partial block has no name",
-               "ST-14", "ST-15", "ST-13", "ST-7", needs=NEEDS, serial="state")  # fmt: skip
+@live_case("verifier/state-names", "Block names and contents follow ST-14 and ST-15; a partial block has no name",
+           "ST-14", "ST-15", "ST-13", "ST-7", needs=NEEDS, serial="state")  # fmt: skip
 async def state_names(t: LiveHarness) -> None:
     for length in (127, 128, 129, 300):
         cached = await prefill_and_connect(t, length)
@@ -118,8 +119,8 @@ async def state_names(t: LiveHarness) -> None:
             )
 
 
-@verifier_case("state-of-others", "State is not served under another scope, layout or profile", "ST-9", "ST-14",
-               needs=NEEDS, serial="state")  # fmt: skip
+@live_case("verifier/state-of-others", "State is not served under another scope, layout or profile", "ST-9", "ST-14",
+           needs=NEEDS, serial="state")  # fmt: skip
 async def state_of_others(t: LiveHarness) -> None:
     cached = await prefill_and_connect(t, 200)
     session = cached.work.session
@@ -132,8 +133,8 @@ async def state_of_others(t: LiveHarness) -> None:
             raise Failed("ST-9", "the verifier serves a KV block requested with a wrong cache key", ABSENT, digests)
 
 
-@verifier_case("state-domain", "The state of a session with a domain is named only by that domain",
-               "ST-14", "ST-9", "V-20", needs=NEEDS, serial="state")  # fmt: skip
+@live_case("verifier/state-domain", "The state of a session with a domain is named only by that domain", "ST-14",
+           "ST-9", "V-20", needs=NEEDS, serial="state")  # fmt: skip
 async def state_domain(t: LiveHarness) -> None:
     domain, other = t.rng.randbytes(32), t.rng.randbytes(32)
     cached = await prefill_and_connect(t, 200, domain)
@@ -147,8 +148,8 @@ async def state_domain(t: LiveHarness) -> None:
         raise Failed("ST-9", "the verifier leaks a KV block to another tenant (cache domain)", ABSENT, digests)
 
 
-@verifier_case("state-credit", "A holder sends no more than was granted, in the order of the names",
-               "ST-4", "ST-7", "ST-15", needs=NEEDS, serial="state")  # fmt: skip
+@live_case("verifier/state-credit", "A holder sends no more than was granted, in the order of the names", "ST-4",
+           "ST-7", "ST-15", needs=NEEDS, serial="state")  # fmt: skip
 async def state_credit(t: LiveHarness) -> None:
     cached = await prefill_and_connect(t, 400)
     wanted = b"".join(cached.blocks)
@@ -166,8 +167,8 @@ async def state_credit(t: LiveHarness) -> None:
     await cached.work.ask()
 
 
-@verifier_case("state-absent-left-out", "An absent block has a zero digest and is skipped in the data",
-               "ST-7", "ST-9", needs=NEEDS, serial="state")  # fmt: skip
+@live_case("verifier/state-absent-left-out", "An absent block has a zero digest and is skipped in the data", "ST-7",
+           "ST-9", needs=NEEDS, serial="state")  # fmt: skip
 async def state_absent(t: LiveHarness) -> None:
     cached = await prefill_and_connect(t, 200)
     names = [cached.names[0], t.rng.randbytes(32), cached.names[2], t.rng.randbytes(32)]
@@ -180,8 +181,8 @@ async def state_absent(t: LiveHarness) -> None:
         raise Failed("ST-7", "the two served state blocks have wrong content", "block 0 and 2", sha256(got).digest())
 
 
-@verifier_case("state-many-names", "1,024 names from a taker with the smallest max_payload", "ST-14", "F-2",
-               needs=NEEDS, serial="state")  # fmt: skip
+@live_case("verifier/state-many-names", "1,024 names from a taker with the smallest max_payload", "ST-14", "F-2",
+           needs=NEEDS, serial="state")  # fmt: skip
 async def state_many(t: LiveHarness) -> None:
     cached = await prefill_and_connect(t, 200, max_payload=65536)
     names = [*cached.names, *(t.rng.randbytes(32) for _ in range(1024 - len(cached.names)))]
@@ -190,30 +191,28 @@ async def state_many(t: LiveHarness) -> None:
     await read_parts(cached.taker, channel, BLOCK_BYTES * len(cached.names))
 
 
-def _refusal_case(name: str, title: str, clause: str, code: ErrorCode, wrong: Callable[[CachedSession], Any]) -> None:
-    """Register a case in which an invalid message must be refused without affecting the session or later fetches."""
-
-    async def check(t: LiveHarness) -> None:
-        cached = await prefill_and_connect(t, 200)
-        channel, digests = await send_fetch(cached.taker, cached.names, 100)
-        require_blocks(digests)
-        await read_parts(cached.taker, channel, 100)
-        message = wrong(cached)
-        number = cached.taker.channel() if isinstance(message, Fetch) else channel
-        await cached.taker.send(message, number, f"violates {clause}")
-        await cached.taker.refused(number, clause, code)
-        await cached.work.ask()
-        _, again = await send_fetch(cached.taker, cached.names, 0)
-        t.trial.expect("E-3", "a refused GRANT changes the answer to a later FETCH", digests, again)
-
-    verifier_case(f"state-{name}", title, clause, "E-3", needs=NEEDS, bracket=True, serial="state")(check)
+async def _refuse_in_transfer(t: LiveHarness, row: Refusal) -> None:
+    """An invalid message must be refused without affecting the session or later fetches."""
+    cached = await prefill_and_connect(t, 200)
+    channel, digests = await send_fetch(cached.taker, cached.names, 100)
+    require_blocks(digests)
+    await read_parts(cached.taker, channel, 100)
+    message = row.invalid(cached)
+    number = cached.taker.channel() if isinstance(message, Fetch) else channel
+    await cached.taker.send(message, number, f"violates {row.clause}")
+    await cached.taker.refused(number, row.clause, *row.codes)
+    await cached.work.ask()
+    _, again = await send_fetch(cached.taker, cached.names, 0)
+    t.trial.expect("E-3", "a refused GRANT changes the answer to a later FETCH", digests, again)
 
 
-_refusal_case("less-credit", "A lowered GRANT is refused", "ST-4", ErrorCode.STATE_INVALID, lambda at: Grant(until=99))
+refusals(_refuse_in_transfer, "verifier/state-", also="E-3", needs=NEEDS, bracket=True, serial="state", rows=[
+    Refusal("less-credit", "A lowered GRANT is refused", "ST-4", lambda at: Grant(until=99), ErrorCode.STATE_INVALID),
+])  # fmt: skip
 
 
-@verifier_case("state-name-cut", "`names` that is not a multiple of 32 bytes is refused", "ST-14", "E-2",
-               needs=NEEDS, bracket=True, serial="state")  # fmt: skip
+@live_case("verifier/state-name-cut", "`names` that is not a multiple of 32 bytes is refused", "ST-14", "E-2",
+           needs=NEEDS, bracket=True, serial="state")  # fmt: skip
 async def state_name_cut(t: LiveHarness) -> None:
     fetcher = await t.connect(Role.VERIFIER, features=FEATURES, alpn=ALPN_STATE)
     channel, payload = fetcher.channel(), cbor.encode({1: bytes(95), 2: 0})
@@ -221,8 +220,8 @@ async def state_name_cut(t: LiveHarness) -> None:
     await fetcher.refused(channel, "ST-14", ErrorCode.MESSAGE_INVALID)
 
 
-@verifier_case("state-elsewhere", "State messages are unknown on dsdp/1, and session messages on dsdp-state/1",
-               "ST-13", "R-1", needs=NEEDS, bracket=True, serial="state")  # fmt: skip
+@live_case("verifier/state-elsewhere", "State messages are unknown on dsdp/1, and session messages on dsdp-state/1",
+           "ST-13", "R-1", needs=NEEDS, bracket=True, serial="state")  # fmt: skip
 async def state_elsewhere(t: LiveHarness) -> None:
     plain = await t.connect(Role.VERIFIER, features=FEATURES)
     await plain.send(Fetch(names=bytes(32), until=0), plain.channel(), "on dsdp/1")
@@ -301,8 +300,8 @@ async def start_transfer(t: LiveHarness) -> Transfer:
     return Transfer(leader, source, holder, session, channel, found[0], names, last, requested)
 
 
-@verifier_case("state-taken", "A taker fetches the last blocks first, by name, and continues from what it gets",
-               "ST-3", "ST-8", "ST-13", "ST-14", "C-14", needs=(*NEEDS, "peers"), serial="state")  # fmt: skip
+@live_case("verifier/state-taken", "A taker fetches the last blocks first, by name, and continues from what it gets",
+           "ST-3", "ST-8", "ST-13", "ST-14", "C-14", needs=(*NEEDS, "peers"), serial="state")  # fmt: skip
 async def state_taken(t: LiveHarness) -> None:
     transfer = await start_transfer(t)
     expected = transfer.names[::-1][: len(transfer.asked)]
@@ -344,7 +343,7 @@ def _block_case(name: str, title: str, clause: str, corrupt: Callable[[bytes], t
         reason = "the verifier accepts a KV state block with a wrong digest"
         raise Failed(clause, reason, "ERROR", "DONE each time", timed=True)
 
-    verifier_case(f"state-{name}", title, clause, "ST-1", "S-17", needs=(*NEEDS, "peers"), serial="state")(check)
+    live_case(f"verifier/state-{name}", title, clause, "ST-1", "S-17", needs=(*NEEDS, "peers"), serial="state")(check)
 
 
 def _corrupted(block: bytes) -> bytes:

@@ -11,8 +11,8 @@ from conformance.live._leader_recovery import TAKEOVER_TIMEOUT_S as TURN
 from conformance.live._leader_recovery import TakeoverState as Scene  # noqa: F401  (a released name)
 from conformance.live._leader_recovery import other_member, read_all
 from conformance.live._leader_recovery import prepare_takeover as scene
+from conformance.live._session_helpers import live_case
 from conformance.live.cases_quorum import VOTING
-from conformance.live.cases_voter import voter_case
 from conformance.live.members import MemberHand
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import make_group, resume
@@ -21,21 +21,9 @@ from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.wire.messages import Enlist, Enlisted, Error
 
 
-@voter_case(
-    "takeover",
-    "The leader dies: the next member starts its view, continues from the log, and the stream is complete",
-    "Q-1",
-    "Q-40",
-    "Q-41",
-    "Q-31",
-    "Q-32",
-    "Q-33",
-    "Q-34",
-    "Q-21",
-    "Q-50",
-    "S-17",
-    **VOTING,
-)
+@live_case("voter/takeover",
+           "The leader dies: the next member starts its view, continues from the log, and the stream is complete",
+           "Q-1", "Q-40", "Q-41", "Q-31", "Q-32", "Q-33", "Q-34", "Q-21", "Q-50", "S-17", **VOTING)  # fmt: skip
 async def takeover(t: LiveTestee) -> None:
     at = await scene(t)
     await hands.verifier(t, at.group.session.model)
@@ -70,36 +58,21 @@ async def _drafters(t: LiveTestee, allowed: int) -> None:
         raise Failed("ROLE-1", "more drafters get the prompt than the client allowed", f"{allowed} at most", got)
 
 
-@voter_case(
-    "takeover-without-drafters",
-    "The client allowed no drafter: the next leader also attaches none",
-    "ROLE-1",
-    "Q-41",
-    **VOTING,
-)
+@live_case("voter/takeover-without-drafters", "The client allowed no drafter: the next leader also attaches none",
+           "ROLE-1", "Q-41", **VOTING)  # fmt: skip
 async def takeover_without_drafters(t: LiveTestee) -> None:
     await _drafters(t, 0)
 
 
-@voter_case(
-    "takeover-one-drafter",
-    "The client allowed one drafter: the next leader attaches no second one",
-    "ROLE-1",
-    "Q-45",
-    "Q-41",
-    **VOTING,
-)
+@live_case("voter/takeover-one-drafter", "The client allowed one drafter: the next leader attaches no second one",
+           "ROLE-1", "Q-45", "Q-41", **VOTING)  # fmt: skip
 async def takeover_one_drafter(t: LiveTestee) -> None:
     await _drafters(t, 1)
 
 
-@voter_case(
-    "takeover-same-profile",
-    "The contract names a numeric profile: no verifier with another one continues the session",
-    "Q-45",
-    "S-16",
-    **VOTING,
-)
+@live_case("voter/takeover-same-profile",
+           "The contract names a numeric profile: no verifier with another one continues the session", "Q-45", "S-16",
+           **VOTING)  # fmt: skip
 async def takeover_same_profile(t: LiveTestee) -> None:
     model = t.own_model()
     at = await scene(t, profile=model.profile)
@@ -114,15 +87,8 @@ async def takeover_same_profile(t: LiveTestee) -> None:
     await read_all(t, at)
 
 
-@voter_case(
-    "takeover-best-log",
-    "Another member has the longer log: the leader continues from it",
-    "Q-31",
-    "Q-32",
-    "Q-33",
-    "S-17",
-    **VOTING,
-)
+@live_case("voter/takeover-best-log", "Another member has the longer log: the leader continues from it", "Q-31", "Q-32",
+           "Q-33", "S-17", **VOTING)  # fmt: skip
 async def takeover_best_log(t: LiveTestee) -> None:
     at = await scene(t, blocks=2)
     stream = at.group.session.stream()[0]
@@ -139,16 +105,8 @@ async def takeover_best_log(t: LiveTestee) -> None:
     await read_all(t, at)
 
 
-@voter_case(
-    "takeover-to-the-end",
-    "The log ends the stream already: it is committed without a verifier",
-    "Q-41",
-    "Q-32",
-    "Q-33",
-    "Q-37",
-    "Q-25",
-    **VOTING,
-)
+@live_case("voter/takeover-to-the-end", "The log ends the stream already: it is committed without a verifier", "Q-41",
+           "Q-32", "Q-33", "Q-37", "Q-25", **VOTING)  # fmt: skip
 async def takeover_to_the_end(t: LiveTestee) -> None:
     at = await scene(t, end=True)
     last = await other_member(t, at)
@@ -158,15 +116,9 @@ async def takeover_to_the_end(t: LiveTestee) -> None:
     await read_all(t, at)
 
 
-@voter_case(
-    "takeover-to-another-end",
-    "An end that only another member's log has is adopted with the tokens before it",
-    "Q-31",
-    "Q-32",
-    "Q-33",
-    "S-17",
-    **VOTING,
-)
+@live_case("voter/takeover-to-another-end",
+           "An end that only another member's log has is adopted with the tokens before it", "Q-31", "Q-32", "Q-33",
+           "S-17", **VOTING)  # fmt: skip
 async def takeover_to_another_end(t: LiveTestee) -> None:
     at = await scene(t, blocks=2)
     stream, finish = at.group.session.stream()
@@ -181,13 +133,9 @@ async def takeover_to_another_end(t: LiveTestee) -> None:
     await read_all(t, at)
 
 
-@voter_case(
-    "takeover-small-member",
-    "The adopted log exceeds a member's max_payload: that member gets an ERROR, not an oversized frame",
-    "Q-33",
-    "F-2",
-    **VOTING,
-)
+@live_case("voter/takeover-small-member",
+           "The adopted log exceeds a member's max_payload: that member gets an ERROR, not an oversized frame", "Q-33",
+           "F-2", **VOTING)  # fmt: skip
 async def takeover_small_member(t: LiveTestee) -> None:
     await t.need_role(Role.LEADER)
     await t.keep("voters")
@@ -205,13 +153,8 @@ async def takeover_small_member(t: LiveTestee) -> None:
         raise Failed("F-2", "the node sends a payload larger than the receiver's max_payload", 1 << 16, longest)
 
 
-@voter_case(
-    "takeover-refused",
-    "A member that promised a later view refuses: nothing is proposed",
-    "Q-43",
-    "Q-30",
-    **VOTING,
-)
+@live_case("voter/takeover-refused", "A member that promised a later view refuses: nothing is proposed", "Q-43", "Q-30",
+           **VOTING)  # fmt: skip
 async def takeover_refused(t: LiveTestee) -> None:
     async def stale(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Error:
         return Error(code=int(ErrorCode.VIEW_STALE), clause="Q-13", text="view 99 promised (suite simulation)")
@@ -225,15 +168,8 @@ async def takeover_refused(t: LiveTestee) -> None:
     t.trial.expect("Q-30", "PREPARE without a majority", [], last.prepares)
 
 
-@voter_case(
-    "takeover-again",
-    "A failed takeover is retried with a later view of the same node",
-    "Q-42",
-    "Q-2",
-    "Q-30",
-    "S-17",
-    **VOTING,
-)
+@live_case("voter/takeover-again", "A failed takeover is retried with a later view of the same node", "Q-42", "Q-2",
+           "Q-30", "S-17", **VOTING)  # fmt: skip
 async def takeover_again(t: LiveTestee) -> None:
     async def busy(hand: MemberHand, enlist: Enlist, right: Enlisted) -> Any:
         if len(hand.enlists) > 1:
@@ -248,14 +184,8 @@ async def takeover_again(t: LiveTestee) -> None:
     await read_all(t, at)
 
 
-@voter_case(
-    "takeover-not-alone",
-    "Alone, without a majority, a member proposes nothing and serves nothing new",
-    "Q-30",
-    "Q-34",
-    "Q-51",
-    **VOTING,
-)
+@live_case("voter/takeover-not-alone", "Alone, without a majority, a member proposes nothing and serves nothing new",
+           "Q-30", "Q-34", "Q-51", **VOTING)  # fmt: skip
 async def takeover_not_alone(t: LiveTestee) -> None:
     at = await scene(t)
     await hands.verifier(t, at.group.session.model)
@@ -269,15 +199,8 @@ async def takeover_not_alone(t: LiveTestee) -> None:
     at.group.check_report(later.answer, 0, 3, at.log, at.known, at.known)
 
 
-@voter_case(
-    "takeover-fenced",
-    "After the takeover the old leader's messages have no effect",
-    "Q-10",
-    "Q-13",
-    "Q-21",
-    bracket=True,
-    **VOTING,
-)
+@live_case("voter/takeover-fenced", "After the takeover the old leader's messages have no effect", "Q-10", "Q-13",
+           "Q-21", bracket=True, **VOTING)  # fmt: skip
 async def takeover_fenced(t: LiveTestee) -> None:
     at = await scene(t)
     await hands.verifier(t, at.group.session.model)
@@ -289,14 +212,9 @@ async def takeover_fenced(t: LiveTestee) -> None:
     await peer.refused(channel, "Q-13", ErrorCode.VIEW_STALE)
 
 
-@voter_case(
-    "takeover-member-without-role",
-    "A group member without the voter role is not enlisted, and the session continues",
-    "C-9",
-    "Q-41",
-    bracket=True,
-    **VOTING,
-)
+@live_case("voter/takeover-member-without-role",
+           "A group member without the voter role is not enlisted, and the session continues", "C-9", "Q-41",
+           bracket=True, **VOTING)  # fmt: skip
 async def takeover_member_without_role(t: LiveTestee) -> None:
     at = await scene(t)
     await hands.verifier(t, at.group.session.model)

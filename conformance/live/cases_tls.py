@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ssl
-from typing import Any
 
 import trio
 from cryptography import x509
@@ -12,6 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from conformance.case import Level
+from conformance.live._refusal_tables import Refusal, refusals
 from conformance.live.every_role import every_role
 from conformance.live.peer import CHUNK, ticket_of
 from conformance.live.testee import LiveTestee
@@ -60,30 +60,30 @@ async def turned_away(
         raise Failed("T-8", f"the node closes a refused connection ({what}) without a TLS alert", "an alert", said)
 
 
-def _flawed(flaw: Flaw, name: str, *clauses: str, level: Level | None = None, alert: bool = True, **how: Any) -> None:
-    async def check(t: LiveTestee) -> None:
-        identity = t.site.dial.authority.identity("stranger", flaw)
-        await turned_away(t, identity, clauses[0], f"{flaw.name.lower()} certificate: {flaw.value}", alert=alert)
-
-    title = f"A dialer with an invalid certificate is refused: {flaw.value}"
-    every_role(name, title, *clauses, bracket=True, level=level, **how)(check)
+async def _refuse_dialer_certificate(t: LiveTestee, row: Refusal, *, alert: bool = True) -> None:
+    identity = t.site.dial.authority.identity("stranger", row.invalid)
+    what = f"{row.invalid.name.lower()} certificate: {row.invalid.value}"
+    await turned_away(t, identity, row.clause, what, alert=alert)
 
 
-_flawed(Flaw.EXPIRED, "certificate-expired", "T-5", "T-8")
-_flawed(Flaw.NOT_YET_VALID, "certificate-not-yet-valid", "T-5", "T-8")
-_flawed(Flaw.FOREIGN, "certificate-of-another-cluster", "T-3", "T-8")
-_flawed(Flaw.FORGED, "certificate-of-a-false-authority", "T-3", "T-8")
-_flawed(Flaw.SELF_SIGNED, "certificate-self-signed", "T-3", "T-8")
-_flawed(Flaw.BY_A_NODE, "certificate-from-a-node", "T-3", "T-8")
-_flawed(Flaw.OTHER_CURVE, "certificate-of-another-curve", "T-4", "N-2", alert=False, since="draft-2")
-# Clause T-4 has the other side look at these as a SHOULD.
-for _flaw, _name, _revision in (
-    (Flaw.WRONG_USAGE, "certificate-of-another-usage", 2),
-    (Flaw.AN_AUTHORITY, "certificate-of-an-authority", 1),
-    (Flaw.NO_SIGNING, "certificate-without-signing", 1),
-    (Flaw.ONE_SIDE, "certificate-of-clients-alone", 1),
-):
-    _flawed(_flaw, _name, "T-4", level=Level.SHOULD, alert=False, revision=_revision, since="draft-2")
+refusals(_refuse_dialer_certificate, "", title="A dialer with an invalid certificate is refused: {invalid.value}",
+         register=every_role, bracket=True, rows=[
+    Refusal("certificate-expired", "", "T-5 T-8", Flaw.EXPIRED),
+    Refusal("certificate-not-yet-valid", "", "T-5 T-8", Flaw.NOT_YET_VALID),
+    Refusal("certificate-of-another-cluster", "", "T-3 T-8", Flaw.FOREIGN),
+    Refusal("certificate-of-a-false-authority", "", "T-3 T-8", Flaw.FORGED),
+    Refusal("certificate-self-signed", "", "T-3 T-8", Flaw.SELF_SIGNED),
+    Refusal("certificate-from-a-node", "", "T-3 T-8", Flaw.BY_A_NODE),
+    Refusal("certificate-of-another-curve", "", "T-4 N-2", Flaw.OTHER_CURVE, alert=False, since="draft-2"),
+    # Clause T-4 has the other side look at these as a SHOULD.
+    Refusal("certificate-of-another-usage", "", "T-4", Flaw.WRONG_USAGE, level=Level.SHOULD, alert=False, revision=2,
+            since="draft-2"),
+    Refusal("certificate-of-an-authority", "", "T-4", Flaw.AN_AUTHORITY, level=Level.SHOULD, alert=False,
+            since="draft-2"),
+    Refusal("certificate-without-signing", "", "T-4", Flaw.NO_SIGNING, level=Level.SHOULD, alert=False,
+            since="draft-2"),
+    Refusal("certificate-of-clients-alone", "", "T-4", Flaw.ONE_SIDE, level=Level.SHOULD, alert=False, since="draft-2"),
+])  # fmt: skip
 
 
 @every_role("no-certificate", "A dialer without a certificate is refused", "T-1", "T-8", bracket=True)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from conformance.case import Rung, case
 from conformance.live._baseline import predictable_session
+from conformance.live._session_helpers import live_case
 from conformance.live.peer import Peer
 from conformance.live.sessions import NO_PROFILE, Session
 from conformance.live.testee import LiveTestee
@@ -15,12 +15,6 @@ from conformance.verdict import Failed, Skipped, Unsupported
 from dsdproto.registry import Role
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error
-
-
-def verifier_case(name: str, title: str, *clauses: str, **more: object):  # type: ignore[no-untyped-def]
-    """A case of rung 3 for a verifier under test."""
-    return case(f"verifier/{name}", title, clauses=clauses, rung=Rung.LIVE, role=Role.VERIFIER, **more)  # type: ignore[arg-type]
-
 
 LONGEST = 1 << 17
 
@@ -64,25 +58,22 @@ async def decode(work: Assignment) -> tuple[int, ...]:
 # ---------------------------------------------------------------- decoding on the target alone
 
 
-@verifier_case(
-    "greedy", "Temperature 0, no drafts: the stream of the target, to its end", "S-SAMP-3", "V-10", "S-9", "S-TM1-3"
-)
+@live_case("verifier/greedy", "Temperature 0, no drafts: the stream of the target, to its end", "S-SAMP-3", "V-10",
+           "S-9", "S-TM1-3")  # fmt: skip
 async def greedy(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     await decode(await assign(peer, await t.session(temperature=0)))
 
 
-@verifier_case(
-    "warm", "Temperature above 0, no drafts: the coupled choice, token by token", "S-SAMP-7", "S-RNG-2", "V-10",
-    "S-SAMP-1", "S-RNG-3",
-)  # fmt: skip
+@live_case("verifier/warm", "Temperature above 0, no drafts: the coupled choice, token by token", "S-SAMP-7", "S-RNG-2",
+           "V-10", "S-SAMP-1", "S-RNG-3")  # fmt: skip
 async def warm(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     for temperature in (1, 13107, 65536, 200_000, (1 << 32) - 1):
         await decode(await assign(peer, await t.session(temperature=temperature, max_tokens=8)))
 
 
-@verifier_case("top-k-and-top-p", "top-k, then top-p, then noise", "S-SAMP-7", "S-SAMP-1")
+@live_case("verifier/top-k-and-top-p", "top-k, then top-p, then noise", "S-SAMP-7", "S-SAMP-1")
 async def top_k_and_top_p(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     for top_k, top_p in (
@@ -99,7 +90,7 @@ async def top_k_and_top_p(t: LiveTestee) -> None:
         await decode(await assign(peer, session))
 
 
-@verifier_case("seeds", "All 64 bits of the seed count", "S-RNG-2", "S-SAMP-1")
+@live_case("verifier/seeds", "All 64 bits of the seed count", "S-RNG-2", "S-SAMP-1")
 async def seeds(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     for seed in (0, 1, 1 << 32, (1 << 64) - 1, 1 << 63):
@@ -109,13 +100,8 @@ async def seeds(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- drafts
 
 
-@verifier_case(
-    "chain-right",
-    "A fully correct chain is accepted, plus one more token",
-    "V-10",
-    "S-SAMP-12",
-    "S-SAMP-9",
-)
+@live_case("verifier/chain-right", "A fully correct chain is accepted, plus one more token", "V-10", "S-SAMP-12",
+           "S-SAMP-9")  # fmt: skip
 async def chain_right(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     work = await assign(peer, await t.session(max_tokens=40))
@@ -123,7 +109,7 @@ async def chain_right(t: LiveTestee) -> None:
         await work.ask(work.session.ahead(size))
 
 
-@verifier_case("chain-partly", "A chain is accepted up to its first wrong token", "V-10", "S-SAMP-12")
+@live_case("verifier/chain-partly", "A chain is accepted up to its first wrong token", "V-10", "S-SAMP-12")
 async def chain_partly(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     work = await assign(peer, await t.session(max_tokens=60))
@@ -133,7 +119,8 @@ async def chain_partly(t: LiveTestee) -> None:
         await work.ask((*good, *wrong, *work.session.other(work.session.tokens, 2)))
 
 
-@verifier_case("chain-to-the-end", "A chain whose last accepted node ends the stream: no `token`", "V-10", "R-9", "S-9")
+@live_case("verifier/chain-to-the-end", "A chain whose last accepted node ends the stream: no `token`", "V-10", "R-9",
+           "S-9")  # fmt: skip
 async def chain_to_the_end(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     for beyond in (0, 1, 4):
@@ -143,9 +130,8 @@ async def chain_to_the_end(t: LiveTestee) -> None:
         t.trial.expect("V-10", "VERDICT has a `token` past the end of the stream", None, verdict.token)
 
 
-@verifier_case(
-    "tree", "In a tree the verdict names the deepest node on the target's path", "V-10", "V-11", needs=("TREES",)
-)
+@live_case("verifier/tree", "In a tree the verdict names the deepest node on the target's path", "V-10", "V-11",
+           needs=("TREES",))  # fmt: skip
 async def tree(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     work = await assign(peer, await t.session(max_tokens=60))
@@ -156,14 +142,8 @@ async def tree(t: LiveTestee) -> None:
     await work.ask((x, y, a, b, b, c, x), (0, 0, 0, 3, 1, 4, 6))
 
 
-@verifier_case(
-    "tree-random",
-    "Random trees, random order of their nodes, ten rounds",
-    "V-10",
-    "V-11",
-    "S-SAMP-12",
-    needs=("TREES",),
-)
+@live_case("verifier/tree-random", "Random trees, random order of their nodes, ten rounds", "V-10", "V-11", "S-SAMP-12",
+           needs=("TREES",))  # fmt: skip
 async def tree_random(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     for temperature in (0, 70_000):
@@ -174,7 +154,7 @@ async def tree_random(t: LiveTestee) -> None:
                 break
 
 
-@verifier_case("tree-largest", "A tree of max_nodes nodes is judged", "V-5", "V-10")
+@live_case("verifier/tree-largest", "A tree of max_nodes nodes is judged", "V-5", "V-10")
 async def tree_largest(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     work = await assign(peer, await t.session(max_tokens=600))
@@ -189,13 +169,8 @@ async def tree_largest(t: LiveTestee) -> None:
         await work.ask((*root, *work.session.ahead(1))[:size], (0,) * size)
 
 
-@verifier_case(
-    "drafts-change-nothing",
-    "The same stream with no drafts, right ones, wrong ones and trees",
-    "S-17",
-    "V-11",
-    "S-SAMP-13",
-)
+@live_case("verifier/drafts-change-nothing", "The same stream with no drafts, right ones, wrong ones and trees", "S-17",
+           "V-11", "S-SAMP-13")  # fmt: skip
 async def drafts_change_nothing(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     first = await predictable_session(t, max_tokens=14)
@@ -222,7 +197,7 @@ async def drafts_change_nothing(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- ends
 
 
-@verifier_case("stop-token", "A stop token is committed and ends the stream", "S-9", "S-SAMP-14", "V-10")
+@live_case("verifier/stop-token", "A stop token is committed and ends the stream", "S-9", "S-SAMP-14", "V-10")
 async def stop_token(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     plain = await t.session(max_tokens=12)
@@ -238,14 +213,14 @@ async def stop_token(t: LiveTestee) -> None:
         t.trial.expect("S-9", "the stream does not end with its stop token", 0, verdict.finish)
 
 
-@verifier_case("stop-token-in-prompt", "A stop token in the prompt ends nothing", "S-9")
+@live_case("verifier/stop-token-in-prompt", "A stop token in the prompt ends nothing", "S-9")
 async def stop_token_in_prompt(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     session = await t.session(prompt=(9, 5, 9), stop_tokens=(5, 9), max_tokens=5)
     await decode(await assign(peer, session))
 
 
-@verifier_case("finish-first-reason", "Of several reasons to end, the first in the table counts", "S-9")
+@live_case("verifier/finish-first-reason", "Of several reasons to end, the first in the table counts", "S-9")
 async def finish_first_reason(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     plain = await t.session(max_tokens=4)
@@ -261,7 +236,7 @@ async def finish_first_reason(t: LiveTestee) -> None:
     t.trial.expect("S-9", "a stop token at the length limit must finish as STOP_TOKEN, not LENGTH", 0, verdict.finish)
 
 
-@verifier_case("context-full", "The context is full: the stream ends with CONTEXT_FULL", "S-9", "S-7", "V-10")
+@live_case("verifier/context-full", "The context is full: the stream ends with CONTEXT_FULL", "S-9", "S-7", "V-10")
 async def context_full(t: LiveTestee) -> None:
     limit = await t.max_context()
     require_short(limit)
@@ -276,9 +251,8 @@ async def context_full(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- taking over, batches
 
 
-@verifier_case(
-    "assign-in-the-middle", "ASSIGN with committed tokens: the stream continues after them", "V-4", "S-17", "L-4"
-)
+@live_case("verifier/assign-in-the-middle", "ASSIGN with committed tokens: the stream continues after them", "V-4",
+           "S-17", "L-4")  # fmt: skip
 async def assign_in_the_middle(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     session = await t.session(max_tokens=12)
@@ -288,7 +262,7 @@ async def assign_in_the_middle(t: LiveTestee) -> None:
     await decode(work)
 
 
-@verifier_case("assign-any-model", "A contract without a model accepts any target with its vocabulary", "S-5")
+@live_case("verifier/assign-any-model", "A contract without a model accepts any target with its vocabulary", "S-5")
 async def assign_any_model(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     session = await t.session(model="", max_tokens=4)
@@ -297,9 +271,8 @@ async def assign_any_model(t: LiveTestee) -> None:
     await decode(await assign(peer, named, model=named.model.name))
 
 
-@verifier_case(
-    "assign-with-profile", "A contract with the target's numeric profile is accepted", "S-6", "S-16", "S-2", "S-4"
-)
+@live_case("verifier/assign-with-profile", "A contract with the target's numeric profile is accepted", "S-6", "S-16",
+           "S-2", "S-4")  # fmt: skip
 async def assign_with_profile(t: LiveTestee) -> None:
     model = await t.model()
     if model.profile == NO_PROFILE:
@@ -308,14 +281,8 @@ async def assign_with_profile(t: LiveTestee) -> None:
     await decode(await assign(peer, await t.session(profile=model.profile, max_tokens=4)))
 
 
-@verifier_case(
-    "assign-in-full",
-    "ASSIGN is accepted with all optional fields at their maximum",
-    "R-5",
-    "V-17",
-    "V-20",
-    since="draft-2",
-)
+@live_case("verifier/assign-in-full", "ASSIGN is accepted with all optional fields at their maximum", "R-5", "V-17",
+           "V-20", since="draft-2")  # fmt: skip
 async def assign_in_full(t: LiveTestee) -> None:
     """`sources` has cases of its own."""
     model = await t.model()
@@ -328,7 +295,7 @@ async def assign_in_full(t: LiveTestee) -> None:
         await decode(await assign(peer, session, **options))
 
 
-@verifier_case("cached", "`cached` claims no more of a prompt than its domain has used before", "V-26", "V-20")
+@live_case("verifier/cached", "`cached` claims no more of a prompt than its domain has used before", "V-26", "V-20")
 async def cached(t: LiveTestee) -> None:
     peer, model, alike = await t.connect(Role.LEADER), await t.model(), 200
     if await t.max_context() < 2 * alike:
@@ -344,7 +311,7 @@ async def cached(t: LiveTestee) -> None:
         await work.release()
 
 
-@verifier_case("one-id-twice", "Sessions are told apart by link and channel, not by their id", "S-13", "V-11")
+@live_case("verifier/one-id-twice", "Sessions are told apart by link and channel, not by their id", "S-13", "V-11")
 async def one_id_twice(t: LiveTestee) -> None:
     peer, other = await t.connect(Role.LEADER), await t.connect(Role.LEADER)
     sessions = [await t.session(max_tokens=5) for _ in range(3)]
@@ -373,9 +340,8 @@ async def _together(works: list[Assignment], rng: random.Random, within: float |
         await work.judge(draft, within=within)
 
 
-@verifier_case(
-    "batch-on-a-link", "Eight sessions on one link, asked at once: each has its own answer", "V-11", "V-7", "V-3"
-)
+@live_case("verifier/batch-on-a-link", "Eight sessions on one link, asked at once: each has its own answer", "V-11",
+           "V-7", "V-3")  # fmt: skip
 async def batch_on_a_link(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     works = [await assign(peer, await t.session(max_tokens=20, temperature=t.rng.choice((0, 65536)))) for _ in range(8)]
@@ -383,7 +349,8 @@ async def batch_on_a_link(t: LiveTestee) -> None:
         await _together(works, t.rng)
 
 
-@verifier_case("batch-over-links", "Sessions of several links, asked at once: each has its own answer", "V-11", "V-7")
+@live_case("verifier/batch-over-links", "Sessions of several links, asked at once: each has its own answer", "V-11",
+           "V-7")  # fmt: skip
 async def batch_over_links(t: LiveTestee) -> None:
     works = []
     for _ in range(3):
@@ -393,7 +360,7 @@ async def batch_over_links(t: LiveTestee) -> None:
         await _together(works, t.rng)
 
 
-@verifier_case("long-prompt-beside-short", "A long prompt does not starve other sessions", "V-7")
+@live_case("verifier/long-prompt-beside-short", "A long prompt does not starve other sessions", "V-7")
 async def long_prompt(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     model = await t.model()
@@ -405,7 +372,7 @@ async def long_prompt(t: LiveTestee) -> None:
         await _together([long, short], t.rng, within=30.0)
 
 
-@verifier_case("long-frames-slowly", "ASSIGN and VERIFY byte by byte", "F-4", "V-10")
+@live_case("verifier/long-frames-slowly", "ASSIGN and VERIFY byte by byte", "F-4", "V-10")
 async def slowly(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     work = await assign(peer, await t.session(), pieces=1)
@@ -415,13 +382,8 @@ async def slowly(t: LiveTestee) -> None:
 # ---------------------------------------------------------------- the end of a channel
 
 
-@verifier_case(
-    "release",
-    "RELEASE closes the channel, later messages on it are dropped, and the link stays up",
-    "V-12",
-    "CH-4",
-    "CH-8",
-)
+@live_case("verifier/release", "RELEASE closes the channel, later messages on it are dropped, and the link stays up",
+           "V-12", "CH-4", "CH-8")  # fmt: skip
 async def release(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     work = await assign(peer, await t.session())
@@ -433,7 +395,7 @@ async def release(t: LiveTestee) -> None:
     await decode(await assign(peer, await t.session(max_tokens=3)))
 
 
-@verifier_case("release-in-flight", "RELEASE with a VERIFY pending ends the session, not the link", "V-12", "V-1")
+@live_case("verifier/release-in-flight", "RELEASE with a VERIFY pending ends the session, not the link", "V-12", "V-1")
 async def release_in_flight(t: LiveTestee) -> None:
     from dsdproto.wire.messages import Release
 
@@ -448,13 +410,9 @@ async def release_in_flight(t: LiveTestee) -> None:
     await decode(await assign(peer, await t.session(max_tokens=3)))
 
 
-@verifier_case(
-    "error-from-leader",
-    "The leader's ERROR closes the channel, whatever its code, and is not answered",
-    "E-5",
-    "E-6",
-    "V-12",
-)
+@live_case("verifier/error-from-leader",
+           "The leader's ERROR closes the channel, whatever its code, and is not answered", "E-5", "E-6",
+           "V-12")  # fmt: skip
 async def error_from_leader(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     kept = await assign(peer, await t.session(max_tokens=20))
@@ -465,7 +423,7 @@ async def error_from_leader(t: LiveTestee) -> None:
         await kept.ask()
 
 
-@verifier_case("link-lost", "A lost link ends only its own sessions", "V-12", "E-3")
+@live_case("verifier/link-lost", "A lost link ends only its own sessions", "V-12", "E-3")
 async def link_lost(t: LiveTestee) -> None:
     kept = await assign(await t.connect(Role.LEADER), await t.session(max_tokens=20))
     lost = await t.connect(Role.LEADER)

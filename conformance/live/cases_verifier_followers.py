@@ -5,10 +5,11 @@ The suite plays the leader.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
-from conformance.live.cases_verifier import decode, verifier_case
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_verifier import decode
 from conformance.live.cases_verifier_refusals import assign_of
 from conformance.live.peer import Peer, described
 from conformance.live.sessions import Session
@@ -52,14 +53,8 @@ def next_follow(work: Assignment, count: int) -> Follow:
     return message
 
 
-@verifier_case(
-    "follow",
-    "A follower tracks the stream, and continues it on VERIFY",
-    "V-14",
-    "V-15",
-    "V-4",
-    needs=NEEDS,
-)
+@live_case("verifier/follow", "A follower tracks the stream, and continues it on VERIFY", "V-14", "V-15", "V-4",
+           needs=NEEDS)  # fmt: skip
 async def follower_continues_stream(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     work = await follow(peer, await t.session(max_tokens=30))
@@ -70,14 +65,9 @@ async def follower_continues_stream(t: LiveHarness) -> None:
     await decode(work)
 
 
-@verifier_case(
-    "follow-and-verify-at-once",
-    "VERIFY pipelined after FOLLOW: the verdict covers the whole prefix, and FOLLOWED is optional",
-    "V-14",
-    "V-15",
-    "S-17",
-    needs=NEEDS,
-)
+@live_case("verifier/follow-and-verify-at-once",
+           "VERIFY pipelined after FOLLOW: the verdict covers the whole prefix, and FOLLOWED is optional", "V-14",
+           "V-15", "S-17", needs=NEEDS)  # fmt: skip
 async def follow_and_verify(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for _ in range(4):
@@ -98,9 +88,8 @@ async def follow_and_verify(t: LiveHarness) -> None:
         await work.ask()
 
 
-@verifier_case(
-    "follow-again", "Round numbers continue when a verifier follows and then verifies again", "V-14", "V-2", needs=NEEDS
-)
+@live_case("verifier/follow-again", "Round numbers continue when a verifier follows and then verifies again", "V-14",
+           "V-2", needs=NEEDS)  # fmt: skip
 async def follow_again(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     work = await assign(peer, await t.session(max_tokens=40))
@@ -112,16 +101,13 @@ async def follow_again(t: LiveHarness) -> None:
     await decode(work)
 
 
-def _follow_refused(name: str, title: str, wrong: Callable[[Assignment], Follow], code: ErrorCode) -> None:
-    async def check(t: LiveHarness) -> None:
-        peer = await t.connect(Role.LEADER, features=FEATURES)
-        bystander = await assign(peer, await t.session())
-        work = await follow(peer, await t.session(max_tokens=8))
-        await peer.send(wrong(work), work.channel, "violates V-14")
-        await peer.refused(work.channel, "V-14", code)
-        await bystander.ask(bystander.session.ahead(2))
-
-    verifier_case(f"follow-{name}", title, "V-14", "E-3", needs=NEEDS, bracket=True)(check)
+async def _refuse_follow(t: LiveHarness, row: Refusal) -> None:
+    peer = await t.connect(Role.LEADER, features=FEATURES)
+    bystander = await assign(peer, await t.session())
+    work = await follow(peer, await t.session(max_tokens=8))
+    await peer.send(row.invalid(work), work.channel, "violates V-14")
+    await peer.refused(work.channel, "V-14", *row.codes)
+    await bystander.ask(bystander.session.ahead(2))
 
 
 def _valid_follow(work: Assignment, count: int = 2) -> Follow:
@@ -129,32 +115,22 @@ def _valid_follow(work: Assignment, count: int = 2) -> Follow:
 
 
 PREFIX, ADVANCE = ErrorCode.PREFIX_UNKNOWN, ErrorCode.ADVANCE_INVALID
-_follow_refused(
-    "other-base", "FOLLOW from another prefix is refused", lambda w: replace(_valid_follow(w), base=bytes(16)), PREFIX
-)
-_follow_refused(
-    "other-position",
-    "FOLLOW with the right digest at another position is refused",
-    lambda w: replace(_valid_follow(w), position=w.session.position + 1),
-    PREFIX,
-)
-_follow_refused(
-    "token-outside",
-    "FOLLOW with a token outside the vocabulary is refused",
-    lambda w: replace(_valid_follow(w), tokens=(4, w.session.contract.vocabulary_size)),
-    ADVANCE,
-)
-_follow_refused("to-the-end", "FOLLOW up to the end of the stream is refused", lambda w: _valid_follow(w, 8), ADVANCE)
 
 
-@verifier_case(
-    "follow-without-feature",
-    "Without FOLLOWERS, FOLLOW is an unknown even type",
-    "C-17",
-    "R-1",
-    needs=NEEDS,
-    bracket=True,
-)
+refusals(_refuse_follow, "verifier/follow-", also="E-3", needs=NEEDS, bracket=True, rows=[
+    Refusal("other-base", "FOLLOW from another prefix is refused", "V-14",
+            lambda w: replace(_valid_follow(w), base=bytes(16)), PREFIX),
+    Refusal("other-position", "FOLLOW with the right digest at another position is refused", "V-14",
+            lambda w: replace(_valid_follow(w), position=w.session.position + 1), PREFIX),
+    Refusal("token-outside", "FOLLOW with a token outside the vocabulary is refused", "V-14",
+            lambda w: replace(_valid_follow(w), tokens=(4, w.session.contract.vocabulary_size)), ADVANCE),
+    Refusal("to-the-end", "FOLLOW up to the end of the stream is refused", "V-14", lambda w: _valid_follow(w, 8),
+            ADVANCE),
+])  # fmt: skip
+
+
+@live_case("verifier/follow-without-feature", "Without FOLLOWERS, FOLLOW is an unknown even type", "C-17", "R-1",
+           needs=NEEDS, bracket=True)  # fmt: skip
 async def follow_without_feature(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES[:3])
     work = await assign(peer, await t.session(max_tokens=8))
@@ -163,18 +139,16 @@ async def follow_without_feature(t: LiveHarness) -> None:
     await peer.refused(0, "C-17", ErrorCode.MESSAGE_UNKNOWN)
 
 
-@verifier_case(
-    "assign-follow-without-feature", "Without FOLLOWERS, `follow` is refused", "C-10", needs=NEEDS, bracket=True
-)
+@live_case("verifier/assign-follow-without-feature", "Without FOLLOWERS, `follow` is refused", "C-10", needs=NEEDS,
+           bracket=True)  # fmt: skip
 async def assign_follow_without_feature(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES[:3])
     channel = await peer.open(assign_of(await t.session(), follow=1), wild=True)
     await peer.refused(channel, "C-10", ErrorCode.MESSAGE_INVALID)
 
 
-@verifier_case(
-    "follow-after-finish", "FOLLOW after the last VERDICT is refused", "V-14", "V-1", needs=NEEDS, since="draft-6"
-)
+@live_case("verifier/follow-after-finish", "FOLLOW after the last VERDICT is refused", "V-14", "V-1", needs=NEEDS,
+           since="draft-6")  # fmt: skip
 async def follow_after_finish(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     work = await assign(peer, await t.session(max_tokens=1))

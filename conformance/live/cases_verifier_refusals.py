@@ -6,7 +6,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any
 
-from conformance.live.cases_verifier import require_short, verifier_case
+from conformance.live._refusal_tables import Refusal, in_contract, invalid_token, refusals
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_verifier import require_short
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee
@@ -38,115 +40,64 @@ def assign_of(session: Session, **changes: Any) -> Assign:
     return Assign(session=session.id, contract=session.contract, committed=tuple(session.committed), **changes)
 
 
-def _assign_refused(
-    name: str,
-    title: str,
-    clause: str,
-    *codes: ErrorCode,
-    more: tuple[str, ...] = (),
-    asked: str | None = None,
-    **contract: Any,
-) -> None:
-    """ASSIGN of a contract that differs from a good one in ``contract``; a callable is given the testee's model."""
+async def _refuse_assign(t: LiveTestee, row: Refusal, *, asked: str | None = None) -> None:
+    """ASSIGN of a contract that differs from a good one as the row says; a callable is given the node's model."""
+    tm1 = await t.model()
+    changes = {key: value(tm1) if callable(value) else value for key, value in row.invalid.items()}
+    committed = changes.pop("committed", ())
+    session = await t.session(**changes)
+    session.extend(committed)
 
-    async def check(t: LiveTestee) -> None:
-        tm1 = await t.model()
-        changes = {key: value(tm1) if callable(value) else value for key, value in contract.items()}
-        committed = changes.pop("committed", ())
-        session = await t.session(**changes)
-        session.extend(committed)
+    async def act(peer: Peer) -> None:
+        channel = await peer.open(assign_of(session, model=asked))
+        await peer.refused(channel, row.clause, *row.codes)
 
-        async def act(peer: Peer) -> None:
-            channel = await peer.open(assign_of(session, model=asked))
-            await peer.refused(channel, clause, *codes)
-
-        await with_bystander(t, act)
-
-    verifier_case(f"assign-{name}", title, clause, *more, "E-3", bracket=True)(check)
+    await with_bystander(t, act)
 
 
-_assign_refused(
-    "vocabulary-digest",
-    "Another vocabulary is refused",
-    "S-3",
-    ErrorCode.VOCABULARY_MISMATCH,
-    vocabulary_digest=bytes(32),
-)
-_assign_refused(
-    "vocabulary-size",
-    "A vocabulary of another size is refused",
-    "S-3",
-    ErrorCode.VOCABULARY_MISMATCH,
-    vocabulary_size=lambda model: model.v + 4,
-)
-_assign_refused("method", "A method that is reserved is refused", "S-4", ErrorCode.METHOD_UNSUPPORTED, method=2)
-_assign_refused(
-    "method-odd", "An unknown odd method is refused as well", "S-4", ErrorCode.METHOD_UNSUPPORTED, method=0xC001
-)
-_assign_refused(
-    "model",
-    "ASSIGN that names an unavailable model is refused",
-    "S-5",
-    ErrorCode.MODEL_UNAVAILABLE,
-    asked=ELSEWHERE,
-    model="",
-)
-_assign_refused(
-    "two-models",
-    "ASSIGN that names another model than its contract is refused",
-    "S-5",
-    ErrorCode.MODEL_UNAVAILABLE,
-    asked=ELSEWHERE,
-)
-_assign_refused(
-    "profile", "Another numeric profile is refused", "S-6", ErrorCode.PROFILE_MISMATCH, profile=bytes(31) + b"\1"
-)
-_assign_refused(
-    "ended-by-length",
-    "A prefix that has ended already is refused: length",
-    "V-9",
-    ErrorCode.CONTRACT_INVALID,
-    more=("S-9",),
-    max_tokens=3,
-    committed=(4, 5, 6),
-)
-_assign_refused(
-    "ended-by-stop",
-    "A prefix that has ended already is refused: stop token",
-    "V-9",
-    ErrorCode.CONTRACT_INVALID,
-    more=("S-9",),
-    stop_tokens=(6,),
-    committed=(4, 5, 6),
-)
+refusals(_refuse_assign, "verifier/assign-", also="E-3", bracket=True, rows=[
+    Refusal("vocabulary-digest", "Another vocabulary is refused", "S-3", {"vocabulary_digest": bytes(32)},
+            ErrorCode.VOCABULARY_MISMATCH),
+    Refusal("vocabulary-size", "A vocabulary of another size is refused", "S-3",
+            {"vocabulary_size": lambda model: model.v + 4}, ErrorCode.VOCABULARY_MISMATCH),
+    Refusal("method", "A method that is reserved is refused", "S-4", {"method": 2}, ErrorCode.METHOD_UNSUPPORTED),
+    Refusal("method-odd", "An unknown odd method is refused as well", "S-4", {"method": 0xC001},
+            ErrorCode.METHOD_UNSUPPORTED),
+    Refusal("model", "ASSIGN that names an unavailable model is refused", "S-5", {"model": ""},
+            ErrorCode.MODEL_UNAVAILABLE, asked=ELSEWHERE),
+    Refusal("two-models", "ASSIGN that names another model than its contract is refused", "S-5", {},
+            ErrorCode.MODEL_UNAVAILABLE, asked=ELSEWHERE),
+    Refusal("profile", "Another numeric profile is refused", "S-6", {"profile": bytes(31) + b"\1"},
+            ErrorCode.PROFILE_MISMATCH),
+    Refusal("ended-by-length", "A prefix that has ended already is refused: length", "V-9 S-9",
+            {"max_tokens": 3, "committed": (4, 5, 6)}, ErrorCode.CONTRACT_INVALID),
+    Refusal("ended-by-stop", "A prefix that has ended already is refused: stop token", "V-9 S-9",
+            {"stop_tokens": (6,), "committed": (4, 5, 6)}, ErrorCode.CONTRACT_INVALID),
+])  # fmt: skip
 
 
-def _assign_other_model(name: str, title: str, named_well: bool) -> None:
+async def _refuse_contract_model(t: LiveTestee, row: Refusal, *, named_well: bool) -> None:
     """The contract's own model is one that is not there, whatever ASSIGN names besides."""
+    session = await t.session()
+    good = session.model.name if named_well else None
+    session.contract = replace(session.contract, model=row.invalid)
 
-    async def check(t: LiveTestee) -> None:
-        session = await t.session()
-        good = session.model.name if named_well else None
-        session.contract = replace(session.contract, model=ELSEWHERE)
+    async def act(peer: Peer) -> None:
+        channel = await peer.open(assign_of(session, model=good))
+        await peer.refused(channel, "S-5", ErrorCode.MODEL_UNAVAILABLE)
 
-        async def act(peer: Peer) -> None:
-            channel = await peer.open(assign_of(session, model=good))
-            await peer.refused(channel, "S-5", ErrorCode.MODEL_UNAVAILABLE)
-
-        await with_bystander(t, act)
-
-    verifier_case(name, title, "S-5", "E-3", bracket=True)(check)
+    await with_bystander(t, act)
 
 
-_assign_other_model("assign-other-model", "A contract for an unavailable model is refused", False)
-_assign_other_model(
-    "assign-other-model-and-good-one",
-    "A contract for an unavailable model is refused, even if ASSIGN names an available one",
-    True,
-)
+refusals(_refuse_contract_model, "verifier/", also="E-3", bracket=True, rows=[
+    Refusal("assign-other-model", "A contract for an unavailable model is refused", "S-5", ELSEWHERE, named_well=False),
+    Refusal("assign-other-model-and-good-one",
+            "A contract for an unavailable model is refused, even if ASSIGN names an available one", "S-5", ELSEWHERE,
+            named_well=True),
+])  # fmt: skip
 
 
-@verifier_case("assign-context-too-long", "A prefix that fills the context is refused", "S-7", "E-3", bracket=True)
+@live_case("verifier/assign-context-too-long", "A prefix that fills the context is refused", "S-7", "E-3", bracket=True)
 async def assign_context_too_long(t: LiveTestee) -> None:
     limit, model = await t.max_context(), await t.model()
     require_short(limit)
@@ -159,31 +110,20 @@ async def assign_context_too_long(t: LiveTestee) -> None:
     await with_bystander(t, act)
 
 
-def _assign_spoilt(name: str, title: str, clause: str, spoil: Callable[[dict[int, Any], Session], None]) -> None:
+async def _refuse_assign_field(t: LiveTestee, row: Refusal) -> None:
     """ASSIGN whose map was changed by hand: MESSAGE_INVALID, session scope (clause E-2)."""
+    session = await t.session()
 
-    async def check(t: LiveTestee) -> None:
-        session = await t.session()
+    async def act(peer: Peer) -> None:
+        item = cbor.decode(encode_payload(assign_of(session)))
+        row.invalid(item, session)
+        channel = peer.channel()
+        await peer.frame(
+            int(MessageType.ASSIGN), channel, cbor.encode(dict(sorted(item.items()))), f"violates {row.clause}"
+        )
+        await peer.refused(channel, row.clause, ErrorCode.MESSAGE_INVALID)
 
-        async def act(peer: Peer) -> None:
-            item = cbor.decode(encode_payload(assign_of(session)))
-            spoil(item, session)
-            channel = peer.channel()
-            await peer.frame(
-                int(MessageType.ASSIGN), channel, cbor.encode(dict(sorted(item.items()))), f"violates {clause}"
-            )
-            await peer.refused(channel, clause, ErrorCode.MESSAGE_INVALID)
-
-        await with_bystander(t, act)
-
-    verifier_case(f"assign-{name}", title, clause, "E-2", "E-3", bracket=True)(check)
-
-
-def _contract(key: int, value: Any) -> Callable[[dict[int, Any], Session], None]:
-    def spoil(item: dict[int, Any], _: Session) -> None:
-        item[2] = dict(sorted({**item[2], key: value}.items()))
-
-    return spoil
+    await with_bystander(t, act)
 
 
 def _sampling(key: int, value: Any) -> Callable[[dict[int, Any], Session], None]:
@@ -193,48 +133,26 @@ def _sampling(key: int, value: Any) -> Callable[[dict[int, Any], Session], None]
     return spoil
 
 
-def _ids(path: tuple[int, ...], count: int = 1) -> Callable[[dict[int, Any], Session], None]:
-    def spoil(item: dict[int, Any], session: Session) -> None:
-        outside = session.contract.vocabulary_size.to_bytes(3, "big") * count
-        if path == (3,):
-            item[3] = outside
-        else:
-            item[2] = {**item[2], path[1]: outside}
-
-    return spoil
-
-
-def _drop(key: int) -> Callable[[dict[int, Any], Session], None]:
-    def spoil(item: dict[int, Any], _: Session) -> None:
-        item.pop(key)
-
-    return spoil
-
-
-_assign_spoilt(
-    "contract-odd-key",
-    "A contract with an unknown odd key is refused: its digest would differ",
-    "S-12",
-    _contract(63, 0),
-)
-_assign_spoilt("contract-even-key", "A contract with an unknown even key is refused", "S-12", _contract(64, b""))
-_assign_spoilt("sampling-odd-key", "Sampling parameters with an unknown odd key are refused", "S-12", _sampling(7, 1))
-_assign_spoilt("prompt-empty", "An empty prompt is refused", "R-5", _contract(1, b""))
-_assign_spoilt("prompt-outside", "A prompt with an id outside the vocabulary is refused", "R-7", _ids((2, 1)))
-_assign_spoilt("stop-outside", "A stop token outside the vocabulary is refused", "R-7", _ids((2, 4)))
-_assign_spoilt("committed-outside", "A committed token outside the vocabulary is refused", "R-7", _ids((3,)))
-_assign_spoilt(
-    "stop-descends", "Stop tokens that do not ascend are refused", "R-6", _contract(4, bytes.fromhex("000006000005"))
-)
-_assign_spoilt(
-    "stop-twice", "A stop token that is named twice is refused", "R-6", _contract(4, bytes.fromhex("000006000006"))
-)
-_assign_spoilt(
-    "token-string",
-    "A token string whose length is not a multiple of three is refused",
-    "B-9",
-    _contract(1, b"\0\0\x05\0"),
-)
-_assign_spoilt("top-p-zero", "top_p 0 is out of bounds", "R-5", _sampling(4, 0))
-_assign_spoilt("no-contract", "ASSIGN without a contract is refused", "R-4", _drop(2))
-_assign_spoilt("session-id", "A session id of 15 bytes is refused", "R-5", lambda item, _: item.update({1: bytes(15)}))
+refusals(_refuse_assign_field, "verifier/assign-", also="E-2 E-3", bracket=True, rows=[
+    Refusal("contract-odd-key", "A contract with an unknown odd key is refused: its digest would differ", "S-12",
+            lambda i, s: in_contract(i, 63, 0)),
+    Refusal("contract-even-key", "A contract with an unknown even key is refused", "S-12",
+            lambda i, s: in_contract(i, 64, b"")),
+    Refusal("sampling-odd-key", "Sampling parameters with an unknown odd key are refused", "S-12", _sampling(7, 1)),
+    Refusal("prompt-empty", "An empty prompt is refused", "R-5", lambda i, s: in_contract(i, 1, b"")),
+    Refusal("prompt-outside", "A prompt with an id outside the vocabulary is refused", "R-7",
+            lambda i, s: in_contract(i, 1, invalid_token(s))),
+    Refusal("stop-outside", "A stop token outside the vocabulary is refused", "R-7",
+            lambda i, s: in_contract(i, 4, invalid_token(s))),
+    Refusal("committed-outside", "A committed token outside the vocabulary is refused", "R-7",
+            lambda i, s: i.update({3: invalid_token(s)})),
+    Refusal("stop-descends", "Stop tokens that do not ascend are refused", "R-6",
+            lambda i, s: in_contract(i, 4, bytes.fromhex("000006000005"))),
+    Refusal("stop-twice", "A stop token that is named twice is refused", "R-6",
+            lambda i, s: in_contract(i, 4, bytes.fromhex("000006000006"))),
+    Refusal("token-string", "A token string whose length is not a multiple of three is refused", "B-9",
+            lambda i, s: in_contract(i, 1, b"\0\0\x05\0")),
+    Refusal("top-p-zero", "top_p 0 is out of bounds", "R-5", _sampling(4, 0)),
+    Refusal("no-contract", "ASSIGN without a contract is refused", "R-4", lambda i, s: i.pop(2)),
+    Refusal("session-id", "A session id of 15 bytes is refused", "R-5", lambda item, _: item.update({1: bytes(15)})),
+])  # fmt: skip

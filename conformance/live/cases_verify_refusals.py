@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 import trio
 
 from conformance.case import ALONE
-from conformance.live._recovery import Recovery, repeat_after
-from conformance.live.cases_verifier import require_short, verifier_case
+from conformance.live._recovery import Recovery
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_verifier import require_short
 from conformance.live.cases_verifier_refusals import assign_of, with_bystander
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
@@ -33,96 +33,23 @@ async def _session(t: LiveTestee, after: Recovery | None) -> Session:
     return session
 
 
-def _verify_refused(
-    name: str,
-    title: str,
-    clause: str,
-    make: Callable[[Assignment], Verify],
-    *codes: ErrorCode,
-    more: tuple[str, ...] = (),
-    rounds: int = 1,
-    **hello: Any,
-) -> None:
-    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
-        session = await _session(t, after)
+async def _refuse_verify(t: LiveTestee, row: Refusal, after: Recovery | None = None, *, rounds: int = 1) -> None:
+    session = await _session(t, after)
 
-        async def act(peer: Peer) -> None:
-            work = await assign(peer, session)
-            for _ in range(0 if after else rounds):
-                await work.ask(session.drafts(1))
-            await peer.send(make(work), work.channel, f"violates {clause}")
-            await peer.refused(work.channel, clause, *codes)
-            # The channel is closed now: what comes on it crossed the ERROR.
-            await peer.send(work.request(), work.channel, "on a channel that the verifier has closed", wild=True)
-            await peer.silent(work.channel, "CH-4", 0.1)
+    async def act(peer: Peer) -> None:
+        work = await assign(peer, session)
+        for _ in range(0 if after else rounds):
+            await work.ask(session.drafts(1))
+        await peer.send(row.invalid(work), work.channel, f"violates {row.clause}")
+        await peer.refused(work.channel, row.clause, *row.codes)
+        # The channel is closed now: what comes on it crossed the ERROR.
+        await peer.send(work.request(), work.channel, "on a channel that the verifier has closed", wild=True)
+        await peer.silent(work.channel, "CH-4", 0.1)
 
-        await with_bystander(t, act)
-
-    verifier_case(f"verify-{name}", title, clause, *more, "E-3", "CH-4", bracket=True)(check)
-    repeat_after(f"verifier/verify-{name}", Recovery.REASSIGNMENT)
+    await with_bystander(t, act)
 
 
 INVALID, UNKNOWN, PROPOSAL = ErrorCode.MESSAGE_INVALID, ErrorCode.PREFIX_UNKNOWN, ErrorCode.PROPOSAL_INVALID
-
-_verify_refused(
-    "round-skipped",
-    "A round that is skipped is refused",
-    "V-2",
-    lambda w: replace(w.request(), round=w.round + 2),
-    INVALID,
-)
-_verify_refused("round-zero", "Round 0 is refused", "V-2", lambda w: replace(w.request(), round=0), INVALID, rounds=0)
-_verify_refused(
-    "round-again",
-    "A round that was answered already is refused",
-    "V-2",
-    lambda w: replace(w.request(), round=w.round),
-    INVALID,
-)
-_verify_refused(
-    "other-digest",
-    "A base with another digest is refused",
-    "V-4",
-    lambda w: replace(w.request(), base=bytes(16)),
-    UNKNOWN,
-    more=("S-PFX-3",),
-)
-_verify_refused(
-    "other-position",
-    "The right digest at another position is refused, not corrected",
-    "V-4",
-    lambda w: replace(w.request(), position=w.session.position - 1),
-    UNKNOWN,
-    more=("S-PFX-3",),
-)
-_verify_refused(
-    "stale-prefix",
-    "A base that was the verifier's prefix one round ago is refused",
-    "V-4",
-    lambda w: replace(
-        w.request(), position=w.session.position - 1, base=w.session.digest_of(w.session.tokens[:-1])[:16]
-    ),
-    UNKNOWN,
-    more=("S-PFX-3",),
-)
-_verify_refused(
-    "prefix-ahead",
-    "A base that is not verified yet is refused",
-    "V-4",
-    lambda w: replace(
-        w.request(),
-        position=w.session.position + 1,
-        base=w.session.digest_of(w.session.tokens + w.session.drafts(1))[:16],
-    ),
-    UNKNOWN,
-)
-_verify_refused(
-    "token-outside",
-    "A draft token outside the vocabulary is refused",
-    "V-5",
-    lambda w: w.request((4, w.session.contract.vocabulary_size)),
-    PROPOSAL,
-)
 
 
 def _siblings(work: Assignment) -> Verify:
@@ -131,53 +58,68 @@ def _siblings(work: Assignment) -> Verify:
     return work.request((4, 5, 4), (0, 0, 0))
 
 
-_verify_refused(
-    "sibling-twice",
-    "The same token twice below one node is refused",
-    "V-5",
-    _siblings,
-    PROPOSAL,
-    more=("S-SAMP-12",),
-)
-
-
 def _too_many(work: Assignment) -> Verify:
     if work.answer.max_nodes == MAX_NODES:
         raise Info(f"cannot test an oversized VERIFY: the verifier's max_nodes is {MAX_NODES}, the protocol's maximum")
     return work.request(tuple(4 + i for i in range(work.answer.max_nodes + 1)))
 
 
-_verify_refused("too-many-nodes", "More nodes than max_nodes are refused", "V-5", _too_many, PROPOSAL)
+refusals(_refuse_verify, "verifier/verify-", also="E-3 CH-4", bracket=True, repeat=[Recovery.REASSIGNMENT], rows=[
+    Refusal("round-skipped", "A round that is skipped is refused", "V-2",
+            lambda w: replace(w.request(), round=w.round + 2), INVALID),
+    Refusal("round-zero", "Round 0 is refused", "V-2", lambda w: replace(w.request(), round=0), INVALID, rounds=0),
+    Refusal("round-again", "A round that was answered already is refused", "V-2",
+            lambda w: replace(w.request(), round=w.round), INVALID),
+    Refusal("other-digest", "A base with another digest is refused", "V-4 S-PFX-3",
+            lambda w: replace(w.request(), base=bytes(16)), UNKNOWN),
+    Refusal("other-position", "The right digest at another position is refused, not corrected", "V-4 S-PFX-3",
+            lambda w: replace(w.request(), position=w.session.position - 1), UNKNOWN),
+    Refusal("stale-prefix", "A base that was the verifier's prefix one round ago is refused", "V-4 S-PFX-3",
+            lambda w: replace(
+                w.request(), position=w.session.position - 1, base=w.session.digest_of(w.session.tokens[:-1])[:16]
+            ),
+            UNKNOWN),
+    Refusal("prefix-ahead", "A base that is not verified yet is refused", "V-4",
+            lambda w: replace(
+                w.request(),
+                position=w.session.position + 1,
+                base=w.session.digest_of(w.session.tokens + w.session.drafts(1))[:16],
+            ),
+            UNKNOWN),
+    Refusal("token-outside", "A draft token outside the vocabulary is refused", "V-5",
+            lambda w: w.request((4, w.session.contract.vocabulary_size)), PROPOSAL),
+    Refusal("sibling-twice", "The same token twice below one node is refused", "V-5 S-SAMP-12", _siblings, PROPOSAL),
+    Refusal("too-many-nodes", "More nodes than max_nodes are refused", "V-5", _too_many, PROPOSAL),
+])  # fmt: skip
 
 
-def _tree_spoilt(name: str, title: str, clause: str, tokens: tuple[int, ...], parents: bytes) -> None:
-    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
-        session = await _session(t, after)
+async def _refuse_parents(
+    t: LiveTestee, row: Refusal, after: Recovery | None = None, *, tokens: tuple[int, ...]
+) -> None:
+    session = await _session(t, after)
 
-        async def act(peer: Peer) -> None:
-            work = await assign(peer, session)
-            item = cbor.decode(encode_payload(work.request(tokens)))
-            await peer.frame(
-                int(MessageType.VERIFY), work.channel, cbor.encode({**item, 6: parents}), f"violates {clause}"
-            )
-            await peer.refused(work.channel, clause, INVALID)
+    async def act(peer: Peer) -> None:
+        work = await assign(peer, session)
+        item = cbor.decode(encode_payload(work.request(tokens)))
+        await peer.frame(
+            int(MessageType.VERIFY), work.channel, cbor.encode({**item, 6: row.invalid}), f"violates {row.clause}"
+        )
+        await peer.refused(work.channel, row.clause, INVALID)
 
-        await with_bystander(t, act)
-
-    verifier_case(f"verify-{name}", title, clause, "E-2", "E-3", bracket=True)(check)
-    repeat_after(f"verifier/verify-{name}", Recovery.REASSIGNMENT)
+    await with_bystander(t, act)
 
 
-_tree_spoilt("parent-wild", "A parent that does not exist is refused", "R-8", (4, 5, 6), bytes((0, 1, 200)))
-_tree_spoilt("parent-itself", "A node that is its own parent is refused", "R-8", (4, 5, 6), bytes((0, 2, 1)))
-_tree_spoilt("parent-cycle", "A cycle of parents is refused", "R-8", (4, 5, 6), bytes((0, 3, 2)))
-_tree_spoilt("parents-short", "Fewer parents than tokens are refused", "R-8", (4, 5, 6), bytes((0, 1)))
-_tree_spoilt("parents-long", "More parents than tokens are refused", "R-8", (4, 5, 6), bytes((0, 1, 2, 3)))
+refusals(_refuse_parents, "verifier/verify-", also="E-2 E-3", bracket=True, repeat=[Recovery.REASSIGNMENT], rows=[
+    Refusal("parent-wild", "A parent that does not exist is refused", "R-8", bytes((0, 1, 200)), tokens=(4, 5, 6)),
+    Refusal("parent-itself", "A node that is its own parent is refused", "R-8", bytes((0, 2, 1)), tokens=(4, 5, 6)),
+    Refusal("parent-cycle", "A cycle of parents is refused", "R-8", bytes((0, 3, 2)), tokens=(4, 5, 6)),
+    Refusal("parents-short", "Fewer parents than tokens are refused", "R-8", bytes((0, 1)), tokens=(4, 5, 6)),
+    Refusal("parents-long", "More parents than tokens are refused", "R-8", bytes((0, 1, 2, 3)), tokens=(4, 5, 6)),
+])  # fmt: skip
 
 
-@verifier_case(
-    "verify-trees-unagreed", "`parents` without the feature TREES is refused", "C-10", "V-5", "E-3", bracket=True
-)
+@live_case("verifier/verify-trees-unagreed", "`parents` without the feature TREES is refused", "C-10", "V-5", "E-3",
+           bracket=True)  # fmt: skip
 async def trees_unagreed(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER, features=(3, 5))
     kept = await assign(peer, await t.session(max_tokens=20))
@@ -189,7 +131,7 @@ async def trees_unagreed(t: LiveTestee) -> None:
     await kept.ask(kept.session.drafts(2))
 
 
-@verifier_case("verify-beyond-context", "A path beyond max_context is refused", "V-5", bracket=True)
+@live_case("verifier/verify-beyond-context", "A path beyond max_context is refused", "V-5", bracket=True)
 async def beyond_context(t: LiveTestee) -> None:
     limit, model = await t.max_context(), await t.model()
     require_short(limit)
@@ -200,13 +142,8 @@ async def beyond_context(t: LiveTestee) -> None:
     await peer.refused(work.channel, "V-5", PROPOSAL)
 
 
-@verifier_case(
-    "verify-no-cbor",
-    "Invalid CBOR ends the connection, even on a session channel",
-    "E-2",
-    "B-4",
-    bracket=True,
-)
+@live_case("verifier/verify-no-cbor", "Invalid CBOR ends the connection, even on a session channel", "E-2", "B-4",
+           bracket=True)  # fmt: skip
 async def verify_no_cbor(t: LiveTestee) -> None:
     for payload in ("bf0101ff", "a1017800", "a1"):
         peer = await t.connect(Role.LEADER)
@@ -215,7 +152,7 @@ async def verify_no_cbor(t: LiveTestee) -> None:
         await peer.refused(0, "E-2", ErrorCode.CBOR_NOT_DETERMINISTIC, ErrorCode.CBOR_MALFORMED)
 
 
-@verifier_case("verify-while-waiting", "A second VERIFY before the VERDICT is refused", "V-3", "E-3", bracket=True)
+@live_case("verifier/verify-while-waiting", "A second VERIFY before the VERDICT is refused", "V-3", "E-3", bracket=True)
 async def while_waiting(t: LiveTestee) -> None:
     """Where the testee is so quick that the verdict is out before, the second one has a round or a base too old."""
     seen = set()
@@ -239,9 +176,8 @@ async def while_waiting(t: LiveTestee) -> None:
         t.trial.note("each VERDICT was out before the second VERIFY was judged: OVERLOADED was not seen")
 
 
-@verifier_case(
-    "verify-after-finish", "VERIFY after a VERDICT with `finish` is refused", "V-3", "V-1", "E-3", bracket=True
-)
+@live_case("verifier/verify-after-finish", "VERIFY after a VERDICT with `finish` is refused", "V-3", "V-1", "E-3",
+           bracket=True)  # fmt: skip
 async def after_finish(t: LiveTestee) -> None:
     async def act(peer: Peer) -> None:
         work = await assign(peer, await t.session(max_tokens=2))
@@ -253,9 +189,8 @@ async def after_finish(t: LiveTestee) -> None:
     await with_bystander(t, act)
 
 
-@verifier_case(
-    "verify-replayed", "A VERIFY that is replayed after its VERDICT is refused", "V-2", "V-4", "E-3", bracket=True
-)
+@live_case("verifier/verify-replayed", "A VERIFY that is replayed after its VERDICT is refused", "V-2", "V-4", "E-3",
+           bracket=True)  # fmt: skip
 async def replayed(t: LiveTestee) -> None:
     async def act(peer: Peer) -> None:
         work = await assign(peer, await t.session())
@@ -276,15 +211,8 @@ QUIET = 0.1
 """Seconds for a testee to see that a connection has ended."""
 
 
-@verifier_case(
-    "overloaded",
-    "A full verifier refuses with OVERLOADED; its existing sessions continue",
-    "V-9",
-    "C-17",
-    "E-3",
-    timeout=120.0,
-    serial=ALONE,
-)
+@live_case("verifier/overloaded", "A full verifier refuses with OVERLOADED; its existing sessions continue", "V-9",
+           "C-17", "E-3", timeout=120.0, serial=ALONE)  # fmt: skip
 async def overloaded(t: LiveTestee) -> None:
     peer = await t.connect(Role.LEADER)
     first = await assign(peer, await t.session(max_tokens=20))
@@ -304,14 +232,8 @@ async def overloaded(t: LiveTestee) -> None:
     t.trial.note(f"{MANY} sessions were accepted")
 
 
-@verifier_case(
-    "lost-links-make-room",
-    "The sessions of a lost connection free their capacity",
-    "CH-8",
-    "V-9",
-    timeout=120.0,
-    serial=ALONE,
-)
+@live_case("verifier/lost-links-make-room", "The sessions of a lost connection free their capacity", "CH-8", "V-9",
+           timeout=120.0, serial=ALONE)  # fmt: skip
 async def lost_links_make_room(t: LiveTestee) -> None:
     for _ in range(LOST):
         peer = await t.connect(Role.LEADER)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from conformance.case import Rung, case
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Group, Leading, make_group
 from dsdproto.registry import DismissReason, ErrorCode, Finish, MessageType, Role
@@ -15,11 +15,6 @@ from dsdproto.wire.codec import encode_payload
 
 MISMATCH, STALE, ALIVE = ErrorCode.LEDGER_MISMATCH, ErrorCode.VIEW_STALE, ErrorCode.LEADER_ALIVE
 INVALID = ErrorCode.MESSAGE_INVALID
-
-
-def voter_case(name: str, title: str, *clauses: str, **more: object):  # type: ignore[no-untyped-def]
-    """A case of rung 3 for a voter under test."""
-    return case(f"voter/{name}", title, clauses=clauses, rung=Rung.LIVE, role=Role.VOTER, **more)  # type: ignore[arg-type]
 
 
 async def founded(t: LiveTestee, **changes: Any) -> tuple[Group, Leading, tuple[int, ...]]:
@@ -42,16 +37,15 @@ async def with_log(
     return group, leading, log
 
 
-@voter_case("promise", "A voter that accepts a session reports an empty log", "Q-10", "Q-17", "Q-11")
+@live_case("voter/promise", "A voter that accepts a session reports an empty log", "Q-10", "Q-17", "Q-11")
 async def promise(t: LiveTestee) -> None:
     group, leading, prompt = await founded(t)
     group.check_report(leading.answer, 0, 0, prompt, len(prompt), len(prompt))
     t.trial.expect("Q-17", "ENLISTED reports a `finish` although the log is empty", None, leading.answer.finish)
 
 
-@voter_case(
-    "enlist-in-full", "ENLIST with all optional fields at their maximum is accepted", "R-5", "Q-10", since="draft-2"
-)
+@live_case("voter/enlist-in-full", "ENLIST with all optional fields at their maximum is accepted", "R-5", "Q-10",
+           since="draft-2")  # fmt: skip
 async def enlist_in_full(t: LiveTestee) -> None:
     group = await make_group(t)
     leading = await group.lead(max_drafters=(1 << 16) - 1, followers=8)
@@ -60,13 +54,8 @@ async def enlist_in_full(t: LiveTestee) -> None:
     await leading.dismiss(int(DismissReason.SESSION_ENDED))
 
 
-@voter_case(
-    "promise-again",
-    "The leader of the promised view reconnects, is accepted, and gets the voter's log",
-    "Q-13",
-    "Q-17",
-    "Q-20",
-)
+@live_case("voter/promise-again", "The leader of the promised view reconnects, is accepted, and gets the voter's log",
+           "Q-13", "Q-17", "Q-20")  # fmt: skip
 async def promise_again(t: LiveTestee) -> None:
     group, leading, log = await with_log(t)
     known = len(leading.blocks[1])
@@ -77,14 +66,8 @@ async def promise_again(t: LiveTestee) -> None:
         await again.peer.hang_up()
 
 
-@voter_case(
-    "higher-view",
-    "When the leader is gone, a higher view is promised, and older ones are refused",
-    "Q-10",
-    "Q-13",
-    "Q-14",
-    "Q-17",
-)
+@live_case("voter/higher-view", "When the leader is gone, a higher view is promised, and older ones are refused",
+           "Q-10", "Q-13", "Q-14", "Q-17")  # fmt: skip
 async def higher_view(t: LiveTestee) -> None:
     group, leading, log = await with_log(t)
     known = len(leading.blocks[1])
@@ -100,13 +83,8 @@ async def higher_view(t: LiveTestee) -> None:
     group.check_report(again.answer, 0, 3, log, known, known)
 
 
-@voter_case(
-    "leader-alive",
-    "A higher view is refused while the leader of the promised one is connected",
-    "Q-14",
-    "E-3",
-    bracket=True,
-)
+@live_case("voter/leader-alive", "A higher view is refused while the leader of the promised one is connected", "Q-14",
+           "E-3", bracket=True)  # fmt: skip
 async def leader_alive(t: LiveTestee) -> None:
     group, leading, log = await with_log(t)
     peer = await group.link(2)
@@ -115,7 +93,7 @@ async def leader_alive(t: LiveTestee) -> None:
     await leading.prepare(log, (5, 6))
 
 
-@voter_case("resigned", "After DISMISS with RESIGNED, the next view is promised", "Q-40", "Q-14")
+@live_case("voter/resigned", "After DISMISS with RESIGNED, the next view is promised", "Q-40", "Q-14")
 async def resigned(t: LiveTestee) -> None:
     group, leading, log = await with_log(t)
     await leading.dismiss(int(DismissReason.RESIGNED))
@@ -124,14 +102,14 @@ async def resigned(t: LiveTestee) -> None:
     group.check_report(later.answer, 0, 3, log, len(leading.blocks[1]), prompt)
 
 
-@voter_case("reason-unknown", "An unknown dismiss reason is treated as RESIGNED", "Q-40")
+@live_case("voter/reason-unknown", "An unknown dismiss reason is treated as RESIGNED", "Q-40")
 async def reason_unknown(t: LiveTestee) -> None:
     group, leading, _ = await founded(t)
     await leading.dismiss(0x7FFE)
     await group.lead(2)
 
 
-@voter_case("one-channel", "A second ENLIST of the promised view ends the older channel", "Q-16", "Q-13")
+@live_case("voter/one-channel", "A second ENLIST of the promised view ends the older channel", "Q-16", "Q-13")
 async def one_channel(t: LiveTestee) -> None:
     group, leading, log = await with_log(t)
     again = await group.lead(0, len(leading.blocks[1]))
@@ -141,74 +119,35 @@ async def one_channel(t: LiveTestee) -> None:
     await again.prepare(log, (9,))
 
 
-def _enlist_refused(
-    name: str, title: str, clause: str, code: ErrorCode, view: int, make: Callable[[Group], dict[str, Any]]
-) -> None:
-    async def check(t: LiveTestee) -> None:
-        group, leading, log = await with_log(t)
-        sender = group.leader_of(view)
-        peer = leading.peer if view == 0 else await t.connect(Role.LEADER, identity=sender, name="other")
-        channel = await peer.open(group.enlist_of(**{"view": view, **make(group)}))
-        await peer.refused(channel, clause, code)
-        await leading.prepare(log, (7, 8))
-
-    voter_case(f"enlist-{name}", title, clause, "E-3", bracket=True)(check)
+async def _refuse_enlist(t: LiveTestee, row: Refusal, *, view: int) -> None:
+    group, leading, log = await with_log(t)
+    sender = group.leader_of(view)
+    peer = leading.peer if view == 0 else await t.connect(Role.LEADER, identity=sender, name="other")
+    channel = await peer.open(group.enlist_of(**{"view": view, **row.invalid(group)}))
+    await peer.refused(channel, row.clause, *row.codes)
+    await leading.prepare(log, (7, 8))
 
 
 def _swapped(group: Group) -> dict[str, Any]:
     return {"group": group.last.node_id + group.testee + group.first.node_id}
 
 
-_enlist_refused(
-    "not-the-leader",
-    "ENLIST from a node that does not lead its view is refused",
-    "Q-11",
-    MISMATCH,
-    2,
-    lambda g: {"view": 0},
-)
-_enlist_refused(
-    "not-a-member",
-    "ENLIST for a group that the voter is not in is refused",
-    "Q-11",
-    MISMATCH,
-    0,
-    lambda g: {"session": bytes(16), "group": g.first.node_id + bytes(32) + g.last.node_id},
-)
-_enlist_refused(
-    "other-contract",
-    "ENLIST for a known session with another contract is refused",
-    "Q-12",
-    MISMATCH,
-    0,
-    lambda g: {"contract": replace(g.session.contract, max_tokens=7)},
-)
-_enlist_refused(
-    "other-group",
-    "ENLIST for a known session with another group is refused",
-    "Q-12",
-    MISMATCH,
-    2,
-    lambda g: {**_swapped(g), "view": 0},
-)
-_enlist_refused(
-    "committed-in-prompt",
-    "ENLIST with `committed` below the length of the prompt is refused",
-    "Q-17",
-    MISMATCH,
-    0,
-    lambda g: {"committed": 1},
-)
+refusals(_refuse_enlist, "voter/enlist-", also="E-3", bracket=True, rows=[
+    Refusal("not-the-leader", "ENLIST from a node that does not lead its view is refused", "Q-11",
+            lambda g: {"view": 0}, MISMATCH, view=2),
+    Refusal("not-a-member", "ENLIST for a group that the voter is not in is refused", "Q-11",
+            lambda g: {"session": bytes(16), "group": g.first.node_id + bytes(32) + g.last.node_id}, MISMATCH, view=0),
+    Refusal("other-contract", "ENLIST for a known session with another contract is refused", "Q-12",
+            lambda g: {"contract": replace(g.session.contract, max_tokens=7)}, MISMATCH, view=0),
+    Refusal("other-group", "ENLIST for a known session with another group is refused", "Q-12",
+            lambda g: {**_swapped(g), "view": 0}, MISMATCH, view=2),
+    Refusal("committed-in-prompt", "ENLIST with `committed` below the length of the prompt is refused", "Q-17",
+            lambda g: {"committed": 1}, MISMATCH, view=0),
+])  # fmt: skip
 
 
-@voter_case(
-    "enlist-group-wrong",
-    "A group that is not an odd number of distinct ids is refused",
-    "Q-1",
-    "E-3",
-    bracket=True,
-    revision=2,
-)
+@live_case("voter/enlist-group-wrong", "A group that is not an odd number of distinct ids is refused", "Q-1", "E-3",
+           bracket=True, revision=2)  # fmt: skip
 async def enlist_group_wrong(t: LiveTestee) -> None:
     group = await make_group(t)
     peer = await group.link(0)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from conformance.live.cases_voter import founded, voter_case, with_log
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_voter import founded, with_log
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Group, make_group, resume
 from dsdproto.registry import DismissReason, ErrorCode, Finish
@@ -13,14 +14,8 @@ from dsdproto.wire.messages import Close
 PREFIX, STALE, UNKNOWN = ErrorCode.PREFIX_UNKNOWN, ErrorCode.VIEW_STALE, ErrorCode.SESSION_UNKNOWN
 
 
-@voter_case(
-    "resume",
-    "A resumed client gets the blocks after its prefix as they are committed, to the end",
-    "Q-50",
-    "Q-51",
-    "Q-54",
-    "S-10",
-)
+@live_case("voter/resume", "A resumed client gets the blocks after its prefix as they are committed, to the end",
+           "Q-50", "Q-51", "Q-54", "S-10")  # fmt: skip
 async def resume_reads_on(t: LiveTestee) -> None:
     group, leading, log = await with_log(t, blocks=4, committed=2)
     prompt = group.session.prompt
@@ -39,7 +34,7 @@ async def resume_reads_on(t: LiveTestee) -> None:
         await reader.ends(int(Finish.LENGTH))
 
 
-@voter_case("resume-uncommitted", "Accepted but uncommitted tokens are never served", "Q-51")
+@live_case("voter/resume-uncommitted", "Accepted but uncommitted tokens are never served", "Q-51")
 async def resume_uncommitted(t: LiveTestee) -> None:
     group, leading, _ = await with_log(t, blocks=3, committed=1)
     reader = await resume(t, group, group.session.prompt)
@@ -48,7 +43,7 @@ async def resume_uncommitted(t: LiveTestee) -> None:
     await reader.peer.silent(reader.channel, "Q-51", 0.3)
 
 
-@voter_case("resume-behind", "A voter that is behind the client waits, and then answers", "Q-51", "Q-50")
+@live_case("voter/resume-behind", "A voter that is behind the client waits, and then answers", "Q-51", "Q-50")
 async def resume_behind(t: LiveTestee) -> None:
     group, leading, log = await with_log(t, blocks=3, committed=1)
     reader = await resume(t, group, leading.blocks[2])
@@ -58,7 +53,7 @@ async def resume_behind(t: LiveTestee) -> None:
     await reader.read_to(log)
 
 
-@voter_case("resume-after-end", "A finished stream is served for a while", "Q-63", "Q-50", "Q-37")
+@live_case("voter/resume-after-end", "A finished stream is served for a while", "Q-63", "Q-50", "Q-37")
 async def resume_after_end(t: LiveTestee) -> None:
     group, leading, log = await founded(t)
     await leading.prepare(log, (5, 6, 7), int(Finish.STOP_TOKEN))
@@ -71,7 +66,7 @@ async def resume_after_end(t: LiveTestee) -> None:
         await reader.ends(int(Finish.STOP_TOKEN))
 
 
-@voter_case("resume-unknown", "A session that the voter does not know is refused", "Q-50", "E-3", bracket=True)
+@live_case("voter/resume-unknown", "A session that the voter does not know is refused", "Q-50", "E-3", bracket=True)
 async def resume_unknown(t: LiveTestee) -> None:
     group = await make_group(t)
     reader = await resume(t, group, group.session.prompt)
@@ -84,14 +79,8 @@ async def _prefix_unknown(t: LiveTestee, group: Group, tokens: tuple[int, ...], 
     await reader.peer.refused(reader.channel, "Q-52", PREFIX)
 
 
-@voter_case(
-    "resume-other-prefix",
-    "RESUME with a prefix that differs from the committed one is refused",
-    "Q-52",
-    "S-PFX-3",
-    "E-3",
-    bracket=True,
-)
+@live_case("voter/resume-other-prefix", "RESUME with a prefix that differs from the committed one is refused", "Q-52",
+           "S-PFX-3", "E-3", bracket=True)  # fmt: skip
 async def resume_other_prefix(t: LiveTestee) -> None:
     group, leading, _ = await with_log(t, blocks=3, committed=2)
     right = leading.blocks[1]
@@ -100,13 +89,13 @@ async def resume_other_prefix(t: LiveTestee) -> None:
     await _prefix_unknown(t, group, right, digest=group.session.digest_of(leading.blocks[2]))
 
 
-@voter_case("resume-in-prompt", "A position within the prompt is refused", "Q-52", "E-3", bracket=True)
+@live_case("voter/resume-in-prompt", "A position within the prompt is refused", "Q-52", "E-3", bracket=True)
 async def resume_in_prompt(t: LiveTestee) -> None:
     group, *_ = await with_log(t)
     await _prefix_unknown(t, group, group.session.prompt[:-1])
 
 
-@voter_case("resume-close", "CLOSE ends a resumed client's channel, not the session", "Q-54", "S-15")
+@live_case("voter/resume-close", "CLOSE ends a resumed client's channel, not the session", "Q-54", "S-15")
 async def resume_close(t: LiveTestee) -> None:
     group, leading, log = await with_log(t, blocks=3, committed=1)
     reader = await resume(t, group, group.session.prompt)
@@ -120,12 +109,9 @@ async def resume_close(t: LiveTestee) -> None:
     await leading.prepare(log, (5,))
 
 
-@voter_case(
-    "resume-other-profile",
-    "A later view with another profile ends a resumed client's channel with VIEW_STALE",
-    "Q-54",
-    "Q-45",
-)
+@live_case("voter/resume-other-profile",
+           "A later view with another profile ends a resumed client's channel with VIEW_STALE", "Q-54",
+           "Q-45")  # fmt: skip
 async def resume_other_profile(t: LiveTestee) -> None:
     group, leading, _ = await with_log(t, blocks=3, committed=1)
     reader = await resume(t, group, group.session.prompt)
@@ -136,14 +122,9 @@ async def resume_other_profile(t: LiveTestee) -> None:
     await reader.peer.refused(reader.channel, "Q-54", STALE)
 
 
-@voter_case(
-    "never-founded",
-    "DISMISS with SESSION_ENDED on an empty ledger: the session is forgotten, but its id is kept",
-    "Q-40",
-    "Q-50",
-    "Q-63",
-    bracket=True,
-)
+@live_case("voter/never-founded",
+           "DISMISS with SESSION_ENDED on an empty ledger: the session is forgotten, but its id is kept", "Q-40",
+           "Q-50", "Q-63", bracket=True)  # fmt: skip
 async def never_founded(t: LiveTestee) -> None:
     group, leading, prompt = await founded(t)
     await leading.dismiss(int(DismissReason.SESSION_ENDED))

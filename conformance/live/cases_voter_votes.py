@@ -6,7 +6,9 @@ from collections.abc import Callable
 from typing import Any
 
 from conformance.live._recovery import Recovery, repeat_after
-from conformance.live.cases_voter import founded, voter_case, with_log
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_voter import founded, with_log
 from conformance.live.testee import LiveTestee
 from conformance.live.voting import Leading, make_group
 from conformance.verdict import Failed
@@ -17,14 +19,14 @@ from dsdproto.wire.messages import Block, Close, Verdict, Vote
 MISMATCH = ErrorCode.LEDGER_MISMATCH
 
 
-@voter_case("each-block-voted-for", "Each PREPARE gets a VOTE that repeats its fields", "Q-20", "Q-23", "Q-24")
+@live_case("voter/each-block-voted-for", "Each PREPARE gets a VOTE that repeats its fields", "Q-20", "Q-23", "Q-24")
 async def votes(t: LiveTestee) -> None:
     _, leading, log = await with_log(t, blocks=4, committed=0)
     await leading.commit(4)
     await leading.prepare(log, (5,))
 
 
-@voter_case("votes-together", "Pipelined PREPARE messages get votes that cover them all", "Q-24", "Q-20")
+@live_case("voter/votes-together", "Pipelined PREPARE messages get votes that cover them all", "Q-24", "Q-20")
 async def votes_together(t: LiveTestee) -> None:
     _, leading, log = await founded(t, max_tokens=60)
     data, heights = b"", []
@@ -43,7 +45,7 @@ async def votes_together(t: LiveTestee) -> None:
         last = vote.height
 
 
-@voter_case("repeated", "A PREPARE that is repeated is voted for again, and changes nothing", "Q-23", "Q-25")
+@live_case("voter/repeated", "A PREPARE that is repeated is voted for again, and changes nothing", "Q-23", "Q-25")
 async def repeated(t: LiveTestee) -> None:
     group, leading, log = await founded(t, max_tokens=60)
     first = leading.prepare_of(log, (5, 6))
@@ -60,7 +62,7 @@ async def repeated(t: LiveTestee) -> None:
     group.check_report(again.answer, 0, 2, (*log, 5, 6, 7), len(log), len(log))
 
 
-@voter_case("replaces-tail", "A later view replaces what is not committed", "Q-22", "Q-23", "Q-17")
+@live_case("voter/replaces-tail", "A later view replaces what is not committed", "Q-22", "Q-23", "Q-17")
 async def replaces_tail(t: LiveTestee) -> None:
     group, leading, _ = await with_log(t)
     kept = leading.blocks[1]
@@ -73,7 +75,7 @@ async def replaces_tail(t: LiveTestee) -> None:
     group.check_report(again.answer, 2, 4, (*kept, 11, 12, 13), len(kept), len(kept))
 
 
-@voter_case("finish-in-log", "A block that ends the stream is reported with its finish", "Q-17", "Q-23", "Q-25")
+@live_case("voter/finish-in-log", "A block that ends the stream is reported with its finish", "Q-17", "Q-23", "Q-25")
 async def finish_in_log(t: LiveTestee) -> None:
     group, leading, log = await founded(t)
     await leading.prepare(log, (5, 6), int(Finish.LENGTH))
@@ -82,13 +84,8 @@ async def finish_in_log(t: LiveTestee) -> None:
     t.trial.expect("Q-17", "ENLISTED does not report the finish of the log", int(Finish.LENGTH), again.answer.finish)
 
 
-@voter_case(
-    "report-too-long",
-    "An ENLISTED that would exceed the leader's max_payload: CONTEXT_TOO_LONG",
-    "Q-17",
-    "F-2",
-    bracket=True,
-)
+@live_case("voter/report-too-long", "An ENLISTED that would exceed the leader's max_payload: CONTEXT_TOO_LONG", "Q-17",
+           "F-2", bracket=True)  # fmt: skip
 async def report_too_long(t: LiveTestee) -> None:
     group, leading, log = await founded(t, max_tokens=100_000)
     half = tuple(4 + n % 500 for n in range(15_000))  # Each block fits into the smallest max_payload.
@@ -115,119 +112,60 @@ async def _reenlist(leading: Leading, after: Recovery | None) -> Leading:
     return again
 
 
-def _refused(
-    name: str, title: str, clause: str, make: Make, *more: str, committed: int = 1, takeover: bool = True
-) -> None:
+async def _refuse_block(t: LiveTestee, row: Refusal, after: Recovery | None = None, *, committed: int = 1) -> None:
     """The channel ends with LEDGER_MISMATCH, the log stays as it was, another session on the link goes on."""
-
-    async def check(t: LiveTestee, after: Recovery | None = None) -> None:
-        group, leading, log = await with_log(t, committed=committed)
-        leading = await _reenlist(leading, after)
-        beside = await make_group(t)
-        beside.first = group.first
-        other = await beside.lead(0, peer=leading.peer)
-        known = len(leading.blocks[committed])
-        await leading.peer.send(make(leading, log), leading.channel, f"violates {clause}")
-        await leading.peer.refused(leading.channel, clause, MISMATCH)
-        await other.prepare(beside.session.prompt, (5, 6))
-        again = await group.lead(leading.view, peer=leading.peer)
-        group.check_report(again.answer, 0, 3, log, known, len(group.session.prompt))
-
-    voter_case(name, title, clause, *more, "E-3", bracket=True)(check)
-    repeat_after(f"voter/{name}", Recovery.REASSIGNMENT)
-    if takeover:
-        repeat_after(f"voter/{name}", Recovery.TAKEOVER)
+    group, leading, log = await with_log(t, committed=committed)
+    leading = await _reenlist(leading, after)
+    beside = await make_group(t)
+    beside.first = group.first
+    other = await beside.lead(0, peer=leading.peer)
+    known = len(leading.blocks[committed])
+    await leading.peer.send(row.invalid(leading, log), leading.channel, f"violates {row.clause}")
+    await leading.peer.refused(leading.channel, row.clause, MISMATCH)
+    await other.prepare(beside.session.prompt, (5, 6))
+    again = await group.lead(leading.view, peer=leading.peer)
+    group.check_report(again.answer, 0, 3, log, known, len(group.session.prompt))
 
 
 def _prepare(**changes: Any) -> Make:
     return lambda leading, log: leading.prepare_of(log, (5, 6), **changes)
 
 
-_refused("prepare-other-view", "PREPARE of another view than the channel's is refused", "Q-21", _prepare(view=3))
-_refused("prepare-older-view", "PREPARE of another leader's view is refused", "Q-21", _prepare(view=2))
-_refused(
-    "prepare-base-unknown",
-    "A base that is not in the log is refused",
-    "Q-22",
-    _prepare(base=bytes(32)),
-    "S-PFX-3",
-)
-_refused(
-    "prepare-base-ahead",
-    "A base beyond the end of the log is refused",
-    "Q-22",
-    lambda w, log: w.prepare_of((*log, 5), (6,)),
-    "S-PFX-3",
-)
-_refused(
-    "prepare-base-in-prompt",
-    "A base within the prompt is refused",
-    "Q-22",
-    lambda w, log: w.prepare_of(log[:1], log[1:]),
-)
-_refused(
-    "prepare-changes-committed",
-    "PREPARE that would change a committed token is refused",
-    "Q-22",
-    lambda w, log: w.prepare_of(
-        w.group.session.prompt, tuple(4 if x != 4 else 5 for x in log[len(w.group.session.prompt) :])
-    ),
-)
-_refused(
-    "prepare-cuts-committed",
-    "PREPARE that would remove a committed token is refused",
-    "Q-22",
-    lambda w, log: w.prepare_of(log[: len(w.blocks[1]) - 1], ()),
-    committed=2,
-)
-_refused(
-    "prepare-wrong-digest",
-    "A digest that does not match base and tokens is refused",
-    "Q-25",
-    _prepare(digest=bytes(32)),
-)
-_refused(
-    "prepare-half-the-digest",
-    "A digest that matches only in its short form is refused",
-    "Q-25",
-    lambda w, log: w.prepare_of(log, (5, 6), digest=w.group.session.digest_of((*log, 5, 6))[:16] + bytes(16)),
-    "S-PFX-4",
-)
-_refused(
-    "prepare-outside",
-    "A token outside the vocabulary is refused",
-    "Q-25",
-    lambda w, log: w.prepare_of(log, (w.group.session.model.v,)),
-)
-_refused(
-    "prepare-same-height",
-    "A different block at an accepted height is refused: the leader equivocates",
-    "Q-23",
-    lambda w, log: w.prepare_of(w.blocks[2], (4, 4, 4), height=3),
-    takeover=False,  # A later view may replace the block.
-)
-_refused("commit-other-view", "COMMIT of another view is refused", "Q-21", lambda w, log: w.commit_of(3, view=3))
-_refused(
-    "commit-unknown",
-    "COMMIT of a block that the log does not hold is refused",
-    "Q-39",
-    lambda w, log: w.commit_of(3, digest=bytes(32)),
-)
-_refused(
-    "commit-position",
-    "COMMIT with the digest of another position is refused",
-    "Q-39",
-    lambda w, log: w.commit_of(3, position=len(log) - 1),
-)
-_refused(
-    "commit-ahead",
-    "COMMIT of a block that was not proposed yet is refused",
-    "Q-39",
-    lambda w, log: w.commit_of(3, height=4),
-)
+refusals(_refuse_block, "voter/", also="E-3", bracket=True, repeat=[Recovery.REASSIGNMENT, Recovery.TAKEOVER], rows=[
+    Refusal("prepare-other-view", "PREPARE of another view than the channel's is refused", "Q-21", _prepare(view=3)),
+    Refusal("prepare-older-view", "PREPARE of another leader's view is refused", "Q-21", _prepare(view=2)),
+    Refusal("prepare-base-unknown", "A base that is not in the log is refused", "Q-22 S-PFX-3",
+            _prepare(base=bytes(32))),
+    Refusal("prepare-base-ahead", "A base beyond the end of the log is refused", "Q-22 S-PFX-3",
+            lambda w, log: w.prepare_of((*log, 5), (6,))),
+    Refusal("prepare-base-in-prompt", "A base within the prompt is refused", "Q-22",
+            lambda w, log: w.prepare_of(log[:1], log[1:])),
+    Refusal("prepare-changes-committed", "PREPARE that would change a committed token is refused", "Q-22",
+            lambda w, log: w.prepare_of(
+                w.group.session.prompt, tuple(4 if x != 4 else 5 for x in log[len(w.group.session.prompt) :])
+            )),
+    Refusal("prepare-cuts-committed", "PREPARE that would remove a committed token is refused", "Q-22",
+            lambda w, log: w.prepare_of(log[: len(w.blocks[1]) - 1], ()), committed=2),
+    Refusal("prepare-wrong-digest", "A digest that does not match base and tokens is refused", "Q-25",
+            _prepare(digest=bytes(32))),
+    Refusal("prepare-half-the-digest", "A digest that matches only in its short form is refused", "Q-25 S-PFX-4",
+            lambda w, log: w.prepare_of(log, (5, 6), digest=w.group.session.digest_of((*log, 5, 6))[:16] + bytes(16))),
+    Refusal("prepare-outside", "A token outside the vocabulary is refused", "Q-25",
+            lambda w, log: w.prepare_of(log, (w.group.session.model.v,))),
+    # A later view may replace the block.
+    Refusal("prepare-same-height", "A different block at an accepted height is refused: the leader equivocates", "Q-23",
+            lambda w, log: w.prepare_of(w.blocks[2], (4, 4, 4), height=3), repeat=[Recovery.REASSIGNMENT]),
+    Refusal("commit-other-view", "COMMIT of another view is refused", "Q-21", lambda w, log: w.commit_of(3, view=3)),
+    Refusal("commit-unknown", "COMMIT of a block that the log does not hold is refused", "Q-39",
+            lambda w, log: w.commit_of(3, digest=bytes(32))),
+    Refusal("commit-position", "COMMIT with the digest of another position is refused", "Q-39",
+            lambda w, log: w.commit_of(3, position=len(log) - 1)),
+    Refusal("commit-ahead", "COMMIT of a block that was not proposed yet is refused", "Q-39",
+            lambda w, log: w.commit_of(3, height=4)),
+])  # fmt: skip
 
 
-@voter_case("after-the-end", "Nothing follows a committed block that ends the stream", "Q-25", "E-3", bracket=True)
+@live_case("voter/after-the-end", "Nothing follows a committed block that ends the stream", "Q-25", "E-3", bracket=True)
 async def after_the_end(t: LiveTestee, after: Recovery | None = None) -> None:
     _, leading, log = await founded(t)
     await leading.prepare(log, (5, 6), int(Finish.LENGTH))
@@ -240,14 +178,8 @@ async def after_the_end(t: LiveTestee, after: Recovery | None = None) -> None:
 repeat_after("voter/after-the-end", Recovery.REASSIGNMENT, Recovery.TAKEOVER)
 
 
-@voter_case(
-    "says-wrong",
-    "Messages that a leader may not send on a commit channel are refused",
-    "CH-6",
-    "Q-10",
-    "E-3",
-    bracket=True,
-)
+@live_case("voter/says-wrong", "Messages that a leader may not send on a commit channel are refused", "CH-6", "Q-10",
+           "E-3", bracket=True)  # fmt: skip
 async def says_wrong(t: LiveTestee) -> None:
     group, leading, log = await with_log(t)
     for message in (

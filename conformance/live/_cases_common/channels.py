@@ -54,8 +54,8 @@ QUIET_S = 0.15
 """Seconds to wait for a message that a node would send immediately."""
 
 worker_case = partial(link_case, roles=WORKERS)
-leader_case = partial(link_case, roles=(Role.LEADER,))
-client_case = partial(link_case, roles=(Role.CLIENT,))
+leader_link_case = partial(link_case, roles=(Role.LEADER,))
+client_link_case = partial(link_case, roles=(Role.CLIENT,))
 
 
 def _closing_message(t: LiveHarness) -> Release | Detach:
@@ -204,7 +204,7 @@ async def _refuses(peer: Peer, channel: int, clause: str, code: ErrorCode) -> No
     await peer.refused(channel, clause, code)
 
 
-@leader_case(
+@leader_link_case(
     "channels-in-turn",
     "A verifier with max_channels 1 gets sessions one at a time; its messages after RELEASE are dropped",
     *("CH-1", "CH-2", "CH-3", "CH-4", "CH-5", "CH-6", "CH-7", "CH-8"),
@@ -222,7 +222,8 @@ async def one_channel_at_a_time(t: LiveHarness) -> None:
     )
 
 
-@leader_case("ends-with-its-channels", "A session ends when its client's link ends in any way", "CH-8", "C-13", "E-6")
+@leader_link_case("ends-with-its-channels", "A session ends when its client's link ends in any way", "CH-8", "C-13",
+                  "E-6")  # fmt: skip
 async def ends_with_its_channels(t: LiveHarness) -> None:
     verifier = await mocks.verifier(t, t.own_model(), twist=delayed_by(0.05))
     internal = Error(code=int(ErrorCode.INTERNAL), clause="E-7", text="made up by the suite")
@@ -240,7 +241,7 @@ async def ends_with_its_channels(t: LiveHarness) -> None:
         await verifier.until(partial(lambda n: len(verifier.released) == n, count), "CH-8", reason)
 
 
-@leader_case("detach-for-an-answer", "DETACH in place of ATTACHED is accepted", "CH-7")
+@leader_link_case("detach-for-an-answer", "DETACH in place of ATTACHED is accepted", "CH-7")
 async def detach_for_an_answer(t: LiveHarness) -> None:
     peer, channel, _ = await _wait_for_attach(t)
     await peer.send(Detach(reason=0), channel)
@@ -248,14 +249,14 @@ async def detach_for_an_answer(t: LiveHarness) -> None:
     await peer.silent(channel, "CH-7", QUIET_S, but=(Advance,))
 
 
-@leader_case("verdict-for-an-answer", "VERDICT in place of ASSIGNED is refused", "CH-7")
+@leader_link_case("verdict-for-an-answer", "VERDICT in place of ASSIGNED is refused", "CH-7")
 async def verdict_for_an_answer(t: LiveHarness) -> None:
     peer, channel, _ = await _wait_for_assign(t)
     await peer.send(SOME_VERDICT, channel, wild=True)
     await peer.refused(channel, "CH-7", UNEXPECTED)
 
 
-@leader_case(
+@leader_link_case(
     "news-before-the-answer", "PROGRESS before ASSIGNED is accepted; a client without the feature gets no WAIT",
     "CH-7", "C-17", needs=("PROGRESS",), since="draft-2",
 )  # fmt: skip
@@ -269,7 +270,7 @@ async def progress_first(t: LiveHarness) -> None:
     await client.alive("C-17")
 
 
-@leader_case("scores-unagreed", "`scores` without the feature SCORES are refused", "C-10")
+@leader_link_case("scores-unagreed", "`scores` without the feature SCORES are refused", "C-10")
 async def scores_not_negotiated(t: LiveHarness) -> None:
     peer, channel, attach = await _wait_for_attach(t, features=(int(Feature.TREES), int(Feature.ORIGINS)))
     session = of_contract(attach.session, attach.contract, t.own_model())
@@ -282,14 +283,15 @@ async def scores_not_negotiated(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- client
 
 
-@client_case("opens-at-leaders", "A client opens sessions only at leaders, with its own channel parity", "C-9", "CH-1")
+@client_link_case("opens-at-leaders", "A client opens sessions only at leaders, with its own channel parity", "C-9",
+                  "CH-1")  # fmt: skip
 async def opens_at_leaders(t: LiveHarness) -> None:
     others = await t.connect(Role.DRAFTER, Role.VERIFIER, Role.VOTER)
     await serve(t)
     await others.alive("C-9")
 
 
-@client_case("end-for-an-answer", "END in place of OPENED is accepted", "CH-7")
+@client_link_case("end-for-an-answer", "END in place of OPENED is accepted", "CH-7")
 async def end_for_an_answer(t: LiveHarness) -> None:
     t.trial.referee.mocks.allow("S-9")  # The suite cannot make the client send CLOSE first.
     server = await serve(t)
@@ -297,7 +299,7 @@ async def end_for_an_answer(t: LiveHarness) -> None:
     await _expect_no_response(server.peer, server.channel, "CH-7")
 
 
-@client_case("news-before-the-answer", "WAIT before OPENED is legal", "CH-7", needs=("PROGRESS",), since="draft-2")
+@client_link_case("news-before-the-answer", "WAIT before OPENED is legal", "CH-7", needs=("PROGRESS",), since="draft-2")
 async def wait_first(t: LiveHarness) -> None:
     server = await serve(t, features=WITH_PROGRESS)
     await server.say(Wait(place=1, computed=0))
@@ -306,7 +308,7 @@ async def wait_first(t: LiveHarness) -> None:
     await expect_accepted(server)
 
 
-@client_case("drafters-unagreed", "`drafters` without the feature ORIGINS are refused", "C-10")
+@client_link_case("drafters-unagreed", "`drafters` without the feature ORIGINS are refused", "C-10")
 async def origins_not_negotiated(t: LiveHarness) -> None:
     server = await serve(t, features=(int(Feature.TREES), int(Feature.SCORES)))
     await server.start()

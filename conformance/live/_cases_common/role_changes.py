@@ -5,17 +5,18 @@ from __future__ import annotations
 from functools import partial
 
 from conformance.live import hands as mocks
-from conformance.live.cases_leader import leader_case
+from conformance.live._session_helpers import live_case
 from conformance.live.streams import open_stream, run_stream, solo_session
 from conformance.live.testee import LiveTestee as LiveHarness
 from dsdproto.registry import ErrorCode, Feature, Role
 from dsdproto.wire.messages import Offers
 
 FEATURES = (int(Feature.LAYERS), int(Feature.ROLE_CHANGES))
-role_case = partial(leader_case, needs=("ROLE_CHANGES", "LAYERS"), extension="reassignment", since="draft-8")
+role_case = partial(live_case, needs=("ROLE_CHANGES", "LAYERS"), extension="reassignment", since="draft-8")
 
 
-@role_case("role-added", "A drafter that becomes a verifier gets sessions on the same connection", "RL-1", "RL-2")
+@role_case("leader/role-added", "A drafter that becomes a verifier gets sessions on the same connection", "RL-1",
+           "RL-2")  # fmt: skip
 async def role_added(t: LiveHarness) -> None:
     model = t.own_model()
     peer = await t.connect(Role.DRAFTER, features=FEATURES)
@@ -25,7 +26,7 @@ async def role_added(t: LiveHarness) -> None:
     await run_stream(t, solo_session(t))
 
 
-@role_case("role-removed", "A peer that gives up the verifier role gets no further session", "RL-1")
+@role_case("leader/role-removed", "A peer that gives up the verifier role gets no further session", "RL-1")
 async def role_removed(t: LiveHarness) -> None:
     verifier = await mocks.verifier(t, t.own_model(), connect={"features": FEATURES})
     await verifier.peer.send(Offers(models=(t.own_model().offer(),), roles=(int(Role.DRAFTER),)))
@@ -34,7 +35,7 @@ async def role_removed(t: LiveHarness) -> None:
     await stream.peer.refused(stream.channel, "RL-1", ErrorCode.MODEL_UNAVAILABLE, ErrorCode.VOCABULARY_MISMATCH)
 
 
-@role_case("client-added", "A peer that becomes a client may open sessions", "RL-2")
+@role_case("leader/client-added", "A peer that becomes a client may open sessions", "RL-2")
 async def client_added(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model())
     peer = await t.connect(Role.DRAFTER, features=FEATURES)
@@ -43,7 +44,7 @@ async def client_added(t: LiveHarness) -> None:
 
 
 @role_case(
-    "role-added-beyond-certificate",
+    "leader/role-added-beyond-certificate",
     "A drafter's certificate cannot take another role later",
     "RL-1",
     needs=("ROLE_CHANGES", "LAYERS", "ROLES"),

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from conformance.live import hands as mocks
+from conformance.live._session_helpers import live_case
 from conformance.live.cases_dialer import PEERS as NODE_DIALS
-from conformance.live.cases_leader import leader_case
 from conformance.live.every_role import every_role, link_case
 from conformance.live.peer import Peer
 from conformance.live.streams import open_stream, run_stream, solo_session
@@ -65,14 +65,8 @@ async def offer(t: LiveHarness) -> None:
     await _expect_refused(await t.connect(Role.DRAFTER, models=models, identity=_limited(t, "drafter"), greet=False))
 
 
-@leader_case(
-    "offers-beyond-certificate",
-    "A drafter's certificate cannot offer a target later",
-    "RC-2",
-    needs=(*NEEDS, "LAYERS"),
-    extension="roles",
-    bracket=True,
-)
+@live_case("leader/offers-beyond-certificate", "A drafter's certificate cannot offer a target later", "RC-2",
+           needs=(*NEEDS, "LAYERS"), extension="roles", bracket=True)  # fmt: skip
 async def offers(t: LiveHarness) -> None:
     peer = await t.connect(Role.DRAFTER, identity=_limited(t, "drafter"), features=(int(Feature.LAYERS),))
     await peer.send(Offers(models=(t.own_model().drafter().offer(),)))
@@ -82,13 +76,9 @@ async def offers(t: LiveHarness) -> None:
     await peer.refused(0, "RC-2", ErrorCode.ROLE_UNSUPPORTED)
 
 
-@leader_case(
-    "drafter-poses-as-verifier",
-    "A drafter that poses as the only verifier of a model gets no session and no prompt",
-    "RC-2",
-    "ROLE-1",
-    needs=NEEDS,
-)
+@live_case("leader/drafter-poses-as-verifier",
+           "A drafter that poses as the only verifier of a model gets no session and no prompt", "RC-2", "ROLE-1",
+           needs=NEEDS)  # fmt: skip
 async def drafter_poses_as_verifier(t: LiveHarness) -> None:
     model = t.own_model()
     await _expect_refused(

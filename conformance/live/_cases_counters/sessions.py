@@ -175,26 +175,25 @@ async def leader_draft_numbers(t: LiveHarness, *, boundary: int) -> None:
     stepped = SteppedSession(t, solo_session(t, max_tokens=3 * MAX_DRAFT_ROUNDS))
     await stepped.begin(origins=False)
     drafter = await stepped.drafter()
-    drafts = drafter.state
     session = stepped.verified
     per_round = min(boundary // 16, MAX_NODES)
-    while len(drafts.nodes) < boundary + 3 * per_round:
+    while len(drafter.nodes) < boundary + 3 * per_round:
         outdated = m.Propose(position=session.position, base=session.short, tokens=(1,) * per_round)
-        if drafts.credit >= 3:  # One token of the previous round may still be outstanding.
-            await drafts.propose(session.ahead(2))
+        if drafter.credit >= 3:  # One token of the previous round may still be outstanding.
+            await drafter.peer.send(drafter.proposal(session.ahead(2)), drafter.channel)
         await stepped.release()
         await drafter.receive_until(session.position)
-        if drafter.error is not None or drafts.detached is not None:
+        if drafter.error is not None or drafter.detached is not None:
             await stepped.close()
             raise Skipped("the leader released the drafter, most of whose tokens are waste (D-19)")
-        drafts.nodes += [()] * per_round
-        await drafter.peer.send(outdated, drafts.channel)
+        drafter.nodes += [()] * per_round
+        await drafter.peer.send(outdated, drafter.channel)
     await drafter.receive_pending()
-    attached = drafts.detached is None
+    attached = drafter.detached is None
     if (stats := (await stepped.close()).stats) and attached:
         counts = (stats.drafted, stats.accepted + sum(stats.waste))
         problem = "`stats` does not count each draft token once"
-        t.trial.expect("TRIE-9", problem, (len(drafts.nodes),) * 2, counts, fields="drafted accepted+waste")
+        t.trial.expect("TRIE-9", problem, (len(drafter.nodes),) * 2, counts, fields="drafted accepted+waste")
 
 
 async def client_stats(t: LiveHarness, *, boundary: int) -> None:

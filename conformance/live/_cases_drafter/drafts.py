@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import trio
 
-from conformance.live.cases_drafter import _attached, drafter_case
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_drafter import _attached
 from conformance.live.cases_drafter import _drafted as attach_with_drafts
 from conformance.live.cases_drafter import _goes_on as expect_progress
 from conformance.live.cases_drafter import settle as read_until_idle
@@ -25,9 +26,8 @@ ROUND_S = 1.0
 """Seconds between two ADVANCE messages: long enough for a drafter to collect nodes for the next one (clause D-17)."""
 
 
-@drafter_case(
-    "context-at-its-end", "A prefix that leaves context for one token is accepted; a longer one is refused", "D-2"
-)
+@live_case("drafter/context-at-its-end",
+           "A prefix that leaves context for one token is accepted; a longer one is refused", "D-2")  # fmt: skip
 async def context_at_its_end(t: LiveHarness) -> None:
     limit, peer = await t.max_context(), await t.connect(Role.LEADER)
     if limit > MAX_FILLED_CONTEXT:
@@ -45,7 +45,7 @@ async def context_at_its_end(t: LiveHarness) -> None:
     await peer.expect(Attached, channel, "D-2")
 
 
-@drafter_case("advance-any-id", "ADVANCE may carry the lowest and highest id, and 256 tokens after `ref`", "D-7")
+@live_case("drafter/advance-any-id", "ADVANCE may carry the lowest and highest id, and 256 tokens after `ref`", "D-7")
 async def advance_any_id(t: LiveHarness) -> None:
     leader = await attach_with_drafts(t, chain=1, max_tokens=400)
     node = leader.ahead[0][leader.session.position :]  # The first draft that extends the current prefix.
@@ -54,7 +54,8 @@ async def advance_any_id(t: LiveHarness) -> None:
     await leader.follows()  # A valid ADVANCE must be accepted, and a misplaced one refused.
 
 
-@drafter_case("advance-empty", "An empty path changes no draft node, node number or outstanding count", "D-7", "D-6")
+@live_case("drafter/advance-empty", "An empty path changes no draft node, node number or outstanding count", "D-7",
+           "D-6")  # fmt: skip
 async def advance_empty(t: LiveHarness) -> None:
     """After two ADVANCE messages without tokens, the longest pending draft can still be accepted by its number."""
     leader = await attach_with_drafts(t, credit=3)
@@ -66,7 +67,7 @@ async def advance_empty(t: LiveHarness) -> None:
     await expect_progress(leader)
 
 
-@drafter_case("advance-node-off-path", "A `ref` that an earlier ADVANCE left off the path is refused", "D-7")
+@live_case("drafter/advance-node-off-path", "A `ref` that an earlier ADVANCE left off the path is refused", "D-7")
 async def advance_node_off_path(t: LiveHarness) -> None:
     """Advance by a token that starts none of the pending drafts, then refer to one of those discarded drafts."""
     leader = await attach_with_drafts(t)
@@ -77,10 +78,8 @@ async def advance_node_off_path(t: LiveHarness) -> None:
     await leader.refused("D-7", ErrorCode.ADVANCE_INVALID)
 
 
-@drafter_case(
-    "advance-wrong-in-part", "ADVANCE is refused for an unknown `ref`, a wrong position or one invalid token",
-    "D-7",
-)  # fmt: skip
+@live_case("drafter/advance-wrong-in-part",
+           "ADVANCE is refused for an unknown `ref`, a wrong position or one invalid token", "D-7")  # fmt: skip
 async def advance_wrong_in_part(t: LiveHarness) -> None:
     peer, model = await t.connect(Role.LEADER), await t.model()
     for steps, ref, tokens in ((0, 1, ()), (1, 1, ()), (1, 0, ()), (-1, 0, ()), (3, 0, (4, model.v, 5))):
@@ -91,7 +90,7 @@ async def advance_wrong_in_part(t: LiveHarness) -> None:
         await leader.refused("D-7", ErrorCode.ADVANCE_INVALID)
 
 
-@drafter_case("credit-with-a-step", "Credit set by an ADVANCE that moves the prefix stays in force", "D-6", "D-7")
+@live_case("drafter/credit-with-a-step", "Credit set by an ADVANCE that moves the prefix stays in force", "D-6", "D-7")
 async def credit_persists_after_advance(t: LiveHarness) -> None:
     leader = await _attached(t)
     before = len(leader.nodes)
@@ -104,7 +103,8 @@ async def credit_persists_after_advance(t: LiveHarness) -> None:
     t.trial.expect("D-6", "the drafter proposes new tokens after ADVANCE set its token allowance to 0", 0, len(new))
 
 
-@drafter_case("credit-lowered-for-long", "No PROPOSE while the count is at a lowered credit", "D-6", since="draft-4")
+@live_case("drafter/credit-lowered-for-long", "No PROPOSE while the count is at a lowered credit", "D-6",
+           since="draft-4")  # fmt: skip
 async def credit_lowered_for_long(t: LiveHarness) -> None:
     leader = await attach_with_drafts(t)
     position, before = leader.session.position, len(leader.nodes)
@@ -114,10 +114,8 @@ async def credit_lowered_for_long(t: LiveHarness) -> None:
     t.trial.expect("D-6", "the drafter proposes new tokens although its token allowance is used up", 0, len(new))
 
 
-@drafter_case(
-    "credit-lowered-in-a-round", "A drafter does not send buffered nodes once its credit drops to 0", "D-6",
-    since="draft-4", waits=2 * ROUND_S,
-)  # fmt: skip
+@live_case("drafter/credit-lowered-in-a-round", "A drafter does not send buffered nodes once its credit drops to 0",
+           "D-6", since="draft-4", waits=2 * ROUND_S)  # fmt: skip
 async def credit_lowered_in_a_round(t: LiveHarness) -> None:
     """The suite's protocol checker detects the violation, because it knows when the drafter has read the ADVANCE."""
     peer, model = await t.connect(Role.LEADER), await t.model()

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from conformance.case import Rung as SuiteLevel
-from conformance.case import case
 from conformance.live import hands as mocks
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
 from conformance.live.hands import VerifierHand as MockVerifier
 from conformance.live.sessions import Session
 from conformance.live.streams import open_stream, run_stream, solo_session
@@ -46,8 +46,8 @@ async def _connect_verifier(
     return await mocks.verifier(t, t.own_model(), guesses=MAX_DRAFTS, twist=on_verify, connect={"features": FEATURES})
 
 
-@case("leader/guesses", "The leader requests no more guesses than offered, and commits only verified ones",
-      clauses=("GS-1", "GS-3"), rung=SuiteLevel.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
+@live_case("leader/guesses", "The leader requests no more guesses than offered, and commits only verified ones", "GS-1",
+           "GS-3", needs=NEEDS)  # fmt: skip
 async def guesses(t: LiveHarness) -> None:
     verifier = await _connect_verifier(t)
     await run_stream(t, solo_session(t), max_drafters=0)
@@ -62,42 +62,31 @@ async def guesses(t: LiveHarness) -> None:
         )
 
 
-def _refusal_case(name: str, title: str, change: Callable[[Verdict, Session], Verdict]) -> None:
-    @case(f"leader/guesses-{name}", title, clauses=("GS-2",), rung=SuiteLevel.LIVE, role=Role.LEADER, needs=NEEDS)
-    async def refused(t: LiveHarness) -> None:
-        verifier = await _connect_verifier(t, change)
-        await open_stream(t, solo_session(t, max_tokens=4))
-        await verifier.until(lambda: bool(verifier.errors or verifier.released), "GS-2", "the verdict is not refused")
-        codes = [error.code for error in verifier.errors]
-        t.trial.expect("GS-2", "an invalid VERDICT gets the wrong ERROR", [int(ErrorCode.VERDICT_INVALID)], codes)
+async def _refuse_guesses(t: LiveHarness, row: Refusal) -> None:
+    verifier = await _connect_verifier(t, row.invalid)
+    await open_stream(t, solo_session(t, max_tokens=4))
+    await verifier.until(lambda: bool(verifier.errors or verifier.released), "GS-2", "the verdict is not refused")
+    codes = [error.code for error in verifier.errors]
+    t.trial.expect("GS-2", "an invalid VERDICT gets the wrong ERROR", [int(ErrorCode.VERDICT_INVALID)], codes)
 
 
-_refusal_case(
-    "too-many",
-    "More guesses than were requested are refused",
-    lambda verdict, _: (
-        verdict if verdict.finish else replace(verdict, guesses=(4,) * (MAX_DRAFTS + 1), guess_scores=None)
-    ),
-)
-_refusal_case(
-    "behind-the-end",
-    "Guesses after the end of the stream are refused",
-    lambda verdict, _: replace(verdict, guesses=(4,)) if verdict.finish else verdict,
-)
-_refusal_case(
-    "outside",
-    "A guess outside the vocabulary is refused",
-    lambda verdict, session: replace(verdict, guesses=(session.model.v,)),  # `v` is the vocabulary size.
-)
-_refusal_case(
-    "scores",
-    "Scores that do not match the guesses are refused",
-    lambda verdict, _: replace(verdict, guess_scores=bytes(MAX_DRAFTS + 1)),
-)
+refusals(_refuse_guesses, "leader/guesses-", needs=NEEDS, rows=[
+    Refusal("too-many", "More guesses than were requested are refused", "GS-2",
+            lambda verdict, _: (
+                verdict if verdict.finish else replace(verdict, guesses=(4,) * (MAX_DRAFTS + 1), guess_scores=None)
+            )),
+    Refusal("behind-the-end", "Guesses after the end of the stream are refused", "GS-2",
+            lambda verdict, _: replace(verdict, guesses=(4,)) if verdict.finish else verdict),
+    # `v` is the vocabulary size.
+    Refusal("outside", "A guess outside the vocabulary is refused", "GS-2",
+            lambda verdict, session: replace(verdict, guesses=(session.model.v,))),
+    Refusal("scores", "Scores that do not match the guesses are refused", "GS-2",
+            lambda verdict, _: replace(verdict, guess_scores=bytes(MAX_DRAFTS + 1))),
+])  # fmt: skip
 
 
-@case("verifier/guesses", "A verifier returns no more guesses than requested, and its verdicts do not change",
-      clauses=("GS-2", "GS-3"), rung=SuiteLevel.LIVE, role=Role.VERIFIER, needs=NEEDS)  # fmt: skip
+@live_case("verifier/guesses", "A verifier returns no more guesses than requested, and its verdicts do not change",
+           "GS-2", "GS-3", needs=NEEDS)  # fmt: skip
 async def verdicts(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     work = await assign(peer, await t.session(max_tokens=24))

@@ -5,8 +5,8 @@ The leader merges drafts into a trie rooted at the verified prefix (``session.ro
 
 from __future__ import annotations
 
+from conformance.live._session_helpers import live_case
 from conformance.live._stepping import WASTE_CAUSES, SteppedSession, start_stepped_session
-from conformance.live.cases_leader import leader_case
 from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DetachReason
@@ -30,10 +30,8 @@ async def _expect_stats(session: SteppedSession, clause: str, *allowed: dict[str
     raise Failed(clause, "wrong token counts in `stats` of END", " or ".join(map(str, wanted)), str(got))
 
 
-@leader_case(
-    "books-same-node", "The same token below the same node is one node, whoever proposes it",
-    "TRIE-1", "TRIE-12", "TRIE-9", "TRIE-10", "D-9",
-)  # fmt: skip
+@live_case("leader/books-same-node", "The same token below the same node is one node, whoever proposes it", "TRIE-1",
+           "TRIE-12", "TRIE-9", "TRIE-10", "D-9")  # fmt: skip
 async def same_node(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
@@ -45,10 +43,8 @@ async def same_node(t: LiveHarness) -> None:
     await _expect_stats(session, "TRIE-1", {"duplicate": 3, "unverified": 5})
 
 
-@leader_case(
-    "books-ahead", "A proposal is grafted on its base node: the same path from the root is a duplicate",
-    "TRIE-2", "D-10", "D-9",
-)  # fmt: skip
+@live_case("leader/books-ahead", "A proposal is grafted on its base node: the same path from the root is a duplicate",
+           "TRIE-2", "D-10", "D-9")  # fmt: skip
 async def base_ahead_of_root(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
@@ -62,10 +58,9 @@ async def base_ahead_of_root(t: LiveHarness) -> None:
     await _expect_stats(session, "TRIE-2", {"duplicate": 5, "unverified": 5})
 
 
-@leader_case(
-    "books-unknown-base", "A proposal below an unknown base is not grafted on another node of that position",
-    "TRIE-2", "TRIE-9", "D-9",
-)  # fmt: skip
+@live_case("leader/books-unknown-base",
+           "A proposal below an unknown base is not grafted on another node of that position", "TRIE-2", "TRIE-9",
+           "D-9")  # fmt: skip
 async def unknown_base(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
@@ -75,10 +70,8 @@ async def unknown_base(t: LiveHarness) -> None:
     await _expect_stats(session, "TRIE-2", {"unverified": 4}, {"unverified": 2, "orphan": 2})
 
 
-@leader_case(
-    "books-other-position", "A known digest with any wrong position makes the whole proposal WRONG",
-    "TRIE-2", "TRIE-10", "D-9", since="draft-2",
-)  # fmt: skip
+@live_case("leader/books-other-position", "A known digest with any wrong position makes the whole proposal WRONG",
+           "TRIE-2", "TRIE-10", "D-9", since="draft-2")  # fmt: skip
 async def other_position(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
@@ -90,10 +83,8 @@ async def other_position(t: LiveHarness) -> None:
     await _expect_stats(session, "TRIE-2", {"wrong": 16, "unverified": 1})
 
 
-@leader_case(
-    "books-behind", "A late proposal is matched against the verified tokens, and the rest is grafted",
-    "TRIE-3", "TRIE-10", "D-9",
-)  # fmt: skip
+@live_case("leader/books-behind", "A late proposal is matched against the verified tokens, and the rest is grafted",
+           "TRIE-3", "TRIE-10", "D-9")  # fmt: skip
 async def base_behind_root(t: LiveHarness) -> None:
     """All bases but the last are at the same position, which a leader may have evicted."""
     session = await start_stepped_session(t)
@@ -112,10 +103,9 @@ async def base_behind_root(t: LiveHarness) -> None:
     await _expect_stats(session, "TRIE-3", {"stale": 3, "wrong": 8, "unverified": 2}, {"stale": 12, "wrong": 1})
 
 
-@leader_case(
-    "books-root-moves", "When the root moves, nodes on the path are ACCEPTED or LATE, others WRONG; descendants stay",
-    "TRIE-8", "TRIE-9", "TRIE-10",
-)  # fmt: skip
+@live_case("leader/books-root-moves",
+           "When the root moves, nodes on the path are ACCEPTED or LATE, others WRONG; descendants stay", "TRIE-8",
+           "TRIE-9", "TRIE-10")  # fmt: skip
 async def root_moves(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
@@ -135,7 +125,7 @@ async def root_moves(t: LiveHarness) -> None:
     await _expect_stats(session, "TRIE-8", expected)
 
 
-@leader_case("books-next-draft", "Descendants of the new root stay in the trie", "TRIE-8", "TRIE-9")
+@live_case("leader/books-next-draft", "Descendants of the new root stay in the trie", "TRIE-8", "TRIE-9")
 async def next_draft(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
@@ -146,7 +136,7 @@ async def next_draft(t: LiveHarness) -> None:
     await _expect_stats(session, "TRIE-8", {"late": 1, "duplicate": 2, "unverified": 2})
 
 
-@leader_case("books-drafter-left", "The nodes of a drafter that left stay in the trie", "D-13", "TRIE-9")
+@live_case("leader/books-drafter-left", "The nodes of a drafter that left stay in the trie", "D-13", "TRIE-9")
 async def drafter_left(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
@@ -157,10 +147,8 @@ async def drafter_left(t: LiveHarness) -> None:
     await _expect_stats(session, "D-13", {"duplicate": 2, "unverified": 3})
 
 
-@leader_case(
-    "books-far-ahead", "A proposal whose unknown base is beyond any bound is TOO_DEEP at once",
-    "TRIE-5", "TRIE-10", "D-9", since="draft-2",
-)  # fmt: skip
+@live_case("leader/books-far-ahead", "A proposal whose unknown base is beyond any bound is TOO_DEEP at once", "TRIE-5",
+           "TRIE-10", "D-9", since="draft-2")  # fmt: skip
 async def far_ahead(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
@@ -169,9 +157,8 @@ async def far_ahead(t: LiveHarness) -> None:
     await _expect_stats(session, "TRIE-5", {"too_deep": 2})
 
 
-@leader_case(
-    "books-full-trie", "Likelier nodes from many drafters evict no node that is being verified", "TRIE-7", "TRIE-9"
-)
+@live_case("leader/books-full-trie", "Likelier nodes from many drafters evict no node that is being verified", "TRIE-7",
+           "TRIE-9")  # fmt: skip
 async def full_trie(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
@@ -191,10 +178,9 @@ async def full_trie(t: LiveHarness) -> None:
         raise Failed("TRIE-7", "`accepted` in `stats` does not match the verdicts", session.accepted, stats.accepted)
 
 
-@leader_case(
-    "origin-stays", "The origin is the first drafter to propose, regardless of attach order, score or leaving",
-    "TRIE-12", "S-18", needs=("ORIGINS",),
-)  # fmt: skip
+@live_case("leader/origin-stays",
+           "The origin is the first drafter to propose, regardless of attach order, score or leaving", "TRIE-12",
+           "S-18", needs=("ORIGINS",))  # fmt: skip
 async def origin_stays(t: LiveHarness) -> None:
     session = await start_stepped_session(t, origins=True)
     later, first = await session.drafter(), await session.drafter()

@@ -10,13 +10,7 @@ from dataclasses import replace
 import trio
 
 from conformance.live import hands as mocks
-from conformance.live._session_helpers import (
-    WATCH_S,
-    flip_last_bit,
-    forbid_sessions,
-    live_case,
-    run_until_paused,
-)
+from conformance.live._session_helpers import WATCH_S, flip_last_bit, forbid_sessions, live_case, run_until_paused
 from conformance.live.hands import DrafterHand as MockDrafter
 from conformance.live.hands import DraftSession, delayed_by
 from conformance.live.peer import Peer

@@ -5,13 +5,13 @@ A mock verifier with `allowed=n` stalls after n verdicts, so that a case can dis
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
 import trio
 
 from conformance.live import hands as mocks
+from conformance.live._refusal_tables import Refusal, refusals
 from conformance.live._session_helpers import (
     OVERLOADED_ERROR,
     WATCH_S,
@@ -126,37 +126,28 @@ async def one_verifier_at_a_time(t: LiveHarness) -> None:
     await stream.finish()
 
 
-def _successor_refused(name: str, title: str, answer: Callable[[Model], dict[str, Any]], *codes: ErrorCode) -> None:
-    """Register a case in which a replacement verifier offers the same target, but its ASSIGNED reports another.
+async def _refuse_successor(t: LiveHarness, row: Refusal) -> None:
+    """A replacement verifier offers the same target, but its ASSIGNED reports another.
 
     The contract names no target, so the leader must compare with the first verifier's.
     """
-
-    async def check(t: LiveHarness) -> None:
-        first, stream = await run_until_paused(t, solo_session(t, model="", max_tokens=5), verdicts=2)
-        other = await verifier_with_response(t, answer(t.own_model()))
-        await first.peer.hang_up()
-        await expect_assigned_refused(other, "L-5", ErrorCode.PROFILE_MISMATCH, *codes)
-        await mocks.verifier(t, t.own_model())
-        await stream.finish()
-
-    live_case(f"leader/successor-{name}", title, "L-5", "S-14")(check)
+    first, stream = await run_until_paused(t, solo_session(t, model="", max_tokens=5), verdicts=2)
+    other = await verifier_with_response(t, row.invalid(t.own_model()))
+    await first.peer.hang_up()
+    await expect_assigned_refused(other, "L-5", ErrorCode.PROFILE_MISMATCH, *row.codes)
+    await mocks.verifier(t, t.own_model())
+    await stream.finish()
 
 
-_successor_refused(
-    "other-profile",
-    "A later ASSIGNED whose profile differs from OPENED in its last bit is refused",
-    lambda model: {"profile": flip_last_bit(model.profile)},
-)
-_successor_refused(
-    "no-profile", "A later ASSIGNED that claims no profile is refused", lambda model: {"profile": NO_PROFILE}
-)
-_successor_refused(
-    "other-model",
-    "A later ASSIGNED with another model's name is refused",
-    lambda model: {"model": f"{model.name}0"},
-    ErrorCode.MODEL_UNAVAILABLE,  # S-14 prescribes this code for a different model.
-)
+refusals(_refuse_successor, "leader/successor-", also="S-14", rows=[
+    Refusal("other-profile", "A later ASSIGNED whose profile differs from OPENED in its last bit is refused", "L-5",
+            lambda model: {"profile": flip_last_bit(model.profile)}),
+    Refusal("no-profile", "A later ASSIGNED that claims no profile is refused", "L-5",
+            lambda model: {"profile": NO_PROFILE}),
+    # S-14 prescribes this code for a different model.
+    Refusal("other-model", "A later ASSIGNED with another model's name is refused", "L-5",
+            lambda model: {"model": f"{model.name}0"}, ErrorCode.MODEL_UNAVAILABLE),
+])  # fmt: skip
 
 
 async def _connect_without_profile(t: LiveHarness, model: Model, **options: Any) -> MockVerifier:

@@ -8,6 +8,7 @@ from typing import Any
 import trio
 
 from conformance.live import hands as mocks
+from conformance.live._refusal_tables import Refusal, refusals
 from conformance.live._session_helpers import (
     OVERLOADED_ERROR,
     WATCH_S,
@@ -136,33 +137,25 @@ _refusal_passed_on(
 )
 
 
-def _assigned_refused(name: str, title: str, clause: str, code: ErrorCode, **answer: Any) -> None:
-    """Register a case. ``answer`` overrides fields of ASSIGNED; a callable value is called with the offered model."""
-
-    async def check(t: LiveHarness) -> None:
-        model = t.own_model()
-        verifier = await verifier_with_response(
-            t, {key: value(model) if callable(value) else value for key, value in answer.items()}
-        )
-        stream = await open_stream(t, solo_session(t, profile=model.profile))
-        await expect_assigned_refused(verifier, clause, code)
-        await stream.peer.expect(Error, stream.channel, clause)
-
-    live_case(f"leader/assigned-{name}", title, clause, bracket=True)(check)
+async def _refuse_assigned(t: LiveHarness, row: Refusal) -> None:
+    """The row overrides fields of ASSIGNED. A callable value is called with the offered model."""
+    model = t.own_model()
+    verifier = await verifier_with_response(
+        t, {key: value(model) if callable(value) else value for key, value in row.invalid.items()}
+    )
+    stream = await open_stream(t, solo_session(t, profile=model.profile))
+    await expect_assigned_refused(verifier, row.clause, *row.codes)
+    await stream.peer.expect(Error, stream.channel, row.clause)
 
 
-_assigned_refused(
-    "other-model", "ASSIGNED with another model than the contract's is refused", "S-14", ErrorCode.MODEL_UNAVAILABLE,
-    model=lambda model: f"{model.name}0",
-)  # fmt: skip
-_assigned_refused(
-    "no-profile", "ASSIGNED without a profile is refused if the contract has one", "S-6",
-    ErrorCode.PROFILE_MISMATCH, profile=NO_PROFILE,
-)  # fmt: skip
-_assigned_refused(
-    "nearly-the-profile", "ASSIGNED whose profile differs in its last bit is refused", "S-6",
-    ErrorCode.PROFILE_MISMATCH, profile=lambda model: flip_last_bit(model.profile),
-)  # fmt: skip
+refusals(_refuse_assigned, "leader/assigned-", bracket=True, rows=[
+    Refusal("other-model", "ASSIGNED with another model than the contract's is refused", "S-14",
+            {"model": lambda model: f"{model.name}0"}, ErrorCode.MODEL_UNAVAILABLE),
+    Refusal("no-profile", "ASSIGNED without a profile is refused if the contract has one", "S-6",
+            {"profile": NO_PROFILE}, ErrorCode.PROFILE_MISMATCH),
+    Refusal("nearly-the-profile", "ASSIGNED whose profile differs in its last bit is refused", "S-6",
+            {"profile": lambda model: flip_last_bit(model.profile)}, ErrorCode.PROFILE_MISMATCH),
+])  # fmt: skip
 
 
 @live_case("leader/opened-names-who-answered", "OPENED names the target that answers, not one that refused", "S-14")

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import live_case
 from conformance.live._stepping import WASTE_CAUSES, SteppedSession, start_stepped_session
-from conformance.live.cases_leader import leader_case
 from conformance.live.hands import DraftSession
 from conformance.live.sessions import Prefix
 from conformance.live.testee import LiveTestee as LiveHarness
@@ -37,10 +38,9 @@ def _require_trees(drafter: DraftSession) -> None:
 # ---------------------------------------------------------------- accepted proposals
 
 
-@leader_case(
-    "drafts-at-the-bounds", "The lowest and highest token id, and one token below different parents, are accepted",
-    "D-9", "D-4", "D-3",
-)  # fmt: skip
+@live_case("leader/drafts-at-the-bounds",
+           "The lowest and highest token id, and one token below different parents, are accepted", "D-9", "D-4",
+           "D-3")  # fmt: skip
 async def at_the_bounds(t: LiveHarness) -> None:
     session = await start_stepped_session(t)  # Returns once the first VERIFY is pending.
     drafter = await session.drafter()
@@ -52,7 +52,8 @@ async def at_the_bounds(t: LiveHarness) -> None:
     await session.close()
 
 
-@leader_case("drafts-wider", "A draft node with more than `width` children is not an error", "D-15", needs=("TREES",))
+@live_case("leader/drafts-wider", "A draft node with more than `width` children is not an error", "D-15",
+           needs=("TREES",))  # fmt: skip
 async def wider(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
@@ -63,7 +64,8 @@ async def wider(t: LiveHarness) -> None:
     await session.close("D-15")
 
 
-@leader_case("drafts-sure-and-wrong", "Scores do not decide: best on a wrong token, worst on the right", "D-5", "S-17")
+@live_case("leader/drafts-sure-and-wrong", "Scores do not decide: best on a wrong token, worst on the right", "D-5",
+           "S-17")  # fmt: skip
 async def sure_and_wrong(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()
@@ -78,10 +80,9 @@ async def sure_and_wrong(t: LiveHarness) -> None:
     await session.close()
 
 
-@leader_case(
-    "drafts-all-numbered", "Stale, wrong, duplicate and orphaned nodes are numbered too, so later `ref`s match",
-    "D-4", "D-7", "D-9",
-)  # fmt: skip
+@live_case("leader/drafts-all-numbered",
+           "Stale, wrong, duplicate and orphaned nodes are numbered too, so later `ref`s match", "D-4", "D-7",
+           "D-9")  # fmt: skip
 async def all_numbered(t: LiveHarness) -> None:
     """Send drafts that the leader will discard, then three correct tokens, which ADVANCE may refer to by number."""
     session = await start_stepped_session(t)
@@ -100,7 +101,7 @@ async def all_numbered(t: LiveHarness) -> None:
     await session.close()
 
 
-@leader_case("drafts-own-numbers", "`ref` to a shared draft node uses each drafter's own numbering", "D-7", "D-4")
+@live_case("leader/drafts-own-numbers", "`ref` to a shared draft node uses each drafter's own numbering", "D-7", "D-4")
 async def own_numbers(t: LiveHarness) -> None:
     """Two drafters propose the same correct tokens. One sends a wrong token first, which shifts its node numbers."""
     session = await start_stepped_session(t)
@@ -113,10 +114,7 @@ async def own_numbers(t: LiveHarness) -> None:
     await session.close()
 
 
-@leader_case(
-    "drafts-all-told", "Every drafter gets ADVANCE, even a silent, slow or late one",
-    "D-18", "D-7",
-)  # fmt: skip
+@live_case("leader/drafts-all-told", "Every drafter gets ADVANCE, even a silent, slow or late one", "D-18", "D-7")
 async def all_get_advance(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     await session.drafter()
@@ -149,9 +147,8 @@ async def _exhaust_credit(drafter: DraftSession, base: Prefix, first: Prefix) ->
         await drafter.propose((*first, *(4,) * drafter.credit_left)[: drafter.credit_left], base=base)
 
 
-@leader_case(
-    "credit-in-full", "Each drafter may use the greatest credit announced, and reuse what ADVANCE frees", "D-6"
-)
+@live_case("leader/credit-in-full", "Each drafter may use the greatest credit announced, and reuse what ADVANCE frees",
+           "D-6")  # fmt: skip
 async def credit_in_full(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter, other = await session.drafter(), await session.drafter()
@@ -167,7 +164,8 @@ async def credit_in_full(t: LiveHarness) -> None:
     await session.close("D-6")
 
 
-@leader_case("credit-over-rounds", "One node over the credit is refused, counting earlier messages and rounds", "D-6")
+@live_case("leader/credit-over-rounds", "One node over the credit is refused, counting earlier messages and rounds",
+           "D-6")  # fmt: skip
 async def credit_over_rounds(t: LiveHarness) -> None:
     """A leader need not count dropped nodes. If it does not refuse, `stats` of END shows whether it kept them all."""
     session = await start_stepped_session(t)
@@ -194,19 +192,15 @@ async def credit_over_rounds(t: LiveHarness) -> None:
 Act = Callable[[SteppedSession, DraftSession], Awaitable[None]]
 
 
-def _refusal_case(name: str, title: str, clause: str, act: Act, *codes: ErrorCode) -> None:
-    """Register a case in which ``act`` must get the drafter refused with one of ``codes``, and the session goes on."""
-
-    async def check(t: LiveHarness) -> None:
-        session = await start_stepped_session(t)
-        drafter = await session.drafter()
-        await session.step()
-        drafter.require_credit(4)
-        await act(session, drafter)
-        await drafter.refused(clause, *codes)
-        await session.step()
-
-    leader_case(f"drafts-{name}", title, clause, "E-3")(check)
+async def _refuse_drafts(t: LiveHarness, row: Refusal) -> None:
+    """The row's action gets the drafter refused, and the session goes on."""
+    session = await start_stepped_session(t)
+    drafter = await session.drafter()
+    await session.step()
+    drafter.require_credit(4)
+    await row.invalid(session, drafter)
+    await drafter.refused(row.clause, *row.codes)
+    await session.step()
 
 
 def _propose_with_field(key: int, feature: Feature, *values: int) -> Act:
@@ -252,38 +246,29 @@ def _flood(make: Callable[[SteppedSession], tuple[Prefix, Prefix]]) -> Act:
 
 
 FLOODED, EXCEEDED = ErrorCode.FLOODED, ErrorCode.CREDIT_EXCEEDED
-_refusal_case(
-    "parents-short", "Fewer parents than tokens are refused", "D-3", _propose_with_field(4, Feature.TREES, 0), INVALID
-)
-_refusal_case(
-    "own-parent",
-    "A node that is its own parent is refused",
-    "D-3",
-    _propose_with_field(4, Feature.TREES, 0, 2),
-    INVALID,
-)
-_refusal_case(
-    "scores-long",
-    "More scores than tokens are refused",
-    "D-3",
-    _propose_with_field(5, Feature.SCORES, 4, 4, 4),
-    INVALID,
-)
-_refusal_case(
-    "twins-below", "Two siblings with the same token in one PROPOSE are refused", "D-3", _duplicate_siblings, PROPOSAL
-)
-_refusal_case(
-    "outside-later", "A token outside the vocabulary is refused after valid ones", "D-4", _bad_id_later, PROPOSAL
-)
-_refusal_case("outside-behind", "A token outside the vocabulary is refused below an old base", "D-4", _bad_id_stale,
-         PROPOSAL)  # fmt: skip
-_refusal_case("advance", "ADVANCE from a drafter is refused", "D-1", _send_advance, ErrorCode.MESSAGE_UNEXPECTED)
-_refusal_case("stale-flood", "A flood of stale proposals is refused, although they use no credit", "D-19",
-         _flood(lambda session: (session.root[:-1], session.root[-1:])), FLOODED)  # fmt: skip
-_refusal_case("duplicate-flood", "A flood of identical proposals is refused", "D-19",
-         _flood(lambda session: (session.root, (4,))), FLOODED, EXCEEDED)  # fmt: skip
-_refusal_case("orphan-flood", "A flood of proposals below an unknown base is refused", "D-19",
-         _flood(lambda session: ((*session.root, 4), (5,))), FLOODED, EXCEEDED)  # fmt: skip
+
+
+refusals(_refuse_drafts, "leader/drafts-", also="E-3", rows=[
+    Refusal("parents-short", "Fewer parents than tokens are refused", "D-3", _propose_with_field(4, Feature.TREES, 0),
+            INVALID),
+    Refusal("own-parent", "A node that is its own parent is refused", "D-3",
+            _propose_with_field(4, Feature.TREES, 0, 2), INVALID),
+    Refusal("scores-long", "More scores than tokens are refused", "D-3",
+            _propose_with_field(5, Feature.SCORES, 4, 4, 4), INVALID),
+    Refusal("twins-below", "Two siblings with the same token in one PROPOSE are refused", "D-3", _duplicate_siblings,
+            PROPOSAL),
+    Refusal("outside-later", "A token outside the vocabulary is refused after valid ones", "D-4", _bad_id_later,
+            PROPOSAL),
+    Refusal("outside-behind", "A token outside the vocabulary is refused below an old base", "D-4", _bad_id_stale,
+            PROPOSAL),
+    Refusal("advance", "ADVANCE from a drafter is refused", "D-1", _send_advance, ErrorCode.MESSAGE_UNEXPECTED),
+    Refusal("stale-flood", "A flood of stale proposals is refused, although they use no credit", "D-19",
+            _flood(lambda session: (session.root[:-1], session.root[-1:])), FLOODED),
+    Refusal("duplicate-flood", "A flood of identical proposals is refused", "D-19",
+            _flood(lambda session: (session.root, (4,))), FLOODED, EXCEEDED),
+    Refusal("orphan-flood", "A flood of proposals below an unknown base is refused", "D-19",
+            _flood(lambda session: ((*session.root, 4), (5,))), FLOODED, EXCEEDED),
+])  # fmt: skip
 
 
 # ---------------------------------------------------------------- drafters that must not be attached again
@@ -298,10 +283,9 @@ async def _expect_no_reattach(session: SteppedSession) -> None:
             raise Failed("D-13", f"{each.peer.name} left or was removed, but gets ATTACH again on the same link")
 
 
-@leader_case(
-    "drafters-stay-out", "Drafters that failed, were refused or left before ATTACHED are not attached again",
-    "D-13", "D-1",
-)  # fmt: skip
+@live_case("leader/drafters-stay-out",
+           "Drafters that failed, were refused or left before ATTACHED are not attached again", "D-13",
+           "D-1")  # fmt: skip
 async def stay_out(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     failed, wrong, early = await session.drafter(), await session.drafter(), await session.drafter(answers=False)
@@ -312,7 +296,7 @@ async def stay_out(t: LiveHarness) -> None:
     await _expect_no_reattach(session)
 
 
-@leader_case("drafter-released-stays-out", "A drafter that was released is not attached again", "D-13")
+@live_case("leader/drafter-released-stays-out", "A drafter that was released is not attached again", "D-13")
 async def released_stays_out(t: LiveHarness) -> None:
     session = await start_stepped_session(t)
     drafter = await session.drafter()

@@ -6,13 +6,14 @@ from conformance.live import hands as mocks
 from conformance.live._quorum_stepping import (
     QUIET_S,
     disconnect,
-    group_case,
     lock_voters,
     open_group,
     read_tokens,
     start_group,
     wait_for_enlist,
 )
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_quorum import VOTING
 from conformance.live.members import Log
 from conformance.live.streams import Stream, quorum_session
 from conformance.live.testee import LiveTestee as LiveHarness
@@ -31,10 +32,8 @@ async def _expect_only_tokens(stream: Stream, tokens: int, clause: str) -> None:
     await stream.peer.silent(stream.channel, clause, QUIET_S, but=(Wait,))
 
 
-@group_case(
-    LEADER, "quorum-block-by-block", "A vote commits its block and earlier ones, and every voter gets COMMIT",
-    "Q-32", "Q-33", "Q-34", "Q-35", "Q-36", "Q-39",
-)  # fmt: skip
+@live_case("leader/quorum-block-by-block", "A vote commits its block and earlier ones, and every voter gets COMMIT",
+           "Q-32", "Q-33", "Q-34", "Q-35", "Q-36", "Q-39", **VOTING)  # fmt: skip
 async def block_by_block(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await mocks.verifier(t, t.own_model(), allowed=0)  # Answers only the rounds that `allow` permits.
@@ -54,10 +53,9 @@ async def block_by_block(t: LiveHarness) -> None:
     await read_tokens(stream, 3)
 
 
-@group_case(
-    LEADER, "quorum-last-block", "END waits for votes on the last block; then every voter gets COMMIT and DISMISS",
-    "Q-36", "Q-37", "Q-40",
-)  # fmt: skip
+@live_case("leader/quorum-last-block",
+           "END waits for votes on the last block; then every voter gets COMMIT and DISMISS", "Q-36", "Q-37", "Q-40",
+           **VOTING)  # fmt: skip
 async def last_block(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await mocks.verifier(t, t.own_model(), allowed=0)
@@ -76,10 +74,9 @@ async def last_block(t: LiveHarness) -> None:
         await voter.expect_dismiss(reason, "Q-37")
 
 
-@group_case(
-    LEADER, "quorum-voter-returns", "A voter that reconnects is caught up from its committed prefix, and votes again",
-    "Q-33", "Q-34", "Q-39", "Q-1",
-)  # fmt: skip
+@live_case("leader/quorum-voter-returns",
+           "A voter that reconnects is caught up from its committed prefix, and votes again", "Q-33", "Q-34", "Q-39",
+           "Q-1", **VOTING)  # fmt: skip
 async def voter_returns(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier, session = await mocks.verifier(t, t.own_model(), allowed=0), quorum_session(t)
@@ -111,10 +108,8 @@ async def voter_returns(t: LiveHarness) -> None:
             await read_tokens(stream, 4)
 
 
-@group_case(
-    LEADER, "quorum-enlists-between-rounds", "Pending tokens get a height before a late voter is caught up",
-    "Q-36", "Q-33",
-)  # fmt: skip
+@live_case("leader/quorum-enlists-between-rounds", "Pending tokens get a height before a late voter is caught up",
+           "Q-36", "Q-33", **VOTING)  # fmt: skip
 async def enlists_between_rounds(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await mocks.verifier(t, t.own_model(), allowed=0)
@@ -134,10 +129,8 @@ async def enlists_between_rounds(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- CLOSE
 
 
-@group_case(
-    LEADER, "quorum-close-behind-blocks", "CLOSE becomes an empty block after those that await votes",
-    "Q-38", "Q-36", "Q-37",
-)  # fmt: skip
+@live_case("leader/quorum-close-behind-blocks", "CLOSE becomes an empty block after those that await votes", "Q-38",
+           "Q-36", "Q-37", **VOTING)  # fmt: skip
 async def close_behind_blocks(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await mocks.verifier(t, t.own_model(), allowed=0)
@@ -161,9 +154,8 @@ async def close_behind_blocks(t: LiveHarness) -> None:
     await one.expect_dismiss(ENDED, "Q-38")
 
 
-@group_case(
-    LEADER, "quorum-close-behind-the-end", "CLOSE after a block that ends the stream changes nothing", "Q-38", "Q-36",
-)  # fmt: skip
+@live_case("leader/quorum-close-behind-the-end", "CLOSE after a block that ends the stream changes nothing", "Q-38",
+           "Q-36", **VOTING)  # fmt: skip
 async def close_behind_the_end(t: LiveHarness) -> None:
     await lock_voters(t)
     await mocks.verifier(t, t.own_model(), allowed=1)
@@ -176,10 +168,8 @@ async def close_behind_the_end(t: LiveHarness) -> None:
     t.trial.expect("Q-38", "END's `finish` differs from PREPARE's", Finish.LENGTH, (await stream.finish()).finish)
 
 
-@group_case(
-    LEADER, "quorum-close-before-opened", "CLOSE before OPENED ends a session at once, even with answers outstanding",
-    "Q-38",
-)  # fmt: skip
+@live_case("leader/quorum-close-before-opened",
+           "CLOSE before OPENED ends a session at once, even with answers outstanding", "Q-38", **VOTING)  # fmt: skip
 async def close_before_opened(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await t.connect(Role.VERIFIER, models=(t.own_model().offer(),))

@@ -12,13 +12,14 @@ from conformance.live._quorum_stepping import (
     disconnect,
     error_of,
     followers,
-    group_case,
     lock_voters,
     open_group,
     read_tokens,
     start_group,
     wait_for_enlist,
 )
+from conformance.live._session_helpers import live_case
+from conformance.live.cases_quorum import VOTING
 from conformance.live.members import member
 from conformance.live.peer import Peer
 from conformance.live.sessions import NO_PROFILE
@@ -41,10 +42,9 @@ async def _add_offline_peer(t: LiveHarness, *roles: Role) -> Peer:
     return peer
 
 
-@group_case(
-    LEADER, "quorum-many-voters", "A leader picks its group from connected voters, preferring those that can lead",
-    "Q-1", "Q-4",
-)  # fmt: skip
+@live_case("leader/quorum-many-voters",
+           "A leader picks its group from connected voters, preferring those that can lead", "Q-1", "Q-4",
+           **VOTING)  # fmt: skip
 async def many_voters(t: LiveHarness) -> None:
     await lock_voters(t)
     model = t.own_model()
@@ -68,10 +68,9 @@ async def many_voters(t: LiveHarness) -> None:
         t.trial.expect("Q-1", "ENLIST and OPENED name different groups", group, enlist.group)
 
 
-@group_case(
-    LEADER, "quorum-lost-last", "Among lost voters, the most recently lost one that can lead is named, and enlisted "
-    "when it reconnects", "Q-4", "Q-1", "Q-33",
-)  # fmt: skip
+@live_case("leader/quorum-lost-last",
+           "Among lost voters, the most recently lost one that can lead is named, and enlisted " "when it reconnects",
+           "Q-4", "Q-1", "Q-33", **VOTING)  # fmt: skip
 async def lost_last(t: LiveHarness) -> None:
     """Only one voter is online, so the leader must complete the group with an offline one.
 
@@ -102,7 +101,8 @@ async def lost_last(t: LiveHarness) -> None:
     await rejoined_voter.wait_for_prepare(1, "Q-33")
 
 
-@group_case(LEADER, "quorum-member-before-lost", "A connected voter is preferred to a lost one that can lead", "Q-4")
+@live_case("leader/quorum-member-before-lost", "A connected voter is preferred to a lost one that can lead", "Q-4",
+           **VOTING)  # fmt: skip
 async def member_before_lost(t: LiveHarness) -> None:
     await lock_voters(t)
     await _add_offline_peer(t, *LEADER_AND_VOTER)
@@ -113,9 +113,8 @@ async def member_before_lost(t: LiveHarness) -> None:
         raise Failed("Q-4", "the leader omits a connected voter from the commit group (`group` in OPENED)")
 
 
-@group_case(
-    LEADER, "quorum-majority-away", "A leader that knows enough voters but is linked to none refuses at once", "Q-4",
-)  # fmt: skip
+@live_case("leader/quorum-majority-away", "A leader that knows enough voters but is linked to none refuses at once",
+           "Q-4", **VOTING)  # fmt: skip
 async def majority_away(t: LiveHarness) -> None:
     """A leader that wrongly accepted the session would start it with the voters that reconnect."""
     await lock_voters(t)
@@ -128,7 +127,8 @@ async def majority_away(t: LiveHarness) -> None:
     await stream.peer.refused(stream.channel, "Q-4", ErrorCode.QUORUM_UNAVAILABLE)
 
 
-@group_case(LEADER, "quorum-own-voter", "The voter on the leader's own node behaves like any other", "Q-3", "Q-14")
+@live_case("leader/quorum-own-voter", "The voter on the leader's own node behaves like any other", "Q-3", "Q-14",
+           **VOTING)  # fmt: skip
 async def own_voter(t: LiveHarness) -> None:
     """It must serve a resuming client, and refuse a competing leader while its own leader is alive."""
     await lock_voters(t)
@@ -154,7 +154,8 @@ async def own_voter(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- contents of ENLIST
 
 
-@group_case(LEADER, "quorum-enlist-target", "ENLIST and OPENED name the target as the verifier's HELLO does", "Q-45")
+@live_case("leader/quorum-enlist-target", "ENLIST and OPENED name the target as the verifier's HELLO does", "Q-45",
+           **VOTING)  # fmt: skip
 async def enlist_target(t: LiveHarness) -> None:
     await lock_voters(t)
     model, peers = t.own_model(), [await t.connect(Role.VOTER) for _ in range(2)]
@@ -169,10 +170,8 @@ async def enlist_target(t: LiveHarness) -> None:
         await disconnect(verifier.peer)
 
 
-@group_case(
-    LEADER, "quorum-enlist-allowances", "ENLIST passes on the limits of OPEN, even if the leader would use less",
-    "Q-45", since="draft-4",
-)  # fmt: skip
+@live_case("leader/quorum-enlist-allowances", "ENLIST passes on the limits of OPEN, even if the leader would use less",
+           "Q-45", since="draft-4", **VOTING)  # fmt: skip
 async def enlist_allowances(t: LiveHarness) -> None:
     await lock_voters(t)
     await mocks.verifier(t, t.own_model(), allowed=0)
@@ -184,9 +183,8 @@ async def enlist_allowances(t: LiveHarness) -> None:
         t.trial.expect("Q-45", problem, allowed, got, fields="max_drafters followers")
 
 
-@group_case(
-    LEADER, "quorum-assigned-otherwise", "Before OPENED too, a leader keeps to the profile that ENLIST named", "Q-45",
-)  # fmt: skip
+@live_case("leader/quorum-assigned-otherwise", "Before OPENED too, a leader keeps to the profile that ENLIST named",
+           "Q-45", **VOTING)  # fmt: skip
 async def assigned_otherwise(t: LiveHarness) -> None:
     async def other_profile(assign: Assign) -> Assigned:
         await voters[0].until(lambda: bool(voters[0].enlists), "Q-30", "no ENLIST")  # type: ignore[misc]
@@ -203,7 +201,8 @@ async def assigned_otherwise(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- when a leader resigns
 
 
-@group_case(LEADER, "quorum-voter-refuses", "A voter's refusal costs only its vote, except for VIEW_STALE", "Q-43")
+@live_case("leader/quorum-voter-refuses", "A voter's refusal costs only its vote, except for VIEW_STALE", "Q-43",
+           **VOTING)  # fmt: skip
 async def voter_refuses(t: LiveHarness) -> None:
     await lock_voters(t)
     await mocks.verifier(t, t.own_model())
@@ -221,10 +220,7 @@ async def voter_refuses(t: LiveHarness) -> None:
         await stream.finish()
 
 
-@group_case(
-    LEADER, "quorum-voter-given-up", "A voter that times out costs only its vote", "Q-43",
-    waits=2.0,
-)  # fmt: skip
+@live_case("leader/quorum-voter-given-up", "A voter that times out costs only its vote", "Q-43", waits=2.0, **VOTING)
 async def voter_given_up(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await mocks.verifier(t, t.own_model(), allowed=0)
@@ -238,10 +234,8 @@ async def voter_given_up(t: LiveHarness) -> None:
     await stream.finish()
 
 
-@group_case(
-    LEADER, "quorum-resigns", "A leader that resigns notifies client, voters, verifier and drafter",
-    "Q-43", "Q-40", "L-13",
-)  # fmt: skip
+@live_case("leader/quorum-resigns", "A leader that resigns notifies client, voters, verifier and drafter", "Q-43",
+           "Q-40", "L-13", **VOTING)  # fmt: skip
 async def resigns(t: LiveHarness) -> None:
     await lock_voters(t)
     verifier = await mocks.verifier(t, t.own_model(), allowed=0)
@@ -256,9 +250,8 @@ async def resigns(t: LiveHarness) -> None:
         await drafter.until(lambda: drafter.seats[0].detached is not None, "Q-43", "no DETACH")  # type: ignore[misc]
 
 
-@group_case(
-    LEADER, "quorum-stale-at-once", "VIEW_STALE for the first ENLIST ends the session, with no takeover", "Q-43",
-)  # fmt: skip
+@live_case("leader/quorum-stale-at-once", "VIEW_STALE for the first ENLIST ends the session, with no takeover", "Q-43",
+           **VOTING)  # fmt: skip
 async def stale_at_once(t: LiveHarness) -> None:
     await lock_voters(t)
     await mocks.verifier(t, t.own_model(), allowed=0)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from conformance.case import Level, Rung, case
+from conformance.case import Level
 from conformance.live import hands as mocks
+from conformance.live._session_helpers import live_case
 from conformance.live.cases_drafter import settle as read_until_idle
 from conformance.live.drafting import attach
 from conformance.live.peer import Peer
@@ -23,8 +24,7 @@ REPETITIONS = 16
 _until: Callable[..., Awaitable[None]] = mocks.DrafterHand.until
 
 
-@case("drafter/remembers-apart", "Remembered answers do not leak to another domain or leader", clauses=("RM-2",),
-      rung=Rung.LIVE, role=Role.DRAFTER, needs=NEEDS)  # fmt: skip
+@live_case("drafter/remembers-apart", "Remembered answers do not leak to another domain or leader", "RM-2", needs=NEEDS)
 async def history_is_isolated(t: LiveHarness) -> None:
     # Teach the drafter random secrets. Then send their prefixes in sessions that must not get the continuation.
     leader, other = [await t.connect(Role.LEADER, features=FEATURES) for _ in range(2)]
@@ -60,8 +60,8 @@ async def history_is_isolated(t: LiveHarness) -> None:
     await probe("an answer that it was not allowed to keep", leader, None, forgotten)
 
 
-@case("leader/remember-asked-for", "ATTACH has a domain only if the client opts in, distinct per client domain",
-      clauses=("RM-1",), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
+@live_case("leader/remember-asked-for", "ATTACH has a domain only if the client opts in, distinct per client domain",
+           "RM-1", needs=NEEDS)  # fmt: skip
 async def history_needs_opt_in(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model())
     drafter = await mocks.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
@@ -85,8 +85,8 @@ async def history_needs_opt_in(t: LiveHarness) -> None:
         raise Failed("RM-1", reason, "all differ", sent_domains)
 
 
-@case("leader/cache-domains", "ATTACH has a cache domain only for sessions with a domain, and one for each",
-      clauses=("RM-5",), rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS)  # fmt: skip
+@live_case("leader/cache-domains", "ATTACH has a cache domain only for sessions with a domain, and one for each",
+           "RM-5", needs=NEEDS)  # fmt: skip
 async def cache_domains(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model())
     drafter = await mocks.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})
@@ -106,8 +106,8 @@ async def cache_domains(t: LiveHarness) -> None:
         )
 
 
-@case("leader/remember-the-end", "A drafter that may remember an answer receives all of it", clauses=("RM-4",),
-      rung=Rung.LIVE, role=Role.LEADER, needs=NEEDS, level=Level.SHOULD)  # fmt: skip
+@live_case("leader/remember-the-end", "A drafter that may remember an answer receives all of it", "RM-4", needs=NEEDS,
+           level=Level.SHOULD)  # fmt: skip
 async def final_tokens_are_sent(t: LiveHarness) -> None:
     await mocks.verifier(t, t.own_model())
     drafter = await mocks.drafter(t, t.own_model().drafter(), connect={"features": FEATURES})

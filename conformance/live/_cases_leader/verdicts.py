@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from hashlib import sha256
 from typing import Any
@@ -11,6 +11,7 @@ import trio
 
 from conformance.live import hands as mocks
 from conformance.live._cases_verifier.verdicts import ROUNDS, with_stop_tokens
+from conformance.live._refusal_tables import Refusal, refusals
 from conformance.live._session_helpers import flip_last_bit, live_case
 from conformance.live.hands import DrafterHand as MockDrafter
 from conformance.live.hands import DraftSession, delayed_by
@@ -26,9 +27,6 @@ from dsdproto.wire.messages import Error, Progress, Release, Verdict, Verify
 
 INVALID, UNEXPECTED = ErrorCode.VERDICT_INVALID, ErrorCode.MESSAGE_UNEXPECTED
 PREFIX_UNKNOWN_ERROR = Error(code=int(ErrorCode.PREFIX_UNKNOWN), clause="V-4", text="simulated by the suite")
-
-VerdictOverride = Callable[[Verdict, Session, Verify], Any]
-"""Maps (correct verdict, session, request) to the message to send instead, or to None or False to stay honest."""
 
 
 async def run_with_verifiers(
@@ -241,61 +239,52 @@ async def margins(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- refused verdicts
 
 
-def _bad_verdict_case(
-    name: str,
-    title: str,
-    clauses: tuple[str, ...],
-    lie: VerdictOverride,
-    *codes: ErrorCode,
-    end: Finish = Finish.LENGTH,
-    later: bool = False,
-    style: mocks.Style | None = None,
+async def _refuse_one_verdict(
+    t: LiveHarness, row: Refusal, *, end: Finish = Finish.LENGTH, later: bool = False, style: mocks.Style | None = None
 ) -> None:
-    """Register a case in which a verifier lies once and is refused, and another one finishes the stream.
+    """A verifier lies once and is refused, and another one finishes the stream.
 
-    :param lie: may return the CBOR map of a VERDICT that no encoder would write.
+    The row maps (correct verdict, session, request) to the message to send instead, to the CBOR map of a VERDICT that
+    no encoder would write, or to None or False to stay honest.
+
     :param end: why the stream ends.
     :param later: the liar is the session's second verifier.
     :param style: the behavior of a mock drafter, if one is needed.
     """
+    sent: list[object] = []
 
-    async def check(t: LiveHarness) -> None:
-        sent: list[object] = []
+    async def on_verify(
+        mock: MockVerifier, channel: int, session: Session, request: Verify, correct: Verdict
+    ) -> Any:
+        await trio.sleep(0.02)
+        if sent or not (message := row.invalid(correct, session, request)):
+            return correct
+        sent.append(message)
+        if isinstance(message, dict):
+            await mock.peer.frame(int(MessageType.VERDICT), channel, cbor.encode(message), f"violates {row.clause}")
+        else:
+            # Deliberately invalid, so exempt from the suite's own checks.
+            await mock.peer.send(message, channel, f"violates {row.clause}", wild=True)
+        error = await mock.peer.refused(channel, row.clause, *row.codes)
+        mock.errors.append(error)
+        return mock.note()
 
-        async def on_verify(
-            mock: MockVerifier, channel: int, session: Session, request: Verify, correct: Verdict
-        ) -> Any:
-            await trio.sleep(0.02)
-            if sent or not (message := lie(correct, session, request)):
-                return correct
-            sent.append(message)
-            if isinstance(message, dict):
-                await mock.peer.frame(int(MessageType.VERDICT), channel, cbor.encode(message), f"violates {clauses[0]}")
-            else:
-                # Deliberately invalid, so exempt from the suite's own checks.
-                await mock.peer.send(message, channel, f"violates {clauses[0]}", wild=True)
-            error = await mock.peer.refused(channel, clauses[0], *codes)
-            mock.errors.append(error)
-            return mock.note()
-
-        session = solo_session(t, max_tokens=4 if end is Finish.LENGTH else 12)
-        if end is Finish.STOP_TOKEN:
-            session = with_stop_tokens(session, 7)
-        elif end is Finish.CONTEXT_FULL:
-            session.max_context = session.position + 4
-        if style is not None:
-            await mocks.drafter(t, session.model.drafter(), style)
-        hooks = (disconnect_in_round_3, on_verify, None) if later else (on_verify, None)
-        verifiers = await run_with_verifiers(
-            t, session, [{"twist": each, "max_context": session.max_context} for each in hooks]
-        )
-        if not sent:
-            raise Skipped("the leader sent no VERIFY to which this invalid verdict applies")
-        liar = verifiers[-2]
-        await liar.until(lambda: bool(liar.errors), clauses[0], "the invalid message was not refused")
-        await liar.peer.alive("E-3")
-
-    live_case(f"leader/{name}", title, *clauses, "L-4", "S-17")(check)
+    session = solo_session(t, max_tokens=4 if end is Finish.LENGTH else 12)
+    if end is Finish.STOP_TOKEN:
+        session = with_stop_tokens(session, 7)
+    elif end is Finish.CONTEXT_FULL:
+        session.max_context = session.position + 4
+    if style is not None:
+        await mocks.drafter(t, session.model.drafter(), style)
+    hooks = (disconnect_in_round_3, on_verify, None) if later else (on_verify, None)
+    verifiers = await run_with_verifiers(
+        t, session, [{"twist": each, "max_context": session.max_context} for each in hooks]
+    )
+    if not sent:
+        raise Skipped("the leader sent no VERIFY to which this invalid verdict applies")
+    liar = verifiers[-2]
+    await liar.until(lambda: bool(liar.errors), row.clause, "the invalid message was not refused")
+    await liar.peer.alive("E-3")
 
 
 def _another_token(correct: Verdict, session: Session, request: Verify) -> Verdict:
@@ -331,103 +320,35 @@ def _without_finish(correct: Verdict, session: Session, request: Verify) -> Verd
     return None if correct.finish is None else replace(correct, finish=None)
 
 
-_bad_verdict_case(
-    "verdict-first-token",
-    "A first verdict whose token does not match its digest is not used at all",
-    ("V-6",),
-    _another_token,
-    INVALID,
-    style=mocks.silent,
-)
-_bad_verdict_case(
-    "verdict-of-a-later-verifier",
-    "The verdicts of a later verifier are checked too",
-    ("V-6",),
-    _another_token,
-    INVALID,
-    later=True,
-)
-_bad_verdict_case(
-    "verdict-digest-last-bit",
-    "A verdict whose digest is off by one bit is refused",
-    ("V-6", "S-PFX-3", "S-PFX-4"),
-    lambda v, s, r: replace(v, digest=flip_last_bit(v.digest)),
-    INVALID,
-)
-_bad_verdict_case(
-    "verdict-node-behind-the-last",
-    "A verdict that accepts one node more than there are is refused",
-    ("V-6",),
-    _node_out_of_range,
-    INVALID,
-)
-_bad_verdict_case(
-    "verdict-first-round-zero",
-    "A first verdict on round 0 is refused",
-    ("V-2",),
-    lambda v, s, r: replace(v, round=0),
-    INVALID,
-)
-_bad_verdict_case(
-    "verdict-stops-for-nothing",
-    "A verdict with `finish` 0 and no stop token is refused",
-    ("V-6", "S-9"),
-    lambda v, s, r: replace(v, finish=int(Finish.STOP_TOKEN)),
-    INVALID,
-)
-_bad_verdict_case(
-    "verdict-wrong-finish",
-    "A verdict with the wrong `finish` reason is refused",
-    ("V-6", "S-9"),
-    lambda v, s, r: v.finish is not None and replace(v, finish=int(Finish.CONTEXT_FULL)),
-    INVALID,
-)
-_bad_verdict_case(
-    "verdict-past-length",
-    "A verdict without `finish` at max_tokens is refused",
-    ("V-6", "S-9"),
-    _without_finish,
-    INVALID,
-)
-_bad_verdict_case(
-    "verdict-past-stop-token",
-    "A verdict without `finish` at a stop token is refused",
-    ("V-6", "S-9"),
-    _without_finish,
-    INVALID,
-    end=Finish.STOP_TOKEN,
-)
-_bad_verdict_case(
-    "verdict-past-context",
-    "A verdict without `finish` at max_context is refused",
-    ("V-6", "S-9"),
-    _without_finish,
-    INVALID,
-    end=Finish.CONTEXT_FULL,
-)
-_bad_verdict_case(
-    "verdict-behind-a-stop-token",
-    "A verdict that continues after a drafted stop token is refused",
-    ("V-6", "S-SAMP-14"),
-    _past_stop_token,
-    INVALID,
-    end=Finish.STOP_TOKEN,
-    style=_propose_stop_tokens,
-)
-_bad_verdict_case(
-    "verdict-without-token",
-    "A verdict with neither `token` nor `finish` is refused",
-    ("R-9", "V-6"),
-    _without_token,
-    ErrorCode.MESSAGE_INVALID,
-    INVALID,
-)
-_bad_verdict_case(
-    "verifier-verifies", "VERIFY from a verifier is refused", ("V-1", "CH-6"), lambda v, s, r: r, UNEXPECTED
-)
-_bad_verdict_case(
-    "verifier-releases", "RELEASE from a verifier is refused", ("V-1", "CH-6"), lambda v, s, r: Release(), UNEXPECTED
-)
+refusals(_refuse_one_verdict, "leader/", also="L-4 S-17", rows=[
+    Refusal("verdict-first-token", "A first verdict whose token does not match its digest is not used at all", "V-6",
+            _another_token, INVALID, style=mocks.silent),
+    Refusal("verdict-of-a-later-verifier", "The verdicts of a later verifier are checked too", "V-6", _another_token,
+            INVALID, later=True),
+    Refusal("verdict-digest-last-bit", "A verdict whose digest is off by one bit is refused", "V-6 S-PFX-3 S-PFX-4",
+            lambda v, s, r: replace(v, digest=flip_last_bit(v.digest)), INVALID),
+    Refusal("verdict-node-behind-the-last", "A verdict that accepts one node more than there are is refused", "V-6",
+            _node_out_of_range, INVALID),
+    Refusal("verdict-first-round-zero", "A first verdict on round 0 is refused", "V-2",
+            lambda v, s, r: replace(v, round=0), INVALID),
+    Refusal("verdict-stops-for-nothing", "A verdict with `finish` 0 and no stop token is refused", "V-6 S-9",
+            lambda v, s, r: replace(v, finish=int(Finish.STOP_TOKEN)), INVALID),
+    Refusal("verdict-wrong-finish", "A verdict with the wrong `finish` reason is refused", "V-6 S-9",
+            lambda v, s, r: v.finish is not None and replace(v, finish=int(Finish.CONTEXT_FULL)), INVALID),
+    Refusal("verdict-past-length", "A verdict without `finish` at max_tokens is refused", "V-6 S-9", _without_finish,
+            INVALID),
+    Refusal("verdict-past-stop-token", "A verdict without `finish` at a stop token is refused", "V-6 S-9",
+            _without_finish, INVALID, end=Finish.STOP_TOKEN),
+    Refusal("verdict-past-context", "A verdict without `finish` at max_context is refused", "V-6 S-9", _without_finish,
+            INVALID, end=Finish.CONTEXT_FULL),
+    Refusal("verdict-behind-a-stop-token", "A verdict that continues after a drafted stop token is refused",
+            "V-6 S-SAMP-14", _past_stop_token, INVALID, end=Finish.STOP_TOKEN, style=_propose_stop_tokens),
+    Refusal("verdict-without-token", "A verdict with neither `token` nor `finish` is refused", "R-9 V-6",
+            _without_token, ErrorCode.MESSAGE_INVALID, INVALID),
+    Refusal("verifier-verifies", "VERIFY from a verifier is refused", "V-1 CH-6", lambda v, s, r: r, UNEXPECTED),
+    Refusal("verifier-releases", "RELEASE from a verifier is refused", "V-1 CH-6", lambda v, s, r: Release(),
+            UNEXPECTED),
+])  # fmt: skip
 
 
 @live_case("leader/verdict-before-assigned", "A VERDICT in place of ASSIGNED is refused", "V-1", "CH-7")

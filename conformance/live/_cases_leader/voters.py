@@ -14,9 +14,9 @@ import trio
 
 from conformance.live import hands as mocks
 from conformance.live._leader_recovery import TAKEOVER_TIMEOUT_S, other_member, prepare_takeover
-from conformance.live._recovery import Recovery, repeat_after
-from conformance.live._session_helpers import flip_last_bit
-from conformance.live.cases_leader import leader_case
+from conformance.live._recovery import Recovery
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import flip_last_bit, live_case
 from conformance.live.cases_quorum import VOTING
 from conformance.live.cases_quorum import group_of as mock_voters
 from conformance.live.hands import delayed_by
@@ -39,7 +39,7 @@ async def _never_vote(mock: MockVoter, channel: int, prepare: Prepare, correct: 
     """Never vote."""
 
 
-@leader_case("quorum-one-vote-for-all", "A VOTE for a later block counts for those before it", "Q-24", **VOTING)
+@live_case("leader/quorum-one-vote-for-all", "A VOTE for a later block counts for those before it", "Q-24", **VOTING)
 async def one_vote_for_all(t: LiveHarness) -> None:
     """One voter skips its vote whenever a later block arrives soon, and the other never votes."""
 
@@ -64,29 +64,24 @@ async def one_vote_for_all(t: LiveHarness) -> None:
         await stream.finish()
 
 
-def _wrong_vote_case(name: str, title: str, corrupt: Callable[[Vote], Vote]) -> None:
-    """Register a case with one corrupted VOTE. The other voter waits, so that nothing is committed meanwhile."""
+async def _refuse_vote(t: LiveHarness, row: Refusal, after: Recovery | None = None) -> None:
+    """The row corrupts one VOTE. The other voter waits, so that nothing is committed meanwhile."""
+    if after:  # The case is being repeated after a leader failover.
+        return await _wrong_first_vote(t, row.invalid)
 
-    async def check(t: LiveHarness, after: Recovery | None = None) -> None:
-        if after:  # The case is being repeated after a leader failover.
-            return await _wrong_first_vote(t, corrupt)
+    async def wrong(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
+        return None if prepare.finish is None else row.invalid(correct)
 
-        async def wrong(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote | None:
-            return None if prepare.finish is None else corrupt(correct)
+    async def later(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote:
+        await _expect_mismatch(members[0])
+        return correct
 
-        async def later(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote:
-            await _expect_mismatch(members[0])
-            return correct
-
-        async with mock_voters(t, {"on_prepare": wrong}, {"on_prepare": later}) as members:
-            await mocks.verifier(t, t.own_model())
-            stream = await open_stream(t, quorum_session(t, max_tokens=1))
-            await stream.start()
-            await _expect_mismatch(members[0])
-            await stream.finish()
-
-    leader_case(f"quorum-vote-{name}", title, "Q-24", **VOTING)(check)
-    repeat_after(f"leader/quorum-vote-{name}", Recovery.TAKEOVER)
+    async with mock_voters(t, {"on_prepare": wrong}, {"on_prepare": later}) as members:
+        await mocks.verifier(t, t.own_model())
+        stream = await open_stream(t, quorum_session(t, max_tokens=1))
+        await stream.start()
+        await _expect_mismatch(members[0])
+        await stream.finish()
 
 
 async def _wrong_first_vote(t: LiveHarness, corrupt: Callable[[Vote], Vote]) -> None:
@@ -111,20 +106,17 @@ async def _expect_mismatch(voter: MockVoter) -> None:
         raise Failed("Q-24", reason, "LEDGER_MISMATCH", voter.errors[0])
 
 
-_wrong_vote_case("other-view", "A VOTE of another view is refused", lambda vote: replace(vote, view=vote.view + 3))
-_wrong_vote_case(
-    "next-height", "A VOTE for the next height is refused", lambda vote: replace(vote, height=vote.height + 1)
-)
-_wrong_vote_case(
-    "end-of-digest", "A VOTE whose digest differs in its last byte is refused",
-    lambda vote: replace(vote, digest=flip_last_bit(vote.digest)),
-)  # fmt: skip
+refusals(_refuse_vote, "leader/quorum-vote-", repeat=[Recovery.TAKEOVER], **VOTING, rows=[
+    Refusal("other-view", "A VOTE of another view is refused", "Q-24", lambda vote: replace(vote, view=vote.view + 3)),
+    Refusal("next-height", "A VOTE for the next height is refused", "Q-24",
+            lambda vote: replace(vote, height=vote.height + 1)),
+    Refusal("end-of-digest", "A VOTE whose digest differs in its last byte is refused", "Q-24",
+            lambda vote: replace(vote, digest=flip_last_bit(vote.digest))),
+])  # fmt: skip
 
 
-@leader_case(
-    "quorum-vote-of-another-channel", "A VOTE for a block that only another voter was sent is refused", "Q-24",
-    since="draft-4", **VOTING,
-)  # fmt: skip
+@live_case("leader/quorum-vote-of-another-channel", "A VOTE for a block that only another voter was sent is refused",
+           "Q-24", since="draft-4", **VOTING)  # fmt: skip
 async def vote_of_another_channel(t: LiveHarness) -> None:
     """A late voter is sent all blocks as one (clause Q-33), but votes for the first of them."""
 
@@ -149,9 +141,8 @@ async def vote_of_another_channel(t: LiveHarness) -> None:
         await _expect_mismatch(voter)
 
 
-@leader_case(
-    "quorum-voter-mismatch", "A voter that refused a block is enlisted and caught up again", "Q-22", waits=2.0, **VOTING
-)
+@live_case("leader/quorum-voter-mismatch", "A voter that refused a block is enlisted and caught up again", "Q-22",
+           waits=2.0, **VOTING)  # fmt: skip
 async def voter_mismatch(t: LiveHarness) -> None:
     async def once(mock: MockVoter, channel: int, prepare: Prepare, correct: Vote) -> Vote | Error:
         if len(mock.enlists) > 1:
@@ -172,10 +163,9 @@ async def voter_mismatch(t: LiveHarness) -> None:
         await _wait_for(voter, lambda: len(voter.prepares) > before, "Q-22", "a voter that refused is not caught up")
 
 
-@leader_case(
-    "quorum-voter-forgot", "A member that has forgotten the session counts as lost; the session continues",
-    "Q-63", **VOTING,
-)  # fmt: skip
+@live_case("leader/quorum-voter-forgot",
+           "A member that has forgotten the session counts as lost; the session continues", "Q-63",
+           **VOTING)  # fmt: skip
 async def voter_forgot(t: LiveHarness) -> None:
     gate = trio.Event()
 

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from conformance.case import Rung as SuiteLevel
-from conformance.case import case
 from conformance.live import hands as mocks
 from conformance.live._mock_head import FEATURES, MockHead, RowInput, chain, offer_of, reserve_stage
+from conformance.live._session_helpers import live_case
 from conformance.live.peer import described
 from conformance.live.streams import run_stream, solo_session
 from conformance.live.testee import LiveTestee as LiveHarness
@@ -39,9 +38,8 @@ async def _expect_state(t: LiveHarness, head: MockHead, positions: Sequence[RowI
     t.trial.expect("PF-2", "KEPT carries the wrong KV state for its positions", expected, got)
 
 
-@case("stage/hands-over-state", "KEPT precedes PASSED exactly for those ROWS that request state",
-      clauses=("PF-1", "PF-2"), rung=SuiteLevel.LIVE, role=Role.STAGE, serial="seat",
-      needs=("PREFILL", "LAYERS"))  # fmt: skip
+@live_case("stage/hands-over-state", "KEPT precedes PASSED exactly for those ROWS that request state", "PF-1", "PF-2",
+           serial="seat", needs=("PREFILL", "LAYERS"))  # fmt: skip
 async def returns_kv_state(t: LiveHarness) -> None:
     first, last = (await offer_of(t)).layers or (0, 1)
     peer = await t.connect(Role.VERIFIER, features=(*FEATURES, int(Feature.PREFILL)))
@@ -54,9 +52,8 @@ async def returns_kv_state(t: LiveHarness) -> None:
         await _expect_state(t, head, positions)
 
 
-@case("stage/restores-state", "A stage continues from KV state that it was sent",
-      clauses=("PF-7",), rung=SuiteLevel.LIVE, role=Role.STAGE, serial="seat", since="draft-6",
-      needs=("RESTORE", "PREFILL", "LAYERS"))  # fmt: skip
+@live_case("stage/restores-state", "A stage continues from KV state that it was sent", "PF-7", serial="seat",
+           since="draft-6", needs=("RESTORE", "PREFILL", "LAYERS"))  # fmt: skip
 async def restores_kv_state(t: LiveHarness) -> None:
     peer = await t.connect(Role.VERIFIER, features=(*FEATURES, int(Feature.PREFILL), int(Feature.RESTORE)))
     head = await reserve_stage(t, peer)
@@ -81,8 +78,8 @@ async def restores_kv_state(t: LiveHarness) -> None:
         raise Failed("PF-7", "ROWS with `restore` but no `quiet` is accepted", "MESSAGE_INVALID", described(answer))
 
 
-@case("leader/assist", "No other machine may help with the prefill of a session that allows no followers",
-      clauses=("PF-5",), rung=SuiteLevel.LIVE, role=Role.LEADER, needs=("ASSIST",))  # fmt: skip
+@live_case("leader/assist", "No other machine may help with the prefill of a session that allows no followers", "PF-5",
+           needs=("ASSIST",))  # fmt: skip
 async def remote_prefill_needs_permission(t: LiveHarness) -> None:
     # A mock verifier records the leader's ASSIGN messages for a session that allows no followers (standby verifiers).
     verifier = await mocks.verifier(t, t.own_model(), connect={"features": (1, 3, 5, int(Feature.ASSIST))})
@@ -91,8 +88,8 @@ async def remote_prefill_needs_permission(t: LiveHarness) -> None:
     t.trial.expect("PF-5", reason, {0}, {assign.assist for assign in verifier.assigns})
 
 
-@case("verifier/assists", "A verifier serves or refuses SEAT in the same way as a stage",
-      clauses=("PF-6",), rung=SuiteLevel.LIVE, role=Role.VERIFIER, needs=("ASSIST", "PREFILL", "LAYERS"))  # fmt: skip
+@live_case("verifier/assists", "A verifier serves or refuses SEAT in the same way as a stage", "PF-6",
+           needs=("ASSIST", "PREFILL", "LAYERS"))  # fmt: skip
 async def verifier_acts_as_stage(t: LiveHarness) -> None:
     model = await t.model()
     if not model.known:

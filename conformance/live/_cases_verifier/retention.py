@@ -9,9 +9,8 @@ from functools import partial
 import trio
 
 from conformance.case import ALONE as EXCLUSIVE
-from conformance.live._cases_verifier.verdicts import verifier_case
 from conformance.live._random_scenario import retry_if_overloaded
-from conformance.live._session_helpers import flip_last_bit
+from conformance.live._session_helpers import flip_last_bit, live_case
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee as LiveHarness
@@ -52,7 +51,7 @@ def _capacity_case(name: str, title: str, end: Callable[[Assignment], Awaitable[
                     raise failed.restated("V-12", "ended sessions still use capacity") from failed
                 await end(assignment)
 
-    verifier_case(f"room-after-{name}", title, "V-12", "V-9", serial="lives")(check)
+    live_case(f"verifier/room-after-{name}", title, "V-12", "V-9", serial="lives")(check)
 
 
 async def _end_by_release(assignment: Assignment) -> None:
@@ -101,7 +100,7 @@ async def _expect_cache_miss(peer: Peer, session: Session, domain: bytes | None,
     return assignment
 
 
-@verifier_case("domains-apart", "No cache is shared across domains, or without a domain", "V-20", "V-12")
+@live_case("verifier/domains-apart", "No cache is shared across domains, or without a domain", "V-20", "V-12")
 async def domains_are_isolated(t: LiveHarness) -> None:
     peer, ours = await t.connect(), t.rng.randbytes(32)
     for running in (True, False):
@@ -112,7 +111,7 @@ async def domains_are_isolated(t: LiveHarness) -> None:
                 await assignment.release()
 
 
-@verifier_case("forgotten", "Nothing stays cached after ERROR, or after RELEASE without a domain", "V-12", "V-20")
+@live_case("verifier/forgotten", "Nothing stays cached after ERROR, or after RELEASE without a domain", "V-12", "V-20")
 async def cache_is_discarded(t: LiveHarness) -> None:
     peer = await t.connect()
     for domain, end in ((None, Assignment.release), (t.rng.randbytes(32), _end_by_error)):
@@ -122,10 +121,9 @@ async def cache_is_discarded(t: LiveHarness) -> None:
         await _expect_cache_miss(peer, session, domain, "V-12", "a session that it had to discard")
 
 
-@verifier_case(
-    "forgotten-with-the-link", "After a link is lost, a prefix is cached only for its contract and at most 10 s",
-    "V-12", "V-20", waits=PREFIX_RETENTION_S + 3,
-)  # fmt: skip
+@live_case("verifier/forgotten-with-the-link",
+           "After a link is lost, a prefix is cached only for its contract and at most 10 s", "V-12", "V-20",
+           waits=PREFIX_RETENTION_S + 3)  # fmt: skip
 async def cache_expires_after_link_loss(t: LiveHarness) -> None:
     lost, peer = await t.connect(), await t.connect()
     (soon, other), (late,) = await _sessions_sharing_prefix(t, 2), await _sessions_sharing_prefix(t, 1)
@@ -142,10 +140,8 @@ async def cache_expires_after_link_loss(t: LiveHarness) -> None:
         )
 
 
-@verifier_case(
-    "rows-that-are-known", "`rows` does not count what was computed for another session", "V-20",
-    serial=EXCLUSIVE, since="draft-3",
-)  # fmt: skip
+@live_case("verifier/rows-that-are-known", "`rows` does not count what was computed for another session", "V-20",
+           serial=EXCLUSIVE, since="draft-3")  # fmt: skip
 async def cached_rows_not_counted(t: LiveHarness) -> None:
     peer, domain, (first, second) = await t.connect(), t.rng.randbytes(32), await _sessions_sharing_prefix(t, 2)
     await (await _prefill(peer, first, domain))[0].release()

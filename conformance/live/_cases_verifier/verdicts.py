@@ -6,14 +6,11 @@ computation of the test model. A draft tree is given as (tokens, parents), where
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 from conformance.case import ALONE as EXCLUSIVE
-from conformance.case import CheckFunction, case
-from conformance.case import Rung as SuiteLevel
-from conformance.live._session_helpers import flip_last_bit
+from conformance.live._refusal_tables import Refusal, refusals
+from conformance.live._session_helpers import flip_last_bit, live_case
 from conformance.live.cases_verifier import decode, require_short
 from conformance.live.cases_verifier_refusals import assign_of, with_bystander
 from conformance.live.peer import Peer
@@ -21,7 +18,7 @@ from conformance.live.sessions import Session
 from conformance.live.testee import LiveTestee as LiveHarness
 from conformance.live.verifying import Assignment, assign
 from conformance.verdict import Skipped
-from dsdproto.registry import ErrorCode, Feature, Role
+from dsdproto.registry import ErrorCode, Feature
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Assigned, Verdict
 
@@ -30,10 +27,6 @@ ROUNDS = 260
 """More rounds than fit in one byte."""
 CONCURRENT_SESSIONS = 40
 """Number of sessions that send VERIFY at once: more than usually share a forward pass."""
-
-
-def verifier_case(name: str, title: str, *clauses: str, **more: Any) -> Callable[[CheckFunction], CheckFunction]:
-    return case(f"verifier/{name}", title, clauses=clauses, rung=SuiteLevel.LIVE, role=Role.VERIFIER, **more)
 
 
 def with_stop_tokens(session: Session, after: int) -> Session:
@@ -46,13 +39,13 @@ def with_stop_tokens(session: Session, after: int) -> Session:
 # ---------------------------------------------------------------- answered requests
 
 
-@verifier_case("rounds-many", "Rounds and positions keep counting beyond 255", "V-2", "V-4", "S-PFX-2", "S-PFX-4")
+@live_case("verifier/rounds-many", "Rounds and positions keep counting beyond 255", "V-2", "V-4", "S-PFX-2", "S-PFX-4")
 async def rounds_many(t: LiveHarness) -> None:
     await decode(await assign(await t.connect(), await t.session(max_tokens=ROUNDS, temperature=0)))
 
 
-@verifier_case(
-    "ends-every-way",
+@live_case(
+    "verifier/ends-every-way",
     "A stream ends by length and by a stop token, on a draft and on the target's own token, also after a takeover",
     "V-10", "V-6", "V-4", "V-9", "S-SAMP-14", "S-TM1-5",
 )  # fmt: skip
@@ -71,7 +64,8 @@ async def ends_every_way(t: LiveHarness) -> None:
     await peer.alive("V-1")
 
 
-@verifier_case("runner-up", "A draft of the target's second choice is not accepted", "S-SAMP-12", "S-SAMP-9", "V-10")
+@live_case("verifier/runner-up", "A draft of the target's second choice is not accepted", "S-SAMP-12", "S-SAMP-9",
+           "V-10")  # fmt: skip
 async def runner_up(t: LiveHarness) -> None:
     """Draft the candidates that the target does not pick: all as siblings, or without TREES only the likeliest."""
     peer = await t.connect()
@@ -85,16 +79,15 @@ async def runner_up(t: LiveHarness) -> None:
         await work.release()
 
 
-@verifier_case("drafts-of-any-id", "Drafts may have the lowest and the highest id, also twice in a row", "V-5")
+@live_case("verifier/drafts-of-any-id", "Drafts may have the lowest and the highest id, also twice in a row", "V-5")
 async def drafts_of_any_id(t: LiveHarness) -> None:
     assignment = await assign(await t.connect(), await t.session())
     for token in (0, assignment.session.model.v - 1):
         await assignment.ask((token, token))
 
 
-@verifier_case(
-    "one-prompt-twice", "Sessions with one prompt but different contracts do not mix", "V-11", "V-10", "S-PFX-1"
-)
+@live_case("verifier/one-prompt-twice", "Sessions with one prompt but different contracts do not mix", "V-11", "V-10",
+           "S-PFX-1")  # fmt: skip
 async def one_prompt_twice(t: LiveHarness) -> None:
     peer, first = await t.connect(), await t.session(max_tokens=6, temperature=1 << 20)
     contract, sampling = first.contract, first.contract.sampling
@@ -107,10 +100,8 @@ async def one_prompt_twice(t: LiveHarness) -> None:
         await assignment.ask(assignment.session.ahead(3))
 
 
-@verifier_case(
-    "batch-beyond-a-forward", "VERIFY messages that exceed one forward pass are all answered", "V-7", "V-11",
-    serial=EXCLUSIVE,
-)  # fmt: skip
+@live_case("verifier/batch-beyond-a-forward", "VERIFY messages that exceed one forward pass are all answered", "V-7",
+           "V-11", serial=EXCLUSIVE)  # fmt: skip
 async def batch_beyond_a_forward(t: LiveHarness) -> None:
     peer = await t.connect()
     assignments = [await assign(peer, await t.session())]
@@ -129,10 +120,8 @@ async def batch_beyond_a_forward(t: LiveHarness) -> None:
         await work.judge(draft, within=10.0)  # Wait for the verdict and check it.
 
 
-@verifier_case(
-    "trees-at-the-context", "A tree must fit the context by its longest path, not its size", "V-5", "V-10", "V-6",
-    needs=("TREES",),
-)  # fmt: skip
+@live_case("verifier/trees-at-the-context", "A tree must fit the context by its longest path, not its size", "V-5",
+           "V-10", "V-6", needs=("TREES",))  # fmt: skip
 async def trees_at_the_context(t: LiveHarness) -> None:
     """With two positions of context left, a tree of four nodes is refused at depth 3 and verified at depth 2."""
     limit, model, peer = await t.max_context(), await t.model(), await t.connect()
@@ -150,36 +139,22 @@ async def trees_at_the_context(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- refused requests
 
 
-def _refusal_case(
-    name: str,
-    title: str,
-    clauses: tuple[str, ...],
-    make: Callable[[Assignment], object],
-    code: ErrorCode,
-    *,
-    rounds: int = 1,
-    committed: int = 0,
-    needs: tuple[str, ...] = (),
-) -> None:
-    """Register a case that sends ``make``'s message after ``rounds`` rounds. ASSIGN carries ``committed`` tokens.
+async def _refuse_request(t: LiveHarness, row: Refusal, *, rounds: int = 1, committed: int = 0) -> None:
+    """Send the row's message after ``rounds`` rounds. ASSIGN carries ``committed`` tokens.
 
-    The verifier must refuse the message with ``code``, without disturbing another session on the same link.
+    The verifier must refuse it, without disturbing another session on the same link.
     """
+    async def act(peer: Peer) -> None:
+        session = await t.session(max_tokens=30)
+        session.extend(session.drafts(committed))
+        assignment = await assign(peer, session)
+        for _ in range(rounds):
+            await assignment.ask()
+        # Deliberately invalid, so exempt from the suite's own checks.
+        await peer.send(row.invalid(assignment), assignment.channel, f"violates {row.clause}", wild=True)
+        await peer.refused(assignment.channel, row.clause, *row.codes)
 
-    async def check(t: LiveHarness) -> None:
-        async def act(peer: Peer) -> None:
-            session = await t.session(max_tokens=30)
-            session.extend(session.drafts(committed))
-            assignment = await assign(peer, session)
-            for _ in range(rounds):
-                await assignment.ask()
-            # Deliberately invalid, so exempt from the suite's own checks.
-            await peer.send(make(assignment), assignment.channel, f"violates {clauses[0]}", wild=True)
-            await peer.refused(assignment.channel, clauses[0], code)
-
-        await with_bystander(t, act)
-
-    verifier_case(name, title, *clauses, "E-3", needs=needs)(check)
+    await with_bystander(t, act)
 
 
 def _too_wide(assignment: Assignment) -> object:
@@ -189,81 +164,31 @@ def _too_wide(assignment: Assignment) -> object:
     return assignment.request(tuple(range(count)), (0,) * count)
 
 
-_refusal_case(
-    "verify-first-round-two",
-    "A first VERIFY of round 2 is refused",
-    ("V-2",),
-    lambda w: replace(w.request(), round=2),
-    ErrorCode.MESSAGE_INVALID,
-    rounds=0,
-)
-_refusal_case(
-    "verify-first-base",
-    "A first VERIFY whose base is off by one bit is refused",
-    ("V-4", "S-PFX-3", "S-PFX-4"),
-    lambda w: replace(w.request(), base=flip_last_bit(w.session.short)),
-    UNKNOWN,
-    rounds=0,
-)
-_refusal_case(
-    "verify-position-ahead",
-    "The right digest at a later position is refused",
-    ("V-4", "S-PFX-3"),
-    lambda w: replace(w.request(), position=w.session.position + 1),
-    UNKNOWN,
-)
-_refusal_case(
-    "verify-position-of-stream",
-    "A position that does not count the prompt is refused",
-    ("V-4", "S-PFX-2"),
-    lambda w: replace(w.request(), position=len(w.session.committed)),
-    UNKNOWN,
-)
-_refusal_case(
-    "verify-below-the-prompt",
-    "After ASSIGN with `committed`, the prompt is not a valid base",
-    ("V-4",),
-    lambda w: replace(w, session=replace(w.session, committed=[])).request(),
-    UNKNOWN,
-    rounds=0,
-    committed=3,
-)
-_refusal_case(
-    "verify-first-token-outside",
-    "A first draft token outside the vocabulary is refused",
-    ("V-5",),
-    lambda w: w.request(((1 << 24) - 1, 4)),
-    PROPOSAL,
-)
-_refusal_case(
-    "verify-sibling-twice-deep",
-    "The same token twice below a node off the path is refused",
-    ("V-5",),
-    lambda w: w.request((1, 5, 6, 5), (0, 1, 1, 1)),
-    PROPOSAL,
-    needs=("TREES",),
-)
-_refusal_case(
-    "verify-too-wide", "More siblings than max_nodes are refused", ("V-5",), _too_wide, PROPOSAL, needs=("TREES",)
-)
-_refusal_case(
-    "leader-says-verdict",
-    "VERDICT from a leader is refused",
-    ("V-1", "CH-6"),
-    lambda w: Verdict(round=1, accepted=0, token=4, digest=w.session.short, margin=0),
-    UNEXPECTED,
-)
-_refusal_case(
-    "leader-says-assigned",
-    "ASSIGNED from a leader is refused",
-    ("V-1", "CH-6"),
-    lambda w: w.answer,
-    UNEXPECTED,
-    rounds=0,
-)
+refusals(_refuse_request, "verifier/", also="E-3", rows=[
+    Refusal("verify-first-round-two", "A first VERIFY of round 2 is refused", "V-2",
+            lambda w: replace(w.request(), round=2), ErrorCode.MESSAGE_INVALID, rounds=0),
+    Refusal("verify-first-base", "A first VERIFY whose base is off by one bit is refused", "V-4 S-PFX-3 S-PFX-4",
+            lambda w: replace(w.request(), base=flip_last_bit(w.session.short)), UNKNOWN, rounds=0),
+    Refusal("verify-position-ahead", "The right digest at a later position is refused", "V-4 S-PFX-3",
+            lambda w: replace(w.request(), position=w.session.position + 1), UNKNOWN),
+    Refusal("verify-position-of-stream", "A position that does not count the prompt is refused", "V-4 S-PFX-2",
+            lambda w: replace(w.request(), position=len(w.session.committed)), UNKNOWN),
+    Refusal("verify-below-the-prompt", "After ASSIGN with `committed`, the prompt is not a valid base", "V-4",
+            lambda w: replace(w, session=replace(w.session, committed=[])).request(), UNKNOWN, rounds=0, committed=3),
+    Refusal("verify-first-token-outside", "A first draft token outside the vocabulary is refused", "V-5",
+            lambda w: w.request(((1 << 24) - 1, 4)), PROPOSAL),
+    Refusal("verify-sibling-twice-deep", "The same token twice below a node off the path is refused", "V-5",
+            lambda w: w.request((1, 5, 6, 5), (0, 1, 1, 1)), PROPOSAL, needs=("TREES",)),
+    Refusal("verify-too-wide", "More siblings than max_nodes are refused", "V-5", _too_wide, PROPOSAL,
+            needs=("TREES",)),
+    Refusal("leader-says-verdict", "VERDICT from a leader is refused", "V-1 CH-6",
+            lambda w: Verdict(round=1, accepted=0, token=4, digest=w.session.short, margin=0), UNEXPECTED),
+    Refusal("leader-says-assigned", "ASSIGNED from a leader is refused", "V-1 CH-6", lambda w: w.answer, UNEXPECTED,
+            rounds=0),
+])  # fmt: skip
 
 
-@verifier_case("verify-after-stop-token", "VERIFY after a VERDICT with `finish` 0 is refused", "V-3", "V-1", "E-3")
+@live_case("verifier/verify-after-stop-token", "VERIFY after a VERDICT with `finish` 0 is refused", "V-3", "V-1", "E-3")
 async def after_stop_token(t: LiveHarness) -> None:
     async def act(peer: Peer) -> None:
         assignment = await assign(peer, with_stop_tokens(await t.session(), 1))
@@ -274,18 +199,15 @@ async def after_stop_token(t: LiveHarness) -> None:
     await with_bystander(t, act)
 
 
-def _ended_prefix_case(name: str, title: str, since: str = "", **contract: Any) -> None:
-    """Register a case in which ASSIGN must be refused, because its committed tokens run past the stream's end."""
-
-    async def check(t: LiveHarness) -> None:
-        session, peer = await t.session(**contract), await t.connect()
-        session.extend((4, 5, 6))
-        await peer.refused(await peer.open(assign_of(session)), "V-9", ErrorCode.CONTRACT_INVALID)
-
-    verifier_case(name, title, "V-9", "S-9", since=since)(check)
+async def _refuse_ended_prefix(t: LiveHarness, row: Refusal) -> None:
+    """Send ASSIGN with committed tokens that run past the end of the stream, by the row's contract."""
+    session, peer = await t.session(**row.invalid), await t.connect()
+    session.extend((4, 5, 6))
+    await peer.refused(await peer.open(assign_of(session)), "V-9", ErrorCode.CONTRACT_INVALID)
 
 
-_ended_prefix_case("assign-beyond-length", "A prefix that continues past max_tokens is refused", max_tokens=2)
-_ended_prefix_case(
-    "assign-beyond-stop", "A prefix that continues past a stop token is refused", "draft-4", stop_tokens=(5,)
-)
+refusals(_refuse_ended_prefix, "verifier/", also="S-9", rows=[
+    Refusal("assign-beyond-length", "A prefix that continues past max_tokens is refused", "V-9", {"max_tokens": 2}),
+    Refusal("assign-beyond-stop", "A prefix that continues past a stop token is refused", "V-9", {"stop_tokens": (5,)},
+            since="draft-4"),
+])  # fmt: skip

@@ -22,12 +22,13 @@ from conformance.live._quorum_stepping import (
     disconnect,
     error_of,
     followers,
-    group_case,
     lock_voters,
     send_together,
     wait_for_enlist,
 )
+from conformance.live._session_helpers import live_case
 from conformance.live.cases_leader_followers import FEATURES, NEEDS, SLOW_FORWARD_US
+from conformance.live.cases_quorum import VOTING
 from conformance.live.members import VOTER_TIMEOUT_S, Log, MemberHand
 from conformance.live.peer import Peer
 from conformance.live.sessions import Session
@@ -115,7 +116,7 @@ def _adoption_case(name: str, title: str, own: Log, other: Log, promised: int = 
     """Register a case in which the node takes over with log ``own``, receives ``other``, and must adopt the better."""
     best = max(own, other, key=lambda log: (log.view, log.height))
 
-    @group_case(VOTER, f"takeover-{name}", title, "Q-31", "Q-32", "Q-33", "Q-34", "Q-2", "Q-30", "Q-1")
+    @live_case(f"voter/takeover-{name}", title, "Q-31", "Q-32", "Q-33", "Q-34", "Q-2", "Q-30", "Q-1", **VOTING)
     async def check(t: LiveHarness) -> None:
         setup = await prepare_takeover(t, own, promised=promised)
         verifier = await mocks.verifier(t, t.own_model(), allowed=0)
@@ -161,7 +162,7 @@ _adoption_case("nothing-new", "With nothing to adopt, a lagging voter waits for 
 
 
 def _resignation_case(name: str, title: str, clause: str, answer: Callable[[MemberHand], Enlisted | Error]) -> None:
-    @group_case(VOTER, f"takeover-{name}", title, *dict.fromkeys((clause, "Q-43")))
+    @live_case(f"voter/takeover-{name}", title, *dict.fromkeys((clause, "Q-43")), **VOTING)
     async def check(t: LiveHarness) -> None:
         setup = await prepare_takeover(t)
         await mocks.verifier(t, t.own_model(), allowed=0)
@@ -182,7 +183,7 @@ _resignation_case(
 )  # fmt: skip
 _resignation_case(
     "false-position", "The best ENLISTED has a position that does not match its tokens: the leader resigns", "Q-31",
-    lambda voter: voter.report_of(_BEST, position=len(voter.session.prompt) + len(_BEST.tokens) + 1),
+    lambda voter: voter.report_of(_BEST, position=len(voter.enlist.contract.prompt) + len(_BEST.tokens) + 1),
 )  # fmt: skip
 _resignation_case(
     "committed-beyond", "An ENLISTED claims one more committed token than the best log has: the leader resigns",
@@ -195,7 +196,7 @@ _resignation_case(
 
 
 def _discarded_report_case(name: str, title: str, *, late: bool) -> None:
-    @group_case(VOTER, f"takeover-{name}", title, "Q-31")
+    @live_case(f"voter/takeover-{name}", title, "Q-31", **VOTING)
     async def check(t: LiveHarness) -> None:
         setup = await prepare_takeover(t)
         await mocks.verifier(t, t.own_model(), allowed=0)
@@ -223,7 +224,7 @@ _discarded_report_case(
 # ---------------------------------------------------------------- majorities
 
 
-@group_case(VOTER, "takeover-old-vote", "A VOTE from the previous view commits nothing", "Q-34")
+@live_case("voter/takeover-old-vote", "A VOTE from the previous view commits nothing", "Q-34", **VOTING)
 async def old_vote(t: LiveHarness) -> None:
     t.trial.referee.mocks.allow("Q-24")  # The mocks violate this clause on purpose.
     setup = await prepare_takeover(t)
@@ -236,10 +237,9 @@ async def old_vote(t: LiveHarness) -> None:
     await reader.peer.silent(reader.channel, "Q-34", QUIET_S)
 
 
-@group_case(
-    VOTER, "takeover-of-five", "Of five voters three have to promise, and three to vote; a vote outlives its channel",
-    "Q-30", "Q-34",
-)  # fmt: skip
+@live_case("voter/takeover-of-five",
+           "Of five voters three have to promise, and three to vote; a vote outlives its channel", "Q-30", "Q-34",
+           **VOTING)  # fmt: skip
 async def of_five(t: LiveHarness) -> None:
     setup = await prepare_takeover(t, size=5)
     await mocks.verifier(t, t.own_model(), allowed=0)
@@ -263,10 +263,9 @@ async def of_five(t: LiveHarness) -> None:
     await other.wait_for_commit(block.height, "Q-34")
 
 
-@group_case(
-    VOTER, "takeover-unsupported", "A node without a majority accepts its old leader again and gives up its own view",
-    "Q-30", "Q-43",
-)  # fmt: skip
+@live_case("voter/takeover-unsupported",
+           "A node without a majority accepts its old leader again and gives up its own view", "Q-30", "Q-43",
+           **VOTING)  # fmt: skip
 async def unsupported(t: LiveHarness) -> None:
     setup = await prepare_takeover(t, size=5)
     await mocks.verifier(t, t.own_model(), allowed=0)
@@ -279,7 +278,7 @@ async def unsupported(t: LiveHarness) -> None:
     await one.expect_dismiss(RESIGNED, "Q-43")  # The node's own voter has a leader, so it refuses.
 
 
-@group_case(VOTER, "takeover-after-resigning", "A leader that resigned discards the session", "Q-43")
+@live_case("voter/takeover-after-resigning", "A leader that resigned discards the session", "Q-43", **VOTING)
 async def after_resigning(t: LiveHarness) -> None:
     """A node that took over once does so again, unless its leader role still holds the session."""
     setup = await prepare_takeover(t)
@@ -293,10 +292,8 @@ async def after_resigning(t: LiveHarness) -> None:
     await wait_for_enlist(t, setup.peers[1], setup.group.session, "Q-43", within=TAKEOVER_TIMEOUT_S)
 
 
-@group_case(
-    VOTER, "takeover-workers-wait", "Verifier and drafters get a session only after a log is adopted", "Q-30",
-    since="draft-2",
-)  # fmt: skip
+@live_case("voter/takeover-workers-wait", "Verifier and drafters get a session only after a log is adopted", "Q-30",
+           since="draft-2", **VOTING)  # fmt: skip
 async def workers_wait(t: LiveHarness) -> None:
     setup = await prepare_takeover(t, allowed={"max_drafters": 2})
     model = t.own_model()
@@ -331,9 +328,8 @@ async def _write_finished_log(t: LiveHarness, lengths: tuple[int, ...], **contra
     return group, leader
 
 
-@group_case(
-    VOTER, "takeover-long-prompt", "A member whose max_payload is too small for ENLIST is left out", "Q-33", "F-2",
-)  # fmt: skip
+@live_case("voter/takeover-long-prompt", "A member whose max_payload is too small for ENLIST is left out", "Q-33",
+           "F-2", **VOTING)  # fmt: skip
 async def long_prompt(t: LiveHarness) -> None:
     prompt = (5,) * (SMALLEST_MAX_PAYLOAD // 3)
     group, leader = await _write_finished_log(t, (1,), prompt=prompt)
@@ -367,10 +363,8 @@ async def _enlisted_in_time(t: LiveHarness, peer: Peer, session: Session) -> Mem
     raise Inconclusive(f"the new leader timed out while reading its log in all {TAKEOVER_ATTEMPTS} takeovers")
 
 
-@group_case(
-    VOTER, "takeover-long-log", "A member that lacks more tokens than fit in a PREPARE gets CONTEXT_TOO_LONG", "Q-33",
-    since="draft-4",
-)  # fmt: skip
+@live_case("voter/takeover-long-log", "A member that lacks more tokens than fit in a PREPARE gets CONTEXT_TOO_LONG",
+           "Q-33", since="draft-4", **VOTING)  # fmt: skip
 async def long_log(t: LiveHarness) -> None:
     group, leader = await _write_finished_log(t, (*[MAX_PROMPT // 16] * 16, 1))
     await leader.dismiss(RESIGNED)
@@ -382,7 +376,7 @@ async def long_log(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- the target
 
 
-@group_case(VOTER, "takeover-same-model", "A later view keeps the model, and announces its own profile", "Q-45")
+@live_case("voter/takeover-same-model", "A later view keeps the model, and announces its own profile", "Q-45", **VOTING)
 async def same_model(t: LiveHarness) -> None:
     """The contract names no model, and a verifier of another model claims the previous view's profile."""
     setup, model = await prepare_takeover(t, model=""), t.own_model()
@@ -400,9 +394,8 @@ async def same_model(t: LiveHarness) -> None:
     t.trial.expect("Q-45", "wrong OPENED model or profile", wanted, got, fields="model profile profile_text")
 
 
-@group_case(
-    VOTER, "takeover-keeps-profile", "A later view prefers the previous view's profile, and then keeps to it", "Q-45",
-)  # fmt: skip
+@live_case("voter/takeover-keeps-profile", "A later view prefers the previous view's profile, and then keeps to it",
+           "Q-45", **VOTING)  # fmt: skip
 async def keeps_profile(t: LiveHarness) -> None:
     setup, model = await prepare_takeover(t), t.own_model()
     before, same, after = [
@@ -419,10 +412,8 @@ async def keeps_profile(t: LiveHarness) -> None:
         t.trial.expect("Q-45", "the new leader sends VERIFY to a verifier with other numerics", [], other.requests)
 
 
-@group_case(
-    VOTER, "takeover-carries-on", "ENLIST of a later view allows as many drafters and followers as the first", "Q-45",
-    since="draft-4",
-)  # fmt: skip
+@live_case("voter/takeover-carries-on", "ENLIST of a later view allows as many drafters and followers as the first",
+           "Q-45", since="draft-4", **VOTING)  # fmt: skip
 async def limits_carry_over(t: LiveHarness) -> None:
     max_followers = await followers(t, 8)
     setup = await prepare_takeover(t, allowed={"max_drafters": 65535, "followers": max_followers})
@@ -433,10 +424,8 @@ async def limits_carry_over(t: LiveHarness) -> None:
     t.trial.expect("Q-45", problem, (65535, max_followers), got, fields="max_drafters followers")
 
 
-@group_case(
-    VOTER, "takeover-without-followers", "The client allowed no follower: the next leader has none either", "Q-45",
-    "L-16", needs=NEEDS, since="draft-3",
-)  # fmt: skip
+@live_case("voter/takeover-without-followers", "The client allowed no follower: the next leader has none either",
+           "Q-45", "L-16", needs=NEEDS, since="draft-3", **VOTING)  # fmt: skip
 async def without_followers(t: LiveHarness) -> None:
     async def slow(mock: mocks.VerifierHand, channel: int, _: Session, request: Verify, verdict: Verdict) -> Verdict:
         return replace(verdict, compute_us=SLOW_FORWARD_US)  # so that followers would be worth having
@@ -455,7 +444,7 @@ async def without_followers(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- suspicion
 
 
-@group_case(VOTER, "suspects", "A voter suspects whenever it loses its leader, and only then", "Q-40")
+@live_case("voter/suspects", "A voter suspects whenever it loses its leader, and only then", "Q-40", **VOTING)
 async def suspects(t: LiveHarness) -> None:
     """Failure detection is visible only as a takeover, which is a SHOULD, so sessions are compared with each other."""
     t.trial.referee.mocks.allow("Q-39")

@@ -10,8 +10,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from conformance.live._session_helpers import flip_last_bit
-from conformance.live.cases_voter import ALIVE, MISMATCH, STALE, voter_case
+from conformance.live._session_helpers import flip_last_bit, live_case
+from conformance.live.cases_voter import ALIVE, MISMATCH, STALE
 from conformance.live.cases_voter import founded as enlist_voter
 from conformance.live.cases_voter import with_log as enlist_with_log
 from conformance.live.peer import Peer
@@ -73,7 +73,8 @@ async def _prepare_and_vote(leader: LeaderChannel, message: Prepare) -> None:
 # ---------------------------------------------------------------- promises
 
 
-@voter_case("enlist-by-others", "ENLIST is refused from a node that does not lead its view, new session or not", "Q-11")
+@live_case("voter/enlist-by-others", "ENLIST is refused from a node that does not lead its view, new session or not",
+           "Q-11")  # fmt: skip
 async def enlist_by_others(t: LiveHarness) -> None:
     group = await make_group(t)
     last, stranger = await group.link(2), await t.connect(Role.LEADER, name="stranger")
@@ -86,7 +87,7 @@ async def enlist_by_others(t: LiveHarness) -> None:
     await group.lead(0, peer=leader.peer)
 
 
-@voter_case("enlist-in-five", "In a group of five, views rotate through all five; the voter may be last", "Q-11")
+@live_case("voter/enlist-in-five", "In a group of five, views rotate through all five; the voter may be last", "Q-11")
 async def enlist_in_five(t: LiveHarness) -> None:
     group = await make_group(t)
     # Five 32-byte node ids: a mock, two absent members, a mock, and the voter under test.
@@ -97,7 +98,7 @@ async def enlist_in_five(t: LiveHarness) -> None:
         await _resign(await group.lead(view, peer=peer, group=ids))
 
 
-@voter_case("enlist-other-terms", "ENLIST with a changed contract field or member is refused in any view", "Q-12")
+@live_case("voter/enlist-other-terms", "ENLIST with a changed contract field or member is refused in any view", "Q-12")
 async def enlist_changed_contract(t: LiveHarness) -> None:
     group, leader, prompt = await enlist_voter(t)
     await _resign(leader)
@@ -117,10 +118,9 @@ async def enlist_changed_contract(t: LiveHarness) -> None:
     await group.lead(0, peer=leader.peer)
 
 
-@voter_case(
-    "older-views", "Older views are stale from the promise on: at once, while its channel is open, and later",
-    "Q-10", "Q-13",
-)  # fmt: skip
+@live_case("voter/older-views",
+           "Older views are stale from the promise on: at once, while its channel is open, and later", "Q-10",
+           "Q-13")  # fmt: skip
 async def older_views(t: LiveHarness) -> None:
     group, leader, _ = await enlist_with_log(t)
     await _resign(leader)
@@ -139,7 +139,8 @@ async def older_views(t: LiveHarness) -> None:
     await group.lead(3, peer=peer)
 
 
-@voter_case("leader-alive-always", "LEADER_ALIVE before any block, in a later view, and to the leader itself", "Q-14")
+@live_case("voter/leader-alive-always", "LEADER_ALIVE before any block, in a later view, and to the leader itself",
+           "Q-14")  # fmt: skip
 async def leader_alive_always(t: LiveHarness) -> None:
     group, leader, prompt = await enlist_voter(t)
     last = await group.link(2)
@@ -150,7 +151,7 @@ async def leader_alive_always(t: LiveHarness) -> None:
         leader = await _reenlist(leader)
 
 
-@voter_case("leader-gone-by-error", "After an ERROR from either side, a voter promises a higher view", "Q-14")
+@live_case("voter/leader-gone-by-error", "After an ERROR from either side, a voter promises a higher view", "Q-14")
 async def leader_gone_by_error(t: LiveHarness) -> None:
     group, leader, prompt = await enlist_voter(t)
     peer = leader.peer
@@ -161,10 +162,9 @@ async def leader_gone_by_error(t: LiveHarness) -> None:
     await group.lead(6, peer=peer)
 
 
-@voter_case(
-    "one-channel-always", "A newer channel ends the older one, even on the same link, and survives the old link",
-    "Q-16", "Q-14", "Q-13",
-)  # fmt: skip
+@live_case("voter/one-channel-always",
+           "A newer channel ends the older one, even on the same link, and survives the old link", "Q-16", "Q-14",
+           "Q-13")  # fmt: skip
 async def one_channel_always(t: LiveHarness) -> None:
     group, leader, prompt = await enlist_voter(t)
     newer = await _reenlist(leader)
@@ -176,7 +176,7 @@ async def one_channel_always(t: LiveHarness) -> None:
     await newer.prepare(prompt, (5,))
 
 
-@voter_case("report-from-anywhere", "ENLISTED has the log's view and height, and the requested tokens", "Q-17")
+@live_case("voter/report-from-anywhere", "ENLISTED has the log's view and height, and the requested tokens", "Q-17")
 async def report_from_anywhere(t: LiveHarness) -> None:
     group, leader, log = await enlist_with_log(t, committed=2)
     known, prompt = len(leader.blocks[2]), len(group.session.prompt)
@@ -189,7 +189,8 @@ async def report_from_anywhere(t: LiveHarness) -> None:
     await _refuses(await new.link(0), new.enlist_of(0, len(new.session.prompt) - 1), "Q-17", MISMATCH)
 
 
-@voter_case("report-while-storing", "A block still being stored when ENLIST arrives is included in ENLISTED", "Q-17")
+@live_case("voter/report-while-storing", "A block still being stored when ENLIST arrives is included in ENLISTED",
+           "Q-17")  # fmt: skip
 async def report_while_storing(t: LiveHarness) -> None:
     group, leader, log = await enlist_with_log(t, committed=0)
     peer, prompt = leader.peer, len(group.session.prompt)
@@ -200,7 +201,7 @@ async def report_while_storing(t: LiveHarness) -> None:
     group.check_report(await peer.expect(Enlisted, channel, "Q-17"), 0, 4, (*log, 5, 6), prompt, prompt)
 
 
-@voter_case("report-just-fits", "`max_payload` applies to the encoded ENLISTED, not to the whole log", "Q-17")
+@live_case("voter/report-just-fits", "`max_payload` applies to the encoded ENLISTED, not to the whole log", "Q-17")
 async def report_just_fits(t: LiveHarness) -> None:
     group, leader, prompt = await enlist_voter(t, max_tokens=100_000)
     tokens = (4,) * (SMALLEST_MAX_PAYLOAD // 3)
@@ -218,14 +219,15 @@ async def report_just_fits(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- votes
 
 
-@voter_case("blocks-of-older-views", "PREPARE and COMMIT of an older view are refused on a newer one's channel", "Q-21")
+@live_case("voter/blocks-of-older-views", "PREPARE and COMMIT of an older view are refused on a newer one's channel",
+           "Q-21")  # fmt: skip
 async def blocks_of_older_views(t: LiveHarness) -> None:
     _, old, log = await enlist_with_log(t)
     leader = await _expect_mismatch(await _reenlist(old), old.prepare_of(log, (5,)), "Q-21")
     await _expect_mismatch(leader, old.commit_of(3), "Q-21")
 
 
-@voter_case("bases-nearly-right", "A base is refused if its last digest bit, position or one token is off", "Q-22")
+@live_case("voter/bases-nearly-right", "A base is refused if its last digest bit, position or one token is off", "Q-22")
 async def bases_nearly_right(t: LiveHarness) -> None:
     group, leader, prompt = await enlist_voter(t)
     leader = await _expect_mismatch(leader, leader.prepare_of(prompt[:-1], (prompt[-1], 5)), "Q-22")
@@ -236,10 +238,9 @@ async def bases_nearly_right(t: LiveHarness) -> None:
         leader = await _expect_mismatch(leader, leader.prepare_of(inner, (8,), **changes), "Q-22")
 
 
-@voter_case(
-    "committed-in-later-views", "A later view may repeat committed tokens, but not remove or change the last one",
-    "Q-22", "Q-25",
-)  # fmt: skip
+@live_case("voter/committed-in-later-views",
+           "A later view may repeat committed tokens, but not remove or change the last one", "Q-22",
+           "Q-25")  # fmt: skip
 async def committed_in_later_views(t: LiveHarness) -> None:
     group, leader, _ = await enlist_with_log(t, committed=2)
     prompt, committed_log = group.session.prompt, leader.blocks[2]
@@ -254,10 +255,9 @@ async def committed_in_later_views(t: LiveHarness) -> None:
     await _expect_log(leader, (3, 4), committed_log)
 
 
-@voter_case(
-    "cuts-and-labels", "A block truncates the log at its base, and sets the log's view and height to its own",
-    "Q-23", "Q-24",
-)  # fmt: skip
+@live_case("voter/cuts-and-labels",
+           "A block truncates the log at its base, and sets the log's view and height to its own", "Q-23",
+           "Q-24")  # fmt: skip
 async def truncates_and_sets_view(t: LiveHarness) -> None:
     group, leader, log = await enlist_with_log(t, committed=0)
     prompt = group.session.prompt
@@ -270,7 +270,7 @@ async def truncates_and_sets_view(t: LiveHarness) -> None:
     await _expect_log(leader, (3, 9), (*log[:-1], 0, group.session.model.v - 1))
 
 
-@voter_case("finish-is-cut-off", "A block based at or before an uncommitted `finish` removes it", "Q-23")
+@live_case("voter/finish-is-cut-off", "A block based at or before an uncommitted `finish` removes it", "Q-23")
 async def finish_is_cut_off(t: LiveHarness) -> None:
     _, leader, prompt = await enlist_voter(t)
     log = (*prompt, 5, 6)
@@ -281,10 +281,9 @@ async def finish_is_cut_off(t: LiveHarness) -> None:
         leader = await _reenlist(await _expect_log(leader, (leader.view, leader.height), base + tokens))
 
 
-@voter_case(
-    "duplicates", "Duplicate blocks in a later view get a vote and change nothing; conflicting ones are refused",
-    "Q-23", "Q-24", "Q-25",
-)  # fmt: skip
+@live_case("voter/duplicates",
+           "Duplicate blocks in a later view get a vote and change nothing; conflicting ones are refused", "Q-23",
+           "Q-24", "Q-25")  # fmt: skip
 async def duplicates(t: LiveHarness) -> None:
     _, leader, prompt = await enlist_voter(t)
     leader = await _reenlist(leader)
@@ -300,10 +299,8 @@ async def duplicates(t: LiveHarness) -> None:
         leader = await _expect_mismatch(leader, leader.prepare_of(base, tokens, height=height), "Q-23")
 
 
-@voter_case(
-    "blocks-nearly-right", "A block is refused for a slightly wrong digest, even if empty, or one invalid token",
-    "Q-25",
-)  # fmt: skip
+@live_case("voter/blocks-nearly-right",
+           "A block is refused for a slightly wrong digest, even if empty, or one invalid token", "Q-25")  # fmt: skip
 async def blocks_nearly_right(t: LiveHarness) -> None:
     group, leader, log = await enlist_with_log(t)
     digest = group.session.digest_of((*log, 5))
@@ -323,10 +320,9 @@ async def _commit_to_end(group: Group) -> tuple[LeaderChannel, Prefix]:
     return leader, (*prompt, 5, 6)
 
 
-@voter_case(
-    "end-once-more", "Later views may repeat a committed end, with or without its tokens, and nothing follows it",
-    "Q-25",
-)  # fmt: skip
+@live_case("voter/end-once-more",
+           "Later views may repeat a committed end, with or without its tokens, and nothing follows it",
+           "Q-25")  # fmt: skip
 async def repeated_end(t: LiveHarness) -> None:
     leader, log = await _commit_to_end(await make_group(t))
     for base, tokens in ((log[:-2], (5, 6)), (log, ())):
@@ -340,7 +336,7 @@ async def repeated_end(t: LiveHarness) -> None:
 # ---------------------------------------------------------------- forgetting
 
 
-@voter_case("names-are-kept", "The oldest of many forgotten sessions cannot be restarted in any view", "Q-63")
+@live_case("voter/names-are-kept", "The oldest of many forgotten sessions cannot be restarted in any view", "Q-63")
 async def ended_ids_are_remembered(t: LiveHarness) -> None:
     one = await make_group(t)
     peer = await one.link(0)
