@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, cast
 
 from conformance.case import Case
-from conformance.live._random_scenario import LOG_NOTE, with_number
+from conformance.live._kit.random_scenario import LOG_NOTE, with_number
 from conformance.runner import Result
 from conformance.verdict import Verdict
 

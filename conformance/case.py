@@ -2,7 +2,7 @@
 
     @case("verify/verdict-names-deepest", "A verdict names the deepest node on the target's path",
           clauses=("V-10",), rung=Rung.LIVE, role=Role.VERIFIER)
-    async def verdict_names_deepest(t: LiveTestee) -> None:
+    async def verdict_names_deepest(t: LiveHarness) -> None:
         ...
 
 A case function takes the testee, as the door of the run gives it. It is synchronous on rungs 1 and 2, a Trio coroutine
@@ -64,7 +64,9 @@ class Kind(StrEnum):
 
 
 PACKAGES = {Rung.STATIC: "static", Rung.TRANSCRIPT: "transcripts", Rung.LIVE: "live", Rung.CHAOS: "chaos"}
-"""Where the cases of a rung are: modules, or packages of modules, whose name begins with `cases` or `_cases`."""
+"""Where the cases of a rung are: in modules, or packages of modules, that :data:`CASE_MODULES` names."""
+CASE_MODULES = ("cases", "_cases", "_core", "_extensions", "_generated")
+"""How the names of those modules begin."""
 _EXTENSIONS: dict[str | Role | None, str] = {
     "FOLLOWERS": "followers", "AUDITS": "followers", "STATE": "state", "LAYERS": "layers", "PARAMETERS": "parameters",
     "LOGPROBS": "parameters", "RECEIPTS": "receipts", "RENEWAL": "cluster", TOKEN_COMMAND: "cluster",
@@ -135,7 +137,7 @@ class Case:
     vector_roles: frozenset[Role] = frozenset()
     """At levels 1 and 2, the roles that handle its messages. Empty means any role."""
     source: str = field(default_factory=declaring_line, compare=False)
-    """The line that declares it, such as `conformance/live/cases_verifier.py:41`."""
+    """The line that declares it, such as `conformance/live/_core/leader.py:41`."""
 
     @property
     def family(self) -> str:
@@ -253,7 +255,7 @@ def load() -> Registry:
 def _load_cases(package: str) -> None:
     module = importlib.import_module(package)
     for found in pkgutil.iter_modules(module.__path__):
-        if found.name.startswith(("cases", "_cases")):
+        if found.name.startswith(CASE_MODULES):
             inner = f"{package}.{found.name}"
             importlib.import_module(inner)
             if found.ispkg:

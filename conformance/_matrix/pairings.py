@@ -14,16 +14,14 @@ from typing import Any
 import trio
 
 from conformance.chaos import players
-from conformance.chaos.cases_client import asked_by as client_config
-from conformance.chaos.cases_client import judged as checked_outcomes
-from conformance.chaos.cases_quorum import agreed as check_voters_agree
-from conformance.chaos.cases_quorum import changed_hands as require_failover
+from conformance.chaos._agreement import check_voters_agree, require_failover
+from conformance.chaos._clients import checked_outcomes, client_config
 from conformance.chaos.pool import Stock as NodeLauncher
 from conformance.chaos.reader import Reader
 from conformance.chaos.town import FORMING_SECONDS as FORMATION_TIMEOUT_S
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live import hands as mocks
+from conformance.live._kit.drafter import honest, lying
 from conformance.verdict import Inconclusive, Silence
 from dsdproto.registry import Role
 
@@ -164,7 +162,7 @@ async def leader_verifier(run: PairingRun) -> None:
     nodes = await run.nodes(run.leaders(crashes=True), [NodeSpec("v", (Role.VERIFIER,))])
     for wire in nodes["v"].around():
         wire.slow(VERDICT_DELAY_S / 2)
-    for style in (mocks.honest, mocks.lying):  # Correct and wrong drafts together form trees.
+    for style in (honest, lying):  # Correct and wrong drafts together form trees.
         await players.drafter(run.t, style.__name__, nodes["a"], style)
     await run.check_fault_recovery(nodes["a"], nodes["v"])
 

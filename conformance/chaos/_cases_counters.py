@@ -9,18 +9,24 @@ from dataclasses import replace
 from functools import partial
 
 from conformance.case import Rung as SuiteLevel
+from conformance.chaos._clients import client_config
 from conformance.chaos._configured import connected_to
-from conformance.chaos.cases_client import asked_by as client_config
-from conformance.chaos.cases_voter import start_single_voter
+from conformance.chaos._single_voter import start_single_voter
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live._cases_counters.quorum import LEDGER_COUNTERS, PROMPT, Start, cross_boundary, expect_stale
-from conformance.live._cases_counters.sessions import PREFIXES, WORKER_CLAUSES, worker_prefix
-from conformance.live._dimensions import BOUNDARIES, COUNTERS, counter, filler, register
-from conformance.live.cases_client import content as expect_accepted
-from conformance.live.serving import Serving as MockServer
-from conformance.live.serving import model_of, serve
-from conformance.live.sessions import Session
-from conformance.live.testee import LiveTestee as LiveHarness
+from conformance.live._kit.counters import (
+    LEDGER_COUNTERS,
+    PREFIXES,
+    PROMPT,
+    WORKER_CLAUSES,
+    Start,
+    cross_boundary,
+    expect_stale,
+    worker_prefix,
+)
+from conformance.live._kit.dimensions import BOUNDARIES, COUNTERS, counter, filler, register
+from conformance.live._kit.harness import LiveHarness
+from conformance.live._kit.leader.serving import MockServer, expect_accepted, model_of, serve
+from conformance.live._kit.sessions import Session
 from conformance.reach._responses import outcomes_of
 from conformance.verdict import Skipped, Unsupported
 from dsdproto.registry import CommitProfile, ErrorCode, Finish, Role

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from conformance.chaos.cases_voter import PeerConnector
+from conformance.chaos._single_voter import PeerConnector
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live.every_role import EVERY as TESTED_ROLES
+from conformance.live._kit.register import TESTED_ROLES
 from conformance.verdict import Failed
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Open

@@ -8,13 +8,12 @@ import trio
 
 from conformance.case import Rung as SuiteLevel
 from conformance.case import case
-from conformance.chaos.cases_client import asked_by as client_config
-from conformance.chaos.cases_client import judged as checked_outcomes
+from conformance.chaos._clients import checked_outcomes, client_config
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live.hello import hello_of
-from conformance.live.peer import Peer, described
-from conformance.live.serving import serve_over
+from conformance.live._kit.hello import hello_of
+from conformance.live._kit.leader.serving import serve_over
+from conformance.live._kit.peer import Peer, described
 from conformance.reach.dial import Dial
 from conformance.verdict import Failed, Inconclusive
 from dsdproto.registry import ErrorCode, Role

@@ -16,11 +16,11 @@ from conformance.case import CheckFunction, case
 from conformance.case import Rung as SuiteLevel
 from conformance.chaos._configured import connected_to
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live._cases_common.weights import exchange, weight_file
-from conformance.live.peer import Peer
-from conformance.live.sessions import Model, make_session
-from conformance.live.testee import LiveTestee as LiveHarness
-from conformance.live.verifying import Assignment, assign
+from conformance.live._kit.harness import LiveHarness
+from conformance.live._kit.leader.verifying import Assignment, assign
+from conformance.live._kit.peer import Peer
+from conformance.live._kit.sessions import Model, make_session
+from conformance.live._kit.weights import exchange, weight_file
 from conformance.verdict import Failed, Skipped, Unsupported
 from dsdproto.registry import CHUNK_BYTES, Feature, ModelState, Role
 from dsdproto.wire import messages as m

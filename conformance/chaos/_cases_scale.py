@@ -11,16 +11,16 @@ from dataclasses import replace
 from functools import partial
 
 from conformance.case import Rung as SuiteLevel
+from conformance.chaos._clients import client_config
 from conformance.chaos._configured import connected_to
-from conformance.chaos.cases_client import asked_by as client_config
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live._cases_transitions.links import FLOOD_FRAMES
-from conformance.live._dimensions import SCALE, register
-from conformance.live._recovery import Recovery
-from conformance.live._workloads import DRIVERS, TakeoverDriver, Workload, whole_stream
-from conformance.live.serving import Serving, serve, serve_resumable
-from conformance.live.sessions import MAX_CONTEXT
-from conformance.live.testee import LiveTestee as LiveHarness
+from conformance.live._kit.dimensions import SCALE, register
+from conformance.live._kit.harness import LiveHarness
+from conformance.live._kit.leader.serving import MockServer, serve, serve_resumable
+from conformance.live._kit.links import FLOOD_FRAMES
+from conformance.live._kit.register import Recovery
+from conformance.live._kit.sessions import MAX_CONTEXT
+from conformance.live._kit.workloads import DRIVERS, TakeoverDriver, Workload, whole_stream
 from conformance.reach._responses import outcomes_of
 from conformance.reach.dial import Dial
 from conformance.verdict import Failed, Skipped
@@ -122,7 +122,7 @@ async def on_own_node(t: ChaosCluster, *, role: Role, workloads: Sequence[Worklo
         await driver.run(workloads)
 
 
-async def _send_blocks(server: Serving, counts: Sequence[int]) -> None:
+async def _send_blocks(server: MockServer, counts: Sequence[int]) -> None:
     for count in counts:
         if len(server.session.committed) < len(server.stream):
             await server.send(count)

@@ -5,15 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, cast
 
-from conformance.chaos.cases_client import asked_by as client_config
-from conformance.chaos.cases_voter import PeerConnector
+from conformance.chaos._clients import client_config
+from conformance.chaos._single_voter import PeerConnector
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live._session_helpers import flip_last_bit
-from conformance.live.serving import Serving as MockServer
-from conformance.live.serving import serve_over
-from conformance.live.sessions import Session
+from conformance.live._kit.leader.serving import MockServer, serve_over
+from conformance.live._kit.sessions import Session, flip_last_bit
 from conformance.reach._responses import outcomes_of
 from conformance.verdict import Failed, Inconclusive, Skipped
 from dsdproto.registry import ErrorCode, Finish, Role

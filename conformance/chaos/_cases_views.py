@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from conformance.chaos.cases_voter import PeerConnector, prepare_two_blocks, start_single_voter
+from conformance.chaos._single_voter import PeerConnector, prepare_two_blocks, start_single_voter
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live._quorum_stepping import ANOTHER_PROFILE, QUIET_S
-from conformance.live.hands import VerifierHand as MockVerifier
-from conformance.live.members import MemberHand as MockVoter
-from conformance.live.peer import Peer
-from conformance.live.streams import Stream
-from conformance.live.voting import resume_at
+from conformance.live._kit.client import Stream, resume_at
+from conformance.live._kit.peer import Peer
+from conformance.live._kit.quorum import ANOTHER_PROFILE, QUIET_S
+from conformance.live._kit.verifier import MockVerifier
+from conformance.live._kit.voter import MockVoter
 from conformance.referee._vote_tally import members_of
 from conformance.verdict import Inconclusive
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from conformance.chaos.cases_voter import start_single_voter
+from conformance.chaos._single_voter import start_single_voter
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live.voting import Group, resume_at
-from conformance.live.voting import Leading as LeaderChannel
+from conformance.live._kit.client import resume_at
+from conformance.live._kit.leader.voting import Group, LeaderChannel
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Enlisted, Error

@@ -9,7 +9,7 @@ from conformance.chaos import schedule
 from conformance.chaos.reader import Reader
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live._random_scenario import RandomScenario, act, register_scenario
+from conformance.live._kit.random_scenario import RandomScenario, act, register_scenario
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Role
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import trio
 
 from conformance.chaos import players
+from conformance.chaos._agreement import check_voters_agree, require_failover
 from conformance.chaos.players import Voice, either, voices
-from conformance.chaos.reader import Reader
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.schedule import one_after_the_other
 from conformance.chaos.town import QUICK_MS, Node, Town
-from conformance.live.sessions import Session
+from conformance.live._kit.sessions import Session
 from conformance.verdict import Failed, Inconclusive
 from dsdproto.registry import Role
 
@@ -43,20 +43,6 @@ def of_choir(t: Town, spoken: list[Voice], **changes: int) -> tuple[Session, dic
     return session, {"says": either(session, spoken), "max_drafters": 0}
 
 
-async def agreed(t: Town, reader: Reader, nodes: tuple[Node, ...], *, least: int = 1) -> None:
-    """Every voter that is there delivers what the client has read, and ``least`` of them up to its END."""
-    ends = 0
-    for node in nodes:
-        ends += await t.reader(reader.session, name=f"auditor-{node.name}").visit(reader, node)
-    if ends < least:
-        raise Inconclusive(f"only {ends} voters learned the end of the stream in time")
-
-
-def changed_hands(reader: Reader, before: int = 0) -> None:
-    if reader.resumed == before:
-        raise Inconclusive("the stream was complete before its leader was lost")
-
-
 # ---------------------------------------------------------------- the leader is lost
 
 
@@ -73,8 +59,8 @@ async def leader_killed(t: Town) -> None:
     await nodes[0].crash()
     for reader in readers:
         await reader.finished()
-        await agreed(t, reader, nodes)
-    changed_hands(readers[0])
+        await check_voters_agree(t, reader, nodes)
+    require_failover(readers[0])
     await drafter.stop()
 
 
@@ -89,8 +75,8 @@ async def committed_stays(t: Town) -> None:
     await reader.reached(t.rng.randint(6, 20))
     await nodes[0].crash()
     await reader.finished()
-    changed_hands(reader)
-    await agreed(t, reader, nodes)
+    require_failover(reader)
+    await check_voters_agree(t, reader, nodes)
 
 
 @chaos_case(
@@ -110,8 +96,8 @@ async def leader_cut_off(t: Town) -> None:
     for wire in wires:
         wire.free()
     await reader.finished()
-    changed_hands(reader)
-    await agreed(t, reader, (a, b, c))
+    require_failover(reader)
+    await check_voters_agree(t, reader, (a, b, c))
 
 
 @chaos_case(
@@ -129,8 +115,8 @@ async def leader_frozen(t: Town) -> None:
     (await reader.wire(a)).free()
     a.rejoin()
     await reader.finished()
-    changed_hands(reader)
-    await agreed(t, reader, (a, b, c))
+    require_failover(reader)
+    await check_voters_agree(t, reader, (a, b, c))
 
 
 @chaos_case(
@@ -148,8 +134,8 @@ async def leader_deaf(t: Town) -> None:
     for wire in (b.wires["a"], c.wires["a"]):
         wire.free()
     await reader.finished()
-    changed_hands(reader)
-    await agreed(t, reader, (a, b, c))
+    require_failover(reader)
+    await check_voters_agree(t, reader, (a, b, c))
 
 
 @chaos_case(
@@ -166,7 +152,7 @@ async def leaders_in_turn(t: Town) -> None:
         await reader.reached(count + 6)
         await node.start()
     await reader.finished()
-    await agreed(t, reader, nodes)
+    await check_voters_agree(t, reader, nodes)
     t.trial.note(f"views {reader.views}")
 
 
@@ -188,7 +174,7 @@ async def voter_restarts(t: Town) -> None:
     await reader.finished()
     if reader.resumed:
         raise Inconclusive("the leader lost its majority, although only one voter was down at a time")
-    await agreed(t, reader, nodes)
+    await check_voters_agree(t, reader, nodes)
 
 
 @chaos_case(
@@ -210,8 +196,8 @@ async def votes_survive(t: Town) -> None:
     c.rejoin()
     await b.start()
     await reader.finished()
-    changed_hands(reader)
-    await agreed(t, reader, (b, c))
+    require_failover(reader)
+    await check_voters_agree(t, reader, (b, c))
 
 
 @chaos_case(
@@ -228,7 +214,7 @@ async def everybody_restarts(t: Town) -> None:
             nursery.start_soon(node.crash)
     await t.start(*nodes)
     await reader.finished()
-    await agreed(t, reader, nodes)
+    await check_voters_agree(t, reader, nodes)
 
 
 @chaos_case(
@@ -255,7 +241,7 @@ async def verifiers_come_late(t: Town) -> None:
     for wire in wires:
         wire.free()
     await reader.finished()
-    await agreed(t, reader, nodes)
+    await check_voters_agree(t, reader, nodes)
 
 
 @chaos_case(
@@ -277,7 +263,7 @@ async def minority_waits(t: Town) -> None:
         raise Failed("Q-34", said, before, reader.count)
     await c.start()
     await reader.finished()
-    await agreed(t, reader, (a, c))
+    await check_voters_agree(t, reader, (a, c))
 
 
 @chaos_case(
@@ -290,7 +276,7 @@ async def verifier_lost_under_quorum(t: Town) -> None:
     await reader.reached(8)
     verifier.wires["a"].part()
     await reader.finished()
-    await agreed(t, reader, nodes)
+    await check_voters_agree(t, reader, nodes)
 
 
 # ---------------------------------------------------------------- the end, and the client
@@ -311,7 +297,7 @@ async def end_survives(t: Town) -> None:
     await nodes[0].crash()
     for reader in readers:
         await reader.finished()
-        await agreed(t, reader, nodes)
+        await check_voters_agree(t, reader, nodes)
 
 
 @chaos_case(
@@ -328,8 +314,8 @@ async def client_wanders(t: Town) -> None:
         if t.rng.random() < 0.5:
             await t.reader(reader.session, name="auditor", silence=0.2).visit(reader, t.rng.choice(nodes))
     await reader.finished()
-    changed_hands(reader)
-    await agreed(t, reader, nodes)
+    require_failover(reader)
+    await check_voters_agree(t, reader, nodes)
 
 
 @chaos_case(
@@ -346,7 +332,7 @@ async def client_stays_away(t: Town) -> None:
     for node in nodes:
         (await reader.wire(node)).free()
     await reader.finished()
-    await agreed(t, reader, nodes)
+    await check_voters_agree(t, reader, nodes)
 
 
 # ---------------------------------------------------------------- everything
@@ -365,7 +351,7 @@ async def storm_of_voters(t: Town) -> None:
     await one_after_the_other(t, nodes, until=lambda: all(r.over for r in readers), most=5)
     for reader in readers:
         await reader.finished()
-        await agreed(t, reader, nodes)
+        await check_voters_agree(t, reader, nodes)
 
 
 @chaos_case(
@@ -386,5 +372,5 @@ async def five_voters(t: Town) -> None:
     await reader.reached(25)
     await nodes[1].crash()
     await reader.finished()
-    changed_hands(reader)
-    await agreed(t, reader, nodes)
+    require_failover(reader)
+    await check_voters_agree(t, reader, nodes)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from conformance.case import Rung as SuiteLevel
-from conformance.chaos.cases_voter import PeerConnector
+from conformance.chaos._single_voter import PeerConnector
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live._random_scenario import act, register_scenario
-from conformance.live.cases_lives.voter import LEADER_AND_VOTER, VotingScenario
-from conformance.live.members import Member
-from conformance.live.peer import Peer
-from conformance.live.voting import Group
+from conformance.live._kit.leader.voting import Group
+from conformance.live._kit.peer import Peer
+from conformance.live._kit.quorum import LEADER_AND_VOTER
+from conformance.live._kit.random_scenario import act, register_scenario
+from conformance.live._kit.voter import MockMember
+from conformance.live._kit.voting_scenario import VotingScenario
 from dsdproto.registry import Finish, Role
 
 
@@ -24,7 +25,7 @@ class RestartScenario(VotingScenario):
         self.node: Node
         self.road: PeerConnector  # Connects mock peers to the node, across its restarts.
         self.first, self.last = (t.pool.authority.identity(name) for name in ("first", "last"))
-        self.others: dict[bytes, Member] = {}
+        self.others: dict[bytes, MockMember] = {}
         """The two mock voters, by node id."""
         self.clients = 0
 
@@ -33,7 +34,7 @@ class RestartScenario(VotingScenario):
         if not self.t.nodes:
             self.node = await self.t.node("b", *LEADER_AND_VOTER, crashes=True)
             self.road = PeerConnector(self.t, await self.t.wire("suite->b", self.node))
-            self.others = {each.node_id: Member(self.road, self.t.model, each) for each in (self.first, self.last)}
+            self.others = {each.node_id: MockMember(self.road, self.t.model, each) for each in (self.first, self.last)}
         session = self.t.session(quorum=True, max_tokens=8000)
         return Group(self.road, session, self.first, self.last, self.node.node_id)
 

@@ -9,8 +9,8 @@ from conformance.chaos.reader import Reader
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.schedule import one_after_the_other
 from conformance.chaos.town import QUICK_MS, Node, Town
-from conformance.live import hands
-from conformance.live.sessions import Model
+from conformance.live._kit.drafter import DraftSession, MockDrafter
+from conformance.live._kit.sessions import Model
 from conformance.verdict import Failed, Inconclusive
 from dsdproto.registry import ErrorCode, Role
 
@@ -81,7 +81,7 @@ async def drafters_come_and_go(t: Town) -> None:
 async def drafters_lie(t: Town) -> None:
     leader, _, _ = await small(t, drafters=1)
 
-    async def liar(hand: hands.DrafterHand, seat: hands.DraftSession) -> None:
+    async def liar(hand: MockDrafter, seat: DraftSession) -> None:
         session = seat.session
         room = seat.credit - seat.outstanding
         if room < 4:

@@ -16,14 +16,16 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from conformance.chaos.network import Wire
-from conformance.live import hands
-from conformance.live.peer import Peer
-from conformance.live.sessions import Model, Session
+from conformance.live._kit.drafter import MockDrafter, Style
+from conformance.live._kit.peer import Peer
+from conformance.live._kit.sessions import Model, Session
+from conformance.live._kit.verifier import MockVerifier
 from dsdproto.registry import Role
 from dsdproto.wire.messages import ModelOffer, Verdict, Verify
 
 if TYPE_CHECKING:
     from conformance.chaos.town import Node, Town
+
 
 AGAIN = 0.1
 
@@ -99,20 +101,20 @@ async def verifier(town: Town, name: str, node: Node, model: Model, pace: float 
         return right
 
     async def work(peer: Peer) -> None:
-        player.hand = hands.VerifierHand(town, peer, model, twist=slowly if pace else None)  # type: ignore[arg-type]
+        player.hand = MockVerifier(town, peer, model, twist=slowly if pace else None)  # type: ignore[arg-type]
         await player.hand.serve()
 
     town.nursery.start_soon(player.keep, (Role.VERIFIER,), model.offer(), work)
     return player
 
 
-async def drafter(town: Town, name: str, node: Node, style: hands.Style) -> Player:
+async def drafter(town: Town, name: str, node: Node, style: Style) -> Player:
     """A drafter at ``node`` that proposes by ``style``."""
     model = town.model.drafter(60_000, 9)
     player = Player(town, name, await town.wire(f"{name}->{node.name}", node))
 
     async def work(peer: Peer) -> None:
-        player.hand = hands.DrafterHand(town, peer, model, style)  # type: ignore[arg-type]
+        player.hand = MockDrafter(town, peer, model, style)  # type: ignore[arg-type]
         await player.hand.serve()
 
     town.nursery.start_soon(player.keep, (Role.DRAFTER,), model.offer(), work)

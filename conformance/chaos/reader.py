@@ -11,14 +11,15 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from conformance.live.peer import Peer, described
-from conformance.live.sessions import Session
+from conformance.live._kit.peer import Peer, described
+from conformance.live._kit.sessions import Session
 from conformance.verdict import Description, Failed, Inconclusive, is_timeout
 from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.wire.messages import Block, Close, End, Error, Goodbye, Open, Opened, Resume
 
 if TYPE_CHECKING:
     from conformance.chaos.town import Node, Town
+
 
 SILENCE = 3.0
 """Seconds without a message after which a client turns away from a voter (clause Q-53); longer after each round."""

@@ -23,10 +23,10 @@ from conformance.chaos.network import Way, Wire
 from conformance.chaos.pool import Mortal, Pool, Stock
 from conformance.chaos.reader import Reader
 from conformance.chaos.tap import Tap
-from conformance.live._final_checks import refereed
-from conformance.live.hello import hello_of
-from conformance.live.peer import Peer
-from conformance.live.sessions import Model, Session, make_session
+from conformance.live._kit.final_checks import refereed
+from conformance.live._kit.hello import hello_of
+from conformance.live._kit.peer import Peer
+from conformance.live._kit.sessions import Model, Session, make_session
 from conformance.reach._answers import started
 from conformance.reach.dial import Dial, Refused, Unreachable
 from conformance.reach.pki import Identity, key_pem, pem

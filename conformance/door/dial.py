@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from conformance.case import FIRST_STAGE, Case, Rung
-from conformance.live.testee import HELLO_SECONDS, Site, ask, live_trial
+from conformance.live._kit.harness import HELLO_SECONDS, Site, ask, live_trial
 from conformance.reach.dial import (
     CONNECT_SECONDS,
     RETRY_SECONDS,

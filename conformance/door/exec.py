@@ -14,7 +14,7 @@ import trio
 from conformance.case import FIRST_STAGE, WELCOME, Case, Rung
 from conformance.chaos.pool import Pool, Stock
 from conformance.chaos.town import chaos_trial
-from conformance.live.testee import HELLO_SECONDS, Site, ask, live_trial, shut_out
+from conformance.live._kit.harness import HELLO_SECONDS, Site, ask, live_trial, shut_out
 from conformance.reach._answers import started
 from conformance.reach.dial import Dial, Refused, Unreachable
 from conformance.reach.exec import ExecTestee
@@ -179,7 +179,7 @@ class ExecDoor:
             return site
 
     async def _tell(self, node: str, trial: Trial, verb: str, key: str) -> bool:
-        """See :attr:`conformance.live.testee.Site.tell`."""
+        """See :attr:`conformance.live._kit.harness.Site.tell`."""
         asking = partial(ExecTestee(self.process, trial, self.seconds).ask, verb, node=node, key=key)
         return (await trio.to_thread.run_sync(asking)).ok is not None
 

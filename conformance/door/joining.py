@@ -17,8 +17,8 @@ from typing import Any
 import trio
 
 from conformance.case import FLEET_COMMAND, JOIN_COMMAND, TOKEN_COMMAND, Case
-from conformance.live.authority import NewcomerTestee
-from conformance.live.newcomer import AuthorityTestee
+from conformance.live._kit.authority import JoinerHarness
+from conformance.live._kit.newcomer import AuthorityHarness
 from conformance.reach.command import START_SECONDS, TOKEN, Running, filled, running
 from conformance.reach.pki import Authority
 from conformance.reach.places import free_places
@@ -104,7 +104,7 @@ class JoinDoor:
         command = self.commands[TOKEN_COMMAND]
         assert command is not None
         async with contextlib.AsyncExitStack() as stack:
-            yield AuthorityTestee(trial, lambda: running(TOKEN_COMMAND, filled(command), trial), stack)
+            yield AuthorityHarness(trial, lambda: running(TOKEN_COMMAND, filled(command), trial), stack)
 
     @asynccontextmanager
     async def _as_fleet(self, trial: Trial) -> AsyncIterator[Any]:
@@ -114,7 +114,7 @@ class JoinDoor:
             home = stack.enter_context(tempfile.TemporaryDirectory(prefix="dsdp-fleet-"))
             ((_, port),) = stack.enter_context(free_places(1))
             words = filled(command, home=home, port=str(port))
-            yield AuthorityTestee(trial, lambda: running(FLEET_COMMAND, words, trial), stack)
+            yield AuthorityHarness(trial, lambda: running(FLEET_COMMAND, words, trial), stack)
 
     @asynccontextmanager
     async def _as_authority(self, trial: Trial) -> AsyncIterator[Any]:
@@ -131,7 +131,7 @@ class JoinDoor:
             def start(token: str) -> AbstractAsyncContextManager[Running]:
                 return running(JOIN_COMMAND, filled(command, token=token, home=str(home)), trial)
 
-            yield NewcomerTestee(trial, start, self.authority, room, home if own_home else None)
+            yield JoinerHarness(trial, start, self.authority, room, home if own_home else None)
 
     def __enter__(self) -> JoinDoor:
         if self.node is not None:

@@ -1,5 +1,9 @@
 """Rung 3: the suite is every neighbour of one live node, over TLS.
 
-:mod:`peer` speaks for one neighbour, frame by frame; :mod:`testee` is what cases are given; :mod:`hands` plays whole
-roles where a case needs somebody who just does his work; the modules ``cases_*`` hold the cases.
+``_kit`` has the harness and the mocks. The cases are in ``_core``, ``_extensions`` and ``_generated``. They import only
+the kit, and nothing imports them.
 """
+
+from conformance.live import _old_modules
+
+_old_modules.install()

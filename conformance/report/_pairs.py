@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from conformance.live._pairwise import Pair, Scenario, pairs_in, play_row
+from conformance.live._kit.pairwise import Pair, Scenario, pairs_in, play_row
 from conformance.report.model import PairCoverage
 from conformance.runner import Result
 from conformance.verdict import Verdict

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from conformance.case import CASE_MODULES
 from dsdproto import old_paths
 from tests.project.packages import CORE, LAB, MODELS, NODES, ROOT, SUITE, SYSTEM
 from tests.support.aliases import MOVED, OLD_NAMES
@@ -460,7 +461,6 @@ def import_graph(paths: list[Path]) -> dict[str, set[str]]:
 
 ALLOWED_BACK_EDGES = {
     "conformance.chaos.reader": {"conformance.chaos.town"},
-    "conformance.live.testee": {"conformance.live.happy"},
     "dsdplab.simulator.disk": {"dsdplab.simulator.host"},
     "dsdplab.simulator.explore_report": {"dsdplab.simulator.explore"},
     "dsdplab.simulator.host": {"dsdplab.simulator.world"},
@@ -478,14 +478,29 @@ def test_no_import_cycles(paths: list[Path]) -> None:
     )
 
 
-def test_mock_peers_do_not_import_cases() -> None:
+def test_live_cases_import_only_the_kit_and_nothing_imports_cases() -> None:
     def is_case(module: str) -> bool:
-        return any(part.startswith(("cases", "_cases")) for part in module.split("."))
+        parts = module.split(".")
+        return parts[1:2] in (["live"], ["chaos"]) and any(part.startswith(CASE_MODULES) for part in parts[2:3])
 
     graph = import_graph(SUITE)
-    mocks = [module for module in graph if module.startswith("conformance.live.") and not is_case(module)]
-    assert mocks
-    assert {module: used for module in mocks if (used := set(filter(is_case, graph[module])))} == {}
+    assert {module: found for module, used in graph.items() if (found := set(filter(is_case, used)))} == {}
+    used = {name for module in graph if is_case(module) and ".live." in module for name in graph[module]}
+    allowed = re.compile(r"conformance\.(live\._kit\..*|case|verdict|reference|(reach|referee)\.\w+)")
+    assert "conformance.live._kit.harness" in used
+    assert {name for name in used if not allowed.fullmatch(name)} == set()
+
+
+def test_the_kit_has_one_name_for_each_thing() -> None:
+    renamed = [
+        f"{module_of(path)}: {alias.name} as {alias.asname}"
+        for path in SUITE
+        for node in _parse_through_imports(path).body
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("conformance.live")
+        for alias in node.names
+        if alias.asname
+    ]
+    assert renamed == []
 
 
 def test_cycle_is_reported_without_its_dependents() -> None:

@@ -72,7 +72,8 @@ reference_nodes.simulator.plan.paper: awc compare inputs paper setting table tra
 
 SINCE = """\
 conformance.chaos: casting
-conformance.live.cases_lives: around
+conformance.live.cases_lives: around client drafter group leader verifier
+conformance.live: cases_receipts cases_resource_leaks cases_stage
 conformance.live: cases_room foreign refusals seating settling story
 conformance.mutants: _entrance _guesses _remembering broken_company broken_guesses places warm
 conformance.reach: _answers places

@@ -13,7 +13,7 @@ import pytest
 from conformance.case import Rung as SuiteLevel
 from conformance.case import load
 from conformance.door.exec import ExecDoor as ExecAdapter
-from conformance.live._dimensions import COUNTERS, SCALE, TRANSITIONS
+from conformance.live._kit.dimensions import COUNTERS, SCALE, TRANSITIONS
 from conformance.runner import Options, Runner
 from conformance.verdict import Verdict
 from dsdproto.registry import Role

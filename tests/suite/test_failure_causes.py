@@ -13,10 +13,10 @@ import conformance
 from conformance._extra_scenarios import explain
 from conformance._last_messages import last_messages
 from conformance._rerun import check_rerun_commands
-from conformance.case import load
+from conformance.case import CASE_MODULES, load
 from conformance.door.exec import ExecDoor as ExecAdapter
-from conformance.live._random_scenario import RandomScenario, act, execute_scenario
-from conformance.live.drafting import attach
+from conformance.live._kit.leader.drafting import attach
+from conformance.live._kit.random_scenario import RandomScenario, act, execute_scenario
 from conformance.report.make import report
 from conformance.runner import Options, Result, Runner
 from conformance.verdict import Failed, Outcome, Verdict
@@ -122,7 +122,7 @@ def test_source_is_the_top_level_statement_that_declares_the_case():
 
     for case in load():
         path, line = case.source.split(":")
-        assert "cases" in path and int(line) not in lines_in_functions(path), case.id
+        assert path.split("/")[2].startswith(CASE_MODULES) and int(line) not in lines_in_functions(path), case.id
     path, line = load()["voter/takeover"].source.split(":")
     assert '"takeover"' in (SUITE.parent / path).read_text("utf-8").splitlines()[int(line)]
 

@@ -8,7 +8,7 @@ import trio
 
 from conformance.case import load
 from conformance.door.exec import ExecDoor as ExecAdapter
-from conformance.live.members import MemberHand
+from conformance.live._kit.voter import MockVoter
 from conformance.runner import Options, Runner
 from conformance.trial import Trial
 from conformance.verdict import Failed, Inconclusive, Verdict
@@ -34,7 +34,7 @@ def test_the_suite_blames_itself_only_for_a_measured_delay(message, delay):
     readers = {name: lambda name=name: meters[name] for name in meters}
     trial = Trial(load()["leader/quorum-voter-returns"], seed=1, slowness=lambda: 8.0, **readers)
     peer = SimpleNamespace(name="voter", trial=trial, anything=receive_any, check_channel=lambda channel: None)
-    voter = MemberHand(None, peer, None)
+    voter = MockVoter(None, peer, None)
     voter.accept(2, None, None)
     with pytest.raises(Inconclusive if delay else Failed) as caught:
         trio.run(voter.wait_for_commit, 1, "Q-39")

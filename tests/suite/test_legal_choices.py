@@ -7,10 +7,10 @@ import trio
 
 from conformance.case import load
 from conformance.door.exec import ExecDoor as ExecAdapter
-from conformance.live._other_models import UnknownModel
-from conformance.live.cases_dialer import _may_be_a_refusal
-from conformance.live.cases_verify_refusals import _too_many
-from conformance.live.newcomer import NoService
+from conformance.live._core.verify_plane.requests import _too_many
+from conformance.live._kit.links import _may_be_a_refusal
+from conformance.live._kit.newcomer import NoService
+from conformance.live._kit.other_models import UnknownModel
 from conformance.runner import Options, Runner
 from conformance.verdict import Info, Skipped, Unsupported, Verdict
 from dsdproto.registry import ErrorCode, Role

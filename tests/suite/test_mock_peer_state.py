@@ -7,9 +7,9 @@ import trio
 import trio.testing
 
 from conformance.case import load
-from conformance.live._cases_common.placement import QUIET_S, answer_status
-from conformance.live.hello import hello_of
-from conformance.live.peer import Peer
+from conformance.live._extensions.placement import QUIET_S, answer_status
+from conformance.live._kit.hello import hello_of
+from conformance.live._kit.peer import Peer
 from conformance.reach.pki import Authority
 from conformance.trial import Trial
 from dsdproto.registry import ErrorCode, Role

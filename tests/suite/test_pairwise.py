@@ -7,7 +7,7 @@ import pytest
 
 from conformance.case import load
 from conformance.cli import main
-from conformance.live._pairwise import covering_array
+from conformance.live._kit.pairwise import covering_array
 from dsdpsystem._processes import quoted
 from tests.support.patched_example import patched_example
 

@@ -7,9 +7,9 @@ import trio
 import trio.testing
 
 from conformance.case import load
-from conformance.live.hello import hello_of
-from conformance.live.joining import Line
-from conformance.live.peer import Peer
+from conformance.live._kit.hello import hello_of
+from conformance.live._kit.joining import Line
+from conformance.live._kit.peer import Peer
 from conformance.reach.pki import Authority
 from conformance.trial import Trial
 from dsdproto.wire.messages import Joined

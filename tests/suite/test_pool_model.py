@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from conformance.live._pool_model import SequenceModel
+from conformance.live._kit.pool_model import SequenceModel
 from dsdproto._sequences import SequenceTable, runs_of
 from dsdproto.errors import PeerError
 from dsdproto.wire.messages import SequenceLimits

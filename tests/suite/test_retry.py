@@ -21,12 +21,12 @@ from conformance import _retry
 from conformance.case import Case, Registry, case, load
 from conformance.case import Rung as SuiteLevel
 from conformance.door import dial
-from conformance.live._final_checks import MAX_FINDINGS, refereed
-from conformance.live._random_scenario import RandomScenario, act, execute_scenario
-from conformance.live.cases_lives.leader import LeaderScenario
-from conformance.live.joining import Line
-from conformance.live.peer import described
-from conformance.live.sessions import Model, make_session
+from conformance.live._generated.lives.leader import LeaderScenario
+from conformance.live._kit.final_checks import MAX_FINDINGS, refereed
+from conformance.live._kit.joining import Line
+from conformance.live._kit.peer import described
+from conformance.live._kit.random_scenario import RandomScenario, act, execute_scenario
+from conformance.live._kit.sessions import Model, make_session
 from conformance.referee.history import Breach, Broken, Observation, Party
 from conformance.report.html import headline, page
 from conformance.report.make import report

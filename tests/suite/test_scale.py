@@ -8,7 +8,7 @@ import pytest
 from conformance import reference
 from conformance.case import load
 from conformance.door.exec import ExecDoor as ExecAdapter
-from conformance.live.sessions import Model, context_of, make_session
+from conformance.live._kit.sessions import Model, context_of, make_session
 from conformance.mutants._scale import MUTANTS
 from conformance.runner import Options, Runner
 from conformance.verdict import Verdict

@@ -25,8 +25,8 @@ from conformance.chaos.players import Voice, either
 from conformance.chaos.reader import Reader
 from conformance.chaos.schedule import one_after_the_other
 from conformance.door.exec import ExecDoor as ExecAdapter
-from conformance.live.peer import Peer
-from conformance.live.sessions import Model, make_session
+from conformance.live._kit.peer import Peer
+from conformance.live._kit.sessions import Model, make_session
 from conformance.referee import Party
 from conformance.runner import Options, Result, Runner
 from conformance.trial import Trial

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from conformance.live._error_checks import faults, prompt_of
-from conformance.live.sessions import Model, make_session
+from conformance.live._kit.error_checks import faults, prompt_of
+from conformance.live._kit.sessions import Model, make_session
 from dsdproto.registry import ErrorCode, MessageType
 from dsdproto.wire.codec import encode_payload
 from dsdproto.wire.messages import Attach, Error

@@ -18,10 +18,10 @@ from conformance.case import Case
 from conformance.case import Rung as SuiteLevel
 from conformance.door.dial import AddressError, Dial, Refused, Unreachable, parse_address
 from conformance.door.dial import DialDoor as DialAdapter
-from conformance.live.hello import hello_of
-from conformance.live.peer import Peer
-from conformance.live.sessions import Model, NotTestModel, make_session
-from conformance.live.testee import Gate, Site, live_trial
+from conformance.live._kit.harness import Gate, Site, live_trial
+from conformance.live._kit.hello import hello_of
+from conformance.live._kit.peer import Peer
+from conformance.live._kit.sessions import Model, NotTestModel, make_session
 from conformance.reach.pki import NODE_FILES, Authority, Flaw, PkiError, issue
 from conformance.runner import Options, Runner
 from conformance.trial import Trial

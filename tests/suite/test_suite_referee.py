@@ -19,7 +19,7 @@ from conformance.case import load as load_cases
 from conformance.clauses import known
 from conformance.cli import main
 from conformance.commands import FAILED, PASSED
-from conformance.live._random_scenario import RandomScenario, act, draw_steps
+from conformance.live._kit.random_scenario import RandomScenario, act, draw_steps
 from conformance.mutants.planted import DIMENSIONS, DRAWN, PLANTED, kept_aside
 from conformance.mutants.planted.nodes import EXAMPLES
 from conformance.referee import Link, Party, Referee

@@ -16,7 +16,7 @@ from conformance import expectations
 from conformance.case import Case, Registry, case, load
 from conformance.case import Rung as SuiteLevel
 from conformance.clauses import Level
-from conformance.live.testee import LiveTestee as LiveHarness
+from conformance.live._kit.harness import LiveHarness
 from conformance.report.terminal import TerminalProgress
 from conformance.runner import Options, Result, Runner, concluded
 from conformance.selection import Selection, SelectionError

@@ -19,8 +19,8 @@ import trio
 from conformance.case import Case
 from conformance.case import Rung as SuiteLevel
 from conformance.door.exec import ExecDoor as ExecAdapter
-from conformance.live.cases_liveness import quiet as connect_silent_peer
-from conformance.live.testee import LiveTestee as LiveHarness
+from conformance.live._kit.harness import LiveHarness
+from conformance.live._kit.links import connect_silent_peer
 from conformance.runner import Options, Runner
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Ping, Pong

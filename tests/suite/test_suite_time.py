@@ -14,9 +14,9 @@ from conformance import reference
 from conformance.case import ALONE, Case, Registry, case
 from conformance.case import Rung as SuiteLevel
 from conformance.lanes import lanes
-from conformance.live.cases_leader_parameters import ENDLESS
-from conformance.live.cases_parameters import GRAMMAR, contract_with
-from conformance.live.sessions import WARM, Model, make_session
+from conformance.live._extensions.parameters import ENDLESS, GRAMMAR
+from conformance.live._kit.parameters import contract_with
+from conformance.live._kit.sessions import WARM, Model, make_session
 from conformance.runner import Options, Runner
 from conformance.slowness import MOST as MAX_SLOWDOWN
 from conformance.slowness import WINDOW as WINDOW_S

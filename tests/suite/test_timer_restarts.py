@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from conformance.live._cases_transitions.timers import timeout_restarts
+from conformance.live._generated.transitions.timers import timeout_restarts
 from conformance.verdict import Failed
 
 TIMEOUT_S = 2.0

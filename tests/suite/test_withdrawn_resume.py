@@ -9,8 +9,8 @@ from typing import Any
 import trio
 
 from conformance.case import load
-from conformance.live.cases_client_quorum import Circle
-from conformance.live.sessions import Model, make_session
+from conformance.live._kit.failover import MockGroup
+from conformance.live._kit.sessions import Model, make_session
 from conformance.trial import Trial
 from dsdproto.wire.messages import Resume
 
@@ -31,5 +31,5 @@ def test_a_resume_that_the_client_has_withdrawn_is_not_served() -> None:
     message = Resume(session=session.id, position=session.position, digest=session.digest)
     serving: Any = SimpleNamespace(t=SimpleNamespace(trial=Trial(load()["lives/client-1"], seed=1)), session=session)
     voters: Any = [Voter(message, [2], set()), Voter(message, [4, 6], {6})]
-    found = trio.run(Circle(serving, voters).anywhere)
+    found = trio.run(MockGroup(serving, voters).anywhere)
     assert (found.peer, found.channel) == (voters[1], 6)

@@ -1,1 +1,0 @@
-"""Live cases for the client role."""

@@ -1,1 +1,0 @@
-"""Live cases for the leader role."""

@@ -1,1 +1,0 @@
-"""Pairwise scenarios for every role; :mod:`conformance.live._pairwise` turns them into cases."""

@@ -1,0 +1,1 @@
+"""The live cases of SPEC.md, with one module or package for each section."""

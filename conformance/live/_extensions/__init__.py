@@ -1,0 +1,1 @@
+"""The live cases of the extensions, with one module or package for each document in `spec/`."""

@@ -1,0 +1,1 @@
+"""Joining a cluster and renewing a certificate (spec/cluster.md)."""

@@ -1,0 +1,1 @@
+"""The commit profile `quorum` (spec/quorum.md)."""
