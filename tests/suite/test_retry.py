@@ -223,15 +223,32 @@ def test_only_a_binding_violation_ends_the_case(timed, binding):
     ],
 )
 @pytest.mark.parametrize(("slowness", "stalled_s"), [(1.0, 0.0), (4.0, 0.0), (1.0, 1.0)])
-def test_only_the_node_timeout_itself_is_excused_under_load(got, timed_out, slowness, stalled_s):
+def test_node_timeout_is_excused_under_load(got, timed_out, slowness, stalled_s):
     stalled = [7.0]
     trial = Trial(load()["lives/leader-1"], seed=1, stalled=lambda: stalled[0], slowness=lambda: slowness)
     stalled[0] += stalled_s
-    trial.delays.append("another peer was told VERIFIER_LOST")
     excused = timed_out and (slowness, stalled_s) != (1.0, 0.0)
     failed = Failed("L-4", "a session failed", "END", got)
     for error in (failed, failed.restated("L-7", "another session")):
         assert bool(_retry.timing_explanation(trial, error, [error.finding], 0.0)) is excused
+
+
+@pytest.mark.parametrize(
+    ("error", "slowness", "retried"),
+    [
+        (Failed("Q-33", "another height than the script expects"), 4.0, True),
+        (Failed("Q-33", "another height than the script expects"), 1.0, False),
+        (Failed("S-17", "another token"), 4.0, False),
+        (Wrong("Q-33", "the referee saw a gap"), 4.0, False),
+    ],
+)
+def test_timed_out_mock_excuses_only_the_script_under_load(error, slowness, retried):
+    trial = Trial(load()["leader/quorum-voter-returns"], seed=1, slowness=lambda: slowness)
+    assert _retry.timing_explanation(trial, error, [error.finding], 0.0) == ""
+    trial.delays.append("a voter was told COMPUTE_FAILED")
+    assert bool(_retry.timing_explanation(trial, error, [error.finding], 0.0)) is retried
+    trial.history.append(error.finding)
+    assert _retry.timing_explanation(trial, error, [error.finding], 0.0) == ""
 
 
 def test_a_join_that_the_suite_sent_slowly_is_a_delay() -> None:
