@@ -184,7 +184,7 @@ MUTANTS: tuple[Mutant, ...] = (
         Patch(ROUNDS, 'check_token_ids(message.tokens, session.contract, "PROPOSE', 'message.position < session.chain.position or check_token_ids(message.tokens, session.contract, "PROPOSE')),
     # D-10.1
     drafter("drafter-base-of-the-root", "names the announced prefix's position for a base that is ahead", "D-10", "drafter/credit-5",
-        Patch(DRAFTER, "position=base.position,", "position=session.tree.root.position,")),
+        Patch(DRAFTER, "position=base.position,", "position=session.tree.root.position,"), hopeless=True),
     drafter("drafter-base-without-committed", "omits `committed` of ATTACH from the digest of a base", "D-10", "drafter/from-the-middle",
         Patch(DRAFTER, "        features = self._features.get(key[0], frozenset())\n", "        features = self._features.get(key[0], frozenset())\n        chain._digests[-1] = chain.digest_at(len(contract.prompt))\n")),
     # D-10.2
