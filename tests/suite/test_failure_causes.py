@@ -124,7 +124,7 @@ def test_source_is_the_top_level_statement_that_declares_the_case():
         path, line = case.source.split(":")
         assert path.split("/")[2].startswith(CASE_MODULES) and int(line) not in lines_in_functions(path), case.id
     path, line = load()["voter/takeover"].source.split(":")
-    assert '"takeover"' in (SUITE.parent / path).read_text("utf-8").splitlines()[int(line)]
+    assert '"voter/takeover"' in (SUITE.parent / path).read_text("utf-8").splitlines()[int(line) - 1]
 
 
 class LosesLimitsInRestart(RandomScenario):
