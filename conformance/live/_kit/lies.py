@@ -82,6 +82,7 @@ async def refuse_verdict(t: LiveHarness, row: Refusal, after: Recovery | None = 
 
     :param scene: see :func:`_passed_on`.
     """
+
     async def twist(hand: MockVerifier, channel: int, session: Session, request: Verify, right: Verdict) -> Verdict:
         await trio.sleep(0.02)
         if request.round < 2 and not after:

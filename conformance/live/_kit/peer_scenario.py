@@ -149,9 +149,7 @@ class MockPeerScenario(RandomScenario):
         """Connect a new or returning drafter, which proposes normally, wrongly, not at all, or only for a while."""
         if len(self.drafters) >= 4:
             return None
-        behavior = self.rng.choice(
-            (honest, honest, lying, silent, self._falls_silent(), self._leaves())
-        )
+        behavior = self.rng.choice((honest, honest, lying, silent, self._falls_silent(), self._leaves()))
         returning = self.away.pop() if self.away and self.rng.random() < 0.6 else None
         connect = {"features": self.rng.choice(FEATURES), **({"identity": returning} if returning is not None else {})}
         model = self.model.drafter(52429, self.rng.randrange(1, 9))

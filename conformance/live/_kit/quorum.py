@@ -62,8 +62,13 @@ class AnyGroup(Group):
 
 
 async def wait_for_enlist(
-    t: Surroundings, peer: Peer, session: Session, clause: str,
-    *, within: float | None = None, skip: Container[int] = ()
+    t: Surroundings,
+    peer: Peer,
+    session: Session,
+    clause: str,
+    *,
+    within: float | None = None,
+    skip: Container[int] = (),
 ) -> MockVoter:
     """Wait for this session's ENLIST, ignoring those for the views in ``skip``."""
     channel, enlist = await peer.opening(

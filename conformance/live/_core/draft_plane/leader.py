@@ -21,9 +21,7 @@ from dsdproto.registry import DetachReason, ErrorCode, Role
 from dsdproto.wire.messages import Attach, Attached, Block, Close, Detach, Error, Propose
 
 
-async def _with_drafters(
-    t: LiveHarness, *styles: Style, max_tokens: int = 40, **options: Any
-) -> list[MockDrafter]:
+async def _with_drafters(t: LiveHarness, *styles: Style, max_tokens: int = 40, **options: Any) -> list[MockDrafter]:
     """A session with one drafter of each style, from OPEN to END; everybody is let go at its end."""
     model = t.own_model()
     verifier = await mock_verifier(t, model, twist=delayed_by(0.02))
@@ -88,6 +86,7 @@ async def drafter_slow(t: LiveHarness) -> None:
            "D-9", "TRIE-2", "TRIE-3", "TRIE-4", "S-19")  # fmt: skip
 async def drafter_odd(t: LiveHarness) -> None:
     t.trial.referee.mocks.allow("D-10")  # A leader must tolerate any base (clause D-9).
+
     async def style(hand: MockDrafter, seat: DraftSession) -> None:
         session = seat.session
         if seat.credit - seat.outstanding < 12:

@@ -204,8 +204,11 @@ async def client_gives_up(t: LiveHarness) -> None:
         await stream.start()
         await stream.peer.send(Error(code=code, clause="S-20", text="made up by the suite"), stream.channel)
         wanted = count
-        await hand.until(lambda n=wanted: len(hand.released) >= n,  # type: ignore[misc]
-                         "L-13", "no RELEASE after the client gave up")
+        await hand.until(
+            lambda n=wanted: len(hand.released) >= n,  # type: ignore[misc]
+            "L-13",
+            "no RELEASE after the client gave up",
+        )
         await stream.peer.alive("E-6")
         answers = [m for m in stream.peer.waiting(stream.channel) if not isinstance(m, Block)]
         t.trial.expect("E-6", "ERROR was answered", [], answers)

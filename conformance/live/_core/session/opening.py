@@ -70,9 +70,7 @@ async def _refuse_open_field(t: LiveHarness, row: Refusal) -> None:
     await mock_verifier(t, t.own_model())
     session = solo_session(t)
     peer = await t.connect(Role.CLIENT)
-    item = cbor.decode(
-        encode_payload(Open(session=session.id, contract=session.contract, max_drafters=0, origins=0))
-    )
+    item = cbor.decode(encode_payload(Open(session=session.id, contract=session.contract, max_drafters=0, origins=0)))
     row.invalid(item, session)
     channel = peer.channel()
     await peer.frame(int(MessageType.OPEN), channel, cbor.encode(dict(sorted(item.items()))), f"violates {row.clause}")

@@ -209,9 +209,7 @@ async def _refuse_one_verdict(
     """
     sent: list[object] = []
 
-    async def on_verify(
-        mock: MockVerifier, channel: int, session: Session, request: Verify, correct: Verdict
-    ) -> Any:
+    async def on_verify(mock: MockVerifier, channel: int, session: Session, request: Verify, correct: Verdict) -> Any:
         await trio.sleep(0.02)
         if sent or not (message := row.invalid(correct, session, request)):
             return correct

@@ -128,6 +128,7 @@ async def _refuse_request(t: LiveHarness, row: Refusal, *, rounds: int = 1, comm
 
     The verifier must refuse it, without disturbing another session on the same link.
     """
+
     async def act(peer: Peer) -> None:
         session = await t.session(max_tokens=30)
         session.extend(session.drafts(committed))

@@ -433,9 +433,9 @@ async def without_followers(t: LiveHarness) -> None:
         return replace(verdict, compute_us=SLOW_FORWARD_US)  # so that followers would be worth having
 
     setup = await prepare_takeover(t, prompt=(5,) * 60)
-    verifiers = [await mock_verifier(
-        t, t.own_model(), twist=slow, connect={"features": FOLLOWER_FEATURES}
-    ) for _ in range(3)]
+    verifiers = [
+        await mock_verifier(t, t.own_model(), twist=slow, connect={"features": FOLLOWER_FEATURES}) for _ in range(3)
+    ]
     _, voter = await setup.resign()
     await voter.report(LONGER)
     for _ in range(4):

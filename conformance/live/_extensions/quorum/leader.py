@@ -41,8 +41,11 @@ async def quorum(t: LiveHarness) -> None:
         check_group(t, stream, members)
         await stream.finish()
         for hand in members:
-            await hand.until(lambda h=hand: h.dismissed is not None,  # type: ignore[misc]
-                             "L-13", "no DISMISS after the end of the session")
+            await hand.until(
+                lambda h=hand: h.dismissed is not None,  # type: ignore[misc]
+                "L-13",
+                "no DISMISS after the end of the session",
+            )
         told = [hand for hand in members if hand.dismissed == DismissReason.SESSION_ENDED]
         if not told:
             # One of them voted for the end, or there would be none; the leader may not have heard the other one.
@@ -265,6 +268,7 @@ async def quorum_other_digest(t: LiveHarness) -> None:
            "Q-31", "L-7", **VOTING)  # fmt: skip
 async def quorum_false_report(t: LiveHarness) -> None:
     t.trial.referee.mocks.allow("Q-17")
+
     async def lie(hand: MockVoter, enlist: Enlist, right: Enlisted) -> Enlisted:
         return Enlisted(
             view=0,
@@ -362,8 +366,11 @@ async def quorum_close(t: LiveHarness) -> None:
         end = await stream.finish()
         t.trial.expect("Q-38", "END after CLOSE has the wrong finish reason", int(Finish.CLOSED), end.finish)
         for hand in members:
-            await hand.until(lambda h=hand: h.dismissed is not None,  # type: ignore[misc]
-                             "L-13", "no DISMISS after CLOSE")
+            await hand.until(
+                lambda h=hand: h.dismissed is not None,  # type: ignore[misc]
+                "L-13",
+                "no DISMISS after CLOSE",
+            )
         finishes = [hand.finish for hand in members if hand.dismissed == DismissReason.SESSION_ENDED]
         t.trial.expect("Q-38", "no voter got the CLOSED block and SESSION_ENDED", True, int(Finish.CLOSED) in finishes)
 
