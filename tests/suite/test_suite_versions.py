@@ -106,7 +106,7 @@ def run_suite(command: list[str], name: str, step: int, *levels: SuiteLevel) -> 
     cases = [each for each in said(load(), old) if each.rung in levels]
     offset = names().index(name) % step  # Each release gets a different sample.
     cases = [each for index, each in enumerate(cases) if index % step == offset or each.id in KNOWN_FAILURES]
-    with ExecAdapter(command) as adapter:
+    with ExecAdapter(command, patience=3.0) as adapter:
         return Runner(adapter, Options(seed=1, jobs=8, patience=3.0, clauses=old.clauses)).run(cases)
 
 
