@@ -10,12 +10,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from conformance.chaos.cases_voter import start_single_voter
+from conformance.chaos._single_voter import start_single_voter
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Node
 from conformance.chaos.town import Town as ChaosCluster
-from conformance.live.voting import Group, resume_at
-from conformance.live.voting import Leading as LeaderChannel
+from conformance.live._kit.client import resume_at
+from conformance.live._kit.leader.voting import Group, LeaderChannel
 from conformance.verdict import Failed, Skipped
 from dsdproto.registry import DismissReason, ErrorCode, Finish, Role
 from dsdproto.wire.messages import Enlisted, Error
@@ -161,7 +161,7 @@ async def voter_full(t: ChaosCluster) -> None:
                 await _resign(LeaderChannel(group, peer, channel, 0, answer))
         if refusals:
             reason = "a voter at its session limit refuses with the wrong ERROR code"
-            t.trial.expect("Q-63", reason, int(ErrorCode.OVERLOADED), refusals[0].code)
+            t.trial.expect_code("Q-63", reason, ErrorCode.OVERLOADED, refusals[0])
             break
     await leader.prepare(prompt, (5,))
     waiting.check_report((await waiting.lead(3, peer=peer)).answer, 0, 1, (*prompt, 5), len(prompt), len(prompt))

@@ -18,10 +18,10 @@ from conformance.case import Case
 from conformance.case import Rung as SuiteLevel
 from conformance.door.dial import AddressError, Dial, Refused, Unreachable, parse_address
 from conformance.door.dial import DialDoor as DialAdapter
-from conformance.live.hello import hello_of
-from conformance.live.peer import Peer
-from conformance.live.sessions import Model, NotTestModel, make_session
-from conformance.live.testee import Gate, Site, live_trial
+from conformance.live._kit.harness import Gate, Site, live_trial
+from conformance.live._kit.hello import hello_of
+from conformance.live._kit.peer import Peer
+from conformance.live._kit.sessions import Model, NotTestModel, make_session
 from conformance.reach.pki import NODE_FILES, Authority, Flaw, PkiError, issue
 from conformance.runner import Options, Runner
 from conformance.trial import Trial
@@ -354,8 +354,9 @@ def test_heartbeat_timeout_may_be_lost_behind_unread_data(silence_s, is_cut, out
 
     async def act(peer):
         connected.set()
-        with pytest.raises(outcome):
+        with pytest.raises(outcome) as caught:
             await peer.expect(Pong, 0, "H-2")
+        assert outcome is Inconclusive or caught.value.got_timeout is (silence_s == 40.0)
 
     trio.run(partial(run_against_mock, clock=lambda: now[0]), script, act)
 

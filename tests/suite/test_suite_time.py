@@ -14,9 +14,9 @@ from conformance import reference
 from conformance.case import ALONE, Case, Registry, case
 from conformance.case import Rung as SuiteLevel
 from conformance.lanes import lanes
-from conformance.live.cases_leader_parameters import ENDLESS
-from conformance.live.cases_parameters import GRAMMAR, contract_with
-from conformance.live.sessions import WARM, Model, make_session
+from conformance.live._extensions.parameters import ENDLESS, GRAMMAR
+from conformance.live._kit.parameters import contract_with
+from conformance.live._kit.sessions import WARM, Model, make_session
 from conformance.runner import Options, Runner
 from conformance.slowness import MOST as MAX_SLOWDOWN
 from conformance.slowness import WINDOW as WINDOW_S
@@ -26,7 +26,7 @@ from conformance.stalls import TOLERATED as TOLERATED_STALL_S
 from conformance.stalls import StallClock
 from conformance.trial import Trial
 from conformance.verdict import Failed, Inconclusive, Verdict
-from dsdproto.registry import Role
+from dsdproto.registry import ErrorCode, Role
 from tests.suite.sample_run import FakeAdapter
 
 
@@ -212,7 +212,7 @@ def test_failure_during_a_suite_stall_is_retried() -> None:
             now.value += 3.0  # simulate a stall of this process
             await trio.sleep(0)
             await trio.lowlevel.checkpoint()
-            raise Failed("V-6", "the testee gave up on the suite")
+            raise Failed("V-6", "the node gave up on the suite", "VERDICT", ErrorCode.HEARTBEAT_TIMEOUT)
 
     (result,) = Runner(FakeAdapter(), Options(seed=1), clock=now).run([make_case(check)])
     assert (result.outcome.verdict, tries) == (Verdict.PASS, 2)
