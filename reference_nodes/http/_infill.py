@@ -45,7 +45,7 @@ class Completion(TranslatingApi):
         name = "n_predict" if "n_predict" in fields.tracked else "max_tokens"
         body.put("max_tokens", None if length is None else max(length, -1) or 1, name)
         self._paths = [checked(path, str, "response_fields") for path in fields.take("response_fields", list) or []]
-        self._return_tokens = bool(fields.take("return_tokens", bool))
+        self._return_tokens = bool(fields.take_if("return_tokens", bool))
         count = fields.take("n_cmpl", int)
         if count is not None and count < 1:
             raise invalid("n_cmpl", "must be at least 1.")

@@ -60,7 +60,7 @@ def read_chat(document: object, logprobs: bool = False, openai: bool = False) ->
         prompts.
     """
     fields = Fields(document)
-    token_ids = openai and bool(fields.take("return_token_ids", bool))
+    token_ids = openai and bool(fields.take_if("return_token_ids", bool))
     num_logprobs = read_logprobs(fields, chat=True) if logprobs else None
     messages, prefix = read_conversation(fields)
     limit = fields.take("max_completion_tokens", int)
@@ -92,7 +92,7 @@ def read_completion(document: object, logprobs: bool = False, openai: bool = Fal
         raise invalid("prompt", "contains several prompts; send a request for each.", "unsupported_value")
     if suffix and not all(isinstance(prompt, str) for prompt in prompts):
         raise invalid("suffix", "needs a `prompt` that is text.", "unsupported_value")
-    token_ids, echo = (openai and bool(fields.take(name, bool)) for name in ("return_token_ids", "echo"))
+    token_ids, echo = (openai and bool(fields.take_if(name, bool)) for name in ("return_token_ids", "echo"))
     if suffix and echo:
         raise invalid("echo", "cannot be combined with `suffix`.", "unsupported_value")
     prompt_only = echo and type(fields.left.get("max_tokens")) is int and fields.left["max_tokens"] == 0

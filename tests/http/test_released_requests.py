@@ -36,6 +36,7 @@ NAMES = sorted({
     *CONTENT, *SWITCHES, *BUDGETS, *EQUIVALENTS, *HINTS, *LABELS, *NO_OP_VALUES, "prompt", "messages", "provider",
     "reasoning_effort", "reasoning_format", "include_reasoning", "verbosity", "prediction", "cache_prompt", "format",
     "options", "include", "truncate", "shift", "raw", "template", "context", "output_config", "seed", "temperature",
+    "min_new_tokens",
 })  # fmt: skip
 VALUES = ["", [], {}, False, True, 0, 2, "low", ["AAAA"], {"type": "a"}]
 ROUTES = {
