@@ -15,8 +15,9 @@ def survival_text(has_quorum: bool | None) -> str:
     return text if has_quorum is None else f"{text} With {quorum}, none has to start over."
 
 
-def context_limit_text(machine: str, max_context: int) -> str:
-    return f"Without {machine}, the context is limited to {max_context:,} tokens, and longer responses end or fail."
+def context_limit_text(machine: str, max_context: int, may_grow: bool = False) -> str:
+    limit = f"{max_context:,} tokens{' until another machine has loaded the model' * may_grow}"
+    return f"Without {machine}, the context is limited to {limit}, and longer responses end or fail."
 
 
 def is_reproducible(profiles: Collection[bytes | str | None]) -> bool:

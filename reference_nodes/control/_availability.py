@@ -68,6 +68,8 @@ class Availability:
     max_context: int | None
     """the longest context of the verifiers or standbys, or of those that are too short; None if unknown"""
     load_error: str = ""
+    context_may_grow: bool = False
+    """whether placement will add a verifier that is not known to have the same limit, or a lower one"""
 
     @property
     def is_loading(self) -> bool:
@@ -135,7 +137,11 @@ def who_can_serve(need: Need, nodes: Sequence[Peer], desired: DesiredModel | Non
         cause = Cause.LOAD if error else Cause.NO_MACHINE
     elif all(each.room is not None for each in machines):
         cause = _why_not_placed(machines, bool(nodes), has_files, bool(error))
-    return Availability(need, verifiers, standbys, cause, max_context, error)
+    may_grow = False
+    if is_default and verifiers and max_context is not None:
+        added = [members[node] for node in _planned(machines, layers) if node in members and node not in offers]
+        may_grow = any(each.max_context is None or each.max_context > max_context for each in added)
+    return Availability(need, verifiers, standbys, cause, max_context, error, may_grow)
 
 
 def can_get_files(desired: DesiredModel, nodes: Iterable[Peer]) -> bool:

@@ -61,6 +61,8 @@ class Loss:
     """whether the remaining machines repeat a stream exactly; None if that is known only once one has loaded it"""
     downloads: bool = False
     """whether the model must be downloaded first"""
+    context_may_grow: bool = False
+    """whether ``max_context`` holds only until another machine has loaded the model"""
 
 
 def predict_losses(desired: DesiredModel, nodes: Sequence[Peer]) -> list[Loss]:
@@ -95,15 +97,18 @@ def _predict(desired: DesiredModel, now: Availability, nodes: Sequence[Peer], lo
     if not after.verifiers:
         return Loss(lost, Outcome.PAUSES, None, shorter, None, not all(x.stored for x in after.standbys.values()))
     profiles = [offer.profile for offer in now.verifiers.values()]
-    return Loss(lost, Outcome.CONTINUES, None, shorter, is_reproducible(profiles))
+    may_grow = shorter is not None and after.context_may_grow
+    return Loss(lost, Outcome.CONTINUES, None, shorter, is_reproducible(profiles), context_may_grow=may_grow)
 
 
 def _worse(everywhere: Loss, somewhere: Loss) -> Loss:
     if somewhere.outcome is Outcome.FAILS:
         return replace(somewhere, cause=Cause.NETWORK)
-    limits = filter(None, (everywhere.max_context, somewhere.max_context))
+    limited = [each for each in (everywhere, somewhere) if each.max_context]
     worse = somewhere if somewhere.outcome is Outcome.PAUSES else everywhere
-    return replace(worse, max_context=min(limits, default=None))
+    may_grow = bool(limited) and all(each.context_may_grow for each in limited)
+    max_context = min((each.max_context or 0 for each in limited), default=None)
+    return replace(worse, max_context=max_context, context_may_grow=may_grow)
 
 
 def _partial_views(nodes: Sequence[Peer]) -> Iterator[tuple[str, list[Peer]]]:
@@ -136,7 +141,7 @@ def survival(desired: DesiredModel | None, nodes: Sequence[Peer], machine_name: 
     if not sentences:
         safe, text = _quorum(nodes, losses, machine_name)
         sentences = [text]
-    sentences += [context_limit_text(name(each), each.max_context) for each in losses if each.max_context]
+    sentences += [context_limit_text(name(x), x.max_context, x.context_may_grow) for x in losses if x.max_context]
     if any(each.same_tokens is False for each in losses):
         offers = who_can_serve(Need(desired.model), nodes, desired).verifiers.values()
         sentences.append(engines_text(engine_name(offer.profile_text) for offer in offers))
@@ -150,6 +155,7 @@ def survival(desired: DesiredModel | None, nodes: Sequence[Peer], machine_name: 
                 "outcome": each.outcome.value,
                 "cause": each.cause and each.cause.value,
                 "max_context": each.max_context,
+                "context_may_grow": each.context_may_grow,
                 "same_tokens": each.same_tokens,
             }
             for each in losses

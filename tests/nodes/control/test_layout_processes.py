@@ -153,5 +153,7 @@ def test_status_is_true_with_real_processes(tmp_path, record_property, seed):
             for node in lost:
                 node.process.kill()
             assert [each.result() for each in pending] == [loss["outcome"] != "fails"] * len(rest), loss
-        if loss["outcome"] != "fails" and had_long_context:
+        if had_long_context and loss["context_may_grow"]:
+            until(lambda: rest[0].answers(SHORT_CONTEXT + 10))
+        elif had_long_context and loss["outcome"] != "fails":
             assert rest[0].answers(SHORT_CONTEXT + 10) == (loss["max_context"] is None), loss

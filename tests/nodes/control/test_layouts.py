@@ -172,13 +172,14 @@ async def check_loss(cluster, swarm, rng):
             expected = target_only(each.answer.session.contract, TOKENS_OF[min(engines)])
             assert tuple(each.answer.done.tokens) == expected, context
     if loss["max_context"] is not None:
+        await trio.sleep(SETTLE_S)
         long = [await Response(each, "long").run() for each in usable if each not in lost]
-        assert not long or any(each.error for each in long), context
+        assert not long or any(each.error for each in long) != loss["context_may_grow"], context
     return loss
 
 
 @pytest.mark.usual("0", "20")
-@pytest.mark.parametrize("seed", sampled(range(400), *range(30)))
+@pytest.mark.parametrize("seed", sampled(range(400), *range(30), 214))
 def test_status_is_true_in_a_random_layout(tmp_path, monkeypatch, record_property, seed):
     rng = Random(f"layout {seed}")
     layout = draw_layout(rng)
