@@ -200,6 +200,7 @@ _resignation_case(
 def _discarded_report_case(name: str, title: str, *, late: bool) -> None:
     @live_case(f"voter/takeover-{name}", title, "Q-31", **VOTING)
     async def check(t: LiveHarness) -> None:
+        t.trial.referee.mocks.allow("Q-17")  # The absurd report violates this clause on purpose.
         setup = await prepare_takeover(t)
         await mock_verifier(t, t.own_model(), allowed=0)
         reader = await setup.reader()
