@@ -95,6 +95,7 @@ def _pong_mutant(name: str, bug: str, clause: str, case_id: str, payload: str) -
         CONNECTION,
         PONG,
         f"right = encode_payload(m.Pong(sequence=message.sequence)); self._put(8, 0, {payload})",
+        hopeless=True,  # The happy path waits for a PONG.
     )
 
 

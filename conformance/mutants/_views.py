@@ -514,7 +514,7 @@ MUTANTS = (
     _mutant("fails-for-goodbye", "abandons a stream when its leader sends GOODBYE", "Q-53", "client/resume-after-goodbye", _fails_for("failed.code is None and 'the peer left' in failed.text")),
     _mutant("fails-for-resignation", "abandons a stream on QUORUM_LOST", "Q-53", "client/resume-after-quorum-lost", _fails_for("failed.code == ErrorCode.QUORUM_LOST")),
     _mutant("fails-for-unknown-error", "abandons a stream on an ERROR that it does not know", "Q-53", "client/resume-after-unknown-error", _fails_for("(failed.code or 0) > 0x1000")),
-    _mutant("fails-for-connection-error", "abandons a stream on an ERROR that ends the link", "Q-53", "client/resume-after-connection-error", _fails_for("failed.code is None and 'says the suite' in failed.text")),
+    _mutant("fails-for-connection-error", "abandons a stream on an ERROR that ends the link", "Q-53", "client/resume-after-connection-error", _fails_for("failed.cause in (DownCause.PROTOCOL_ERROR, DownCause.TIMED_OUT)")),
     _mutant("fails-for-any-prefix-unknown", "abandons a stream on a PREFIX_UNKNOWN that answers no RESUME", "Q-53", "client/resume-after-prefix-unknown", _fails_for("failed.code == ErrorCode.PREFIX_UNKNOWN")),
     _mutant("fails-for-refused-block", "abandons a stream on a BLOCK that it had to refuse", "Q-53", "client/resume-after-gap", _fails_for("failed.clause == 'S-8'")),
     _mutant("fails-for-false-end", "abandons a stream on an END that it had to refuse", "Q-53", "client/resume-after-end-of-another-digest", _fails_for("failed.clause == 'S-10'")),

@@ -109,7 +109,7 @@ MUTANTS = (
     _link("pings-unanswered", "does not answer PING", "H-2", ("ping-pong",),
           Patch(CONNECTION, "                self._emit(0, m.Pong(sequence=message.sequence))\n", "")),
     _link("pongs-with-any-number", "answers PING with a sequence of its own", "H-2", ("ping-pong",),
-          Patch(CONNECTION, "m.Pong(sequence=message.sequence)", "m.Pong(sequence=1)")),
+          Patch(CONNECTION, "m.Pong(sequence=message.sequence)", "m.Pong(sequence=1)"), hopeless=True),
     _link("silence-is-fine", "keeps connections on which nothing comes any more", "H-3", ("silence",),
           Patch(CONNECTION, Unchecked("H-3"))),
     _link("never-pings", "sends no PING", "H-1", ("ping-after-interval",),

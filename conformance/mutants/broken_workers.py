@@ -115,7 +115,9 @@ MUTANTS = (
     Mutant("drafter-stays", "keeps a session that its leader left", "D-13", "drafter", ("drafter/overloaded",),
            (Patch(DRAFTER, "                self._drop(key)\n            case other:\n", "                pass\n            case other:\n"),)),
     Mutant("drafter-keeps-lost-links", "keeps the sessions of connections that have ended", "CH-8", "drafter", ("drafter/lost-links-make-room",),
-           (Patch(DRAFTER, "                for key in [key for key in self.sessions if key[0] == event.link]:\n                    self._drop(key)\n", ""),)),
+           (Patch(DRAFTER, "                for key in [key for key in self.sessions if key[0] == event.link]:\n                    self._drop(key)\n", ""),
+            # Fair sharing would evict them for the next leader, which hides the leak.
+            Patch(DRAFTER, "self.admission.displaced_by(session, lambda each: each.leader, _is_own)", "()"))),
     Mutant("verifier-keeps-lost-links", "keeps the sessions of connections that have ended", "CH-8", "verifier", ("verifier/lost-links-make-room",),
            (Patch(VERIFIER, "                for key in [key for key in self.sessions if key[0] == event.link]:\n                    leaving.link_lost(self, key, now)\n", ""),)),
     Mutant("drafter-remembers-too-much", "takes a `ref` that hangs below an older prefix", "D-7", "drafter", ("drafter/advance-node-behind",),
