@@ -286,7 +286,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # S-SAMP-9.3
     mutant("accepts-by-the-margin", "accepts a drafted runner-up where the margin is small", "S-SAMP-9", "verifier/runner-up", WALK, "        committed.append(choice.token)\n",
            "        second = sampler.ranked(logits, position + len(committed), 2, ids)[-1].token\n        if choice.margin < 1 << 24 and second in children[node]:\n            choice = choice._replace(token=second)\n        committed.append(choice.token)\n"),
-    mutant("leader-doubts-a-margin", "refuses a verdict whose margin is 0", "S-SAMP-9", "leader/margins-decide-nothing", "dsdproto.roles.verdict_check", "    if not tokens:\n", "    if not tokens or not verdict.margin:\n"),
+    mutant("leader-doubts-a-margin", "refuses a verdict whose margin is 0", "S-SAMP-9", "leader/margins-decide-nothing", "dsdproto.roles.verdict_check", "    if not tokens:\n", "    if not tokens or not verdict.margin:\n", hopeless=True),
     # S-SAMP-11.1
     mutant("cost-rounded-down", "rounds costs down", "S-SAMP-11", "score/rounds-up", NUMBERS, "round(-16 *", "int(-16 *"),
     mutant("cost-wraps", "reports costs modulo 256", "S-SAMP-11", "score/cap", NUMBERS, 'min(255, round(-16 * math.log2(given["weight"] / given["total"])))', 'round(-16 * math.log2(given["weight"] / given["total"])) % 256'),

@@ -583,7 +583,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant("leader-number-by-count", "numbers a drafter by how many are attached, and says nothing of it", "S-18", "leader/drafters-in-turn",
             Patch(WORKERS, NUMBER, "number = len(session.drafters) + 1")),
     _mutant("leader-number-of-a-lost-link", "gives a drafter the number of one whose link was lost", "S-18", "leader/drafters-in-turn",
-            _before(MACHINE, "                ending.unseat_drafter(self, session, key)", "session.held[b'free'] = session.drafters[key].entry.number"), _before(WORKERS, "        entry = DrafterEntry(", "number = session.held.pop(b'free', number)")),
+            _before(MACHINE, "                    ending.unseat_drafter(self, session, key)", "session.held[b'free'] = session.drafters[key].entry.number"), _before(WORKERS, "        entry = DrafterEntry(", "number = session.held.pop(b'free', number)")),
     _mutant("leader-numbers-wrap", "attaches a drafter when all numbers are used, and begins at 1 again", "S-18", "leader/drafters-without-number",
             Patch(WORKERS, NUMBER, "number = len(session.entries) % 255 + 1")),
     # ---------------------------------------------------------------- S-22
@@ -683,7 +683,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant("leader-drafters-fault-hits-the-others", "refuses all drafters of a session for the fault of one", "L-7", "leader/drafter-token-outside",
             _on_refusal("DRAFTER", "[(self.out.append(Refuse(*k, error)), ending.unseat_drafter(self, seat.session, k)) for k in [*seat.session.drafters] if k != key]")),
     _mutant("leader-lost-drafter-ends-it", "ends a session when a drafter's link is lost", "L-7", "leader/drafter-dies",
-            _before(MACHINE, "                ending.unseat_drafter(self, session, key)", f"return {_fails('[session]')}")),
+            _before(MACHINE, "                    ending.unseat_drafter(self, session, key)", f"return {_fails('[session]')}")),
     _mutant("leader-verifiers-fault-ends-its-link", "ends a verifier's link for a fault on one channel", "L-7", "leader/others-go-on",
             _on_refusal("VERIFIER", "self.out.append(Refuse(key[0], 0, error))")),
     _mutant("leader-clients-fault-ends-nothing", "continues with the session of a client that it has refused", "L-7", "leader/fault-lets-go",
