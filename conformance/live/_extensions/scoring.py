@@ -97,3 +97,5 @@ async def refuses_other_text(t: LiveHarness) -> None:
     liar = await mock_verifier(t, t.own_model(), connect={"features": FEATURES}, twist=other_token)
     await open_stream(t, solo_session(t, **_scoring(TEXT[:5])), features=FEATURES)
     await expect_refusal(liar, "SC-2", "a verdict with another token", ErrorCode.VERDICT_INVALID)
+    problem = "the leader asks for another round after a verdict with another token"
+    t.trial.expect("SC-2", problem, 1, max(request.round for request in liar.requests))
