@@ -50,7 +50,7 @@ class ConnectionChecker:
         self.left = False
         """Whether the node sent GOODBYE, or ERROR on channel 0."""
         self.wild: set[int] = set()
-        """Channels on which this side may have sent something illegal. Only decoding is checked on them."""
+        """Channels on which this side may have sent something illegal. The order of messages is not checked there."""
         self._closed_by_node: set[int] = set()
         """Channels that the node closed."""
         self._ready = False
@@ -142,13 +142,13 @@ class ConnectionChecker:
         if (SPECS[kind].plane == "connection") != (channel == 0):
             self._record_violation("CH-3", f"{name_of(kind)} on channel {channel}", frame)
             return
-        if channel == 0 or channel in self.wild:
-            self._track_closing(channel, message)
-            return
         if channel in self._closed_by_node:
             self._record_violation("CH-8", f"{name_of(kind)} on a channel that its sender has closed", frame)
             return
-        if kind in OPENING:
+        self._check_features(message, frame)
+        if channel == 0 or channel in self.wild:
+            self._track_closing(channel, message)
+        elif kind in OPENING:
             self.channels.check_number(channel, sender_is_me=False)
             self._check_roles(kind, frame)
             self._track_channel(channel, message, mine=False)
@@ -160,7 +160,10 @@ class ConnectionChecker:
                 self._closed_by_node.add(channel)
         elif not self.channels.is_closed(channel):
             self._record_violation("CH-4", f"{name_of(kind)} on channel {channel}, which was never opened", frame)
-            return
+
+    def _check_features(self, message: Any, frame: Frame) -> None:
+        """Check that a message and its fields were negotiated. Nothing that this side sends later excuses the node."""
+        kind = type(message)
         needed = FEATURE_MESSAGES.get(kind)
         if needed is not None and int(needed) not in self.features:
             self._record_violation("C-17", f"{name_of(kind)} without the feature {needed.name}", frame)

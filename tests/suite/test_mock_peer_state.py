@@ -79,3 +79,31 @@ def test_ping_at_the_status_deadline_is_answered():
         return [decode_message(each) for each in FrameDecoder(1024).feed(await node.receive_some())]
 
     assert trio.run(main, clock=clock) == [m.Pong(sequence=7)]
+
+
+TREE = m.Verify(round=1, position=3, base=bytes(16), tokens=(4, 5), parents=b"\0\0")
+
+
+@pytest.mark.parametrize("unchecked", [False, True])
+@pytest.mark.parametrize(
+    ("received", "violated"),
+    [
+        ([(2, TREE)], "C-10"),
+        ([(2, m.Follow(position=3, base=bytes(16), tokens=(4,)))], "C-17"),
+        ([(0, m.Offers(models=()))], "C-17"),
+        ([(2, ERROR), (2, m.Release())], "CH-8"),
+    ],
+    ids=["field", "message", "connection-message", "after-closing"],
+)
+def test_invalid_message_of_a_mock_does_not_excuse_the_node(received, violated, unchecked):
+    """No feature is negotiated. These rules do not depend on what the mock has sent on the channel."""
+
+    async def main():
+        peer, _ = mock_verifier()
+        peer.judge.taken(frame(2, ASSIGN))
+        await peer.send(ASSIGNED, 2, wild=unchecked)
+        for channel, message in received:
+            peer.judge.taken(frame(channel, message))
+        return peer.judge.violation and peer.judge.violation.finding.clause
+
+    assert trio.run(main) == violated

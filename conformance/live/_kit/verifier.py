@@ -157,12 +157,11 @@ class MockVerifier(Mock):
         )
         while message.round > self.allowed:
             await self.change.wait()
-        if self.twist is not None:
-            if (replaced := await self.twist(self, channel, session, message, verdict)) is None:
-                return False
-            verdict = replaced
+        answer = await self.twist(self, channel, session, message, verdict) if self.twist else verdict
+        if answer is None:
+            return False
         session.extend(right.tokens)
-        await self.peer.send(verdict, channel, wild=self.twist is not None)
+        await self.peer.send(answer, channel, wild=answer != verdict)
         return True
 
 

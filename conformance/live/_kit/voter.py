@@ -115,7 +115,7 @@ class MockVoter(Mock):
                     vote = _vote_for(prepare)
                     said = await self.on_prepare(self, channel, prepare, vote) if self.on_prepare else vote
                     if said is not None and channel in self.peer.channels.open:
-                        await self.peer.send(said, channel, wild=self.on_prepare is not None)
+                        await self.peer.send(said, channel, wild=said != vote)
                     self.note()
                 case Commit() as commit:
                     self.commits.append(commit)

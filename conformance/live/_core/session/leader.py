@@ -124,8 +124,8 @@ async def chains_for_the_old(t: LiveHarness) -> None:
     model = t.own_model()
     await mock_verifier(t, model, twist=delayed_by(0.02), connect={"features": (3, 5)})
     await mock_drafter(t, model.drafter(60_000, 1), connect={"features": ()})
-    await mock_drafter(t, model.drafter(60_000, 2))
-    await run_stream(t, solo_session(t, max_tokens=30))
+    await mock_drafter(t, model.drafter(45_000, 2))  # It often disagrees with the first, so that the trie branches.
+    await run_stream(t, solo_session(t, max_tokens=60))
 
 
 @live_case("leader/origins", "BLOCK has `origins` exactly if they were requested and negotiated", "S-18", "C-10", "C-8")
