@@ -356,7 +356,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("private-features-ignored", "ignores even private features", "R-2", "verifier-link/private-code-points", VERSIONS, "feature % 2 == 0 and", "feature % 2 == 0 and feature < 0xC000 and"),
     mutant("private-roles-ignored", "ignores even private roles", "R-2", "verifier-link/private-code-points", VERSIONS, "role % 2 == 0 and", "role % 2 == 0 and role < 0xC000 and"),
     #
-    mutant("uses-a-free-type", "sends a frame of an odd type that is not assigned", "R-2", "verifier-link/private-code-points", CONNECTION, PONG, f"self._put(0x1B, 0, b'\\xa0'); {PONG}"),
+    mutant("uses-a-free-type", "sends a frame of an odd type that is not assigned", "R-2", "verifier-link/private-code-points", CONNECTION, PONG, f"self._put(0x1B, 0, b'\\xa0'); {PONG}", hopeless=True),
     _pong_mutant("uses-a-free-key", "sends an odd key that is not assigned", "R-2", "verifier-link/private-code-points", "b'\\xa2' + right[1:] + b'\\x03\\x00'"),
     mutant("uses-a-free-feature", "offers an odd feature that is not assigned", "R-2", "verifier-link/private-code-points", GREASE, "{*hello.features, feature}", "{*hello.features, feature, 99}", hopeless=True),
     mutant("uses-a-free-role", "declares an odd role that is not assigned", "R-2", "verifier-link/private-code-points", GREASE, "replace(hello, ", "replace(hello, roles=(*hello.roles, 99), ", hopeless=True),

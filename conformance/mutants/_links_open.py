@@ -158,7 +158,7 @@ MUTANTS: tuple[Mutant, ...] = (
     mutant("any-byte-answers-ping", "treats any frame as the answer to its PING, and sends the next", "H-1", "ping-left-open", on_receive("kind is m.Ping", "self._ping = None")),
     mutant("pings-count-by-two", "counts PING up by two", "H-1", "ping-after-interval", Patch(CONNECTION, "self._pings += 1", "self._pings += 2")),
     mutant("pings-count-over-all-links", "counts the PING messages of all connections as one", "H-1", "ping-left-open", Patch(CONNECTION, "self._pings += 1", "self._pings = Connection.pings = getattr(Connection, 'pings', 0) + 1")),
-    mutant("pongs-of-31-bits", "loses the highest bit of a PING's sequence", "H-2", "ping-pong", Patch(CONNECTION, "sequence=message.sequence)", "sequence=message.sequence % 2**31)")),
+    mutant("pongs-of-31-bits", "loses the highest bit of a PING's sequence", "H-2", "ping-pong", Patch(CONNECTION, "sequence=message.sequence)", "sequence=message.sequence % 2**31)"), hopeless=True),
     mutant("no-pong-while-it-asks", "does not answer PING while its own is open", "H-2", "ping-left-open", on_receive("kind is m.Ping and self._ping is not None")),
     mutant("pongs-unasked-are-fine", "ignores a PONG where it has sent no PING", "H-2", "pong-unasked", on_receive("kind is m.Pong and not self._pings")),
     mutant("pongs-of-any-sequence", "treats a PONG of another sequence as the answer", "H-2", "ping-left-open", unless("message.sequence != self._ping", "self._ping is not None")),

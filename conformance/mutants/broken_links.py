@@ -107,7 +107,7 @@ MUTANTS = (
     _link("twins-stay", "keeps two links with one peer", "C-14", ("twins",),
           Patch("reference_nodes.network.peers", "        if twin is not None:\n", "        if False:\n")),
     _link("pings-unanswered", "does not answer PING", "H-2", ("ping-pong",),
-          Patch(CONNECTION, "                self._emit(0, m.Pong(sequence=message.sequence))\n", "")),
+          Patch(CONNECTION, "                self._emit(0, m.Pong(sequence=message.sequence))\n", ""), hopeless=True),
     _link("pongs-with-any-number", "answers PING with a sequence of its own", "H-2", ("ping-pong",),
           Patch(CONNECTION, "m.Pong(sequence=message.sequence)", "m.Pong(sequence=1)"), hopeless=True),
     _link("silence-is-fine", "keeps connections on which nothing comes any more", "H-3", ("silence",),

@@ -31,7 +31,8 @@ MUTANTS = (
     _mutant("any-job", "accepts jobs in any order", "LY-4", "job-out-of-turn", STAGE, "        if rows.job != tenant.job + 1:\n", "        if rows.job <= tenant.job:\n"),
     _mutant("one-position-more", "accepts a position beyond the reserved max_context", "LY-4", "too-long", STAGE,
          "            if positions[slot] >= seat.max_context:\n", "            if positions[slot] > seat.max_context:\n"),
-    _mutant("never-quiet", "returns rows despite `quiet`", "LY-5", "quiet", STAGE, "rows.rows, not rows.quiet,", "rows.rows, True,"),
+    _mutant("never-quiet", "returns rows despite `quiet`", "LY-5", "quiet", STAGE,
+         'share = b"" if rows.quiet else output[start:end]', "share = rows.rows if rows.quiet else output[start:end]"),
     # This bug corrupts every result, so no case is expected to pass (`hopeless`).
     Mutant("stage-wrong-layer", "forwards the row of another layer", "S-TM1-6", "stage", ("stage/chain",),
            (Patch(TM1, "    return row_into(last, context, token), advance(context, token)\n", "    return row_into(last - 1, context, token), advance(context, token)\n"),), hopeless=True),

@@ -41,8 +41,9 @@ MUTANTS = (
     _mutant("without-domain", "scopes KV block names by session despite a domain", "ST-14", "domain", SESSION,
          "return self.domain or self.chain.digest_at(0)", "return self.chain.digest_at(0)"),
     _mutant("without-profile", "omits the numeric profile from KV block names", "ST-14", "taken", NAMES, "LABEL + form.profile + layout", "LABEL + layout"),
-    _mutant("partial-block", "serves a trailing partial block as a full block", "ST-14", "names", NAMES,
-         "range(STATE_BLOCK, len(tokens) + 1, STATE_BLOCK)", "range(STATE_BLOCK, len(tokens) + STATE_BLOCK, STATE_BLOCK)"),
+    Mutant("state-partial-block", "serves a trailing partial block as a full block", "ST-14", "verifier", ("verifier/state-names",),
+           (Patch(NAMES, "range(STATE_BLOCK, len(tokens) + 1, STATE_BLOCK)", "range(STATE_BLOCK, len(tokens) + STATE_BLOCK, STATE_BLOCK)"),
+            Patch("dsdproto.roles.verifier._prefix_cache.uploads", "prefix.names or block_names(", "block_names("))),
     # ---------------------------------------------------------------- sender
     _mutant("credit-for-each-part", "ignores bytes already sent when applying a grant", "ST-4", "credit", SENDER,
          "            data = self._blocks[0][: min(MAX_PART, most, self.until - self.sent)]\n", "            data = self._blocks[0][: min(MAX_PART, most, self.until)]\n"),
