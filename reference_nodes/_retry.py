@@ -19,6 +19,7 @@ from dsdproto.node import NodeMachine
 from dsdproto.registry import SESSION_ID_BYTES, CommitProfile, ErrorCode, Feature, Role
 from dsdproto.roles.client import Clients, ClientState, Failed, Interrupted, Started
 from dsdproto.wire.messages import Contract, ModelOffer
+from reference_nodes._display.names import with_names
 from reference_nodes._recovery import Loader, Recovery
 from reference_nodes.control._availability import Cause, Need
 from reference_nodes.resume import keep_going
@@ -119,6 +120,7 @@ class RetryLoop:
     async def _recover(self, failure: Failed) -> None:
         """Return when a leader has accepted the rest of the request, has been lost too, or the session has failed."""
         session = self.session
+        failure = replace(failure, text=with_names(self.node, failure.text))
         if (timeout_s := self._timeout_s(failure)) is None:
             return session.fail(failure)
         if not self._recovery.note_loss():

@@ -28,6 +28,7 @@ from dsdproto.roles.leader.session import Session as LeaderSession
 from dsdproto.roles.leader.totals import Totals
 from dsdproto.roles.stage import Stage
 from dsdproto.roles.voter import Seat, Voter
+from reference_nodes._display.activity import Phase
 from reference_nodes._display.names import machine_name
 from reference_nodes._display.survival import engine_name
 from reference_nodes._drafter_status import REASONS, contributions, speedups_by_node, unused_drafters
@@ -437,13 +438,25 @@ def _ballot(ballot: Ballot) -> dict[str, Any]:
     }
 
 
+def _phase(session: LeaderSession) -> Phase:
+    verifier = session.verifier
+    if session.finish is not None:
+        return Phase.FINISHED
+    if verifier is None or verifier.place:
+        return Phase.QUEUED
+    verdicts = verifier.round - (session.in_flight is not None)
+    return Phase.DECODE if verdicts > 0 else Phase.PREFILL
+
+
 def _session(session: LeaderSession) -> dict[str, Any]:
     stats = session.stats()
     quorum = {} if session.ballot is None else {"quorum": _ballot(session.ballot)}
     return {
         **quorum,
         "session": session.id.hex(),
+        "phase": _phase(session),
         "position": session.chain.position,
+        "prefilled": 0 if session.verifier is None else session.verifier.computed,
         "prompt": len(session.contract.prompt),
         "method": Method(session.contract.sampling.method).name.lower(),
         "verifier": None if session.verifier is None else session.verifier.key[0],

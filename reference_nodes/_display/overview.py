@@ -6,11 +6,12 @@ Each node reports its status as JSON, which is read through the tolerant :class:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from dsdproto._private_models import is_private_name
+from reference_nodes._display.activity import activity_text
 from reference_nodes._display.speedup import MIN_REPORTED_SPEEDUP, reported_speedup
 from reference_nodes._display.status_view import (
     StatusView,
@@ -27,6 +28,7 @@ NO_NODES_HINT = "Run `dsdp up` on a machine of the cluster. If it is already run
 NO_LEADER = "No leader is reachable. Run `dsdp up` on a machine that has the model."
 DRAFT_HEAD = "its draft head"
 GETTING_READY = "The machines that hold its layers are still starting. Try again in a moment."
+JOINING = "has just joined, and may still be downloading or loading; see its own output"
 RECOVERING = "A machine with enough free memory will load it automatically. Try again in a minute."
 EMPTY_VIEW = StatusView(None)
 MAX_MEASUREMENT_AGE_S = 600
@@ -70,6 +72,7 @@ class Overview:
     :param documents: one per queried node; for a node that did not respond, it has ``asked_at`` and ``error``.
     :param members: names of the cluster's machines, by node ID; an empty name is unknown.
     :param has_tokenizer: returns whether this machine has a model's tokenizer.
+    :param newcomers: node IDs of members that have just joined, and that this machine has not met yet.
     """
 
     def __init__(
@@ -77,12 +80,14 @@ class Overview:
         documents: Iterable[object],
         members: Mapping[str, str] | None = None,
         has_tokenizer: Callable[[str], bool] = lambda model: True,
+        newcomers: Collection[str] = (),
     ) -> None:
         self._members, self._has_tokenizer = members or {}, has_tokenizer
         views = [trusted_fields(StatusView(each)) for each in documents]
         self._errors = [_query_error(each) for each in views if not each["node"].text]
         self._documents = list({each["node"].text: each for each in views if each["node"].text}.values())
         self._machines = _machines(self._documents)
+        self._newcomers = set(newcomers) - {peer["node"].text for each in self._documents for peer in each["departed"]}
         leaders = {each.node for each in self._machines if "leader" in each.roles}
         self._has_leader = bool(leaders)
         self._serving = [
@@ -212,7 +217,8 @@ class Overview:
         }
         for node, name in self.missing().items():
             drafted = f"; it drafted {share} of the text" if (share := shares.pop(node, "")) and accepted[node] else ""
-            rows[f"{name} ({short(node)})" if name in rows else name] = f"is not connected{drafted}"
+            state = JOINING if node in self._newcomers else f"is not connected{drafted}"
+            rows[f"{name} ({short(node)})" if name in rows else name] = state
         names = names_in(*self._documents)
         for node in filter(accepted.get, shares):
             what = "drafts for its own requests:" if node in guests else "has left; it drafted"
@@ -326,6 +332,10 @@ class Overview:
                 spare = " It can serve other requests at the same time." if other.runnable_targets else ""
                 text = f"{other.name} does not make responses on {verifier.name} faster.{spare}"
                 yield _Contribution(1.0, other.node, text)
+
+    def activity(self) -> str:
+        """Describe the requests in progress; empty if there are none."""
+        return activity_text(session for each in self._documents for session in each["leader"]["sessions"])
 
     def pool(self) -> str:
         """Describe whether the model is pooled, and what that gains; empty if a pool is not in question."""

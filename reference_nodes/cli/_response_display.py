@@ -24,7 +24,7 @@ def report_stall(stall: Stall) -> None:
     """Report an interrupted stream, and its recovery, on stderr."""
     if stall.resumed is None:
         say("")
-        say(f"note: interrupted after {stall.position} tokens: {without_clauses(stall.reason)}; trying to resume")
+        say(f"note: interrupted after {_tokens(stall.position)}: {without_clauses(stall.reason)}; trying to resume")
     elif stall.seconds is None:
         who = f"a voter took over as leader (election term {stall.view})" if stall.view else "reconnected"
         say(f"note: {who} after {stall.resumed:.2f} s")
@@ -35,7 +35,11 @@ def report_stall(stall: Stall) -> None:
 def report_cutoff(num_tokens: int, max_tokens: int | None) -> None:
     """Say on stderr which limit cut a response off."""
     why = "raise --max-tokens for more" if num_tokens == max_tokens else "the model's context is full"
-    say(f"note: the response was cut off after {num_tokens} tokens; {why}")
+    say(f"note: the response was cut off after {_tokens(num_tokens)}; {why}")
+
+
+def _tokens(count: int) -> str:
+    return "1 token" if count == 1 else f"{count} tokens"
 
 
 class TokenPrinter:
@@ -129,8 +133,8 @@ def summary_text(
         # A voter that takes over reports neither token origins nor statistics (clause Q-54).
         rows = {name: text for name, text in rows.items() if name not in ("proposed", "per round")}
         stalls = ", ".join(f"{stall.seconds or 0:.2f} s" for stall in done.stalls)
-        why = "another node took over" if any(stall.view for stall in done.stalls) else "the connection was down"
-        rows["stalled"] = f"{stalls}, while {why}"
+        why = "another node took over" if any(stall.view for stall in done.stalls) else "the response resumed"
+        rows["stalled"] = f"{stalls}, until {why}"
     return figures(rows)
 
 

@@ -29,6 +29,7 @@ WORDS = {
     "displaced": "recomputed",
     "changeovers": "moved to another verifier",
     "finished": "completed",
+    "refused": "requests refused",
     "paces": "verifiers measured",
 }
 """What the fields of the status document are called here, where their names say little."""
@@ -63,13 +64,13 @@ def run(args: argparse.Namespace) -> int:
 async def _status(args: argparse.Namespace) -> int:
     from dsdpmodels.files.served import has_tokenizer
     from dsdproto.identity import node_id_text
-    from reference_nodes.network._known_members import known_members
+    from reference_nodes.network._known_members import known_members, newcomers
     from reference_nodes.trust import load_identity
 
     identity = load_identity(home_of(args), client_name(args))
     nodes = await nodes_found(args, identity)
     identity.check_membership()
-    overview = Overview(nodes, known_members(identity), has_tokenizer)
+    overview = Overview(nodes, known_members(identity), has_tokenizer, newcomers(identity))
     failed = any(node["error"] and node["error"]["code"].text != "own-node" for node in map(StatusView, nodes))
     own = {
         "node": node_id_text(identity.node_id),
@@ -97,7 +98,8 @@ def overview_text(nodes: list[dict[str, Any]]) -> str:
 
 
 def _summary(overview: Overview, nodes: list[dict[str, Any]], verbose: bool = False) -> str:
-    closing = filter(None, (*overview.speed(every_pair=verbose), overview.pool(), overview.survival()))
+    speed = overview.speed(every_pair=verbose)
+    closing = filter(None, (overview.activity(), *speed, overview.pool(), overview.survival()))
     routes = "\n".join(route_lines([trusted_fields(StatusView(node)) for node in nodes]))
     blocks = "\n  ".join(overview.lines()), figures(overview.parts()), routes, "\n".join(closing)
     return without_clauses("\n\n".join(filter(None, blocks)))

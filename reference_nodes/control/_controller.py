@@ -39,6 +39,7 @@ from reference_nodes.control._loaded_models import role_of
 from reference_nodes.control._local_models import MODEL_ERRORS, identify, is_obtainable, on_disk
 from reference_nodes.control._model_request import REQUEST_FILE, read_request, write_refusal
 from reference_nodes.control._options import change_options
+from reference_nodes.control._pool_status import gain_text
 from reference_nodes.control._reconciler import ROLE_LINGER_S, Reconciler
 from reference_nodes.control._runner import Runner, in_thread
 from reference_nodes.control._saved_state import SavedState, load_state, save_state
@@ -315,15 +316,17 @@ class Controller:
     async def _report(self) -> None:
         """Report to the operator when fault tolerance changes, and the speedup from drafting."""
         reported = seen = (False, "")
-        finished, speeds, pool_text = 0, list[str](), ""
+        finished, speeds, pool_state = 0, list[str](), ""
         while True:
             await trio.sleep(ROLE_LINGER_S)  # Do not report the brief absence of a machine that changes roles.
             before, seen = seen, _status.describe_fault_tolerance(self.state, self._name)
             if reported != seen == before and (reported[0] or len(self.state.machines()[0]) >= _status.VOTERS):
                 self._notify(reported := seen)
             pool = _status.pool_status(self.state, self._name)
-            if pool and pool["text"] != pool_text:
-                self._notify(f"pool     {(pool_text := pool['text'])}")
+            # The estimated gain drifts with each measurement, which is not worth another line.
+            if pool and (state := pool["text"].replace(gain_text(pool["gain"] or 0), "")) != pool_state:
+                pool_state = state
+                self._notify(f"pool     {pool['text']}")
             leader = self._node.host.machine.roles.get(Role.LEADER)
             if isinstance(leader, Leader) and not leader.sessions and leader.finished != finished:
                 finished, lines = leader.finished, Overview([status_document(self._node)]).speed()

@@ -15,7 +15,8 @@ from reference_nodes.control.placement._pool import MIN_GAIN, PoolChoice, pool_f
 def gain_text(gain: float) -> str:
     if gain == inf:
         return "it fits on no machine alone"
-    return f"an estimated {gain:.1f} times the speed of the best machine alone"
+    figure = f"an estimated {gain:.1f} times" if gain else "under a tenth of"
+    return f"{figure} the speed of the best machine alone"
 
 
 def pool_reason(model: str | None, span: Span, node: str, pool: PoolChoice | None) -> str:
@@ -44,7 +45,8 @@ def describe_pool(
             return _without_pool(f"This model cannot be pooled: {why_not.rstrip('.')}.")
         if not any(fit.cuts and fit.gpu_stage for fit in fits):
             return None
-        return _without_pool("The model is too large for one machine's GPUs. Add a machine with a GPU to pool them.")
+        advice = "A pool can form once another machine with a GPU has joined and started."
+        return _without_pool(f"The model is too large for one machine's GPUs. {advice}")
     parts = sorted(pool.layout.items(), key=lambda each: each[1][0])
     is_ready = all(each.ready and each.holds == pool.layout[each.id] for each in machines if each.id in pool.layout)
     if pool.is_used:

@@ -147,7 +147,7 @@ def ask_across_outage(internet: Internet, question: str, text: str) -> str:
         whole: str = request.wait_for_exit().strip()
     finally:
         print(stderr := notes.read_text())
-    assert re.search("(?s)interrupted after .*the response resumed .*stalled .*, while the connection was down", stderr)
+    assert re.search("(?s)interrupted after .*the response resumed .*stalled .*, until the response resumed", stderr)
     return whole
 
 

@@ -52,7 +52,10 @@ FULL_STATUS = LEADER_STATUS | {
     "voter": {"sessions": [{"session": "00", "view": 1, "leader": "a", "state": "b", "end": 1, "lag": 0}]},
     "leader": LEADER_STATUS["leader"]
     | {
-        "sessions": [{"session": "00", "quorum": QUORUM_SECTION, "verifier": 1, "drafters": [{"link": 1}]}],
+        "sessions": [
+            {"session": "00", "quorum": QUORUM_SECTION, "verifier": 1, "drafters": [{"link": 1}]},
+            {"phase": "prefill", "position": 9, "prefilled": 1},
+        ],
         "audits": {"share": 1, "left_out": 1, "verifiers": [{"node": "a", "wrong": 2, "checked": 3}]},
     },
 }

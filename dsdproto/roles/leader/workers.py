@@ -183,9 +183,8 @@ def orphaned(leader: LeaderState, session: Session, now: float) -> None:
 def out_of_time(leader: LeaderState, session: Session) -> PeerError:
     """Return the error for a session that timed out waiting for a verifier."""
     text = (
-        f"the verifier was lost ({session.lost or 'it left'}), and no other was available for "
-        f"{session.contract.model or 'this vocabulary'!r} within {leader.config.verifier_patience:g} s; "
-        f"the stream stopped at position {session.chain.position}"
+        f"{session.lost or 'the verifier left'}; no verifier could continue {session.model or 'the response'} "
+        f"within {leader.config.verifier_patience:g} s, so the stream stopped at position {session.chain.position}"
     )
     return PeerError(ErrorCode.VERIFIER_LOST, "L-4", text)
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +15,10 @@ import dsdp
 from dsdproto.errors import PeerError
 from dsdproto.identity import node_id_text
 from dsdproto.registry import ErrorCode, Role
+from dsdproto.roles.client import Interrupted
+from dsdproto.roles.leader import LeaderConfig
 from dsdproto.wire.messages import DrafterEntry
+from reference_nodes._display.overview import JOINING, Overview
 from reference_nodes._display.status_view import StatusView, names_in
 from reference_nodes.cli import chat_command
 from reference_nodes.cli._details import with_details
@@ -21,16 +26,18 @@ from reference_nodes.cli._response_display import document, summary_text
 from reference_nodes.cli.main import main
 from reference_nodes.cli.output import Painter
 from reference_nodes.cli.status_command import overview_text
+from reference_nodes.client import open_session
 from reference_nodes.control.placement import GRACE, ModelCapacity
 from reference_nodes.network._known_addresses import KnownAddresses, save_known
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from reference_nodes.text._session_stats import Generation, Stall
 from reference_nodes.trust import create_identity
+from reference_nodes.trust.certificates import utc_now
 from reference_nodes.trust.members import Member, remember
 from reference_nodes.trust.revoked import revoke
 from tests.nodes.control.up_cluster import Swarm, in_swarm
-from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, VerdictGate, drafter, in_trio
+from tests.support.live_nodes import PROMPT, TARGET, BackgroundNode, LiveCluster, VerdictGate, contract, drafter, in_trio
 
 RELEASED = Path(__file__).parents[2] / "released" / "status-0.3.0.json"
 # The `dsdp up` section of a status document: nothing in progress, no error, and no failover if a machine dies.
@@ -161,6 +168,68 @@ async def test_doctor_calls_a_machine_by_its_name(
         node.upkeep = FakeController()
         output = await run_cli(capsys, node, "doctor", "--name", "client")
     assert " is node1 (leader)" in output and "node1 says: the disk is full" in output
+
+
+@in_trio
+async def test_status_shows_requests_in_progress(testbed: LiveCluster, capsys: pytest.CaptureFixture[str]) -> None:
+    async with open_node(testbed.config(Role.CLIENT, Role.LEADER, Role.VERIFIER)) as node:
+        gate = VerdictGate(node, wait_for_drafts=False)
+        gate.stop(len(PROMPT))
+        async with open_session(node, contract()) as session:
+            await gate.stopped()
+            output = await run_cli(capsys, node, "status")
+            assert re.search(rf"\nRequests: 1 in prefill \((\d of )?{len(PROMPT)} tokens\)\.\n", output)
+            gate.resume(stop=len(PROMPT) + 1)
+            await gate.stopped()
+            assert "\nRequests: 1 generating.\n" in await run_cli(capsys, node, "status")
+            gate.resume()
+            async for _ in session:
+                pass
+        assert Overview([status_document(node)]).activity() == ""
+
+
+def test_requests_are_counted_over_all_leaders() -> None:
+    def leader(node: str, *sessions: tuple[str | None, int, int]) -> dict[str, Any]:
+        entries = [{"phase": phase, "prefilled": done, "position": total} for phase, done, total in sessions]
+        return {"node": node, "roles": ["leader"], "leader": {"sessions": entries}}
+
+    first = leader("a", ("prefill", 3200, 9100), ("decode", 0, 50), ("finished", 0, 9), (None, 0, 7))
+    second = leader("b", ("prefill", 0, 900), ("queued", 0, 5), ("decode", 40, 50))
+    expected = "Requests: 2 in prefill (3,200 of 10,000 tokens), 2 generating, 1 queued."
+    assert Overview([first, second]).activity() == expected
+
+
+@in_trio
+async def test_status_tells_a_joining_machine_from_an_absent_one(
+    testbed: LiveCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
+        ids = {}
+        for name, minutes in (("new", 1), ("old", 61), ("met", 1)):
+            ids[name], joined = testbed.identity().node_id, utc_now() - timedelta(minutes=minutes)
+            remember(testbed.cluster, Member(ids[name], None, name, "", joined.isoformat(" ", "seconds")))
+        save_known(leader.identity.directory, KnownAddresses(nodes={node_id_text(ids["met"]): ()}))
+        rows = dict(re.findall(r"(?m)^  (new|old|met) +(.*)", await run_cli(capsys, leader, "status")))
+    assert rows == {"new": JOINING, "old": "is not connected", "met": "is not connected"}
+
+
+@in_trio
+async def test_an_interruption_names_the_lost_stage(testbed: LiveCluster) -> None:
+    config = testbed.config(
+        Role.CLIENT, Role.LEADER, Role.VERIFIER, layers=":5", leader=LeaderConfig(verifier_patience=0.01)
+    )
+    async with open_node(config) as node, trio.open_nursery() as nursery:
+        stage_config = testbed.config(Role.STAGE, target=TARGET, layers="5:", peers=(node.address,))
+        stage = await BackgroundNode.start(nursery, stage_config)
+        while not node.hello.models:
+            await node.peers.wait_for_change()
+        async with open_session(node, contract(max_tokens=2000), cut_for=60) as session:
+            await anext(session)
+            await stage.leave()
+            async for item in session:
+                if isinstance(item, Interrupted):
+                    break
+    assert item.reason.startswith("layers 5 to 15 ran on node2 ")
 
 
 @in_trio

@@ -96,7 +96,7 @@ def test_status_says_why_there_is_no_pool():
     machines, layers = household("qwen3.5-35b-a3b", RTX_3060, RTX_3060)
     status = describe_pool(machines, layers, "", str.upper)
     assert 1 < status["gain"] < 1.5 and "`--pool always`" in status["text"]
-    assert "Add a machine" in describe_pool(machines[:1], layers, "", str.upper)["text"]
+    assert "another machine with a GPU" in describe_pool(machines[:1], layers, "", str.upper)["text"]
     assert "its graph differs" in describe_pool(machines[:1], layers, "its graph differs", str.upper)["text"]
 
 
