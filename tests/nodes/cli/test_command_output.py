@@ -37,7 +37,16 @@ from reference_nodes.trust.certificates import utc_now
 from reference_nodes.trust.members import Member, remember
 from reference_nodes.trust.revoked import revoke
 from tests.nodes.control.up_cluster import Swarm, in_swarm
-from tests.support.live_nodes import PROMPT, TARGET, BackgroundNode, LiveCluster, VerdictGate, contract, drafter, in_trio
+from tests.support.live_nodes import (
+    PROMPT,
+    TARGET,
+    BackgroundNode,
+    LiveCluster,
+    VerdictGate,
+    contract,
+    drafter,
+    in_trio,
+)
 
 RELEASED = Path(__file__).parents[2] / "released" / "status-0.3.0.json"
 # The `dsdp up` section of a status document: nothing in progress, no error, and no failover if a machine dies.
