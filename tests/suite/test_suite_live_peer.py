@@ -413,6 +413,26 @@ def test_serial_case_runs_alone() -> None:
     assert log[at + 1] == "-X" and "+c" in log[at:] and {"-a", "-b"} <= set(log[:at])
 
 
+def test_waiting_for_an_exclusive_case_does_not_use_up_the_time_limit() -> None:
+    async def hold(gate: Gate, task_status: trio.TaskStatus[None]) -> None:
+        async with gate.enter(alone=True):
+            task_status.started()
+            await trio.sleep(100)
+
+    async def main() -> float:
+        site = Site(Dial("127.0.0.1", 1, Authority.new()))
+        trial, start = Trial(cases_of(Role.VOTER)[0], seed=1), trio.current_time()
+        async with trio.open_nursery() as nursery:
+            await nursery.start(hold, site.gate)
+            with trial.scope:
+                trial.scope.deadline = start + 10
+                async with live_trial(trial, site):
+                    await trio.sleep_forever()
+            return trio.current_time() - start
+
+    assert trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0)) == pytest.approx(110)
+
+
 def test_failing_case_does_not_block_others() -> None:
     """One of the suite's peers detects the fault, which cancels the case midway."""
 

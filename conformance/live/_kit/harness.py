@@ -8,7 +8,7 @@ session of another. What cannot be kept apart so (who votes) is done one case at
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -416,12 +416,21 @@ async def ask(dial: Dial, seconds: float = HELLO_SECONDS) -> Hello:
 
 
 @asynccontextmanager
+async def _admitted(trial: Trial, gate: Gate) -> AsyncIterator[None]:
+    """Enter the gate. The wait for other cases does not count against this one's time limit."""
+    async with AsyncExitStack() as stack:
+        with trial.paused():
+            await stack.enter_async_context(gate.enter(trial.case.serial == ALONE))
+        yield
+
+
+@asynccontextmanager
 async def live_trial(trial: Trial, site: Site) -> AsyncIterator[LiveHarness]:
     """For doors: what a case of rung 3 is given. All its connections end with it."""
     role = trial.case.role
     if role is None:
         raise Skipped("the case cannot run against a live node because it declares no role to test")
-    async with site.gate.enter(trial.case.serial == ALONE), trio.open_nursery() as nursery:
+    async with _admitted(trial, site.gate), trio.open_nursery() as nursery:
         testee = LiveHarness(trial, site, role, nursery)
         trial.shares_node = lambda: any(peer.trial is not trial for peer in site.at_work)
         try:
