@@ -26,6 +26,18 @@ Loader = Callable[[str], Awaitable[None]]
 """Returns once some machine serves the named model, or none can load it. It raises nothing."""
 
 
+def availability(node: Node, need: Need) -> Availability:
+    """Return which of this node and its peers can serve the request."""
+    own = Peer(node.hello, PeerReport(node=node.placement))
+    return who_can_serve(need, [own, *map(after_leaving, node.reports.peers())])
+
+
+def has_standby(node: Node, model: str) -> bool:
+    """Return whether some machine is going to load the model or its missing layers, as while it moves to a pool."""
+    found = availability(node, Need(model))
+    return found.cause is None and bool(found.standbys)
+
+
 @dataclass
 class Recovery:
     """Counts the losses of one request, has its model loaded elsewhere, and waits for machines to return."""
@@ -49,11 +61,6 @@ class Recovery:
         self.num_losses += 1
         return self.num_losses <= MAX_RECONNECTS
 
-    def availability(self, need: Need) -> Availability:
-        """Return which of this node and its peers can serve the request."""
-        own = Peer(self.node.hello, PeerReport(node=self.node.placement))
-        return who_can_serve(need, [own, *map(after_leaving, self.node.reports.peers())])
-
     async def retry(
         self,
         need: Need,
@@ -74,7 +81,7 @@ class Recovery:
             await self.load_if_lost(need.model, at_once=load_at_once or self.stalled_s >= deadline)
             if await attempt():
                 return True
-            if timeout_s and self.stalled_s < LAYERS_TIMEOUT_S and self.availability(need).is_loading:
+            if timeout_s and self.stalled_s < LAYERS_TIMEOUT_S and availability(self.node, need).is_loading:
                 deadline = self.stalled_s + timeout_s
             if self.stalled_s >= deadline and not expects_peer():
                 return False

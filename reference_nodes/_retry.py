@@ -20,7 +20,7 @@ from dsdproto.registry import SESSION_ID_BYTES, CommitProfile, ErrorCode, Featur
 from dsdproto.roles.client import Clients, ClientState, Failed, Interrupted, Started
 from dsdproto.wire.messages import Contract, ModelOffer
 from reference_nodes._display.names import with_names
-from reference_nodes._recovery import Loader, Recovery
+from reference_nodes._recovery import Loader, Recovery, availability, has_standby
 from reference_nodes.control._availability import Cause, Need
 from reference_nodes.resume import keep_going
 from reference_nodes.running import Node
@@ -105,17 +105,12 @@ class RetryLoop:
             return None  # The verifier is still there, so the request itself makes it fail.
         # A stream that is under way had a verifier with a longer context, which may come back.
         outgrew = failure.code == ErrorCode.CONTEXT_TOO_LONG and bool(self.session.tokens or self.session.prefilled)
-        is_coming = failure.code == ErrorCode.MODEL_UNAVAILABLE and self._has_standby()
+        is_coming = failure.code == ErrorCode.MODEL_UNAVAILABLE and has_standby(self.node, self._model)
         if failure.cause in RESUMABLE or failure.code == ErrorCode.VERIFIER_LOST or outgrew or is_coming:
             return min(self.patience, self.cut_for)
         if self.cut_for and (failure.cause is DownCause.CLOSED or failure.code == ErrorCode.MODEL_UNAVAILABLE):
             return 0
         return None
-
-    def _has_standby(self) -> bool:
-        """Return whether some machine is going to load the model or its missing layers, as while it moves to a pool."""
-        found = self._recovery.availability(Need(self._model))
-        return found.cause is None and bool(found.standbys)
 
     async def _recover(self, failure: Failed) -> None:
         """Return when a leader has accepted the rest of the request, has been lost too, or the session has failed."""
@@ -143,7 +138,7 @@ class RetryLoop:
         if await self._recovery.retry(need, attempt, timeout_s, load_at_once=failure.cause is DownCause.TIMED_OUT):
             return None
         text = failure.text + (f"; it did not come back in {timeout_s:g} s" if timeout_s else "")
-        if need.model and (found := self._recovery.availability(need)).cause not in (None, Cause.NO_MACHINE):
+        if need.model and (found := availability(self.node, need)).cause not in (None, Cause.NO_MACHINE):
             text += f"; {found.diagnosis()}"
         return session.fail(replace(failure, text=text))
 

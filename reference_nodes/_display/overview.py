@@ -87,7 +87,8 @@ class Overview:
         self._errors = [_query_error(each) for each in views if not each["node"].text]
         self._documents = list({each["node"].text: each for each in views if each["node"].text}.values())
         self._machines = _machines(self._documents)
-        self._newcomers = set(newcomers) - {peer["node"].text for each in self._documents for peer in each["departed"]}
+        self._departed = {peer["node"].text for each in self._documents for peer in each["departed"]}
+        self._newcomers = set(newcomers) - self._departed
         leaders = {each.node for each in self._machines if "leader" in each.roles}
         self._has_leader = bool(leaders)
         self._serving = [
@@ -106,11 +107,12 @@ class Overview:
 
     def missing(self) -> dict[str, str]:
         """Return the names of the members that no responding node is linked to, by node ID."""
-        if self._documents and not any(each["leader"] for each in self._documents):
-            return {}  # Only a leader is linked to all of them.
         present = {entry["node"].text for each in self._documents for entry in (each, *each["links"])}
         names = names_in(*self._documents)
         absent = {node: name for node, name in self._members.items() if node not in present}
+        if self._documents and not any(each["leader"] for each in self._documents):
+            # Only a leader is linked to all members. The others know only whom they have lost.
+            absent = {node: name for node, name in absent.items() if node in self._departed}
         return {node: names.get(node) or StatusView(name).text or short(node) for node, name in absent.items()}
 
     def lines(self) -> list[str]:
@@ -140,14 +142,17 @@ class Overview:
         # Every machine reports the same cluster-wide problem, so only the first one is quoted.
         senders = {each.document["up"]["trouble"].text: each.name for each in reversed(self._machines)}
         yield from (f"{name}: {text.rstrip('.')}." for text, name in senders.items() if text)
+        names = names_in(*self._documents)
         for machine in self._machines:
             document = machine.document
             for notice in document["notices"]:
                 yield f"{machine.name}: {notice['text'].text} {notice['advice'].text}"
             # Stale addresses are dialed forever, so a dial error matters only if the machine has no links at all.
+            errors: dict[str, str] = {}
             for peer in () if machine.linked else document["dialing"]:
                 if peer["error"].text:
-                    yield f"{machine.name} cannot reach {peer['peer'].text}: {peer['error'].text}"
+                    errors.setdefault(names.get(peer["node"].text, peer["peer"].text), peer["error"].text)
+            yield from (f"{machine.name} cannot reach {name}: {error}" for name, error in errors.items())
         yield from self._lost_models()
         yield from self._slow_machines()
         for model in self.answering:

@@ -31,12 +31,16 @@ CODEX_MODEL_KEYS = (
 )  # fmt: skip
 OPENCODE_MODES = ("build", "plan")
 OPENCODE_AGENTS = (*OPENCODE_MODES, "general", "explore", "title", "summary", "compaction")
+NPM_RETRIES_VARIABLE = "npm_config_FETCH_RETRIES"
+"""OpenCode loads plugins only after an npm install, which retries for 70 s without a network. npm ignores the case,
+and this spelling keeps the user's own variable for the agent's commands."""
 OPENCODE_PLUGIN = """\
 // Written by `dsdp launch`. Merged settings cannot reach the user's own agents and commands, whose names are unknown.
 export const Dsdp = async () => ({
   config: async (config) => {
     const launched = JSON.parse(process.env.OPENCODE_CONFIG_CONTENT);
     config.provider = launched.provider;
+    delete process.env.npm_config_FETCH_RETRIES;
     for (const entry of [config.agent, config.mode, config.command].flatMap((each) => Object.values(each ?? {}))) {
       if (entry?.model) entry.model = launched.model;
     }
@@ -152,7 +156,7 @@ def _opencode(node: Connection) -> Launch:
         "mode": {each: {"model": name} for each in OPENCODE_MODES},
         "plugin": [plugin.as_uri()],
     }
-    environment = {"OPENCODE_CONFIG_CONTENT": json.dumps(config), **node.proxy_variables}
+    environment = {"OPENCODE_CONFIG_CONTENT": json.dumps(config), NPM_RETRIES_VARIABLE: "0", **node.proxy_variables}
     return Launch(environment, files={plugin: OPENCODE_PLUGIN})
 
 

@@ -32,15 +32,24 @@ def engine_rows(model: str | None, compute: Compute, in_part: bool = False) -> d
     return {"engine": f"{choice.engine}: {choice.why}"} | ({"gpu": gpu} if gpu else {})
 
 
+def placement_text(node: Node) -> str:
+    """Return which part of the node's target or layers is on which device; empty if no GPU has any."""
+    from dsdpmodels.base import ReportsPlacement
+
+    holder = _backend(node, Role.VERIFIER) or _backend(node, Role.STAGE)
+    return holder.placement if isinstance(holder, ReportsPlacement) else ""
+
+
+def _backend(node: Node, role: Role) -> object:
+    return getattr(node.host.executors.get(role), "backend", None)
+
+
 def loaded_rows(node: Node) -> dict[str, str]:
     """Return the start screen's rows about a running node's memory: ``placement`` and ``cache``, if they apply."""
-    from dsdpmodels.base import ReportsPlacement, state_form
+    from dsdpmodels.base import state_form
 
-    rows = {}
-    target = getattr(node.host.executors.get(Role.VERIFIER), "backend", None)
-    holder = target or getattr(node.host.executors.get(Role.STAGE), "backend", None)
-    if isinstance(holder, ReportsPlacement) and holder.placement:
-        rows["placement"] = holder.placement
+    rows = {"placement": placement} if (placement := placement_text(node)) else {}
+    target = _backend(node, Role.VERIFIER)
     if node.config.allows_disk and not node.config.pooled:
         stored = "long prompts stay on disk, encrypted"
         if target is not None and state_form(target) is None:

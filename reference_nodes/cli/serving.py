@@ -22,6 +22,7 @@ from reference_nodes._local.drain_files import DrainReport, requested_timeout, w
 from reference_nodes._local.terminal_output import echo
 from reference_nodes._polling import wait_for_file
 from reference_nodes.cli._context import context_of, context_text
+from reference_nodes.cli._engine_report import placement_text
 from reference_nodes.cli._supervisor import NodeCrashed, report_restart, start_http
 from reference_nodes.cli._url_files import stored_admin_url
 from reference_nodes.cli.output import say
@@ -232,7 +233,7 @@ async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) ->
     from reference_nodes._display.names import learn_name, machine_name
 
     known: dict[int, tuple[Link, str]] = {}
-    models, context = node.hello.models, context_of(node)
+    models, context, placement = node.hello.models, context_of(node), placement_text(node)
     while True:
         if node.hello.models != models:
             models = node.hello.models
@@ -243,7 +244,9 @@ async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) ->
                 echo(f"serves   {', '.join(names) or 'no model'}")
                 if context_of(node) not in (context, None):  # A split model now has all of its layers.
                     echo(f"context  {context_text(node)}")
-            context = context_of(node)
+                if placement_text(node) not in (placement, ""):
+                    echo(f"placement {placement_text(node)}")
+            context, placement = context_of(node), placement_text(node)
         live = {
             number: link
             for number, link in node.peers.links.items()

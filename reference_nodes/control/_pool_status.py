@@ -45,7 +45,7 @@ def describe_pool(
             return _without_pool(f"This model cannot be pooled: {why_not.rstrip('.')}.")
         if not any(fit.cuts and fit.gpu_stage for fit in fits):
             return None
-        advice = "A pool can form once another machine with a GPU has joined and started."
+        advice = "A pool can form while another machine with a GPU is connected."
         return _without_pool(f"The model is too large for one machine's GPUs. {advice}")
     parts = sorted(pool.layout.items(), key=lambda each: each[1][0])
     is_ready = all(each.ready and each.holds == pool.layout[each.id] for each in machines if each.id in pool.layout)

@@ -181,6 +181,7 @@ class Reconciler:
         _model_changes.reconcile(state)
         _targets.update_keep_alive(state)
         self._update_speed()
+        state.stored |= state.loaded_span() == ALL  # It may have downloaded the model since the last probe.
         retries = state.startup_error and state.saved.pinned and state.model not in state.failures
         if retries and state.location(state.model or "") == state.part.model:
             state.assigned_span = (

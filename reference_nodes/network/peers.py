@@ -316,15 +316,16 @@ class Peers:
         answered in this run; a client has nothing else to tell why it found nobody.
         """
         failing = {
-            entry.label: (entry.failures, entry.error)
+            entry.label: (entry.failures, entry.error, entry.node_id and node_id_text(entry.node_id))
             for entry in self._dialed.values()
             if not (self._has(entry) or entry.node_id == self.node_id)
             and not (entry.known and not entry.name and entry.node_id is None and self.own)
             and not (self.own and entry.node_id and self.barred and self.barred.refusal(entry.node_id))
         }
+        unresolved = {label: (*attempts, None) for label, attempts in self._unresolved.items()}
         return [
-            {"peer": label, "failures": failures, "error": error}
-            for label, (failures, error) in (self._unresolved | failing).items()
+            {"peer": label, "node": node, "failures": failures, "error": error}
+            for label, (failures, error, node) in (unresolved | failing).items()
         ]
 
     def addresses(self, node_id: bytes) -> list[tuple[str, int]]:

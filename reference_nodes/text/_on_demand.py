@@ -15,6 +15,7 @@ from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import Hello, LocalModel, ModelOffer
 from reference_nodes._display.status_view import StatusView
 from reference_nodes._neighbours import link_to_neighbours
+from reference_nodes._recovery import has_standby
 from reference_nodes.network._peer_reports import model_listing
 from reference_nodes.running import Node
 from reference_nodes.text._resolver import UNAVAILABLE, ClusterModels, Load, Refuse, Serve, Wait, resolve
@@ -42,12 +43,15 @@ def cluster_models(node: Node) -> ClusterModels:
     silent = [] if node.upkeep or Role.LEADER in node.hello.roles else node.reports.awaited_leaders()
     # After a model change, a client may first reach a machine that has only the previous model.
     expected = chosen_model(node) if served and not node.upkeep else None
+    loading = list(listing.get("loading", ()))
+    if not served and listing["model"] and has_standby(node, listing["model"]):
+        loading.append(listing["model"])  # The standby reports it only once it has downloaded it.
     return ClusterModels(
         default=listing["model"],
         served=served,
         draining=set(served) - not_draining(node, served),
         stored=listing["loadable"],
-        loading=listing.get("loading", ()),
+        loading=loading,
         failed={name: StatusView(reason).text for name, reason in listing.get("refused", {}).items()},
         # The controller's view of the links can lag behind the node's.
         expected=[*listing.get("served", ()), *filter(None, [expected])],
@@ -132,7 +136,7 @@ async def unload(node: Node, name: str) -> bool:
 async def wait_for_model(
     node: Node, name: ModelName | None, view: Callable[[], ClusterModels], say: Callable[[str], None] | None = None
 ) -> Serve | Refuse:
-    """Carry out the resolver's decisions until the model is served or refused. Nothing is ever downloaded.
+    """Carry out the resolver's decisions until the model is served or refused. A request starts no download.
 
     :param view: returns the current :func:`cluster_models`, with whatever else the caller knows.
     :param say: called with one line when a load begins.

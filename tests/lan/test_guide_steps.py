@@ -23,6 +23,7 @@ pytestmark = [
 SMALL, LARGE = "HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-1.7B-Instruct"
 VISION = "HuggingFaceTB/SmolVLM-256M-Instruct"
 START, RECOVER, SPLIT = "start/first-cluster.md", "guides/recover.md", "guides/split-a-model.md"
+API = "http://127.0.0.1:7180/v1"
 MB = 10**6
 MOCK_AGENT = """curl -fsS "$ANTHROPIC_BASE_URL/v1/messages" -H 'Content-Type: application/json' \
 -d '{"model": "'"$ANTHROPIC_MODEL"'", "max_tokens": 4, "messages": [{"role": "user", "content": "Hi"}]}'"""
@@ -101,7 +102,7 @@ def test_split_on_cpus(folder):
     make_heavy(folder / "hub" / LARGE, 6, 160_000)
     with open_reader(folder, memory=420 * MB) as reader:
         reader.follow(SPLIT, "On CPUs")
-        assert reader.ask("one", "http://127.0.0.1:7180/v1", "default", 5)[0] == "".join(words[:5]).strip()
+        assert reader.ask("one", API, "default", 5)[0] == "".join(words[:5]).strip()
 
 
 def test_pool_of_mock_gpus(folder):
@@ -109,7 +110,17 @@ def test_pool_of_mock_gpus(folder):
         publish_gguf(reader)
         reader.up_options = "--pool always"  # A model this small gains nothing. test_up_pool.py has one that does.
         reader.follow(SPLIT, "On GPUs and Macs")
-        assert "sky" in reader.ask("one", "http://127.0.0.1:7180/v1", "default", 20)[0]
+        reader.nodes["one"].wait_for_output(r"(?s)loading layers .*placement \S+ MB on CUDA0")
+        assert "sky" in reader.ask("one", API, "default", 20)[0]
+
+        reader.nodes["one"].close()
+        reader.follow(RECOVER, "See what is missing")
+        assert "sky" in reader.ask("two", API, "default", 20)[0]
+        reader.follow(RECOVER, "Bring it back")
+        while "The model is pooled" not in "".join(reader.nodes["one"].lines):
+            assert "sky" in reader.ask("two", API, "default", 20)[0]
+        reader.wait_until_ready("two")
+        assert "until another machine has loaded the model" in reader.enter("two", "dsdp status").wait_for_exit()
 
 
 def test_mock_gpu(folder):

@@ -222,6 +222,20 @@ async def test_status_tells_a_joining_machine_from_an_absent_one(
     assert rows == {"new": JOINING, "old": "is not connected", "met": "is not connected"}
 
 
+def test_a_stage_names_the_leader_that_it_has_lost() -> None:
+    addresses = ("10.0.0.1:7171", "default-f642._dsdp._tcp.local.")
+    stage = {
+        "node": "b",
+        "machine_name": "two",
+        "roles": ["stage"],
+        "departed": [{"node": "a", "machine": "one"}],
+        "dialing": [{"peer": each, "node": "a", "error": "refused"} for each in addresses],
+    }
+    overview = Overview([stage], members={"a": "", "never-linked": "three"})
+    assert overview.missing() == {"a": "one"}
+    assert [line for line in overview.lines() if "refused" in line] == ["two cannot reach one: refused"]
+
+
 @in_trio
 async def test_an_interruption_names_the_lost_stage(testbed: LiveCluster) -> None:
     config = testbed.config(
