@@ -54,7 +54,8 @@ def _image(t: LiveHarness, position: int = 1, hidden: int = 4, first: int = 0) -
 
 
 def _with_images(session: Session, *images: Image) -> Session:
-    contract = replace(session.contract, prompt=PROMPT, model=session.model.name, images=images)
+    # The contract must name a model (clause IM-1), even for a drafter whose target the suite does not know.
+    contract = replace(session.contract, prompt=PROMPT, model=session.model.name or "target", images=images)
     return ImageSession(session.id, contract, session.model, session.max_context)
 
 
