@@ -135,22 +135,29 @@ def _door(order: Order) -> Iterator[Door]:
 def _node(arguments: Sequence[str], seconds: float) -> Iterator[int]:
     """Port of a live node. It ends when its input does, and is killed if it does not."""
     (stdin, give), (take, stdout) = os.pipe(), os.pipe()
-    with tempfile.TemporaryFile() as said, os.fdopen(take, "rb") as output:
+    with tempfile.TemporaryFile() as said:
         node = warm.start(arguments, stdin, stdout, said.fileno())
         os.close(stdin)
         os.close(stdout)
         try:
-            yield _port(output, said, seconds)
+            yield _port(take, said, seconds)
         finally:
             os.close(give)
             if not node.ended(END_SECONDS):
                 node.kill()
 
 
-def _port(output: IO[bytes], said: IO[bytes], seconds: float) -> int:
+def _port(pipe: int, said: IO[bytes], seconds: float) -> int:
     # In a thread: not every system can wait for a pipe.
     lines: queue.SimpleQueue[bytes] = queue.SimpleQueue()
-    threading.Thread(target=lambda: lines.put(output.readline()), daemon=True).start()
+
+    def read() -> None:
+        with os.fdopen(pipe, "rb") as output:
+            lines.put(output.readline())
+            while output.readline():  # A client prints a line for each session, and a full pipe would block it.
+                pass
+
+    threading.Thread(target=read, daemon=True).start()
     line = b""
     with suppress(queue.Empty):
         line = lines.get(timeout=seconds)
