@@ -108,9 +108,9 @@ class Catalog(Owned):
 
     kind: ClassVar[str] = "catalog"
     machine: str
-    """hardware, as for ``dsdp sim plan --machine``"""
+    """hardware, as for the planner's ``--machine``"""
     model: str
-    """model, as for ``dsdp sim plan --model``"""
+    """model, as for the planner's ``--model``"""
     layers: tuple[Count, Count] = (0, 0)
     """first layer and end, for a stage; an end of 0 is the model's"""
     context: Count = 0
