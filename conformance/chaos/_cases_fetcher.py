@@ -14,7 +14,7 @@ from conformance.chaos.town import Town as ChaosCluster
 from conformance.reach.pki import Identity
 from conformance.verdict import Failed
 from dsdproto.errors import PeerError
-from dsdproto.registry import ALPN_WEIGHTS, CHUNK_BYTES, ErrorCode, Role
+from dsdproto.registry import ALPN_WEIGHTS, CHUNK_BYTES, ErrorCode, Medium, Role
 from dsdproto.wire import messages as m
 from dsdproto.wire.codec import decode_message, encode_message
 from dsdproto.wire.frames import FrameDecoder
@@ -63,6 +63,7 @@ class _Source:
     files: Files
     limited: bool = False  # Whether its certificate allows only the verifier role.
     blobs: dict[bytes, bytes] = field(default_factory=dict)
+    endpoints: tuple[m.Endpoint, ...] = ()
 
     def __post_init__(self) -> None:
         for data in self.files.values():
@@ -76,7 +77,7 @@ class _Source:
                 for name, data in self.files.items()
                 if request.weights or name != WEIGHTS
             )
-            return m.Manifest(model=MODEL, files=tuple(entries))
+            return m.Manifest(model=MODEL, files=tuple(entries), endpoints=self.endpoints)
         if isinstance(request, m.RangeRequest):
             data = self.blobs.get(request.digest, b"")[request.offset : request.offset + request.length]
             if len(data) == request.length:
@@ -89,7 +90,9 @@ class _Source:
         identity = authority.limited("verifier") if self.limited else authority.identity("source")
         (listener,) = await trio.open_tcp_listeners(0, host=HOST)
         t.nursery.start_soon(trio.serve_listeners, partial(self._serve, t, identity), [listener])
-        return f"{HOST}:{listener.socket.getsockname()[1]}"
+        address = f"{HOST}:{listener.socket.getsockname()[1]}"
+        self.endpoints = (m.Endpoint(address=address, medium=int(Medium.LOCAL)),)
+        return address
 
     async def _serve(self, t: ChaosCluster, identity: Identity, transport: trio.SocketStream) -> None:
         context = identity.context(True, alpn=ALPN_WEIGHTS)

@@ -99,6 +99,7 @@ def test_reference_nodes_pass_level_3(part: slice) -> None:
         # The test model has no draft head here, so VERIFY cannot request its drafts.
         # The variant "verifier-guessing" covers them.
         others = {("Verify", "guesses"), ("Renewed", "certificate"), ("Passed", "compute_us")}
+        others.add(("Manifest", "endpoints"))  # Only level 4 has a mock source of weights.
         # The test model has no image encoder (EN-2 in excused.json).
         encoder_fields = {field for field in never_sent([]) if field[0] in ("EncodeRequest", "Encoded")}
         uncovered = never_sent(results) - {*audit_fields, *probe_fields, *encoder_fields, *others, *JOIN_FIELDS}

@@ -197,6 +197,7 @@ async def offers_later(t: LiveHarness) -> None:
     hand.model = t.own_model()
     offer = hand.model.offer(hand.max_context)
     others = replace(offer, role=int(Role.STAGE), layers=(4, 6), digests=bytes(64), slots=100)
+    others = replace(others, sequences=2, saved_slots=100)
     await hand.peer.send(Offers(models=(others, offer)))
     await hand.peer.alive("C-18")
     await run_stream(t, solo_session(t, max_tokens=12))
