@@ -174,7 +174,7 @@ MUTANTS: tuple[Mutant, ...] = (
         before(TREE, "        self.unsent = [node for node in self.unsent if node.live", "        self.sent = max((node.number or 0 for node in (root, *self.nodes)), default=0) or self.sent - len(before)\n")),
     # D-4.3
     drafter("drafter-token-outside", "proposes a token equal to the vocabulary size", "D-4", "drafter/proposals-legal",
-        Patch(DRAFTER, "tuple([node.token for node in members])", "tuple([session.contract.vocabulary_size if node.number == 2 else node.token for node in members])")),
+        Patch(DRAFTER, "tuple([node.token for node in members])", "tuple([session.contract.vocabulary_size if node.number == 2 else node.token for node in members])"), hopeless=True),
     # D-4.4
     leader("leader-checks-first-draft", "checks only the first token against the vocabulary", "D-4", "leader/drafts-outside-later",
         Patch(ROUNDS, 'check_token_ids(message.tokens, session.contract, "PROPOSE', 'check_token_ids(message.tokens[:1], session.contract, "PROPOSE')),

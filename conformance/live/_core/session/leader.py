@@ -13,7 +13,13 @@ from conformance.live._kit.hello import FEATURES
 from conformance.live._kit.mock import same_contract
 from conformance.live._kit.register import live_case
 from conformance.live._kit.sessions import NO_PROFILE, Model, Session, make_session
-from conformance.live._kit.solo import OVERLOADED_ERROR, expect_session_error, has_open_session, run_until_paused
+from conformance.live._kit.solo import (
+    OVERLOADED_ERROR,
+    WATCH_S,
+    expect_session_error,
+    has_open_session,
+    run_until_paused,
+)
 from conformance.live._kit.verifier import MockVerifier, delayed_by, mock_verifier
 from conformance.verdict import Failed
 from dsdproto.registry import ErrorCode, Feature, Finish, Role
@@ -274,6 +280,7 @@ async def close_without_verifier(t: LiveHarness) -> None:
     mock, stream = await run_until_paused(t, solo_session(t), verdicts=2)
     await mock.peer.leave()
     await mock.peer.over("C-13")  # Wait for the connection to close.
+    await trio.sleep(WATCH_S)  # No message shows that the leader has noticed, and CLOSE could overtake the loss.
     await _close_and_expect_end(stream)
 
 

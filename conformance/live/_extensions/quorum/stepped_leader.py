@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import trio
+
 from conformance.live._kit.client import Stream, open_stream, quorum_session, resume_at
 from conformance.live._kit.drafter import mock_drafter, silent
 from conformance.live._kit.harness import LiveHarness
@@ -24,6 +26,7 @@ from conformance.live._kit.quorum import (
 )
 from conformance.live._kit.register import VOTING, live_case
 from conformance.live._kit.sessions import NO_PROFILE
+from conformance.live._kit.solo import WATCH_S
 from conformance.live._kit.verifier import mock_verifier
 from conformance.live._kit.voter import Log, mock_voter
 from conformance.referee._vote_tally import members_of
@@ -423,6 +426,7 @@ async def close_before_opened(t: LiveHarness) -> None:
             for voter in voters:
                 await voter.report()
             await verifier.opening(Assign, "L-1")
+            await trio.sleep(WATCH_S)  # No message shows that the leader has the promises, which CLOSE could overtake.
         await stream.peer.send(Close(), stream.channel)
         for voter in voters:
             await voter.expect_dismiss(ENDED, "Q-38")
