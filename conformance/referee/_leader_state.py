@@ -9,7 +9,7 @@ from functools import lru_cache, reduce
 from conformance.referee._vote_tally import VoteTally, members_of
 from conformance.referee.history import Broken, ChannelView, Observation, Party
 from dsdproto.prefix import PrefixChain, contract_digest, extend_digest
-from dsdproto.registry import Finish, Role
+from dsdproto.registry import Feature, Finish, Role
 from dsdproto.wire.codec import encode_payload
 from dsdproto.wire.messages import Contract, End, Open, Opened
 
@@ -166,10 +166,18 @@ class LeaderSession:
             raise Broken("Q-30", told.by, "ASSIGN or ATTACH before a majority has answered ENLIST")
 
     def suits(self, party: Party) -> bool:
-        """Return whether ``party`` offers the session's target model (clauses L-1, L-5)."""
-        contract = self.contract
+        """Return whether ``party`` offers the session's target model, and the features that it uses (L-1, L-5)."""
+        contract, request = self.contract, self.stream.asked
+        is_used = {
+            Feature.PARAMETERS: contract.parameters is not None,
+            Feature.IMAGES: contract.images is not None,
+            Feature.LOGPROBS: request is not None and request.logprobs is not None,
+            Feature.RECEIPTS: request is not None and bool(request.receipt),
+        }
+        if party.hello is None or any(used and each not in party.hello.features for each, used in is_used.items()):
+            return False
         vocabulary = Role.VERIFIER, contract.vocabulary_size, contract.vocabulary_digest
-        for offer in party.hello.models if party.hello is not None else ():
+        for offer in party.hello.models:
             name_ok = self.target is None or offer.name == self.target[0]
             profile_ok = self.target is None or self.target[1] in (NO_PROFILE, offer.profile)
             if (offer.role, offer.vocabulary_size, offer.vocabulary_digest) == vocabulary and name_ok and profile_ok:

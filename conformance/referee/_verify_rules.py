@@ -109,7 +109,19 @@ class VerifyRules(SenderRules):
             if got != wanted:
                 problem = f"`finish` of VERDICT does not match the token at position {base + number - 1}"
                 raise Broken("V-6", told.by, problem, wanted, got)
+        self._check_guesses(verify, verdict, told)
         self.finished = verdict.finish is not None
+
+    def _check_guesses(self, verify: m.Verify, verdict: m.Verdict, told: Observation) -> None:
+        guesses, scores = verdict.guesses or (), verdict.guess_scores
+        allowed = (verify.guesses or 0) if verdict.finish is None else 0
+        for problem, valid in (
+            (f"more than {allowed} `guesses`", len(guesses) <= allowed),
+            ("a guess outside the vocabulary", max(guesses, default=0) < self.opening.contract.vocabulary_size),
+            ("`guess_scores` that do not match its `guesses`", scores is None or len(scores) == len(guesses)),
+        ):
+            if not valid:
+                raise Broken("GS-2", told.by, f"VERDICT has {problem}")
 
     def _extend(self, verify: m.Verify, verdict: m.Verdict) -> None:
         if verdict.accepted > len(verify.tokens):

@@ -13,14 +13,18 @@ from conformance.referee._channels import ObservedChannel
 from conformance.referee._leader_state import LeaderSession, Stream, finish_of
 from conformance.referee._vote_tally import VoterState, members_of
 from conformance.referee.drafts import DraftChannel
-from conformance.referee.history import Broken, Obligation, Observation, Party
+from conformance.referee.history import Broken, LinkView, Obligation, Observation, Party
 from conformance.referee.verdicts import VerifyChannel
 from conformance.referee.votes import CommitChannel
 from dsdproto.registry import CommitProfile, ErrorCode, Finish
+from dsdproto.wire.codec import encode_payload
 from dsdproto.wire.messages import Block, Close, End, Error, Open, Opened, Resume
 
 RESIGNED = (ErrorCode.VIEW_STALE, ErrorCode.QUORUM_LOST, ErrorCode.QUORUM_UNAVAILABLE, ErrorCode.VERIFIER_LOST)
 """Error codes that a resigning leader sends to its client (clause Q-43)."""
+MAX_TOKEN_BYTES = 5
+OTHER_FIELDS_BYTES = 1024
+"""Upper bounds for the size of an ASSIGN: of one token, and of everything except the contract and the tokens."""
 
 
 class ClientChannel(ObservedChannel):
@@ -210,12 +214,25 @@ class ClientChannel(ObservedChannel):
 
     def _unused_verifier(self, session: LeaderSession) -> Party | None:
         """Return a suitable verifier on a healthy link that has not had this session yet, or None."""
-        used_links = {channel.link for channel in session.seats if isinstance(channel, VerifyChannel)}
+        earlier = [channel for channel in session.seats if isinstance(channel, VerifyChannel)]
+        used_links = {channel.link for channel in earlier}
         for link in self.link.referee.links:
             party = link.parties[link.parties[0].node == session.leader.node]
-            if link.open and link.sound and not link.spoiled and link not in used_links and session.suits(party):
+            is_candidate = link.open and link.sound and not link.spoiled and link not in used_links
+            if is_candidate and session.suits(party) and _has_room(link, party, session):
                 return party
         return None
+
+
+def _has_room(link: LinkView, verifier: Party, session: LeaderSession) -> bool:
+    """Return whether a verifier's limits certainly allow the session's ASSIGN (clauses CH-5, L-11)."""
+    assert verifier.hello is not None
+    limits = verifier.hello.limits
+    if sum(channel.open and channel.answerer is verifier for channel in link.seats.values()) >= limits.max_channels:
+        return False
+    num_committed = session.verified.position - len(session.contract.prompt)
+    size = len(encode_payload(session.contract)) + MAX_TOKEN_BYTES * num_committed + OTHER_FIELDS_BYTES
+    return size <= limits.max_payload
 
 
 class ResumeChannel(ObservedChannel):

@@ -96,11 +96,6 @@ async def verdicts(t: LiveHarness) -> None:
         requested = min(offered, (MAX_GUESSES, 0, 1, 3)[work.round % 4])
         await peer.send(replace(work.request(drafts), guesses=requested or None), work.channel)
         verdict = await work.judge(drafts)  # Wait for the verdict and check it.
-        drafts, maximum = verdict.guesses or (), requested if verdict.finish is None else 0
-        if len(drafts) > maximum or max(drafts, default=0) >= work.session.model.v:
-            raise Failed("GS-2", "VERDICT has too many or invalid draft-head tokens", f"at most {maximum}", drafts)
-        if verdict.guess_scores is not None:
-            t.trial.expect("GS-2", "`guess_scores` has the wrong length", len(drafts), len(verdict.guess_scores))
         if verdict.finish is not None:
             return
-        drafts = drafts[: min(work.answer.max_nodes, work.session.max_context - work.session.position)]
+        drafts = (verdict.guesses or ())[: min(work.answer.max_nodes, work.session.max_context - work.session.position)]
