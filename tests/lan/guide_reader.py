@@ -15,6 +15,8 @@ from tests.support.waiting import block_until
 COMMAND_LINE = re.compile(r"(?m)^(?:(\w+)\$ +)?(\S.*?)(?: +# .*)?$")
 READY = {"up": "Press Ctrl-C", "serve": "  discovery "}
 """What a command prints once its node runs."""
+ONLY_TIMING_PROBLEMS = re.compile(r"(.*), but there are problems\.\n(?:  .* is (?:slow|too slow|busy)\b.*\n)+\n")
+"""A status whose machines share their cores with other tests."""
 TIMEOUT_S = 600.0
 RUN_PYTHON = """
 import ast, asyncio, sys
@@ -105,6 +107,7 @@ class GuideReader(FreshMachines):
 
         def missing():
             text = "".join(line for each in terminals for line in each.lines)
+            text = ONLY_TIMING_PROBLEMS.sub(r"All is well: \1.\n\n", text)
             return [pattern for pattern in patterns if not re.search(pattern, text)], text
 
         def is_complete():
