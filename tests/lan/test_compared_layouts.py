@@ -46,7 +46,9 @@ def test_printed_commands_start_the_layout(layout, tmp_path):
         def has_roles():
             nodes = sorted(output("dsdp status --json")["nodes"], key=lambda node: -node.get("uptime_s", 0))
             held = [{model["role"] for model in node.get("models", ())} for node in nodes]
-            return len(held) == 2 and all(map(set.issubset, EXPECTED_ROLES[layout], held))
+            # Until the pool is ready, the first machine has the same roles with the whole model.
+            is_pending = layout == "pool" and not all(node.get("group") or node.get("stage") for node in nodes)
+            return len(held) == 2 and all(map(set.issubset, EXPECTED_ROLES[layout], held)) and not is_pending
 
         block_until(has_roles, what=f"the machines are a {layout}")
         machines.wait_until_ready("one")
