@@ -39,7 +39,7 @@ class Home(FreshMachines):
         """Start the node, and have its owner open the page that it prints."""
         self.node = self.type("server", f"dsdp up {options}")
         self.owner.open(self.node.wait_for_output(r"http://\S+/#key=\S+", LOAD_TIMEOUT_S))
-        self.owner.sees("runs the model", LOAD_TIMEOUT_S)
+        self.owner.sees("Runs ", LOAD_TIMEOUT_S)
 
     def new_qr_code(self) -> str:
         """Create a QR code, and read it from the owner's screen."""
