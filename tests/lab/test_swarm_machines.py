@@ -17,7 +17,7 @@ INJECTED_BUGS = {
     "everybody-has-room": (1, "room"),  # Assigned layers must fit in memory.
     "nobody-stands-by": (44, "second-copy"),  # The model must be replicated where possible.
     "any-machine-may-die": (27, "survives"),  # A replicated session must survive failures.
-    "plan-forgets-who-has-the-model": (8, "flap"),  # Placement must be stable.
+    "plan-forgets-who-has-the-model": (51, "flap"),  # Placement must be stable.
     "one-measurement-is-believed": (130, "flap"),
     "every-change-is-urgent": (9, "mid-answer"),  # Only a failure may interrupt a response.
     "default-creates-a-version": (15, "model"),  # The last successful choice of model must win.

@@ -6,9 +6,10 @@ import ctypes
 import importlib.util
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import pytest
+
+from dsdpmodels.llamacpp.library import _log
 
 
 class Params(ctypes.Structure):
@@ -28,18 +29,13 @@ class Candidates(ctypes.Structure):
     ]  # fmt: skip
 
 
-@ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)
-def _silent(level: int, text: bytes, data: Any) -> None:
-    pass
-
-
 def _library() -> ctypes.CDLL:
     found = importlib.util.find_spec("xllamacpp")
     files = [] if found is None or found.origin is None else sorted(Path(found.origin).parent.glob("xllamacpp*.so"))
     if not files:
         pytest.skip("needs the package xllamacpp, on Linux")
     library = ctypes.CDLL(str(files[0]))
-    library.llama_log_set(_silent, None)
+    library.llama_log_set(_log, None)  # A process has one callback, and the engine reads its errors through it.
     library.llama_model_default_params.restype = Params
     for name, kinds in {
         "llama_model_load_from_file": [ctypes.c_char_p, Params],

@@ -22,7 +22,7 @@ import pytest
 
 from dsdpmodels import _engine_selection
 from dsdpmodels.compute import NO_GPU
-from dsdpmodels.llamacpp.library import load_library
+from dsdpmodels.llamacpp.library import _log, load_library
 
 GIB, MIB = 1 << 30, 1 << 20
 DSDP_ON_MOCK_GPU = [sys.executable, "-m", "tests.support.mock_gpu", str(4 * GIB)]
@@ -181,6 +181,7 @@ class MockGpu:
 def install(patch, *gpus):
     """Make these the only devices that DSDP finds, until `patch` is undone. Returns them."""
     library = load_library()
+    library.llama_log_set(_log, None)  # A llama-server that has run in this process may have replaced the callback.
     patch.setattr(library, "ggml_backend_dev_count", lambda: len(gpus))
     patch.setattr(library, "ggml_backend_dev_get", lambda number: gpus[number].handle)
     patch.setitem(_engine_selection.FINDS_GPU, _engine_selection.LLAMA_CPP, lambda: True)
