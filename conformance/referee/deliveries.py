@@ -214,8 +214,7 @@ class ClientChannel(ObservedChannel):
 
     def _unused_verifier(self, session: LeaderSession) -> Party | None:
         """Return a suitable verifier on a healthy link that has not had this session yet, or None."""
-        earlier = [channel for channel in session.seats if isinstance(channel, VerifyChannel)]
-        used_links = {channel.link for channel in earlier}
+        used_links = {channel.link for channel in session.seats if isinstance(channel, VerifyChannel)}
         for link in self.link.referee.links:
             party = link.parties[link.parties[0].node == session.leader.node]
             is_candidate = link.open and link.sound and not link.spoiled and link not in used_links

@@ -34,7 +34,7 @@ def newcomers(identity: NodeIdentity) -> set[str]:
     found = set()
     for member in _joined_here(identity):
         with suppress(ValueError, TypeError):  # Members that were restored from a backup have no time.
-            if utc_now() - datetime.fromisoformat(member.joined) < JOINING_TIME:
+            if abs(utc_now() - datetime.fromisoformat(member.joined)) < JOINING_TIME:  # The clock may have gone back.
                 found.add(node_id_text(member.node))
     return found.difference(_met(identity))
 

@@ -214,12 +214,12 @@ async def test_status_tells_a_joining_machine_from_an_absent_one(
 ) -> None:
     async with open_node(testbed.config(Role.LEADER, Role.VERIFIER)) as leader:
         ids = {}
-        for name, minutes in (("new", 1), ("old", 61), ("met", 1)):
+        for name, minutes in (("new", 1), ("old", 61), ("met", 1), ("future", -600)):
             ids[name], joined = testbed.identity().node_id, utc_now() - timedelta(minutes=minutes)
             remember(testbed.cluster, Member(ids[name], None, name, "", joined.isoformat(" ", "seconds")))
         save_known(leader.identity.directory, KnownAddresses(nodes={node_id_text(ids["met"]): ()}))
-        rows = dict(re.findall(r"(?m)^  (new|old|met) +(.*)", await run_cli(capsys, leader, "status")))
-    assert rows == {"new": JOINING, "old": "is not connected", "met": "is not connected"}
+        rows = dict(re.findall(r"(?m)^  (new|old|met|future) +(.*)", await run_cli(capsys, leader, "status")))
+    assert rows == {"new": JOINING} | dict.fromkeys(("old", "met", "future"), "is not connected")
 
 
 def test_a_stage_names_the_leader_that_it_has_lost() -> None:

@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from reference_nodes._local.pid_file import hold_pid_file
-from reference_nodes.cli._agents import AGENTS
+from reference_nodes.cli._agents import AGENTS, Connection
 from reference_nodes.cli._url_files import stored_admin_url
 from reference_nodes.cli.main import main
 from reference_nodes.control._options import FILE
@@ -117,6 +117,14 @@ def test_settings_are_in_the_layer_that_overrides_the_users(served, capfd):
     assert [each["baseUrl"] for each in settings(launch("qwen"))["modelProviders"]["openai"]] == [
         f"{served[0].address}/v1"
     ]
+
+
+def test_opencode_does_not_retry_its_npm_install(tmp_path):
+    """Without a network, the retries delay its start by 70 s. The plugin restores them for the agent's commands."""
+    launch = AGENTS["opencode"].configure(Connection("http://127.0.0.1:1", KEY, "parrot", 32768, False, tmp_path))
+    (name,) = [each for each in launch.environment if each.lower() == "npm_config_fetch_retries"]
+    (plugin,) = launch.files.values()
+    assert launch.environment[name] == "0" and f"delete process.env.{name};" in plugin
 
 
 def test_qwen_codes_system_settings_still_apply(tmp_path, capfd, monkeypatch):
