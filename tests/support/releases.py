@@ -35,6 +35,7 @@ RELEASES = {
     "0.7.0": Release("397330a4", "draft-7"),
     "0.8.0": Release("61c71220", "draft-8"),
     "0.9.0": Release("53892051", "draft-9"),
+    "0.10.0": Release("7a87844d", "draft-10"),
 }
 
 
