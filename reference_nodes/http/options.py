@@ -20,7 +20,7 @@ LOOPBACK = "127.0.0.1"
 EVERYWHERE = ("0.0.0.0", "::")
 """Wildcard addresses, which listen on all interfaces."""
 _HOST = r"(\[[0-9a-f:.]{2,45}\]|[a-z0-9._-]{1,253})"
-_ORIGIN = re.compile(rf"https?://{_HOST}(:[0-9]{{1,5}})?/?", re.I | re.A)
+_PUBLIC_URL = re.compile(rf"https?://{_HOST}(:[0-9]{{1,5}})?(/[\w.~%-]+)*/?", re.I | re.A)
 _ORIGIN_PATTERN = re.compile(rf"\*|[a-z][a-z0-9+.-]*://(\*|{_HOST}(:\*|(:[0-9]{{1,5}})?/?))", re.I | re.A)
 
 
@@ -82,8 +82,8 @@ class HttpOptions:
         for key in (self.api_key, self.page_key):
             if key is not None and not (key.isascii() and key.isprintable() and key and " " not in key):
                 raise ConfigError("an API key has to be printable ASCII without spaces, and not empty.")
-        if self.public_url is not None and not _ORIGIN.fullmatch(self.public_url):
-            raise ConfigError(f"{self.public_url!r} is not a valid public URL.", "Write https://HOST[:PORT], no path.")
+        if self.public_url is not None and not _PUBLIC_URL.fullmatch(self.public_url):
+            raise ConfigError(f"{self.public_url!r} is not a valid public URL.", "Write https://HOST[:PORT][/PATH].")
         for origin in self.allowed_origins:
             if not _ORIGIN_PATTERN.fullmatch(origin):
                 advice = "Write SCHEME://HOST[:PORT], SCHEME://HOST:* or SCHEME://*, once for each --allow-origin."

@@ -23,6 +23,7 @@ from reference_nodes.node import Node, open_node
 from tests.lan.programs import needs
 from tests.support.guest_page import READY_TO_DRAFT, BrowserUser, write_model
 from tests.support.live_nodes import LiveCluster, VerdictGate, in_trio
+from tests.support.reverse_proxy import reverse_proxy
 
 pytestmark = [
     pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install"),
@@ -85,12 +86,12 @@ def target_ms(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 @asynccontextmanager
-async def visit(folder: Path, browser: Browser, tiny: bool = True) -> AsyncIterator[Visit]:
+async def visit(folder: Path, browser: Browser, tiny: bool = True, public_url: str = "") -> AsyncIterator[Visit]:
     """Visit a node without a local drafter. With ``tiny`` it has a model that a browser can run; otherwise a mock."""
     model = str(write_model(folder / "model"))
     models = {"target": model, "draft": model} if tiny else {}
     async with open_node(LiveCluster.create(folder).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, **models)) as node:
-        options = HttpOptions(port=0, public_url=f"http://{node.address}")
+        options = HttpOptions(port=0, public_url=public_url or f"http://{node.address}")
         yield Visit(node, await node.nursery.start(serve_http, node, options), UserThread(BrowserUser(browser)), folder)
         await trio.to_thread.run_sync(browser.visit, "about:blank")
 
@@ -116,6 +117,27 @@ async def test_a_browser_reads_the_code_and_drafts(tmp_path: Path, chromium: Bro
         log = [event["params"]["entry"] for event in chromium.events if event["method"] == "Log.entryAdded"]
         assert [entry for entry in log if entry["level"] == "error"] == [], "the page logged errors"
         assert await phone.uncaught_errors() == []
+
+
+@in_trio
+async def test_owner_and_guest_pages_work_under_a_path(tmp_path, chromium, target_ms):
+    with reverse_proxy(prefix="/llm/") as owner, reverse_proxy(prefix="/a/guests/") as guests:
+        async with visit(tmp_path, chromium, public_url=guests.url) as site:
+            owner.upstream, guests.upstream, user = site.server.address, site.node.address, site.person
+            await user.size(1200, 800)
+            await user.open(site.server.page.replace(f"{site.server.address}/", owner.url))
+            await user.ask("hello", 4)
+            assert (await user.answer())[0]
+            await user.open(await user.show_code(tmp_path / "screen.png"))
+            await user.click("Download and draft")
+            await user.sees(READY_TO_DRAFT)
+            await user.ask("hello", 4)
+            assert (await user.answer())[0]
+            assert (await user.js("document.getElementById('elsewhere').href")).startswith(f"{guests.url}#guest=")
+            # Another node on the same origin must not get this one's key or chats.
+            assert all("/a/guests/" in name for name in await user.js("Object.keys(localStorage)"))
+            assert all("/a/guests/" in each["name"] for each in await user.js("indexedDB.databases()"))
+        assert {*owner.outside_prefix, *guests.outside_prefix} <= {"/favicon.ico"}
 
 
 @pytest.mark.slow

@@ -179,8 +179,8 @@ async def test_qr_code_address(testbed: LiveCluster, advertised: tuple[str, ...]
         assert (body.get("address") or body["error"]["code"]).startswith(wanted)
 
 
-@pytest.mark.parametrize("url", ["chat.example", "https://chat.example/dsdp", "wss://a", "https://me@a", "http://"])
-def test_a_public_url_is_an_origin(url: str) -> None:
+@pytest.mark.parametrize("url", ["chat.example", "https://chat.example/a?b", "wss://a", "https://me@a", "http://"])
+def test_a_malformed_public_url_is_refused(url: str) -> None:
     with pytest.raises(ConfigError, match="not a valid public URL"):
         HttpOptions(port=0, public_url=url)
 

@@ -267,7 +267,7 @@ def import_chats(page: Browser, text: str) -> None:
 
 
 RECORD_REQUEST_JS = """window.plain = fetch;
-    window.fetch = (path, how) => (path === "/dsdp/chat" && (window.sent = JSON.parse(how.body)), plain(path, how))"""
+    window.fetch = (path, how) => (/chat$/.test(path) && (window.sent = JSON.parse(how.body)), plain(path, how))"""
 """Records the latest chat request in ``window.sent``."""
 
 
@@ -405,7 +405,7 @@ def test_chats_stored_by_released_versions_load(page: Browser, server: HttpSide)
 @pytest.mark.slow
 def test_errors_are_shown_and_can_be_retried(page: Browser) -> None:
     page.js("""window.kept = window.fetch;
-        window.fetch = async (path, ...more) => path !== "/dsdp/chat" ? kept(path, ...more)
+        window.fetch = async (path, ...more) => !path.endsWith("/dsdp/chat") ? kept(path, ...more)
           : Response.json({ error: { message: "No verifier is connected now." } }, { status: 503 })""")
     ask(page)
     assert texts(page, ".answer .fault") == ["No verifier is connected now."]

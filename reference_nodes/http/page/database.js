@@ -1,5 +1,7 @@
 // Promise wrappers for IndexedDB.
 
+import { scoped } from "./base-url.js";
+
 // Waits for the whole transaction: on a full disk, each request succeeds and only the transaction fails.
 export const committed = (transaction) =>
   new Promise((done, failed) => {
@@ -12,7 +14,7 @@ export const committed = (transaction) =>
 
 // lay(database, older): creates the object stores that version `older` lacks.
 export async function openDatabase(name, version, lay) {
-  const request = indexedDB.open(name, version);
+  const request = indexedDB.open(scoped(name), version);
   request.onupgradeneeded = ({ oldVersion }) => lay(request.result, oldVersion);
   const opened = await new Promise((done, failed) => {
     request.onsuccess = () => done(request.result);

@@ -5,6 +5,7 @@
 //   bytes   bytes downloaded; stalled: the download lost its connection; unkept: the browser cannot store the model
 //   stepMs  the time per draft token; sessions: the number of active sessions; fault: the error message
 
+import { urlOf } from "./base-url.js";
 import { openEngine } from "./draft-engine.js";
 import { DraftNode } from "./draft-link.js";
 import { findPiece, keepPiece } from "./draft-store.js";
@@ -37,7 +38,7 @@ async function begin({ key, id, digest }) {
     tell(0);
     await load(digest, number, tell);
   }
-  const connect = () => new WebSocket(`${location.origin.replace("http", "ws")}/dsdp/link`, ["dsdp.guest.1", `key.${key}`]);
+  const connect = () => new WebSocket(urlOf("/dsdp/link").replace("http", "ws"), ["dsdp.guest.1", `key.${key}`]);
   node = new DraftNode({ model: engine, id, connect, tell: heard });
   measure();
 }

@@ -1,5 +1,6 @@
 // Controls drafting on a guest's device: asks for consent, runs the draft worker and shows its status.
 
+import { urlOf } from "./base-url.js";
 import { kinds } from "./draft-engine.js";
 import { forgetOthers } from "./draft-store.js";
 import { byId, say, size } from "./element.js";
@@ -39,7 +40,7 @@ function steer() {
 }
 
 function begin(digest) {
-  const worker = new Worker("/page/draft-worker.js", { type: "module" });
+  const worker = new Worker(urlOf("/page/draft-worker.js"), { type: "module" });
   work = { digest, worker, told: { state: "loading", bytes: 0 } };
   worker.onmessage = ({ data }) => heard(data);
   worker.onerror = ({ message }) => heard({ state: "failed", fault: message ?? "The draft worker failed to load." });

@@ -1,5 +1,7 @@
 // HTTP client for the server, usable from workers. Event streams use fetch, because EventSource cannot POST or send a key.
 
+import { urlOf } from "./base-url.js";
+
 const SILENT_MS = 40_000; // the server sends a keep-alive every 15 seconds
 let key = "";
 let hold = null; // { except, released }
@@ -46,7 +48,7 @@ export async function ask(path, body, signal, method = body === undefined ? "GET
     await Promise.race([hold.released, new Promise((done) => signal?.addEventListener("abort", done, { once: true }))]);
   }
   const headers = key ? { Authorization: `Bearer ${key}` } : {};
-  const response = await fetch(path, { method, headers, signal, body: body instanceof ArrayBuffer ? body : JSON.stringify(body) });
+  const response = await fetch(urlOf(path), { method, headers, signal, body: body instanceof ArrayBuffer ? body : JSON.stringify(body) });
   if (response.ok) return response;
   const document = await response.json().catch(() => null);
   throw new Refused(document?.error, response.status);

@@ -1,5 +1,6 @@
 // Guest mode, for a browser that joined by QR code: redeeming the ticket, renaming the device, and handling removal.
 
+import { BASE_URL } from "./base-url.js";
 import { copyButton } from "./copying.js";
 import { followGuest } from "./drafting.js";
 import { byId, say } from "./element.js";
@@ -21,7 +22,7 @@ let known = null; // the guest status from the latest event
 // The user can send a message before the page knows which key works. It would be refused, so it waits.
 const releaseRequests = ticket || keys.length > 1 ? holdRequests([ENTER, "/dsdp/cluster"]) : () => {};
 
-const ownAddress = () => `${location.origin}/#guest=${keys[0]}`;
+const ownAddress = () => `${BASE_URL}#guest=${keys[0]}`;
 const beGuest = () => document.body.classList.add("guest");
 if (keys.length || ticket) beGuest();
 if (keys.length) useKey(keys[0]);

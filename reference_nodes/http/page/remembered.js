@@ -1,5 +1,7 @@
 // Wrappers for localStorage and sessionStorage. If storage is denied or full, values stay in memory until the page closes.
 
+import { scoped } from "./base-url.js";
+
 function shelf(storage) {
   const unsaved = new Map();
   return {
@@ -7,7 +9,7 @@ function shelf(storage) {
     get(name) {
       if (unsaved.has(name)) return unsaved.get(name);
       try {
-        return globalThis[storage].getItem(name);
+        return globalThis[storage].getItem(scoped(name));
       } catch {
         return null;
       }
@@ -15,8 +17,8 @@ function shelf(storage) {
     // null deletes the value. Returns whether the browser stored the change.
     set(name, text) {
       try {
-        if (text === null) globalThis[storage].removeItem(name);
-        else globalThis[storage].setItem(name, text);
+        if (text === null) globalThis[storage].removeItem(scoped(name));
+        else globalThis[storage].setItem(scoped(name), text);
         unsaved.delete(name);
         return true;
       } catch {
