@@ -1,34 +1,11 @@
-"""Inspect standard input, or read it from a Trio task, when it is not a terminal."""
+"""Read standard input from a Trio task, when it is not a terminal."""
 
 from __future__ import annotations
 
 import os
-import stat
 import sys
 
 import trio
-
-from . import _windows
-
-
-def has_unread_input() -> bool:
-    """Return whether standard input is a file or a pipe with unread data. Never blocks, and consumes nothing."""
-    try:
-        if sys.stdin is None or sys.stdin.isatty():
-            return False
-        descriptor = sys.stdin.fileno()
-        status = os.fstat(descriptor)
-        if stat.S_ISREG(status.st_mode):
-            return os.lseek(descriptor, 0, os.SEEK_CUR) < status.st_size
-        if sys.platform == "win32":
-            return _windows.pipe_bytes(descriptor) > 0
-        else:
-            import fcntl
-            import termios
-
-            return any(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)))
-    except (OSError, ValueError):
-        return False
 
 
 def open_stdin() -> trio.abc.ReceiveStream:

@@ -53,12 +53,6 @@ if sys.platform == "win32":
         _kernel().GetFileInformationByHandleEx(_handle(descriptor), FILE_BASIC_INFO, times, len(times))
         return FILE_TIMES.unpack(times.raw)[0]
 
-    def pipe_bytes(descriptor: int) -> int:
-        """Return the number of unread bytes in a pipe, or 0 on failure."""
-        size = ctypes.c_uint32()
-        _kernel().PeekNamedPipe(_handle(descriptor), None, 0, None, ctypes.byref(size), None)
-        return size.value
-
     def obey_escapes(descriptor: int) -> None:
         """Make a console interpret ANSI escape sequences instead of printing them."""
         mode = ctypes.c_uint32()

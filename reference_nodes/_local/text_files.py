@@ -1,63 +1,20 @@
-"""Decode user-supplied text files and split them into lines or table rows.
-
-Windows editors and spreadsheets may add a byte order mark or save as UTF-16. Encodings that can be detected from the
-bytes are supported. Legacy code pages are never guessed.
-"""
+"""Split user-supplied text into lines or table rows."""
 
 from __future__ import annotations
 
 import csv
-import io
-import json
-from collections.abc import Callable
-from pathlib import Path
+from collections.abc import Callable, Iterator, Sequence
 
 from dsdpmodels.disk import from_json as from_json
-from reference_nodes.errors import NodeError
+from dsdpmodels.files._text import ERROR_CONTEXT_CHARS as ERROR_CONTEXT_CHARS
+from dsdpmodels.files._text import TextError as TextError
+from dsdpmodels.files._text import decode as decode
+from dsdpmodels.files._text import read as read
 
-ERROR_CONTEXT_CHARS = 24
-"""Number of characters before a decoding error that its message quotes."""
 SEPARATORS = ",;\t|"
 TITLE_ROWS = 10
 """Maximum number of rows to search for a table's header."""
 csv.field_size_limit(1 << 27)
-
-
-class TextError(NodeError, ValueError):
-    """The text cannot be decoded or parsed unambiguously."""
-
-    code = "text"
-
-
-def decode(data: bytes, source: str) -> str:
-    r"""Decode ``data`` as UTF-8, or as UTF-16 or UTF-32 if a byte order mark or its zero bytes indicate that.
-
-    Line endings are normalized to ``\n``.
-
-    :param source: the text's name in error messages, such as a path or "the prompt".
-
-    Raises :class:`TextError` naming the line.
-    """
-    encoding = json.detect_encoding(data)  # RFC 4627, section 3: by byte order mark, or the pattern of zero bytes
-    try:
-        text = data.decode(encoding).removeprefix("\ufeff")
-    except UnicodeDecodeError as error:
-        before = data[: error.start].decode(encoding, "ignore")
-        line = before.count("\n") + 1
-        after = before.rpartition("\n")[2][-ERROR_CONTEXT_CHARS:]
-        what = f"byte 0x{data[error.start]:02x}" if error.start < len(data) else "truncated character"
-        where = f" after {after!r}" if after else ""
-        name = encoding.removesuffix("-sig").upper()
-        raise TextError(
-            f"{source} is not valid {name}: {what} in line {line}{where}.",
-            "Save it as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 (-f takes its current encoding).",
-        ) from None
-    return text.replace("\r\n", "\n").replace("\r", "\n")
-
-
-def read(path: Path) -> str:
-    """Read a file and :func:`decode` it. Raises :class:`TextError`, OSError."""
-    return decode(path.read_bytes(), str(path))
 
 
 def lines(text: str) -> list[str]:
@@ -70,40 +27,59 @@ def lines(text: str) -> list[str]:
 
 
 def table(
-    text: str, source: str, is_head: Callable[[list[str]], bool]
+    text: str, source: str, is_head: Callable[[list[str]], bool], separators: str = SEPARATORS
 ) -> tuple[str, list[tuple[int, dict[str, str]]]] | None:
     """Parse a table exported by a spreadsheet. Return None if there is no header row near the top.
 
     The result is the separator and, for each non-empty row, (line number, cells by lowercase column name).
 
     :param is_head: returns whether these lowercased cells are the header.
+    :param separators: the characters that may separate cells, in the order in which they are tried.
 
-    Raises :class:`TextError` for a row with more cells than the header.
+    Raises :class:`TextError` for a row with more cells than the header, or with ambiguous quotes.
     """
-    hinted = text[:4].lower() == "sep="  # a line that Excel writes and reads
-    rest = text.partition("\n")[2] if hinted else text
-    for separator in SEPARATORS:
-        reader = csv.reader(io.StringIO(rest, newline=""), delimiter=separator, skipinitialspace=True)
-        names: list[str] | None = None
-        rows = []
+    found = lines(text)
+    first = text[:4].lower() == "sep="  # a line that Excel writes and reads
+    for separator in separators:
+        for index, line in enumerate(found[first : first + TITLE_ROWS], first):
+            cells = next(csv.reader([line], delimiter=separator, skipinitialspace=True))
+            if is_head(names := [cell.strip().lower() for cell in cells]):
+                return separator, list(_rows(found, index, names, separator, source))
+    return None
+
+
+def _rows(
+    found: Sequence[str], header: int, names: list[str], separator: str, source: str
+) -> Iterator[tuple[int, dict[str, str]]]:
+    """Yield the rows below the line with the index ``header``."""
+    if repeated := [name for name in names if name and names.count(name) > 1]:
+        raise TextError(f"{source}, line {header + 1}: several columns are named {repeated[0]!r}; rename one")
+    body = (f"{line}\n" for line in found[header + 1 :])
+    # A leading space is part of a cell, unless the header has one too.
+    reader = csv.reader(body, delimiter=separator, skipinitialspace=f"{separator} " in found[header], strict=True)
+    # Spreadsheets quote cells in a TSV file, but the format has no quoting, so typed quotes may be text.
+    may_be_typed = separator == "\t" and '"' not in found[header]
+    line = header + 2
+    try:
         for row in reader:
-            line = reader.line_num + hinted
-            if names is None:
-                head = [cell.strip().lower() for cell in row]
-                if is_head(head):
-                    names = head
-                elif reader.line_num >= TITLE_ROWS:
-                    break
-            elif any(cell.strip() for cell in row[len(names) :]):
+            if any(cell.strip() for cell in row[len(names) :]):
                 raise TextError(
                     f"{source}, line {line}: {len(row)} columns, but the header has {len(names)}; a cell that contains "
                     f"{separator!r} must be in quotes"
                 )
-            elif any(cell.strip() for cell in row):
-                rows.append((line, dict(zip(names, row))))
-        if names is not None:
-            return separator, rows
-    return None
+            if may_be_typed and {f'"{cell}"' for cell in row}.intersection(found[line - 1].split("\t")):
+                raise TextError(
+                    f"{source}, line {line}: it is not clear whether the quotes around a cell are part of its text; "
+                    'write """text""" to keep them, or else remove them or save the table as CSV'
+                )
+            if any(cell.strip() for cell in row):
+                yield line, dict(zip(names, row))
+            line = header + 2 + reader.line_num
+    except csv.Error:
+        raise TextError(
+            f"{source}, line {line}: a cell starts with a quote, but does not end with one; put the whole cell in "
+            'quotes and double those inside it, as in """To be"" is from which play?"'
+        ) from None
 
 
 def typed(text: str, what: str) -> str:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from reference_nodes.text.request import Request
 
 
-def add_request_options(parser: argparse.ArgumentParser, *, max_tokens: int) -> None:
+def add_request_options(parser: argparse.ArgumentParser) -> None:
     """Add the options for the model, sampling, drafting, failover and finding the cluster."""
     parser.add_argument(
         "--model",
@@ -40,11 +40,10 @@ def add_request_options(parser: argparse.ArgumentParser, *, max_tokens: int) -> 
     )
     sampling = parser.add_argument_group(
         "sampling",
-        "These defaults are for scripts. On a terminal, a single response has up to\n"
-        "1024 tokens. A chat there has no limit, and samples as the model recommends\n"
-        "unless you give --temperature, --top-p, --top-k or --seed.",
+        "These defaults are for scripts. A chat on a terminal samples as the model\n"
+        "recommends, unless you give --temperature, --top-p, --top-k or --seed.",
     )
-    add_sampling(sampling, max_tokens=max_tokens)
+    add_sampling(sampling, max_tokens=None)
     sampling.add_argument(
         "--stop",
         action="append",

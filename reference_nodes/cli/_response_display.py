@@ -32,10 +32,12 @@ def report_stall(stall: Stall) -> None:
         say(f"note: the response resumed after {stall.seconds:.2f} s")
 
 
-def report_cutoff(num_tokens: int, max_tokens: int | None) -> None:
-    """Say on stderr which limit cut a response off."""
-    why = "raise --max-tokens for more" if num_tokens == max_tokens else "the model's context is full"
-    say(f"note: the response was cut off after {_tokens(num_tokens)}; {why}")
+def report_cutoff(num_tokens: int, max_tokens: int | None, quiet: bool = False) -> None:
+    """Say on stderr which limit cut a response off. ``quiet``: only if it was not the user's own limit."""
+    if num_tokens != max_tokens:
+        say(f"warning: the response was cut off after {_tokens(num_tokens)}; the model's context is full")
+    elif not quiet:
+        say(f"note: the response was cut off after {_tokens(num_tokens)}; raise --max-tokens for more")
 
 
 def _tokens(count: int) -> str:

@@ -6,15 +6,15 @@ import argparse
 import re
 import shutil
 import sys
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from itertools import chain
-from typing import TYPE_CHECKING, Any, BinaryIO
+from io import BufferedReader
+from typing import TYPE_CHECKING, Any, cast
 
+from dsdpmodels.files._text import read_lines
 from dsdproto.registry import MAX_RETENTION_S
 from reference_nodes._display.overview import share_text
-from reference_nodes._local.text_files import decode, lines, typed
+from reference_nodes._local.text_files import typed
 from reference_nodes.cli._chat_input import FENCE, question, starts_literally
 from reference_nodes.cli._chat_input import PROMPT as PROMPT
 from reference_nodes.cli._details import with_details
@@ -60,7 +60,7 @@ def add(parsers: Any) -> None:
     )
     parser.usage = "%(prog)s [OPTIONS] [QUESTION]"
     parser.add_argument("question", nargs="?", metavar="QUESTION", help="first message to send")
-    add_request_options(parser, max_tokens=1024)
+    add_request_options(parser)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -102,7 +102,8 @@ def _reader(args: argparse.Namespace) -> Callable[[str], str]:
 
 
 def _piped() -> Callable[[str], str]:
-    questions = piped(sys.stdin.buffer)
+    # The writer may wait for a response before it sends its next line.
+    questions = read_lines(cast(BufferedReader, sys.stdin.buffer), "stdin")
 
     def read(prompt: str) -> str:
         for line in questions:
@@ -110,20 +111,6 @@ def _piped() -> Callable[[str], str]:
         raise EOFError
 
     return read
-
-
-def piped(data: BinaryIO) -> Iterator[str]:
-    """Yield lines in their detected encoding. A file is read at once, but a pipe line by line, because the writer may
-    wait for a response before it sends its next line.
-
-    Raises :class:`~reference_nodes._local.text_files.TextError`, which names the line.
-    """
-    first = data.readline()
-    if data.seekable() or b"\0" in first or first.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-        yield from lines(decode(first + data.read(), "stdin"))
-        return
-    for number, line in enumerate(chain([first] if first else [], iter(data.readline, b""))):
-        yield decode(b"\n" * number + line, "stdin")[number:].removesuffix("\n")
 
 
 class Chat:
@@ -248,8 +235,6 @@ class Chat:
         request = replace(request, model=self._model, retention_s=MAX_RETENTION_S, truncate=True)
         if not sys.stdin.isatty():
             return request
-        if not was_given(args, "max_tokens"):
-            request = replace(request, max_tokens=None)
         if not was_given(args, "temperature", "top_p", "top_k", "seed"):
             request = replace(request, chat_defaults=True, seed=None)
         return request
@@ -287,11 +272,9 @@ class Chat:
                 if warning not in self._warnings:
                     say(f"warning: {warning}")
             self._warnings = answer.warnings
-        if self._args.quiet:
-            return
-        if usage is not None and answer.finish == "length":
-            report_cutoff(usage.completion_tokens, request.max_tokens)
-        if sys.stderr.isatty():
+            if answer.finish == "length":
+                report_cutoff(usage.completion_tokens, request.max_tokens, self._args.quiet)
+        if sys.stderr.isatty() and not self._args.quiet:
             say(Painter(sys.stderr).dim(_figures(answer)))
 
 

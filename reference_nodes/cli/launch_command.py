@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import re
 import shlex
 import shutil
 import signal
@@ -19,6 +18,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from reference_nodes._local.terminal_output import echo
+from reference_nodes._local.text_files import read
 from reference_nodes.cli._agents import AGENTS, QWEN_SETTINGS_VARIABLE, Connection, Launch
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_node, home_of
@@ -29,7 +29,6 @@ from reference_nodes.paths import replace_file
 MIN_CONTEXT_TOKENS = 32768
 KEY_PLACEHOLDER = "YOUR_API_KEY"
 QWEN_SYSTEM_FOLDERS = {"darwin": "/Library/Application Support/QwenCode", "win32": r"C:\ProgramData\qwen-code"}
-STRING_OR_COMMENT = re.compile(r'("(?:[^"\\]|\\.)*")|//[^\n]*|/\*.*?\*/', re.DOTALL)
 DESCRIPTION = (
     "Start {} with the URL, model, context length and timeouts for this machine's node. The agent's configuration "
     "files are not changed. Arguments after -- go to the agent."
@@ -118,10 +117,14 @@ def _no_proxy(address: str) -> str:
 
 def _qwen_system_settings() -> dict[str, Any]:
     """Return Qwen Code's system settings, which may have comments. Raises NodeError."""
+    from pygments.lexers.data import JsonLexer
+    from pygments.token import Comment
+
     folder = QWEN_SYSTEM_FOLDERS.get(sys.platform, "/etc/qwen-code")
     path = Path(os.environ.get(QWEN_SETTINGS_VARIABLE) or Path(folder, "settings.json"))
     try:
-        return {**json.loads(STRING_OR_COMMENT.sub(r"\1", path.read_text("utf-8-sig")))}
+        tokens = JsonLexer().get_tokens(read(path))
+        return {**json.loads("".join(text for kind, text in tokens if kind not in Comment))}
     except FileNotFoundError:
         return {}
     except (OSError, ValueError, TypeError) as error:

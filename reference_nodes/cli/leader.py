@@ -40,6 +40,7 @@ from reference_nodes.node import open_node
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.text._image_encoding import IMAGE_ERRORS, encode_images
 from reference_nodes.text._images import ImageFile, content_of
+from reference_nodes.text._model_defaults import with_model_defaults
 from reference_nodes.text._on_demand import chosen_model, cluster_models, wait_for_model
 from reference_nodes.text._peer_access import download_from_peers
 from reference_nodes.text._reasons import explain
@@ -47,7 +48,7 @@ from reference_nodes.text._reload import find_leader
 from reference_nodes.text._resolver import Refuse
 from reference_nodes.text._response import open_answer, prompt_of
 from reference_nodes.text._wait_status import WaitingLine
-from reference_nodes.text.catalogue import Target, engine_of
+from reference_nodes.text.catalogue import UNKNOWN_CONTEXT, Target, engine_of
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.generation import read_all
 
@@ -90,6 +91,7 @@ class Leader:
             parts = with_dropped_images(parts[0], args.image_detail, is_typed, "--image FILE")
         turns[-1]["content"] = content_of([*images, *parts])
         request = replace(request_of(args, prompt.text if prompt.raw else turns), quorum=self.quorum)
+        request = with_model_defaults(request, self.vocabulary)  # A Modelfile may set the limit.
         before = wire_bytes(self.node, link.number)
         if images and not (args.json or args.quiet):
             say("encoding images...")
@@ -132,9 +134,9 @@ class Leader:
         if args.drafters and not done.drafted and not done.stalls and not args.quiet:
             await report_skipped_drafters(link)
         report = document(done, done.text, bytes_exchanged) | {"speedup_estimated": speedup}
+        if answer.finish == "length" and not args.json:
+            report_cutoff(answer.tokens, request.max_tokens, args.quiet)
         if not args.json and not args.quiet:
-            if answer.finish == "length":
-                report_cutoff(answer.tokens, args.max_tokens)
             machines = await drafter_names(self.node, done.drafters)
             summary = summary_text(done, report, Painter(sys.stderr), machines)
             echo("", *map(Styled, summary.split("\n")), stream=sys.stderr)
@@ -148,7 +150,9 @@ class Leader:
         peers = [self.link.peer, *(link.peer for link in self.node.links_to(Role.VERIFIER))]
         offers = [offer for peer in peers if peer is not None for offer in peer.models]
         name = self.vocabulary.name
-        return Target(name, self.vocabulary, ANY_CONTEXT, True, engine_of(offers, name))
+        contexts = [offer.max_context for offer in offers if (offer.role, offer.name) == (Role.VERIFIER, name)]
+        context = max(contexts, default=UNKNOWN_CONTEXT) if self.args.max_tokens is None else ANY_CONTEXT
+        return Target(name, self.vocabulary, context, True, engine_of(offers, name))
 
 
 @asynccontextmanager

@@ -97,6 +97,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run(words: list[str]) -> int:
     args = argparse.Namespace(command=next((word for word in words if not word.startswith("-")), ""), json=False)
     try:
+        sys.stdin = sys.stdin or open(os.devnull)  # noqa: SIM115  # It is None if the caller has closed it.
         for stream in (sys.stdout, sys.stderr):
             show_anything(stream)
         parser = make_parser([args.command])

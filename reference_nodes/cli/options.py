@@ -313,7 +313,7 @@ def roles(text: str) -> tuple[Role, ...]:
 # ---------------------------------------------------------------- sampling
 
 
-def add_sampling(parser: argparse._ActionsContainer, *, max_tokens: int, temperature: float = 0.0) -> None:
+def add_sampling(parser: argparse._ActionsContainer, *, max_tokens: int | None, temperature: float = 0.0) -> None:
     parser.add_argument(
         "--max-tokens",
         "-n",
@@ -321,7 +321,7 @@ def add_sampling(parser: argparse._ActionsContainer, *, max_tokens: int, tempera
         type=count(1),
         default=max_tokens,
         metavar="N",
-        help="maximum number of tokens to generate (default: %(default)s)",
+        help=f"maximum number of tokens to generate (default: {max_tokens or 'as many as fit in the context'})",
     )
     parser.add_argument(
         "--temperature",

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import json
 import sys
+import threading
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dsdpsystem._stdin import has_unread_input
 from reference_nodes.cli.answer_text import Shower as Shower
 from reference_nodes.cli.answer_text import document as document
 from reference_nodes.cli.answer_text import legend as legend
@@ -26,7 +27,6 @@ from reference_nodes.cli.options import (
     add_json,
     read_prompts,
     sampling_of,
-    was_given,
 )
 from reference_nodes.cli.output import Painter, say
 from reference_nodes.cli.question import GATHER_SECONDS as GATHER_SECONDS
@@ -40,7 +40,8 @@ from reference_nodes.textfiles import decode, read, typed
 if TYPE_CHECKING:
     from reference_nodes.text.shapes import Shape
 
-TERMINAL_MAX_TOKENS = 1024
+STDIN_NOTICE_S = 3.0
+"""Seconds after which the command says that it is waiting for standard input."""
 
 
 def add(parsers: Any) -> None:
@@ -50,7 +51,8 @@ def add(parsers: Any) -> None:
         run,
         COMMANDS["run"],
         "Send a prompt to the cluster and stream the response. Tokens that a drafter proposed are colored. A node "
-        "must be running; start one with `dsdp up`.",
+        "must be running; start one with `dsdp up`. Unless stdin is a terminal, it is read to its end and appended to "
+        "the prompt.",
         'dsdp run "Why is the sky blue?"\n'
         'dsdp run "Why is the sky blue?" --temperature 0.8 --seed 7 --max-tokens 200\n'
         'dsdp run "Count to ten." --peer 192.168.1.5:7171 --json\n'
@@ -60,23 +62,23 @@ def add(parsers: Any) -> None:
         'dsdp run "Say hi" --system "Answer in French." --stop . --quiet\n'
         "dsdp run --prompts questions.csv --json > answers.jsonl\n"
         "dsdp run - < question.txt\n"
-        'dsdp run "Answer briefly:" - < question.txt\n'
+        'dsdp run "Answer briefly:" < question.txt\n'
         "dsdp run                                      start a chat, like `dsdp chat`",
     )
     parser.usage = "%(prog)s [OPTIONS] [PROMPT] [-]"
     prompt = parser.add_argument(
         "prompt", metavar="PROMPT", help="the prompt; - reads it from stdin; omit it in a terminal to start a chat"
     )
-    dash = parser.add_argument("dash", metavar="-", help="append stdin to the prompt")
+    dash = parser.add_argument("dash", metavar="-", help="append stdin to the prompt, even if it is a terminal")
     # With nargs="?", argparse would reject options between the two.
     prompt.required = dash.required = False
-    add_question(parser, max_tokens=256)
+    add_question(parser)
     parser.add_argument(
         "--prompts",
         type=Path,
         metavar="FILE",
-        help='file of prompts to run in order: JSON lines with a "prompt" field, a table with a "prompt" column, or '
-        "one prompt per line",
+        help="file of prompts to run in order: a .txt file with one prompt per line, a .csv or .tsv table with a "
+        '"prompt" column, or JSON lines with a "prompt" field',
     )
     parser.add_argument(
         "--schema", type=Path, metavar="FILE", help="constrain the response to the JSON schema in this file"
@@ -105,13 +107,7 @@ def run(args: argparse.Namespace) -> int:
     prompts = _prompts(args)
     args.image_files = images_of(args)
     args.shape = None if args.schema is None else read_shape(args.schema)
-    if sys.stdout.isatty() and not args.json and not was_given(args, "max_tokens", "seed"):
-        args.max_tokens = TERMINAL_MAX_TOKENS
-    status = run_trio(_run, args, prompts)
-    # Checking last gives a slow writer time. Reading would take the input of a `while read` loop.
-    if args.prompt is not None and has_unread_input():
-        say("warning: standard input was ignored; add - after the prompt to include it")
-    return status
+    return run_trio(_run, args, prompts)
 
 
 def _check_receipt(args: argparse.Namespace) -> None:
@@ -149,13 +145,17 @@ def _prompts(args: argparse.Namespace) -> list[Prompt]:
             raise UsageError("give one prompt, or a file with --prompts, not both")
         prompts = read_prompts(args.prompts)
     else:
-        text = read_stdin() if args.prompt in ("-", None) else typed(args.prompt, "the prompt")
-        if args.dash:
-            text = "\n\n".join(filter(None, (text, read_stdin())))
-        if not text:
-            raise UsageError("the prompt is empty")
-        prompts = [Prompt(text)]
+        prompts = [Prompt("" if args.prompt in ("-", None) else typed(args.prompt, "the prompt"))]
+    if piped := read_stdin(args):
+        prompts = [_followed_by(prompt, piped) for prompt in prompts]
+    if not prompts[0].text:
+        raise UsageError("the prompt is empty")
     return [_with(prompt, args.system, args.raw) for prompt in prompts]
+
+
+def _followed_by(prompt: Prompt, piped: str) -> Prompt:
+    text = f"{prompt.text}\n\n{piped}" if prompt.text else piped
+    return replace(prompt, text=text, messages=prompt.messages and (*prompt.messages[:-1], ("user", text)))
 
 
 def _with(prompt: Prompt, system: str | None, raw: bool) -> Prompt:
@@ -180,6 +180,19 @@ async def _run(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     return 0
 
 
-def read_stdin() -> str:
-    """A prompt that was piped in, whatever wrote it. Raises TextError."""
-    return decode(sys.stdin.buffer.read(), "the prompt on stdin")
+def read_stdin(args: argparse.Namespace) -> str:
+    """Read standard input to its end, as ``ollama run`` does. A terminal needs a dash. Raises TextError, OSError."""
+    if not sys.stdin.readable() or (sys.stdin.isatty() and "-" not in (args.prompt, args.dash)):
+        return ""
+    text = "note: waiting for standard input to end; if there is none, add `< /dev/null` to the command"
+    notice = threading.Timer(STDIN_NOTICE_S, say, [text])
+    if not (args.quiet or sys.stdin.isatty()):
+        notice.start()
+    try:
+        return decode(sys.stdin.buffer.read(), "the prompt on stdin")
+    except OSError as error:
+        if error.errno != errno.EBADF:  # nohup opens stdin for writing only.
+            raise
+        return ""
+    finally:
+        notice.cancel()

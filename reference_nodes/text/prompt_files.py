@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from reference_nodes._local.text_files import TextError, from_json, lines, read, table
+from reference_nodes._local.text_files import SEPARATORS, TextError, from_json, lines, read, table
 from reference_nodes.errors import UsageError
 
 FIELDS = ("prompt", "question", "instruction", "text", "query", "input", "content")
@@ -56,10 +56,22 @@ def _entries(path: Path, text: str) -> Iterator[tuple[str, Any]]:
     """Return (location for error messages, entry) for each prompt."""
     suffix, text = path.suffix.lower(), _unfenced(text)
     if suffix in (".csv", ".tsv", ".tab"):
-        return _rows(path, text)
-    if suffix == ".txt" and not text.lstrip().startswith(("{", "[")):
-        return ((f"line {number}", line.strip()) for number, line in enumerate(lines(text), 1) if line.strip())
-    return _objects(text)
+        return _rows(path, text, SEPARATORS if suffix == ".csv" else f"\t{SEPARATORS}")
+    if suffix != ".txt":
+        return _objects(text)
+    if _has_json_prompts(text):
+        raise UsageError(
+            f"{path} has prompts in JSON, but each line of a .txt file is a prompt; rename it to {path.stem}.jsonl"
+        )
+    return ((f"line {number}", line) for number, line in enumerate(lines(text), 1) if line.strip())
+
+
+def _has_json_prompts(text: str) -> bool:
+    """Return whether the text is a JSON list on several lines, or starts with an object that has a prompt."""
+    _, first = next(_objects(text), ("", None))
+    if isinstance(first, dict):
+        return any(key.strip().lower() in (*FIELDS, "messages") for key in first)
+    return first is not None and not isinstance(first, _InvalidLine) and "\n" in text.strip()
 
 
 def _unfenced(text: str) -> str:
@@ -94,10 +106,10 @@ class _InvalidLine(str):
     """A line that is not a JSON object."""
 
 
-def _rows(path: Path, text: str) -> Iterator[tuple[str, dict[str, str]]]:
+def _rows(path: Path, text: str, separators: str) -> Iterator[tuple[str, dict[str, str]]]:
     """Return the rows of a table, each keyed by column name."""
     try:
-        found = table(text, str(path), lambda names: any(name in FIELDS for name in names))
+        found = table(text, str(path), lambda names: any(name in FIELDS for name in names), separators)
     except TextError as error:
         raise UsageError(str(error)) from error
     if found is None:
@@ -129,6 +141,8 @@ def _prompt(entry: Any, where: str) -> Prompt:
 def _unknown(entry: Any, where: str) -> UsageError:
     found = str(entry) if isinstance(entry, str) else json.dumps(entry, ensure_ascii=False)
     more = " (multi-line JSON must be a single valid list of prompts)" if found.strip() in ("[", "{") else ""
+    if isinstance(entry, _InvalidLine) and not found.lstrip().startswith(("[", "{")):
+        more = " (for one prompt per line, use a .txt file)"
     return UsageError(f'{where}: expected {{"prompt": "some text"}}, found {found[:MAX_QUOTED_CHARS]!r}{more}')
 
 

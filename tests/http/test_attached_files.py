@@ -41,9 +41,14 @@ def test_unreadable_file_is_rejected_with_a_reason(data: bytes, why: str) -> Non
         text_of_file(data)
 
 
-@pytest.mark.parametrize("text", ["„Grüße“ für 5 €", "«\xa0Été\xa0»… l\u2019œuvre", "¿Qué? Ação, 3 m³", "Hyvää yötä"])
-def test_windows_1252_is_read(text: str) -> None:
-    assert text_of_file(f"{text}\r\n".encode("cp1252")) == f"{text}\n"
+@pytest.mark.parametrize(
+    ("encoding", "text"),
+    [("cp1252", "Grüße für 5 €"), ("cp1254", "Ayşe Yılmaz"), ("cp1250", "Dvořák má čas"), ("cp1257", "Rīgā ir četri")],
+)
+def test_a_code_page_is_not_guessed(encoding: str, text: str) -> None:
+    with pytest.raises(ApiError, match=r"not valid UTF-8.*Save it as UTF-8") as refused:
+        text_of_file(text.encode(encoding))
+    assert refused.value.status == 400
 
 
 @given(st.binary(max_size=32))

@@ -16,6 +16,7 @@ from dsdproto.registry import Role
 from reference_nodes.cli.main import main
 from reference_nodes.cli.output import Painter, WholeAnswer
 from reference_nodes.node import open_node
+from tests.nodes.cli.chat_commands import stdin_with
 from tests.support.families import DONE, FAMILIES, ScriptedModel
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.processes import DSDP
@@ -95,7 +96,7 @@ async def test_reasoning_controls(tmp_path, monkeypatch, capsys) -> None:
                 ("chat", "/think off\n", "False[THINK][/THINK]", "Cut."),
             ):
                 model.queue_responses(*script)
-                monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(f"{stdin_text}Hi".encode())))
+                monkeypatch.setattr(sys, "stdin", stdin_with(f"{stdin_text}Hi"))
                 assert await trio.to_thread.run_sync(main, [*command.split(), "--quiet", *options]) == 0
                 assert capsys.readouterr().out.strip() == text
                 assert model.vocabulary.whole(model.target.prompt).strip().endswith(f"assistant:{prompt}")

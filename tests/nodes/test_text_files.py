@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import csv
+import io
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -10,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdplab.simulator.plan.workload import read_trace
+from dsdpmodels.files._text import read_lines
 from reference_nodes._local.text_files import TextError, decode, from_json, lines, typed
 from reference_nodes.config import ConfigError
 from reference_nodes.errors import UsageError
@@ -31,7 +35,7 @@ def test_any_bytes_are_text_or_refused(data: bytes) -> None:
     try:
         assert "\r" not in decode(data, "it")
     except TextError as error:
-        assert "it is not valid UTF-" in error.text and "line " in error.text
+        assert "zero bytes" in error.text or ("it is not valid UTF-" in error.text and "line " in error.text)
 
 
 def test_an_old_code_page_is_not_guessed() -> None:
@@ -42,6 +46,21 @@ def test_an_old_code_page_is_not_guessed() -> None:
 def test_lines_split_only_on_cr_and_lf() -> None:
     text = decode("a\u2028b\r\nc\x85\r\rd\n".encode(), "it")
     assert lines(text) == ["a\u2028b", "c\x85", "", "d"]
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_a_line_is_read_while_the_pipe_is_open(encoding: str) -> None:
+    source, sink = os.pipe()
+    found = read_lines(open(source, "rb"), "stdin")  # noqa: SIM115
+    with open(sink, "wb", buffering=0) as writer:
+        writer.write(f"{QUESTION}\r\nlast".encode(encoding))
+        assert next(found) == QUESTION
+    assert list(found) == ["last"]
+
+
+def test_an_error_in_a_long_pipe_names_its_line() -> None:
+    with pytest.raises(TextError, match="stdin is not valid UTF-8: byte 0xef in line 9001 after 'Na'"):
+        list(read_lines(io.BufferedReader(io.BytesIO(b"Hi\n" * 9000 + b"Na\xefve?\n")), "stdin"))
 
 
 def test_deeply_nested_json_is_rejected(tmp_path: Path) -> None:
@@ -76,7 +95,7 @@ def test_prompts_in_every_encoding_and_with_every_line_end(tmp_path: Path, encod
     [
         ("p.json", '[\n {"question": "a, b"},\n {"Prompt ": "c"}\n]'),
         ("p.json", '["a, b", "c"]'),
-        ("p.txt", "a, b\n\n  c \n"),
+        ("p.txt", "a, b\n\nc\n"),
         ("p.csv", 'class,prompt\nx,"a, b"\n,\ny,c\n'),
         ("p.csv", 'sep=;\r\nPrompt;note;\r\n"a, b";1;\r\nc;2;\r\n'),
         ("p.csv", 'Questions for the pilot,,\n\nid,question\n1,"a, b"\n2,c\n'),
@@ -103,6 +122,13 @@ def test_common_prompt_file_formats(tmp_path: Path, name: str, text: str) -> Non
         ("p.jsonl", '{"messages": [{"role": "user"}]}', "message 1 must have a role"),
         ("p.jsonl", '{"messages": [{"role": "assistant", "content": "x"}]}', "last message has the role assistant"),
         ("p.jsonl", "", "holds no prompts"),
+        ("p.md", "Why?", "for one prompt per line, use a .txt file"),
+        ("p.txt", '{"prompt": "a"}\n', "rename it to p.jsonl"),
+        ("p.txt", '[\n "a",\n "b"\n]', "rename it to p.jsonl"),
+        ("p.tsv", 'prompt\tclass\n"To be" is from which play?\ta\n', "line 2: a cell starts with a quote"),
+        ("p.tsv", 'prompt\tclass\nA\ta\n"To be, or not"\ta\n', "line 3: it is not clear whether the quotes"),
+        ("p.csv", 'prompt\n"a\nb"\n"Unclosed\nnext\n', "line 4: a cell starts with a quote"),
+        ("p.csv", "prompt,prompt\na,b\n", "several columns are named 'prompt'"),
     ],
 )
 def test_invalid_prompt_is_reported(tmp_path: Path, name: str, text: str, message: str) -> None:
@@ -111,6 +137,34 @@ def test_invalid_prompt_is_reported(tmp_path: Path, name: str, text: str, messag
     with pytest.raises(UsageError) as refused:
         read_prompts(file)
     assert message in str(refused.value) and str(file) in str(refused.value)
+
+
+@pytest.mark.parametrize("first", ["[Draft] Write a haiku.", "{name} is late", "[1, 2]", '{"a": 1}', '  "indented" '])
+def test_each_line_of_a_txt_file_is_a_prompt_as_typed(tmp_path: Path, first: str) -> None:
+    (path := tmp_path / "p.txt").write_text(f"{first}\nCount to ten.\n")
+    assert read_prompts(path) == [Prompt(first), Prompt("Count to ten.")]
+
+
+CELLS = st.lists(st.text('a ,;|"\t\n').filter(str.strip), min_size=1, max_size=3)
+
+
+@given(CELLS, st.sampled_from([("csv", ","), ("tsv", "\t")]), st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]))
+def test_an_exported_table_gives_its_cells(tmp_path_factory, prompts, kind, quoting) -> None:
+    path = tmp_path_factory.getbasetemp() / f"exported.{kind[0]}"
+    with path.open("w", newline="") as file:
+        csv.writer(file, delimiter=kind[1], quoting=quoting).writerows([each, "id"] for each in ["prompt", *prompts])
+    assert [prompt.text for prompt in read_prompts(path)] == prompts
+
+
+@given(st.lists(st.text('a ,;|"').filter(lambda text: "a" in text), min_size=1, max_size=3))
+def test_a_typed_tsv_file_gives_its_text_or_an_error(tmp_path_factory, prompts) -> None:
+    (path := tmp_path_factory.getbasetemp() / "typed.tsv").write_text("\n".join(["prompt", *prompts]))
+    try:
+        found = [prompt.text for prompt in read_prompts(path)]
+    except UsageError as error:
+        assert "quote" in str(error) and any(each.startswith('"') for each in prompts)
+    else:  # Doubled quotes, or quotes around several lines, are a spreadsheet's.
+        assert found == prompts or any('"' in each or "\n" in each for each in found)
 
 
 def test_a_conversation_keeps_its_roles() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-from codecs import BOM_UTF8 as BOM
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cached_property
@@ -14,6 +13,7 @@ from typing import Any, TypeVar, cast
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._chat_formats import select_templates
 from dsdpmodels.files._digest_cache import read_record
+from dsdpmodels.files._text import read
 from dsdpmodels.files._unsupported import text_fields
 from dsdpmodels.files.safetensors_files import read_json
 
@@ -126,7 +126,7 @@ class TokenizerFiles:
         """Separate .jinja files take precedence over the configuration."""
         more = sorted((self.directory / TEMPLATES).glob("*.jinja"))
         files = {"default": self.directory / "chat_template.jinja", **{path.stem: path for path in more}}
-        if found := {name: path.read_text("utf-8-sig") for name, path in files.items() if path.is_file()}:
+        if found := {name: read(path) for name, path in files.items() if path.is_file()}:
             return found
         given = self.config.get("chat_template") or self.optional("chat_template.json").get("chat_template")
         if isinstance(given, list):
@@ -141,10 +141,7 @@ class TokenizerFiles:
         from tokenizers import AddedToken, Tokenizer
 
         try:
-            with self.path.open("rb") as file:
-                has_bom = file.read(len(BOM)) == BOM
-            text = self.path.read_text("utf-8-sig") if has_bom else None  # as some editors save it
-            tokenizer = Tokenizer.from_file(str(self.path)) if text is None else Tokenizer.from_str(text)
+            tokenizer = Tokenizer.from_str(read(self.path))
         except Exception as error:  # the library raises bare Exception
             raise UnsupportedModel(f"{self.path}: not a readable tokenizer: {error}") from error
         tokenizer.no_truncation()

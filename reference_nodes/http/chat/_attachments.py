@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 
 from starlette.requests import Request as Http
@@ -12,34 +11,21 @@ from reference_nodes._local.text_files import TextError, decode
 from reference_nodes.http._asgi import ClientGone, compact, read_body
 from reference_nodes.http._errors import ApiError
 
-BINARY = re.compile(r"\A%PDF-|[\x00-\x06\x0e-\x19]")
-"""Signs of a binary file. Other control characters occur in terminal logs and DOS files. A PDF may contain none."""
-BYTE_ORDER_MARKS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
-NOT_WINDOWS_1252 = re.compile(
-    rb"""
-    [\x81\x8d\x8f\x90\x9d]                                # undefined in that code page
-    | [\xc2-\xc5][\x80-\xbf] | \xe2[\x80-\xbf]{2}         # UTF-8 that is damaged elsewhere
-    | [\xe3-\xf0][\x80-\xbf]{2,3}[\xe3-\xf0][\x80-\xbf]
-    | [\xa1-\xaa\xac-\xb6\xb8-\xba\xbc-\xff]{4}           # whole words: Cyrillic, Greek, Chinese, Korean
-    | (?:[\x82\x83].){2}                                  # kana in Shift JIS
-    | [a-z][\x9f\xa5\xb3\xb9\xbe\xbf][a-z]                # symbols within words: Windows-1250
-    """,
-    re.VERBOSE,
-)
-"""Almost any bytes decode as Windows-1252. These signs of another encoding keep garbled text from the model."""
+CONTROL_CHARACTER = re.compile(r"[\x00-\x06\x0e-\x19]")
+"""A sign of a binary file. Other control characters occur in terminal logs and DOS files."""
 
 
 def text_of_file(data: bytes) -> str:
-    """Decode UTF-8, UTF-16, UTF-32 or Windows-1252. Raises :class:`ApiError` for other encodings and binary files."""
+    """Return the text of a file. Raises :class:`ApiError` for legacy encodings, and binary or empty files."""
+    not_text = "This is not a text file. Attach plain text or images, not PDFs or office documents."
+    if data.startswith(b"%PDF-"):  # A PDF may be valid text.
+        raise ApiError(400, not_text, code="not_text")
     try:
         text = decode(data, "It")
     except TextError as error:
-        text = data.decode("cp1252", "replace").replace("\r\n", "\n").replace("\r", "\n")
-        if data.startswith(BYTE_ORDER_MARKS) or (NOT_WINDOWS_1252.search(data) and not BINARY.search(text)):
-            raise ApiError(400, str(error), code="unknown_encoding") from error
-    if BINARY.search(text):
-        why = "This is not a text file. Attach plain text or images, not PDFs or office documents."
-        raise ApiError(400, why, code="not_text")
+        raise ApiError(400, str(error), code="unknown_encoding") from error
+    if CONTROL_CHARACTER.search(text):
+        raise ApiError(400, not_text, code="not_text")
     if not text.strip():
         raise ApiError(400, "The file is empty.", code="not_text")
     return text

@@ -14,7 +14,7 @@ from pathlib import Path
 import trio
 
 from dsdproto.identity import guest_id
-from reference_nodes._local.text_files import from_json
+from reference_nodes._local.text_files import from_json, read
 from reference_nodes.config import ConfigError
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.network._guests import MAX_GUESTS
@@ -123,7 +123,7 @@ def _visible(name: str) -> str:
 
 def _read(path: Path) -> list[Guest]:
     try:
-        listed = from_json(path.read_text("utf-8-sig"))["guests"]
+        listed = from_json(read(path))["guests"]
         return [Guest(bytes.fromhex(each["id"]), str(each["name"]), int(each["since"])) for each in listed]
     except FileNotFoundError:
         return []

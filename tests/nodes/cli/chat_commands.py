@@ -45,7 +45,7 @@ def dsdp(*argv: str, text: str = "") -> subprocess.CompletedProcess[str]:
     """Run a command in this process, because starting another takes far longer than the response."""
     out, err = io.StringIO(), io.StringIO()
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(out), redirect_stderr(err):
-        patch.setattr(sys, "stdin", io.TextIOWrapper(Pipe(text.encode())))
+        patch.setattr(sys, "stdin", stdin_with(text))
         try:
             code = main(argv)
         except SystemExit as refusal:
@@ -62,9 +62,8 @@ def expected_text(*messages: str, tokens: int = MAX_TOKENS) -> str:
     )
 
 
-class Pipe(io.BytesIO):
-    def seekable(self) -> bool:
-        return False
+def stdin_with(text: str) -> io.TextIOWrapper:
+    return io.TextIOWrapper(io.BufferedReader(io.BytesIO(text.encode())))
 
 
 ROWS = 4

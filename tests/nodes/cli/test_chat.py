@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import pty
@@ -11,10 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from reference_nodes._local.text_files import TextError
-from reference_nodes.cli.chat_command import piped, question
+from reference_nodes.cli.chat_command import question
 from reference_nodes.text.vocabulary import Vocabulary
-from tests.nodes.cli.chat_commands import MAX_TOKENS, TIMEOUT_S, Pipe, dsdp, expected_text
+from tests.nodes.cli.chat_commands import MAX_TOKENS, TIMEOUT_S, dsdp, expected_text
 from tests.nodes.cli.chat_commands import address as address
 from tests.support.live_nodes import TARGET
 from tests.support.processes import DSDP, spawn
@@ -91,17 +89,6 @@ def test_run_without_a_prompt_is_a_chat_on_a_terminal(address: str) -> None:
         out, _ = chat.communicate(timeout=TIMEOUT_S)
     os.close(keyboard)
     assert chat.returncode == 0 and expected_text("Hi") in out and "/help" in out
-
-
-@pytest.mark.parametrize("kind", [io.BytesIO, Pipe])
-def test_piped_input_in_any_encoding(kind: type[io.BytesIO]) -> None:
-    text = "Naïve?\r\nAnd „so“\u2028on?\r\n"
-    for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le"):
-        assert list(piped(kind(text.encode(encoding)))) == ["Naïve?", "And „so“\u2028on?"]
-    assert list(piped(kind(b""))) == []
-    latin = piped(kind(b"Hi\nNa\xefve?\n"))
-    with pytest.raises(TextError, match="stdin is not valid UTF-8: byte 0xef in line 2 after 'Na'"):
-        list(latin)
 
 
 def test_a_question_of_several_lines() -> None:

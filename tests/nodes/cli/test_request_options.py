@@ -151,7 +151,7 @@ async def test_only_chats_without_sampling_options_get_chat_defaults(open_cluste
     assert first.sampling.seed != second.sampling.seed
     for script in (seeded, single):
         assert (script.sampling.temperature, script.sampling.seed, script.parameters) == (0, 0, None)
-    assert single.max_tokens == 256
+    assert single.max_tokens == seeded.max_tokens == first.max_tokens
 
 
 @in_trio

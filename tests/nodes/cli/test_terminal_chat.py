@@ -1,5 +1,6 @@
 """`dsdp chat` and `dsdp run` as a person uses them: in a pseudo-terminal, with pipes, and without a node."""
 
+import json
 import os
 import re
 import socket
@@ -10,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsdpsystem._stdin import has_unread_input
+from reference_nodes.cli import run_command
 from reference_nodes.cli._word_wrap import WordWrapper
 from reference_nodes.cli.main import main
 from reference_nodes.network._known_addresses import KnownAddresses, save_known
@@ -21,6 +22,7 @@ from tests.support.processes import DSDP, spawn
 
 PROMPT_READY = "\x1b[?2004h"
 WIDTH = 30
+CONTEXT = 16384
 
 
 @contextmanager
@@ -99,20 +101,47 @@ def test_dash_appends_stdin(address):
     assert dsdp("run", "smollm2", "Why?", "--peer", address).returncode == 2
 
 
-@pytest.mark.parametrize("kind", ["pipe", "file"])
-def test_stdin_without_dash_is_reported_but_not_consumed(address, kind, tmp_path, monkeypatch, capsys):
-    path = tmp_path / "input"
-    source, sink = os.pipe() if kind == "pipe" else (path, path)
-    with open(sink, "w") as writer:
-        writer.write("next line\n")
+def test_piped_text_follows_each_prompt(address, tmp_path):
+    options = ["--peer", address, "-n", str(MAX_TOKENS), "--quiet"]
+    result = dsdp("run", "Why?", *options, text="Because.")
+    assert (result.stdout, result.stderr) == (expected_text("Why?\n\nBecause.") + "\n", "")
+    (path := tmp_path / "p.jsonl").write_text('{"prompt": "A"}\n{"messages": [{"role": "user", "content": "B"}]}')
+    reports = dsdp("run", "--prompts", str(path), "--json", *options, text="text").stdout.splitlines()
+    assert [json.loads(line)["text"] for line in reports] == [expected_text(f"{each}\n\ntext") for each in "AB"]
+
+
+def test_run_says_that_it_waits_for_a_silent_pipe(address, monkeypatch, capsys):
+    source, sink = os.pipe()
+    notices = []
+
+    def write_late(notice):
+        notices.append(notice)
+        with open(sink, "w") as writer:
+            writer.write("late")
+
+    monkeypatch.setattr(run_command, "STDIN_NOTICE_S", 0)
+    monkeypatch.setattr(run_command, "say", write_late)
     with open(source) as stdin:
         monkeypatch.setattr(sys, "stdin", stdin)
-        assert main(["run", "Hi", "--peer", address, "-n", str(MAX_TOKENS), "--quiet"]) == 0
-        out, err = capsys.readouterr()
-        assert out == expected_text("Hi") + "\n"
-        assert "standard input was ignored" in err
-        assert stdin.read() == "next line\n"
-        assert not has_unread_input()
+        assert main(["run", "Hi", "--peer", address, "-n", str(MAX_TOKENS)]) == 0
+    assert capsys.readouterr().out == expected_text("Hi\n\nlate") + "\n"
+    assert len(notices) == 1 and "< /dev/null" in notices[0]
+
+
+def test_run_works_under_nohup_and_with_stdin_closed(address, monkeypatch, capsys):
+    with open(os.open(os.devnull, os.O_WRONLY)) as unreadable:
+        for stdin in (unreadable, None):
+            monkeypatch.setattr(sys, "stdin", stdin)
+            assert main(["run", "Hi", "--peer", address, "-n", str(MAX_TOKENS), "--quiet"]) == 0
+            assert capsys.readouterr().out == expected_text("Hi") + "\n"
+
+
+@pytest.mark.parametrize("command", ["run", "chat"])
+def test_only_the_context_limits_a_response_in_a_script(address, command):
+    message = "a" * (CONTEXT - 1100)
+    result = dsdp(command, "--peer", address, "--quiet", text=message)
+    assert result.stdout == expected_text(message, tokens=1100) + "\n"
+    assert "cut off after 1100 tokens; the model's context is full" in result.stderr
 
 
 def pretend_terminal(monkeypatch):
