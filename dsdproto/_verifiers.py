@@ -101,7 +101,7 @@ class Verifiers:
                 return [Refuse(link, channel, _unloaded_error(assign.contract.model))]
             case Received(link, channel, Seat() as seat) if not self.members:
                 return [Refuse(link, channel, _unloaded_error(seat.model))]
-            case Received():
+            case Received() if not isinstance(event.message, Capacity):
                 return self._dispatch(self._receiver(event), event, now)
             case LinkUp(state=True) | Unreached():
                 return self._dispatch(self._oldest, event, now)

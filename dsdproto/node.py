@@ -266,7 +266,8 @@ class NodeMachine:
             if self._from_guest(event):
                 return None
             self.capacities[event.link, event.message.role] = event.message
-            return Role.LEADER if Role.LEADER in self.roles else None
+            reader = Role.VERIFIER if event.message.role == Role.STAGE else Role.LEADER
+            return reader if reader in self.roles else None
         owner = self.owners.get(key)
         if owner is None:
             owner = OPENERS.get(kind)

@@ -35,6 +35,7 @@ from dsdproto._image_transfer import ImageTransfer
 from dsdproto.effects import Effect
 from dsdproto.node import NodeMachine, RoleMachine
 from dsdproto.registry import MAX_PAYLOAD, VERSION, Feature, Role
+from dsdproto.roles._pool_head import PoolHead
 from dsdproto.roles._pool_stages import PoolGroup
 from dsdproto.roles.client import Clients, SessionItem
 from dsdproto.roles.drafter import LOOKAHEAD, MAX_WIDTH, Drafter, DrafterConfig
@@ -295,8 +296,10 @@ def _head(config: NodeConfig, head: LoadedHead, machine: NodeMachine, notary: No
         return replace(_verifying(config, backend, offer, notary), forwards=forwards)
 
     own = GroupConfig(head.own, head.layers, machine.hello.limits.max_payload)
-    group = Group(own, machine.channel) if head.limits is None else PoolGroup(own, machine.channel, limits=head.limits)
-    return Head(VerifierConfig(head.plan), group=group, complete=complete)
+    if head.limits is None:
+        return Head(VerifierConfig(head.plan), group=Group(own, machine.channel), complete=complete)
+    group = PoolGroup(own, machine.channel, limits=head.limits)
+    return PoolHead(VerifierConfig(head.plan), group=group, complete=complete)
 
 
 def _with_secret(config: NodeConfig) -> LeaderConfig:

@@ -89,6 +89,8 @@ class Group(Speaker):
     _links: dict[int, LinkUp] = field(default_factory=dict)
     _cooldowns: dict[bytes, float] = field(default_factory=dict)
     """end of the cooldown, by node id"""
+    _draining: set[int] = field(default_factory=set)
+    """links whose stage is about to leave"""
     _forwards: dict[Any, Forward] = field(default_factory=dict)
     """pending forward passes by job, in request order"""
     _timer_at: float | None = None
@@ -177,9 +179,16 @@ class Group(Speaker):
     def down(self, link: int, reason: str, now: float) -> None:
         """Handle a lost link, and look for replacements for its stages."""
         self._links.pop(link, None)
+        self._draining.discard(link)
         for key in [key for key in self.seats if key[0] == link]:
             self._lose(key, reason, now)
         self._assign_vacant(now)
+
+    def drain(self, link: int, now: float) -> None:
+        """Move the layers of a stage that is about to leave, now or once another stage offers them (clause LY-12)."""
+        if link in self._links:
+            self._draining.add(link)
+            self._assign_vacant(now)
 
     def received(self, event: Received, now: float) -> None:
         """Handle a reserved stage's message: its confirmation, computed rows, a release or an error."""
@@ -190,6 +199,8 @@ class Group(Speaker):
                 stage.seated = True
                 if not part.vacant and all(each.seated for each in part.seats):
                     part.lost, part.why = None, ""
+                    if self._draining:
+                        self._assign_vacant(now)
                     self._advance_forwards(now)
             case Passed() as passed:
                 try:
@@ -225,15 +236,33 @@ class Group(Speaker):
         """Return the ranges in which these offers compute the layers ``first`` to ``last``, or None."""
         return assign_layers(first, last, offers)
 
+    def _cover_avoiding_drains(self, first: int, last: int, offers: Sequence[LayerRange]) -> list[LayerRange] | None:
+        """Like :meth:`_cover`, but use a draining stage only if nothing can replace it."""
+        for link in sorted(self._draining):
+            others = [each for each in offers if each.machine != link]
+            if self._cover(first, last, others):
+                offers = others
+        return self._cover(first, last, offers)
+
+    def _release_draining(self, now: float) -> None:
+        """Release a draining stage whose layers others can take over."""
+        for key, (_, stage) in list(self.seats.items()) if self._draining and self.ready else ():
+            spares = [each for each in self._offers(now) if each.machine not in self._draining]
+            if key[0] in self._draining and self._cover(stage.first, stage.last, spares):
+                self.out.append(Send(*key, Vacate()))
+                self._lose(key, "", now)
+                return  # Two stages may count on the same spare.
+
     def _assign_vacant(self, now: float) -> None:
         """Assign vacant layers to available stages."""
         self._cooldowns = {node: until for node, until in self._cooldowns.items() if now < until}
+        self._release_draining(now)
         if self.layout is None:
             self._form(self._offers(now))
         found, free = [], list(self._offers(now))
         for part in self.parts:
             for gap in part.vacant:
-                found.append((part, self._cover(*gap, free)))
+                found.append((part, self._cover_avoiding_drains(*gap, free)))
                 taken = {span.machine for span in found[-1][1] or ()}
                 free = [span for span in free if span.machine not in taken]
         if self.given_up and (now < self._backoff_until or any(spans is None for _, spans in found)):
@@ -268,9 +297,14 @@ class Group(Speaker):
 
     def _start_cooldown(self, key: Key, why: str, now: float) -> None:
         """Put a stage that refused, failed or timed out on cooldown, and look for a replacement."""
-        self._cooldowns[self._links[key[0]].peer.node_id] = now + COOLDOWN_S
+        node = self._links[key[0]].peer.node_id
+        self._cooldowns[node] = now + self._note_fault(node, why)
         self._lose(key, why, now)
         self._assign_vacant(now)
+
+    def _note_fault(self, node: bytes, why: str) -> float:
+        """Return the cooldown in seconds for a stage that has just refused, failed or timed out."""
+        return COOLDOWN_S
 
     def _let_go(self, now: float) -> None:
         """Release all stages while the pipeline is incomplete. Another head may hold the rest and be waiting for these.
@@ -409,7 +443,8 @@ class Group(Speaker):
                 self._let_go(now)
             self._advance_forwards(now)
         times = [stage.late for _, stage in self.seats.values() if stage.late is not None]
-        times += [until for until in (*self._cooldowns.values(), self._backoff_until) if until > now and not self.ready]
+        if self._draining or not self.ready:
+            times += [until for until in (*self._cooldowns.values(), self._backoff_until) if until > now]
         times += [part.lost + timeout_s for part in vacant if part.lost is not None and not self.given_up]
         if not times:
             return

@@ -16,14 +16,35 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dsdproto._sequences import num_rows, slice_step
-from dsdproto.effects import Compute, Key, Send
+from dsdproto.effects import Compute, Key, LinkUp, Send
 from dsdproto.policy._layer_split import LayerRange, chain_layers
 from dsdproto.registry import Feature
-from dsdproto.roles._pipeline_stages import Group
+from dsdproto.roles._pipeline_stages import COOLDOWN_S, Group
 from dsdproto.roles._pipeline_state import RemoteLayers
 from dsdproto.roles._stage_client import Chunk, StageClient
 from dsdproto.roles.work import RowsGiven, RowsWanted, StepsWanted
 from dsdproto.wire.messages import ModelOffer, Seat, SequenceLimits, Step, Vacate
+
+FIRST_RETRY_S = 1.0
+MAX_BACKOFF_S = 300.0
+MIN_REPORTED_FAULTS = 2
+"""Consecutive faults after which a machine counts as broken. The model repeats a failed pass only once."""
+
+
+@dataclass(frozen=True, slots=True)
+class PoolFault:
+    """Why a pool does not answer."""
+
+    node: bytes | None
+    """the stage at fault; None for the verifier itself"""
+    reason: str
+
+
+def fault_backoff_s(faults: int) -> float:
+    """Return the seconds to wait after this many consecutive faults of one machine."""
+    if faults < MIN_REPORTED_FAULTS:
+        return FIRST_RETRY_S
+    return min(COOLDOWN_S * 2.0 ** min(faults - MIN_REPORTED_FAULTS, 32), MAX_BACKOFF_S)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -58,6 +79,38 @@ class PoolGroup(Group):
     """the job that is blocked, and its request. Its steps are removed once they are queued"""
     _results: deque[list[bytes | None]] = field(default_factory=deque)
     """the fragments' results for each pass that the model has not collected"""
+    _faults: dict[bytes, tuple[int, str]] = field(default_factory=dict)
+    """by node id: the number of faults since the stage last worked, and the latest reason"""
+
+    @property
+    def fault(self) -> PoolFault | None:
+        """The stage that has failed repeatedly, unless another one has replaced it."""
+        if not any(part.vacant for part in self.parts):
+            return None
+        broken = [PoolFault(node, why) for node, (count, why) in self._faults.items() if count >= MIN_REPORTED_FAULTS]
+        return broken[0] if broken else None
+
+    def note_success(self) -> None:
+        """Record that a forward pass has gone through the current stages."""
+        for link, _ in self.seats if self._faults else ():
+            self._faults.pop(self._links[link].peer.node_id, None)
+
+    def up(self, event: LinkUp, now: float) -> None:
+        """See :meth:`Group.up`. A stage that has loaded its layers again starts without faults."""
+        if not event.state:
+            self._faults.pop(event.peer.node_id, None)
+        Group.up(self, event, now)
+
+    def down(self, link: int, reason: str, now: float) -> None:
+        """See :meth:`Group.down`."""
+        if link in self._links:
+            self._faults.pop(self._links[link].peer.node_id, None)
+        Group.down(self, link, reason, now)
+
+    def _note_fault(self, node: bytes, why: str) -> float:
+        count = self._faults.get(node, (0, ""))[0] + 1
+        self._faults[node] = count, why
+        return fault_backoff_s(count)
 
     @property
     def waits(self) -> bool:

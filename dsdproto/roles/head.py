@@ -19,7 +19,7 @@ from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.roles.verifier._admission import MAX_PROGRESS_INTERVAL_S
 from dsdproto.roles.verifier.jobs import start_next_job
 from dsdproto.roles.work import RowsWanted, StepsWanted, VerifyDone
-from dsdproto.wire.messages import Assign, Progress
+from dsdproto.wire.messages import Assign, Capacity, Progress
 
 RETRY_AFTER_S = 5.0
 """Retry delay, in seconds, sent with a refusal because some layers are unavailable."""
@@ -47,6 +47,11 @@ class Head(Verifier):
     _progress_sent_at: float = float("-inf")
     """time of the last PROGRESS to sessions that wait for missing layers"""
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether the model is offered, and every layer has a machine now."""
+        return self._offered and self.group.ready
+
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Process one event and return its effects. ``now`` is in seconds. A peer's misbehavior never raises."""
         group, effects = self.group, list[Effect]()
@@ -58,6 +63,9 @@ class Head(Verifier):
                 start_next_job(self, now)  # Start another job meanwhile, if possible.
             case Received() if (event.link, event.channel) in group.seats:  # From a reserved stage.
                 group.received(event, now)
+            case Received(link, _, Capacity(leaving_ms=leaving_ms)):
+                if leaving_ms is not None:
+                    group.drain(link, now)
             case TimerFired(key=(kind, key)) if kind == GROUP_TIMER:
                 group.fired(key, now)
             case _:
@@ -66,10 +74,19 @@ class Head(Verifier):
                     group.up(event, now)
                 elif isinstance(event, LinkDown):
                     group.down(event.link, event.reason, now)
+        return self._settle(effects, now)
+
+    def _prepare(self, now: float) -> bool:
+        """Return whether the model may be offered, now that all stages have accepted their layers."""
+        return True
+
+    def _settle(self, effects: list[Effect], now: float) -> list[Effect]:
+        """Act on the stages' state after an event. Return ``effects`` with all pending ones."""
+        group = self.group
         group.settle(now)  # Check and set the stages' timeouts.
         if group.layout is not None and not self._has_layout:
             self._apply_layout(group.layout)
-        if group.ready and not self._offered:
+        if group.ready and not self._offered and self._prepare(now):
             self._offered = True
             self.out.append(Show((self.config.offer,)))  # Announce the model to peers.
         if self._offered and group.given_up != self._given_up:

@@ -39,10 +39,10 @@ from dsdproto.effects import (
     TimerFired,
 )
 from dsdproto.errors import LocalError, PeerError
-from dsdproto.registry import MAX_PAYLOAD, MAX_ROWS, UNANSWERED_ROWS, ErrorCode, Feature, Scope
+from dsdproto.registry import MAX_PAYLOAD, MAX_ROWS, UNANSWERED_ROWS, ErrorCode, Feature, Role, Scope
 from dsdproto.roles._steps import check_fragments, check_input, check_sequences, passed_fragments
 from dsdproto.roles.work import LayersDone, LayersWork, SeatWork, VacateWork
-from dsdproto.wire.messages import Error, Kept, ModelOffer, Passed, Rows, Seat, Seated, Step, Vacate
+from dsdproto.wire.messages import Capacity, Error, Kept, ModelOffer, Passed, Rows, Seat, Seated, Step, Vacate
 
 
 @dataclass(slots=True)
@@ -62,6 +62,7 @@ class _Reservation:
     answers: deque[Kept | Passed] = field(default_factory=deque)
     """responses not sent yet, because the KV state of one request can exceed the link's send queue"""
     sending: bool = False
+    knows_of_drain: bool = False
     table: SequenceTable | None = None
     """present if the state is kept by sequence"""
     vocabulary_size: int = 0
@@ -107,6 +108,21 @@ class Stage(Speaker):
     """number and owner of the job in flight; a job without an owner only frees memory"""
     _needs_release: bool = False
     """whether the model still holds state of a previous reservation"""
+    _leaves_at: float | None = None
+
+    def leave(self, within: float, now: float) -> list[Effect]:
+        """Ask the current verifier, and any later one, to move the layers in ``within`` seconds (clause LY-12)."""
+        self._leaves_at = now + within
+        self._announce_drain(now)
+        return self.taken()
+
+    def _announce_drain(self, now: float) -> None:
+        tenant = self.tenant
+        if self._leaves_at is not None and tenant is not None and tenant.seated and not tenant.knows_of_drain:
+            tenant.knows_of_drain = True
+            leaving_ms = max(0, round(1000 * (self._leaves_at - now)))
+            capacity = Capacity(role=int(Role.STAGE), sessions=1, room=0, leaving_ms=leaving_ms)
+            self.out.append(Send(tenant.key[0], 0, capacity))
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Process one event and return its effects. ``now`` is in seconds. A peer's misbehavior never raises."""
@@ -131,6 +147,7 @@ class Stage(Speaker):
                 self.tenant.sending = False
                 self._answer(self.tenant)
         self._start()
+        self._announce_drain(now)
         return self.taken()
 
     # ------------------------------------------------------------ messages

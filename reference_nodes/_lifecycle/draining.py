@@ -77,11 +77,14 @@ def unfinished_work(node: Node) -> DrainReport:
 def _is_stage_in_use(node: Node) -> bool:
     """A stage sees no sessions. It relies on its head's report, or else on when it last computed."""
     stage = node.host.machine.roles.get(Role.STAGE)
-    if not isinstance(stage, Stage) or stage.tenant is None:
+    if not isinstance(stage, Stage):
         return False
+    has_computed = node.host.machine.idle_seconds(trio.current_time()) < STAGE_IDLE_S
+    if stage.tenant is None:  # After a handover, the head comes back if the spare fails.
+        heads = [peer.report.head for peer in node.reports.peers() if peer.report and peer.report.head]
+        return has_computed and any(head.model == stage.offers[0].name for head in heads)
     link = node.peers.links.get(stage.tenant.key[0])
     report = node.reports.of(link) if link else None
-    has_computed = node.host.machine.idle_seconds(trio.current_time()) < STAGE_IDLE_S
     return has_computed or bool(report and report.node and report.node.busy)
 
 

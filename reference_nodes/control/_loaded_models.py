@@ -16,6 +16,7 @@ from dsdproto._verifiers import MemberTag, Verifiers
 from dsdproto.effects import Effect, Show
 from dsdproto.node import NodeMachine, RoleMachine, follows_role_changes
 from dsdproto.registry import Role
+from dsdproto.roles._pool_head import PoolHead
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.verifier import Verifier
 from dsdpsystem._memory import trim_heap
@@ -108,7 +109,8 @@ class LoadedModels:
             interrupts = any(each.sessions for each in leaving)
             interrupts |= changes_roles and self._roles_are_in_use(machine, roles or ())
             # The targets' shared worker may be busy with a target that is not being dropped.
-            at_work = [each for each in drop if not isinstance(each, Target) or any(one.running for one in leaving)]
+            is_running = any(one.running or isinstance(one, PoolHead) for one in leaving)  # It may be in its trial.
+            at_work = [each for each in drop if not isinstance(each, Target) or is_running]
             if (interrupts and not force) or any(self._node.host.computes(role_of(each)) for each in at_work):
                 return []
             done, effects = True, list[Effect]()

@@ -256,6 +256,7 @@ class Reconciler:
             self._start("models", self._switch(_targets.retire(state, model)))
         elif stuck and (head := state.loaded_shard()):
             # A head keeps the context length that its first stages allowed, but later ones may have less memory.
+            del state.since["stuck"]
             self._start("models", self._switch(_once(e.Switch((head,), head, force=True))))
         elif (
             (offer := _drafting.target_needing_drafter(state))

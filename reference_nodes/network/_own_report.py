@@ -43,13 +43,14 @@ def own_report(
 
 def head_report(verifiers: Iterable[RoleMachine]) -> m.HeadReport | None:
     """Return the report on the split model of which one of the verifiers holds a part, if any."""
-    group = next((each.group for each in verifiers if isinstance(each, Head)), None)
-    if group is None or (own := group.config.own).layers is None:
+    head = next((each for each in verifiers if isinstance(each, Head)), None)
+    if head is None or (own := head.group.config.own).layers is None:
         return None
+    group = head.group
     layers = group.config.layers
     # The layer ranges on other machines, flattened into pairs of bounds.
     others = tuple(min(layer, layers) for span in group.elsewhere[:MAX_NEIGHBOURS] for layer in span)
-    (first, end), complete = own.layers, int(group.ready)
+    (first, end), complete = own.layers, int(head.is_complete)
     last = 1 if first else None
     return m.HeadReport(model=own.name, layers=layers, own=end - first, complete=complete, others=others, last=last)
 

@@ -46,7 +46,7 @@ from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.grammars import GRAMMAR
 from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.verifier.state import BEGIN, VerifierState
-from dsdproto.wire.messages import Assign, Error, Follow, Followed, Release, Verify
+from dsdproto.wire.messages import Assign, Capacity, Error, Follow, Followed, Release, Verify
 
 
 @dataclass(slots=True)
@@ -163,6 +163,8 @@ class Verifier(VerifierState):
                 leaving.drop(self, key)
             case Error():
                 leaving.drop(self, key)
+            case Capacity():  # A stage that helps with a prefill is released when that ends.
+                pass
             case other:
                 raise PeerError(
                     ErrorCode.MESSAGE_UNEXPECTED,
