@@ -84,6 +84,9 @@ class ImageTransfer(Speaker):
                 self.close(key)
         self._cache = {name: entry for name, entry in self._cache.items() if name[0] != link}
 
+    def clear_cache(self) -> None:
+        self._cache = {}
+
     def intercepts(self, event: Received) -> bool:
         """Return whether ``event`` goes to :meth:`receive` instead of a role."""
         message = event.message

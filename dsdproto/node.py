@@ -153,6 +153,10 @@ class NodeMachine:
                 out += self.perform(role, machine.leave(within, now), now)
         return out
 
+    def clear_images(self) -> None:
+        """Drop the cached image embeddings of all peers."""
+        self._images.clear_cache()
+
     def declare_roles(self, roles: tuple[int, ...], now: float) -> list[Effect]:
         """Change the roles of :attr:`hello`, ascending, and tell all peers (clause RL-1).
 
@@ -337,10 +341,7 @@ class NodeMachine:
                 case _:
                     out.append(effect)
 
-
-    def _show(
-        self, role: Role, models: tuple[ModelOffer, ...], queue: deque[Event | _Told], out: list[Effect]
-    ) -> None:
+    def _show(self, role: Role, models: tuple[ModelOffer, ...], queue: deque[Event | _Told], out: list[Effect]) -> None:
         """Have everybody know what a role offers now; the driver gets the HELLO for links to come (clause C-18)."""
         others = tuple([offer for offer in self.hello.models if offer.role != role])
         self.hello = replace(self.hello, models=(*others, *models))

@@ -130,7 +130,7 @@ async def open_node(
     if renewal is not None and revocation is not None:
         options = replace(options, aside=beside(revocation, renewal.take))
 
-    clearing = CacheClearing(host)
+    clearing = CacheClearing(node)
 
     def make_link(number: int, opened: Opened, dialer: bool, address: str) -> Link:
         def aside(peer_id: bytes, message: Any) -> Any:

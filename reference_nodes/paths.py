@@ -33,6 +33,7 @@ from reference_nodes.errors import NodeError
 DEFAULT_NAME = "default"
 CLIENT_NAME = "client"
 """The identity for commands that only ask: a node cannot be dialed with its own key."""
+CHAT_HISTORY_FILE = "chat-history"
 HOST_NODE_FILE = "default-on-host"
 """Marks a node that is named after its host, and is the default there, because machines share the data directory."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,47}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from math import inf
 from typing import Any, Protocol
+from weakref import WeakSet
 
 import trio
 
@@ -50,6 +51,14 @@ class NodeController(Protocol):
 
     async def wish(self, model: str) -> None:
         """Set the cluster's model, without waiting for it to load. Raises ModelError or BackendError."""
+        ...
+
+
+class CallerStore(Protocol):
+    """Keeps content of the requests that a node has accepted."""
+
+    def clear(self) -> None:
+        """Delete everything that no running request needs."""
         ...
 
 
@@ -95,6 +104,8 @@ class Node:
         """returns the context length of each embedding model that its HTTP API has loaded, by name"""
         self.stored_members: tuple[float, dict[str, str]] = -inf, {}
         """when the cluster's members were last read from disk, and their names by node ID"""
+        self.caller_stores = WeakSet[CallerStore]()
+        """emptied by ``dsdp cache clear`` on this machine"""
         self.problems: dict[str, Problem] = {}
         """local faults by code; whoever adds one removes it when it is resolved"""
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
@@ -151,6 +152,8 @@ def locate(name_or_path: str) -> ModelFiles:
         return replace(whole, name=whole.name + Q4, options="q4")
     base, _, options = name_or_path.partition(":")
     if base in ("http", "https"):
+        if "@" in urlsplit(name_or_path).netloc:  # The URL is the model's name, which status and logs show.
+            raise ModelError("a draft server's URL must not contain a user or password; set $DSDP_DRAFT_KEY instead")
         return ModelFiles("server", name_or_path.partition("//")[2], None, name_or_path)
     if base.partition("@")[0] == "tm-1":
         named, _, device = name_or_path.partition("@")

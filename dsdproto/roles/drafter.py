@@ -224,6 +224,13 @@ class Drafter(Speaker):
         self.remote_costs = DrafterEstimate()
         return self.taken()
 
+    def clear_cache(self, now: float) -> list[Effect]:
+        """Drop all cached prefixes and remembered responses. Running sessions continue."""
+        self.cache.clear()
+        self.remembered = ResponseHistory()
+        self._start(now)
+        return self.taken()
+
     # ------------------------------------------------------------ messages
 
     def _received(self, event: Received, now: float) -> None:

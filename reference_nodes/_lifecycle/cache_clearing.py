@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import trio
 
-from dsdproto._verifiers import Verifiers
-from dsdproto.effects import Effect
-from dsdproto.node import NodeMachine
 from dsdproto.registry import NODE_ID_BYTES, Role
-from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Clear, Cleared
+from reference_nodes._lifecycle.stores import NODE_STORES
 from reference_nodes.network.link import Link
-from reference_nodes.runtime.host import Host
+from reference_nodes.running import Node
 from reference_nodes.trust._limits import parent_node
 
 
 class CacheClearing:
     """Serves the requests one at a time, since each reads the end of every file."""
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
+    def __init__(self, node: Node) -> None:
+        self._node = node
         self._lock = trio.Lock()
         self._requesters: set[bytes] = set()
 
@@ -46,17 +43,7 @@ class CacheClearing:
         return "an earlier request is still running" if link.peer_id in self._requesters else ""
 
     async def _clear(self, clients: list[bytes]) -> Cleared:
-        def forget(machine: NodeMachine, now: float) -> list[Effect]:
-            verifier = machine.roles.get(Role.VERIFIER)
-            if not isinstance(verifier, Verifier | Verifiers):
-                return []
-            return machine.perform(Role.VERIFIER, verifier.clear_cache(clients, now), now)
-
-        await self._host.call(forget)
-        if self._host.disk is None:
-            return Cleared(freed=0)
-        await self._host.wait_for_disk()  # A write may have been submitted already.
         try:
-            return Cleared(freed=await trio.to_thread.run_sync(self._host.disk.clear, clients, abandon_on_cancel=True))
+            return Cleared(freed=sum([await clear(self._node, clients) for clear in NODE_STORES]))
         except OSError as error:
             return Cleared(freed=0, error=f"cannot delete a file: {error.strerror}")

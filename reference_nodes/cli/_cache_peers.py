@@ -12,14 +12,15 @@ import trio
 from dsdpmodels.files.scratch import size_text
 from dsdproto.identity import node_id_text
 from dsdproto.registry import MAX_CLEAR_CLIENTS, Role
-from reference_nodes._display.status_view import StatusView, is_limited, names_in, trusted_fields
-from reference_nodes.cli.asking import open_asker
+from reference_nodes._display.status_view import StatusView, names_in, trusted_fields
+from reference_nodes._local.pid_file import NodeNotLocal, process_of
+from reference_nodes.cli.asking import OwnNode, open_asker
 from reference_nodes.cli.status_command import nodes_found, short
 from reference_nodes.errors import NodeError
 from reference_nodes.network._known_members import known_members
 from reference_nodes.paths import CLIENT_NAME
 from reference_nodes.trust import NodeIdentity
-from reference_nodes.trust.identity import read_identity
+from reference_nodes.trust._home import local_identities
 
 CLEAR_TIMEOUT_S = 30.0
 
@@ -39,6 +40,11 @@ class Outcome:
         return f"cleared this machine's prompts on {self.machine}{freed}"
 
 
+def local_failures(errors: Sequence[str]) -> list[Outcome]:
+    """Return the outcomes for the errors of ``clear_files``."""
+    return [Outcome("this machine", error=error) for error in errors]
+
+
 async def clear_cluster(args: argparse.Namespace, identity: NodeIdentity) -> list[Outcome]:
     """Return an outcome for each machine that may have the prompts, reachable or not. Raises NodeError."""
     if Role.CLIENT not in identity.asking_roles:
@@ -56,20 +62,21 @@ async def clear_cluster(args: argparse.Namespace, identity: NodeIdentity) -> lis
             if (node := entry["node"].text) not in revoked:
                 expected[node] = expected.get(node) or entry["machine"].text
     names = names_in(*map(trusted_fields, documents))
-    local = {*map(node_id_text, clients)}
     outcomes = {
         node: Outcome(names.get(node) or StatusView(name).text or short(node))
         for node, name in expected.items()
-        if node and node not in local
+        if node and node not in map(node_id_text, clients)
     }
+    for each in local_identities(identity.directory.parents[1], identity.cluster_id):
+        if _is_running(each):  # It has the responses of its web UI and API, even if it cannot be reached.
+            outcomes[node_id_text(each.node_id)] = Outcome(names.get(node_id_text(each.node_id)) or each.name)
     async with trio.open_nursery() as nursery:
         for node, document in {each["node"].text or each["asked_at"].text: each for each in documents}.items():
-            if document["error"]["code"].text == "own-node" or not _may_verify(document):
-                outcomes.pop(node, None)
-                continue
             outcome = outcomes.setdefault(node, Outcome(names.get(node) or document["asked_at"].text))
             if not document["error"]:
                 nursery.start_soon(_clear, document["asked_at"].text, identity, clients, outcome)
+            elif document["error"]["code"].text == OwnNode.code:
+                outcome.error = "this machine's node rejects its own identity; restart it to empty its memory"
     return sorted(outcomes.values(), key=lambda outcome: outcome.machine)
 
 
@@ -92,19 +99,17 @@ async def clear_before_leaving(args: argparse.Namespace, identities: Sequence[No
     return outcomes
 
 
-def _may_verify(document: StatusView) -> bool:
-    return not is_limited(document) or "verifier" in [role.text for role in document["certified_roles"]]
+def _is_running(identity: NodeIdentity) -> bool:
+    try:
+        return process_of(identity.directory) is not None
+    except NodeNotLocal:
+        return True
 
 
 def _local_ids(identity: NodeIdentity) -> list[bytes]:
     """Return the node ids under which this machine's commands, web UI and APIs open sessions."""
-    found = {identity.node_id}
-    for directory in identity.directory.parent.iterdir():
-        with suppress(NodeError):
-            other = read_identity(directory, check=False)
-            if other.cluster_id == identity.cluster_id and Role.CLIENT in other.asking_roles:
-                found.add(other.node_id)
-    return sorted(found)
+    local = local_identities(identity.directory.parents[1], identity.cluster_id)
+    return sorted({identity.node_id, *(each.node_id for each in local if Role.CLIENT in each.asking_roles)})
 
 
 async def _clear(address: str, identity: NodeIdentity, clients: list[bytes], outcome: Outcome) -> None:

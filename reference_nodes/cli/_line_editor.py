@@ -13,8 +13,7 @@ from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 from prompt_toolkit.keys import Keys
 
 from reference_nodes.cli._chat_input import Line, as_typed
-
-HISTORY_FILE = "chat-history"
+from reference_nodes.paths import CHAT_HISTORY_FILE
 
 
 class _PrivateHistory(FileHistory):
@@ -61,7 +60,7 @@ def line_editor(home: Path) -> Callable[[str], str]:
         line.literal_end = any(text and line.rstrip().endswith(text) for text in pastes)
         return line
 
-    path = Path(os.devnull) if os.environ.get("DSDP_NO_HISTORY") else home / HISTORY_FILE
+    path = Path(os.devnull) if os.environ.get("DSDP_NO_HISTORY") else home / CHAT_HISTORY_FILE
     # A recalled entry counts as typed.
     history = _PrivateHistory(path, lambda entered: as_typed(classify(entered)))
     session: PromptSession[str] = PromptSession(history=history, key_bindings=keys, enable_suspend=True)

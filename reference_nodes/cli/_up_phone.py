@@ -1,4 +1,4 @@
-"""The guest URL of ``dsdp up``: printed, and stored for ``dsdp qr`` while the node runs."""
+"""The guest URL of ``dsdp up``: stored for ``dsdp qr`` while the node runs. It is a secret, so only JSON has it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class GuestUrls:
     def __init__(self, directory: Path, as_json: bool) -> None:
         self._file, self._json = directory / GUEST_URL_FILE, as_json
         self.first: str | None = None
-        """The URL for the start screen."""
+        """The URL for the ``ready`` event."""
 
     def attach(self, http: HttpOptions) -> HttpOptions:
         """Return ``http`` with callbacks to this object."""
@@ -56,8 +56,6 @@ class GuestUrls:
             self.first = url
         elif self._json:
             json_line(event="phone", phone=url)
-        else:
-            echo(f"next phone    {url}")
 
     def _on_guest(self, name: str) -> None:
         if self._json:

@@ -14,7 +14,7 @@ from reference_nodes.cli._advertise import print_vpn_hint, unused_vpns
 from reference_nodes.cli._context import context_text
 from reference_nodes.cli._engine_report import determinism_warning, loaded_rows
 from reference_nodes.cli.output import say
-from reference_nodes.cli.serving import json_line, json_ready
+from reference_nodes.cli.serving import json_line, json_ready, web_ui_url
 from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._membership import Membership
 from reference_nodes.control._model_advice import Advice
@@ -62,7 +62,7 @@ def print_ready(
     :param rows: additional rows, by label.
     """
     names = role_names(assignment.roles)
-    ui_url = server and (server.address if args.unattended else server.page)
+    ui_url = server and web_ui_url(server, args.json, args.unattended)
     hosts = announced_hosts(node.config)
     better = advice and advice.better
     name_option = "" if args.name == DEFAULT_NAME else f" --name {args.name}"
@@ -112,14 +112,11 @@ def print_ready(
         print_row("advertised", ", ".join(node.config.advertised))
     if server is not None:
         print_row("web UI", f"{ui_url}")
+        if ui_url != server.page:
+            print_row("", f"for the URL with the admin key, run: dsdp url{name_option}{home}")
         print_row("API", server.api)
     if guest_url is not None:
-        hint = f"to show a QR code, run: dsdp qr{name_option}{home}"
-        if sys.stdout.isatty():
-            print_row("phone", hint)
-        else:
-            print_row("phone", guest_url)
-            print_row("", hint)
+        print_row("phone", f"to show a QR code, run: dsdp qr{name_option}{home}")
     if all(map(is_loopback, hosts)):
         say("note: listening on loopback only, so other machines cannot connect")
     for vpn, used in unused_vpns(hosts) if membership.cluster and not args.interface else ():

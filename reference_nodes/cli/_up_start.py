@@ -37,7 +37,7 @@ from reference_nodes.cli.network import multicast_fault, serving_places
 from reference_nodes.cli.options import UsageError, compute_of, home_of
 from reference_nodes.cli.output import say, say_in_silence
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.cli.serving import serve
+from reference_nodes.cli.serving import serve, web_ui_url
 from reference_nodes.control._addresses import maintain_addresses
 from reference_nodes.control._controller import Controller, with_assignment
 from reference_nodes.control._initial_roles import Preparation, prefetch
@@ -172,7 +172,7 @@ async def _up(
 
     def ready(node: Node, server: HttpSide | None) -> None:
         nonlocal running, ui_url
-        running, ui_url = True, None if server is None else server.page
+        running, ui_url = True, server and web_ui_url(server, args.json, args.unattended)
         if on_started is not None:
             on_started()
         print_ready(node, server, assignment, member, args, advice, rows, guest_urls.first)

@@ -22,12 +22,12 @@ def add(parsers: Any) -> None:
         "cache",
         run,
         COMMANDS["cache"],
-        "Show the size and folder of this machine's encrypted prefix cache. `clear` deletes its files, and asks every "
-        "verifier to delete this machine's prompts from disk and memory. If one cannot, it is named, and the exit "
-        "status is 1.",
+        "Show the size and folder of this machine's encrypted prefix cache. `clear` deletes it and the input history "
+        "of `dsdp chat`, and asks every node to delete this machine's prompts and responses from disk and memory. If "
+        "one cannot, it is named, and the exit status is 1.",
         "dsdp cache\ndsdp cache clear",
     )
-    parser.add_argument("action", nargs="?", choices=("clear",), help="delete the cached prompts of all models")
+    parser.add_argument("action", nargs="?", choices=("clear",), help="delete the stored prompts and responses")
     parser.add_argument("--local", action="store_true", help="delete only this machine's files, and ask no node")
     add_node(parser, client=True)
     add_network(parser)
@@ -37,23 +37,28 @@ def add(parsers: Any) -> None:
 def run(args: argparse.Namespace) -> int:
     from dsdpmodels.files.scratch import size_text
     from reference_nodes._disk_cache import files
+    from reference_nodes._lifecycle.stores import clear_files
+    from reference_nodes.cli._cache_peers import local_failures
 
     home = home_of(args)
     folder = home / files.FOLDER
+    cleared, errors = clear_files(home) if args.action else ({}, [])
+    machines = local_failures(errors)
+    if args.action and not args.local:
+        machines += run_trio(_clear_cluster, args)
     try:
-        freed = files.clear(home) if args.action else 0
         size = files.total_size(home)
     except OSError as error:
-        text = f"cannot {args.action or 'read'} the disk cache in {folder}: {error.strerror}."
+        text = f"cannot read the disk cache in {folder}: {error.strerror}."
         raise NodeError(text, "Run this command as the user who runs the node.") from error
-    machines = run_trio(_clear_cluster, args) if args.action and not args.local else []
+    freed = sum(cleared.values())
     failed = any(each.error is not None for each in machines)
     if args.json:
         print(json.dumps({"path": str(folder), "bytes": size, "freed": freed, "machines": [*map(asdict, machines)]}))
         return int(failed)
-    if freed:
-        print(f"cleared {folder}, {size_text(freed)} freed")
-    else:
+    for name, held in cleared.items():
+        print(f"cleared {name}, {size_text(held)}")
+    if not cleared:
         print(f"{size_text(size) if size else 'nothing'} is cached in {folder}")
     for each in machines:
         print(each)

@@ -20,9 +20,9 @@ def add(parsers: Any) -> None:
         "leave",
         run,
         COMMANDS["leave"],
-        "Remove this machine from its cluster. Its cached prompts are deleted here and on the other machines; any that "
-        "cannot be reached is named. Its identities and saved options move to former/ in the data directory, and "
-        "models are kept.",
+        "Remove this machine from its cluster. Its prompts and responses are deleted here and on the other machines; "
+        "any that cannot be reached is named. Its identities and saved options move to former/ in the data "
+        "directory, and models are kept.",
         "dsdp leave",
     )
     parser.add_argument(
@@ -35,9 +35,9 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdproto.identity import node_id_text
-    from reference_nodes._disk_cache.files import clear
+    from reference_nodes._lifecycle.stores import clear_files
     from reference_nodes._local.pid_file import process_of
-    from reference_nodes.cli._cache_peers import clear_before_leaving
+    from reference_nodes.cli._cache_peers import clear_before_leaving, local_failures
     from reference_nodes.paths import CLIENT_NAME, cluster_dir
     from reference_nodes.trust import NoIdentity, TrustError, load_cluster
     from reference_nodes.trust._home import archive, identity_directories, local_identities
@@ -71,7 +71,7 @@ def run(args: argparse.Namespace) -> int:
     valid = [each for each in identities if not each.trust_store.is_revoked(each.certificate)]
     clusters = sorted({identity.cluster_id.hex() for identity in identities})
     machines = run_trio(clear_before_leaving, args, shared)  # Afterwards, it has no identity to ask with.
-    clear(home)  # No node of these identities will delete the cached prompts when they expire.
+    machines += local_failures(clear_files(home)[1])  # No node will delete them when they expire.
     folder = archive(home, clusters[0][:8] if clusters else "unknown", directories)
     if args.json:
         left = {"clusters": clusters, "identities": names, "authority": has_authority}

@@ -36,7 +36,7 @@ from reference_nodes.cli.options import (
 )
 from reference_nodes.cli.output import say
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.cli.serving import json_ready, serve
+from reference_nodes.cli.serving import json_ready, serve, web_ui_url
 from reference_nodes.plain import begin_log, echo
 
 if TYPE_CHECKING:
@@ -137,7 +137,9 @@ def add(parsers: Any) -> None:
     )
     service = parser.add_argument_group("services and scripts")
     service.add_argument(
-        "--unattended", action="store_true", help="run as a service: do not print the web UI's admin key"
+        "--unattended",
+        action="store_true",
+        help="run as a service: do not print the web UI's admin key, even on a terminal or with --json",
     )
     service.add_argument(
         "--until-eof", action="store_true", help="exit when stdin closes, for nodes started by another program"
@@ -194,7 +196,7 @@ def add_http(parser: argparse.ArgumentParser, default: str = "off") -> argparse.
         choices=("salted", "all"),
         help="let drafters keep this machine's HTTP responses for an hour and draft from them, which helps tool calls "
         "most. Clients that share a store can infer its contents. salted: only requests with a cache_salt, one "
-        "store per salt; all: other requests too, in one shared store (default: off)",
+        "store per salt; all: other requests too, one store per cache domain (default: off)",
     )
     add_default_options(http)
     return http
@@ -421,7 +423,7 @@ def tell_ready(node: Node, side: HttpSide | None, as_json: bool, unattended: boo
     config = node.config
     names = role_names(node.hello.roles)
     models = [offer.name for offer in node.hello.models]
-    page = {} if side is None else {"page": side.address if unattended else side.page}
+    page = {} if side is None else {"page": web_ui_url(side, as_json, unattended)}
     if as_json:
         json_ready(node, side, roles=names, models=models, **page)
         return
@@ -440,5 +442,7 @@ def tell_ready(node: Node, side: HttpSide | None, as_json: bool, unattended: boo
     echo(f"  discovery  {found}")
     if side is not None:
         echo(f"  web UI     {page['page']}", f"  API        {side.api}")
+        if page["page"] != side.page:
+            echo("  admin key  run: dsdp url")
     if config.host is not None and all(map(is_loopback, announced_hosts(config))):
         say("note: listening on loopback only; use --interface or --host so that other machines can connect")

@@ -44,6 +44,11 @@ Ready = Callable[["Node", "HttpSide | None"], None]
 """Callback for a node that has started, with its HTTP server's address and key if it runs one."""
 
 
+def web_ui_url(server: HttpSide, as_json: bool, unattended: bool) -> str:
+    """Return the URL to print. It has the admin key only for a terminal or ``--json``, since other output is a log."""
+    return server.page if (as_json or sys.stdout.isatty()) and not unattended else server.address
+
+
 def json_ready(node: Node, side: HttpSide | None, **more: Any) -> None:
     """Print the ``ready`` event as a JSON line, with the URLs of the HTTP server. ``more`` adds or overrides fields."""
     from dsdproto.identity import node_id_text

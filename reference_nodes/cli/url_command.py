@@ -20,7 +20,7 @@ def add(parsers: Any) -> None:
         "url",
         run,
         COMMANDS["url"],
-        "Print the web UI's URL with the admin key, which a service keeps out of its log. Anyone who has this URL can "
+        "Print the web UI's URL with the admin key, which a node keeps out of its log. Anyone who has this URL can "
         "change the model and add machines, until the node restarts.",
         "dsdp url",
     )

@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
 from dsdproto.registry import DEFAULT_RETENTION_S
 from reference_nodes.running import Node
+from reference_nodes.text._callers import OWNER, current_caller
 from reference_nodes.text.request import Request
 
 
@@ -24,7 +25,7 @@ def session_domain(node: Node, request: Request) -> bytes | None:
     """Return the ``domain`` of a request's sessions. None stands for the node's own."""
     if not request.cache_prompt:
         return bytes(32)
-    if request.cache_secret is None or request.guest is not None:
+    if request.cache_secret is None or request.guest is not None or current_caller.get() == OWNER:
         return cache_domain(node, request.cache_salt, request.guest)
     return hmac.digest(request.cache_secret, (request.cache_salt or "").encode("utf-8", "surrogatepass"), "sha256")
 
@@ -32,11 +33,17 @@ def session_domain(node: Node, request: Request) -> bytes | None:
 def cache_domain(node: Node, salt: str | None, guest: bytes | None) -> bytes | None:
     """Return a domain that only this node can derive (clause V-20).
 
-    It cannot be derived from the salt alone, and no salt gives access to a guest's domain (clause G-6).
+    The owner, the API's other callers and each guest have their own. It cannot be derived from the salt alone, and no
+    salt gives access to another's domain (clause G-6).
     """
-    if salt is None and guest is None:
+    if guest is not None:
+        purpose = "dsdp guest domain"
+    elif current_caller.get() != OWNER:
+        purpose = "dsdp api domain"
+    elif salt is not None:
+        purpose = "dsdp cache salt"
+    else:
         return None
-    purpose = "dsdp cache salt" if guest is None else "dsdp guest domain"
     secret = b"" if node.identity is None else node.identity.secret(purpose)
     return sha256(secret + (guest or b"") + (salt or "").encode("utf-8", "surrogatepass")).digest()
 

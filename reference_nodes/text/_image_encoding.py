@@ -48,6 +48,7 @@ def image_pool(node: Node) -> ImagePool:
     if node not in _pools:
         node.nursery.start_soon(run)
         _pools[node] = ImagePool(node.nursery, node.config.compute, PeerEncoders(node))
+        node.caller_stores.add(_pools[node])
     return _pools[node]
 
 

@@ -93,6 +93,10 @@ class ImagePool:
             for vocabulary in list(self._models):
                 await self._close(vocabulary)
 
+    def clear(self) -> None:
+        """Drop all cached images."""
+        self._cache = {}
+
     async def _close(self, vocabulary: Vocabulary) -> None:
         if encoder := self._models.pop(vocabulary).encoder:
             with trio.CancelScope(shield=True):

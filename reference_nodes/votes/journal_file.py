@@ -140,7 +140,7 @@ def _set_up(file: sqlite3.Connection, path: Path, node_id: bytes, max_bytes: int
     if fresh:
         file.execute("PRAGMA auto_vacuum = INCREMENTAL")
     file.execute("PRAGMA journal_mode = WAL")
-    for name, value in (("synchronous", "FULL"), ("fullfsync", 1), ("checkpoint_fullfsync", 1)):
+    for name, value in (("synchronous", "FULL"), ("fullfsync", 1), ("checkpoint_fullfsync", 1), ("secure_delete", 1)):
         file.execute(f"PRAGMA {name} = {value}")
     file.execute(f"PRAGMA journal_size_limit = {LOG_BYTES}")
     (page,) = file.execute("PRAGMA page_size").fetchone()

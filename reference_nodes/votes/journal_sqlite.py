@@ -255,6 +255,8 @@ class SqliteJournal:
             if free > SPARE_PAGES:
                 # Each step of this statement frees one page, and execute() would take a single step.
                 self._file.executescript(f"PRAGMA incremental_vacuum({free - SPARE_PAGES})")
+            if not self.sessions:  # The log would keep the deleted prompts until later writes replace them.
+                self._file.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[None]:

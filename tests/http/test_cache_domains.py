@@ -1,5 +1,6 @@
 """Which HTTP requests share cached prefixes, when several machines accept them."""
 
+from contextvars import copy_context
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -9,6 +10,7 @@ from dsdproto.registry import Role
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.http.requests import read_completion
 from reference_nodes.node import open_node
+from reference_nodes.text._callers import Caller, current_caller
 from reference_nodes.text._domains import api_key_secret, session_domain
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 
@@ -17,13 +19,11 @@ BODY = {"prompt": [10 + at % 40 for at in range(100)], "max_tokens": 1}
 
 async def api(node, key):
     """Start a server. Return a function that sends it the prompt, and returns whether that was cached."""
-    server = await node.nursery.start(serve_http, node, HttpOptions(port=0, api_key=key))
+    server = await node.nursery.start(serve_http, node, HttpOptions(port=0, api_key=key, page_key="admin"))
 
-    async def hits(**fields):
+    async def hits(sent=key or "k", **fields):
         async with httpx.AsyncClient(trust_env=False, verify=False, timeout=60) as client:
-            reply = await client.post(
-                f"{server.api}/completions", json=BODY | fields, headers={"x-api-key": key or "k"}
-            )
+            reply = await client.post(f"{server.api}/completions", json=BODY | fields, headers={"x-api-key": sent})
         assert "dsdp-ignored" not in reply.headers
         return reply.json()["usage"]["prompt_tokens_details"]["cached_tokens"] > 0
 
@@ -47,6 +47,17 @@ async def test_machines_share_prefixes_only_with_the_same_key_and_salt(tmp_path)
             assert not await (await api(node, key))()
 
 
+@in_trio
+async def test_the_owner_shares_no_prefix_with_other_callers(tmp_path):
+    config = LiveCluster.create(tmp_path).config(Role.CLIENT, Role.LEADER, Role.VERIFIER, target=TARGET)
+    async with open_node(config) as node:
+        keyless, with_key = await api(node, None), await api(node, "k")
+        for salt in ({}, {"cache_salt": "a"}):
+            assert [await keyless("admin", **salt), await with_key("admin", **salt)] == [False, True]
+            for other in (keyless, with_key):
+                assert [await other(**salt), await other(**salt)] == [False, True]
+
+
 def test_guest_domain_does_not_depend_on_the_api_key(tmp_path):
     node = SimpleNamespace(identity=LiveCluster.create(tmp_path).identity())
     guest = replace(read_completion(BODY), guest=b"g" * 32)
@@ -56,4 +67,7 @@ def test_guest_domain_does_not_depend_on_the_api_key(tmp_path):
 def test_api_key_domain_known_answer():
     """All versions in a cluster must agree on it. The value is from `openssl kdf` and `openssl mac`."""
     request = replace(read_completion(BODY), cache_secret=api_key_secret("key", b"c" * 16), cache_salt="salt")
-    assert session_domain(None, request).hex() == "0954112eef07b5666354ad9f117cafa2e7b5d315a72c8edb0b6344d6724da1d1"
+    context = copy_context()
+    context.run(current_caller.set, Caller("client"))
+    domain = context.run(session_domain, None, request)
+    assert domain.hex() == "0954112eef07b5666354ad9f117cafa2e7b5d315a72c8edb0b6344d6724da1d1"

@@ -211,7 +211,7 @@ async def test_dsdp_qr_shows_the_current_guest_url(testbed: LiveCluster, capsys:
             assert [row[MARGIN:-MARGIN] for row in rows[MARGIN : -MARGIN - 1]] == matrix
             assert (await site.enter(urls.first.partition("=")[2], "Ada")).is_success
             next_url = qr(testbed, config.identity)[1].split()[-1]
-            assert capsys.readouterr().out == f"guest    Ada joined\nnext phone    {next_url}\n"
+            assert capsys.readouterr().out == "guest    Ada joined\n"
             assert (await site.enter(next_url.partition("=")[2])).is_success
 
 

@@ -33,6 +33,7 @@ class Node:
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery
+        self.caller_stores = set()
 
 
 async def start_response(store: ResponseStore) -> ResponseBuffer:

@@ -103,7 +103,8 @@ class GuideReader(FreshMachines):
 
     def _check_output(self, block, terminals):
         """A node may print the lines later, and so may another `dsdp status`."""
-        patterns = output_patterns(block)
+        # A node's output is a pipe here, so its URL has no admin key.
+        patterns = output_patterns(re.sub(r"(web UI +\S+)/#key=", r"\1", block))
 
         def missing():
             text = "".join(line for each in terminals for line in each.lines)

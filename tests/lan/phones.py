@@ -38,7 +38,8 @@ class Home(FreshMachines):
     def up(self, options: str = "") -> None:
         """Start the node, and have its owner open the page that it prints."""
         self.node = self.type("server", f"dsdp up {options}")
-        self.owner.open(self.node.wait_for_output(r"http://\S+/#key=\S+", LOAD_TIMEOUT_S))
+        self.node.wait_for_output("dsdp url", LOAD_TIMEOUT_S)
+        self.owner.open(self.type("server", "dsdp url").wait_for_exit().strip())
         self.owner.sees("Runs ", LOAD_TIMEOUT_S)
 
     def new_qr_code(self) -> str:

@@ -138,7 +138,8 @@ def test_clients_learn_alternates_and_ui_changes_the_model(tmp_path: Path) -> No
     reachable, other = " --http 0.0.0.0:7180 --api-key only-for-this-test", "tm-1:v=256,s=3"
     with start_cluster(tmp_path, TARGET + reachable) as runner:
         second = runner.join("two", reachable)
-        key = second.wait_for_output(r"web UI +\S+#key=(\S+)")
+        second.wait_for_output("dsdp url")
+        key = runner.machines.type("two", "dsdp url").wait_for_output(r"#key=(\S+)")
         curl = ["curl", "-sSi", "-H", f"Authorization: Bearer {key}"]
         post_args = ["-H", "Content-Type: application/json", "-d", json.dumps({"name": other})]
         assert " 202 " in runner.machines.run("two", *curl, "http://10.77.0.2:7180/dsdp/wish", *post_args)

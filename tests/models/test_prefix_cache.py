@@ -135,6 +135,16 @@ def test_a_drafter_of_another_vocabulary_reuses_prefixes(tmp_path):
     assert inner.counters.rows - cold < 30 < cold - 100 and [*inner._engine._sessions] == ["fork"]
 
 
+def test_a_cleared_drafter_keeps_no_text(tmp_path):
+    path, compute = model(tmp_path, "own", "dense")
+    driver, prompt = DrafterDriver(load_draft(locate(path), compute=compute)), tokens(100, 1)
+    driver.turn(prompt)
+    driver.drafter.remembered.keep((b"leader", b"domain"), prompt, driver.drafter.acceptance, 0)
+    driver.perform(driver.drafter.clear_cache(0))
+    assert not driver.backend._engine._sessions and not driver.drafter.remembered.shelves
+    assert driver.turn(prompt) >= 100
+
+
 def test_an_idle_drafter_releases_each_prefix_after_ten_minutes(tmp_path):
     path, compute = model(tmp_path, "own", "dense")
     driver = DrafterDriver(load_draft(locate(path), compute=compute))

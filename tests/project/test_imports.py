@@ -84,7 +84,7 @@ reference_nodes.control._cluster_view
 reference_nodes.control._availability
 reference_nodes.config reference_nodes.joining reference_nodes.receipts
 reference_nodes.assembly reference_nodes.running
-reference_nodes._display.names
+reference_nodes._display.names reference_nodes._lifecycle.stores
 reference_nodes._lifecycle.draining reference_nodes._lifecycle.notices reference_nodes._lifecycle.draft_swap
     reference_nodes._lifecycle.renewal reference_nodes._lifecycle.cache_clearing
     reference_nodes._lifecycle.revocation reference_nodes._lifecycle.voter_supervisor

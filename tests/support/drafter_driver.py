@@ -27,7 +27,10 @@ class DrafterDriver:
         self.handle(LinkUp(LOCAL_LINK, hello("node", roles, models), frozenset(), True))
 
     def handle(self, event):
-        for effect in self.drafter.handle(event, self.now):
+        self.perform(self.drafter.handle(event, self.now))
+
+    def perform(self, effects):
+        for effect in effects:
             match effect:
                 case Compute(job, work):
                     self.handle(Computed(job, self.executor.run(work)))

@@ -34,6 +34,7 @@ class ResponseStore:
         self.begun = 0
         """Total number of responses started."""
         self._responses: dict[str, tuple[ResponseBuffer, trio.CancelScope]] = {}
+        node.caller_stores.add(self)
 
     def find(self, name: str) -> ResponseBuffer:
         """Return the response with this id. Raises :class:`ApiError` if it is no longer stored."""
@@ -49,6 +50,11 @@ class ResponseStore:
 
     def stop_all(self) -> None:
         for name in list(self._responses):
+            self.stop(name)
+
+    def clear(self) -> None:
+        """Discard the responses that have ended."""
+        for name in [name for name, (buffer, _) in self._responses.items() if buffer.over]:
             self.stop(name)
 
     def begin(self, heard: ResponseBuffer, work: Callable[[], Awaitable[None]]) -> None:

@@ -38,6 +38,7 @@ class ResponsesEndpoint(GenerationEndpoint):
     def __init__(self, service: Service) -> None:
         super().__init__(service, Responses)
         self._store = ItemStore(service.node.nursery)
+        service.node.caller_stores.add(self._store)
 
     async def _handle(self, api: Api, body: SpooledBody, scope: Scope, receive: Receive, send: Send) -> None:
         assert isinstance(api, Responses)

@@ -137,6 +137,10 @@ class ItemStore:
         partition = self._partitions.get(key.caller)
         return None if partition is None else partition.use(key, trio.current_time())
 
+    def clear(self) -> None:
+        self._partitions.clear()
+        self._sizes.clear()
+
     def _remove(self, key: Key) -> None:
         partition = self._partitions[key.caller]
         partition.remove(key)

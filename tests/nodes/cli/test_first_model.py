@@ -74,7 +74,8 @@ def test_terminal_leads_to_a_larger_model(user):
 @pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install")
 @pytest.mark.parametrize("user", [MOCK, REAL], indirect=True)
 def test_web_ui_leads_to_a_larger_model(user):
-    url = user.start().wait_for_output(r"web UI +(\S+)")
+    user.start().wait_for_output("dsdp url")
+    url = user.type("dsdp url").wait_for_exit().strip()
     with Browser(find_chromium()) as browser:
         browser.size(1280, 800)
         person = BrowserUser(browser)
