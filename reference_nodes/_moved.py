@@ -347,7 +347,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "SAME_ANYWAY": "NO_OP_VALUES",
     },
     "reference_nodes.http.responses._request": {"KEPT_ELSEWHERE": "STATEFUL_FIELDS"},
-    "reference_nodes.http.responses._response": {"ASKED": "ECHOED_FIELDS", "LONG": "LARGE_FIELDS"},
+    "reference_nodes.http.responses._response": {"LONG": "LARGE_FIELDS"},
     "reference_nodes.http.server": {"PIECE": "SEND_CHUNK_BYTES", "Patient": "SendTimeoutStream"},
     "reference_nodes.http.structured": {"SHAPES": "CONSTRAINT_FIELDS", "read_shape": "read_output_grammar"},
     "reference_nodes.http.tools": {"DEEP": "MAX_ARGUMENT_DEPTH"},

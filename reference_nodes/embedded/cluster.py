@@ -26,7 +26,6 @@ from reference_nodes.paths import asking_name
 from reference_nodes.paths import home as usual_home
 from reference_nodes.text._structured_output import json_grammar, schema_of
 from reference_nodes.text._tool_grammars import ToolSettings
-from reference_nodes.text.parsing import TOOL_NAME
 from reference_nodes.text.request import DRAFTERS, FOLLOWERS, Request, Tool
 from reference_nodes.trust import load_identity
 
@@ -244,10 +243,8 @@ if hasattr(os, "register_at_fork"):  # Not available on Windows.
 def _tool(given: Mapping[str, Any]) -> Tool:
     """Normalize a tool, bare or in OpenAI's wrapper, for chat templates. Raises :class:`UsageError`."""
     function = given.get("function", given) if isinstance(given, Mapping) else None
-    if not isinstance(function, Mapping) or not TOOL_NAME.fullmatch(str(function.get("name", ""))):
-        raise UsageError(
-            f"a tool is a mapping whose `name` has 1 to 128 letters, digits and _ . : / -, not {given!r:.80}"
-        )
+    if not isinstance(function, Mapping) or not isinstance(name := function.get("name"), str) or not name.strip():
+        raise UsageError(f"a tool is a mapping with a `name`, not {given!r:.80}")
     schema = schema_of(function.get("parameters") or {"type": "object", "properties": {}})
     described = {"name": str(function["name"]), "description": function.get("description") or "", "parameters": schema}
     return {"type": "function", "function": described}

@@ -25,6 +25,8 @@ BODY_SECONDS = 30.0
 EVENTS = b"text/event-stream; charset=utf-8"
 PLACEHOLDER = secrets.token_hex(16)
 """Random placeholder used during JSON serialization. It is never sent, so no text contains it."""
+UNICODE_LINE_BREAKS = "\x85\u2028\u2029"
+"""JSON allows these in strings, but the line readers of httpx, requests and Ollama's client split at them."""
 
 
 class ClientGone(Exception):
@@ -97,6 +99,8 @@ def compact(document: dict[str, Any]) -> bytes:
     written = json.dumps(document, ensure_ascii=False, separators=(",", ":"), default=placeholder)
     if texts:
         written = "".join(piece + text for piece, text in zip(written.split(f'"{PLACEHOLDER}"'), [*texts, ""]))
+    for character in UNICODE_LINE_BREAKS:
+        written = written.replace(character, f"\\u{ord(character):04x}")
     return written.encode("utf-8", "backslashreplace")
 
 
@@ -124,7 +128,7 @@ async def read_body(http: Http, limit: int | None = None) -> bytes:
 
     :param limit: in bytes; :data:`MAX_BODY` by default.
 
-    Raises :class:`ApiError` for a body that is too large, gets no room or stops coming, and :class:`ClientGone`.
+    Raises :class:`ApiError` for a body that is compressed, too large, gets no room or stalls, and :class:`ClientGone`.
     """
     body = bytearray()
 
@@ -137,6 +141,9 @@ async def read_body(http: Http, limit: int | None = None) -> bytes:
 
 async def copy_body(http: Http, write: Callable[[bytes], Awaitable[None]], limit: int | None = None) -> None:
     """Like :func:`read_body`, but pass each chunk to ``write``, which may hold :data:`MAX_BODY_IN_MEMORY` bytes."""
+    if (encoding := http.headers.get("content-encoding", "").lower()) not in ("", "identity"):
+        text = f"The body has the content encoding {encoding!r}. Turn off request compression in the client."
+        raise ApiError(415, text, code="unsupported_encoding")
     limit = MAX_BODY if limit is None else limit
     advice = " Send fewer or smaller images." if limit >= MAX_BODY_IN_MEMORY else ""
     # Chunked encoding overrides Content-Length (RFC 9112, section 6.3).

@@ -100,7 +100,7 @@ class _Handler(ErrorFormat):
         self._endpoint = endpoint
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
-        return error.document if self._endpoint is Endpoint.OPENAI else {"error": error.text}
+        return error.document if self._endpoint is Endpoint.OPENAI else {"error": error.message}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         await serve_request(self._service, self, partial(self._handle, scope, receive), scope, receive, send)

@@ -8,15 +8,17 @@ from typing import Any
 from dsdproto.errors import DsdpError
 from dsdproto.registry import ErrorCode
 from dsdproto.roles.client import Failed
-from reference_nodes.text.errors import RequestError
+from reference_nodes.text.errors import TOO_LONG, RequestError
 
 INVALID, SERVER = "invalid_request_error", "server_error"
 
 MAX_MESSAGE_LENGTH = 1000
 """Maximum characters in an error message."""
+OVERFLOW_NOTICE = "The prompt is too long and exceeds the context window."
+"""LiteLLM, LangChain and Claude Code search a message for these words, and then fall back or compact the chat."""
 
 _STATUS: dict[int, tuple[int, str]] = {
-    ErrorCode.CONTEXT_TOO_LONG: (400, "context_length_exceeded"),
+    ErrorCode.CONTEXT_TOO_LONG: (400, TOO_LONG),
     ErrorCode.CONTRACT_INVALID: (400, "invalid_value"),
     ErrorCode.COMMIT_PROFILE_UNSUPPORTED: (400, "unsupported_value"),
     ErrorCode.METHOD_UNSUPPORTED: (400, "unsupported_value"),
@@ -55,15 +57,22 @@ class ApiError(DsdpError):
         self.status, self.text, self.param, self.code, self.retry = status, text, param, code, retry
 
     @property
+    def message(self) -> str:
+        """The text as every API sends it."""
+        return f"{OVERFLOW_NOTICE} {self.text}" if self.code == TOO_LONG else self.text
+
+    @property
     def document(self) -> dict[str, Any]:
         kind = SERVER if self.status >= 500 else INVALID
-        return {"error": {"message": self.text, "type": kind, "param": self.param, "code": self.code}}
+        return {"error": {"message": self.message, "type": kind, "param": self.param, "code": self.code}}
 
     @property
     def headers(self) -> dict[str, str]:
         """The response headers that go with this status."""
         if self.status == 401:
             return {"WWW-Authenticate": "Bearer"}
+        if self.status == 415:
+            return {"Accept-Encoding": "identity"}
         return {"Retry-After": str(ceil(self.retry or 1))} if self.status in (429, 503) else {}
 
 

@@ -36,7 +36,7 @@ from reference_nodes.http.access import origin_not_allowed
 from reference_nodes.http.api import Api
 from reference_nodes.http.chat import chat_routes
 from reference_nodes.http.guests import GuestManager
-from reference_nodes.http.health import Health
+from reference_nodes.http.health import HEALTH_PATHS, Health
 from reference_nodes.http.messages import CountTokensApi, CountTokensEndpoint, Messages
 from reference_nodes.http.ollama import Ollama, OllamaEndpoint, OllamaPrompt, PullEndpoint, model_routes
 from reference_nodes.http.responses import Responses as Responses
@@ -60,6 +60,7 @@ ERROR_FORMATS: dict[str, Callable[[], Api]] = {"/v1/messages": Messages, "/api/"
 def make_app(service: Service, guests: GuestManager | None = None) -> Starlette:
     """Build the ASGI application. If ``guests`` is None, no guests can be invited."""
     downloads = DownloadEndpoint(service)
+    health = Health(service)
     app = Starlette(
         routes=[
             Route("/v1/chat/completions", GenerationEndpoint(service, CHAT), methods=["POST"]),
@@ -82,7 +83,7 @@ def make_app(service: Service, guests: GuestManager | None = None) -> Starlette:
             Route("/dsdp/cluster", StatusEndpoint(service, guests.listed if guests else None), methods=["GET"]),
             *(guests.routes if guests else ()),
             Route("/dsdp/tokens", JoinTokenEndpoint(service), methods=["POST"]),
-            Route("/health", Health(service), methods=["GET"]),
+            *(Route(path, health, methods=["GET"]) for path in HEALTH_PATHS),
             *page_routes(),
             Route("/metrics", _metrics),
         ],
@@ -181,7 +182,9 @@ async def _model(http: Http) -> Response:
 
 def _entry(service: Service, model: ListedModel) -> dict[str, Any]:
     """Return a model entry with the fields for OpenAI, Anthropic and llama.cpp clients, in that order."""
-    known = {"max_input_tokens": model.target.max_context} if model.target and model.target.offered else {}
+    context = model.max_context if model.embedding or (model.target and model.target.offered) else None
+    # OpenRouter's, vLLM's and llama-server's names.
+    known = {"context_length": context, "max_model_len": context, "meta": {"n_ctx": context}} if context else {}
     return {
         "id": model.name,
         "object": "model",
@@ -191,6 +194,9 @@ def _entry(service: Service, model: ListedModel) -> dict[str, Any]:
         "lifecycle": "active",
         "display_name": model.name,
         "created_at": datetime.fromtimestamp(service.started, UTC).isoformat(),
+        "capabilities": None,
+        "max_input_tokens": context,
+        "max_tokens": context,
         **known,
         **(_capabilities(service, model.target) if model.target else {}),
         **({"embedding": True} if model.embedding else {}),

@@ -21,6 +21,9 @@ MAX_AHEAD = 1 << 16
 """Maximum bytes of pipelined requests to read ahead while handling one."""
 LINGER_SECONDS = 2.0
 """Seconds to drain unwanted input before closing, so that the client can read the error response."""
+JSON_TYPE = (b"content-type", b"application/json")
+JSON_TYPE_WITH_CHARSET = (b"content-type", b"application/json; charset=utf-8")
+"""Without a charset, some clients, such as Dart's, decode the body as Latin-1."""
 
 
 class Stream(Protocol):
@@ -129,7 +132,8 @@ class Connection:
             await trio.lowlevel.checkpoint()  # so that a task that only sends can be cancelled
             return
         if message["type"] == "http.response.start":
-            headers = [*message.get("headers", ()), (b"date", formatdate(usegmt=True).encode())]
+            headers = [JSON_TYPE_WITH_CHARSET if each == JSON_TYPE else each for each in message.get("headers", ())]
+            headers.append((b"date", formatdate(usegmt=True).encode()))
             if not self._all_read():
                 headers.append((b"connection", b"close"))
             self._no_body |= message["status"] in (204, 304)
@@ -168,7 +172,7 @@ class Connection:
         if self._http.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
             return
         body = json.dumps(ApiError(status, text, code="bad_http").document).encode()
-        headers = [("content-type", "application/json"), ("content-length", str(len(body))), ("connection", "close")]
+        headers = [JSON_TYPE_WITH_CHARSET, (b"content-length", b"%d" % len(body)), (b"connection", b"close")]
         head = h11.Response(status_code=status, headers=headers)
         await self._write(head, *([] if self._no_body else [h11.Data(data=body)]), h11.EndOfMessage())
         self._closed = True

@@ -153,12 +153,20 @@ def checked(value: object, kind: type[Value], name: str) -> Value:
         value = int(value)  # some languages serialize all numbers as floats
     if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
         raise invalid(name, f"must be {KINDS[kind]}.", "invalid_type")
+    return value
+
+
+def replace_surrogates(value: Any) -> Any:
+    """Return a JSON value with U+FFFD for each unpaired surrogate, which no tokenizer accepts.
+
+    JavaScript clients send one when they cut a string inside an emoji.
+    """
     if isinstance(value, str):
-        try:
-            value.encode()
-        except UnicodeEncodeError as error:
-            text = f"contains an unpaired surrogate (\\u{ord(value[error.start]):04x}) at position {error.start}."
-            raise invalid(name, text) from error
+        return value if value.isascii() else value.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
+    if isinstance(value, list):
+        return list(map(replace_surrogates, value))
+    if isinstance(value, dict):
+        return {replace_surrogates(name): replace_surrogates(item) for name, item in value.items()}
     return value
 
 
@@ -182,7 +190,7 @@ def parse_json(body: bytes) -> Any:
         found = json.loads(body, object_pairs_hook=_reject_duplicate_keys, parse_constant=_no_constant)
         if deeper_than(found, MAX_DEPTH):
             raise RecursionError
-        return found
+        return replace_surrogates(found)
     except UnicodeDecodeError as error:
         what = f"byte 0x{body[error.start]:02x} at position {error.start}"
         raise ApiError(400, f"The body is not in {error.encoding.upper()}: {what}.", code="invalid_json") from error

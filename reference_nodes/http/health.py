@@ -23,6 +23,7 @@ from reference_nodes.network._own_report import head_report
 from reference_nodes.running import Node
 from reference_nodes.text.catalogue import RETRY_AFTER_S
 
+HEALTH_PATHS = ("/health", "/v1/health")
 GOOD_SECONDS = 1.0
 """Seconds to cache the result. Some probes poll many times a second, and a check may need a request to a leader."""
 

@@ -27,7 +27,8 @@ def read_parameters(fields: Fields) -> Parameters:
         fields.take(name, float) or 0.0 for name in ("frequency_penalty", "presence_penalty", "min_p")
     )
     repetition, window, client_names = 1.0, None, {"repetition_penalty": "repetition_penalty"}
-    penalties = {name: fields.take(name, float) for name in REPETITION}
+    # Ollama and its clients also use 0 for "no penalty".
+    penalties = {name: 1.0 if (value := fields.take(name, float)) == 0 else value for name in REPETITION}
     windows = {name: fields.take(name, int) for name in WINDOW}
     # Clients send the names that they do not use with a neutral value. Other values that conflict raise an error.
     agreed({name: value for name, value in penalties.items() if value != 1})

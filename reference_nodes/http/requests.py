@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from dsdproto.sampling.parameters import ParameterError, SamplingParameters
+from dsdproto.sampling.parameters import Q16, ParameterError, SamplingParameters
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._multiple_choices import MAX_CHOICES, MAX_PROMPTS
 from reference_nodes.http._reasoning import BUDGETS, read_reasoning
@@ -27,7 +27,7 @@ from reference_nodes.text._field_aliases import standard_name
 from reference_nodes.text._reasoning_setting import with_switch
 from reference_nodes.text.request import Infill, Message, Request
 
-MAX_STOPS, MAX_STOP_CHARACTERS = 16, 256
+MAX_STOPS, MAX_STOP_CHARACTERS = 1024, 1024
 MAX_SALT_CHARACTERS = 256
 MAX_TOKENS = (1 << 32) - 1
 """The largest ``max_tokens`` that a session contract can carry."""
@@ -143,7 +143,7 @@ def _request(
         cache_salt=_salt(fields),
         parameters=read_parameters(fields),
         shape=read_output_grammar(fields),
-        stop_tokens=_stop_tokens(fields),
+        stop_tokens=_tokens(fields.take("stop_token_ids", list) or [], "stop_token_ids"),
         ignore_eos=fields.take("ignore_eos", bool) or False,
         count=_count(fields),
         logprobs=logprobs,
@@ -210,13 +210,6 @@ def _prompt(value: object, name: str) -> str | tuple[int, ...]:
     return _tokens(value, name) if isinstance(value, list) else checked(value, str, name)
 
 
-def _stop_tokens(fields: Fields) -> tuple[int, ...]:
-    found = _tokens(fields.take("stop_token_ids", list) or [], "stop_token_ids")
-    if len(found) > MAX_STOPS:
-        raise invalid("stop_token_ids", f"has {len(found)} tokens; at most {MAX_STOPS} are allowed.")
-    return found
-
-
 def _tokens(value: list[Any], name: str) -> tuple[int, ...]:
     ids = tuple(value) if set(map(type, value)) <= {int} else tuple(checked(item, int, name) for item in value)
     if ids and not 0 <= min(ids) <= max(ids) < 1 << 32:
@@ -258,7 +251,7 @@ def _sampling(fields: Fields) -> SamplingParameters:
         return SamplingParameters.from_floats(
             1.0 if temperature is None else temperature,
             0 if top_k in (None, NO_BOUND) else top_k,
-            1.0 if top_p is None else top_p,
+            1.0 if top_p is None else top_p or 1 / Q16,  # The smallest value keeps only the best token.
         )
     except ParameterError as error:
         raise ApiError(

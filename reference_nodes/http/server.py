@@ -23,6 +23,7 @@ from reference_nodes.http._asgi import error_response
 from reference_nodes.http._body_budget import SCOPE_KEY, Reservation
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.connection import Connection
+from reference_nodes.http.options import LOOPBACK
 from reference_nodes.network._gate import source_of
 from reference_nodes.network.accepting import accept_all
 from reference_nodes.network.transport import peer_name
@@ -30,6 +31,7 @@ from reference_nodes.text._callers import OWNER, Caller, current_caller
 
 log = logging.getLogger("dsdp.http")
 
+IPV6_LOOPBACK = "::1"
 MAX_CONNECTIONS = 512
 """Maximum connections with an authorized request in progress."""
 OWNER_CONNECTIONS = 16
@@ -79,7 +81,7 @@ class SendTimeoutStream:
 
 
 async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
-    """Listen on a host and port. Raises :class:`ConfigError` on failure."""
+    """Listen on a host and port. 127.0.0.1 includes ::1 where possible. Raises :class:`ConfigError` on failure."""
     try:
         listeners = await trio.open_tcp_listeners(port, host=host)
     except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
@@ -90,7 +92,11 @@ async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
     # A name may have several addresses. With port 0, each would get a different port.
     for extra in listeners[1:] if port == 0 else ():
         await extra.aclose()
-    return listeners[:1] if port == 0 else listeners
+    listeners = listeners[:1] if port == 0 else listeners
+    if host == LOOPBACK:  # Some clients resolve `localhost` to ::1, and try no other address.
+        with suppress(OSError):  # The machine has no IPv6, or the port is taken there.
+            listeners += await trio.open_tcp_listeners(listeners[0].socket.getsockname()[1], host=IPV6_LOOPBACK)
+    return listeners
 
 
 Identify = Callable[[Scope, str], Caller | None]
@@ -126,7 +132,9 @@ class Connections:
 
     async def __call__(self, stream: trio.SocketStream, begun: bytes = b"") -> None:
         self._make_room()
-        slot = _Slot(source_of(peer_name(stream)))
+        source = source_of(peer_name(stream))
+        # A client of `localhost` is one caller, with one set of stored responses, whichever address it picks.
+        slot = _Slot(LOOPBACK if source == IPV6_LOOPBACK else source)
         self._evictable[slot] = None
         try:
             with slot.scope:

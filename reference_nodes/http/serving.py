@@ -16,6 +16,7 @@ from reference_nodes.http._errors import ApiError
 from reference_nodes.http.access import Access
 from reference_nodes.http.app import make_app
 from reference_nodes.http.guests import GuestManager
+from reference_nodes.http.health import HEALTH_PATHS
 from reference_nodes.http.metrics import Metrics
 from reference_nodes.http.options import EVERYWHERE, LOOPBACK, HttpOptions, usual_addresses
 from reference_nodes.http.server import open_listeners, serve_app
@@ -65,7 +66,7 @@ async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) 
 
 def _identify(access: Access, scope: Scope, source: str) -> Caller | None:
     """Return whose share a request counts against. Health probes and the web UI's files count against none."""
-    if scope["path"] in ("/", "/health") or scope["path"].startswith("/page/"):
+    if scope["path"] in ("/", *HEALTH_PATHS) or scope["path"].startswith("/page/"):
         return None
     headers = Headers(scope=scope)
     for check, caller in ((access.check_change, OWNER), (access.check, Caller("client", source))):

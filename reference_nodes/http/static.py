@@ -7,7 +7,7 @@ from functools import cache
 from importlib import resources
 
 from starlette.requests import Request as Http
-from starlette.responses import Response
+from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 KINDS = {
@@ -23,6 +23,8 @@ HEADERS = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-cache",
 }
+OLLAMA_PROBE_REPLY = "Ollama is running"
+"""Many clients of Ollama connect only if ``GET /`` returns exactly this."""
 
 
 @cache
@@ -52,4 +54,10 @@ def page_routes() -> list[Route]:
 
         return Route(path, send)
 
-    return [route("/", "index.html"), *(route(f"/page/{name}", name) for name in files)]
+    async def root(http: Http) -> Response:
+        headers = {**HEADERS, "Vary": "Accept"}
+        if "text/html" in http.headers.get("accept", "").lower():
+            return Response(files["index.html"], media_type=KINDS["html"], headers=headers)
+        return PlainTextResponse(OLLAMA_PROBE_REPLY, headers=headers)
+
+    return [Route("/", root), *(route(f"/page/{name}", name) for name in files)]

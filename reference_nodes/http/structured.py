@@ -11,7 +11,7 @@ from dataclasses import replace
 from dsdproto.registry import MAX_GRAMMAR, GrammarKind
 from reference_nodes.http._errors import invalid
 from reference_nodes.http._tracking import unwrap
-from reference_nodes.http.fields import Fields, checked
+from reference_nodes.http.fields import Fields, checked, replace_surrogates
 from reference_nodes.text._gbnf import GbnfError
 from reference_nodes.text._lark import as_lark
 from reference_nodes.text._structured_output import OutputGrammar, choice_grammar, json_grammar, regex_grammar
@@ -85,7 +85,7 @@ def _schema(value: object, name: str) -> OutputGrammar | None:
     value = unwrap(value)
     if isinstance(value, str):
         try:
-            value = json.loads(value) if value else None
+            value = replace_surrogates(json.loads(value)) if value else None
         except (ValueError, RecursionError) as error:
             raise invalid(name, f"is not valid JSON: {error}.") from error
     return (

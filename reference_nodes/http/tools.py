@@ -10,15 +10,14 @@ from reference_nodes.http._asgi import Verbatim
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import skip_tool
-from reference_nodes.http.fields import Fields, agreed
+from reference_nodes.http.fields import Fields, agreed, replace_surrogates
 from reference_nodes.text._nesting import deeper_than
 from reference_nodes.text._reasoning import split_reasoning
 from reference_nodes.text._tool_grammars import ToolSettings
-from reference_nodes.text.parsing import CALLS, THINK, THOUGHTS, TOOL_NAME, Calls, Reader
+from reference_nodes.text.parsing import CALLS, THINK, THOUGHTS, Calls, Reader
 from reference_nodes.text.parsing import Call as Call
 from reference_nodes.text.request import Tool
 
-NAME = TOOL_NAME
 MAX_ARGUMENT_DEPTH = 64
 """Maximum nesting depth of a call's arguments. Deeper arguments are passed to templates as text."""
 
@@ -61,8 +60,8 @@ def _tool(fields: Fields, strict: set[str], eager: set[str]) -> Tool | None:
     # Some clients omit the nested `function` object, as in the Responses API.
     function = Fields(fields.need("function", dict), fields.name("function")) if fields.has("function") else fields
     name = function.need("name", str)
-    if not NAME.fullmatch(name):
-        raise invalid(function.name("name"), f"is {name!r}; use 1 to 128 letters, digits and _ . : / - only.")
+    if not name.strip():
+        raise invalid(function.name("name"), "is empty.")
     if function.take("strict", bool):
         strict.add(name)
     if function.take("eager_input_streaming", bool):
@@ -106,7 +105,7 @@ def _arguments(text: str) -> object:
         found = json.loads(text)
     except (ValueError, RecursionError):
         return text
-    return text if deeper_than(found, MAX_ARGUMENT_DEPTH) else found
+    return text if deeper_than(found, MAX_ARGUMENT_DEPTH) else replace_surrogates(found)
 
 
 # ---------------------------------------------------------------- in a response

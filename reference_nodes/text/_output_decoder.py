@@ -5,6 +5,7 @@ Stop strings are applied last. They end the text regardless of token boundaries,
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -211,7 +212,7 @@ class StopCutter:
 
     def __init__(self, stops: Sequence[str]) -> None:
         """:param stops: non-empty stop strings."""
-        self._stops = tuple(stops)
+        self._stops = sorted(stops)
         self._max_held = max(map(len, self._stops), default=1) - 1
         self._held = ""
         self.found: str | None = None
@@ -225,7 +226,8 @@ class StopCutter:
         if self.found is not None:
             return ""
         text = self._held + text
-        starts = ((text.find(stop, max(len(self._held) - len(stop) + 1, 0)), stop) for stop in self._stops)
+        present = (stop for stop in self._stops if stop in text)
+        starts = ((text.find(stop, max(len(self._held) - len(stop) + 1, 0)), stop) for stop in present)
         ends = [(at + len(stop), at, stop) for at, stop in starts if at >= 0]
         if ends and may_stop:
             _, at, self.found = min(ends)
@@ -241,4 +243,5 @@ class StopCutter:
         return held
 
     def _may_begin(self, tail: str) -> bool:
-        return any(stop.startswith(tail) for stop in self._stops)
+        at = bisect_left(self._stops, tail)
+        return at < len(self._stops) and self._stops[at].startswith(tail)

@@ -24,11 +24,10 @@ from reference_nodes.text._reasoning_setting import for_template, reasoning_of
 from reference_nodes.text._tool_grammars import with_tools_in_prompt
 from reference_nodes.text._truncation import truncate
 from reference_nodes.text.catalogue import Target
-from reference_nodes.text.errors import RequestError
+from reference_nodes.text.errors import TOO_LONG, RequestError
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.request import Message, Request, Tool
 
-TOO_LONG = "context_length_exceeded"
 ANSWER_SHARE = 4
 """Truncation reserves 1/N of the context for the response, or ``max_tokens`` if that is smaller."""
 

@@ -11,8 +11,7 @@ from dsdproto.wire.logprobs import Logprob
 from dsdproto.wire.messages import Contract
 from dsdproto.wire.parameters import MAX_CONTINUATION, Parameters, encode_parameters
 from reference_nodes.sessions import Session
-from reference_nodes.text._prompt import TOO_LONG
-from reference_nodes.text.errors import RequestError
+from reference_nodes.text.errors import TOO_LONG, RequestError
 
 
 async def score_prompt(

@@ -57,6 +57,8 @@ from reference_nodes.text.vocabulary import Vocabulary
 
 SHORT_CHARACTERS = 4000
 """Requests up to this size that need no grammar are tokenized on the event loop, not in a worker thread."""
+MAX_STOP_TOKENS = 64
+"""The most that a session contract can carry."""
 STATS_TIMEOUT_S = 1.0
 """Seconds to wait for the leader's statistics after a response ends at a stop string."""
 
@@ -366,7 +368,10 @@ def _contract(target: Target, request: Request) -> PreparedRequest:
     remaining = target.max_context - len(prompt)
     seed = int.from_bytes(os.urandom(8)) if request.seed is None else request.seed
     ends = dict.fromkeys((*vocabulary.stop_tokens, *(infill_ends(vocabulary) if request.infill else ())))
-    stop_tokens = (*(() if request.ignore_eos else ends), *request.stop_tokens)
+    stop_tokens = tuple(dict.fromkeys((*(() if request.ignore_eos else ends), *request.stop_tokens)))
+    if len(stop_tokens) > MAX_STOP_TOKENS:
+        text = f"With those of {target.name}, there are {len(stop_tokens)} stop tokens; the limit is {MAX_STOP_TOKENS}."
+        raise RequestError(text, param="stop_token_ids", code="invalid_value")
     if request.min_tokens and stop_tokens:  # Otherwise every verifier meets the minimum, even an older one.
         min_length = len(prompt) + min(request.min_tokens, remaining)
         request = replace(request, parameters=replace(request.parameters or Parameters(), min_length=min_length))

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from dsdproto.errors import DsdpError
 
+TOO_LONG = "context_length_exceeded"
+"""The code for a prompt that does not fit the context."""
+
 
 class RequestError(DsdpError):
     """A request that cannot be sent to the cluster.

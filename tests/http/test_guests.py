@@ -75,7 +75,7 @@ async def test_ticket_is_single_use_and_its_key_digest_persists(testbed: LiveClu
         assert (await (await first.client()).get("/")).status_code == 400, "before any invitation there is no page"
         assert code_of(await (await first.client(at_page=True)).post("/dsdp/guests")) == (403, "page_key_needed")
         ticket = await first.ticket()
-        assert "<title>" in (await (await first.client()).get("/")).text
+        assert "<title>" in (await (await first.client()).get("/", headers={"Accept": "text/html"})).text
         assert code_of(await first.enter(ticket, "\x1b[2J")) == (400, "invalid_value"), "the ticket stays valid"
         key = (await first.enter(ticket, " Ada's\n<b>phone</b> ")).json()["key"]
         assert code_of(await first.enter(ticket)) == code_of(await first.enter("\ufffd")) == (403, "bad_ticket")

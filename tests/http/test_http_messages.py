@@ -46,7 +46,7 @@ def create(client: anthropic.Anthropic, **more: Any) -> anthropic.types.Message:
 
 def test_non_streaming_response(client: anthropic.Anthropic) -> None:
     answer = create(client)
-    assert [block.to_dict() for block in answer.content] == [{"type": "text", "text": "".join(PIECES)}]
+    assert [(block.type, block.text) for block in answer.content] == [("text", "".join(PIECES))]
     assert (answer.stop_reason, answer.model, answer.role) == ("end_turn", "parrot", "assistant")
     assert answer.usage.output_tokens == len(PIECES) + 1
     assert create(client, max_tokens=2).stop_reason == "max_tokens"
@@ -113,8 +113,8 @@ def test_errors_use_the_anthropic_format(server: HttpSide, client: anthropic.Ant
     for error, text, fields in (
         (anthropic.BadRequestError, "`messages[0].content[1].source.data` is empty",
          {"messages": [{"role": "user", "content": [{"type": "text", "text": "x"}, image]}]}),
-        (anthropic.BadRequestError, "`stop_sequences` has 17 strings", {"stop_sequences": [*map(str, range(17))]}),
-        (anthropic.BadRequestError, f"prompt is too long: .* holds {CONTEXT_LENGTH}",
+        (anthropic.BadRequestError, "`stop_sequences` has 2000 strings", {"stop_sequences": ["a"] * 2000}),
+        (anthropic.BadRequestError, f"prompt is too long .* holds {CONTEXT_LENGTH}",
          {"messages": [{"role": "user", "content": "the é" * 9999}]}),
         (anthropic.NotFoundError, "Available models: 'parrot'", {"model": "claude-x"}),
     ):  # fmt: skip
@@ -241,7 +241,7 @@ def test_deferred_tools_are_shown_once_the_model_has_found_them() -> None:
         ({"system": [{"type": "image"}]}, "system[0].type"),
         ({"system": 5}, "system"),
         ({"tools": [WEATHER | {"input_schema": 5}]}, "tools[0].input_schema"),
-        ({"tools": [{"type": "web_search_1", "name": "w"}, WEATHER | {"name": "two words"}]}, "tools[1].name"),
+        ({"tools": [{"type": "web_search_1", "name": "w"}, WEATHER | {"name": " "}]}, "tools[1].name"),
         ({"tools": [WEATHER], "tool_choice": {"type": "some"}}, "tool_choice.type"),
         ({"stop_sequences": 5}, "stop_sequences"),
         ({"temperature": -1}, "temperature"),

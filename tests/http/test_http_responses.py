@@ -178,7 +178,7 @@ def test_only_allowed_tools_are_shown() -> None:
         ({"input": [{"type": "function_call_output", "output": 5}]}, "input[0].output"),
         ({"instructions": 5}, "instructions"),
         ({"max_output_tokens": 0}, "max_output_tokens"),
-        ({"tools": [{"type": "web_search"}, WEATHER | {"name": "two words"}]}, "tools[1].name"),
+        ({"tools": [{"type": "web_search"}, WEATHER | {"name": " "}]}, "tools[1].name"),
         ({"previous_response_id": "resp_1"}, "previous_response_id"),
         ({"conversation": "conv_1"}, "conversation"),
         ({"background": True}, "background"),

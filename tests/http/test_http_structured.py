@@ -245,7 +245,6 @@ def test_schema_field_aliases(fields: dict[str, Any]) -> None:
         ({"logit_bias": [["sky", -1]]}, "logit_bias"),
         ({"logit_bias": {"5": 101}}, "logit_bias"),
         ({"logprobs": True}, "logprobs"),
-        ({"stop_token_ids": list(range(17))}, "stop_token_ids"),
     ],
 )
 def test_invalid_constraint_is_named(fields: dict[str, Any], param: str) -> None:

@@ -106,7 +106,7 @@ def test_a_conversation_with_tools_is_read_as_templates_want_it() -> None:
     ("fields", "param"),
     [
         ({"tools": "weather"}, "tools"),
-        ({"tools": [{"type": "function", "function": {"name": "two words"}}]}, "tools[0].function.name"),
+        ({"tools": [{"type": "function", "function": {"name": " "}}]}, "tools[0].function.name"),
         ({"tools": [WEATHER], "tool_choice": "sometimes"}, "tool_choice"),
         ({"tool_choice": "required"}, "tool_choice"),
         ({"tools": [WEATHER], "tool_choice": {"type": "function", "function": {"name": "time"}}}, "tool_choice"),

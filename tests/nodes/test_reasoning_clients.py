@@ -41,7 +41,7 @@ async def test_python_and_dsdp_run(tmp_path: Path) -> None:
             model.set_response(f"So.{DONE}")
             forced_call = cluster.stream("Hi", tools=[{"function": TOOL}], must_call=True, max_tokens=3)
             assert "So" not in forced_call.read() and forced_call.finish == "length"
-            for wrong in ({"must_call": True}, {"tools": [{"name": "two words"}]}, {"tools": [TOOL], "raw": True}):
+            for wrong in ({"must_call": True}, {"tools": [{"name": " "}]}, {"tools": [TOOL], "raw": True}):
                 with pytest.raises(dsdp.Error, match="tool"):
                     cluster.stream("Hi", **wrong)
 

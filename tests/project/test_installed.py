@@ -95,7 +95,7 @@ def check_demo_and_up(user: User) -> None:
         assert node.stdout is not None
         ready = read_event(node, "ready")
         fetch = build_opener(ProxyHandler({})).open
-        assert b"<title>" in fetch(ready["page"]).read()
+        assert b"<title>" in fetch(Request(ready["page"], headers={"Accept": "text/html"})).read()
         body = json.dumps({"messages": [{"role": "user", "content": "Say hi"}], "max_tokens": 4}).encode()
         request = Request(f"{ready['api']}/chat/completions", body, {"Content-Type": "application/json"})
         assert json.load(fetch(request))["choices"][0]["message"]["content"]

@@ -112,6 +112,7 @@ def _add_message(
         if kind == "tool_result":
             body.give(block.take("tool_use_id", str), _result(block, state), place)  # Append a tool message.
         elif kind == "tool_use" and role == "assistant":
+            block.accept("caller", {"type": "direct"})
             function = {"name": block.take_if("name", str), "arguments": block.raw("input")}
             calls.append({"id": block.take_if("id", str), "type": "function", "function": function})
         elif kind == "thinking" and role == "assistant":

@@ -11,7 +11,12 @@ from reference_nodes.http.api import ResponseEncoder
 from reference_nodes.http.tools import Call, verbatim
 from reference_nodes.text._response import ResponseStream
 
-NOT_STOPPED = {"stop_reason": None, "stop_sequence": None}
+# Anthropic's schema requires these fields, even where they are null.
+NOT_STOPPED = dict.fromkeys(("stop_reason", "stop_sequence", "stop_details", "container"))
+NO_USAGE = {
+    "input_tokens": 0, "output_tokens": 0, "cache_creation_input_tokens": 0, "cache_read_input_tokens": 0,
+    **dict.fromkeys(("cache_creation", "inference_geo", "output_tokens_details", "server_tool_use", "service_tier")),
+}  # fmt: skip
 
 
 class MessageWriter(ResponseEncoder):
@@ -42,7 +47,7 @@ class MessageWriter(ResponseEncoder):
         blocks = (
             [{"type": "thinking", "thinking": thought, "signature": ""}] if thought and self._shows_thinking else []
         )
-        blocks += [{"type": "text", "text": text}] if text or not (calls or blocks) else []
+        blocks += [{"type": "text", "text": text, "citations": None}] if text or not (calls or blocks) else []
         uses = [_tool_use_block(call.name, verbatim(call)) for call in calls if not call.cut]  # Skip truncated calls.
         return self._message([*blocks, *uses], self._ending(calls), self._usage())
 
@@ -62,7 +67,7 @@ class MessageWriter(ResponseEncoder):
         yield self._delta("thinking_delta", thinking=text)
 
     def more(self, text: str) -> Iterator[bytes]:
-        yield from self._begin("text", text="")
+        yield from self._begin("text", text="", citations=None)
         yield self._delta("text_delta", text=text)
 
     def call(self, name: str) -> Iterator[bytes]:
@@ -104,13 +109,13 @@ class MessageWriter(ResponseEncoder):
             reason = "max_tokens"
         else:
             reason = "tool_use" if calls else "end_turn" if stop is None else "stop_sequence"
-        return {"stop_reason": reason, "stop_sequence": stop if reason == "stop_sequence" else None}
+        return {**NOT_STOPPED, "stop_reason": reason, "stop_sequence": stop if reason == "stop_sequence" else None}
 
     def _usage(self) -> dict[str, Any]:
         usage, cached = self._answer.usage(), self._answer.cached if self._caches else 0
         return {
+            **NO_USAGE,
             "input_tokens": usage["prompt_tokens"] - cached,
-            "cache_creation_input_tokens": 0,
             "cache_read_input_tokens": cached,
             "output_tokens": usage["completion_tokens"],
         }
@@ -131,7 +136,7 @@ class SilentWriter(MessageWriter):
         return super().end(())
 
     def _ending(self, calls: Sequence[Call]) -> dict[str, Any]:
-        return {"stop_reason": "max_tokens", "stop_sequence": None}
+        return {**NOT_STOPPED, "stop_reason": "max_tokens"}
 
     def _usage(self) -> dict[str, Any]:
         return {**super()._usage(), "output_tokens": 0}
@@ -140,12 +145,12 @@ class SilentWriter(MessageWriter):
 def keepalive_without_block(stream: StreamState, model: str) -> bytes:
     """Return a keep-alive for a message that has no content yet. The last ``message_delta`` has the real usage."""
     if stream.open():
-        usage = {"input_tokens": 0, "output_tokens": 0}
-        return _event("message_start", message={**_head(stream, model), "content": [], **NOT_STOPPED, "usage": usage})
+        message = {**_head(stream, model), "content": [], **NOT_STOPPED, "usage": NO_USAGE}
+        return _event("message_start", message=message)
     if not stream.official_sdk:  # LiteLLM takes any `message_delta` for the end of the message.
         return _event("ping")
     # The SDKs drop `ping`, and a block that was opened just for empty deltas would stay in the message.
-    return _event("message_delta", delta=NOT_STOPPED, usage={"output_tokens": 0})
+    return _event("message_delta", delta=NOT_STOPPED, usage={**dict.fromkeys(NO_USAGE), "output_tokens": 0})
 
 
 def _head(stream: StreamState, model: str) -> dict[str, Any]:
@@ -157,4 +162,5 @@ def _event(kind: str, **fields: Any) -> bytes:
 
 
 def _tool_use_block(name: str, arguments: object) -> dict[str, Any]:
-    return {"type": "tool_use", "id": f"toolu_{os.urandom(12).hex()}", "name": name, "input": arguments}
+    call_id = f"toolu_{os.urandom(12).hex()}"
+    return {"type": "tool_use", "id": call_id, "name": name, "input": arguments, "caller": {"type": "direct"}}

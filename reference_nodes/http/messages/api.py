@@ -64,10 +64,8 @@ class Messages(TranslatingApi):
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
         kind = KINDS.get(error.status, "api_error" if error.status >= 500 else KINDS[400])
-        # Claude Code matches on these words and then compacts the conversation.
-        prefix = "prompt is too long: " if error.code == "context_length_exceeded" else ""
         details = {"details": {"error_code": NO_THREADS, "unsupported": []}} if error.code == NO_THREADS else {}
-        return {"type": "error", "error": {"type": kind, "message": prefix + error.text, **details}}
+        return {"type": "error", "error": {"type": kind, "message": error.message, **details}, "request_id": None}
 
     def broken_off(self, error: ApiError) -> bytes:
         return event(self.refusal(error), "error")

@@ -41,7 +41,8 @@ def translate(body: Translation) -> None:
 
 def _options(body: Translation, options: Fields) -> None:
     length = options.take("num_predict", int)
-    body.put("max_tokens", None if length is None else max(length, -1), "options.num_predict")
+    # In Ollama, only a positive number is a limit.
+    body.put("max_tokens", -1 if length is not None and length <= 0 else length, "options.num_predict")
     body.defaults.update(DEFAULT_SAMPLING, max_tokens=-1)
     body.call("repetition_penalty", "options.repeat_penalty")
     for name, value in options.rest().items():

@@ -48,7 +48,7 @@ class Ollama(TranslatingApi):
 
     def refusal(self, error: ApiError) -> dict[str, Any]:
         """Return the JSON body of an error response."""
-        return {"error": error.text}
+        return {"error": error.message}
 
     def keepalive(self, model: str) -> bytes:
         return line({**make_chunk(model, "", self.chat), "done": False})

@@ -9,7 +9,6 @@ from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import skip_item, skip_tool
 from reference_nodes.http.fields import Fields, checked
 from reference_nodes.http.responses._references import PREVIOUS, is_reference, not_stored
-from reference_nodes.http.tools import NAME
 from reference_nodes.http.translation import Translation, parts_of
 
 STATEFUL_FIELDS = ("conversation",)
@@ -192,8 +191,6 @@ def _tools(body: Translation, tools: list[Fields]) -> dict[str, tuple[str, str]]
             continue
         tool.discard("type")
         namespace = tool.need("name", str)
-        if not NAME.fullmatch(namespace):  # It becomes a prefix of each function's name.
-            raise invalid(tool.name("name"), f"is {namespace!r}; use 1 to 128 letters, digits and _ . : / - only.")
         for member in tool.objects("tools"):
             add_tool(member, namespace)
     return namespaced

@@ -10,17 +10,12 @@ from typing import Any
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._openai_responses import StreamState, event
 from reference_nodes.http.api import ResponseEncoder
+from reference_nodes.http.responses._echo import echoed_fields
 from reference_nodes.http.tools import Call, arguments_of, verbatim
 from reference_nodes.text._response import ResponseStream
 
-ECHOED_FIELDS: dict[str, Any] = {
-    "instructions": None, "max_output_tokens": None, "metadata": {}, "parallel_tool_calls": True, "reasoning": None,
-    "safety_identifier": None, "temperature": 1.0, "text": {"format": {"type": "text"}}, "tool_choice": "auto",
-    "tools": [], "top_p": 1.0, "truncation": "disabled", "user": None, "previous_response_id": None, "store": False,
-}  # fmt: skip
-"""Request fields that a response echoes, with their defaults."""
-LARGE_FIELDS = ("instructions", "metadata", "text")
-"""Echoed fields that keep-alive events omit. ``tools`` is sent empty instead, because clients require it."""
+LARGE_FIELDS = ("instructions", "metadata", "text", "tools")
+"""Echoed fields for which keep-alive events have the defaults."""
 
 PARTS = {"message": "output_text", "reasoning": "reasoning_text"}
 """Content part type by output item type."""
@@ -56,9 +51,7 @@ class ResponseWriter(ResponseEncoder):
             "id": f"resp_{self._stream.id}",
             "object": "response",
             "created_at": self._stream.created,
-            "model": answer.target.name if answer else asked.get("model"),
-            **{name: asked.get(name, default) for name, default in ECHOED_FIELDS.items()},
-            "background": False,
+            **echoed_fields({**asked, "model": answer.target.name} if answer else asked),
         }
         self._on_output = on_output
         self._items: list[dict[str, Any]] = []
@@ -87,8 +80,8 @@ class ResponseWriter(ResponseEncoder):
     def waiting(self) -> bytes:
         """Return a keep-alive event."""
         # Codex ignores SSE comments. Instructions and tools can be tens of kilobytes, and were already sent twice.
-        brief = {name: value for name, value in self._response("in_progress").items() if name not in LARGE_FIELDS}
-        return self._event("response.in_progress", response={**brief, "tools": []})
+        defaults = {name: value for name, value in echoed_fields({}).items() if name in LARGE_FIELDS}
+        return self._event("response.in_progress", response=self._response("in_progress") | defaults)
 
     def think(self, text: str) -> Iterator[bytes]:
         yield from self._text_delta("reasoning", text)
@@ -133,7 +126,7 @@ class ResponseWriter(ResponseEncoder):
 
     def fail(self, error: ApiError) -> Iterator[bytes]:
         """Yield the final events of a failed stream. OpenAI's clients read the first event, Codex the second."""
-        details = {"code": error.code or "server_error", "message": error.text}
+        details = {"code": error.code or "server_error", "message": error.message}
         yield self._event("error", **details, param=error.param, error=error.document["error"])
         yield self._event("response.failed", response={**self._response("failed"), "error": details})
 
@@ -239,5 +232,5 @@ def _text_item(kind: str, text: str, status: str, item_id: str = "") -> dict[str
     head = {"type": kind, "id": item_id or _id("msg" if kind == "message" else "rs"), "status": status}
     part = {"type": PARTS[kind], "text": text}
     if kind == "reasoning":
-        return {**head, "summary": [], "content": [part], "encrypted_content": None}
+        return {**head, "summary": [], "content": [part]}
     return {**head, "role": "assistant", "content": [{**part, "annotations": [], "logprobs": []}]}

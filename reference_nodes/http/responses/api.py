@@ -14,6 +14,7 @@ from reference_nodes.http.responses._request import translate
 from reference_nodes.http.responses._response import ResponseWriter
 from reference_nodes.http.translation import Translation
 from reference_nodes.text._response import ResponseStream
+from reference_nodes.text.errors import TOO_LONG
 from reference_nodes.text.request import Request
 
 
@@ -43,11 +44,13 @@ class Responses(TranslatingApi):
     def in_stream(self, error: ApiError) -> bool:
         """Return whether to report the error as a stream event instead of an HTTP status."""
         # Codex recognizes a context overflow, and compacts the conversation, only if it arrives in the stream.
-        return error.code == "context_length_exceeded" and self._request_fields.get("stream") is True
+        return error.code == TOO_LONG and self._request_fields.get("stream") is True
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         save = partial(self.save, request) if self.save else None
-        writer = ResponseWriter(answer, self._request_fields, self._namespaces, self._tool_types, self.stream, save)
+        applied = {name: round(getattr(request.sampling, name), 4) for name in ("temperature", "top_p")}
+        settings = {**applied, **self._request_fields}  # The defaults depend on the model.
+        writer = ResponseWriter(answer, settings, self._namespaces, self._tool_types, self.stream, save)
         self._writer = writer
         try:
             await send_response(answer, request, sender, writer)

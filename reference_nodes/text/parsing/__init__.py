@@ -9,7 +9,7 @@ from ._cursor import overlap
 from ._dialect import Dialect, dialect_of
 from ._formats import BARE, CALLS, HERMES, THINK, THOUGHTS, CallFormat, ReasoningFormat, bare_json, hermes
 from ._grammar import calls_grammar, thought_grammar
-from ._reader import TOOL_NAME, Call, Calls, Kind, Reader, Span
+from ._reader import Call, Calls, Kind, Reader, Span
 from ._rules import regex
 from ._values import quoted
 
@@ -19,7 +19,6 @@ __all__ = [
     "HERMES",
     "THINK",
     "THOUGHTS",
-    "TOOL_NAME",
     "AnswerMarkup",
     "Call",
     "CallFormat",

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ._dialect import Dialect
-from ._formats import ARGUMENTS, ID, NAME, CallFormat, Slot
+from ._formats import ARGUMENTS, ID, NAME, CallFormat, Envelope, Slot
 from ._rules import ANY, Rules, either
 from ._schemas import Arguments
 from ._values import quoted
@@ -103,20 +103,26 @@ def _call(rules: Rules, fmt: CallFormat, tools: Sequence[tuple[str, str, str]]) 
     """Return the grammar atoms of one call: the parts common to all tools, around a choice between the tools."""
     elements = list(fmt.elements())
     first, last = elements.index(NAME), elements.index(ARGUMENTS)
+    envelope_start = next((at for at, each in enumerate(fmt.call) if isinstance(each, Envelope)), len(elements))
 
-    def atoms(part: Sequence[str | tuple[str, ...] | Slot], name: str = "") -> list[str]:
+    def atoms(start: int, end: int, name: str = "") -> list[str]:
         found: list[str] = []
-        for element in part:
+        for at, element in enumerate(elements[start:end], start):
             if isinstance(element, Slot):
-                found.append(CALL_ID if element is ID else quoted(name))
+                spelling = quoted(name)[1:-1] if at >= envelope_start else name  # In JSON, it needs escapes.
+                found.append(CALL_ID if element is ID else quoted(spelling))
             elif isinstance(element, str):
                 found += rules.atoms(element)
             else:
                 found.append(rules.rule(either(map(rules.delimiter, filter(None, element))) + "?" * ("" in element)))
         return found
 
-    options = (
-        " ".join([*atoms(elements[first:last], name), Arguments(rules, fmt, schema, param).grammar()])
-        for name, schema, param in tools
-    )
-    return [*atoms(elements[:first]), rules.rule(either(options)), *atoms(elements[last + 1 :])]
+    # The lexer does not backtrack. If Muse's lead were a lexeme of its own, " to=search" would begin " to=self".
+    joined = fmt.anchored and fmt.call[1:2] == (NAME,)
+
+    def option(name: str, schema: str, param: str) -> str:
+        head = [quoted(fmt.lead + name), *atoms(first + 1, last, name)] if joined else atoms(first, last, name)
+        return " ".join([*head, Arguments(rules, fmt, schema, param).grammar()])
+
+    common = [] if joined else atoms(0, first)
+    return [*common, rules.rule(either(option(*tool) for tool in tools)), *atoms(last + 1, len(elements))]

@@ -18,10 +18,9 @@ from ._answer_markup import AnswerMarkup
 from ._cursor import NEWLINES, SPACE, TAG, Cursor, ParseStep, Sink, split_delimiter
 from ._formats import ARGUMENTS, ID, NAME, CallFormat, Envelope, ReasoningFormat, choices_of
 from ._pairs import PairReader
-from ._values import copy_value
+from ._values import copy_value, quoted
 
 NAME_CHARS = re.compile(r"[A-Za-z0-9_.:/-]*")
-TOOL_NAME = re.compile(r"[A-Za-z0-9_.:/-]{1,128}")
 UNDECLARED_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.:/-]{0,127}")
 """Stricter, so that ``<tool_call>...</tool_call>`` stays text."""
 NAME_KEYS, ARGUMENT_KEYS = ("name", "tool_name"), ("arguments", "parameters", "args")
@@ -127,6 +126,7 @@ class Reader:
         """Creates a parser for the calls in text that was held back."""
         self._any_name_formats = [fmt for fmt in forms if undeclared and fmt.tagged]
         self._schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in tools}
+        self._spellings = _unusual_spellings(self._schemas)
         if lenient:
             forms = list(dict.fromkeys([*forms, *filter(None, (fmt.without_lead() for fmt in forms))]))
         self._reasoning_formats, self._call_formats = thoughts, forms if self._schemas else ()
@@ -388,7 +388,10 @@ class Reader:
 
     def _name(self, fmt: CallFormat) -> ParseStep[str]:
         """Consume and return an acceptable tool name, or return an empty string."""
-        yield from self._cursor.run(SPACE)
+        if name := (yield from self._unusual_name()):  # It may begin with a space.
+            return name
+        if (yield from self._cursor.run(SPACE)) and (name := (yield from self._unusual_name())):
+            return name
         letters = yield from self._cursor.run(NAME_CHARS)
         # A colon may belong to the name, or to the format.
         name = next((name for name in (letters, letters.rpartition(":")[0]) if name in self._schemas), "")
@@ -397,6 +400,17 @@ class Reader:
             name = name if UNDECLARED_NAME.fullmatch(name) else ""
         self._cursor.at -= len(letters) - len(name) if name else 0
         return name
+
+    def _unusual_name(self) -> ParseStep[str]:
+        """Consume and return a declared name whose end :data:`NAME_CHARS` cannot find, or return an empty string."""
+        cursor, start = self._cursor, self._cursor.at
+        for spelling, name in self._spellings:
+            if (yield from cursor.take(spelling)):
+                following = yield from cursor.peek()
+                if following in ("", ":") or not NAME_CHARS.fullmatch(following):  # A colon may belong to the format.
+                    return name
+                cursor.at = start
+        return ""
 
     def _deliver(self, name: str, copy: Callable[[Sink], ParseStep[bool]]) -> ParseStep[bool]:
         """Emit a call whose arguments ``copy`` parses. Return False if it is malformed and remains text."""
@@ -481,6 +495,22 @@ class Reader:
         if (yield from cursor.take_delimiter("}")) and name and not called:
             return self._deliver_whole(name, _unwrapped(early or "{}"))
         return called
+
+
+def _unusual_spellings(names: Iterable[str]) -> list[tuple[str, str]]:
+    """Return (spelling, name) for the names with other characters than :data:`NAME_CHARS`, longest first.
+
+    A model may write a name verbatim or with JSON's escapes, and may omit the spaces around it.
+    """
+    declared = list(names)
+    spellings = {
+        spelling: name
+        for name in declared
+        if not NAME_CHARS.fullmatch(name)
+        for spelling in (name.strip(), quoted(name)[1:-1], json.dumps(name)[1:-1])
+    }
+    spellings |= {name: name for name in declared if name in spellings or not NAME_CHARS.fullmatch(name)}
+    return sorted(spellings.items(), key=lambda item: -len(item[0]))
 
 
 def _is_object(text: str) -> bool:
