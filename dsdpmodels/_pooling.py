@@ -32,7 +32,7 @@ from .files.scratch import Say, silent
 from .files.tokens import vocabulary
 from .llamacpp._memory_plan import Demand, gguf_size
 from .llamacpp._placement import EXPERTS, Weights
-from .llamacpp._pool.check import Cuts, find_cuts
+from .llamacpp._pool.check import Cuts, check_range, find_cuts
 from .llamacpp._pool.view import ViewSource
 from .llamacpp.exported import gguf_of
 from .parts._pool import PoolStage, PoolVerifier
@@ -50,6 +50,8 @@ class PoolEstimate:
     """What this machine could contribute to a pool of a model."""
 
     fit: PoolFit
+    row_bytes: int
+    """what crosses a cut for each position"""
     why_not: str = ""
     """why the model cannot be cut, if that was checked"""
 
@@ -85,7 +87,8 @@ def estimate_pool(files: ModelFiles, compute: Compute, *, forced: bool = False) 
     # Only a machine that would gain looks for cuts. The others use its result.
     gains = fit.gpu_last < fit.layers and (memory.gpu_bytes or fit.last < fit.layers)
     cuts = find_cuts(ViewSource(gguf)) if forced or gains else Cuts([], 1)
-    return PoolEstimate(replace(fit, cuts=tuple(cuts.starts), min_layers=cuts.min_layers), cuts.why_not)
+    row_bytes = 4 * weights.number("embedding_length") * max(1, weights.number("hyper_connection.count"))
+    return PoolEstimate(replace(fit, cuts=tuple(cuts.starts), min_layers=cuts.min_layers), row_bytes, cuts.why_not)
 
 
 def pool_fit(weights: Weights, size: ModelSize, memory: MachineMemory) -> PoolFit:
@@ -144,6 +147,20 @@ def pool_ranges(files: ModelFiles, layers: range) -> dict[str, list[Span]]:
     return ranges
 
 
+def check_pool_layers(files: ModelFiles, layers: range, compute: Compute) -> None:
+    """Check all that `load_pool_layers` needs except memory, so that a caller can keep its loaded model otherwise.
+
+    Blocks for about a second, and reads no weights. Raises UnsupportedModel, ModelError and BackendError.
+    """
+    from .llamacpp._pool.stream import check_disk
+    from .llamacpp.library import load_library
+
+    _check_files(files, layers)
+    source = ViewSource(gguf_of(files))
+    check_range(source, layers)
+    check_disk(load_library(), source.view(layers, tokenizer=True))
+
+
 def load_pool_layers(files: ModelFiles, layers: range, compute: Compute, say: Say = silent) -> PoolStage | PoolVerifier:
     """Load some layers of a target: as the verifier if they include the last, or else as a stage.
 
@@ -151,16 +168,20 @@ def load_pool_layers(files: ModelFiles, layers: range, compute: Compute, say: Sa
     """
     from .llamacpp._pool.loading import open_layers
 
-    _check_engine(files)
-    if missing_ranges(files.directory, pool_ranges(files, layers).items()):
-        fetch = "`dsdp up` and `dsdp serve --layers` download them at startup"
-        raise ModelError(f"{files.name}: some tensors of these layers are not downloaded; {fetch}")
+    _check_files(files, layers)
     demand = _demand(files, pool_compute(compute), layers.stop == pool_layers(files), say)
     weights = weights_id(files)
     assert weights is not None
     images = files.gguf is not None or read_config(files.directory).reads_images
     text = vocabulary(files.directory)[0], suppressed_tokens(files.directory), images
     return open_layers(gguf_of(files, say), files.name, layers, demand, weights, *text, say)
+
+
+def _check_files(files: ModelFiles, layers: range) -> None:
+    _check_engine(files)
+    if missing_ranges(files.directory, pool_ranges(files, layers).items()):
+        fetch = "`dsdp up` and `dsdp serve --layers` download them at startup"
+        raise ModelError(f"{files.name}: some tensors of these layers are not downloaded; {fetch}")
 
 
 def _check_engine(files: ModelFiles) -> None:

@@ -281,6 +281,14 @@ class SwapsPrefixes(Protocol):
 
 
 @runtime_checkable
+class RecomputesLostCache(Protocol):
+    """A target that may find a session's cache gone in the middle of a call, and then computes it again."""
+
+    def pop_lost(self) -> set[Hashable]:
+        """Return the keys of the sessions that have lost their cache since the last call of this method."""
+
+
+@runtime_checkable
 class ReportsPlacement(Protocol):
     """A target that tells users which devices hold its weights and its KV cache."""
 

@@ -62,6 +62,8 @@ class SharedSessions:
         self.most = context.shared.sessions
         self._entries: dict[Hashable, _Entry] = {}  # least recently used first
         self._resident: dict[int, _Entry] = {}  # by sequence id
+        self.lost: set[Hashable] = set()
+        """Sessions whose cache was lost in a failure. See `RecomputesLostCache`."""
 
     @property
     def free(self) -> int:
@@ -106,6 +108,8 @@ class SharedSessions:
         entry = self._entries.pop(key, None)
         if entry is not None and entry.resident:
             self._vacate(entry)
+            if self.context.failure:
+                self.lost.add(key)
 
     def rename(self, key: Hashable, new: Hashable) -> None:
         """Transfer the cache of session `key` to session `new`."""
@@ -159,7 +163,7 @@ class SharedSessions:
         session.marks.mark_compacted(len(session.chain))
         try:
             if shares_cells:
-                self._swap_in(entry)
+                self._swap_in(key)
                 self.context.share(other.session.sequence, session.sequence, length)
             else:
                 self.reserve({key: 0})
@@ -191,10 +195,10 @@ class SharedSessions:
                 self._swap_out_idle()
         finally:
             self._entries |= entries
-        for entry in entries.values():
+        for key, entry in entries.items():
             entry.started = True
             if not entry.resident:
-                self._swap_in(entry)
+                self._swap_in(key)
         return sessions
 
     admit = reserve
@@ -253,7 +257,8 @@ class SharedSessions:
             drop_rejected_drafts(entry.session)
         return self.context.save(entry.session.sequence)
 
-    def _swap_in(self, entry: _Entry) -> None:
+    def _swap_in(self, key: Hashable) -> None:
+        entry = self._entries[key]
         session, saved = entry.session, entry.saved
         session.sequence = min(set(range(self.most)) - self._resident.keys())
         self._resident[session.sequence] = entry
@@ -268,6 +273,7 @@ class SharedSessions:
             self.context.cut(session.sequence)
             session.truncate(0)
             session.marks = Checkpoints()
+            self.lost.add(key)
 
     def _vacate(self, entry: _Entry) -> None:
         self.context.cut(entry.session.sequence)

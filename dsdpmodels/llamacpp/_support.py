@@ -7,7 +7,6 @@ import mmap
 import os
 import string
 import struct
-import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from dsdpmodels.files._gguf.reader import ARRAY, MAGIC, STRING
 from dsdpmodels.files._gguf.tokenizer import tokenizer_refusal
 from dsdpmodels.files._unsupported import unsupported_key
 
+from ._scratch_file import scratch_file
 from .library import LibraryError, library_version, load_library, pop_errors
 
 NEWER_BUILD_ADVICE = f"Get a newer build of llama.cpp, and set {OWN_BUILD}=/path/to/libllama.so"
@@ -110,9 +110,7 @@ def _is_autoregressive(library: ctypes.CDLL, keys: Mapping[str, str | list[str]]
     params = library.llama_model_default_params()
     none = (ctypes.c_void_p * 1)(None)
     params.vocab_only, params.devices = True, ctypes.cast(none, ctypes.c_void_p)
-    with tempfile.TemporaryDirectory(prefix="dsdp-") as folder:
-        path = Path(folder) / "keys.gguf"
-        path.write_bytes(_header(keys))
+    with scratch_file(_header(keys)) as path:
         handle = library.llama_model_load_from_file(bytes(path), params)
     # Discard the errors that the library logged, so that a later exception does not report them.
     pop_errors()

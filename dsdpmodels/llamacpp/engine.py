@@ -143,6 +143,13 @@ class Engine:
         session = self._sessions.get(key)
         return 0 if session is None else session.matching(prefix)
 
+    def pop_lost(self) -> set[Hashable]:
+        """See `RecomputesLostCache`."""
+        if not isinstance(sessions := self._sessions, SharedSessions):
+            return set()
+        lost, sessions.lost = sessions.lost, set()
+        return lost
+
     def context_of(self, key: Hashable) -> Context | None:
         """Return the context that currently holds a session, or None."""
         session = self._sessions.get(key)

@@ -85,6 +85,10 @@ class LlamaCppTarget:
         """Return how many leading positions of `prefix` are cached."""
         return self._engine.cached(key, prefix)
 
+    def pop_lost(self) -> set[Hashable]:
+        """See `RecomputesLostCache`."""
+        return self._engine.pop_lost()
+
     def prefill(self, key: Hashable, prefix: Sequence[int], budget: int) -> int:
         """Compute at most `budget` more positions of `prefix`; returns how many are now computed."""
         computed = self._engine.prefill(key, prefix, budget)

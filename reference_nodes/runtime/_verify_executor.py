@@ -20,6 +20,7 @@ from dsdpmodels.base import (
     Guesses,
     HasCheckpoints,
     MaskedRows,
+    RecomputesLostCache,
     Rows,
     StateBackend,
     StateDiffers,
@@ -123,7 +124,12 @@ class VerifyExecutor:
         elapsed_s = time.perf_counter() - begin
         walks = tuple(map(self._with_head_drafts, work.score, walks))
         exported = None if work.export is None else self._export(work.export)
-        return VerifyDone(walks, prefilled, rows, elapsed_s, kv_mismatch, exported, cached, stage_rows)
+        return VerifyDone(walks, prefilled, rows, elapsed_s, kv_mismatch, exported, self._reused(cached), stage_rows)
+
+    def _reused(self, cached: dict[Hashable, int]) -> dict[Hashable, int]:
+        """Correct the lengths that were cached before a job, for sessions whose cache turned out to be lost."""
+        lost = self.backend.pop_lost() if isinstance(self.backend, RecomputesLostCache) else set()
+        return {key: 0 if key in lost else length for key, length in cached.items()}
 
     def _run_batched(self, work: VerifyWork) -> VerifyDone | None:
         """Compute the prefill chunk and the trees in one forward pass, which streams the weights once, not twice.
@@ -154,7 +160,8 @@ class VerifyExecutor:
             return None
         walks = tuple(map(self._walk, work.score, scored))
         elapsed_s = time.perf_counter() - begin
-        return VerifyDone(walks, end, chunk + _rows(work.score, cached), elapsed_s, had=cached, batched_prefill=chunk)
+        rows = chunk + _rows(work.score, cached)
+        return VerifyDone(walks, end, rows, elapsed_s, had=self._reused(cached), batched_prefill=chunk)
 
     def _run_as_stage(self, work: SeatWork | LayersWork | VacateWork) -> LayersDone | str | None:
         """Serve another verifier as a pipeline stage: allocate a KV cache, run layers, or free the cache."""

@@ -9,7 +9,7 @@ from gguf import GGUFReader, GGUFWriter
 from dsdpmodels.files._gguf.reader import read_gguf
 from dsdpmodels.llamacpp import _memory_plan, library
 from dsdpmodels.llamacpp._memory_plan import Demand
-from dsdpmodels.llamacpp._pool import model, verifier
+from dsdpmodels.llamacpp._pool import check, verifier
 from dsdpmodels.llamacpp._pool.loading import open_layers
 from dsdpmodels.llamacpp._pool.view import ViewSource
 from dsdproto.registry import MAX_PAYLOAD
@@ -79,8 +79,8 @@ def open_part(path, layers, compute=FAST, cells=512, head=None):
 def open_pool(path, cuts, compute=FAST, cells=512, swap_positions=4096, head=None, max_payload=MAX_PAYLOAD):
     """Return the pooled target, and the `Pool` of its stages."""
     source = ViewSource(path)
-    with model.view_checker(source) as checker, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(model, "view_checker", contextmanager(lambda _: (yield checker)))  # Starting one takes a second.
+    with check.view_checker(source) as checker, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(check, "view_checker", contextmanager(lambda _: (yield checker)))  # Starting one takes a second.
         bounds = zip([0, *cuts], [*cuts, source.layers])
         *stages, last = (open_part(path, range(*each), compute, cells, head) for each in bounds)
     pool = Pool(last.held, last.limits, source.vocab_size, max_payload)

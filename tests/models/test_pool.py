@@ -2,6 +2,7 @@
 
 import random
 import sys
+import tempfile
 from contextlib import suppress
 from dataclasses import replace
 from itertools import product
@@ -11,9 +12,11 @@ import pytest
 
 from dsdpmodels.base import BackendError, TreeRequest
 from dsdpmodels.files._heads import HeadFile, HeadKind
+from dsdpmodels.llamacpp._pool import model as pool_model
 from dsdpmodels.llamacpp._pool import stream, tap
 from dsdpmodels.llamacpp._pool.check import find_cuts
 from dsdpmodels.llamacpp._pool.view import ViewSource
+from dsdpmodels.llamacpp._probe import ProbeResult
 from dsdpmodels.parts.split import PartMissing
 from dsdproto._sequences import SequenceTable, num_rows, runs_of
 from dsdproto.roles._pool_stages import PoolGroup
@@ -152,9 +155,46 @@ def test_a_pool_without_a_spare_fails_its_pass_and_recovers_when_the_stage_retur
     assert last_logits(target, "a", text).tobytes() == expected.tobytes()
 
 
-@pytest.mark.usual(*KINDS[:3])
-@pytest.mark.parametrize("name", [*KINDS, "gemma-4-31b", "nemotron-3-nano", "lfm2-window", "mamba2"])
-def test_fuzzed_passes_that_the_table_accepts_are_computed_exactly_or_refused(model, name):
+@pytest.mark.parametrize("name", [DENSE, RECURRENT])
+def test_sessions_that_lose_their_cache_with_a_stage_are_reported_once(model, name):
+    path, texts = model(name), {"swapped": tokens(150), "resident": tokens(30, 2)}
+    target, pool = open_pool(path, [6])
+    for key, text in texts.items():
+        last_logits(target, key, text)
+        target.mark_idle(key)
+    assert target._engine._sessions.swapped_bytes and target.pop_lost() == set()
+    pool.add(open_part(path, range(6)))
+    pool.remove(min(pool.stages))
+    for key in ("resident", "swapped"):
+        last_logits(target, key, texts[key] + tokens(1))
+        assert target.pop_lost() == {key}
+
+
+@pytest.mark.usual(f"{RECURRENT}-stage")
+@pytest.mark.parametrize("failing", ["stage", "verifier"])
+@pytest.mark.parametrize("name", [RECURRENT, "lfm2-window"])
+def test_members_whose_rollback_probes_differ_match_the_whole_model(model, name, failing, monkeypatch):
+    results = iter([failing != "stage", failing != "verifier"])
+    monkeypatch.setattr(pool_model, "probe_rollback", lambda *_: ProbeResult(None, next(results), ""))
+    target, pool = open_pool(model(name), [6])
+    errors = RandomSessions(target, 1, reference=open_shared(model(name))).run(6)
+    assert len(errors) > 40 and errors.max() < TOLERANCE and not pool.refusals
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems load a temporary copy")
+def test_layers_load_without_a_writable_disk(model, monkeypatch):
+    path = model(DENSE)
+    install(monkeypatch, MockGpu(4 * GIB))
+    monkeypatch.setattr(tempfile, "tempdir", str(path))  # It is not a folder.
+    assert open_part(path, range(6), ON_GPU).placement
+
+
+@pytest.mark.usual(*(f"{name}-None" for name in KINDS[:3]), f"{RECURRENT}-9")
+@pytest.mark.parametrize(("name", "rollback"), [
+    *product([*KINDS, "gemma-4-31b", "nemotron-3-nano", "lfm2-window", "mamba2"], [None]),
+    *product([RECURRENT, "mamba2"], [9]),  # More than llama.cpp has snapshots for.
+])  # fmt: skip
+def test_fuzzed_passes_that_the_table_accepts_are_computed_exactly_or_refused(model, name, rollback):
     """llama.cpp would end this process on a request that it cannot handle."""
     path, seed = model(name), 5
     print("seed", seed)
@@ -162,6 +202,7 @@ def test_fuzzed_passes_that_the_table_accepts_are_computed_exactly_or_refused(mo
     layers = range(source.layers // 2)
     stage, fresh = open_part(path, layers), open_part(path, layers)
     limits = replace(open_part(path, range(layers.stop, source.layers)).limits, sequences=3)
+    limits = replace(limits, rollback=rollback or limits.rollback)
     compared = 0
     for _ in range(4):
         table, texts = SequenceTable(limits, 256), Texts(3)

@@ -96,4 +96,4 @@ def test_a_view_whose_pattern_of_layers_is_shifted_is_refused(tmp_path, monkeypa
     monkeypatch.setattr(ViewSource, "_shifted_keys", lambda *_: {})
     source = ViewSource(deep_gguf(tmp_path, name))
     with pytest.raises(UnsupportedModel, match="differently"):
-        GraphCheck(source.path, tmp_path).ports(range(cut, source.layers))
+        GraphCheck(source.path).ports(range(cut, source.layers))

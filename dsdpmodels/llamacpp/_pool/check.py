@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
-from pathlib import Path
 from typing import Any
 
 from dsdpmodels._worker_process import WorkerProcess
@@ -39,8 +37,8 @@ class Cuts:
 class ViewChecker:
     """Checks views of one model. Its worker is started again after llama.cpp has aborted."""
 
-    def __init__(self, source: ViewSource, scratch: Path) -> None:
-        self._source, self._scratch = source, scratch
+    def __init__(self, source: ViewSource) -> None:
+        self._source = source
         self._worker: WorkerProcess | None = None
 
     def ports(self, layers: range) -> Ports:
@@ -78,7 +76,7 @@ class ViewChecker:
             if self._worker is None:
                 self._worker = WorkerProcess(f"{__package__}.graph", GGML_NO_BACKTRACE="1")
                 try:
-                    self._worker.call(self._source.path, self._scratch)
+                    self._worker.call(self._source.path)
                 except UnsupportedModel:
                     self.close()
                     raise
@@ -93,12 +91,22 @@ class ViewChecker:
 @contextmanager
 def view_checker(source: ViewSource) -> Iterator[ViewChecker]:
     """Yield a checker, and end its worker afterwards."""
-    with tempfile.TemporaryDirectory() as scratch:
-        checker = ViewChecker(source, Path(scratch))
-        try:
-            yield checker
-        finally:
-            checker.close()
+    checker = ViewChecker(source)
+    try:
+        yield checker
+    finally:
+        checker.close()
+
+
+def check_range(source: ViewSource, layers: range) -> Ports:
+    """Return where rows enter and leave these layers. Raises UnsupportedModel with the ranges that would work."""
+    try:
+        with view_checker(source) as checker:
+            return checker.ports(layers)
+    except UnsupportedModel as error:
+        starts = ", ".join(map(str, find_cuts(source).starts))
+        advice = f"A range can begin at layer 0, {starts}" if starts else "It cannot be pooled"
+        raise UnsupportedModel(f"{source.path.name}: {error}. {advice}") from None
 
 
 def find_cuts(source: ViewSource) -> Cuts:
@@ -108,8 +116,7 @@ def find_cuts(source: ViewSource) -> Cuts:
         with view_checker(source) as checker:
             return checker.cuts()
 
-    header = source.view(range(source.layers)).pieces[0][1]
-    assert isinstance(header, bytes)
+    header = source.view(range(source.layers)).header
     has_llvmlite = find_spec("llvmlite") is not None
     key = f"cuts {CHECK_VERSION} {library_version()} {has_llvmlite} {hashlib.sha256(header).hexdigest()}"
     return cached(key, Cuts, search)

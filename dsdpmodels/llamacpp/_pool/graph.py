@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from dsdpmodels._worker_process import serve
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.llamacpp._placement import Placement
+from dsdpmodels.llamacpp._scratch_file import scratch_file
 from dsdpmodels.llamacpp.library import load_library, pop_errors
 from dsdpmodels.llamacpp.structs import INT, POINTER, UINT
 
@@ -199,8 +200,8 @@ def _cache_kinds(nodes: list[Node]) -> dict[tuple[str, int], set[int]]:
 class GraphCheck:
     """Compares views of one model with the whole. Raises UnsupportedModel if llama.cpp cannot build its graph."""
 
-    def __init__(self, gguf: Path, scratch: Path) -> None:
-        self._source, self._scratch = ViewSource(gguf), scratch
+    def __init__(self, gguf: Path) -> None:
+        self._source = ViewSource(gguf)
         self._whole = self._graph(range(self._source.layers))
         self._kinds = _cache_kinds(self._whole)
 
@@ -244,8 +245,9 @@ class GraphCheck:
         raise UnsupportedModel(f"llama.cpp would compute it differently than in the whole model, from {operation} on")
 
     def _graph(self, layers: range) -> list[Node]:
-        path = self._source.view(layers).write_header(self._scratch / "view.gguf")
-        return read_graph(path, self._source.number("attention.sliding_window"))
+        view = self._source.view(layers)
+        with scratch_file(view.header, view.size) as path:
+            return read_graph(path, self._source.number("attention.sliding_window"))
 
 
 if __name__ == "__main__":

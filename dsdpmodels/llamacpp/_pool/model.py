@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -12,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from dsdpmodels.base import UnsupportedModel, unreadable
+from dsdpmodels.base import unreadable
 from dsdpmodels.files._heads import HeadKind
 from dsdpmodels.files.scratch import Say
 from dsdpmodels.llamacpp._footprint import Footprint
@@ -21,10 +20,11 @@ from dsdpmodels.llamacpp._images import usable_image_mode
 from dsdpmodels.llamacpp._longrope import choose_longrope
 from dsdpmodels.llamacpp._memory_plan import Demand, GpuPlan, open_context
 from dsdpmodels.llamacpp._probe import probe_rollback
+from dsdpmodels.llamacpp._scratch_file import scratch_file
 from dsdpmodels.llamacpp.loading import _model, _with_head, thread_count
 from dsdpmodels.llamacpp.model import Context, Model, Row
 
-from .check import find_cuts, view_checker
+from .check import check_range
 from .stream import load_view
 from .tap import Ports, Tap
 from .view import View, ViewSource
@@ -35,9 +35,10 @@ class ViewModel(Model):
 
     maps_file = False
 
-    def __init__(self, view: View, ports: Ports, library: ctypes.CDLL, *arguments: Any) -> None:
+    def __init__(self, view: View, ports: Ports, gguf: Path, library: ctypes.CDLL, _: Path, *arguments: Any) -> None:
+        """`gguf` names the model in errors. The arguments from `library` on are those of `Model`."""
         self._view, self.ports, self.tap = view, ports, Tap(library, ports)
-        super().__init__(library, *arguments)
+        super().__init__(library, gguf, *arguments)
 
     def _load(self, path: Path, params: Any) -> int | None:
         return load_view(self.library, self._view, params)
@@ -104,25 +105,18 @@ def load_layers(gguf: Path, layers: range, demand: Demand, images: bool, say: Sa
     :param images: False if the model is known to read only text.
     """
     source = ViewSource(gguf)
-    try:
-        with view_checker(source) as checker:
-            ports = checker.ports(layers)
-    except UnsupportedModel as error:
-        starts = ", ".join(map(str, find_cuts(source).starts))
-        advice = f"A range can begin at layer 0, {starts}" if starts else "It cannot be pooled"
-        raise UnsupportedModel(f"{gguf.name}: {error}. {advice}") from None
+    ports = check_range(source, layers)
     head, view = demand.head_file, source.view(layers, tokenizer=True)
     if head is not None and head.kind is HeadKind.DFLASH:
         say(f"note: not using the draft head in {head.path}: it reads layers that are on other machines")
         head = None
     longrope, threads = choose_longrope(gguf, demand.max_context), thread_count(demand.compute)
     demand = replace(demand, compute=replace(demand.compute, batch_invariant=False), head_file=None, pooled=True)
+    if layers.stop == source.layers:
+        demand = _with_head(demand, gguf, head, say)
     try:
-        with tempfile.TemporaryDirectory() as scratch:
-            header = view.write_header(Path(scratch, gguf.name.replace("-of-", "-")))  # It is not a shard.
-            if layers.stop == source.layers:
-                demand = _with_head(demand, header, head, say)
-            model, plan = _model(header, demand, longrope.overrides, partial(ViewModel, view, ports))
+        with scratch_file(view.header, view.size) as header:
+            model, plan = _model(header, demand, longrope.overrides, partial(ViewModel, view, ports, gguf))
     except OSError as error:
         raise unreadable(gguf, "a GGUF file", error) from error
     assert isinstance(model, ViewModel)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import replace
+from typing import NamedTuple
 
 import numpy as np
 from gguf import dequantize
@@ -23,6 +25,14 @@ from dsdproto.wire.messages import Image, Operation, SequenceLimits, Step
 
 from .model import LoadedView, ViewContext
 from .view import EMBEDDINGS
+
+
+class _Replay(NamedTuple):
+    """A sequence's state before the latest pass, and its rows in that pass with their input."""
+
+    checkpoint: np.ndarray
+    rows: list[Row]
+    hidden: np.ndarray
 
 
 class LlamaCppStage:
@@ -56,9 +66,8 @@ class LlamaCppStage:
         max_window = 0 if model.recurrent else model.window
         if model.needs_checkpoints and (rollback is None or (limits.window or 0) > max_window):
             raise BadRequest("these layers have a recurrent state or a sliding window, which limits their rollback")
-        snapshots = (rollback or 0) if model.recurrent else 0
-        if snapshots > self._shape.snapshots:
-            raise BadRequest(f"these layers can roll back by {self._shape.snapshots} positions, not by {snapshots}")
+        self._rollback = (rollback or 0) if model.recurrent else 0
+        snapshots = self._rollback if self._rollback <= self._shape.snapshots else 0
         cells = slots + -slots % STEP
         shape = replace(self._shape, cells=cells, sessions=limits.sequences, spare=0, snapshots=snapshots)
         context = model.open_shared(shape, thread_count(self._loaded.demand.compute))
@@ -70,6 +79,8 @@ class LlamaCppStage:
         self._context = None
         self._saved: dict[int, tuple[int, SavedSequence | np.ndarray]] = {}
         """By handle: the length, and the copy or checkpoint."""
+        self._replays: dict[int, _Replay] = {}
+        """By sequence, for those that the latest pass left without usable snapshots."""
 
     def step(self, step: Step) -> bytes:
         context = self._context
@@ -79,7 +90,9 @@ class LlamaCppStage:
             self._operate(context, operation)
         if hidden is None:
             return b""
-        context.decode(self._rows(step), hidden)
+        rows = self._rows(step)
+        self._replays = self._prepare_replays(context, rows, hidden)
+        context.decode(rows, hidden)
         return context.output(len(hidden)).astype("<f4", copy=False).tobytes()
 
     def _hidden(self, step: Step) -> np.ndarray:
@@ -115,12 +128,42 @@ class LlamaCppStage:
         image = Image(position=position, height=part.height, width=part.width, hidden=width, digest=bytes(DIGEST_BYTES))
         return [row._replace(token=ImageToken(image, index, 0)) for index, row in enumerate(rows, part.index)]
 
+    def _prepare_replays(self, context: ViewContext, rows: list[Row], hidden: np.ndarray) -> dict[int, _Replay]:
+        """Before a pass, checkpoint the recurrent states that llama.cpp's snapshots could not roll back.
+
+        Whether snapshots work depends on the build and the device. This way, every stage can serve every verifier.
+        """
+        if not self._rollback:
+            return {}
+        places = defaultdict(list)
+        for place, row in enumerate(rows):
+            places[row.sequences[0]].append(place)
+        # llama.cpp computes sequences of unequal lengths in several parts, and can then mix up their snapshots.
+        if context.snapshots and len(set(map(len, places.values()))) == 1:
+            return {}
+        return {
+            sequence: _Replay(context.mark(sequence), [rows[place] for place in own], hidden[own])
+            for sequence, own in places.items()
+            if len(own) > 1  # The first row of a pass cannot be removed (clause SQ-5).
+        }
+
+    def _truncate(self, context: ViewContext, sequence: int, length: int) -> None:
+        replay = self._replays.pop(sequence, None)
+        if replay is None or not length:
+            context.cut(sequence, length)
+        else:
+            start = replay.rows[0].position
+            if start:
+                context.restore(replay.checkpoint, sequence)
+            context.cut(sequence, start)
+            context.decode(replay.rows[: length - start], replay.hidden[: length - start])
+        self._lengths[sequence] = length
+
     def _operate(self, context: ViewContext, operation: Operation) -> None:
         sequence, other = operation.sequence, operation.other
         match operation.kind:
             case OperationKind.TRUNCATE if operation.length < self._lengths[sequence]:
-                context.cut(sequence, operation.length)
-                self._lengths[sequence] = operation.length
+                self._truncate(context, sequence, operation.length)
             case OperationKind.COPY:
                 context.share(other, sequence, operation.length)
                 self._lengths[sequence] = operation.length

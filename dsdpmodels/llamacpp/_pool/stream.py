@@ -75,16 +75,27 @@ class ViewReader(io.RawIOBase):
 def load_view(library: ctypes.CDLL, view: View, params: Any) -> int | None:
     """Load a view's weights into memory, and return the model's handle, or None. Raises OSError and ModelError."""
     params.load_mode, params.use_mmap = 0, False  # A build has one of these fields.
+    params.lazy_mode = 0  # llama.cpp would map a table of over 4 GiB, and a view is not a file that it can map.
     with ViewReader(view) as reader:
-        if sys.platform == "linux" and hasattr(library, "llama_model_load_from_file_ptr"):
+        if _can_stream(library):
             return _load_from_stream(library, reader, params)
-        return _load_from_copy(library, reader, view.size, params)
+        check_disk(library, view)
+        return _load_from_copy(library, reader, params)
 
 
-def _load_from_copy(library: ctypes.CDLL, reader: ViewReader, size: int, params: Any) -> int | None:
+def check_disk(library: ctypes.CDLL, view: View) -> None:
+    """Raise ModelError if `load_view` needs a temporary copy of the view, and the disk has no space for it."""
+    if not _can_stream(library):
+        check_space("a temporary copy of this machine's layers", view.size, home() / "downloads")
+
+
+def _can_stream(library: ctypes.CDLL) -> bool:
+    return sys.platform == "linux" and hasattr(library, "llama_model_load_from_file_ptr")
+
+
+def _load_from_copy(library: ctypes.CDLL, reader: ViewReader, params: Any) -> int | None:
     folder = home() / "downloads"
     folder.mkdir(parents=True, exist_ok=True)
-    check_space("a temporary copy of this machine's layers", size, folder)
     with tempfile.TemporaryDirectory(dir=folder) as work:
         path = Path(work, "view.gguf")
         with path.open("wb") as file:

@@ -15,7 +15,6 @@ import numpy as np
 from dsdpmodels.base import UnsupportedModel, unreadable
 from dsdpmodels.files._gguf.reader import ARRAY, MAGIC, STRING, Tensor, parts_of, read_encoded_keys, read_gguf
 from dsdpmodels.llamacpp._footprint import FULL_ATTENTION_PERIODS
-from dsdpsystem._files import extend
 
 EMBEDDINGS = "token_embd.weight"
 STUB_VOCABULARY = 32
@@ -49,15 +48,12 @@ class View:
         """What it needs of the model's files."""
         return [piece for _, piece in self.pieces if isinstance(piece, Extent)]
 
-    def write_header(self, path: Path) -> Path:
-        """Write the view as a sparse file without weights, for llama.cpp to plan with. Raises OSError."""
+    @property
+    def header(self) -> bytes:
+        """The keys and the table of tensors."""
         header = self.pieces[0][1]
         assert isinstance(header, bytes)
-        with path.open("wb") as file:
-            extend(file, self.size)
-            file.seek(0)
-            file.write(header)
-        return path
+        return header
 
 
 class _Entry(NamedTuple):
