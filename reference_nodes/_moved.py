@@ -343,7 +343,6 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "APART": "SEPARATE",
         "MOST_TOKENS": "MAX_TOKENS",
         "MOST_UNKNOWN": "MAX_UNKNOWN",
-        "PLAIN_TOKENS": "DEFAULT_COMPLETION_TOKENS",
         "SAME_ANYWAY": "NO_OP_VALUES",
     },
     "reference_nodes.http.responses._request": {"KEPT_ELSEWHERE": "STATEFUL_FIELDS"},

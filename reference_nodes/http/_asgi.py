@@ -27,6 +27,7 @@ PLACEHOLDER = secrets.token_hex(16)
 """Random placeholder used during JSON serialization. It is never sent, so no text contains it."""
 UNICODE_LINE_BREAKS = "\x85\u2028\u2029"
 """JSON allows these in strings, but the line readers of httpx, requests and Ollama's client split at them."""
+Document = dict[str, Any] | list[dict[str, Any]]
 
 
 class ClientGone(Exception):
@@ -56,7 +57,7 @@ class Sender:
     def keep_alive(self, interval_s: float, model: str | None) -> None:
         """Ask for a keep-alive whenever nothing was sent for ``interval_s``. Only ``KeepAliveSender`` sends them."""
 
-    async def whole(self, document: dict[str, Any]) -> None:
+    async def whole(self, document: Document) -> None:
         """Send a complete JSON response."""
         response = Response(compact(document), media_type="application/json")
         await self({"type": "http.response.start", "status": 200, "headers": response.raw_headers})
@@ -88,7 +89,7 @@ class Verbatim:
     text: str
 
 
-def compact(document: dict[str, Any]) -> bytes:
+def compact(document: Document) -> bytes:
     """Return single-line JSON. Lone surrogates, which a request may contain, are written as escapes."""
     texts: list[str] = []
 

@@ -6,11 +6,20 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from dsdproto.wire.logprobs import Logprob
+from reference_nodes.http._errors import invalid
+from reference_nodes.http._multiple_choices import MAX_CHOICES
 from reference_nodes.http.logprobs import completion_logprobs
 from reference_nodes.text._response import ResponseStream
 from reference_nodes.text._session_stream import ScoredToken
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
+
+MAX_ECHO_ENTRIES = 1 << 20
+"""Maximum prompt logprobs that a request holds in memory. Each takes about 170 bytes."""
+LARGE_ECHO_ENTRIES = 1 << 16
+"""Requests with more take turns."""
+ENTRIES_PER_TOKEN = 3
+"""What a token's own logprob, text and offset take, compared with one alternative."""
 
 
 class Echo(NamedTuple):
@@ -24,6 +33,21 @@ class Echo(NamedTuple):
         if self.logprobs is None or logprobs is None:
             return None
         return {name: values and values + (logprobs[name] or []) for name, values in self.logprobs.items()}
+
+
+def num_echoed_logprobs(request: Request, prompt_lengths: Sequence[int]) -> int:
+    """Return how many prompt logprobs a request holds at once. Raises :class:`ApiError` if they are too many."""
+    if not request.echo or request.logprobs is None:
+        return 0
+    choices = sorted([*prompt_lengths] * request.count)
+    held = sum(choices[-MAX_CHOICES:] if request.stream else choices)  # A stream forgets the choices that it has sent.
+    num_entries = held * (ENTRIES_PER_TOKEN + request.logprobs)
+    if num_entries > MAX_ECHO_ENTRIES:
+        limit = MAX_ECHO_ENTRIES // (ENTRIES_PER_TOKEN + request.logprobs)
+        advice = "Ask for fewer alternatives, or send fewer prompts or choices per request."
+        text = f"of {request.logprobs} allows {limit} echoed tokens at once, and this request has {held}. {advice}"
+        raise invalid("logprobs", text, "too_large")
+    return num_entries
 
 
 def echo_of(answer: ResponseStream, request: Request) -> Echo:

@@ -25,7 +25,8 @@ from reference_nodes.http._asgi import ClientGone, Verbatim, compact, error_resp
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._generation import IGNORED, _ignored_header
 from reference_nodes.http._retention import parse_duration
-from reference_nodes.http._unsupported_fields import LABELS
+from reference_nodes.http._unsupported import reject_unless_neutral
+from reference_nodes.http._unsupported_fields import EMBEDDING_FEATURES, LABELS
 from reference_nodes.http.api import ErrorFormat
 from reference_nodes.http.fields import Fields, checked, read_json
 from reference_nodes.http.service import Service
@@ -82,6 +83,7 @@ def parse_request(endpoint: Endpoint, body: bytes, truncates: bool = False) -> E
     encoding = fields.choose("encoding_format", encodings, "float")
     if (keep_alive_s := parse_duration(fields.left.get("keep_alive"))) is not None:
         fields.raw("keep_alive")
+    reject_unless_neutral(fields, EMBEDDING_FEATURES)
     options = Fields(fields.raw("options") or {}, "options")
     return EmbeddingRequest(
         model=model,

@@ -7,7 +7,7 @@ events, and is encoded in that API's format.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, closing, nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import groupby, islice
@@ -29,7 +29,7 @@ from reference_nodes.http._asgi import (
     error_response,
     while_connected,
 )
-from reference_nodes.http._echo import Echo, echo_of
+from reference_nodes.http._echo import LARGE_ECHO_ENTRIES, Echo, echo_of, num_echoed_logprobs
 from reference_nodes.http._errors import ApiError, from_request_error, from_session_failure, invalid
 from reference_nodes.http._image_parts import with_default_detail
 from reference_nodes.http._keepalive import KeepAliveSender
@@ -89,6 +89,7 @@ class GenerationEndpoint:
     def __init__(self, service: Service, api: Callable[[], Api]) -> None:
         self._service, self._api = service, api
         self._huge = trio.Semaphore(HUGE_AT_ONCE)
+        self._large_echoes = trio.Semaphore(HUGE_AT_ONCE)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         api = self._api()
@@ -212,14 +213,19 @@ class GenerationEndpoint:
             raise invalid("n", "can only be 1 on this endpoint.", "unsupported_value")
         if files_in(request.messages):
             request = await self._encode_images(api, request, target, sender)
-        if request.prompts:
-            await _check_prompts(target, request)
-        if request.count > 1 or request.prompts:
-            await generate_choices(lambda one, output: self.answer(api, one, target, output), request, sender)
-            return
+        num_entries = num_echoed_logprobs(request, await _check_prompts(target, request))
+        async with self._large_echoes if num_entries > LARGE_ECHO_ENTRIES else nullcontext():
+            if request.count > 1 or request.prompts:
+                merged = api.merged_response(sender, request.count)
+                await generate_choices(partial(self._answer_one, api, target), request, merged)
+            else:
+                await self._answer_one(api, target, request, sender)
+
+    async def _answer_one(self, api: Api, target: Target, request: Request, sender: Sender) -> None:
         request = replace(request, cache_secret=self._service.cache_secret)
         async with open_answer(self._service.node, target, request) as answer:
             self._report_changes(api, request, sender, answer)
+            answer.on_shift = partial(self._report_changes, api, request, sender, answer)
             try:
                 await api.write(answer, request, sender)
             except SessionFailed as error:
@@ -231,15 +237,18 @@ class GenerationEndpoint:
                 self._service.metrics.ended(answer)
 
 
-async def _check_prompts(target: Target, request: Request) -> None:
-    """Raise :class:`RequestError` for the first invalid prompt of a list, before any is computed."""
-    for index, prompt in enumerate(request.prompts):
+async def _check_prompts(target: Target, request: Request) -> list[int]:
+    """Return the lengths of listed or echoed prompts in tokens. Raises :class:`RequestError` before any is computed."""
+    lengths = []
+    for index, prompt in enumerate(request.prompts or ((request.prompt,) if request.echo else ())):
+        build = partial(build_prompt, target, replace(request, prompt=prompt))
         try:
-            await run_in_pool(pool_for(len(prompt)), partial(build_prompt, target, replace(request, prompt=prompt)))
+            lengths.append(len((await run_in_pool(pool_for(len(prompt)), build)).tokens))
         except RequestError as error:
-            if error.param != "prompt":
+            if error.param != "prompt" or not request.prompts:
                 raise
             raise RequestError(f"Prompt {index}: {error}", param=f"prompt[{index}]", code=error.code) from error
+    return lengths
 
 
 def with_unapplied(api: Api, request: Request, unapplied: Iterable[Unapplied]) -> Request:
@@ -265,7 +274,7 @@ async def _read(api: Api, body: SpooledBody) -> tuple[Request, bool]:
         document = parse_json(text)
         request = api.read(document)
         applied = document | dict.fromkeys(request.ignored)
-        return replace(request, given=given_in(applied))
+        return replace(request, given={**given_in(applied), **(request.given or {})})
 
     if body.size > HUGE_BYTES:
         request, text = await run_in_pool(pool_for(body.size), partial(body.parse, parse))
@@ -331,7 +340,7 @@ async def _send_openai(
     builder = ResponseBuilder(answer.target.name, chat, request.include_usage, stream)
     formatter = chat_logprobs if chat else completion_logprobs
     writer = OpenAIWriter(answer, builder, None if request.logprobs is None else formatter)
-    writer.thinks = chat and request.thoughts != "inline"
+    writer.thinks = chat
     if request.token_ids:
         writer.token_ids = TokenIds(answer, chat)
     if request.echo:
@@ -415,10 +424,11 @@ async def send_response(answer: ResponseStream, request: Request, sender: Sender
     sender.keepalive = writer.keepalive
     await answer.begun()
     # If the API has no reasoning field, reasoning goes inline in the text, unless the output is constrained.
-    shown = request.shape is None and not request.calls.binds
+    shown = request.shape is None and not request.calls.binds and not request.hides_reasoning
+    apart = writer.thinks and request.thoughts != "inline" and not request.hides_reasoning
     prefix = request.prefix
     opened = bool(prefix and prefix.text and ends_in_reasoning(answer.target.vocabulary.dialect.thought, prefix))
-    route = _ReasoningRouter(apart=writer.thinks, shown=shown, opened=opened)
+    route = _ReasoningRouter(apart=apart, shown=shown, opened=opened)
     if not request.stream:
         parts = route(await answer.all_parts())
         thought, text = (

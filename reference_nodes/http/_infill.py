@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from reference_nodes.http._asgi import Sender
-from reference_nodes.http._errors import invalid
+from reference_nodes.http._multiple_choices import ListResponse
 from reference_nodes.http._openai_responses import event
 from reference_nodes.http.api import TranslatingApi
 from reference_nodes.http.fields import agreed, checked
@@ -25,6 +25,8 @@ LINE = re.compile(r"\n([ \t]*)(?=[^\s])")
 class Completion(TranslatingApi):
     """Adapter for one ``/completion`` request, which it translates into a text completion."""
 
+    several = True
+    merged_response = ListResponse
     _indent = 0
     """The completion stops before a line that is indented less than this."""
     _seconds = 0.0
@@ -46,12 +48,6 @@ class Completion(TranslatingApi):
         body.put("max_tokens", None if length is None else max(length, -1) or 1, name)
         self._paths = [checked(path, str, "response_fields") for path in fields.take("response_fields", list) or []]
         self._return_tokens = bool(fields.take_if("return_tokens", bool))
-        count = fields.take("n_cmpl", int)
-        if count is not None and count < 1:
-            raise invalid("n_cmpl", "must be at least 1.")
-        if count not in (None, 1):  # llama.vscode asks for three alternatives, and accepts a single one.
-            fields.report("n_cmpl")
-        fields.accept("samplers", [])
         body.defaults.update(DEFAULT_SAMPLING, max_tokens=-1)
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
@@ -80,7 +76,8 @@ class Completion(TranslatingApi):
                 break
         last = _final_chunk(answer, text[sent if request.stream else 0 : end], limited=end is not None)
         last |= new_tokens()
-        last |= {path: value for key, value in last["timings"].items() if (path := f"timings/{key}") in self._paths}
+        nested = {f"{name}/{key}": last[name][key] for name in ("timings", "generation_settings") for key in last[name]}
+        last |= {path: nested[path] for path in self._paths if path in nested}
         await (sender.end(event(last)) if request.stream else sender.whole(last))
 
     def keepalive(self, model: str) -> bytes:
@@ -109,7 +106,7 @@ class Infilling(Completion):
         super().translate(body)
 
     def read(self, document: object) -> Request:
-        return replace(super().read(document), infill=self._infill)
+        return replace(super().read(document), infill=self._infill, truncate=True)
 
 
 def _final_chunk(answer: ResponseStream, text: str, limited: bool) -> dict[str, Any]:
@@ -121,7 +118,7 @@ def _final_chunk(answer: ResponseStream, text: str, limited: bool) -> dict[str, 
         "stop_type": why,
         "stopping_word": answer.stop or "",
         "model": answer.target.name,
-        "truncated": False,
+        "truncated": bool(answer.left_out),
         "tokens_evaluated": usage["prompt_tokens"],
         "tokens_predicted": usage["completion_tokens"],
         "tokens_cached": usage["prompt_tokens_details"]["cached_tokens"],

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from math import inf
-from typing import Any
 
 import trio
 from starlette.types import Send
 
-from reference_nodes.http._asgi import EVENTS, Sender, compact
+from reference_nodes.http._asgi import EVENTS, Document, Sender, compact
 from reference_nodes.http.api import Api
 
 
@@ -33,7 +32,7 @@ class KeepAliveSender(Sender):
         self._interval_s = inf
         self._last_sent = trio.current_time()
         self._reported: dict[bytes, bytes] | None = None
-        """The extra headers that the client has, if a keep-alive started the stream."""
+        """The extra headers that the client has, once the stream has started."""
 
     def keep_alive(self, interval_s: float, model: str | None) -> None:
         self._interval_s = interval_s
@@ -59,13 +58,13 @@ class KeepAliveSender(Sender):
             if self._lock.locked():  # The client is slow to read.
                 self._last_sent = trio.current_time()
             elif trio.current_time() >= self._last_sent + self._interval_s:
-                if not self.begun:
-                    self._reported = dict(self.headers)
                 data = self.keepalive() if self.keepalive else self._api.keepalive(self._model or "")
                 await self.begin_events(data, kind=self._api.stream_type)
 
     async def begin_events(self, *first: bytes, kind: bytes = EVENTS) -> None:
         async with self._lock:
+            if not self.begun:
+                self._reported = dict(self.headers)
             await super().begin_events(kind=kind)
             if first:
                 await self._write(first)
@@ -85,7 +84,7 @@ class KeepAliveSender(Sender):
         async with self._lock:
             await super().end(self._late_headers(), *parts)
 
-    async def whole(self, document: dict[str, Any]) -> None:
+    async def whole(self, document: Document) -> None:
         self._interval_s = inf
         if self._reported is None:
             await super().whole(document)

@@ -9,13 +9,13 @@ import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
-from itertools import product
 from typing import Any
 
 import trio
 
-from reference_nodes.http._asgi import EVENTS, Sender
+from reference_nodes.http._asgi import EVENTS, Document, Sender
 from reference_nodes.http._openai_responses import DONE, event
+from reference_nodes.text._prompt_logprobs import PromptScores
 from reference_nodes.text.request import Request
 
 MAX_CHOICES = 8
@@ -33,7 +33,8 @@ class ChoiceSender(Sender):
         self._merged, self.choice = together, number
         self.headers = together.sender.headers
 
-    async def whole(self, document: dict[str, Any]) -> None:
+    async def whole(self, document: Document) -> None:
+        assert isinstance(document, dict)
         self._merged.documents[self.choice] = document
 
     async def begin_events(self, *first: bytes, kind: bytes = EVENTS) -> None:
@@ -43,23 +44,12 @@ class ChoiceSender(Sender):
         await self.more(*first)
 
     async def more(self, *parts: bytes) -> None:
-        if numbered := [part for each in parts if (part := self._numbered(each))]:
+        if numbered := [part for each in parts if (part := self._merged.numbered(each, self.choice))]:
             async with self._merged.turn:
                 await self._merged.sender.more(*numbered)
 
     async def end(self, *parts: bytes) -> None:
         await self.more(*parts)
-
-    def _numbered(self, part: bytes) -> bytes:
-        """Return an event with this choice's index, or empty bytes for an event that is sent once, after all."""
-        if not part.startswith(DATA):
-            return b"" if part == DONE else part
-        document = json.loads(part[len(DATA) - 1 :])
-        if not document["choices"]:
-            self._merged.last = document
-            self._merged.count(document["usage"], self.choice)
-            return b""
-        return event(self._merged.one_of_all(document, self.choice))
 
 
 class MergedResponse:
@@ -77,6 +67,17 @@ class MergedResponse:
         self._cached: dict[int, int] = {}
         """Like ``_prompt_tokens``, by the index of the prompt."""
         self._id = ""
+
+    def numbered(self, part: bytes, number: int) -> bytes:
+        """Return an event with its choice's index, or empty bytes for an event that is sent once, after all."""
+        if not part.startswith(DATA):
+            return b"" if part == DONE else part
+        document = json.loads(part[len(DATA) - 1 :])
+        if not document["choices"]:
+            self.last = document
+            self.count(document["usage"], number)
+            return b""
+        return event(self.one_of_all(document, number))
 
     def one_of_all(self, document: dict[str, Any], number: int) -> dict[str, Any]:
         """Return a choice's document with the shared response id and the choice index ``number``."""
@@ -116,22 +117,37 @@ class MergedResponse:
         await self.sender.whole({**found[0], "choices": choices, "usage": self.usage})
 
 
+class ListResponse(MergedResponse):
+    """llama-server's format: an array of whole responses, or interleaved events, each with its ``index``."""
+
+    def numbered(self, part: bytes, number: int) -> bytes:
+        return event({**json.loads(part[len(DATA) - 1 :]), "index": number})
+
+    async def finish(self) -> None:
+        if self.sender.begun:
+            await self.sender.end()
+        else:
+            await self.sender.whole([{**each, "index": index} for index, each in sorted(self.documents.items())])
+
+
 async def generate_choices(
-    answer: Callable[[Request, Sender], Awaitable[None]], request: Request, sender: Sender
+    answer: Callable[[Request, Sender], Awaitable[None]], request: Request, merged: MergedResponse
 ) -> None:
     """Call ``answer`` concurrently for each choice. The first error cancels all of them and is raised.
 
     Choices are numbered prompt by prompt. Each prompt gets the seeds that it would get in a request of its own.
     """
-    merged, faults = MergedResponse(sender, request.count), list[Exception]()
+    faults: list[Exception] = []
     prompts = request.prompts or (request.prompt,)
-    pending = enumerate(product(prompts, range(request.count)))
+    # The scores are created lazily, so that they are freed after their prompt's last choice.
+    scored = ((prompt, PromptScores()) for prompt in prompts)
+    pending = enumerate((prompt, scores, sample) for prompt, scores in scored for sample in range(request.count))
 
     async def run_choices() -> None:
         try:
-            for index, (prompt, sample) in pending:
+            for index, (prompt, scores, sample) in pending:
                 seed = None if request.seed is None else (request.seed + sample) % (1 << 64)
-                one = replace(request, prompt=prompt, prompts=(), seed=seed, count=1)
+                one = replace(request, prompt=prompt, prompts=(), seed=seed, count=1, prompt_scores=scores)
                 await answer(one, ChoiceSender(merged, index))
         except Exception as error:
             faults.append(error)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from reference_nodes.http._errors import invalid
 from reference_nodes.http._spooled_body import discard_references
 from reference_nodes.http.fields import Fields
@@ -19,6 +22,7 @@ PROVIDER_ONLY = ("web_search", "image_generation", "tool_search", "advisor", "se
 """Type prefixes of history that only a provider can use."""
 DATA_SOURCES = ("file_search", "mcp")
 """Type prefixes of the hosted tools that supply the user's own data. Without them, the model would invent it."""
+ADVICE = {"prompt_logprobs": "use `echo` and `logprobs` in /v1/completions"}
 MAX_REPORTED = 1000
 SUPPORTED_MEDIA = "models read only text, and images in the user messages and tool results of a chat."
 
@@ -34,6 +38,15 @@ def ignored_fields(fields: Fields) -> tuple[str, ...]:
         if len(paths) < MAX_REPORTED:
             paths.append(path)
     return tuple(paths)
+
+
+def reject_unless_neutral(fields: Fields, neutral_values: Mapping[str, tuple[Any, ...]]) -> None:
+    """Consume unsupported fields that are empty or have a neutral value. Raises :class:`ApiError` for any other."""
+    for name, neutral in neutral_values.items():
+        fields.accept(name, *neutral, "", [], *(() if name == "web_search_options" else ({},)))  # That is a switch.
+        if fields.has(name):
+            advice = ADVICE.get(name, "omit it")
+            raise invalid(fields.name(name), f"is not supported; {advice}.", "unsupported_parameter")
 
 
 def skip_content(message: Fields) -> None:

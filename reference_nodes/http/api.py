@@ -9,6 +9,7 @@ from typing import Any
 
 from reference_nodes.http._asgi import EVENTS, Sender
 from reference_nodes.http._errors import ApiError
+from reference_nodes.http._multiple_choices import MergedResponse
 from reference_nodes.http._openai_responses import KEEPALIVE, StreamState, event
 from reference_nodes.http.tools import Call
 from reference_nodes.http.translation import Translation
@@ -35,6 +36,8 @@ class Api(ErrorFormat, ABC):
 
     several = False
     """Whether a response may have several choices (``n`` > 1)."""
+    merged_response = MergedResponse
+    """Combines them."""
     takes_images = False
     """Whether a body may have images, and so exceed the usual size limit."""
     user_agent = ""

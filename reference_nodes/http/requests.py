@@ -13,10 +13,18 @@ from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.http._multiple_choices import MAX_CHOICES, MAX_PROMPTS
 from reference_nodes.http._reasoning import BUDGETS, read_reasoning
 from reference_nodes.http._retention import with_retention
+from reference_nodes.http._samplers import apply_samplers
 from reference_nodes.http._template_variables import read_variables
 from reference_nodes.http._tracking import unwrap
-from reference_nodes.http._unsupported import ignored_fields
-from reference_nodes.http._unsupported_fields import EQUIVALENTS, HINTS, LABELS, NO_OP_VALUES, suggest_field
+from reference_nodes.http._unsupported import ignored_fields, reject_unless_neutral
+from reference_nodes.http._unsupported_fields import (
+    EQUIVALENTS,
+    HINTS,
+    LABELS,
+    NO_OP_VALUES,
+    SERVER_FEATURES,
+    suggest_field,
+)
 from reference_nodes.http.fields import Fields, agreed, checked
 from reference_nodes.http.history import read_conversation
 from reference_nodes.http.logprobs import read_logprobs
@@ -35,8 +43,6 @@ NO_BOUND = -1
 """The value that many clients use for "no limit"."""
 RANDOM_SEEDS = (-1, (1 << 32) - 1)
 """The seed that means "random" in llama.cpp and Ollama, signed and unsigned."""
-DEFAULT_COMPLETION_TOKENS = 16
-"""Default ``max_tokens`` of a text completion, as in OpenAI's API."""
 
 KNOWN = (
     "model", "messages", "prompt", "max_tokens", "max_completion_tokens", "temperature", "top_p", "top_k", "seed",
@@ -48,8 +54,9 @@ KNOWN = (
 """Fields for which a likely misspelling is rejected rather than ignored."""
 MAX_UNKNOWN = 32
 """Maximum number of unknown fields in a request."""
-INLINE, SEPARATE = ("none", "raw"), ("auto", "deepseek", "parsed")
-"""Values of ``reasoning_format`` in llama.cpp and Groq: reasoning inline in the text, or in its own field."""
+INLINE, SEPARATE, HIDDEN = ("none", "raw"), ("auto", "deepseek", "parsed"), "hidden"
+"""Values of ``reasoning_format`` in llama.cpp and Groq: reasoning inline in the text, in its own field, or omitted."""
+REASONING_FORMATS = (*INLINE, *SEPARATE, HIDDEN, "deepseek-legacy")
 
 
 def read_chat(document: object, logprobs: bool = False, openai: bool = False) -> Request:
@@ -66,14 +73,21 @@ def read_chat(document: object, logprobs: bool = False, openai: bool = False) ->
     limit = fields.take("max_completion_tokens", int)
     tools, calls = read_tools(fields)
     one_call = fields.take("parallel_tool_calls", bool) is False
+    reasoning = fields.tracked.consume("reasoning") if isinstance(fields.left.get("reasoning"), dict) else {}
     variables, budget, names = read_reasoning(fields, read_variables(fields))
     truncate = fields.choose("truncation", ("auto", "disabled"), "disabled") == "auto"
-    known = fields.left.get("reasoning_format") in (*INLINE, *SEPARATE)  # Any other value is reported as ignored.
-    inline = known and fields.raw("reasoning_format") in INLINE
-    fields.ignore("reasoning_format")
-    request = replace(
-        _request(fields, messages, "", limit, None, num_logprobs), thoughts="inline" if inline else "auto"
+    style = fields.raw("reasoning_format") if fields.left.get("reasoning_format") in REASONING_FORMATS else None
+    fields.ignore("reasoning_format")  # Any other value means nothing.
+    if style == "deepseek-legacy":  # It has the reasoning in both places.
+        raise invalid("reasoning_format", f"is {style!r}; use 'auto', 'none' or 'hidden'.", "unsupported_value")
+    inline = fields.take_if("separate_reasoning", bool) is False or style in INLINE
+    hidden = (
+        fields.take_if("include_reasoning", bool) is False,
+        Fields(reasoning).take_if("exclude", bool),  # OpenRouter's
+        style == HIDDEN,
     )
+    request = _request(fields, messages, "", limit, num_logprobs)
+    request = replace(request, thoughts="inline" if inline else "auto", hides_reasoning=any(hidden))
     if request.ignore_eos and calls.binds:  # A grammar constrains the tool calls.
         raise invalid("ignore_eos", "cannot be combined with a required tool call, which ends the response.")
     request = replace(request, tools=tools, calls=calls, one_call=one_call, truncate=truncate, prefix=prefix)
@@ -99,7 +113,7 @@ def read_completion(document: object, logprobs: bool = False, openai: bool = Fal
     if prompt_only:
         fields.raw("max_tokens")
     request = replace(
-        _request(fields, (), prompts[0], 1 if prompt_only else None, DEFAULT_COMPLETION_TOKENS, num_logprobs),
+        _request(fields, (), prompts[0], 1 if prompt_only else None, num_logprobs),
         infill=Infill(suffix) if suffix else None,
         prompts=prompts if len(prompts) > 1 else (),
         echo=echo,
@@ -116,23 +130,24 @@ def _request(
     messages: tuple[Message, ...],
     prompt: str | tuple[int, ...],
     limit: int | None,
-    default: int | None,
     logprobs: int | None,
 ) -> Request:
     """Parse the fields that both endpoints share.
 
     :param limit: the value of ``max_completion_tokens``, if given.
-    :param default: the default token limit.
     """
     for alias, value in list(fields.left.items()):
         if (name := standard_name(alias, value)) != alias:
             fields.rename(alias, name)
     min_tokens = fields.take("min_tokens", int) or 0
+    switched_off = apply_samplers(fields)
+    # A chat template adds the special tokens itself.
+    reject_unless_neutral(fields, {"add_special_tokens": (not messages,)})
     request = Request(
         model=fields.take("model", str),
         messages=messages,
         prompt=prompt,
-        max_tokens=_max_tokens(fields, limit, default and max(default, min_tokens)),
+        max_tokens=_max_tokens(fields, limit),
         sampling=_sampling(fields),
         seed=_seed(fields),
         stop=_stop(fields.raw("stop")),
@@ -148,6 +163,7 @@ def _request(
         count=_count(fields),
         logprobs=logprobs,
         min_tokens=min_tokens,
+        given=dict.fromkeys(switched_off) or None,  # The model's defaults must not switch them on.
     )
     if not 0 <= min_tokens <= min(request.max_tokens or MAX_TOKENS, MAX_TOKENS):
         raise invalid(fields.name("min_tokens"), "must be 0 to `max_tokens`.")
@@ -172,13 +188,11 @@ def _check_foreign(fields: Fields) -> None:
     """Consume other servers' fields that ask for nothing. Raises :class:`ApiError` for those that affect the output."""
     fields.discard(*LABELS)
     for name in (*KNOWN, *EQUIVALENTS):
-        fields.accept(name, "", [], *(() if name == "web_search_options" else ({},)))  # That object is a switch.
+        if name not in NO_OP_VALUES:
+            fields.accept(name, "", [], {})
     for alias, name in EQUIVALENTS.items():
         fields.accept(alias, fields.tracked.get(name))
-    for name, neutral in NO_OP_VALUES.items():
-        fields.accept(name, *neutral)
-        if fields.has(name):
-            raise invalid(name, "is not supported; omit it.", "unsupported_parameter")
+    reject_unless_neutral(fields, {**NO_OP_VALUES, **SERVER_FEATURES})
     unknown = {name: value for name, value in fields.left.items() if name not in HINTS and value not in ("", [], {})}
     if len(unknown) > MAX_UNKNOWN:
         text = f"The request has {len(unknown)} unknown fields; at most {MAX_UNKNOWN} are ignored."
@@ -232,7 +246,7 @@ def _stop(value: object) -> tuple[str, ...]:
 # ---------------------------------------------------------------- numbers
 
 
-def _max_tokens(fields: Fields, limit: int | None, default: int | None) -> int | None:
+def _max_tokens(fields: Fields, limit: int | None) -> int | None:
     """Reconcile ``max_tokens`` with ``max_completion_tokens`` (``limit``)."""
     value = agreed({"max_completion_tokens": limit, fields.name("max_tokens"): fields.take("max_tokens", int)})
     name = fields.name("max_tokens") if limit is None else "max_completion_tokens"
@@ -240,7 +254,7 @@ def _max_tokens(fields: Fields, limit: int | None, default: int | None) -> int |
         return None
     if value is not None and not 1 <= value <= MAX_TOKENS:
         raise invalid(name, f"must be 1 to {MAX_TOKENS}.")
-    return default if value is None else value
+    return value
 
 
 def _sampling(fields: Fields) -> SamplingParameters:
@@ -264,7 +278,7 @@ def _count(fields: Fields) -> int:
     count = fields.take("n", int)
     count = 1 if count is None else count
     if not 1 <= count <= MAX_CHOICES:
-        raise invalid("n", f"must be 1 to {MAX_CHOICES}.")
+        raise invalid(fields.name("n"), f"must be 1 to {MAX_CHOICES}.")
     if fields.take("best_of", int) not in (None, count):
         raise invalid("best_of", "must equal `n`: all choices are returned.", "unsupported_value")
     return count
@@ -289,7 +303,7 @@ def _include_usage(value: object) -> bool:
         return False
     options = Fields(value, "stream_options")
     wanted = options.take("include_usage", bool) or False
-    for name in ("continuous_usage_stats", "include_obfuscation"):
+    for name in ("continuous_usage_stats", "include_obfuscation", "include_internal_content"):
         options.accept(name, False)
         options.ignore(name)
     options.end()

@@ -11,6 +11,7 @@ from dataclasses import replace
 from dsdproto.registry import MAX_GRAMMAR, GrammarKind
 from reference_nodes.http._errors import invalid
 from reference_nodes.http._tracking import unwrap
+from reference_nodes.http._unsupported import reject_unless_neutral
 from reference_nodes.http.fields import Fields, checked, replace_surrogates
 from reference_nodes.text._gbnf import GbnfError
 from reference_nodes.text._lark import as_lark
@@ -22,8 +23,11 @@ TEXTS = {"regex": "regex", "guided_regex": "regex", "grammar": "grammar", "gramm
 """Fields that hold a constraint as text, and its syntax."""
 CONSTRAINT_FIELDS = ("response_format", "structured_outputs", "json_schema", "guided_json", "guided_choice", *TEXTS)
 """All request fields that can constrain the output."""
-STYLE = ("disable_any_whitespace", "disable_additional_properties", "whitespace_pattern", "disable_fallback")
-"""vLLM's JSON formatting options, which are reported as ignored."""
+STYLE = {
+    "disable_any_whitespace": (False, True), "disable_additional_properties": (False, True),
+    "disable_fallback": (False, True), "whitespace_pattern": (),
+}  # fmt: skip
+"""vLLM's JSON options, with the values that hold anyway: spacing is fixed, and no undeclared property is generated."""
 
 
 def read_output_grammar(fields: Fields) -> OutputGrammar | None:
@@ -65,8 +69,7 @@ def _structured(fields: Fields) -> OutputGrammar | None:
     if not fields.has("structured_outputs"):
         return None
     options = Fields(fields.raw("structured_outputs"), "structured_outputs")
-    for name in STYLE:
-        options.ignore(name)
+    reject_unless_neutral(options, STYLE)
     found = [
         json_grammar({"type": "object"}, options.name("json_object")) if options.take("json_object", bool) else None,
         _schema(options.raw("json"), options.name("json")),

@@ -4,12 +4,14 @@ NUMERIC_ALIASES = {
     "maxTokens": "max_tokens", "maxOutputTokens": "max_tokens", "numPredict": "max_tokens", "topP": "top_p",
     "topK": "top_k", "minP": "min_p", "frequencyPenalty": "frequency_penalty", "presencePenalty": "presence_penalty",
     "repeatPenalty": "repeat_penalty", "random_seed": "seed", "min_new_tokens": "min_tokens",
+    "n_cmpl": "n",
 }  # fmt: skip
 """These count only with a number. With any other value, they are unknown fields."""
 FIELD_ALIASES = {
     "n_predict": "max_tokens", "num_predict": "max_tokens", "max_new_tokens": "max_tokens",
     "max_output_tokens": "max_tokens", "max_completion_tokens": "max_tokens", "stop_sequences": "stop",
     "stopping_strings": "stop", "temp": "temperature", "sampler_seed": "seed", "ban_eos_token": "ignore_eos",
+    "extra_key": "cache_salt",
 }  # fmt: skip
 
 

@@ -22,11 +22,11 @@ from reference_nodes.text._infill import infill_prompt
 from reference_nodes.text._reasoning import is_thinking
 from reference_nodes.text._reasoning_setting import for_template, reasoning_of
 from reference_nodes.text._tool_grammars import with_tools_in_prompt
-from reference_nodes.text._truncation import truncate
+from reference_nodes.text._truncation import truncate, truncate_infill
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import TOO_LONG, RequestError
 from reference_nodes.text.prompt_files import Prompt
-from reference_nodes.text.request import Message, Request, Tool
+from reference_nodes.text.request import Infill, Message, Request, Tool
 
 ANSWER_SHARE = 4
 """Truncation reserves 1/N of the context for the response, or ``max_tokens`` if that is smaller."""
@@ -37,7 +37,7 @@ class FittedPrompt(NamedTuple):
 
     tokens: list[int]
     left_out: int
-    """Number of messages that were dropped to make it fit."""
+    """Number of messages that were dropped to make it fit; for an infill, of chunks and lines."""
     images: tuple[Image, ...] = ()
 
 
@@ -46,9 +46,18 @@ def prompt_of(target: Target, request: Request) -> list[int]:
     return build_prompt(target, request).tokens
 
 
-def build_prompt(target: Target, request: Request) -> FittedPrompt:
-    """Build the prompt. If the request allows, drop old turns to leave room for a response. Raises RequestError."""
-    prompt = _fit(target, request)
+def response_reserve(max_context: int, request: Request) -> int:
+    """Return the number of tokens that a truncated prompt leaves for the response."""
+    share = max_context // ANSWER_SHARE
+    return min(request.max_tokens or share, share)
+
+
+def build_prompt(target: Target, request: Request, make_room: bool = False) -> FittedPrompt:
+    """Build the prompt. If it exceeds the context and the request allows, truncate it. Raises RequestError.
+
+    :param make_room: also truncate a prompt that fits but leaves less than :func:`response_reserve`.
+    """
+    prompt = _fit(target, request, make_room)
     if request.prefix is None:
         return prompt
     if request.shape is not None or request.calls.binds:  # A grammar constrains the response.
@@ -57,7 +66,7 @@ def build_prompt(target: Target, request: Request) -> FittedPrompt:
         raise RequestError(text, param=param, code="unsupported_value")
     extend = partial(continue_prompt, target.vocabulary, prefix=request.prefix, most=target.max_context)
     try:
-        prompt = _fit(target, request, max(len(extend(prompt.tokens)) - len(prompt.tokens), 0))
+        prompt = _fit(target, request, make_room, max(len(extend(prompt.tokens)) - len(prompt.tokens), 0))
     except (TooLong, RequestError) as error:
         if isinstance(error, RequestError) and error.code != TOO_LONG:
             raise
@@ -67,29 +76,39 @@ def build_prompt(target: Target, request: Request) -> FittedPrompt:
     return prompt._replace(tokens=extend(prompt.tokens))
 
 
-def _fit(target: Target, request: Request, appended: int = 0) -> FittedPrompt:
+def _fit(target: Target, request: Request, make_room: bool, appended: int = 0) -> FittedPrompt:
     """Build the prompt without the response prefix, leaving room for its ``appended`` tokens."""
     # This limit is the same for all requests of a chat, so they truncate alike and hit the prefix cache.
     stable_limit = target.max_context - target.max_context // ANSWER_SHARE
     shortened = replace(target, max_context=target.max_context - appended)
-    reserved = shortened.max_context // ANSWER_SHARE
-    limit = shortened.max_context - min(request.max_tokens or reserved, reserved)
+    limit = shortened.max_context - response_reserve(shortened.max_context, request)
     try:
         prompt = _encode(shortened, request)
-        if len(prompt.tokens) <= limit or not request.truncate:
+        if len(prompt.tokens) <= limit or not (request.truncate and make_room):
             return prompt
     except RequestError as error:
         if not (request.truncate and error.code == TOO_LONG):
             raise
 
     def count_tokens(messages: Sequence[Message]) -> float:
-        try:
-            return len(_encode(target, replace(request, messages=tuple(messages))).tokens)
-        except RequestError:
-            return inf
+        return _count_tokens(target, replace(request, messages=tuple(messages)))
 
-    kept = tuple(truncate(request.messages, count_tokens, limit, stable_limit, shortened.max_context))
+    def fits(prefix: str, infill: Infill) -> bool:
+        return _count_tokens(target, replace(request, prompt=prefix, infill=infill)) <= limit
+
+    if request.infill is not None and isinstance(request.prompt, str):
+        prefix, infill, left_out = truncate_infill(request.prompt, request.infill, fits)
+        return _encode(shortened, replace(request, prompt=prefix, infill=infill))._replace(left_out=left_out)
+    kept = tuple(truncate(request.messages, count_tokens, limit, stable_limit, shortened.max_context, make_room))
     return _encode(shortened, replace(request, messages=kept))._replace(left_out=len(request.messages) - len(kept))
+
+
+def _count_tokens(target: Target, request: Request) -> float:
+    """Return the prompt's length, or infinity if the target cannot accept it."""
+    try:
+        return len(_encode(target, request).tokens)
+    except RequestError:
+        return inf
 
 
 def length_of(target: Target, request: Request) -> int:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
+
+import trio
 
 from dsdproto.roles.client import Committed
 from dsdproto.wire.logprobs import Logprob
@@ -12,6 +14,21 @@ from dsdproto.wire.messages import Contract
 from dsdproto.wire.parameters import MAX_CONTINUATION, Parameters, encode_parameters
 from reference_nodes.sessions import Session
 from reference_nodes.text.errors import TOO_LONG, RequestError
+
+
+class PromptScores:
+    """One prompt's logprobs, which the first of a request's choices computes for all."""
+
+    def __init__(self) -> None:
+        self._lock = trio.Lock()
+        self._found: list[Logprob] | None = None
+
+    async def get(self, score: Callable[[], Awaitable[list[Logprob]]]) -> list[Logprob]:
+        """Return the result of ``score``, which is called only if no earlier call has succeeded."""
+        async with self._lock:
+            if self._found is None:
+                self._found = await score()
+            return self._found
 
 
 async def score_prompt(

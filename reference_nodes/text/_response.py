@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -29,15 +29,16 @@ from reference_nodes.sessions import Restarted, Session
 from reference_nodes.text._branches import branch_points
 from reference_nodes.text._budget import ReasoningBudget
 from reference_nodes.text._budget_session import BudgetSession
+from reference_nodes.text._context_shift import ShiftingSession
 from reference_nodes.text._continuation import ends_in_reasoning
 from reference_nodes.text._domains import session_domain
 from reference_nodes.text._image_encoding import encode_images
 from reference_nodes.text._infill import infill_ends
 from reference_nodes.text._model_defaults import with_model_defaults
-from reference_nodes.text._output_decoder import OutputDecoder, OutputPart, Stream
-from reference_nodes.text._prompt import build_prompt
+from reference_nodes.text._output_decoder import OutputDecoder, OutputPart, Stream, pieces_of
+from reference_nodes.text._prompt import FittedPrompt, build_prompt, response_reserve
 from reference_nodes.text._prompt import prompt_of as prompt_of
-from reference_nodes.text._prompt_logprobs import score_prompt
+from reference_nodes.text._prompt_logprobs import PromptScores, score_prompt
 from reference_nodes.text._reasoning import is_thinking
 from reference_nodes.text._reasoning_setting import may_start_reasoning, reasoning_of, unapplied_reasoning
 from reference_nodes.text._reload import reload_model
@@ -72,6 +73,8 @@ class PreparedRequest(NamedTuple):
     left_out: int
     unenforced: Sequence[str]
     unapplied: Sequence[Unapplied]
+    shortened: PreparedRequest | None = None
+    """The request without its oldest turns, if it may lose them and the response may need their room."""
 
 
 class ResponseStream(SessionStream):
@@ -106,7 +109,17 @@ class ResponseStream(SessionStream):
         """Keywords of the request's schemas that the response may violate."""
         self.unapplied = unapplied
         """Images and reasoning settings that the model did not get as they were sent."""
+        self.prompt_length = len(session.contract.prompt)
+        """Tokens of the prompt that the model now sees."""
+        self.on_shift: Callable[[], None] = lambda: None
+        """Called when :attr:`left_out` grows in mid-stream, because the response has filled the context."""
         self._request = request
+        self._buffered: TextDelta | None = None
+
+    async def read_ahead(self) -> None:
+        """Wait for the whole response, which then arrives as one event. Raises SessionFailed."""
+        parts = tuple(await self.all_parts())
+        self._buffered = TextDelta(tuple(pieces_of(parts)), tuple(self.done.tokens), bytes(self.done.origins), parts)
 
     async def all_parts(self) -> list[OutputPart]:
         """Read the whole response. Nothing is returned before the end, so it may start over. Raises SessionFailed."""
@@ -125,6 +138,9 @@ class ResponseStream(SessionStream):
 
     async def __anext__(self) -> Item:
         """Return the next event, skipping blocks whose text is all held back. Raises SessionFailed."""
+        if self._buffered is not None:
+            buffered, self._buffered = self._buffered, None
+            return buffered
         while True:
             item = await super().__anext__()
             if not isinstance(item, TextDelta) or item.parts or self.finish is not None:
@@ -299,24 +315,64 @@ async def open_answer(
         request = replace(request, quorum=possible and await gather_voters(node, node.since))
     begin = time.perf_counter()
     request = await encode_images(node, target, request)
-    contract, answering, left_out, unenforced, unapplied = await prepare(target, request)
+    prepared = await prepare(target, request)
+    respond = partial(_respond, node, target, request, leader, begin, spare)
+    with node.requests.track():
+        if prepared.shortened is not None and not _can_shift(request, prepared):
+            # Nothing is sent before it is known whether the response fits after the whole prompt.
+            async with respond(prepared._replace(shortened=None)) as answer:
+                await answer.read_ahead()
+                if answer.finish != "length":
+                    yield answer
+                    return
+            prepared = prepared.shortened
+        async with respond(prepared) as answer:
+            yield answer
+
+
+def _can_shift(request: Request, prepared: PreparedRequest) -> bool:
+    """Return whether to continue a response after a shorter prompt. Grammars, budgets and receipts need one prompt."""
+    constrained = request.shape is not None or request.calls.binds
+    return request.stream and not (constrained or request.receipt or prepared.answering)
+
+
+@asynccontextmanager
+async def _respond(
+    node: Node,
+    target: Target,
+    request: Request,
+    leader: bytes | None,
+    begin: float,
+    spare: float | None,
+    prepared: PreparedRequest,
+) -> AsyncIterator[ResponseStream]:
+    contract, answering, left_out, unenforced, unapplied, shortened = prepared
     size = size_of_request(request)
     find = partial(branch_points, target, request, contract.prompt, left_out)
     branches = find() if size <= SHORT_CHARACTERS else await run_in_pool(pool_for(size, False), find)
+    opener = partial(_open, node, target, request)
+
+    def on_shift() -> None:
+        assert shortened is not None
+        answer.left_out, answer.prompt_length = shortened.left_out, len(shortened.contract.prompt)
+        answer.on_shift()
+
     async with AsyncExitStack() as stack:
-        stack.enter_context(node.requests.track())
         prompt_logprobs = None
         if request.echo and request.logprobs is not None:
             scoring = replace(request, drafts=False, followers=0)
-            prompt_logprobs = await score_prompt(contract, partial(_open, node, target, scoring, leader))
-        session = await stack.enter_async_context(_open(node, target, request, leader, contract, branches))
+            score = partial(score_prompt, contract, partial(_open, node, target, scoring, leader))
+            prompt_logprobs = await (request.prompt_scores or PromptScores()).get(score)
+        session = await stack.enter_async_context(opener(leader, contract, branches))
         if answering is not None:
             # The budget also holds for a plain completion, whose reasoning stays in its text.
             parsed = request if request.thoughts == "begun" else replace(request, thoughts="apart")
             new_reader = partial(_reasoning_reader, parsed, target.vocabulary, contract.prompt)
             budget = ReasoningBudget(request, target.vocabulary, new_reader)
-            opener = partial(_open, node, target, request)
             session = stack.enter_context(BudgetSession(node, session, budget, answering, opener).running())
+        elif shortened is not None:
+            shifting = ShiftingSession(node, session, shortened.contract, opener, on_shift)
+            session = stack.enter_context(shifting.running())
         answer = ResponseStream(node, session, target, request, begin, left_out, spare, unenforced, unapplied)
         answer.prompt_logprobs = prompt_logprobs
         yield answer
@@ -363,7 +419,17 @@ def _is_remembered(policy: str, request: Request) -> bool:
 
 
 def _contract(target: Target, request: Request) -> PreparedRequest:
-    prompt, left_out, images = build_prompt(target, request)
+    prompt = build_prompt(target, request)
+    prepared = _contract_for(target, request, prompt)
+    if request.truncate and target.max_context - len(prompt.tokens) < response_reserve(target.max_context, request):
+        shorter = build_prompt(target, request, make_room=True)
+        if len(shorter.tokens) < len(prompt.tokens):
+            return prepared._replace(shortened=_contract_for(target, request, shorter))
+    return prepared
+
+
+def _contract_for(target: Target, request: Request, fitted: FittedPrompt) -> PreparedRequest:
+    prompt, left_out, images = fitted
     vocabulary = target.vocabulary
     remaining = target.max_context - len(prompt)
     seed = int.from_bytes(os.urandom(8)) if request.seed is None else request.seed

@@ -128,6 +128,8 @@ class SessionStream:
 
     def judged(self, begin: int = 0) -> list[ScoredToken]:
         """Return the released tokens with their log probabilities, from index ``begin`` on, if those were requested."""
+        if not self._logprobs:
+            return []
         released = zip(self._pieces.places[begin:], self._pieces.spoken[begin:])
         return [
             ScoredToken(offset, *self._logprobs[number]) for offset, number in released if number < len(self._logprobs)

@@ -9,6 +9,7 @@ from typing import Any, Literal
 from dsdproto.sampling.parameters import SamplingParameters
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.client import LEADER_WAIT, PATIENCE
+from reference_nodes.text._prompt_logprobs import PromptScores
 from reference_nodes.text._structured_output import OutputGrammar
 from reference_nodes.text._tool_grammars import ToolSettings
 
@@ -104,7 +105,8 @@ class Request:
     ignored: tuple[str, ...] = ()
     """Names of unknown request fields that were ignored."""
     truncate: bool = False
-    """Whether to drop the oldest turns of a conversation that exceeds the context, instead of rejecting it."""
+    """Whether to drop a chat's oldest turns, or the code farthest from an infill, where prompt and response would
+    otherwise exceed the context."""
     thoughts: Literal["auto", "inline", "apart", "begun"] = "auto"
     """How to return reasoning. auto: separate it in chats. inline: put it back into a chat's text for the client.
     apart: also separate it in plain completions. begun: like apart, and the prompt ends inside a reasoning block."""
@@ -146,6 +148,10 @@ class Request:
     """All prompts, if there are several. Each gets ``count`` responses, and ``prompt`` is the first."""
     echo: bool = field(default=False, kw_only=True)
     """Whether the response starts with the prompt. ``logprobs`` then covers the prompt too."""
+    prompt_scores: PromptScores | None = field(default=None, compare=False, kw_only=True)
+    """Shares the logprobs of an echoed prompt with the request's other choices."""
+    hides_reasoning: bool = field(default=False, kw_only=True)
+    """Whether the client gets no reasoning, although the model may write some."""
     prompt_only: bool = field(default=False, kw_only=True)
     """Whether the generated tokens are discarded, because the client wants only the echo."""
     token_ids: bool = field(default=False, kw_only=True)

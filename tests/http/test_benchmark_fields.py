@@ -77,8 +77,7 @@ def test_min_tokens(client, path, fields, expected):
         assert EOS_TOKEN not in body["choices"][0]["token_ids"][: fields.get("min_tokens", 20)]
 
 
-def test_min_tokens_raises_the_default_limit_and_yields_to_a_grammar(client):
-    assert post(client, COMPLETIONS, min_tokens=30, max_tokens=None).json()["usage"]["completion_tokens"] == 30
+def test_min_tokens_yields_to_a_grammar(client):
     (choice,) = post(client, COMPLETIONS, min_tokens=20, guided_choice=["Hello"]).json()["choices"]
     assert (choice["text"], choice["finish_reason"]) == ("Hello", "stop")
 

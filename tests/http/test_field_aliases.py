@@ -8,6 +8,7 @@ from reference_nodes.text._model_defaults import given_in
 from tests.http.parsers import APIS, parse_request
 
 VALUES = {"max_tokens": 7, "min_tokens": 7, "top_k": 7, "seed": 7, "stop": ["a"], "ignore_eos": True}
+VALUES |= {"n": 2, "cache_salt": "a"}
 
 
 @pytest.mark.parametrize("api", APIS)

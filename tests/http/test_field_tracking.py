@@ -116,7 +116,6 @@ def test_every_route_reports_or_rejects_an_unknown_field(server: Any, name: str)
         ("chat", {"enable_thinking": True, "thinking": False}, "thinking"),
         ("ollama", {"think": True, "chat_template_kwargs": {"thinking": False}}, "think"),
         ("chat", {"thinking": {"type": "sometimes"}}, "thinking.type"),
-        ("chat", {"reasoning_format": "hidden"}, "reasoning_format"),
         ("chat", {"messages": [USER | {"files": ["a"]}, USER]}, "messages[0].files"),
         ("messages", {"messages": [USER | {"files": ["a"]}, USER]}, "messages[0].files"),
         ("chat", {"messages": [{"role": "assistant", "content": [{"type": "image"}]}]}, "messages[0].content[0]:image"),
@@ -213,7 +212,11 @@ def test_sillytavern_request(api: str) -> None:
         ("", "custom_token_bans negative_prompt grammar"),
         ("a", "api_type api_server"),
         ([], "banned_strings logit_bias"),
-        (["a"], "stop stopping_strings dry_sequence_breakers samplers"),
+        (["a"], "stop stopping_strings dry_sequence_breakers"),
+        (
+            ["penalties", "dry", "top_n_sigma", "top_k", "typ_p", "top_p", "min_p", "xtc", "temperature", "adaptive_p"],
+            "samplers",
+        ),
     ]
     request = parse_request(api, **{name: value for value, names in names_by_value for name in names.split()})
     assert (request.max_tokens, request.seed, request.stop) == (9, 5, ("a",))

@@ -68,7 +68,7 @@ def test_a_whole_request() -> None:
 def test_openai_defaults() -> None:
     assert chat().sampling == SamplingParameters.from_floats(1.0)
     assert (chat().max_tokens, chat().seed, chat().drafts) == (None, None, True)
-    assert read_completion({"prompt": "x"}).max_tokens == 16
+    assert read_completion({"prompt": "x"}).max_tokens is None
 
 
 @pytest.mark.parametrize("name", NO_OP_VALUES)

@@ -185,7 +185,7 @@ def test_only_allowed_tools_are_shown() -> None:
         ({"prompt": {"id": "pmpt_1"}}, "prompt"),
         ({"messages": []}, "messages"),
         ({"max_completion_tokens": 6, "max_output_tokens": 5}, "max_completion_tokens"),
-        ({"top_logprobs": 5}, "top_logprobs"),
+        ({"top_logprobs": 50}, "top_logprobs"),
     ],
 )
 def test_a_refusal_names_the_field_as_it_was_written(fields: dict[str, Any], param: str) -> None:

@@ -60,7 +60,7 @@ def test_the_request_of_an_editor(coder: ScriptedModel, stream: bool) -> None:
     assert "".join(event["content"] for event in events) == "c = a + b\n\n    return c\n\n"
     assert [event["stop"] for event in events] == [False] * (len(events) - 1) + [True] and (len(events) > 1) == stream
     assert events[-1]["stop_type"] == "limit"
-    assert answer.headers["dsdp-ignored"] == "samplers, t_max_prompt_ms, input_extra%5B0%5D.time"
+    assert answer.headers["dsdp-ignored"] == "t_max_prompt_ms, samplers%3Ainfill, input_extra%5B0%5D.time"
     assert coder.vocabulary.whole(coder.target.prompt) == f"<|file_sep|>a.py\nA = 1\n<|file_sep|>\n{PROMPT}"
 
 
@@ -68,10 +68,9 @@ def test_the_default_fields_of_llama_vim_and_llama_vscode(coder: ScriptedModel) 
     coder.set_response("a + b<|fim_pad|>")
     vim = infill(coder, model="", id_slot=0, response_fields=["content", "timings/predicted_n"]).json()
     assert (vim["content"], vim["timings/predicted_n"]) == ("a + b", vim["tokens_predicted"])
-    for count, ignored in ((1, None), (3, "n_cmpl")):
-        answer = infill(coder, n_cmpl=count, model="google/gemini-2.5-flash")
-        assert (answer.json()["content"], answer.headers.get("dsdp-ignored")) == ("a + b", ignored)
-        assert answer.json()["generation_settings"] == {"n_ctx": 4096}
+    answer = infill(coder, n_cmpl=1, model="google/gemini-2.5-flash").json()
+    assert (answer["content"], answer["generation_settings"]) == ("a + b", {"n_ctx": 4096})
+    assert [each["content"] for each in infill(coder, n_cmpl=3).json()] == ["a + b"] * 3
     assert infill(coder, model="other").status_code == 404
     assert infill(coder, n_cmpl=0).json()["error"]["param"] == "n_cmpl"
 

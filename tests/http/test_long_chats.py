@@ -77,8 +77,11 @@ def test_chat_at_the_context_limit_prefills_at_most_once_in_five_turns(ask):
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_chat_that_barely_fits_leaves_room_for_the_response(ask, path):
+def test_a_chat_is_truncated_only_if_it_does_not_fit(ask, path):
     response = ask(path, [user("~" * (CONTEXT_LENGTH - 200)), REPLY, user("next")])
+    assert "there" in response.text
+    assert "dsdp-truncated" not in response.headers and '"left_out":2' not in response.text
+    response = ask(path, [user("~" * CONTEXT_LENGTH), REPLY, user("next")])
     assert "there" in response.text
     assert response.headers.get("dsdp-truncated") == "2" or '"left_out":2' in response.text
 

@@ -16,10 +16,11 @@ from dsdproto.roles.client import Started
 from dsdproto.session import parameters_of
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.client import make_contract
+from reference_nodes.http import _echo
 from reference_nodes.node import open_node
 from reference_nodes.runtime.executors import VerifyExecutor
 from reference_nodes.sessions import continuation_contract
-from reference_nodes.text import _prompt_logprobs
+from reference_nodes.text import _prompt_logprobs, _response
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.http.plain_requests import ask, events
 from tests.http.servers import STANDALONE_ROLES, start_http
@@ -160,3 +161,32 @@ def test_a_lost_session_continues_with_the_rest_of_its_text():
         resumed = continuation_contract(contract, Started("m", bytes(32), ""), received, False)
         assert (*resumed.prompt, *parameters_of(resumed).continuation) == (1, 5, 6, 7)
         assert resumed.max_tokens == len(rest)
+
+
+def test_each_prompt_is_scored_once_for_all_choices(client, monkeypatch):
+    scored = []
+    score = _response.score_prompt
+    monkeypatch.setattr(
+        _response, "score_prompt", lambda contract, opener: scored.append(contract.prompt) or score(contract, opener)
+    )
+    prompts = [PROMPT, PROMPT[::-1]]
+    choices = complete(client, prompt=prompts, n=8)["choices"]
+    assert sorted(scored) == sorted(map(tuple, prompts))
+    for index, prompt in enumerate(prompts):
+        (alone,) = complete(client, prompt=prompt)["choices"]
+        assert [each["logprobs"] for each in choices[8 * index : 8 * index + 8]] == [alone["logprobs"]] * 8
+
+
+def test_too_many_prompt_logprobs_are_rejected_before_any_is_computed(client, monkeypatch):
+    monkeypatch.setattr(_response, "score_prompt", None)
+    response = client.post(PATH, json=HARNESS | {"prompt": [PROMPT] * 400, "logprobs": 20})
+    assert (response.status_code, response.json()["error"]["param"]) == (400, "logprobs")
+
+
+def test_a_stream_counts_only_the_prompts_that_run_at_once(client, monkeypatch):
+    monkeypatch.setattr(_echo, "MAX_ECHO_ENTRIES", 8 * 3 * 4)
+    body = HARNESS | {"prompt": [[5, 6, 7]] * 9}
+    assert client.post(PATH, json=body).status_code == 400
+    assert {chunk["choices"][0]["index"] for chunk in events(client.post(PATH, json=body | {"stream": True}))} == {
+        *range(9)
+    }

@@ -11,7 +11,7 @@ import pytest
 from dsdproto.errors import DsdpError
 from reference_nodes.http._reasoning import BUDGETS, SWITCHES
 from reference_nodes.http._unsupported import CONTENT
-from reference_nodes.http._unsupported_fields import EQUIVALENTS, HINTS, LABELS, NO_OP_VALUES
+from reference_nodes.http._unsupported_fields import EQUIVALENTS, HINTS, LABELS, NO_OP_VALUES, SERVER_FEATURES
 from tests.http.bodies import BODIES, FUNCTION, USER, replace_at, walk_json
 from tests.http.client_types import variants
 from tests.http.parsers import APIS
@@ -36,7 +36,7 @@ NAMES = sorted({
     *CONTENT, *SWITCHES, *BUDGETS, *EQUIVALENTS, *HINTS, *LABELS, *NO_OP_VALUES, "prompt", "messages", "provider",
     "reasoning_effort", "reasoning_format", "include_reasoning", "verbosity", "prediction", "cache_prompt", "format",
     "options", "include", "truncate", "shift", "raw", "template", "context", "output_config", "seed", "temperature",
-    "min_new_tokens",
+    "min_new_tokens", *SERVER_FEATURES,
 })  # fmt: skip
 VALUES = ["", [], {}, False, True, 0, 2, "low", ["AAAA"], {"type": "a"}]
 ROUTES = {
@@ -67,7 +67,12 @@ JUSTIFIED = {
         r"responses (include|input\[]\S+|tools\[]\S+|tool_choice\.tools\[]) (invalid_type|missing_required_parameter)"
     ),
 }
-"""Why 0.6.0 should not have answered, and a pattern for the API, field and error code. Later ones have none."""
+"""Why 0.6.0 should not have answered, and a pattern for the API, field and error code."""
+JUSTIFIED_SINCE_0_10_0 = {
+    "The response would lack what the field asks for": rf"\w+ (prompt_logprobs|{'|'.join(SERVER_FEATURES)}) \w+",
+    "A malformed value of a field that now applies": r"\w+ (extra_key|samplers) (invalid_type|unsupported_parameter)",
+}
+"""The same for all releases up to that one."""
 
 
 def generate_requests():
@@ -109,7 +114,7 @@ def test_every_new_refusal_is_justified(version, requests, tmp_path):
             APIS[api][0]().read(body)
         except DsdpError as error:
             refused.add(f"{api} {re.sub(r'[0-9]+]', ']', error.param)} {error.code}")
-    patterns = JUSTIFIED.values() if version == "0.6.0" else ()
+    patterns = [*JUSTIFIED_SINCE_0_10_0.values(), *(JUSTIFIED.values() if version == "0.6.0" else ())]
     unjustified = sorted(name for name in refused if not any(re.fullmatch(pattern, name) for pattern in patterns))
     assert not unjustified, "\n".join(unjustified)
     assert all(any(re.fullmatch(pattern, name) for name in refused) for pattern in patterns)

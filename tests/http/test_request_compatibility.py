@@ -92,8 +92,8 @@ def test_fitting_chat_is_kept_and_oversized_last_turn_is_rejected(model: str) ->
         {"messages": [HELLO, {"role": "assistant", "content": "so"}, LONG_HISTORY[0]], "truncation": "auto"}
     )
     length = length_of(Target("parrot", Vocabulary(model), CONTEXT_LENGTH, True), request)
-    assert build_prompt(Target("parrot", Vocabulary(model), length * 4 // 3, True), request).left_out == 0
-    assert build_prompt(Target("parrot", Vocabulary(model), length + 1, True), request).left_out == 2
+    assert build_prompt(Target("parrot", Vocabulary(model), length + 1, True), request).left_out == 0
+    assert build_prompt(Target("parrot", Vocabulary(model), length, True), request).left_out == 2
     with pytest.raises(RequestError, match="holds 50"):
         build_prompt(Target("parrot", Vocabulary(model), 50, True), request)
 
@@ -141,11 +141,11 @@ def test_tool_result_text_is_kept_and_other_parts_are_reported() -> None:
 
 
 def test_ignored_header_is_truncated_between_names(client: httpx.Client) -> None:
-    body = {"include": ["message.output_text.logprobs"], "max_output_tokens": 1, "": "a"}
+    body = {"include": ["reasoning.encrypted_content"], "max_output_tokens": 1, "": "a"}
     for kind in ("a", "ab", "abc", "abcd"):
         answer = client.post("/v1/responses", json={**body, "input": [*[{"type": kind}] * 200, HELLO]})
         empty, first, *named, last = answer.headers["dsdp-ignored"].split(", ")
-        assert (empty, first, last) == ('""', "include%3Amessage.output_text.logprobs", "...")
+        assert (empty, first, last) == ('""', "include%3Areasoning.encrypted_content", "...")
         assert all(name.endswith(kind) for name in named) and len(answer.headers["dsdp-ignored"]) <= MAX_NAMED
 
 

@@ -87,6 +87,14 @@ class WebUiApi(Api):
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         if answer.unapplied:
             self.heard.note({"warnings": list(dict.fromkeys(each.text for each in answer.unapplied))})
+
+        def note_context() -> None:
+            context = {"size": answer.target.max_context, "used": answer.prompt_length, "left_out": answer.left_out}
+            self.heard.note({"context": context})
+
+        answer.on_shift = note_context
+        if answer.left_out:  # The response may have needed more room than the first event reported.
+            note_context()
         await self.heard.follow(answer)
 
 

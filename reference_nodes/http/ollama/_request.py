@@ -74,7 +74,7 @@ def translate_prompt(body: Translation) -> bool:
     """Translate an ``/api/generate`` body. Returns False if it has no prompt (a load request). Raises ApiError."""
     translate(body)
     fields = body.fields
-    fields.accept("truncate", False)  # A single prompt has no older turns to drop.
+    fields.accept("truncate", False, bool(fields.left.get("suffix")))  # Only code around a cursor can be shortened.
     fields.ignore("tools")  # Its responses have no field for calls.
     if fields.raw("context"):
         raise invalid("context", "is not supported: send the whole conversation to /api/chat.", "unsupported_parameter")

@@ -40,8 +40,10 @@ class Ollama(TranslatingApi):
 
     def read(self, document: object) -> Request:
         request = super().read(document)
+        if request.infill:
+            return replace(request, truncate=isinstance(document, dict) and document.get("truncate") is not False)
         # Ollama returns reasoning in its own field, and never splits a tool call across chunks.
-        return request if request.infill else replace(request, thoughts="apart", whole_calls=True)
+        return replace(request, thoughts="inline" if request.thoughts == "inline" else "apart", whole_calls=True)
 
     async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
         await send_response(answer, request, sender, LineWriter(answer, self.chat))

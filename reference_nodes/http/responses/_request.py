@@ -19,6 +19,7 @@ ROLES = ("user", "assistant", "system", "developer")
 RESULTS = tuple(f"{kind}_output" for kind in CALLS)
 TEXT_INPUT = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
 """The parameters of the function that stands for a custom tool, whose input is free text."""
+LOGPROBS = "message.output_text.logprobs"
 CIPHERTEXT_PREFIX = "gAAAAA"
 """The start of content that OpenAI has encrypted."""
 
@@ -36,8 +37,13 @@ def translate(body: Translation) -> dict[str, tuple[str, str]]:
         raise invalid("background", "is not supported; stream the response instead.", "unsupported_parameter")
     fields.ignore("stream_options")
     fields.ignore("image")  # Settings, not an image.
-    for extra in fields.take("include", list) or ():
-        fields.report(f"include:{checked(extra, str, 'include')}")
+    included = [checked(extra, str, "include") for extra in fields.take("include", list) or ()]
+    for extra in included:
+        if extra != LOGPROBS:
+            fields.report(f"include:{extra}")
+    if LOGPROBS in included or fields.left.get("top_logprobs"):
+        body.logprobs = True
+        body.put("logprobs", True, "include")
     body.move("max_output_tokens", "max_completion_tokens")
     _format(body, Fields(fields.take("text", dict) or {}, "text"))
     if (instructions := fields.raw("instructions")) is not None:

@@ -10,6 +10,7 @@ from typing import Any
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._openai_responses import StreamState, event
 from reference_nodes.http.api import ResponseEncoder
+from reference_nodes.http.logprobs import chat_logprobs
 from reference_nodes.http.responses._echo import echoed_fields
 from reference_nodes.http.tools import Call, arguments_of, verbatim
 from reference_nodes.text._response import ResponseStream
@@ -58,6 +59,9 @@ class ResponseWriter(ResponseEncoder):
         self._open: dict[str, Any] | None = None
         """The open output item, which receives text or arguments."""
         self._text: list[str] = []
+        self._logprobs: list[dict[str, Any]] = []
+        """Those of the open message."""
+        self._num_scored = 0
         self._num_calls = 0
         """Number of tool calls started."""
 
@@ -66,7 +70,7 @@ class ResponseWriter(ResponseEncoder):
         if thought:
             self._items.append(_text_item("reasoning", thought, self._status))
         if text or (not self._items and not calls):
-            self._items.append(_text_item("message", text, self._status))
+            self._items.append(_text_item("message", text, self._status, logprobs=self._new_logprobs()))
         self._items += map(self._call, calls)
         self.report_output()
         return self._response(self._status)
@@ -148,7 +152,16 @@ class ResponseWriter(ResponseEncoder):
             yield self._event("response.output_item.added", item={**self._open, "content": []}, **self._at)
             yield self._event("response.content_part.added", part=self._open["content"][0], **self._part(self._open))
         self._text.append(text)
-        yield self._event(f"response.{PARTS[kind]}.delta", delta=text, logprobs=[], **self._part(self._open))
+        logprobs = self._new_logprobs() if kind == "message" else []
+        self._logprobs += logprobs
+        yield self._event(f"response.{PARTS[kind]}.delta", delta=text, logprobs=logprobs, **self._part(self._open))
+
+    def _new_logprobs(self) -> list[dict[str, Any]]:
+        """Return the logprobs of the text since the last call; none unless they were requested."""
+        assert self._answer is not None
+        found = self._answer.judged(self._num_scored)
+        self._num_scored += len(found)
+        return list(chat_logprobs(found, self._answer.target.vocabulary)["content"])
 
     def _close(self, cut: bool = False) -> Iterator[bytes]:
         """Finish the open item. ``cut`` means that it is a truncated tool call."""
@@ -166,8 +179,9 @@ class ResponseWriter(ResponseEncoder):
                 yield self._event("response.custom_tool_call_input.done", **payload, **place)
             yield self._done({**item, **payload, "status": "incomplete" if cut else "completed"})
             return
-        done, place = _text_item(kind, text, self._status, item["id"]), self._part(item)
-        yield self._event(f"response.{PARTS[kind]}.done", text=text, logprobs=[], **place)
+        logprobs, self._logprobs = self._logprobs, []
+        done, place = _text_item(kind, text, self._status, item["id"], logprobs), self._part(item)
+        yield self._event(f"response.{PARTS[kind]}.done", text=text, logprobs=logprobs, **place)
         yield self._event("response.content_part.done", part=done["content"][0], **place)
         yield self._done(done)
 
@@ -227,10 +241,12 @@ def _id(kind: str) -> str:
     return f"{kind}_{os.urandom(16).hex()}"
 
 
-def _text_item(kind: str, text: str, status: str, item_id: str = "") -> dict[str, Any]:
+def _text_item(
+    kind: str, text: str, status: str, item_id: str = "", logprobs: Sequence[dict[str, Any]] = ()
+) -> dict[str, Any]:
     """Return a message or reasoning output item that contains ``text``."""
     head = {"type": kind, "id": item_id or _id("msg" if kind == "message" else "rs"), "status": status}
     part = {"type": PARTS[kind], "text": text}
     if kind == "reasoning":
         return {**head, "summary": [], "content": [part]}
-    return {**head, "role": "assistant", "content": [{**part, "annotations": [], "logprobs": []}]}
+    return {**head, "role": "assistant", "content": [{**part, "annotations": [], "logprobs": list(logprobs)}]}

@@ -167,7 +167,7 @@ async def test_either_session_of_an_unstreamed_response_may_start_over(tmp_path,
         items += [Committed(0, tuple(vocabulary.encode_more(text)), None), Completed(Finish.LENGTH, None)]
         for item in started, *items:
             sessions[number].push(item)
-    monkeypatch.setattr("reference_nodes.text._budget_session.end_session", lambda *_: trio.sleep(0))
+    monkeypatch.setattr("reference_nodes.text._chained_session.end_session", lambda *_: trio.sleep(0))
     budget = ReasoningBudget(request, vocabulary, partial(reader_for, request, vocabulary, prompt))
     async with trio.open_nursery() as nursery:
         node = SimpleNamespace(nursery=nursery)
