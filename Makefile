@@ -67,7 +67,7 @@ programs: $(PROGRAMS)/.made ## other people's clients and agents, in an environm
 	PATH="$(CURDIR)/$(PROGRAMS)/ollama/bin:$$PATH:$(CURDIR)/$(PROGRAMS)/tools/bin" $(PROGRAMS)/bin/python -m pytest -n 0 -m 'programs and not campaign' \
 		tests/http/test_programs.py tests/http/test_rag.py tests/http/test_agents.py tests/http/test_ollama_differential.py \
 		tests/http/test_reasoning_settings.py tests/models/test_chat_formats_differential.py \
-		tests/models/test_ollama_converter.py tests/http/test_measuring_tools.py $(ARGS)
+		tests/models/test_ollama_converter.py tests/http/test_measuring_tools.py tests/http/test_compliance.py $(ARGS)
 
 platforms: $(VENV)/.tests ## ARM, old x86, Windows, newer Pythons and GPUs under emulators, in an hour or more (as root; ARGS="-k arm")
 	for each in arm64 windows pythons vulkan actionlint; do tests/platforms/setup/$$each.sh || exit; done

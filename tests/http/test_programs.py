@@ -53,6 +53,7 @@ TOOL: Any = {
 @pytest.fixture(scope="module")
 def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"  # otherwise it downloads a price list
+    os.environ["LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS"] = "True"
     with http_server(tmp_path_factory.mktemp("programs"), MODEL) as server:
         yield server.address
 
