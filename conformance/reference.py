@@ -164,13 +164,13 @@ def logprob(bits: dict[int, int], size: int, token: int, count: int) -> tuple[in
     """Cost of a token, and the ``count`` that rank first with theirs (S-SAMP-15). What has no bits is taken out."""
     fixed = {v: fixed_logit(b) for v, b in bits.items() if b != 0xFF800000}
     peak = max(fixed.values())
-    drops = {v: min((peak - f) * log2_e_q32() // 2**32, 64 * 2**24) for v, f in fixed.items()}
-    total = sum(map(weight, drops.values()))
+    drops = {v: (peak - f) * log2_e_q32() // 2**32 for v, f in fixed.items()}
+    total = sum(weight(min(drop, 64 * 2**24)) for drop in drops.values())
     e = total.bit_length() - 1
     behind = log2_q24(total // 2 ** (e - 35)) + (e - 75) * 2**24
 
     def cost(v: int) -> int:
-        return (drops.get(v, 64 * 2**24) + behind + 2**11) // 2**12
+        return min((drops.get(v, 2**36) + behind + 2**11) // 2**12, 2**24 - 1)
 
     order = sorted(fixed, key=lambda v: (-float_of(bits[v]), v))
     order += [v for v in range(min(size, count + len(fixed))) if v not in fixed]

@@ -61,6 +61,8 @@ MUTANTS = (
            (Patch(TREE_VERIFICATION, "logprob_of(row_of(node), token, item.logprobs)", "logprob_of(rows(node), token, item.logprobs)"),)),
     Mutant("logprobs-cut-the-half", "rounds costs down", "S-SAMP-15", EXEC, ("parameters/logprob-example-3",),
            (Patch("dsdproto.sampling.logprobs", " + (1 << COST_SHIFT - 1)) >> COST_SHIFT", ") >> COST_SHIFT"),)),
+    Mutant("logprobs-stop-at-64-bits", "reports no token as more than 64 bits below the best", "S-SAMP-15", EXEC, ("parameters/logprob-far",),
+           (Patch("dsdproto.sampling.logprobs", "rounded = (drop + total", "rounded = (min(drop, fixed.DROP_MAX) + total"),)),
     Mutant("forced-text-without-logprobs", "emits forced text where each token needs a row", "V-23", "verifier", ("verifier/logprobs-of-the-target",),
            (Patch(TREE_VERIFICATION, "    elif by is not None and not (done.stopped or item.judges):", "    if by is not None and not (done.stopped or item.judges):"),)),
     Mutant("leader-takes-any-logprobs", "forwards a verifier's logprobs without validation", "S-23", "leader",

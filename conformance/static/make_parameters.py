@@ -284,8 +284,17 @@ def logprobs() -> list[Vector]:
             answer = {"cost": cost, "likeliest": [list(pair) for pair in likeliest]}
             title = f"how likely token {token} is by a row ({row_name}), and the {count} likeliest"
             case = f"parameters/logprob-{row_name}-{count}"
-            out.append(vector(case, title, "S-SAMP-15", compute("logprob", **params), ok=answer))
-    return out
+            # Before revision 2 of the clause, no cost was more than 64 bits above the lowest.
+            far = max([cost, *(each for _, each in likeliest)]) >= 64 << 12
+            version: dict[str, Any] = {"revision": 2, "since": "draft-11"} if far else {}
+            out.append(vector(case, title, "S-SAMP-15", compute("logprob", **params), ok=answer, **version))
+    logits = (0.0, -60.0, -1000.25, -2839.0, -2840.0)
+    bits = {token: unpack(">I", pack(">f", logit))[0] for token, logit in enumerate(logits)}
+    cost, likeliest = ref.logprob(bits, len(bits), 1, len(bits))
+    request = compute("logprob", row=_pairs(bits), vocabulary_size=len(bits), token=1, count=len(bits))
+    answer = {"cost": cost, "likeliest": [list(pair) for pair in likeliest]}
+    title = "unlikely tokens keep their own costs, up to the most that three bytes hold"
+    return [*out, vector("parameters/logprob-far", title, "S-SAMP-15", request, ok=answer, since="draft-11")]
 
 
 def make() -> list[Vector]:

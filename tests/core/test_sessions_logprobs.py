@@ -41,10 +41,10 @@ def reference_logprobs(request: Contract, count: int) -> list[Logprob]:
 def test_costs_are_those_of_a_log_softmax() -> None:
     """Logprobs are sent as costs: negative log2 probabilities in units of 1/4096 bit."""
     rng = np.random.default_rng(5)
-    for scale in (0.1, 1, 8):
+    for scale in (0.1, 1, 8, 200):
         row = rng.normal(0, scale, 50_000).astype(np.float32)
         exact = row.astype(np.float64) - float(row.max())
-        exact = np.maximum(exact, -64 * math.log(2)) - math.log(np.exp(exact).sum())
+        exact = exact - math.log(np.exp(exact).sum())
         order = np.argsort(-row, kind="stable")
         for token in (int(order[0]), int(order[500]), int(order[-1])):
             cost, likeliest = logprob_of(row, token, 20)
@@ -53,9 +53,15 @@ def test_costs_are_those_of_a_log_softmax() -> None:
             assert [-cost * math.log(2) / 4096 for _, cost in likeliest] == pytest.approx(exact[order[:20]], abs=1e-4)
 
 
+def test_a_cost_saturates_only_where_the_wire_ends() -> None:
+    row = np.array([0, -60, -2839, -2840, -1e30], np.float32)
+    found = [-cost * math.log(2) / 4096 for _, cost in logprob_of(row, 0, 5).likeliest]
+    assert found == pytest.approx([0, -60, -2839, -2839.13, -2839.13], abs=1e-3)
+
+
 def test_masked_tokens_rank_last() -> None:
     row = np.array([-np.inf, 1, 1, -np.inf], np.float32)
-    assert logprob_of(row, 3, 4) == (65 << 12, ((1, 4096), (2, 4096), (0, 65 << 12), (3, 65 << 12)))
+    assert logprob_of(row, 3, 4) == (0xFFFFFF, ((1, 4096), (2, 4096), (0, 0xFFFFFF), (3, 0xFFFFFF)))
     assert logprob_of(row, 1, 0) == (4096, ())
 
 

@@ -150,11 +150,11 @@ export function siblings(row, sampling, position, count) {
 export function logprob(row, size, token, count) {
   const rank = ranked(row);
   const best = F(rank[0][1]);
-  const drops = new Map(rank.map(([id, logit]) => [id, below(best - F(logit), S(65536))]));
-  const total = [...drops.values()].reduce((sum, x) => sum + BigInt(W(x)), 0n);
+  const drops = new Map(rank.map(([id, logit]) => [id, Number((BigInt(best - F(logit)) * BigInt(S(65536))) >> 32n)]));
+  const total = [...drops.values()].reduce((sum, y) => sum + BigInt(W(Math.min(y, 2 ** 30))), 0n);
   const e = total.toString(2).length - 1;
   const behind = L(Number(total >> BigInt(e - 35))) + (e - 75) * 2 ** 24;
-  const cost = (id) => Math.floor(((drops.get(id) ?? 2 ** 30) + behind + 2 ** 11) / 2 ** 12);
+  const cost = (id) => Math.min(Math.floor(((drops.get(id) ?? 2 ** 36) + behind + 2 ** 11) / 2 ** 12), 2 ** 24 - 1);
   const order = rank.slice(0, count).map(([id]) => id);
   for (let id = 0; id < size && order.length < count; id++) if (!drops.has(id)) order.push(id);
   return { cost: cost(token), likeliest: order.map((id) => [id, cost(id)]) };

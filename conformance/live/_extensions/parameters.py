@@ -354,7 +354,7 @@ ONE_TOKEN = replace(GRAMMAR, grammar=b"\x0f\x01\x01\x01\x01\x10\x00\x00\x00\x00"
 
 
 @live_case("verifier/logprobs", "Each token of a verdict has its cost and the likeliest tokens, drafted or not", "V-23",
-           "S-23", "S-SAMP-15", "S-17", needs=LOGPROB_NEEDS)  # fmt: skip
+           "S-23", "S-SAMP-15", "S-17", needs=LOGPROB_NEEDS, revision=2, since="draft-11")  # fmt: skip
 async def verdicts_have_logprobs(t: LiveHarness) -> None:
     """Each output token must have its negative log probability, and those of the top 0, 2 or 20 tokens."""
     peer = await t.connect(Role.LEADER, **WITH_LOGPROBS)
@@ -369,7 +369,7 @@ async def verdicts_have_logprobs(t: LiveHarness) -> None:
 
 @live_case("verifier/logprobs-of-the-target",
            "Costs come from the target's raw logits, before grammar and penalties, and no text is forced", "V-23",
-           "S-SAMP-15", needs=(*LOGPROB_NEEDS, "PARAMETERS"))  # fmt: skip
+           "S-SAMP-15", needs=(*LOGPROB_NEEDS, "PARAMETERS"), revision=2, since="draft-11")  # fmt: skip
 async def uses_raw_logits(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, **WITH_LOGPROBS)
     # Columns: sampling parameters, stop tokens, correct draft tokens per round.

@@ -29,7 +29,8 @@ def _scoring(tokens: tuple[int, ...] = TEXT, **changes: Any) -> dict[str, Any]:
     return contract_with(Parameters(continuation=tokens), max_tokens=len(tokens), stop_tokens=()) | changes
 
 
-@scoring_case("verifier/scoring", "A continuation is the stream, with the target's logprobs", "SC-1", "SC-2")
+@scoring_case("verifier/scoring", "A continuation is the stream, with the target's logprobs", "SC-1", "SC-2",
+              revision=2, since="draft-11")  # fmt: skip
 async def scores_the_continuation(t: LiveHarness) -> None:
     peer = await t.connect(Role.LEADER, features=FEATURES)
     for num_drafts in (0, 3):
