@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import base64
+import copy
+import itertools
 import json
 import os
 import shutil
@@ -57,13 +59,22 @@ class Browser:
         )
         os.close(to_browser)
         os.close(from_browser)
-        self._buffer = b""
-        self._number = 0
+        self._buffer = bytearray()
+        self._numbers = itertools.count(1)
         self._session: str | None = None
 
     def __enter__(self) -> Browser:
         targets = self.call("Target.getTargets")["targetInfos"]
         (page,) = (target["targetId"] for target in targets if target["type"] == "page")
+        return self._attach(page)
+
+    def new_tab(self) -> Browser:
+        """Open another page of this browser, in its own window so that both are visible. It shares ``events``."""
+        tab = copy.copy(self)
+        tab._session = None
+        return tab._attach(tab.call("Target.createTarget", url="about:blank", newWindow=True)["targetId"])
+
+    def _attach(self, page: str) -> Browser:
         self._session = self.call("Target.attachToTarget", targetId=page, flatten=True)["sessionId"]
         for domain in ("Page", "Runtime", "Log", "Network"):
             self.call(f"{domain}.enable")
@@ -80,14 +91,14 @@ class Browser:
 
     def call(self, method: str, **parameters: Any) -> Any:
         """Send a command and return its result, storing any events that come first. Raises RuntimeError on an error."""
-        self._number += 1
-        message: dict[str, Any] = {"id": self._number, "method": method, "params": parameters}
+        number = next(self._numbers)
+        message: dict[str, Any] = {"id": number, "method": method, "params": parameters}
         if self._session:
             message["sessionId"] = self._session
         os.write(self._write, json.dumps(message).encode() + b"\0")
         while True:
             answer = self._next()
-            if answer.get("id") == self._number:
+            if answer.get("id") == number:
                 if "error" in answer:
                     raise RuntimeError(f"{method}: {answer['error']}")
                 return answer["result"]
@@ -101,7 +112,8 @@ class Browser:
         """Clear the stored events, open a URL and wait for it to load."""
         self.events.clear()
         self.call("Page.navigate", url=address)
-        while not any(event.get("method") == "Page.loadEventFired" for event in self.events):
+        loaded = ("Page.loadEventFired", self._session)
+        while not any((event.get("method"), event.get("sessionId")) == loaded for event in self.events):
             self.events.append(self._next())
 
     def js(self, expression: str) -> Any:
@@ -162,5 +174,6 @@ class Browser:
             if not chunk:
                 raise RuntimeError("the browser has exited")
             self._buffer += chunk
-        message, _, self._buffer = self._buffer.partition(b"\0")
+        message = self._buffer[: self._buffer.index(0)]
+        del self._buffer[: len(message) + 1]
         return json.loads(message)

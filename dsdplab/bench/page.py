@@ -49,13 +49,14 @@ def part_{0}(lines):
 SECTION_TOKENS = 100
 """Approximate length of one section in tokens."""
 HISTORY = """(async () => {
-  const { add, newChat } = await import("/page/branches.js");
-  const chat = newChat();
-  for (let number = 0; number < %d; number += 2) {
-    add(chat, { role: "user", content: "Why is that?" });
-    add(chat, { role: "assistant", runs: [["It is **so**, and `thus`.\\n\\n- one\\n- two", null]] });
-  }
-  (await import("/page/talk.js")).begin(chat);
+  const { addMessages } = await import("/page/chat-changes.js");
+  const { openChat } = await import("/page/open-chat.js");
+  const turn = [
+    { role: "user", content: "Why is that?" },
+    { role: "assistant", runs: [["It is **so**, and `thus`.\\n\\n- one\\n- two", null]] },
+  ];
+  const message = (_, index) => ({ ...turn[index %% 2], id: `${index}`, parent: index ? `${index - 1}` : null });
+  await openChat().change(addMessages(Array.from({ length: %d }, message)));
 })()"""
 """JavaScript that shows a chat with the given number of messages."""
 BROWSER_METRICS = {"script_ms": "ScriptDuration", "layout_ms": "LayoutDuration", "style_ms": "RecalcStyleDuration"}
@@ -97,6 +98,7 @@ class StubChat:
         for number, word in enumerate(words):
             await buffer.say([(f"{word} ", "drafter" if number % 5 else None)], number + 2, number)
             await trio.sleep(WORD_INTERVAL_S)
+        buffer.note({"done": {"finish": "stop", "timings": {}}})
         buffer.end()
 
 
@@ -164,7 +166,7 @@ def _prepare(browser: Browser, address: str, case: Case) -> dict[str, float]:
     browser.until(f"document.querySelectorAll('#talk .text li').length === {case.messages}")
     browser.type("#question", "Go on.")
     browser.press("Enter")
-    browser.until("document.querySelector('.answer.open .text').textContent")
+    browser.until("document.querySelector('.answer.open .text')?.textContent")
     return _read_metrics(browser)
 
 

@@ -139,6 +139,7 @@ def test_a_chat_and_settings_survive_a_reload(page: Browser, server: HttpSide) -
     page.js("document.getElementById('new-chat').click()")
     assert texts(page, ".text") == []
     page.type("#search", "GUIDE")
+    page.until("document.querySelector('#chat-list small').textContent.includes('…')")
     assert texts(page, "#chat-list .name span") == ["How do I sort?"]
     assert "the guide" in texts(page, "#chat-list small")[0]
     click(page, "#chat-list", "Rename")
@@ -150,10 +151,7 @@ def test_a_chat_and_settings_survive_a_reload(page: Browser, server: HttpSide) -
     page.js("document.querySelector('#chat-list .name').click()")
     page.until("document.querySelector('.answer')")
     click(page, "#chat-list", "Delete")
-    assert texts(page, "#chat-list .name span") == ["Sorting"]
-    click(page, "#chat-list", "Confirm delete")
-    page.until("!document.querySelector('#chat-list .name')")
-    assert texts(page, ".text") == []
+    page.until("!document.querySelector('#chat-list .name, .text')")
 
 
 def test_messages_can_branch(page: Browser) -> None:
@@ -295,7 +293,7 @@ def test_chats_move_to_another_browser_with_their_files(page: Browser, server: H
     page.js(RECORD_REQUEST_JS)
     attach_files(page, "drop", {"<b>.md": repr("```\r\n<img src=x>\r\n"), "a.png": "new Uint8Array([137, 80, 0, 0])"})
     page.until("document.querySelector('#attach-news p')")
-    assert texts(page, "#attach-news p")[0].startswith("a.png was not attached. This is not a text file")
+    assert texts(page, "#attach-news p")[0].startswith("a.png was not attached. It is not a text file")
     attach_files(page, "paste", {"wide.txt": "new Uint8Array([255, 254, 252, 0])", "long.txt": "'a'.repeat(2e6)"})
     page.until("document.querySelector('#attach-news p')?.textContent.includes('2 MB per message')")
     attach_files(page, "change", {"wrong.txt": "'no'"})
@@ -320,12 +318,12 @@ def test_chats_move_to_another_browser_with_their_files(page: Browser, server: H
     page.until("window.written")
     written = page.js("window.written")
     assert json.loads(written)["chats"][0]["title"] == "How do I sort?"
-    page.js("indexedDB.deleteDatabase('dsdp'); sessionStorage.clear()")
+    page.js("indexedDB.deleteDatabase('dsdp-chats'); sessionStorage.clear()")
     page.visit(server.address)
     assert texts(page, "#chat-list .name") == []
     import_chats(page, written)
     page.until("document.getElementById('chats-news').textContent === 'Imported 1 of 1 chats.'")
-    assert texts(page, "#chat-list .name span") == ["How do I sort?"]
+    page.until("document.querySelector('#chat-list .name span')?.textContent === 'How do I sort?'")
     page.js("document.querySelector('#chat-list .name').click()")
     page.until("document.querySelector('.question .file')")
     page.js("document.querySelector('.question .file summary').click()")
@@ -342,7 +340,8 @@ def test_chats_move_to_another_browser_with_their_files(page: Browser, server: H
 
 LOAD_STORAGE_JS = """(async ({ localStorage: items, indexedDB: database }) => {
     Object.assign(localStorage, items);
-    await new Promise((done) => (indexedDB.deleteDatabase("dsdp").onsuccess = done));
+    for (const name of ["dsdp", "dsdp-chats"])
+        await new Promise((done) => (indexedDB.deleteDatabase(name).onsuccess = done));
     if (!database) return;
     const request = indexedDB.open(database.name, database.version);
     request.onupgradeneeded = () => {
@@ -374,7 +373,8 @@ def check_chats_intact(page: Browser, chats: list[Any]) -> None:
             re.findall(r"\w{3,}", " ".join(texts(page, "#now .text :is(p, li)")))
         )
         assert bool(texts(page, "#now .text [class^=who-]")) == any(who for _, who in runs)
-        stored = page.js(f"import('/page/store.js').then(({{ find }}) => find({json.dumps(chat['id'])}))")
+        exported = page.js("import('/page/chat-store.js').then(({ exportChats }) => exportChats())")
+        (stored,) = (each for each in exported if each["id"] == chat["id"])
         assert len(stored["messages"]) == len(chat["messages"])
         for now, then in zip(stored["messages"], chat["messages"]):
             assert {**then, "answer": None}.items() <= {**now, "answer": None}.items()

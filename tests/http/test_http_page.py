@@ -39,10 +39,12 @@ RESPONSE_DONE_JS = "document.querySelector('.answer:not(.open)')"
 MODEL_ROWS_JS = "[...document.querySelectorAll('#models-text li')].map((row) => row.textContent)"
 TEXT_BY_ID_JS = "document.getElementById('%s').textContent"
 CAN_RESUME_JS = """(async () => {
-    const { all } = await import("/page/store.js");
-    return (await all()).some(({ messages }) => messages.at(-1).answer);
+    const { exportChats, readMessage } = await import("/page/chat-store.js");
+    const [{ id, messages }] = await exportChats();
+    const { answer, request } = await readMessage(id, messages.at(-1).id);
+    return Boolean(answer && !request);
 })()"""
-"""Whether the page has the id that it needs to resume the running response."""
+"""Whether the page knows that the server has accepted the running response."""
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +77,7 @@ class Page:
 
     async def reload(self, address: str) -> None:
         """Reload after the browser has flushed its writes. A database read waits for them."""
-        await self.js("import('/page/store.js').then(({ all }) => all()).then(() => true)")
+        await self.js("import('/page/chat-store.js').then(({ listChats }) => listChats()).then(() => true)")
         await self.visit(address)
 
     async def ask(self, text: str, tokens: int = 60) -> None:
@@ -222,7 +224,7 @@ async def test_response_survives_a_page_reload(testbed: LiveCluster, chromium: B
         gone = await page.js(
             "(async () => (await fetch('/dsdp/chat/x')).status + (await (await fetch('/dsdp/chat/x')).text()))()"
         )
-        assert gone.startswith("404") and "was not read for 10 minutes" in gone
+        assert gone.startswith("404") and "probably restarted" in gone
 
 
 @in_trio

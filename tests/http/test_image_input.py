@@ -367,7 +367,7 @@ def test_vision_capability_needs_an_encoder(http, monkeypatch, state):
     monkeypatch.setattr(_image_encoding, "image_support", lambda _: ImageSupport(state))
     listed = "vision" in http.post("/api/show", json={}).json()["capabilities"]
     assert listed == http.get("/props").json()["modalities"]["vision"] == (state == "ready")
-    assert http.get("/dsdp/features").json() == {"reasoning": True, "images": listed}
+    assert http.get("/dsdp/features").json().items() >= {"reasoning": True, "images": listed}.items()
     assert listed == ("image" in http.get("/v1/models").json()["data"][0]["architecture"]["input_modalities"])
 
 
@@ -537,8 +537,8 @@ def test_web_ui_sends_stores_and_exports_images(page, server, encoder, contracts
     page.js("HTMLAnchorElement.prototype.click = () => {}; document.getElementById('export').click()")
     page.until("window.exported")
     exported = page.js("exported.text()")
-    assert json.loads(exported)["version"] == 3
-    read = "import('/page/transfer.js').then(({ readChats }) => readChats(%s).length).catch(String)"
+    assert json.loads(exported)["version"] == 4
+    read = "import('/page/chat-export.js').then(({ parseChats }) => parseChats(%s).length).catch(String)"
     assert page.js(read % json.dumps(exported)) == 1
     assert "damaged" in page.js(read % json.dumps(exported.replace("data:image", URL)))
 

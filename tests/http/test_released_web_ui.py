@@ -1,4 +1,4 @@
-"""The web UI reads the storage and the export that 0.7.0 and 0.8.0 wrote.
+"""The web UI reads the storage and the export that releases wrote.
 
 Both samples of 0.7.0 hold one chat with two images. The server rejected the second image.
 """
@@ -9,7 +9,13 @@ from pathlib import Path
 import pytest
 
 from dsdplab.bench.chromium import Browser, find_chromium
+from reference_nodes.http.static import KINDS
+from tests.http.web_ui import NUM_TOKENS, TIMEOUT_S, open_browser, text_of
+from tests.http.web_ui import site as site
 from tests.support.http_node import http_server, write_tool_model
+from tests.support.releases import RELEASES, released_files
+from tests.support.samples import sampled
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install")
 
@@ -58,7 +64,8 @@ def check_chats(page, chats):
     questions = page.js("[...document.querySelectorAll('.question > p')].map((item) => item.textContent)")
     assert questions == ["What is this?", "And this?"]
     assert "cannot read an image" in page.js("document.querySelector('.answer:last-child .offer').textContent")
-    assert page.js("import('/page/store.js').then(({ all }) => all())") == chats
+    stored = page.js("import('/page/chat-store.js').then(({ exportChats }) => exportChats())")
+    assert [{name: chat[name] for name in chats[0]} for chat in stored] == chats
 
 
 def test_stored_chat_with_images_and_settings(server, page):
@@ -88,3 +95,50 @@ def test_stored_warning_and_image_detail(server, page):
     page.js("document.querySelector('#chat-list .name').click()")
     page.until("[...document.querySelectorAll('.note')].some((note) => note.textContent.includes('not see image 1'))")
     assert page.js("document.getElementById('image_detail').value") == "high"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", sampled(list(RELEASES)[1:], "0.2.0", "0.10.0"))
+def test_a_tab_of_a_release_can_stay_open(site, version):
+    """The released page runs against this node. What it stores before and after the upgrade reaches the new page."""
+    files = released_files(version, "reference_nodes/http/page", "")
+    files = {f"/page/{Path(path).name}": text.encode() for path, text in files.items()}
+
+    def released_file(method, path):
+        name = "/page/index.html" if path == "/" else path
+        return name in files and (KINDS[name.rpartition(".")[2]], files[name])
+
+    def ask(question):
+        old.js(f"document.getElementById('longest').value = {NUM_TOKENS}")
+        old.fill("#question", question)
+        old.browser.press("Enter")
+        turns.append(question)
+        old.until(f"document.querySelectorAll('.answer:not(.open)').length === {len(turns)}")
+        block_until(lambda: question in old.stored_text() and '"answer"' not in old.stored_text(), TIMEOUT_S)
+
+    turns = []
+    with open_browser(site.url) as old:
+        site.proxy.intercept = released_file
+        old.browser.visit(site.url)
+        old.until("document.querySelector('#nodes li')")
+        has_system_prompt = version != "0.2.0"  # It stored no settings.
+        if has_system_prompt:
+            old.set(system="Be brief.")
+        ask("one")
+        site.proxy.intercept = lambda method, path: None
+        new = old.another()
+        new.select("one")
+        assert new.value("system") == "Be brief." * has_system_prompt
+        new.rename("one", "Numbers")
+        new.ask("in the new tab")
+        ask("in the old tab")
+        new.js("dispatchEvent(new Event('focus'))")
+        new.click("Next version")
+        new.shows(".question > p", ["one", "in the old tab"])
+        (chat,) = new.chats()
+        assert chat["title"] == "Numbers" and len(chat["messages"]) == 6 and all(map(text_of, chat["messages"]))
+        # The old tab saves its whole copy again, which must not undo a deletion or leave the text behind.
+        new.delete("Numbers")
+        new.click("Erase now")
+        ask("after the deletion")
+        assert new.reload().chats() == [] and "in the old tab" not in new.stored_text()

@@ -65,6 +65,20 @@ async def test_unread_response_expires() -> None:
 
 
 @with_mock_clock
+async def test_a_response_can_be_stopped_before_it_begins():
+    store = ResponseStore(Node(None))
+    store.stop("early")
+    with pytest.raises(ApiError, match="was stopped"), store.preparing("early"):
+        pass
+    with pytest.raises(ApiError, match="was stopped"), store.preparing("slow"):
+        store.stop("slow")
+        await trio.sleep_forever()
+    with store.preparing("other"):
+        store.stop("slow")
+        await trio.sleep(1)
+
+
+@with_mock_clock
 async def test_full_store_evicts_the_oldest_response() -> None:
     async with trio.open_nursery() as nursery:
         store = ResponseStore(Node(nursery))  # type: ignore[arg-type]

@@ -45,9 +45,9 @@ THINK_TIME_S = 4.0
 """Seconds between an answer and the next question."""
 RESPONSE_FINISHED_JS = "!document.querySelector('.answer.open')"
 READ_SAVED_CHATS = """(async () => {
-  const { all } = await import("/page/store.js");
-  const { path, textOf } = await import("/page/branches.js");
-  return (await all()).map((chat) => path(chat).map((message) => [message.role, textOf(message)]));
+  const { exportChats } = await import("/page/chat-store.js");
+  const { textOf } = await import("/page/chat-tree.js");
+  return (await exportChats()).map((chat) => chat.messages.map((message) => [message.role, textOf(message)]));
 })()"""
 
 

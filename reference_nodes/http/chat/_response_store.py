@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 
 import trio
 
@@ -21,6 +22,9 @@ UNREAD_SECONDS = 600.0
 """Seconds without a reader after which a response is stopped and discarded."""
 MAX_RESPONSES = 64
 """Maximum stored responses. Beyond this, the least recently read one is evicted."""
+MAX_DISCARDED = 1024
+"""Number of discarded responses whose id is remembered, so that a delayed request cannot start them again."""
+STOPPED = "This response was stopped before it was complete."
 
 
 class ResponseStore:
@@ -34,19 +38,45 @@ class ResponseStore:
         self.begun = 0
         """Total number of responses started."""
         self._responses: dict[str, tuple[ResponseBuffer, trio.CancelScope]] = {}
+        self._preparing: dict[trio.CancelScope, str] = {}
+        self._discarded: dict[str, str] = {}
+        """Why each response was discarded, by id, oldest first."""
         node.caller_stores.add(self)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._responses
 
     def find(self, name: str) -> ResponseBuffer:
         """Return the response with this id. Raises :class:`ApiError` if it is no longer stored."""
         if name in self._responses:
             return self._responses[name][0]
-        text = f"This response has expired: it was not read for {UNREAD_SECONDS / 60:g} minutes."
+        text = self._discarded.get(name, "The server no longer has this response. It has probably restarted.")
         raise ApiError(404, text, code="answer_gone")
 
-    def stop(self, name: str) -> None:
-        """Stop generating a response and discard it."""
+    def stop(self, name: str, reason: str = STOPPED) -> None:
+        """Stop and discard a response, also if it has not begun or its request has not arrived yet."""
+        self._discarded[name] = reason
+        if len(self._discarded) > MAX_DISCARDED:
+            del self._discarded[next(iter(self._discarded))]
+        for scope, other in self._preparing.items():
+            if other == name:
+                scope.cancel()
         if name in self._responses:
             self._responses.pop(name)[1].cancel()
+
+    @contextmanager
+    def preparing(self, name: str) -> Iterator[None]:
+        """Run the work that precedes :meth:`begin`. Raises :class:`ApiError` if the response is stopped."""
+        with trio.CancelScope() as scope:
+            if name in self._discarded:
+                scope.cancel()
+            self._preparing[scope] = name
+            try:
+                yield
+            finally:
+                del self._preparing[scope]
+        if scope.cancel_called:
+            raise ApiError(409, self._discarded.get(name, STOPPED), code="stopped")
 
     def stop_all(self) -> None:
         for name in list(self._responses):
@@ -55,7 +85,7 @@ class ResponseStore:
     def clear(self) -> None:
         """Discard the responses that have ended."""
         for name in [name for name, (buffer, _) in self._responses.items() if buffer.over]:
-            self.stop(name)
+            self.stop(name, "This response was discarded when the server's caches were cleared.")
 
     def begin(self, heard: ResponseBuffer, work: Callable[[], Awaitable[None]]) -> None:
         """Start ``work``, which streams a response into the given buffer, in the background."""
@@ -65,7 +95,7 @@ class ResponseStore:
         # Evict responses without a connected browser, least recently read first.
         unread = sorted((stored.read, name) for name, (stored, _) in self._responses.items() if not stored.reading)
         for _, name in unread[: max(len(self._responses) + 1 - MAX_RESPONSES, 0)]:
-            self.stop(name)
+            self.stop(name, "The server discarded this response to make room for newer ones.")
         scope = trio.CancelScope()
         self._responses[heard.name] = heard, scope
         self._node.nursery.start_soon(self._run_until_expired, heard, work, scope)
@@ -80,10 +110,11 @@ class ResponseStore:
                     del work  # it holds the request, which may be megabytes
                     while buffer.reading or trio.current_time() < buffer.read + UNREAD_SECONDS:
                         await trio.sleep(UNREAD_SECONDS / 10)
-                    nursery.cancel_scope.cancel()
+                    minutes = UNREAD_SECONDS / 60
+                    self.stop(buffer.name, f"This response has expired: it was not read for {minutes:g} minutes.")
         finally:
             self._responses.pop(buffer.name, None)
-            buffer.end(ApiError(503, "This response was stopped before it was complete.", code="stopped"))
+            buffer.end(ApiError(503, STOPPED, code="stopped"))
 
 
 async def _run(buffer: ResponseBuffer, work: Callable[[], Awaitable[None]]) -> None:

@@ -2,7 +2,7 @@
 
 The events, by JSON key:
 
-- ``answer``: the id for resuming the stream.
+- ``answer``: the id for resuming or stopping the response.
 - ``context``: the context ``size``, the tokens ``used`` by the prompt and the number of messages ``left_out``.
   The same event has the ``model``.
 - ``warnings``: texts about images that were reduced or replaced, and reasoning settings without an effect.
@@ -12,11 +12,13 @@ The events, by JSON key:
   (see :mod:`~reference_nodes.http.chat._incremental_markdown`).
 - ``waiting``, ``interrupted``, ``resumed``, and finally ``done`` or ``error``.
 
-Each response is buffered and stored by id, so a browser can disconnect and replay it later.
+Each response is buffered and stored by id, so a browser can disconnect and replay it later. A request may choose
+that id in its own ``answer`` field. It can then be repeated safely, and stopped before the server has received it.
 """
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -36,7 +38,7 @@ from reference_nodes.http._openai_responses import KEEPALIVE, event
 from reference_nodes.http.api import Api
 from reference_nodes.http.chat._attachments import read_file
 from reference_nodes.http.chat._context_usage import fit
-from reference_nodes.http.chat._features import model_features
+from reference_nodes.http.chat._features import image_advice, model_features
 from reference_nodes.http.chat._incremental_markdown import as_json
 from reference_nodes.http.chat._parser_process import GUEST_HISTORY_PARSER, HISTORY_PARSER
 from reference_nodes.http.chat._response_buffer import ResponseBuffer
@@ -59,6 +61,7 @@ MAX_CHARACTERS, MAX_BYTES = 1 << 20, 8 << 20
 """Maximum input characters and output bytes of one Markdown request. Further texts are returned as plain text."""
 MAX_CONCURRENT = 12
 """Maximum concurrent Markdown requests."""
+RESPONSE_ID = re.compile(r"[\w-]{16,64}", re.ASCII)
 
 
 class WebUiApi(Api):
@@ -73,6 +76,11 @@ class WebUiApi(Api):
         """The text and reasoning of a partial response that this request continues."""
 
     def read(self, document: object) -> Request:
+        if isinstance(document, dict) and "answer" in document:
+            self.heard.name = checked(document["answer"], str, "answer")
+            if not RESPONSE_ID.fullmatch(self.heard.name):
+                raise invalid("answer", "must be a random id of 16 to 64 letters, digits, hyphens or underscores.")
+            document = {name: value for name, value in document.items() if name != "answer"}
         if isinstance(document, dict) and "begun" in document:
             self.begun = checked(document["begun"], str, "begun")
             self.thought = checked(document.get("thought", ""), str, "thought")
@@ -107,6 +115,18 @@ class ChatEndpoint(GenerationEndpoint):
 
     async def answer(self, api: Api, request: Request, target: Target, sender: Sender) -> None:
         assert isinstance(api, WebUiApi)
+        buffer = api.heard
+        if buffer.name not in self._answers:
+            with self._answers.preparing(buffer.name):
+                request = await self._prepare(api, request, target, sender)
+        if buffer.name in self._answers:  # The same request has also come from another tab, or on a lost connection.
+            await tell(self._answers.find(buffer.name), sender)
+            return
+        with buffer.seat():  # count as a reader, or the next request could evict it before its first event is sent
+            self._answers.begin(buffer, partial(super().answer, api, request, target, sender))
+            await tell(buffer, sender)
+
+    async def _prepare(self, api: WebUiApi, request: Request, target: Target, sender: Sender) -> Request:
         request = await plan_images(self._service.node, target, request)
         # Attach any partial response to continue from, and measure how much of the context the prompt uses.
         request, context = await fit(target, request, api.begun, api.thought)
@@ -115,9 +135,7 @@ class ChatEndpoint(GenerationEndpoint):
             request = replace(request, messages=encoded.messages)
         api.heard.note({"context": context, "model": target.name})
         await api.heard.go_on(api.begun)  # the Markdown parser needs the text that this response continues
-        with api.heard.seat():  # count as a reader, or the next request could evict it before its first event is sent
-            self._answers.begin(api.heard, partial(super().answer, api, request, target, sender))
-            await tell(api.heard, sender)
+        return request
 
 
 async def tell(heard: ResponseBuffer, sender: Sender) -> None:
@@ -138,7 +156,8 @@ class ReplayEndpoint:
         http, sender, name = Http(scope, receive), Sender(send), scope["path_params"]["name"]
         self._service.access.check(http.headers)
         if http.method == "DELETE":
-            self._answers.stop(name)
+            if RESPONSE_ID.fullmatch(name):
+                self._answers.stop(name)
             await Response(status_code=204)(scope, receive, send)
             return
         buffer = self._answers.find(name)
@@ -220,7 +239,8 @@ async def _sampling(service: Service, http: Http) -> Response:
 
 
 async def _features(service: Service, http: Http) -> Response:
-    return JSONResponse(model_features(service.node, await _queried_target(service, http)))
+    target = await _queried_target(service, http)
+    return JSONResponse({**model_features(service.node, target), **image_advice(target)})
 
 
 def chat_routes(service: Service) -> list[Route]:

@@ -58,11 +58,15 @@ export class AnswerView {
     this.facts.replaceChildren(text);
   }
 
-  // Clears the notices, because they are replayed after reconnecting.
-  lost() {
+  shows(text, thought = "") {
+    return this.words.text === text && this.thought.textContent === thought;
+  }
+
+  // Clears the notices, because the server replays them to each new connection.
+  restart() {
     this.notes.replaceChildren();
     this.begin = null;
-    this.wait("Connection lost. Reconnecting …");
+    if (!this.words.length) this.wait("Processing the prompt …");
   }
 
   note(text, kind = "") {
@@ -89,7 +93,9 @@ export class AnswerView {
   }
 
   // Marks the message as finished. figures: as above, if known, plus `cut`, the reason why it is incomplete.
-  end(figures, ...buttons) {
+  end(figures, buttons, notes) {
+    for (const outdated of this.element.querySelectorAll(".offer, .note.calm")) outdated.remove();
+    for (const text of notes) this.note(text, "calm");
     this.element.classList.remove("open");
     this.fold.firstChild.textContent = "Reasoning";
     if (figures?.tokens) this.figures(figures);

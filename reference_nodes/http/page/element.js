@@ -21,7 +21,22 @@ function fill(node, attributes, children) {
   return node;
 }
 
-export const button = (text, onclick, kind = null) => element("button", { type: "button", class: kind, onclick }, text);
+// The second click of a double click often lands on a button that the first one has just put there.
+export const isRepeatedClick = (event) => event.detail > 1;
+
+export const button = (text, onclick, kind = null) =>
+  element("button", { type: "button", class: kind, onclick: (event) => isRepeatedClick(event) || onclick(event) }, text);
+
+// Like replaceChildren, but leaves the children that stay in place, so that they keep their focus and selection.
+export function setChildren(parent, children) {
+  const kept = new Set(children);
+  for (const child of [...parent.children]) if (!kept.has(child)) child.remove();
+  let next = parent.firstChild;
+  for (const child of children) {
+    if (child === next) next = next.nextSibling;
+    else parent.insertBefore(child, next);
+  }
+}
 
 export const byId = (id) => document.getElementById(id);
 

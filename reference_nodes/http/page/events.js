@@ -27,11 +27,12 @@ export class Refused extends Error {
     this.code = proxyLimit ? "too_large" : error?.code;
     this.param = error?.param;
     this.status = status;
+    this.isFromProxy = !error;
   }
 }
 
-// Transient errors: a proxy whose server is down sends no error code, and a server still counting dead connections sends 429.
-const isPassing = ({ status, code }) => status === 429 || (status >= 500 && !code);
+// Transient errors: a proxy whose server is down sends no error document, and a server still counting dead connections sends 429.
+const isPassing = ({ status, isFromProxy }) => status === 429 || (status >= 500 && isFromProxy);
 
 // Whether a request failed for a transient reason and is worth retrying.
 export const isLost = (fault) => (fault instanceof Refused ? isPassing(fault) : fault.name !== "AbortError");
@@ -43,12 +44,18 @@ export const pause = (ms, signal) =>
     signal?.addEventListener("abort", done, { once: true });
   });
 
+// Browsers report every network error as a TypeError, with a text such as "Failed to fetch".
+function rethrowReadable(error) {
+  throw error instanceof TypeError ? new Error("The server is not responding. Check that its node is running.", { cause: error }) : error;
+}
+
 export async function ask(path, body, signal, method = body === undefined ? "GET" : "POST") {
   if (hold && !hold.except.includes(path) && !signal?.aborted) {
     await Promise.race([hold.released, new Promise((done) => signal?.addEventListener("abort", done, { once: true }))]);
   }
   const headers = key ? { Authorization: `Bearer ${key}` } : {};
-  const response = await fetch(urlOf(path), { method, headers, signal, body: body instanceof ArrayBuffer ? body : JSON.stringify(body) });
+  const request = { method, headers, signal, body: body instanceof ArrayBuffer ? body : JSON.stringify(body) };
+  const response = await fetch(urlOf(path), request).catch(rethrowReadable);
   if (response.ok) return response;
   const document = await response.json().catch(() => null);
   throw new Refused(document?.error, response.status);
@@ -71,7 +78,7 @@ export async function* chunks(path, body, signal, patient = false) {
     const reader = (await ask(path, body, request.signal)).body.getReader();
     for (;;) {
       expect();
-      const { value, done } = await reader.read();
+      const { value, done } = await reader.read().catch(rethrowReadable);
       if (done) return;
       yield value;
     }

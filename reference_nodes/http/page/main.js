@@ -1,16 +1,23 @@
 // The web UI's entry point: initializes the page and follows the cluster's status stream.
 
-import { openChats } from "./chats.js";
+import { unfinishedResponses } from "./chat-actions.js";
+import { onStorageError } from "./chat-database.js";
+import "./chat-import.js";
+import { loadChatList, showChatPanel } from "./chat-list.js";
+import { migrateChats } from "./chat-migration.js";
 import { happened, showCluster } from "./cluster.js";
+import { holdMessages } from "./composer.js";
+import "./conversation.js";
 import { onLinkLost } from "./drafting.js";
-import { byId } from "./element.js";
+import { byId, say } from "./element.js";
 import { events, pause } from "./events.js";
 import { enter, isGuest, isShutOut, showGuest, tryAnotherWay } from "./guest.js";
-import { leave, running } from "./hearing.js";
 import "./invitation.js";
 import { keepKey } from "./keys.js";
 import { followModels } from "./models.js";
+import { restoreOpenChat } from "./open-chat.js";
 import { showGuests } from "./phone.js";
+import { syncResponses } from "./responses.js";
 import { showLost, showUpkeep } from "./upkeep.js";
 
 const AGAIN_SECONDS = 2;
@@ -20,7 +27,12 @@ const narrow = matchMedia("(max-width: 56rem)");
 const fold = () => (byId("cluster").open = byId("device-folded").open = !narrow.matches);
 narrow.addEventListener("change", fold);
 fold();
-openChats();
+
+onStorageError((error) => say("not-kept", `This browser cannot store the chat: ${error.message.replace(/\.$/, "")}. To keep it, export it before you close this tab.`));
+const migrate = () => migrateChats().catch((error) => say("not-kept", `Chats from an earlier version could not be moved yet: ${error.message}`));
+showChatPanel();
+holdMessages(migrate().then(restoreOpenChat)).then(loadChatList).then(syncResponses);
+addEventListener("focus", migrate);
 
 // Browsers allow six connections per server across all tabs, so a hidden tab closes its status stream.
 const inSight = () =>
@@ -36,10 +48,7 @@ const inSight = () =>
 let watching = new AbortController();
 document.addEventListener("visibilitychange", () => document.hidden && watching.abort());
 onLinkLost(() => watching.abort()); // the first event of a new stream tells whether another tab has the link
-addEventListener("pagehide", () => {
-  watching.abort();
-  leave();
-});
+addEventListener("pagehide", () => watching.abort());
 addEventListener("pageshow", ({ persisted }) => persisted && location.reload());
 
 // Reload after a server upgrade. Chats and running responses survive a reload.
@@ -48,7 +57,7 @@ function compare(served) {
   const older = version && version !== served;
   version = served;
   if (!older) return;
-  if (running() || byId("question").value) happened("A new version of the web UI is available. Reload when you are ready.", true);
+  if (unfinishedResponses().length || !byId("not-kept").hidden || byId("question").value) happened("A new version of the web UI is available. Reload when you are ready.", true);
   else location.reload();
 }
 

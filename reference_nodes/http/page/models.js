@@ -1,26 +1,29 @@
 // The Models dialog: select a model, set the cluster's default, and download models.
 
+import { updateSettings } from "./chat-changes.js";
 import { copyButton } from "./copying.js";
 import { button, byId, element, size, withCode } from "./element.js";
 import { ask, events } from "./events.js";
+import { onOpenChatChange, openChat } from "./open-chat.js";
 
 const STARTER = /^smollm2(:q4)?$/;
 const [fetching, wanted, news] = ["fetch", "fetch-name", "fetch-news"].map(byId);
 let up = null; // the status from `dsdp up`; null under `dsdp serve`
 let listed = []; // the entries of /v1/models
 let seen = ""; // the cluster state for which `listed` was fetched
-let picked = ""; // the user's explicit choice
+let picked = openChat().chat.settings.model ?? ""; // the open chat's explicit choice
+let isFixed = false; // whether the server decides, as it does for guests
 let first = ""; // used without a default, so that a model that joins later does not take over the chat
 
 // Returns the model for the next message. Without an explicit choice, this follows the cluster's default.
-export const chosen = () => picked || up?.model || first;
+export const chosen = () => (isFixed ? "" : picked || up?.model || first);
 
 // Registers a listener for changes of the chosen model or its availability.
 const listeners = [];
 export const onModelChange = (listener) => listeners.push(listener);
 
 // Returns that model's context length in tokens, if it is known.
-export const contextLength = () => listed.find(({ id }) => id === chosen())?.max_input_tokens;
+export const contextLength = () => listed.find(({ id }) => id === chosen())?.max_input_tokens ?? undefined;
 
 // Updates the model list from a cluster status event.
 export async function followModels(event) {
@@ -33,7 +36,6 @@ export async function followModels(event) {
   seen = now;
   const names = listed.map(({ id }) => id);
   if (!names.includes(first)) first = names[0] ?? "";
-  if (!up && !names.includes(picked)) picked = ""; // Under `dsdp up`, keep the choice while its machine is offline.
   modelChanged();
   if (byId("models").open) list();
 }
@@ -52,14 +54,18 @@ function showChosen(model = chosen()) {
 
 // Shows a guest its only model. Guests cannot choose, and their requests name no model.
 export function showOnly(model) {
+  isFixed = true;
   showChosen(model ?? "No model available");
   byId("model").disabled = true;
 }
 
-function pick(name) {
-  picked = name;
-  modelChanged();
-}
+const pick = (name) => openChat().change(updateSettings({ model: name || undefined }));
+
+onOpenChatChange(({ chat }) => {
+  if (picked === (chat.settings.model ?? "")) return;
+  picked = chat.settings.model ?? "";
+  if (!isFixed) modelChanged();
+});
 
 // Returns a waiting message if the chosen model is not loaded, else an empty string.
 export const loadingText = () =>

@@ -1,0 +1,76 @@
+// What the user can do in the open chat: send, edit, stop, regenerate and continue.
+
+import { addMessages, restartResponse, setDraft } from "./chat-changes.js";
+import { lengthOf, newId, textOf, visibleBranch } from "./chat-tree.js";
+import { openChat, openNewChat } from "./open-chat.js";
+import { readerOf } from "./responses.js";
+import { hasSchema, imageDetail, settings, settingsAreValid, systemPrompt } from "./settings.js";
+
+const REGENERATE_TEMPERATURE = 0.7; // replaces 0, which (like reusing the seed) would repeat the response
+
+export const unfinishedResponses = (open = openChat()) => [...open.messages.values()].filter(({ answer }) => answer);
+
+export function stop() {
+  const open = openChat();
+  for (const message of unfinishedResponses(open)) open.change(readerOf(open.id, message).stop());
+}
+
+// Returns the fields of a response that is about to be requested.
+function requestFields(figures = {}, overrides = {}) {
+  const truncation = openChat().chat.truncate ? "auto" : undefined;
+  return {
+    answer: newId(),
+    request: { system: systemPrompt(), imageDetail: imageDetail(), truncation, ...settings(), ...overrides },
+    figures: { ...figures, ...(hasSchema() && { hasSchema: true }) },
+  };
+}
+
+const newResponse = (parent, overrides) => ({ id: newId(), parent, role: "assistant", runs: [], ...requestFields({}, overrides) });
+
+async function addTurn(parent, content, files, sentDrafts) {
+  const question = { id: newId(), parent, role: "user", content, ...(files.length && { files }) };
+  if (await openChat().change(addMessages([question, newResponse(question.id)], sentDrafts))) return;
+  // Another tab has just deleted the chat.
+  openNewChat();
+  openChat().change(setDraft("text", content || null));
+  for (const file of files) addDraftFile(openChat(), file);
+}
+
+// The name sorts by time, which keeps the files in order.
+let lastFileTime = 0;
+export const addDraftFile = (open, file) => open.change(setDraft(`file:${(lastFileTime = Math.max(Date.now(), lastFileTime + 1))}:${newId()}`, file));
+
+// Returns whether the message was sent. sentDrafts: the names of the drafts that it consists of.
+export function send(content, files, sentDrafts) {
+  if (unfinishedResponses().length || !(content.trim() || files.length) || !settingsAreValid()) return false;
+  const { chat, messages } = openChat();
+  addTurn(visibleBranch(chat, messages).at(-1)?.id ?? null, content, files, sentDrafts);
+  return true;
+}
+
+// Sends a new version of a user message. Returns whether it was sent.
+export function sendEdited(message, content, files) {
+  if (!settingsAreValid()) return false;
+  stop();
+  addTurn(message.parent, content, files, [`edit:${message.id}`]);
+  return true;
+}
+
+export function regenerate(message) {
+  if (!settingsAreValid()) return;
+  stop();
+  const open = openChat();
+  const isEmpty = !lengthOf(message);
+  const hasReply = [...open.messages.values()].some(({ parent }) => parent === message.id);
+  const overrides = isEmpty ? {} : { temperature: settings().temperature || REGENERATE_TEMPERATURE, seed: undefined };
+  if (isEmpty && !hasReply) open.change(restartResponse(message.id, { ...requestFields(), context: undefined, warning: undefined }));
+  else open.change(addMessages([newResponse(message.parent, overrides)]));
+}
+
+export function continueResponse(message) {
+  if (!settingsAreValid()) return;
+  stop();
+  const { model, tokens = 0, accepted = 0, seconds } = message.figures;
+  const begun = { length: textOf(message).length, thought: message.thought?.length ?? 0, tokens, accepted, seconds };
+  openChat().change(restartResponse(message.id, { ...requestFields({ model, tokens, accepted }), begun }));
+}
