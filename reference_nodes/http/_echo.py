@@ -15,7 +15,7 @@ from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary
 
 MAX_ECHO_ENTRIES = 1 << 20
-"""Maximum prompt logprobs that a request holds in memory. Each takes about 170 bytes."""
+"""Maximum prompt logprobs that a request holds in memory. Each takes up to about 350 bytes."""
 LARGE_ECHO_ENTRIES = 1 << 16
 """Requests with more take turns."""
 ENTRIES_PER_TOKEN = 3

@@ -98,7 +98,7 @@ class ChainedSession(Session, ABC):
         if self.discards:
             session.allow_restart()
         num_blocks = len(self._blocks)
-        rewind = partial(budget.rewind, budget.checkpoint()) if budget else lambda: None
+        rewind = partial(budget.rewind, budget.checkpoint()) if budget else None
         try:
             async for item in session:
                 self.client = session.client
@@ -108,7 +108,8 @@ class ChainedSession(Session, ABC):
                 if isinstance(item, Committed):
                     self._relay_block(item, budget.take(item.tokens) if budget else len(item.tokens), session)
                 elif isinstance(item, Restarted) and self.discards:
-                    rewind()
+                    if rewind:
+                        rewind()
                     self._start_over(item, self._blocks[:num_blocks])
                 elif isinstance(item, Restarted) and num_blocks:  # Only this session starts over, and it had no token.
                     self.push(Resumed(item.model, item.profile, item.profile_text, item.view))

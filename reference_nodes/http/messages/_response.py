@@ -44,7 +44,7 @@ class MessageWriter(ResponseEncoder):
         """Index of the open block; number of tool calls started."""
 
     def whole(self, text: str, calls: Sequence[Call], thought: str) -> dict[str, Any]:
-        blocks = (
+        blocks: list[dict[str, Any]] = (
             [{"type": "thinking", "thinking": thought, "signature": ""}] if thought and self._shows_thinking else []
         )
         blocks += [{"type": "text", "text": text, "citations": None}] if text or not (calls or blocks) else []
