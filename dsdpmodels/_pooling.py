@@ -87,8 +87,13 @@ def estimate_pool(files: ModelFiles, compute: Compute, *, forced: bool = False) 
     # Only a machine that would gain looks for cuts. The others use its result.
     gains = fit.gpu_last < fit.layers and (memory.gpu_bytes or fit.last < fit.layers)
     cuts = find_cuts(ViewSource(gguf)) if forced or gains else Cuts([], 1)
-    row_bytes = 4 * weights.number("embedding_length") * max(1, weights.number("hyper_connection.count"))
-    return PoolEstimate(replace(fit, cuts=tuple(cuts.starts), min_layers=cuts.min_layers), row_bytes, cuts.why_not)
+    fit = replace(fit, cuts=tuple(cuts.starts), min_layers=cuts.min_layers)
+    return PoolEstimate(fit, row_bytes(weights), cuts.why_not)
+
+
+def row_bytes(weights: Weights) -> int:
+    """Return the bytes that a stage of this model returns for one position."""
+    return 4 * weights.number("embedding_length") * max(1, weights.number("hyper_connection.count"))
 
 
 def pool_fit(weights: Weights, size: ModelSize, memory: MachineMemory) -> PoolFit:

@@ -11,6 +11,8 @@ from dsdproto.wire.messages import Manifest
 
 DIGESTED_TEXT = ("config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja")
 """The files of a folder that count for a model's digest, besides its weights (clause PL-5)."""
+FILLER_DIGEST = sha256(b"dsdp filler").digest()
+"""Names the endless blob of zeros with which members measure their links (clause WT-8)."""
 _FILE_NAME = re.compile(r"([a-zA-Z0-9][\w.+-]*/)*[a-zA-Z0-9][\w.+-]*\.(safetensors|gguf|json|jinja)", re.ASCII)
 _WINDOWS_DEVICE = re.compile(r"(^|/)(con|prn|aux|nul|com\d|lpt\d)[./]", re.IGNORECASE)
 

@@ -76,12 +76,14 @@ class NodeError(DsdpError):
 
     :param text: what was wrong, with the values that show it.
     :param advice: what the operator can do; empty where nothing can be said.
+    :param option: the command-line option, without dashes, whose value may have caused it.
     """
 
     code = "node"
     """Short stable name of the kind of error, for ``--json`` output."""
 
-    def __init__(self, text: str, advice: str = "") -> None:
+    def __init__(self, text: str, advice: str = "", *, option: str = "") -> None:
         super().__init__(f"{text} {advice}" if advice else text)
         self.text = text
         self.advice = advice
+        self.option = option

@@ -10,6 +10,7 @@ import os
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import trio
 
@@ -19,7 +20,7 @@ from dsdproto.node import NodeMachine
 from dsdproto.registry import SESSION_ID_BYTES, CommitProfile, ErrorCode, Feature, Role
 from dsdproto.roles.client import Clients, ClientState, Failed, Interrupted, Started
 from dsdproto.wire.messages import Contract, ModelOffer
-from reference_nodes._display.names import with_names
+from reference_nodes._display.names import name_of_id, with_names
 from reference_nodes._recovery import Loader, Recovery, availability, has_standby
 from reference_nodes.control._availability import Cause, Need
 from reference_nodes.resume import keep_going
@@ -139,7 +140,7 @@ class RetryLoop:
             return None
         text = failure.text + (f"; it did not come back in {timeout_s:g} s" if timeout_s else "")
         if need.model and (found := availability(self.node, need)).cause not in (None, Cause.NO_MACHINE):
-            text += f"; {found.diagnosis()}"
+            text += f"; {found.diagnosis(partial(name_of_id, self.node))}"
         return session.fail(replace(failure, text=text))
 
     def _options(self) -> list[tuple[Contract, Started | None]]:

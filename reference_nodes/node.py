@@ -326,7 +326,8 @@ async def _open_listeners(config: NodeConfig) -> list[trio.SocketListener]:
             # `dsdp up` gets here too, and it has neither --host nor a port 0.
             taken = error.errno in (errno.EADDRINUSE, errno.EACCES)
             advice = "Choose another --port." if taken else "Name an address of this machine with --host."
-            raise ConfigError(f"cannot listen on {host} port {port}: {error.strerror or error}.", advice) from error
+            text = f"cannot listen on {host} port {port}: {error.strerror or error}."
+            raise ConfigError(text, advice, option="port" if taken else "interface") from error
         except UnicodeError as error:
             raise ConfigError(f"{host!r} is not a host name.", "Set --host to an address of this machine.") from error
         except ValueError as error:

@@ -16,7 +16,6 @@ from dsdproto.policy.cost import CostModel
 from dsdproto.policy.pace import Mean
 from dsdproto.registry import Method, Role
 from dsdproto.roles.drafter import Drafter
-from dsdproto.roles.group import Group
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.leader._autoscaling import drafters_needed, verifiers_needed
@@ -88,6 +87,7 @@ def status_document(node: Node) -> dict[str, Any]:
         ],
         "address": node.address,
         "uptime_s": round(now - node.since, 3),
+        "leaving": node.requests.draining,
         "mailbox": node.host.waiting,
         "wire_bytes": {"received": received, "sent": sent},
         "links": [_link(node, link, now) for link in node.peers.links.values()],
@@ -170,7 +170,7 @@ def status_document(node: Node) -> dict[str, Any]:
         }
     for verifier in verifiers:
         if isinstance(verifier, Head):
-            document["group"] = _group(verifier.group)
+            document["group"] = _group(verifier)
     if node.host.disk is not None and node.config.disk_cache != 0:
         document["disk_cache"] = dataclasses.asdict(node.host.disk.stats)
     stage = machines.get(Role.STAGE)
@@ -182,19 +182,29 @@ def status_document(node: Node) -> dict[str, Any]:
     return document
 
 
-def _group(group: Group) -> dict[str, Any]:
-    """Who has which layers of the head's target; ranges without their last number."""
+def _group(head: Head) -> dict[str, Any]:
+    """Who has which layers of the head's target; ranges without their last number. Times are recent means per pass."""
+    group = head.group
     return {
         "model": group.config.own.name,
         "layers": group.config.layers,
         "here": group.config.own.layers,
         "others": [
-            {"layers": [seat.first, seat.last], "machine": seat.name, "link": seat.key[0], "ready": seat.seated}
+            {
+                "layers": [seat.first, seat.last],
+                "machine": seat.name,
+                "node": node_id_text(head.node_ids[seat.key[0]]),
+                "link": seat.key[0],
+                "ready": seat.seated,
+                "compute_ms": round(1000 * seat.cost.forward, 1),
+                "link_ms": round(1000 * seat.away, 1),
+            }
             for part in group.parts
             for seat in part.seats
         ],
         "elsewhere": group.elsewhere,
-        "whole": group.ready,
+        "compute_ms": round(1000 * head.watch.cost.forward, 1),
+        "whole": head.is_complete,
         "missing": group.missing,
         "lost": group.losses,
     }

@@ -38,6 +38,7 @@ LATER = {
     **dict.fromkeys(("RENEW", "RENEWED", "REVOKED", "CLEAR", "CLEARED"), ()),
     **dict.fromkeys(("PEER_REPORT", "Addresses", "Neighbour", "ModelName", "HeadReport", "NodeReport"), ()),
     **dict.fromkeys(("DesiredModel", "MemoryFit", "LocalModel", "LeaderLoad", "KeepAlive", "Endpoint"), ()),
+    **dict.fromkeys(("LinkReport", "PoolFailure"), ()),
     **dict.fromkeys(("FETCH", "HELD", "PART", "GRANT", "DONE"), ()),
     **dict.fromkeys(("SEAT", "SEATED", "ROWS", "PASSED", "VACATE", "KEPT"), ()),
     **dict.fromkeys(("STEP", "SequenceLimits", "Operation", "Run", "ImagePart", "PoolFit"), ()),

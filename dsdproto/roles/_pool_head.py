@@ -42,6 +42,12 @@ class PoolHead(Head):
             return PoolFault(None, self._own_error)
         return self.group.fault
 
+    @property
+    def awaited_stage(self) -> bytes | None:
+        """Until the model is offered: the node id of a stage whose response is outstanding, if any."""
+        waiting = [] if self._offered else [each for each in self.group.stages if each.waiting_since is not None]
+        return self.node_ids.get(waiting[0].key[0]) if waiting else None
+
     def handle(self, event: Event, now: float) -> list[Effect]:
         """See :meth:`Head.handle`."""
         match event:

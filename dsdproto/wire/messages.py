@@ -41,6 +41,7 @@ from dsdproto.registry import (
     MAX_PARAMETERS,
     MAX_PART,
     MAX_PASS_ROWS,
+    MAX_POOL_FAILURES,
     MAX_REASON,
     MAX_RETENTION_S,
     MAX_REVOKED,
@@ -351,6 +352,30 @@ class PoolFit:
     """the fewest layers in a range"""
     forced: int | None = uint(11, max=1, default=None)
     """1: its operator wants a pool even if it gains nothing"""
+    row_bytes: int | None = uint(13, min=1, max=U32, default=None)
+    """what a stage returns for one position; absent: the sender ignores clauses PL-16 to PL-18"""
+
+
+@record
+class LinkReport:
+    """The sender's measurement of its link to another member (clause PL-16)."""
+
+    node_id: bytes = bstr(1, size=NODE_ID_BYTES)
+    rtt_us: int = uint(2, max=U32)
+    receive_kbps: int | None = uint(3, min=1, max=U32, default=None)
+    """kilobits per second from that member to the sender; absent: it could not be measured"""
+
+
+@record
+class PoolFailure:
+    """Layers of a pool that a member could not load or compute (clause PL-17)."""
+
+    node_id: bytes = bstr(1, size=NODE_ID_BYTES)
+    first: int = uint(2, max=MAX_LAYERS)
+    end: int = uint(3, min=1, max=MAX_LAYERS)
+    reason: str = tstr(4, max=MAX_REASON)
+    unsupported: int | None = uint(5, max=1, default=None)
+    """1: no machine can run this range, but that member can run others"""
 
 
 @record
@@ -365,6 +390,8 @@ class LocalModel:
     """when the model is unloaded if it stays idle, in seconds since 1970"""
     private: int | None = uint(7, max=1, default=None)
     """1: the sender would not share its tokenizer (clause WT-2)"""
+    failed_on: bytes | None = bstr(9, size=NODE_ID_BYTES, default=None)
+    """the member that ``reason`` is about; absent: none in particular"""
 
 
 @record
@@ -409,6 +436,10 @@ class NodeReport:
     """equal for nodes on one machine, which fail together; absent: unknown"""
     max_context: int | None = uint(27, min=1, max=U32, default=None)
     """the context length to which its operator has limited it"""
+    links: tuple[LinkReport, ...] = array(29, LinkReport, max_items=MAX_NEIGHBOURS, default=())
+    pool_failures: tuple[PoolFailure, ...] = array(31, PoolFailure, max_items=MAX_POOL_FAILURES, default=())
+    prepared: tuple[int, ...] = uints(33, max=MAX_LAYERS, max_items=2, default=())
+    """first layer and end of the range of a pool that it has downloaded and checked (clause PL-18)"""
 
 
 @record

@@ -13,7 +13,7 @@ from contextlib import suppress
 import trio
 
 from dsdpmodels.disk import from_json
-from dsdproto.identity import node_id_text, short_node_id
+from dsdproto.identity import node_id_text, parse_node_id, short_node_id
 from dsdproto.registry import Role
 from dsdproto.wire.messages import DrafterEntry
 from reference_nodes._display.status_view import StatusView, attributed, names_in, trusted_fields
@@ -51,9 +51,14 @@ def machine_name(node: Node, node_id: bytes) -> str:
     return f"{shown} ({short_node_id(node_id)})" if namesakes else shown
 
 
+def name_of_id(node: Node, node_id: str) -> str:
+    """Like :func:`machine_name`, for a node ID as text."""
+    return machine_name(node, parse_node_id(node_id))
+
+
 def with_names(node: Node, text: str) -> str:
     """Replace the node ID prefixes in a message from the role state machines with machine names."""
-    for node_id in node.peers.names:
+    for node_id in (node.node_id, *node.peers.names):
         text = text.replace(node_id_text(node_id)[:NODE_ID_PREFIX_CHARS], machine_name(node, node_id))
     return text
 

@@ -7,15 +7,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from dsdproto._private_models import is_private_name
 from reference_nodes._display.activity import activity_text
-from reference_nodes._display.speedup import MIN_REPORTED_SPEEDUP, reported_speedup
+from reference_nodes._display.machines import MachineStatus, machines_in, offered_models
+from reference_nodes._display.speed import slow_machines, speed_lines
 from reference_nodes._display.status_view import (
     StatusView,
-    is_engine_entry,
     is_limited,
     knows_cluster,
     names_in,
@@ -30,40 +28,10 @@ DRAFT_HEAD = "its draft head"
 GETTING_READY = "The machines that hold its layers are still starting. Try again in a moment."
 JOINING = "has just joined, and may still be downloading or loading; see its own output"
 RECOVERING = "A machine with enough free memory will load it automatically. Try again in a minute."
-EMPTY_VIEW = StatusView(None)
-MAX_MEASUREMENT_AGE_S = 600
-"""Older measurements of a machine or link are not reported as problems."""
 QUORUM = 3
 """Number of voters that a commit group needs to survive the loss of one."""
 VAGUE_REASONS = ("paused", "silent", "unused")
 """Codes for an unused drafter that name no cause, from the most to the least informative."""
-
-
-class _Contribution(NamedTuple):
-    """What one machine adds to one verifier. ``speedup`` is 0 if that is unknown."""
-
-    speedup: float
-    node: str
-    text: str
-
-
-@dataclass(slots=True)
-class _Machine:
-    """A serving node that was either queried or is linked to a queried node."""
-
-    node: str
-    name: str
-    roles: set[str]
-    targets: list[str]
-    document: StatusView = EMPTY_VIEW
-    """Its status document; empty if it was not queried."""
-    linked: set[str] = field(default_factory=set)
-
-    @property
-    def runnable_targets(self) -> list[str]:
-        """Return the target models that this machine can run now, omitting a split model with missing layers."""
-        group = self.document["group"]  # the pipeline of a split model; "whole" if no layers are missing
-        return [name for name in self.targets if name != group["model"].text or group["whole"]]
 
 
 class Overview:
@@ -86,7 +54,7 @@ class Overview:
         views = [trusted_fields(StatusView(each)) for each in documents]
         self._errors = [_query_error(each) for each in views if not each["node"].text]
         self._documents = list({each["node"].text: each for each in views if each["node"].text}.values())
-        self._machines = _machines(self._documents)
+        self._machines = machines_in(self._documents)
         self._departed = {peer["node"].text for each in self._documents for peer in each["departed"]}
         self._newcomers = set(newcomers) - self._departed
         leaders = {each.node for each in self._machines if "leader" in each.roles}
@@ -154,29 +122,10 @@ class Overview:
                     errors.setdefault(names.get(peer["node"].text, peer["peer"].text), peer["error"].text)
             yield from (f"{machine.name} cannot reach {name}: {error}" for name, error in errors.items())
         yield from self._lost_models()
-        yield from self._slow_machines()
+        yield from slow_machines(self._machines)
         for model in self.answering:
             if not self._has_tokenizer(model):
                 yield f"This machine has no tokenizer for {model}. {tokenizer_advice(model)}"
-
-    def _slow_machines(self) -> Iterator[str]:
-        """Name the machines and links that the scheduler has recently found slow."""
-        names = {each.node: each.name for each in self._machines}
-        for machine in self._machines:
-            for entry in machine.document["leader"]["verifiers"]:
-                name = names.get(entry["node"].text)
-                if name is None or entry["age_s"].number > MAX_MEASUREMENT_AGE_S:
-                    continue
-                if entry["busy"]:
-                    times = f"{entry['forward_ms'].number:.0f} ms instead of {entry['best_forward_ms'].number:.0f} ms"
-                    yield f"{name} is busy with other work: a forward pass takes {times}."
-                elif entry["slow_link"] and name != machine.name:
-                    rtt = f"{entry['rtt_ms'].number:.0f} ms"
-                    yield f"The link from {machine.name} to {name} is slow: a round trip takes {rtt}."
-            for node, name in names.items():
-                if rate := machine.document["verifier"]["slow_links"][node].number:
-                    speed = f"{rate / 1e6:.1f} Mbit/s"
-                    yield f"The link from {machine.name} to {name} is too slow to share prefills: {speed}."
 
     def _lost_models(self) -> Iterator[str]:
         """Report models whose last verifier left, unless a ``dsdp up`` machine is taking over or can load them."""
@@ -230,7 +179,7 @@ class Overview:
             rows[names.get(node, short(node))] = f"{what} {shares[node]} of the text"
         return rows
 
-    def _describe_roles(self, machine: _Machine, share: str) -> Iterator[str]:
+    def _describe_roles(self, machine: MachineStatus, share: str) -> Iterator[str]:
         """Yield phrases for what a machine does. ``share`` is the formatted fraction of the text that it drafted."""
         document, group, stage = machine.document, machine.document["group"], machine.document["stage"]
         if "leader" in machine.roles:
@@ -247,7 +196,7 @@ class Overview:
             yield "holds layers of a model"
         heads = [DRAFT_HEAD] * any(offer["draft_head"] for offer in document["models"])
         if "drafter" in machine.roles or heads:
-            yield self._drafts(machine, heads + _offered(document, "drafter"), share)
+            yield self._drafts(machine, heads + offered_models(document, "drafter"), share)
         reports = [entry for each in self._documents for entry in each["leader"]["draft_heads"]]
         if {bool(entry["paused"]) for entry in reports if entry["node"].text == machine.node} == {True}:
             yield "its draft head is paused because it would add no speed"
@@ -256,10 +205,10 @@ class Overview:
         yield from _disk_cache(document["disk_cache"])
         if doing := document["up"]["doing"].text:
             yield f"is {doing}"
-        if document["leader"]["leaving"] or document["verifier"]["leaving"]:
+        if document["leaving"] or document["leader"]["leaving"] or document["verifier"]["leaving"]:
             yield "is leaving"
 
-    def _drafts(self, machine: _Machine, models: list[str], share: str) -> str:
+    def _drafts(self, machine: MachineStatus, models: list[str], share: str) -> str:
         text = f"drafts with {', '.join(models)}" if models else "drafts"
         text += f": {share} of the text" if share else ""
         leaders = [each["leader"] for each in self._documents if each["leader"]]
@@ -273,70 +222,8 @@ class Overview:
         return text + (", and is paused because it would add no speed" if paused and all(paused) else "")
 
     def speed(self, every_pair: bool = False) -> list[str]:
-        """Return what drafts and shared prefills gain, in at most one line per machine.
-
-        :param every_pair: add a line for each machine's contribution to each verifier, instead of only its best.
-        """
-        targets = {each.node: each.runnable_targets for each in self._serving}
-        measured = [
-            pace
-            for each in self._documents
-            for pace in each["leader"]["paces"]
-            # Leaders up to 0.9.0 name no model.
-            if pace["speedup"].number and pace["model"].text in ("", *targets.get(pace["verifier"].text, ()))
-        ]
-        defaults = {each["up"]["model"].text for each in self._documents}
-        # The last one counts: that of the default model, and of the leader that has measured it most recently.
-        measured.sort(key=lambda pace: (pace["model"].text in defaults, -pace["age_s"].number))
-        paces = {pace["verifier"].text: pace for pace in measured}
-        sentences: dict[str, list[str]] = {}
-        contributions: list[_Contribution] = []
-        for machine in self._serving:
-            pace = paces.get(machine.node, EMPTY_VIEW)
-            sentences[machine.node] = [*_own_speed(machine, pace)]
-            if pace["added"].value is not None:
-                contributions += self._measured_contributions(machine, pace["added"])
-            elif pace["speedup"].number and pace["by_drafter"].value is not None:
-                contributions += self._contributions(machine, pace["by_drafter"])
-        for machine in () if every_pair else self._machines:
-            own = sentences.setdefault(machine.node, [])
-            best = max((each for each in contributions if each.node == machine.node), default=None)
-            if best and (not own or best.speedup > 1):
-                own.append(best.text)
-        lines = [" ".join(each) for each in sentences.values() if each]
-        return lines + [each.text for each in contributions if every_pair]
-
-    def _measured_contributions(self, verifier: _Machine, added: StatusView) -> Iterator[_Contribution]:
-        """Report what each other machine's drafts add to the speed that the verifier reaches by itself."""
-        for other in self._machines:
-            if other is verifier or "drafter" not in other.roles:
-                continue
-            entry = added[other.node]
-            if entry["finding"].text == "faster":
-                speedup = entry["speedup"].number
-                text = f"Drafts from {other.name} make decoding on {verifier.name} {100 * (speedup - 1):.0f} % faster."
-            elif entry["finding"].text == "no_gain":
-                speedup = 1.0
-                text = f"Drafts from {other.name} do not make decoding on {verifier.name} faster."
-            else:
-                speedup = 0.0
-                text = f"It is not known yet what drafts from {other.name} add on {verifier.name}."
-            yield _Contribution(speedup, other.node, text)
-
-    def _contributions(self, verifier: _Machine, speedups: StatusView) -> Iterator[_Contribution]:
-        """Report the same from the estimates of a 0.5.0 leader."""
-        for other in self._machines:
-            gain = speedups[other.node].number
-            if other is verifier or "stage" in other.roles or ("drafter" in other.roles and not gain):
-                continue
-            gain /= max(1.0, *(speedups[each.node].number for each in self._machines if each is not other))
-            if gain >= MIN_REPORTED_SPEEDUP:
-                text = f"{other.name} makes responses on {verifier.name} an estimated {100 * (gain - 1):.0f} % faster."
-                yield _Contribution(gain, other.node, text)
-            else:
-                spare = " It can serve other requests at the same time." if other.runnable_targets else ""
-                text = f"{other.name} does not make responses on {verifier.name} faster.{spare}"
-                yield _Contribution(1.0, other.node, text)
+        """See :func:`speed_lines`."""
+        return speed_lines(self._machines, self._serving, every_pair)
 
     def activity(self) -> str:
         """Describe the requests in progress; empty if there are none."""
@@ -397,20 +284,6 @@ def _disk_cache(cache: StatusView) -> Iterator[str]:
         yield f"cannot write to its disk cache: {error}"
 
 
-def _own_speed(machine: _Machine, pace: StatusView) -> Iterator[str]:
-    """Yield sentences about a verifier's speedup from drafts and from shared prefills."""
-    speedup = reported_speedup(pace)
-    if speedup is None and pace:
-        yield f"It is not known yet whether drafts make {machine.name} faster."
-    elif speedup and speedup > 1:
-        yield f"Drafts make {machine.name} {speedup:.1f} times as fast: {pace['tokens_per_s'].number:.1f} tokens/s."
-    elif speedup:
-        paused = ", so its draft models are paused" if pace["resting"] else ""
-        yield f"Drafts do not make {machine.name} faster{paused}."
-    if prefill := machine.document["verifier"]["prefill_speedup"].number:
-        yield f"Shared prefills on {machine.name} are {prefill:.1f} times as fast."
-
-
 def _vagueness(unused: StatusView) -> int:
     """Rank one leader's reason for not using a drafter. A leader that tried the drafter knows more."""
     code = unused["code"].text
@@ -434,41 +307,6 @@ def _query_error(document: StatusView) -> str:
     """Return why a queried node provided no usable status document."""
     foreign = f"{document['asked_at'].text} sent its status in an unknown format: see `dsdp status --json`."
     return document["error"]["text"].text or foreign
-
-
-def _machines(documents: list[StatusView]) -> list[_Machine]:
-    names = names_in(*documents)
-    found: dict[str, _Machine] = {}
-
-    def note(entry: StatusView, targets: list[str]) -> _Machine:
-        node = entry["node"].text
-        if is_engine_entry(entry):
-            return found.setdefault(node, _Machine(node, names.get(node, short(node)), {"engine"}, []))
-        roles = {role.text for role in entry["roles"]}
-        return found.setdefault(node, _Machine(node, names.get(node, short(node)), roles, targets))
-
-    for document in documents:
-        note(document, _offered(document, "verifier")).document = document
-    for document in documents:
-        machine = found[document["node"].text]
-        for link in document["links"]:
-            if link["node"].text and any(role.text != "client" for role in link["roles"]):
-                other = note(link, _targets(link))
-                machine.linked.add(other.node)
-                other.linked.add(machine.node)
-    return list(found.values())
-
-
-def _offered(document: StatusView, role: str) -> list[str]:
-    return [offer["name"].text for offer in document["models"] if offer["role"].text == role]
-
-
-def _targets(link: StatusView) -> list[str]:
-    """Version 0.3.0 lists a peer's models without their roles; it has one draft model at most, which comes last."""
-    if link["targets"].value is not None:
-        return [name.text for name in link["targets"]]
-    roles, models = {role.text for role in link["roles"]}, [name.text for name in link["models"]]
-    return [] if "verifier" not in roles else models[:-1] if "drafter" in roles else models
 
 
 def _with_verb(names: list[str], one: str, several: str) -> str:

@@ -14,8 +14,9 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
+from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.files.models_store import PULLABLE, Q4, SHIPPED
-from dsdproto.errors import DsdpError
+from dsdproto.errors import DsdpError, NodeError
 from dsdproto.identity import JoinToken
 from dsdpsystem._processes import quoted
 from reference_nodes._local.pid_file import NodeNotLocal, process_of
@@ -24,6 +25,7 @@ from reference_nodes.cli._default_options import DEFAULT_OPTIONS
 from reference_nodes.cli.options import UsageError, home_of
 from reference_nodes.cli.output import say
 from reference_nodes.control._options import FILE, change_options, read_options
+from reference_nodes.network.interfaces import InterfaceError
 from reference_nodes.paths import DEFAULT_NAME, node_dir
 from reference_nodes.trust import read_identity
 
@@ -107,8 +109,10 @@ class Options:
         try:
             yield
         except DsdpError as error:
-            named = [key for key, value in self._inherited.items() if value is not True and str(value) in str(error)]
-            for key in () if self._committed else named:
+            suspects = _suspected_options(error)
+            # What the user has just typed is the likelier cause.
+            is_explained = self._committed or any(key in self._from_command_line for key in suspects)
+            for key in () if is_explained else [key for key in suspects if key in self._inherited]:
                 say(f"note: the error may come from {key}, which is set in {self._path}. {self._remedy(key)}")
             raise
         finally:
@@ -244,6 +248,15 @@ def savable_options(parser: argparse.ArgumentParser) -> dict[str, argparse.Actio
         for action in parser._actions
         if action.option_strings and action.dest not in NEVER_SAVED
     }
+
+
+def _suspected_options(error: DsdpError) -> tuple[str, ...]:
+    """Return the options whose values can cause an error of this kind."""
+    if isinstance(error, ModelError | UnsupportedModel):
+        return "model", "draft-model"
+    if isinstance(error, InterfaceError):
+        return ("interface",)
+    return (error.option,) if isinstance(error, NodeError) else ()
 
 
 def _command_line_dests(args: argparse.Namespace) -> frozenset[str]:

@@ -6,16 +6,17 @@ asks about those that would remain after a failure, and placement asks before it
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from typing import NamedTuple
 
 from dsdproto._private_models import public_targets
 from dsdproto._replicas import replica_ids, weight_ids
 from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import ModelOffer, NodeReport
 from reference_nodes._local.terminal_output import plain
-from reference_nodes.control._cluster_view import desired_of, id_text, machines_of
+from reference_nodes.control._cluster_view import brief_id, desired_of, id_text, machines_of
 from reference_nodes.control._model_register import DesiredModel
 from reference_nodes.control.placement import Machine, ModelCapacity, answers, copies, plan
 from reference_nodes.control.placement._machines import PooledSpan
@@ -54,6 +55,14 @@ class Need:
     """the target that began its stream, whose weights it must keep"""
 
 
+class LoadError(NamedTuple):
+    """Why a machine could not load a model, or its layers of one."""
+
+    reason: str
+    node: str | None
+    """None if the report does not say which machine"""
+
+
 @dataclass(frozen=True, slots=True)
 class Availability:
     """The result of :func:`who_can_serve`. Nodes are named by their ID as text."""
@@ -67,7 +76,7 @@ class Availability:
     """None if the request can be served now or later, or if some machine has yet to report its capacity"""
     max_context: int | None
     """the longest context of the verifiers or standbys, or of those that are too short; None if unknown"""
-    load_error: str = ""
+    load_error: LoadError | None = None
     context_may_grow: bool = False
     """whether placement will add a verifier that is not known to have the same limit, or a lower one"""
 
@@ -76,7 +85,14 @@ class Availability:
         """Whether a standby has begun to download or load."""
         return self.cause is None and any(each.holds and not each.ready for each in self.standbys.values())
 
-    def diagnosis(self) -> str | None:
+    def load_error_text(self, machine_name: Callable[[str], str] = brief_id) -> str:
+        """Return where and why loading failed, or an empty string."""
+        if self.load_error is None:
+            return ""
+        reason, node = self.load_error
+        return f"{self.need.model} could not be loaded{f' on {machine_name(node)}' if node else ''}: {reason}"
+
+    def diagnosis(self, machine_name: Callable[[str], str] = brief_id) -> str | None:
         """Return the cause and its remedy, or None if there is none."""
         model = self.need.model
         texts = {
@@ -85,7 +101,7 @@ class Availability:
             Cause.ENGINE: f"the connected machines run {model} with another engine, or another numeric profile",
             Cause.WEIGHTS: f"the connected machines have other weights for {model}",
             Cause.FILES: f"no connected machine shares the files of {model}. Start one that does, or {COPY_ADVICE}",
-            Cause.LOAD: self.load_error,
+            Cause.LOAD: self.load_error_text(machine_name),
             Cause.MEMORY: f"the machines that may run {model} together lack the memory for it. Add a machine, or "
             "choose a smaller model with `dsdp up --model`",
             Cause.ROLES: f"the connected machines have pinned roles, and none of them runs {model}. Start or add a "
@@ -106,8 +122,8 @@ def who_can_serve(need: Need, nodes: Sequence[Peer], desired: DesiredModel | Non
     is_default = desired is not None and desired.model == need.model
     desired = desired if desired and is_default else DesiredModel(0, need.model)
     (_, *machines), layers = machines_of(Machine(""), 1, nodes, desired)
-    has_files = can_get_files(desired, nodes)
-    machines = machines if has_files else without_downloads(machines)
+    with_files = machines
+    machines = machines if can_get_files(desired, nodes) else without_downloads(machines)
 
     offers = _complete_offers(need.model, nodes, machines, layers)
     all_offers = [*offers.values(), *filter(None, [need.replica_of])]
@@ -124,7 +140,7 @@ def who_can_serve(need: Need, nodes: Sequence[Peer], desired: DesiredModel | Non
     configured = [report.max_context for report in standbys.values() if report.max_context]
     max_context = max(limits) if limits else min(configured, default=None)
 
-    error = load_error(need.model, members.values())
+    error = _load_error(need.model, members.values(), machines)
     cause: Cause | None = None
     if max_context is not None and standbys and need.num_tokens >= max_context:
         cause = Cause.CONTEXT
@@ -136,7 +152,7 @@ def who_can_serve(need: Need, nodes: Sequence[Peer], desired: DesiredModel | Non
     elif not is_default:
         cause = Cause.LOAD if error else Cause.NO_MACHINE
     elif all(each.room is not None for each in machines):
-        cause = _why_not_placed(machines, bool(nodes), has_files, bool(error))
+        cause = _why_not_placed(machines, bool(nodes), bool(_planned(with_files, layers)), bool(error))
     may_grow = False
     if is_default and verifiers and max_context is not None:
         added = [members[node] for node in _planned(machines, layers) if node in members and node not in offers]
@@ -172,13 +188,15 @@ def without_downloads(machines: Iterable[Machine]) -> list[Machine]:
     return [replace(each, room=ModelCapacity()) if needs_files(each) else each for each in machines]
 
 
-def load_error(model: str, members: Iterable[NodeReport]) -> str:
-    """Return why some machine could not load a model, or an empty string."""
-    prefix = f"{model} could not be loaded: "
-    for each in (each for report in members for each in report.models):
-        if each.name == model and each.state == ModelState.FAILED:
-            return prefix + " ".join(plain(each.reason or "").split()).removeprefix(prefix)
-    return ""
+def _load_error(model: str, members: Iterable[NodeReport], machines: Iterable[Machine]) -> LoadError | None:
+    """Return why some machine could not load a model, or run its layers in a pool."""
+    failed = [x for report in members for x in report.models if x.name == model and x.state == ModelState.FAILED]
+    errors = [(each.reason or "", id_text(each.failed_on) if each.failed_on else None) for each in failed]
+    errors += [(failure.reason, failure.node) for each in machines for failure in each.failures]
+    if not errors:
+        return None
+    reason, node = min(errors, key=lambda error: error[1] is None)
+    return LoadError(" ".join(plain(reason).split()), node)
 
 
 def _members(nodes: Iterable[Peer]) -> dict[str, NodeReport]:
@@ -224,10 +242,10 @@ def _planned(machines: Sequence[Machine], layers: int) -> list[str]:
     return loading or list(assigned)  # All layers may be loaded already, before their verifier offers the model.
 
 
-def _why_not_placed(machines: Sequence[Machine], has_nodes: bool, has_files: bool, has_failed: bool) -> Cause:
+def _why_not_placed(machines: Sequence[Machine], has_nodes: bool, only_lack_files: bool, has_failed: bool) -> Cause:
     candidates = [each for each in machines if not each.fixed or each.keeps]
     if not candidates:
         return Cause.ROLES if has_nodes else Cause.NO_MACHINE
-    if not has_files and not all(map(_has_files, candidates)):
+    if only_lack_files:
         return Cause.FILES
     return Cause.LOAD if has_failed else Cause.MEMORY

@@ -9,21 +9,28 @@ stamp wins; 0 marks a local guess that no other machine adopts.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 
-from dsdproto.identity import node_id_text
-from dsdproto.registry import Role
+from dsdproto.identity import node_id_text, parse_node_id
+from dsdproto.registry import MAX_REASON, Role
 from dsdproto.wire import messages as m
+from reference_nodes._local.terminal_output import clipped
 from reference_nodes.control._model_register import UNKNOWN, DesiredModel, ModelRegister
 from reference_nodes.control.placement import Machine, ModelCapacity, Span
-from reference_nodes.control.placement._machines import PooledSpan, verifies
+from reference_nodes.control.placement._machines import LayerFailure, LinkSpeed, PooledSpan, verifies
 from reference_nodes.network._peer_reports import Peer
 
 ALL = (0, 0)
 """The layer range that means all layers. A machine that can hold the whole model need not know how many there are."""
 id_text = lru_cache(maxsize=1024)(node_id_text)
+id_bytes = lru_cache(maxsize=1024)(parse_node_id)
+
+
+def brief_id(node: str) -> str:
+    """Return how messages name a machine. ``with_names`` replaces that with its name."""
+    return node[:13]
 
 
 def desired_of(report: m.NodeReport) -> DesiredModel | None:
@@ -48,10 +55,36 @@ def _from_wire(desired: m.DesiredModel) -> DesiredModel:
     return DesiredModel(desired.stamp, desired.name, (desired.weights or b"").hex())
 
 
+def links_to_wire(links: Mapping[str, LinkSpeed]) -> tuple[m.LinkReport, ...]:
+    return tuple(
+        m.LinkReport(
+            node_id=id_bytes(node),
+            rtt_us=round(min(link.rtt_s * 1e6, m.U32)),
+            receive_kbps=max(1, round(min(link.bytes_per_s / 125, m.U32))) if link.bytes_per_s else None,
+        )
+        for node, link in sorted(links.items())
+    )
+
+
+def links_from_wire(links: Iterable[m.LinkReport]) -> dict[str, LinkSpeed]:
+    return {id_text(x.node_id): LinkSpeed(x.rtt_us / 1e6, x.receive_kbps and x.receive_kbps * 125) for x in links}
+
+
+def failure_to_wire(failure: LayerFailure) -> m.PoolFailure:
+    first, end = failure.layers
+    reason, unsupported = clipped(failure.reason, MAX_REASON), 1 if failure.is_unsupported else None
+    return m.PoolFailure(node_id=id_bytes(failure.node), first=first, end=end, reason=reason, unsupported=unsupported)
+
+
+def _failure_from_wire(failure: m.PoolFailure) -> LayerFailure:
+    span = PooledSpan((failure.first, failure.end))
+    return LayerFailure(id_text(failure.node_id), span, failure.reason, bool(failure.unsupported))
+
+
 def after_leaving(peer: Peer) -> Peer:
     """Hide the models of a draining peer, so that other machines load them (clause PL-14).
 
-    A part of a split model stays, because assigning the layers again would interrupt the last responses.
+    A part of a split model stays, because its verifier needs it for the last responses.
     """
     report = peer.report
     if not (report and report.leaving) or report.head or Role.STAGE in peer.hello.roles:
@@ -62,6 +95,7 @@ def after_leaving(peer: Peer) -> Peer:
 def machines_of(me: Machine, layers: int, peers: Sequence[Peer], desired: DesiredModel) -> tuple[list[Machine], int]:
     """Return the machines that vote or hold some of the model, ``me`` first, and the model's number of layers.
 
+    :param me: its ``failures`` are those that it reports. In the result, each machine has those that concern it.
     :param layers: the number of layers as known to this machine; 1 if unknown.
     """
     heads = [peer.report.head for peer in peers if peer.report and peer.report.head]
@@ -78,6 +112,8 @@ def machines_of(me: Machine, layers: int, peers: Sequence[Peer], desired: Desire
         machine = replace(machine, context=offered_context(peer.hello, desired.model))
         if machine.holds is not None or machine.keeps or Role.VOTER in peer.hello.roles:
             machines.append(machine)
+    if failures := [failure for each in sorted(machines, key=lambda x: x.id) for failure in each.failures]:
+        machines = [replace(x, failures=tuple(each for each in failures if each.node == x.id)) for x in machines]
     return [replace(each, holds=(0, layers)) if each.holds == ALL else each for each in machines], layers
 
 
@@ -109,9 +145,23 @@ def _machine(peer: Peer, desired: DesiredModel, has_pool: bool) -> tuple[Machine
     # (always holds the model, has pinned roles, has a useful draft model, has the model on disk)
     flags = bool(node.keeps), bool(node.pinned), bool(node.drafts), bool(node.stored)
     seconds = None if node.forward_us is None else node.forward_us / 1e6
-    return Machine(name, held_layers, bool(node.ready), capacity, *flags, seconds), max(
-        node.layers, *(held_layers or ALL)
-    )
+    machine = Machine(name, held_layers, bool(node.ready), capacity, *flags, seconds)
+    if (pool or node.pooled or node.pool_failures) and peer.report:
+        is_member, head = isinstance(held_layers, PooledSpan), peer.report.head
+        machine = replace(
+            machine,
+            links=links_from_wire(node.links),
+            failures=tuple(map(_failure_from_wire, node.pool_failures)),
+            prepared=PooledSpan(node.prepared) if len(node.prepared) == 2 else None,
+            is_complete=is_member and is_complete_pool(head, desired.model),
+            is_leaving=is_member and bool(peer.report.leaving),
+        )
+    return machine, max(node.layers, *(held_layers or ALL))
+
+
+def is_complete_pool(head: m.HeadReport | None, model: str | None) -> bool:
+    """Return whether a report is that of a verifier whose pool of ``model`` answers."""
+    return bool(head and head.last and head.complete and head.model == model)
 
 
 def _offered(peer: Peer, model: str, has_pool: bool) -> tuple[Span | None, int]:

@@ -24,8 +24,9 @@ from dsdproto.effects import Effect
 from dsdproto.identity import node_id_text, parse_node_id
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
+from dsdproto.roles._pool_head import PoolHead
 from dsdproto.roles.leader import Leader
-from reference_nodes._display.names import machine_name
+from reference_nodes._display.names import name_of_id, with_names
 from reference_nodes._display.overview import Overview
 from reference_nodes._lifecycle.voter_supervisor import VOTER_STOPPED
 from reference_nodes._local.terminal_output import clipped
@@ -35,6 +36,7 @@ from reference_nodes.config import NodeConfig
 from reference_nodes.control import _events as e
 from reference_nodes.control import _status
 from reference_nodes.control._assignment import RoleAssignment
+from reference_nodes.control._cluster_view import id_text
 from reference_nodes.control._loaded_models import role_of
 from reference_nodes.control._local_models import MODEL_ERRORS, identify, is_obtainable, on_disk
 from reference_nodes.control._model_request import REQUEST_FILE, read_request, write_refusal
@@ -199,7 +201,15 @@ class Controller:
 
     def _refresh(self) -> None:
         node = self._node
-        seen = replace(self._observe(), keep_alive=node.reports.keep_alive(), leaving=node.requests.draining)
+        pool = next((each for each in node.verifiers if isinstance(each, PoolHead)), None)
+        seen = replace(
+            self._observe(),
+            keep_alive=node.reports.keep_alive(),
+            leaving=node.requests.draining,
+            pool_fault=pool.fault if pool else None,
+            awaited_stage=pool.awaited_stage if pool else None,
+            connections={id_text(link.peer_id): link.number for link in node.links_to(Role.VOTER)},
+        )
         if seen != self._reconciler.observed or trio.current_time() >= self._reconciler.deadline:
             self._dispatch(seen)
 
@@ -218,6 +228,8 @@ class Controller:
             case e.Notify(update):
                 if isinstance(update, RoleAssignment):
                     self._node.config = with_assignment(self._node.config, update)
+                elif self._running:
+                    update = with_names(self._node, update)
                 self._notify(update)
             case e.Save(saved):
                 self._save(saved)
@@ -335,4 +347,4 @@ class Controller:
                     self._notify(f"speed    {line}")
 
     def _name(self, node: str) -> str:
-        return machine_name(self._node, parse_node_id(node))
+        return name_of_id(self._node, node)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from dsdproto.registry import Role
+from dsdproto.roles._pool_stages import PoolFault
 from dsdproto.wire.messages import HeadReport, Hello, KeepAlive, ModelOffer, NodeReport
 from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._cluster_view import ALL as ALL
@@ -113,6 +114,24 @@ class ProbePool:
 
 
 @dataclass(frozen=True, eq=False)
+class CheckLayers:
+    """Check that downloaded layers of a pool can be loaded, without loading them.
+
+    Result: what this machine could contribute now or None, and why no machine can run this range, if none can.
+    """
+
+    location: str
+    span: Span
+
+
+@dataclass(frozen=True, eq=False)
+class MeasureLink:
+    """Result: the :class:`LinkSpeed` to a peer, or None if it is no longer linked."""
+
+    node: str
+
+
+@dataclass(frozen=True, eq=False)
 class ForecastSpeed:
     """Time dummy layers before the node opens. Result: seconds per forward pass, or None if the model cannot run."""
 
@@ -191,7 +210,7 @@ class Switch:
 
 Request = (
     Identify | Restore | ChooseRoles | ProbeMemory | ForecastSpeed | Fetch | EstimateSize | Load | ChooseDrafter
-    | LoadDrafter | CompareDrafters | Switch | ProbePool
+    | LoadDrafter | CompareDrafters | Switch | ProbePool | CheckLayers | MeasureLink
 )  # fmt: skip
 
 # ---------------------------------------------------------------- other actions
@@ -273,6 +292,12 @@ class Observed:
     voter_stopped: bool = False
     leaving: bool = False
     """whether the node is draining"""
+    pool_fault: PoolFault | None = None
+    """if this node is the verifier of a pool: the machine that keeps failing"""
+    awaited_stage: bytes | None = None
+    """the stage that its trial pass is waiting for"""
+    connections: Mapping[str, int] = field(default_factory=dict)
+    """by peer ID: a number that changes when its link is replaced"""
 
 
 @dataclass(frozen=True, slots=True)

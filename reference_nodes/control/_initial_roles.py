@@ -6,7 +6,7 @@ both.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -30,15 +30,24 @@ from reference_nodes.control._benchmark import forward_here
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._layer_assignment import add_standby_layers, assign_missing_layers, describe_layers
 from reference_nodes.control._local_models import find_on_peers, is_portable_name, source_at
-from reference_nodes.control._pool_start import fetch_model_or_layers, is_probing, join_pool
+from reference_nodes.control._pool_start import fetch_model_or_layers, is_probing, join_pool, measure_link
 from reference_nodes.control._pool_status import pool_reason
 from reference_nodes.control._prefill_assist import add_prefill_layers, prefill_hint
-from reference_nodes.control._probing import _peers_in_reach, drafts_for, explore, first_draft, served_by_cluster
+from reference_nodes.control._probing import (
+    _peers_in_reach,
+    drafts_for,
+    explore,
+    first_draft,
+    linked_client,
+    served_by_cluster,
+)
 from reference_nodes.control._runner import in_thread
 from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import DEFAULT_MODEL, UpSettings
 from reference_nodes.control._startup import LOAD_ERRORS, changed_options
+from reference_nodes.control.placement._machines import LinkSpeed
 from reference_nodes.errors import UsageError
+from reference_nodes.network._peer_reports import Peer
 from reference_nodes.sessions import NoLeader
 from reference_nodes.trust import NodeIdentity
 from reference_nodes.trust._limits import check_roles
@@ -115,7 +124,8 @@ class Preparation:
         while settings.can_pool and is_probing(nodes) and trio.current_time() < deadline:
             await trio.sleep(1)
             nodes = await _peers_in_reach(*network)
-        if member := await _blocking(join_pool, nodes, settings, node_id_text(self.identity.node_id), say):
+        links = await self._measure_links(nodes) if settings.can_pool else {}
+        if member := await _blocking(join_pool, nodes, links, settings, node_id_text(self.identity.node_id), say):
             return member, None
         if stage := await _blocking(assign_missing_layers, nodes, settings.model, settings.compute, say):
             return stage, None
@@ -135,6 +145,14 @@ class Preparation:
                 say(f"note: this machine starts without {assignment.model}: {error}")
                 assignment = replace(assignment, roles=(), why="it could not download the model")
         return assignment, drafts
+
+    async def _measure_links(self, nodes: Sequence[Peer]) -> dict[str, LinkSpeed]:
+        """Return the speeds of the links to possible members of a pool, unless no machine wants one."""
+        fits = {x.hello.node_id: x.report.node.pool for x in nodes if x.report and x.report.node and x.report.node.pool}
+        if not any(fit.cuts for fit in fits.values()):
+            return {}
+        async with linked_client(self.identity, self.peers, self.interfaces) as client:
+            return {node_id_text(peer): speed for peer in fits if (speed := await measure_link(client, peer))}
 
     async def _run_unserved(self, model: str | None) -> tuple[RoleAssignment, DraftResults | None]:
         """Load the cluster's model, which no machine runs. If it has none yet, load ``--model`` or the default."""

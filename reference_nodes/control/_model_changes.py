@@ -10,10 +10,11 @@ from dataclasses import replace
 
 from dsdproto.wire.messages import U64
 from reference_nodes.control import _status
+from reference_nodes.control._availability import Cause
 from reference_nodes.control._cluster_view import machines_of, register_of
 from reference_nodes.control._events import ModelRequested
 from reference_nodes.control._model_register import DesiredModel, ModelRegister
-from reference_nodes.control._state import NodeState
+from reference_nodes.control._state import LoadFailure, NodeState
 from reference_nodes.control.placement import AGREE, SETTLE, Machine, ModelCapacity, answers
 
 
@@ -113,7 +114,8 @@ def _update(state: NodeState, new: ModelRegister) -> None:
 
 def _roll_back(state: NodeState, failed: str, kept: str) -> None:
     """Report why a change was abandoned, and restore the model locations from before it."""
-    reason = _status.unavailable_reason(state) or state.availability().load_error or f"no machine could load {failed}"
+    found = state.availability()
+    reason = found.diagnosis() or found.load_error_text() or f"no machine could load {failed}"
     state.notify(f"note: the model switch failed, so the cluster keeps {kept}: {reason}")
     sources = dict(state.saved.sources)
     if failed == kept or failed in state.failures or state.load_blocker:
@@ -124,4 +126,5 @@ def _roll_back(state: NodeState, failed: str, kept: str) -> None:
     if last_options and last_options.get("model") == state.location(failed):
         last_options = {**last_options, "model": sources.get(kept, kept)}
     state.saved = replace(state.saved, sources=sources, asked=last_options)
-    state.failures[failed] = reason, state.now + (AGREE if failed == kept else SETTLE)
+    reason, node = found.load_error if found.load_error and found.cause in (None, Cause.LOAD) else (reason, None)
+    state.failures[failed] = LoadFailure(reason, state.now + (AGREE if failed == kept else SETTLE), node)

@@ -1,4 +1,4 @@
-"""A machine's capacity for a pool, and the layers of one with which it starts. Everything here blocks.
+"""A machine's capacity for a pool, and the layers of one with which it starts. Functions here block.
 
 Imports of ``dsdpmodels._pooling`` are deferred, because the test model runs without the packages for real ones.
 """
@@ -6,7 +6,7 @@ Imports of ``dsdpmodels._pooling`` are deferred, because the test model runs wit
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from dsdpmodels._download import obtain_layers
@@ -29,10 +29,12 @@ from reference_nodes.control._local_models import MODEL_ERRORS, find_on_peers, i
 from reference_nodes.control._pool_status import pool_reason
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control.placement import Machine, answers, plan
-from reference_nodes.control.placement._machines import PooledSpan
+from reference_nodes.control.placement._machines import LinkSpeed, PooledSpan
 from reference_nodes.control.placement._plan import pool_of
 from reference_nodes.draft_models import is_here
+from reference_nodes.network._link_probe import probe_link
 from reference_nodes.network._peer_reports import Peer
+from reference_nodes.running import Node
 
 log = logging.getLogger("dsdp.up")
 
@@ -61,7 +63,7 @@ def probe_pool(model: str, compute: Compute, *, forced: bool, is_needed: bool) -
         if needs_export and not forced and choose(files, compute, unloaded=True).engine != LLAMA_CPP:
             return None, ""  # An export takes minutes, so it must be needed anyway.
         found = estimate_pool(files, compute, forced=forced)
-        return found.fit, found.why_not
+        return replace(found.fit, row_bytes=found.row_bytes), found.why_not
     except Exception as error:
         log.info("no pool for %s", model, exc_info=True)
         return None, str(error) if forced else ""
@@ -107,8 +109,23 @@ def is_probing(peers: Sequence[Peer]) -> bool:
     return any(node.desired and node.room is None for node in nodes)
 
 
-def join_pool(peers: Sequence[Peer], settings: UpSettings, me: str, say: Say) -> RoleAssignment | None:
-    """Download the layers that placement would give this machine in a pool, and return that assignment, or None."""
+async def measure_link(node: Node, peer: bytes) -> LinkSpeed | None:
+    """Return the speed of a node's link to a peer, or None if it has no such link."""
+    links = [link for link in node.links_to() if link.peer_id == peer]
+    # A command on the peer's machine has the same ID, but does not listen.
+    link = max(links, key=lambda each: each.dialer or bool(each.listens), default=None)
+    if link is None:
+        return None
+    return LinkSpeed(*await probe_link(link, node.identity)) if node.identity else LinkSpeed(link.distance, None)
+
+
+def join_pool(
+    peers: Sequence[Peer], links: Mapping[str, LinkSpeed], settings: UpSettings, me: str, say: Say
+) -> RoleAssignment | None:
+    """Download the layers that placement would give this machine in a pool, and return that assignment, or None.
+
+    :param links: the measured links to the peers, by their IDs.
+    """
     nodes = [peer.report.node for peer in peers if peer.report and peer.report.node and not peer.limited]
     wanting = [desired_of(node) for node in nodes if node.pool and (node.pool.cuts or settings.pool == "always")]
     if not settings.can_pool or (desired := max(filter(None, wanting), default=None)) is None:
@@ -128,7 +145,8 @@ def join_pool(peers: Sequence[Peer], settings: UpSettings, me: str, say: Say) ->
     fit, _ = probe_pool(location, compute, forced=settings.pool == "always", is_needed=True)
     if fit is None:
         return None
-    machines, layers = machines_of(Machine(me, room=replace(room, pool=fit)), fit.layers, peers, desired)
+    own = Machine(me, room=replace(room, pool=fit), links=links)
+    machines, layers = machines_of(own, fit.layers, peers, desired)
     share = plan(machines, layers).get(me)
     if share is None and any(isinstance(each.holds, PooledSpan) for each in machines) and not answers(machines, layers):
         return RoleAssignment((Role.VOTER,), settings.model, None, f"the pool of {desired.model} needs more machines")

@@ -5,7 +5,8 @@ The result is the machine's roles and models, and the speedup of each candidate 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
@@ -213,6 +214,15 @@ async def _peers_in_reach(
     identity: NodeIdentity, peers: tuple[str, ...], interfaces: tuple[str, ...] | None
 ) -> list[Peer]:
     """Return the nodes that this machine reaches within two seconds, with their reports."""
+    async with linked_client(identity, peers, interfaces) as node:
+        return list(node.reports.peers())
+
+
+@asynccontextmanager
+async def linked_client(
+    identity: NodeIdentity, peers: tuple[str, ...], interfaces: tuple[str, ...] | None
+) -> AsyncIterator[Node]:
+    """Yield a client that has links to the nodes that it reaches within two seconds."""
     known = () if peers else local_addresses_and_interfaces(identity)[0]
     config = NodeConfig(
         identity.asking_roles, asking_identity(identity), host=None, peers=peers, known=known, interfaces=interfaces
@@ -222,7 +232,7 @@ async def _peers_in_reach(
             while not peers or len(node.links_to()) < len(peers):
                 await node.peers.wait_for_change()
         await link_to_neighbours(node)
-        return list(node.reports.peers())
+        yield node
 
 
 class SampleProgress:

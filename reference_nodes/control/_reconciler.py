@@ -13,18 +13,19 @@ from math import inf
 from typing import Any
 
 from dsdpmodels.base import ModelError
-from dsdproto.registry import Feature, Role
+from dsdproto.registry import MAX_NEIGHBOURS, Feature, Role
 from dsdproto.wire.messages import ModelOffer
-from reference_nodes.control import _drafting, _model_changes, _startup, _status, _targets
+from reference_nodes.control import _drafting, _model_changes, _pool_forming, _startup, _status, _targets
 from reference_nodes.control import _events as e
 from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._cluster_view import after_leaving
+from reference_nodes.control._cluster_view import after_leaving, offered_context
 from reference_nodes.control._events import ALL, Steps
 from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._state import NodeState
 from reference_nodes.control.placement import GRACE, SETTLE, ModelCapacity, Reason, answers, plan, preferred
 from reference_nodes.control.placement._machines import PooledSpan, verifies
+from reference_nodes.control.placement._pool_costs import pool_candidates
 from reference_nodes.network._peer_reports import Peer
 
 ROLE_LINGER_S = 3.0
@@ -50,8 +51,9 @@ class Reconciler:
 
     :param me: the node's ID as text.
 
-    After every event, the actual state is compared with the desired state. A difference starts a job in one of four
-    slots: ``models`` changes what is loaded, ``fetch`` and ``drafter`` download, and ``probe`` checks free memory.
+    After every event, the actual state is compared with the desired state. A difference starts a job in a slot:
+    ``models`` changes what is loaded, ``fetch``, ``prepare`` and ``drafter`` download, ``probe`` checks free memory,
+    and ``link`` measures the network.
     """
 
     def __init__(self, me: str, settings: UpSettings, saved: SavedState) -> None:
@@ -81,7 +83,8 @@ class Reconciler:
     def settled(self) -> bool:
         """Whether no work remains other than recurring measurements."""
         times = self.state.placement.due, *(until for _, until in self._members.values())
-        return not (self._jobs or self.state.since.keys() - {"compare"} or self.state.failures or min(times) < inf)
+        is_backing_off = self.state.failures or any(not x.is_unsupported for x in self.state.pool_failures.active)
+        return not (self._jobs or self.state.since.keys() - {"compare"} or is_backing_off or min(times) < inf)
 
     def handle(self, event: e.Event, now: float) -> list[e.Action]:
         """Return the actions that follow from an event. Raises a request's error if that prevents startup."""
@@ -175,7 +178,7 @@ class Reconciler:
         state = self.state
         # If machines retried a pending model in turns, there would be no moment at which all of them have failed.
         pending = state.model if state.saved.register.revertible and state.failed_loads else None
-        state.failures = {name: x for name, x in state.failures.items() if name == pending or not state.reached(x[1])}
+        state.failures = {k: x for k, x in state.failures.items() if k == pending or not state.reached(x.retry_at)}
         self._bridge_relinks()
         self._retry_download()
         _model_changes.reconcile(state)
@@ -187,6 +190,9 @@ class Reconciler:
             state.assigned_span = (
                 state.assigned_span or state.part.span
             )  # The plan assigns no layers to a pinned machine.
+        if state.settings.can_pool:
+            _pool_forming.supervise(state)
+            self._measure_links()
         machines, layers = state.machines()
         if state.model is not None:
             awaited = state.model in state.wanted()
@@ -208,6 +214,7 @@ class Reconciler:
             self._start("probe", probe, lambda: state.generation == generation)
         if "fetch" not in self._jobs and state.assigned_span != state.loaded_span() and self._fetched != goal:
             self._start("fetch", self._fetch(), lambda: self._goal() == goal)
+        self._prepare_pool()
         if "drafter" not in self._jobs and (missing := _drafting.missing_drafter(state)):
             steps = _drafting.retry_download(state, missing)
             self._start("drafter", steps, lambda: _drafting.missing_drafter(state) == missing)
@@ -218,6 +225,15 @@ class Reconciler:
         self._published = publish
         state.actions.append(publish)
         return True
+
+    def _prepare_pool(self) -> None:
+        """Download and check the layers that placement is about to assign, while the current ones keep running."""
+        state, span, generation = self.state, self.state.placement.to_prepare, self.state.generation
+        if state.prepared_span not in (span, state.assigned_span):
+            state.prepared_span = None
+        if span is not None and span != state.prepared_span and "prepare" not in self._jobs:
+            steps = _pool_forming.prepare(state, span)
+            self._start("prepare", steps, lambda: (state.generation, state.placement.to_prepare) == (generation, span))
 
     def _fetch(self) -> Steps[None]:
         goal = self._goal()
@@ -233,6 +249,7 @@ class Reconciler:
         self._tried_sources &= self._holders().keys()
         if self._holders().keys() - self._tried_sources:
             self.state.failures.pop(self.state.model or "", None)
+            self.state.pool_failures.clear(lambda failure: failure.node == self.state.me)
             self._tried_sources = None
 
     def _change_models(self) -> None:
@@ -305,6 +322,8 @@ class Reconciler:
         state, head = self.state, self.state.snapshot.head
         if head is None or head.complete or head.model != state.model:
             return False
+        if head.last and (state.snapshot.pool_fault or not offered_context(state.snapshot.hello, state.model)):
+            return False  # A restart would reset its backoff, or interrupt its trial.
         others = [peer.report.head for peer in state.snapshot.peers if peer.report and peer.report.head]
         (me, *machines), layers = state.machines()
         ready = answers([me, *(each for each in machines if each.holds and not verifies(each.holds, layers))], layers)
@@ -370,12 +389,29 @@ class Reconciler:
                 capacity, layers, stored, unfit = ModelCapacity(), 1, False, str(error)
                 if unfit != state.load_blocker:
                     state.notify(f"note: this machine cannot serve {name}: {error}")
-        if is_placed and not unfit and state.settings.can_pool and state.now >= state.pool_retry_at:
+        if is_placed and not unfit and state.settings.can_pool:
             forced = state.settings.pool == "always"
             request = e.ProbePool(name, state.location(name), known, capacity.whole, self._probed_for_pool, forced)
             fit, state.pool_blocker = yield request
             capacity, layers = replace(capacity, pool=fit), fit.layers if fit and fit.cuts else layers
         state.capacity, state.layers, state.stored, state.load_blocker = capacity, layers, stored, unfit
+
+    def _measure_links(self) -> None:
+        """Measure one link at a time. Only a link's first measurement may compete with responses."""
+        state = self.state
+        machines, layers = state.machines()
+        for peer in () if "link" in self._jobs else pool_candidates(machines[0], machines, layers)[:MAX_NEIGHBOURS]:
+            connection = state.snapshot.connections.get(peer, 0)
+            may_measure = peer not in machines[0].links or state.is_cluster_idle()
+            if may_measure and state.reached(state.links.due(peer, connection)):
+                self._start("link", self._measure_link(peer, connection))
+                return
+
+    def _measure_link(self, peer: str, connection: int) -> Steps[None]:
+        if (sample := (yield e.MeasureLink(peer))) is None:
+            yield from self.state.sleep(_targets.RETRY_S)
+        else:
+            self.state.links.record(peer, connection, sample, self.state.now)
 
     def _update_speed(self) -> None:
         state = self.state

@@ -14,16 +14,17 @@ import trio
 
 from dsdpmodels._download import download, obtain_layers
 from dsdpmodels._head_selection import fetch_head
-from dsdpmodels.base import ModelError
+from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.files import _served_names
-from dsdpmodels.files.models_store import locate
+from dsdpmodels.files.models_store import locate, locate_some
 from dsdpmodels.files.scratch import Say, silent
 from dsdpmodels.own._stage_memory import draft_budget
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from dsdproto.wire.messages import PoolFit
 from reference_nodes.control import _events as e
+from reference_nodes.control._cluster_view import id_bytes
 from reference_nodes.control._draft_monitor import _better_drafter
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._drafting import FALLBACK_DRAFTER
@@ -39,7 +40,7 @@ from reference_nodes.control._local_models import (
     room_for,
     weights_at,
 )
-from reference_nodes.control._pool_start import probe_pool
+from reference_nodes.control._pool_start import measure_link, probe_pool
 from reference_nodes.control._probing import first_draft, read_text
 from reference_nodes.control.placement import ModelCapacity
 from reference_nodes.control.placement._machines import PooledSpan
@@ -87,6 +88,10 @@ class Runner:
                     return await in_thread(self._probe, location, trusted, weights)
                 case e.ProbePool():
                     return await trio.to_thread.run_sync(self._probe_pool, request, abandon_on_cancel=True)
+                case e.CheckLayers():
+                    return await in_thread(self._check_layers, request)
+                case e.MeasureLink(peer):
+                    return await measure_link(self._node, id_bytes(peer))
                 case e.EstimateSize(location):
                     return await in_thread(lambda: (bytes_of(locate(location), compute), capacity(), draft_budget()))
                 case e.Fetch():
@@ -169,6 +174,18 @@ class Runner:
             # llama.cpp's own fit has found more room than the estimate.
             fit = replace(fit, gpu_last=fit.layers, last=fit.layers, cuts=fit.cuts if request.forced else ())
         return fit, why_not
+
+    def _check_layers(self, request: e.CheckLayers) -> tuple[PoolFit | None, str]:
+        files = locate_some(request.location)
+        if files.kind == "tm-1":
+            return None, ""
+        from dsdpmodels._pooling import check_pool_layers
+
+        try:
+            check_pool_layers(files, range(*request.span), self._compute)
+        except UnsupportedModel as error:
+            return None, str(error)
+        return probe_pool(request.location, self._compute, forced=False, is_needed=True)[0], ""
 
     async def _fetch(self, request: e.Fetch) -> None:
         model, cancelled = request.location, threading.Event()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from math import ceil, inf
+from typing import NamedTuple
 
 from dsdproto._private_models import public_targets
 from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_REASON, ModelState, Role
@@ -12,9 +13,21 @@ from dsdproto.wire import messages as m
 from reference_nodes._local.terminal_output import clipped
 from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._availability import Availability, Need, can_get_files, who_can_serve, without_downloads
-from reference_nodes.control._cluster_view import id_text, machines_of, offered_context, to_wire
+from reference_nodes.control._cluster_view import (
+    failure_to_wire,
+    id_bytes,
+    id_text,
+    is_complete_pool,
+    links_from_wire,
+    links_to_wire,
+    machines_of,
+    offered_context,
+    to_wire,
+)
 from reference_nodes.control._events import ALL, Action, Model, Notify, Observed, Save, Steps
+from reference_nodes.control._link_speeds import LinkSpeeds
 from reference_nodes.control._model_register import UNKNOWN
+from reference_nodes.control._pool_failures import PoolFailures
 from reference_nodes.control._roles import assign_roles
 from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
@@ -29,9 +42,19 @@ from reference_nodes.control.placement import (
     plan,
 )
 from reference_nodes.control.placement._machines import PooledSpan
+from reference_nodes.control.placement._pool_costs import Layout
 from reference_nodes.network._keep_alive import IdleTimers
 from reference_nodes.network._legacy_reports import ACTIVE_S
 from reference_nodes.network._peer_reports import Peer
+
+
+class LoadFailure(NamedTuple):
+    """Why a model could not be loaded."""
+
+    reason: str
+    retry_at: float
+    node: str | None
+    """the machine on which it failed; None if the cause is no single machine's"""
 
 
 class NodeState:
@@ -67,8 +90,8 @@ class NodeState:
         self.last_used = self.idle_timers.last_used
         self.draining: str | None = None
         """the target for which clients should open no new sessions (clause PL-11)"""
-        self.failures: dict[str, tuple[str, float]] = {}
-        """by model: why it could not be loaded, and when to try again"""
+        self.failures: dict[str, LoadFailure] = {}
+        """by model"""
         self.loading: str | None = None
         """the model that is being loaded on demand"""
         self.load_started = False
@@ -82,6 +105,7 @@ class NodeState:
         self.generation = 0
         """counts desired models, so that jobs for an earlier one can be cancelled"""
         self.speed = Speed()
+        self.links = LinkSpeeds()
         self._view_inputs: object = None
         self.reset()
 
@@ -97,8 +121,15 @@ class NodeState:
         """how much of the model fits in its memory; None until probed"""
         self.load_blocker = ""
         """why it cannot run the model at all"""
-        self.pool_blocker, self.pool_retry_at = "", -inf
-        """why the model cannot be pooled, and after a failed load, when this machine may offer to join a pool again"""
+        self.pool_blocker = ""
+        """why the model cannot be pooled"""
+        self.pool_failures = PoolFailures()
+        self.prepared_span: Span | None = None
+        """the layers of a pool that it has downloaded and checked"""
+        self.forming_pool: Layout = {}
+        """the pool that it belongs to, while all of its layers are assigned but it has not answered yet"""
+        self.formed_pool: Layout = {}
+        """the last one that has answered"""
         self.layers, self.placement = 1, PlacementController(self.me)
         """the model's layer count, and the controller that assigns layers to this machine"""
         self.serving_since: float | None = None
@@ -133,7 +164,7 @@ class NodeState:
     def fail(self, name: str, error: object, cooldown: float) -> None:
         """Report that a model cannot be loaded here, so that another machine may try."""
         self.notify(f"note: {name} cannot be served here: {error}")
-        self.failures[name] = str(error), self.now + cooldown
+        self.failures[name] = LoadFailure(str(error), self.now + cooldown, self.me)
 
     # ------------------------------------------------------------ this machine
 
@@ -204,7 +235,18 @@ class NodeState:
         seconds = self.speed.seconds or (0.0 if pinned else None)
         # A machine with pinned roles is not probed. Its files still matter, as a source for the others.
         stored = self.stored or (pinned and self.model in self.disk and self.model not in self.private)
-        return Machine(self.me, self.assigned_span, ready, room, self.saved.keeps, pinned, drafts, stored, seconds)
+        machine = Machine(self.me, self.assigned_span, ready, room, self.saved.keeps, pinned, drafts, stored, seconds)
+        if not self.settings.can_pool:
+            return machine
+        is_member = isinstance(self.assigned_span, PooledSpan)
+        return replace(
+            machine,
+            links=links_from_wire(links_to_wire(self.links.reported())),  # It must plan with what peers see.
+            failures=self.pool_failures.active,
+            prepared=self.prepared_span,
+            is_complete=is_member and is_complete_pool(self.snapshot.head, self.model),
+            is_leaving=is_member and self.snapshot.leaving,
+        )
 
     def report(self) -> m.NodeReport:
         me, saved = self.machine(), self.saved
@@ -228,6 +270,9 @@ class NodeState:
             models=self._local_models(),
             host=self.settings.host,
             max_context=min(self.settings.compute.max_context or 0, m.U32) or None,
+            links=links_to_wire(me.links),
+            pool_failures=tuple(map(failure_to_wire, me.failures)),
+            prepared=tuple(me.prepared or ()),
         )
 
     def _layers(self) -> int:
@@ -235,12 +280,27 @@ class NodeState:
         head = self.snapshot.head
         return head.layers if head and head.model == self.model and self.loaded_shard() else self.layers
 
+    def held_back_model(self) -> str | None:
+        """Return the target for which clients should open no new sessions, so that some machine can unload it."""
+        if self.draining or not is_complete_pool(self.snapshot.head, self.model):
+            return self.draining
+        for peer in self.snapshot.peers:
+            # A stage that has downloaded its next layers waits until the pool is idle, which steady load prevents.
+            node = peer.report and peer.report.node
+            if node and node.holds and not node.ready and (node.stored or node.prepared == node.holds):
+                stages = [x for x in peer.hello.models if x.role == Role.STAGE and x.name == self.model]
+                if any(each.layers != node.holds for each in stages):
+                    return self.model
+        return None
+
     def _local_models(self) -> tuple[m.LocalModel, ...]:
-        failed = {name: reason for name, (reason, _) in self.failures.items()}
-        failed |= {self.model: self.load_blocker} if self.model and self.load_blocker else {}
+        failed = dict(self.failures)
+        if self.model and self.load_blocker:
+            failed[self.model] = LoadFailure(self.load_blocker, inf, self.me)
+        nodes = {name: id_bytes(each.node) for name, each in failed.items() if each.node}
         states = [(name, ModelState.FAILED) for name in failed]
         states += [(self.loading, ModelState.LOADING)] if self.loading else []
-        states += [(self.draining, ModelState.DRAINING)] if self.draining else []
+        states += [(held_back, ModelState.DRAINING)] if (held_back := self.held_back_model()) else []
         for name in (model.source.name for model in self.models_for(Role.VERIFIER)):
             active = name in self.snapshot.active or not self.reached(self.last_used[name] + ACTIVE_S)
             states.append((name, ModelState.ACTIVE if active else ModelState.LOADED))
@@ -258,7 +318,8 @@ class NodeState:
             m.LocalModel(
                 name=name,
                 state=int(state),
-                reason=clipped(failed.get(name, ""), MAX_REASON) or None,
+                reason=clipped(failed[name].reason if name in failed else "", MAX_REASON) or None,
+                failed_on=nodes.get(name),
                 expires=None if name == self.model else expiries.get(name),
                 private=1 if name in self.private else None,
             )

@@ -8,7 +8,9 @@ from __future__ import annotations
 from typing import Any
 
 from dsdproto.roles.stage import format_layers
+from reference_nodes._local.terminal_output import plain
 from reference_nodes._problems import Problem
+from reference_nodes.control._cluster_view import brief_id
 from reference_nodes.control._drafting import missing_drafter
 from reference_nodes.control._events import ALL
 from reference_nodes.control._pool_status import describe_pool, pool_reason
@@ -24,7 +26,8 @@ VOTERS = MIN_VOTERS
 
 def document(state: NodeState, machine_name: Names) -> dict[str, Any]:
     """Return the fields of the status document's section ``up`` that follow from the state."""
-    listing, problem = model_listing(state.members().values(), state.offers()), unavailable_reason(state)
+    listing = model_listing(state.members().values(), state.offers(), machine_name)
+    problem = unavailable_reason(state, machine_name)
     others = state.peer_members()
     return listing | {
         "model": state.model,
@@ -42,20 +45,23 @@ def pool_status(state: NodeState, machine_name: Names) -> dict[str, Any] | None:
     return describe_pool(*state.machines(), state.pool_blocker, machine_name)
 
 
-def unavailable_reason(state: NodeState) -> str | None:
+def unavailable_reason(state: NodeState, machine_name: Names = brief_id) -> str | None:
     """Return why the desired model cannot be served without the operator's help, or None."""
-    return None if state.model is None else state.availability().diagnosis()
+    return None if state.model is None else state.availability().diagnosis(machine_name)
 
 
 def problems(state: NodeState) -> dict[str, Problem | None]:
     """Return this machine's model faults by code, with None for those that it does not have."""
-    failure, _ = state.failures.get(state.model or "", ("", 0.0))
+    failure = state.failures.get(state.model or "")
+    own_failures = state.machines()[0][0].failures if state.settings.can_pool else ()
+    pool_failure = next((each.reason for each in own_failures if not each.is_unsupported), "")
     errors = {
         "started-without-models": ("started without its models", state.startup_error),
         "model-not-loaded": (
             f"cannot load {state.model}",
-            failure or (state.load_blocker if state.saved.keeps else ""),
+            failure.reason if failure else state.load_blocker if state.saved.keeps else "",
         ),
+        "pool-failed": (f"cannot take part in a pool of {state.model}", plain(pool_failure)),
         "drafter-not-loaded": ("cannot draft", state.draft_error),
         "drafter-not-downloaded": (
             f"keeps trying to download the draft model {missing_drafter(state)}",

@@ -30,7 +30,7 @@ _REASONS = {
     Cause.LEADER: "no other machine has the leader role.",
     Cause.NETWORK: "some machines have no link to another one that can serve the model.",
     Cause.WEIGHTS: "the other machines have other weights for the model.",
-    Cause.FILES: f"no other machine has the model's files. To prevent that, {COPY_ADVICE}.",
+    Cause.FILES: "no other machine has the model's files.",
     Cause.LOAD: f"{_NO_OTHER}, because loading it failed.",
     Cause.MEMORY: f"{_NO_OTHER}, for lack of memory.",
     Cause.ROLES: f"{_NO_OTHER}, because their roles are pinned.",
@@ -63,6 +63,8 @@ class Loss:
     """whether the model must be downloaded first"""
     context_may_grow: bool = False
     """whether ``max_context`` holds only until another machine has loaded the model"""
+    copy_fits: bool = False
+    """if responses fail: whether one of the remaining machines has the memory for the whole model"""
 
 
 def predict_losses(desired: DesiredModel, nodes: Sequence[Peer]) -> list[Loss]:
@@ -92,7 +94,8 @@ def _predict(desired: DesiredModel, now: Availability, nodes: Sequence[Peer], lo
     rest = [each for each in nodes if id_text(each.hello.node_id) not in lost]
     after = who_can_serve(Need(desired.model, replica_of=began_at), rest, desired)
     if after.cause or not (after.verifiers or after.standbys):
-        return Loss(lost, Outcome.FAILS, after.cause)
+        capacities = [each.report.node.room for each in rest if each.report and each.report.node]
+        return Loss(lost, Outcome.FAILS, after.cause, copy_fits=any(each and each.whole for each in capacities))
     shorter = after.max_context if (after.max_context or 0) < (now.max_context or 0) else None
     if not after.verifiers:
         return Loss(lost, Outcome.PAUSES, None, shorter, None, not all(x.stored for x in after.standbys.values()))
@@ -179,7 +182,9 @@ def _interruptions(losses: Sequence[Loss], name: Callable[[Loss], str], is_share
     for cause in dict.fromkeys(each.cause for each in fatal):
         names = " or ".join(sorted(name(each) for each in fatal if each.cause is cause))
         reason = _REASONS.get(cause or Cause.NO_MACHINE, f"{_NO_OTHER}.")
-        reason = reason.replace(COPY_ADVICE, _KEEP_COPY_ADVICE) if is_shared else reason
+        if cause is Cause.FILES:
+            can_keep_copy = is_shared and all(each.copy_fits for each in fatal if each.cause is cause)
+            reason += f" To prevent that, {_KEEP_COPY_ADVICE if can_keep_copy else COPY_ADVICE}."
         yield f"Active responses are lost if {names} fails: {reason}"
     if pausing := [each for each in losses if each.outcome is Outcome.PAUSES]:
         work = "downloaded and loaded" if any(each.downloads for each in pausing) else "loaded"

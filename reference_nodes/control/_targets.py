@@ -6,13 +6,13 @@ loads its assigned layers of the cluster's desired model. Other targets are load
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import inf
 
 from dsdpmodels.base import ModelError
 from dsdpmodels.files.scratch import size_text
 from dsdproto.registry import ModelState, Role
 from reference_nodes._problems import backoff
+from reference_nodes.control import _pool_forming
 from reference_nodes.control._events import ALL, Discard, EstimateSize, Fetch, Load, Model, Steps, Switch
 from reference_nodes.control._state import NodeState
 from reference_nodes.control.placement import SETTLE
@@ -39,6 +39,8 @@ IN_MEMORY = (ModelState.LOADING, ModelState.LOADED, ModelState.ACTIVE)
 
 def fetch_assigned_layers(state: NodeState) -> Steps[bool]:
     """Download the layers that the machine should hold, concurrently with other jobs. Return whether it succeeded."""
+    if isinstance(state.assigned_span, PooledSpan):
+        return (yield from _pool_forming.prepare(state, state.assigned_span))
     try:
         if state.model is not None and state.assigned_span is not None:
             yield Fetch(state.location(state.model), state.assigned_span)
@@ -54,8 +56,13 @@ def load_assigned_layers(state: NodeState) -> Steps[None]:
     # A stage cannot tell whether a response is using it, so it waits until the whole cluster is idle.
     while state.models_for(Role.STAGE) and not state.urgent and not state.is_cluster_idle():
         yield None
-    while (share := state.loaded_shard()) and not (yield from unload(state, share, force=state.urgent)):
-        yield from state.sleep(RETRY_S)
+    try:
+        while (share := state.loaded_shard()) and not (yield from unload(state, share, force=state.urgent)):
+            if isinstance(share.span, PooledSpan):  # A member is waiting to leave, so hold back new requests.
+                state.draining = name
+            yield from state.sleep(RETRY_S)
+    finally:
+        state.draining = None
     try:
         if span is not None:
             yield from _load(state, name, span, force=state.urgent)
@@ -63,15 +70,10 @@ def load_assigned_layers(state: NodeState) -> Steps[None]:
                 raise ModelError("cannot load the model: its files have changed since they were checked")
             state.failed_loads = 0
     except ModelError as error:
-        (_leave_pool if isinstance(span, PooledSpan) else _give_up)(state, error)
-
-
-def _leave_pool(state: NodeState, error: ModelError) -> None:
-    """Withdraw from a pool whose layers cannot be loaded, so that the model runs as it would without this member."""
-    state.notify(f"note: this machine cannot join a pool of {state.model}: {error}")
-    state.pool_blocker, state.pool_retry_at = str(error), state.now + LOAD_BACKOFF_S[1]
-    state.capacity = state.capacity and replace(state.capacity, pool=None)
-    state.assigned_span = state.loaded_span()
+        if isinstance(span, PooledSpan):
+            _pool_forming.fail(state, state.me, span, str(error))
+        else:
+            _give_up(state, error)
 
 
 def _give_up(state: NodeState, error: ModelError) -> None:

@@ -88,6 +88,7 @@ async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
         raise ConfigError(
             f"cannot serve HTTP at {host} port {port}: {getattr(error, 'strerror', '') or error}.",
             "Choose another address with --http [HOST:]PORT; port 0 picks any free port.",
+            option="http",
         ) from error
     # A name may have several addresses. With port 0, each would get a different port.
     for extra in listeners[1:] if port == 0 else ():

@@ -15,8 +15,9 @@ from typing import Any
 import trio
 
 from dsdproto._private_models import is_engine
+from dsdproto.identity import node_id_text
 from dsdproto.registry import Feature, ModelState, Role
-from dsdproto.wire.messages import MAX_MODELS, U32, Hello, KeepAlive, NodeReport, PeerReport
+from dsdproto.wire.messages import MAX_MODELS, U32, Hello, KeepAlive, LocalModel, NodeReport, PeerReport
 from reference_nodes._polling import next_poll
 from reference_nodes.network import _legacy_reports as _legacy
 from reference_nodes.network.link import Link
@@ -158,13 +159,23 @@ class PeerReports:
         return [link for link in self._peers.links.values() if link.up]
 
 
-def model_listing(members: Iterable[NodeReport], served: Collection[str]) -> dict[str, Any]:
-    """Return the cluster's model and the state of all others, as the section ``up`` of STATUS shows them."""
+def model_listing(
+    members: Iterable[NodeReport], served: Collection[str], machine_name: Callable[[str], str]
+) -> dict[str, Any]:
+    """Return the cluster's model and the state of all others, as the section ``up`` of STATUS shows them.
+
+    :param machine_name: returns the name of the machine with a node ID.
+    """
+
+    def reason(model: LocalModel) -> str:
+        place = f" (on {machine_name(node_id_text(model.failed_on))})" if model.failed_on else ""
+        return (model.reason or "unknown error") + place
+
     members = list(members)
     models = [model for member in members for model in member.models]
     desired = max((member.desired for member in members if member.desired), key=lambda x: x.stamp, default=None)
     loadable = {model.name for model in models if model.state == ModelState.STORED} - set(served)
-    failed = {model.name: model.reason or "unknown error" for model in models if model.state == ModelState.FAILED}
+    failed = {model.name: reason(model) for model in models if model.state == ModelState.FAILED}
     return {
         "model": desired and desired.name,
         "served": list(served),

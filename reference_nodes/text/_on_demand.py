@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
+from functools import partial
 
 import trio
 
@@ -13,6 +14,7 @@ from dsdpmodels.files._served_names import has_tokenizer
 from dsdproto._private_models import public_targets
 from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import Hello, LocalModel, ModelOffer
+from reference_nodes._display.names import name_of_id
 from reference_nodes._display.status_view import StatusView
 from reference_nodes._neighbours import link_to_neighbours
 from reference_nodes._recovery import has_standby
@@ -39,7 +41,7 @@ def cluster_models(node: Node) -> ClusterModels:
     """Return what the node knows now. Under ``dsdp up`` it asks its controller, and otherwise its peers' reports."""
     served = list(dict.fromkeys(offer.name for offer in announced_targets(node)))
     members = [peer.report.node for peer in node.reports.peers() if peer.report and peer.report.node]
-    listing = node.upkeep.document() if node.upkeep else model_listing(members, served)
+    listing = node.upkeep.document() if node.upkeep else model_listing(members, served, partial(name_of_id, node))
     silent = [] if node.upkeep or Role.LEADER in node.hello.roles else node.reports.awaited_leaders()
     # After a model change, a client may first reach a machine that has only the previous model.
     expected = chosen_model(node) if served and not node.upkeep else None

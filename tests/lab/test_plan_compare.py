@@ -37,6 +37,7 @@ def chosen(asked):
         (question(DENSE, "rtx-3060"), Kind.ALONE),
         (question(DENSE, "rtx-3060", "rtx-3060"), Kind.POOL),
         (question(DENSE, "rtx-3060", "rtx-3060", pool="never"), Kind.COPIES),
+        (question(DENSE, "rtx-3060", "rtx-3060", network=Network(0.4, 1e8)), Kind.COPIES),
         (question(DENSE, "m4", "m4"), Kind.POOL),
         (question(DENSE, "m4:32", "m4:32"), Kind.COPIES),
         (question(DENSE, "rtx-3090", "rtx-3090", pool="always"), Kind.POOL),
@@ -60,10 +61,10 @@ def test_pool_sizes_are_those_of_llama_cpp():
     assert (PREFILL_CHUNK, GPU_MICRO_BATCH) == (parts.POOL_CHUNK, parts.POOL_MICRO_BATCH)
 
 
-def test_report_names_the_limit_and_recommends_what_placement_misses(capsys, tmp_path):
+def test_report_names_the_limit_and_recommends_a_faster_layout(capsys, tmp_path):
     pytest.importorskip("matplotlib")
     machines = ["--machine=rtx-3060"] * 2
-    options = ["--link=400ms,100Mbit", "--output-tokens=32", f"--plot={tmp_path / 'plan.svg'}"]
+    options = ["--link=400ms,100Mbit", "--pool=always", "--output-tokens=32", f"--plot={tmp_path / 'plan.svg'}"]
     assert main(["sim", "plan", f"--model={DENSE}", *machines, *options]) == 0
     lines = {line[:18].strip(): line for line in capsys.readouterr().out.splitlines()}
     assert "network round trips" in lines["* pool"] and "of layers in RAM" in lines["one machine"]

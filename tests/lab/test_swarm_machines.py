@@ -44,6 +44,8 @@ def test_larger_sample_passes_and_covers_every_event() -> None:
     for kind in ("model changes", "failed writes", "damaged files", "sleeps", "clock jumps", "restores", "hub outages"):
         assert results.totals[kind] > 2, kind
     assert results.totals["failed loads"]
+    for kind in ("pool faults", "pool losses", "pool drains", "link changes"):
+        assert results.totals[kind] > 2, kind
     assert results.longest["without loading"] > 15.0  # The longest recovery in seconds, excluding model loading.
 
 

@@ -122,6 +122,33 @@ def document(name, target="m", max_context=4096, engine="built-in", paces=()):
     return {"node": name, "machine_name": name, "roles": roles, "models": [offer], "leader": {"paces": list(paces)}}
 
 
+def test_a_load_error_names_its_machine_whoever_reports_it():
+    other = node("b", fits=False)
+    failed = LocalModel(name="m", state=int(ModelState.FAILED), reason="no space", failed_on=other.hello.node_id)
+    found = who_can_serve(Need("m"), [node("a", LEADS, fits=False, models=(failed,)), other])
+    assert found.diagnosis({id_text(other.hello.node_id): "b"}.get) == "m could not be loaded on b: no space"
+
+
+def test_missing_files_are_no_cause_if_the_model_would_not_fit():
+    nodes = node("a", LEADS, model=OWN_MODEL, target={}), node("b", model=OWN_MODEL, fits=False)
+    found = status(*nodes, model=OWN_MODEL)
+    assert loss_of_a(found)["cause"] == Cause.MEMORY
+
+
+@pytest.mark.parametrize(
+    ("own_ms", "stage_ms", "link_ms", "place"),
+    [(90, 5, 5, "on a"), (5, 90, 5, "on b"), (5, 5, 90, "on the link between a and b")],
+)
+def test_a_slow_pass_of_a_split_model_is_traced_to_its_largest_part(own_ms, stage_ms, link_ms, place):
+    verifier, stage = document("a"), {"node": "b", "machine_name": "b", "roles": ["stage"], "leaving": True}
+    verifier["leader"]["verifiers"] = [{"node": "a", "busy": True, "forward_ms": 100, "best_forward_ms": 15}]
+    others = [{"node": "b", "compute_ms": stage_ms, "link_ms": link_ms}]
+    verifier["group"] = {"model": "m", "whole": True, "compute_ms": own_ms, "others": others}
+    overview = Overview([verifier, stage])
+    assert overview.lines()[1].endswith(f"takes 100 ms instead of 15 ms. The largest part, 90 ms, is spent {place}.")
+    assert overview.parts()["b"].endswith("is leaving")
+
+
 def test_cluster_of_dsdp_serve_names_its_limits():
     text = Overview([document("a"), document("b", max_context=2048, engine="llama.cpp")]).survival()
     assert "Without a, the context is limited to 2,048 tokens" in text

@@ -19,6 +19,7 @@ from math import inf
 from typing import Any
 
 from dsdplab.simulator._placement._model_changes import ModelChangeScenario
+from dsdplab.simulator._placement._pools import PoolScenario
 from dsdplab.simulator._placement.client import RequestDriver, start_request
 from dsdplab.simulator._placement.computer import NOISE, OBSERVE_S, Computer, Site
 from dsdplab.simulator._placement.limited import arbitrary_peer
@@ -106,6 +107,8 @@ def play(seed: int) -> PlacementOutcome:
         scenario.run()
         outcome.lines.append((scenario.site.now, "a second cluster starts, whose users change the model"))
         ModelChangeScenario(seed, note).run()
+        outcome.lines.append((scenario.site.now, "a third cluster starts, whose machines pool their GPUs"))
+        PoolScenario(seed, note).run()
     except Violation as found:
         outcome.violation = found
     except Exception as error:

@@ -153,7 +153,9 @@ class Leader(OldNames):
     # ------------------------------------------------------------ links
 
     def _link_up(self, event: LinkUp, now: float) -> None:
-        self.links.setdefault(event.link, Peer(event)).up = event
+        offered_before = self.links.setdefault(event.link, Peer(event)).up.peer.models
+        self.links[event.link].up = event
+        added = {x.name for x in event.peer.models if x.role == Role.VERIFIER and x not in offered_before}
         if self.links[event.link].does(Role.VERIFIER):
             self.verifiers[event.link] = self.links[event.link]
         else:
@@ -170,6 +172,8 @@ class Leader(OldNames):
                 commit.enlist_members(self, session, session.ballot, now)
             if session.wants_workers:
                 if session.verifier is None:
+                    if session.model in added:  # It ended the session to load the model again, as after a pool failed.
+                        session.failed_verifiers.discard(event.link)
                     workers.assign(self, session, now)
                 workers.attach_drafters(self, session)
         waiting.move_oldest_queued(self, now)

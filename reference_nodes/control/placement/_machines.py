@@ -7,7 +7,7 @@ the first layers, or into a pool, whose verifier holds the last.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 from dsdproto.policy._layer_split import LayerRange, chain_layers, gaps
@@ -60,6 +60,26 @@ class ModelCapacity:
 
 
 @dataclass(frozen=True, slots=True)
+class LinkSpeed:
+    """One machine's measurement of its link to another."""
+
+    rtt_s: float
+    bytes_per_s: float | None
+    """what it can receive; None if that could not be measured"""
+
+
+@dataclass(frozen=True, slots=True)
+class LayerFailure:
+    """Layers of a pool that the machine ``node`` could not load or compute."""
+
+    node: str
+    layers: Span
+    reason: str
+    is_unsupported: bool = False
+    """whether the range is at fault, and not the machine"""
+
+
+@dataclass(frozen=True, slots=True)
 class Machine:
     """The state of one live machine with respect to one model."""
 
@@ -82,6 +102,26 @@ class Machine:
     """seconds per forward pass of the whole model on this machine; None if unknown, and 0 if it does not measure"""
     context: int = 0
     """the context length in tokens that it offers, with the whole model or as the first stage; 0 if none"""
+    links: Mapping[str, LinkSpeed] = field(default_factory=dict)
+    """its measured links, by the other machine's ID"""
+    failures: tuple[LayerFailure, ...] = ()
+    """its recent failures in pools, as any machine reports them"""
+    prepared: Span | None = None
+    """the layers of a pool that it has downloaded and checked"""
+    is_complete: bool = False
+    """whether it is the verifier of a pool that answers"""
+    is_leaving: bool = False
+    """whether it is draining, but still holds layers of a pool"""
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether the layers that it holds have failed."""
+        return bool(self.failures) and any(each.layers == self.holds for each in self.failures)
+
+    @property
+    def is_backing_off(self) -> bool:
+        """Whether it gets no new layers of a pool for now."""
+        return any(not each.is_unsupported for each in self.failures)
 
 
 def copies(spans: Collection[Span], layers: int) -> int:
@@ -107,4 +147,4 @@ def pool_chain(spans: Mapping[K, Span], layers: int) -> list[K]:
 
 def answers(machines: Iterable[Machine], layers: int) -> bool:
     """Return whether these machines together have all ``layers`` layers loaded, so that the model is available."""
-    return copies([each.holds for each in machines if each.holds is not None and each.ready], layers) > 0
+    return copies([x.holds for x in machines if x.holds is not None and x.ready and not x.is_broken], layers) > 0

@@ -62,7 +62,7 @@ Plan = dict[str, Share]
 
 def plan(machines: Iterable[Machine], layers: int) -> Plan:
     """Return assignments by machine ID for a model with ``layers`` layers. Machines not in the result hold nothing."""
-    known = sorted(machines, key=lambda each: each.id)
+    known = _plannable(machines)
     shares, pool = _weigh_pool(known, layers)
     if pool is not None and pool.is_used:
         # A machine that has the whole model outside the pool keeps it, and takes over if the pool stops.
@@ -79,7 +79,13 @@ def plan(machines: Iterable[Machine], layers: int) -> Plan:
 
 def pool_of(machines: Iterable[Machine], layers: int) -> PoolChoice | None:
     """Return the pool that :func:`plan` uses, or the one that it has found too slow, or None."""
-    return _weigh_pool(sorted(machines, key=lambda each: each.id), layers)[1]
+    return _weigh_pool(_plannable(machines), layers)[1]
+
+
+def _plannable(machines: Iterable[Machine]) -> list[Machine]:
+    """Return the machines in a fixed order, without those that are leaving and without layers that have failed."""
+    staying = sorted((each for each in machines if not each.is_leaving), key=lambda each: each.id)
+    return [replace(each, holds=None) if each.is_broken else each for each in staying]
 
 
 def _weigh_pool(known: Sequence[Machine], layers: int) -> tuple[Plan, PoolChoice | None]:

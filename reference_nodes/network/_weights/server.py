@@ -13,7 +13,7 @@ import trio
 from cryptography import x509
 
 from dsdpmodels.base import BackendError, ModelError
-from dsdproto._weights import is_weight_file, may_fetch_weights
+from dsdproto._weights import FILLER_DIGEST, is_weight_file, may_fetch_weights
 from dsdproto.errors import PeerError
 from dsdproto.registry import CHUNK_BYTES, ErrorCode
 from dsdproto.wire import messages as m
@@ -116,6 +116,9 @@ class WeightsServer:
             if isinstance(request, m.ManifestRequest):
                 grant = await self._authorize(certificate, request.model, bool(request.weights))
                 await stream.send(replace(grant.manifest, endpoints=self.endpoints()))
+                continue
+            if request.digest == FILLER_DIGEST and certified_roles(certificate) is None:
+                await stream.send(m.Range(data=bytes(request.length)))
                 continue
             if request.model != grant.manifest.model or trio.current_time() > grant.expires:
                 # Requests for the tokenizer must not wait for the weights to be hashed.

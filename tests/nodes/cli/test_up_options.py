@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import stat
 import tomllib
 from collections.abc import Callable
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 import trio
 
+from dsdpmodels.base import ModelError
 from dsdproto.errors import NodeError
 from dsdproto.registry import Role
 from reference_nodes import trust
@@ -95,7 +97,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capt
 
 
 def raise_listen_error() -> None:
-    raise NodeError("cannot listen on port 7300.")
+    raise NodeError("cannot listen on port 7300.", option="port")
 
 
 def test_each_option_is_saved_and_can_be_forgotten(machine: Machine) -> None:
@@ -219,6 +221,17 @@ def test_a_start_that_fails_keeps_nothing(machine: Machine) -> None:
         machine.saved_options() == {"port": 7300}
         and f"note: the error may come from port, which is set in {machine.file}" in machine.output
     )
+
+
+@pytest.mark.parametrize(("typed", "blamed"), [(("--port", "7300"), ["model"]), (("--model", "absent"), [])])
+def test_an_error_is_blamed_by_its_kind_and_not_by_its_words(machine: Machine, typed, blamed) -> None:
+    def fail() -> None:
+        raise ModelError("no such model, not even tm-1")
+
+    machine.up("--model", "tm-1", "--threads", "1")
+    machine.on_start = fail
+    machine.up(*typed, code=1)
+    assert re.findall(r"may come from ([\w-]+)", machine.output) == blamed
 
 
 @in_trio

@@ -17,7 +17,7 @@ from dsdpmodels.llamacpp._placement import Weights
 from dsdproto.wire.messages import PoolFit
 from reference_nodes.control._pool_status import describe_pool
 from reference_nodes.control.placement import Machine, ModelCapacity, PlacementController, Reason, answers, plan
-from reference_nodes.control.placement._machines import PooledSpan
+from reference_nodes.control.placement._machines import LayerFailure, LinkSpeed, PooledSpan
 from reference_nodes.control.placement._plan import pool_of
 
 GIB = 1 << 30
@@ -100,6 +100,93 @@ def test_status_says_why_there_is_no_pool():
     assert "its graph differs" in describe_pool(machines[:1], layers, "its graph differs", str.upper)["text"]
 
 
+def test_status_does_not_call_a_model_too_large_that_fits():
+    (only,), layers = household("qwen3.5-27b", RTX_3090)
+    forced = with_fit(only, forced=1)
+    assert describe_pool([forced], layers, "", str.upper)["text"].startswith("The model fits on one machine's GPUs.")
+
+
+def with_fit(machine, **changes):
+    return replace(machine, room=replace(machine.room, pool=replace(machine.room.pool, **changes)))
+
+
+def linked(machines, row_bytes=20480, **links):
+    """Give each machine its (round trip in ms, Mbit/s) to a switch. The default is gigabit Ethernet."""
+    ends = {each.id: links.get(each.id, (0.2, 1000)) for each in machines}
+
+    def speed(one, other):
+        return LinkSpeed((ends[one][0] + ends[other][0]) / 1e3, min(ends[one][1], ends[other][1]) * 1e6 / 8)
+
+    return [
+        replace(with_fit(each, row_bytes=row_bytes), links={x: speed(each.id, x) for x in ends if x != each.id})
+        for each in machines
+    ]
+
+
+@pytest.mark.parametrize(
+    ("link", "is_used"),
+    [((0.2, 1000), True), ((0.2, 100), True), ((5, 200), True), ((0.2, 5), False), ((150, 1000), False)],
+)
+def test_a_slow_or_distant_link_prevents_a_pool_and_status_names_it(link, is_used):
+    machines, layers = household("qwen3.5-27b", RTX_3060, RTX_3060)
+    status = describe_pool(linked(machines, b=link), layers, "", str.upper)
+    assert (status["used"], "The link from B to A limits it" in status["text"]) == (is_used, not is_used)
+    assert [each["link"] for each in status["machines"]] == [{"rtt_ms": link[0] + 0.2, "mbps": link[1]}, None]
+
+
+def test_a_model_that_fits_nowhere_is_pooled_over_any_link():
+    machines, layers = household("qwen3.5-27b", MAC_16, MAC_16)
+    assert len(pooled(linked(machines, b=(150, 1)), layers)) == 2
+
+
+def test_the_direction_from_the_stage_counts():
+    machines, layers = household("qwen3.5-27b", RTX_3060, RTX_3060)
+    fast, slow = linked(machines), linked(machines, b=(0.2, 5))
+    assert pooled([fast[0], slow[1]], layers), "the first stage receives only tokens"
+    assert not pooled([slow[0], fast[1]], layers)
+
+
+@pytest.mark.parametrize(("slow", "members"), [("a", "bc"), ("b", "ac"), ("c", "ab")])
+def test_a_pool_leaves_out_the_machine_with_the_slow_link(slow, members):
+    machines, layers = household("qwen3.5-27b", RTX_3060, RTX_3060, RTX_3060)
+    machines = linked(machines, **{slow: (30, 10)})
+    assert pooled(machines, layers).keys() == pooled(machines[::-1], layers).keys() == set(members)
+
+
+def test_links_are_ignored_beside_a_member_that_ignores_them():
+    machines, layers = household("qwen3.5-27b", RTX_3060, RTX_3060)
+    assert pooled([linked(machines, b=(150, 1))[0], machines[1]], layers) == pooled(machines, layers)
+
+
+def test_a_measured_machine_does_not_end_the_pool_by_unloading_the_model():
+    machines, layers = household("qwen3.5-27b", RTX_3060, RTX_3060)
+    first, second = linked(machines, b=(300, 1000))
+    assert not pooled([first, second], layers)
+    layout = pooled([first := replace(first, seconds=2.0), second], layers)
+    assert layout and pooled([replace(each, holds=layout[each.id]) for each in (first, second)], layers) == layout
+
+
+def test_an_unsupported_range_is_avoided_and_a_failed_machine_is_left_out():
+    (first, second), layers = household("qwen3.5-27b", RTX_3060, RTX_3060)
+    span = pooled([first, second], layers)["b"]
+    unsupported = replace(second, failures=(LayerFailure("b", span, "no", is_unsupported=True),))
+    assert pooled([first, unsupported], layers)["b"] != span
+    failed = replace(second, failures=(LayerFailure("b", span, "the disk is full"),))
+    assert not pooled([first, failed], layers)
+    status = describe_pool([first, failed], layers, "", str.upper)
+    assert status["failures"] == [{"node": "b", "machine": "B", "layers": list(span), "reason": "the disk is full"}]
+
+
+def test_a_member_that_cannot_load_other_layers_keeps_its_pool():
+    (first, second, third), layers = household("llama-70b", RTX_3090, RTX_3060, RTX_3060)
+    layout = pooled([first, second], layers)
+    first, second = (replace(each, holds=layout[each.id]) for each in (first, second))
+    span = pooled([first, second, third], layers)["a"]
+    assert span != layout["a"]
+    failed = replace(first, failures=(LayerFailure("a", span, "the disk is full"),))
+    assert pooled([failed, second, third], layers) == layout
+
+
 def settle(machines, layers, rng):
     """Run each machine's controller until nothing changes. Return the machines, and the number of loads."""
     machines = {each.id: each for each in machines}
@@ -141,5 +228,6 @@ def test_a_spare_gets_a_stage_s_layers_and_nothing_moves_when_it_takes_over():
     machines, layers = household("qwen3.5-27b", RTX_3060, RTX_3060, RTX_3060)
     (first, second, third), _ = settle(machines, layers, random.Random(0))
     assert first.holds[1] == layers and second.holds == third.holds == PooledSpan((0, first.holds[0]))
-    assert describe_pool([first, second, third], layers, "", str.upper)["ready"]
+    assert not describe_pool([first, second, third], layers, "", str.upper)["ready"], "it has not answered yet"
+    assert describe_pool([replace(first, is_complete=True), second, third], layers, "", str.upper)["ready"]
     assert settle([first, third], layers, random.Random(0)) == ([first, third], 0)

@@ -39,8 +39,8 @@ from reference_nodes.draft_models.sizes import size_of_config
 from tests.support.mock_gpu import DEDICATED, GIB, INTEGRATED, METAL, MockGpu, install
 
 GB = 1e9
-REPLACED_FILES = {"unsloth:qwen3.8-27b": 16_464_440_224}
-"""The corpus has the header of a withdrawn Q4_K_M file. The name now selects a UD-Q4_K_M file of this size."""
+REPLACED_FILES = {"unsloth:qwen3.8-27b": 16_464_440_224, "gemma-4-12b": 7_121_861_440, "gemma-4-e4b": 4_977_171_584}
+"""The sizes of the files that these names select. The corpus has the header of a withdrawn or another publisher's."""
 MACHINES = st.builds(Hardware, st.floats(0, 64 * GB), st.floats(1, 100 * GB), st.sampled_from([0, 0, 8 * GB]))
 
 

@@ -285,13 +285,21 @@ type Limits struct {
 	HeartbeatMs uint64 `dsdp:"3,50..600000"`
 }
 
+// LinkReport is the record of that name.
+type LinkReport struct {
+	NodeID      []byte  `dsdp:"1,32..32"`
+	RttUs       uint64  `dsdp:"2,0..4294967295"`
+	ReceiveKbps *uint64 `dsdp:"3,1..4294967295,optional"`
+}
+
 // LocalModel is the record of that name.
 type LocalModel struct {
-	Name    string  `dsdp:"1,0..128"`
-	State   uint64  `dsdp:"2,0..65535"`
-	Reason  *string `dsdp:"3,0..256,optional"`
-	Expires *uint64 `dsdp:"5,0..18446744073709551615,optional"`
-	Private *uint64 `dsdp:"7,0..1,optional"`
+	Name     string  `dsdp:"1,0..128"`
+	State    uint64  `dsdp:"2,0..65535"`
+	Reason   *string `dsdp:"3,0..256,optional"`
+	Expires  *uint64 `dsdp:"5,0..18446744073709551615,optional"`
+	Private  *uint64 `dsdp:"7,0..1,optional"`
+	FailedOn []byte  `dsdp:"9,32..32,optional"`
 }
 
 // ManifestEntry is the record of that name.
@@ -342,26 +350,29 @@ type Neighbour struct {
 
 // NodeReport is the record of that name.
 type NodeReport struct {
-	Desired    *DesiredModel `dsdp:"1,0..0,optional"`
-	Follows    uint64        `dsdp:"2,0..1"`
-	Pinned     uint64        `dsdp:"3,0..1"`
-	Busy       uint64        `dsdp:"4,0..1"`
-	Layers     uint64        `dsdp:"5,1..512"`
-	Holds      []uint64      `dsdp:"6,0..2,0..512,optional"`
-	Ready      uint64        `dsdp:"7,0..1"`
-	Room       *MemoryFit    `dsdp:"8,0..0,optional"`
-	Keeps      uint64        `dsdp:"9,0..1"`
-	Drafts     uint64        `dsdp:"10,0..1"`
-	Stored     uint64        `dsdp:"11,0..1"`
-	ForwardUs  *uint64       `dsdp:"12,0..4294967295,optional"`
-	Models     []LocalModel  `dsdp:"13,0..128,optional"`
-	Api        *string       `dsdp:"14,0..256,optional"`
-	Previous   *DesiredModel `dsdp:"15,0..0,optional"`
-	Abandoned  *uint64       `dsdp:"17,0..18446744073709551615,optional"`
-	Pool       *PoolFit      `dsdp:"21,0..0,optional"`
-	Pooled     *uint64       `dsdp:"23,0..1,optional"`
-	Host       []byte        `dsdp:"25,16..16,optional"`
-	MaxContext *uint64       `dsdp:"27,1..4294967295,optional"`
+	Desired      *DesiredModel `dsdp:"1,0..0,optional"`
+	Follows      uint64        `dsdp:"2,0..1"`
+	Pinned       uint64        `dsdp:"3,0..1"`
+	Busy         uint64        `dsdp:"4,0..1"`
+	Layers       uint64        `dsdp:"5,1..512"`
+	Holds        []uint64      `dsdp:"6,0..2,0..512,optional"`
+	Ready        uint64        `dsdp:"7,0..1"`
+	Room         *MemoryFit    `dsdp:"8,0..0,optional"`
+	Keeps        uint64        `dsdp:"9,0..1"`
+	Drafts       uint64        `dsdp:"10,0..1"`
+	Stored       uint64        `dsdp:"11,0..1"`
+	ForwardUs    *uint64       `dsdp:"12,0..4294967295,optional"`
+	Models       []LocalModel  `dsdp:"13,0..128,optional"`
+	Api          *string       `dsdp:"14,0..256,optional"`
+	Previous     *DesiredModel `dsdp:"15,0..0,optional"`
+	Abandoned    *uint64       `dsdp:"17,0..18446744073709551615,optional"`
+	Pool         *PoolFit      `dsdp:"21,0..0,optional"`
+	Pooled       *uint64       `dsdp:"23,0..1,optional"`
+	Host         []byte        `dsdp:"25,16..16,optional"`
+	MaxContext   *uint64       `dsdp:"27,1..4294967295,optional"`
+	Links        []LinkReport  `dsdp:"29,0..64,optional"`
+	PoolFailures []PoolFailure `dsdp:"31,0..16,optional"`
+	Prepared     []uint64      `dsdp:"33,0..2,0..512,optional"`
 }
 
 // Operation is the record of that name.
@@ -388,6 +399,15 @@ type Parameters struct {
 	Continuation Tokens   `dsdp:"22,1..65536,optional"`
 }
 
+// PoolFailure is the record of that name.
+type PoolFailure struct {
+	NodeID      []byte  `dsdp:"1,32..32"`
+	First       uint64  `dsdp:"2,0..512"`
+	End         uint64  `dsdp:"3,1..512"`
+	Reason      string  `dsdp:"4,0..256"`
+	Unsupported *uint64 `dsdp:"5,0..1,optional"`
+}
+
 // PoolFit is the record of that name.
 type PoolFit struct {
 	GpuStage  uint64   `dsdp:"1,0..512"`
@@ -400,6 +420,7 @@ type PoolFit struct {
 	Cuts      []uint64 `dsdp:"9,0..512,0..512,optional"`
 	MinLayers uint64   `dsdp:"10,1..512"`
 	Forced    *uint64  `dsdp:"11,0..1,optional"`
+	RowBytes  *uint64  `dsdp:"13,1..4294967295,optional"`
 }
 
 // Run is the record of that name.

@@ -16,10 +16,10 @@ from dsdplab.simulator.plan.hardware._roofline import Roofline, roofline_of
 from dsdplab.simulator.plan.parts import Catalog, Table
 from dsdplab.simulator.plan.schema import ScenarioError, plain
 from dsdpmodels._memory_account import memory_need, whole_gpu_bytes
-from dsdpmodels._pooling import pool_fit
+from dsdpmodels._pooling import pool_fit, row_bytes
 from dsdpmodels.files.scratch import size_text
 from reference_nodes.control import placement
-from reference_nodes.control.placement._machines import PooledSpan
+from reference_nodes.control.placement._machines import LinkSpeed, PooledSpan
 
 EXAMPLE_DRAFT_MODEL = "llama-3.2-1b:Q4_0"
 """Stands for a draft model if the user names none."""
@@ -138,7 +138,8 @@ class Planner:
         for number in self.machines:
             memory = self.memories[number]
             fit = pool_fit(self.model.weights, pooled_size, memory)
-            fit = replace(fit, cuts=tuple(range(1, layers)), forced=1 if pool == "always" else None)
+            forced = 1 if pool == "always" else None
+            fit = replace(fit, cuts=tuple(range(1, layers)), forced=forced, row_bytes=row_bytes(self.model.weights))
             split = (0, 0) if memory.gpu_bytes else (fit.last, fit.stage)  # The built-in engine splits on CPUs.
             capacity = placement.ModelCapacity(number in self.able, *split, pool=None if pool == "never" else fit)
             seconds = self.forward_s(number) if number in self.able else None
@@ -147,6 +148,8 @@ class Planner:
             machines.append(
                 placement.Machine(str(number), holds, room=capacity, keeps=number == 0, drafts=drafts, seconds=seconds)
             )
+        link = LinkSpeed(self.question.network.rtt, self.question.network.bandwidth / 8)
+        machines = [replace(each, links={other.id: link for other in machines}) for each in machines]
         for _ in range(PLACEMENT_ROUNDS):
             shares = placement.plan(machines, layers)
             machines = [replace(x, holds=shares[x.id].layers if x.id in shares else None) for x in machines]

@@ -1,0 +1,146 @@
+"""The lines of ``dsdp status`` about speed: what drafts and shared prefills gain, and what has become slow. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from reference_nodes._display.machines import EMPTY_VIEW, MachineStatus
+from reference_nodes._display.speedup import MIN_REPORTED_SPEEDUP, reported_speedup
+from reference_nodes._display.status_view import StatusView
+
+MAX_MEASUREMENT_AGE_S = 600
+"""Older measurements of a machine or link are not reported as problems."""
+
+
+class _Contribution(NamedTuple):
+    """What one machine adds to one verifier. ``speedup`` is 0 if that is unknown."""
+
+    speedup: float
+    node: str
+    text: str
+
+
+def slow_machines(machines: Sequence[MachineStatus]) -> Iterator[str]:
+    """Name the machines and links that the scheduler has recently found slow."""
+    names = {each.node: each.name for each in machines}
+    by_id = {each.node: each for each in machines}
+    for machine in machines:
+        for entry in machine.document["leader"]["verifiers"]:
+            name = names.get(entry["node"].text)
+            if name is None or entry["age_s"].number > MAX_MEASUREMENT_AGE_S:
+                continue
+            if entry["busy"]:
+                times = f"{entry['forward_ms'].number:.0f} ms instead of {entry['best_forward_ms'].number:.0f} ms"
+                yield _slow_pass(by_id[entry["node"].text], machines, times)
+            elif entry["slow_link"] and name != machine.name:
+                rtt = f"{entry['rtt_ms'].number:.0f} ms"
+                yield f"The link from {machine.name} to {name} is slow: a round trip takes {rtt}."
+        for node, name in names.items():
+            if rate := machine.document["verifier"]["slow_links"][node].number:
+                speed = f"{rate / 1e6:.1f} Mbit/s"
+                yield f"The link from {machine.name} to {name} is too slow to share prefills: {speed}."
+
+
+def _slow_pass(verifier: MachineStatus, machines: Sequence[MachineStatus], times: str) -> str:
+    """Explain a slow forward pass. That of a split model includes its stages and the links to them."""
+    group = verifier.document["group"]
+    if not group and not any(each.document["stage"]["head"].text == verifier.node for each in machines):
+        return f"{verifier.name} is busy with other work: a forward pass takes {times}."
+    parts = [(group["compute_ms"].number, f"on {verifier.name}")]
+    for stage in group["others"]:
+        name = next((each.name for each in machines if each.node == stage["node"].text), stage["machine"].text)
+        parts += [(stage["compute_ms"].number, f"on {name}")]
+        parts += [(stage["link_ms"].number, f"on the link between {verifier.name} and {name}")]
+    milliseconds, place = max(parts)
+    largest = f" The largest part, {milliseconds:.0f} ms, is spent {place}." if milliseconds else ""
+    return f"A forward pass through {verifier.name} and its stages takes {times}.{largest}"
+
+
+def speed_lines(machines: Sequence[MachineStatus], serving: Sequence[MachineStatus], every_pair: bool) -> list[str]:
+    """Return what drafts and shared prefills gain, in at most one line per machine.
+
+    :param serving: those of the machines that a leader can use as verifiers.
+    :param every_pair: add a line for each machine's contribution to each verifier, instead of only its best.
+    """
+    documents = [each.document for each in machines]
+    targets = {each.node: each.runnable_targets for each in serving}
+    measured = [
+        pace
+        for each in documents
+        for pace in each["leader"]["paces"]
+        # Leaders up to 0.9.0 name no model.
+        if pace["speedup"].number and pace["model"].text in ("", *targets.get(pace["verifier"].text, ()))
+    ]
+    defaults = {each["up"]["model"].text for each in documents}
+    # The last one counts: that of the default model, and of the leader that has measured it most recently.
+    measured.sort(key=lambda pace: (pace["model"].text in defaults, -pace["age_s"].number))
+    paces = {pace["verifier"].text: pace for pace in measured}
+    sentences: dict[str, list[str]] = {}
+    contributions: list[_Contribution] = []
+    for machine in serving:
+        pace = paces.get(machine.node, EMPTY_VIEW)
+        sentences[machine.node] = [*_own_speed(machine, pace)]
+        if pace["added"].value is not None:
+            contributions += _measured_contributions(machines, machine, pace["added"])
+        elif pace["speedup"].number and pace["by_drafter"].value is not None:
+            contributions += _contributions(machines, machine, pace["by_drafter"])
+    for machine in () if every_pair else machines:
+        own = sentences.setdefault(machine.node, [])
+        best = max((each for each in contributions if each.node == machine.node), default=None)
+        if best and (not own or best.speedup > 1):
+            own.append(best.text)
+    lines = [" ".join(each) for each in sentences.values() if each]
+    return lines + [each.text for each in contributions if every_pair]
+
+
+def _measured_contributions(
+    machines: Sequence[MachineStatus], verifier: MachineStatus, added: StatusView
+) -> Iterator[_Contribution]:
+    """Report what each other machine's drafts add to the speed that the verifier reaches by itself."""
+    for other in machines:
+        if other is verifier or "drafter" not in other.roles:
+            continue
+        entry = added[other.node]
+        if entry["finding"].text == "faster":
+            speedup = entry["speedup"].number
+            text = f"Drafts from {other.name} make decoding on {verifier.name} {100 * (speedup - 1):.0f} % faster."
+        elif entry["finding"].text == "no_gain":
+            speedup = 1.0
+            text = f"Drafts from {other.name} do not make decoding on {verifier.name} faster."
+        else:
+            speedup = 0.0
+            text = f"It is not known yet what drafts from {other.name} add on {verifier.name}."
+        yield _Contribution(speedup, other.node, text)
+
+
+def _contributions(
+    machines: Sequence[MachineStatus], verifier: MachineStatus, speedups: StatusView
+) -> Iterator[_Contribution]:
+    """Report the same from the estimates of a 0.5.0 leader."""
+    for other in machines:
+        gain = speedups[other.node].number
+        if other is verifier or "stage" in other.roles or ("drafter" in other.roles and not gain):
+            continue
+        gain /= max(1.0, *(speedups[each.node].number for each in machines if each is not other))
+        if gain >= MIN_REPORTED_SPEEDUP:
+            text = f"{other.name} makes responses on {verifier.name} an estimated {100 * (gain - 1):.0f} % faster."
+            yield _Contribution(gain, other.node, text)
+        else:
+            spare = " It can serve other requests at the same time." if other.runnable_targets else ""
+            text = f"{other.name} does not make responses on {verifier.name} faster.{spare}"
+            yield _Contribution(1.0, other.node, text)
+
+
+def _own_speed(machine: MachineStatus, pace: StatusView) -> Iterator[str]:
+    """Yield sentences about a verifier's speedup from drafts and from shared prefills."""
+    speedup = reported_speedup(pace)
+    if speedup is None and pace:
+        yield f"It is not known yet whether drafts make {machine.name} faster."
+    elif speedup and speedup > 1:
+        yield f"Drafts make {machine.name} {speedup:.1f} times as fast: {pace['tokens_per_s'].number:.1f} tokens/s."
+    elif speedup:
+        paused = ", so its draft models are paused" if pace["resting"] else ""
+        yield f"Drafts do not make {machine.name} faster{paused}."
+    if prefill := machine.document["verifier"]["prefill_speedup"].number:
+        yield f"Shared prefills on {machine.name} are {prefill:.1f} times as fast."
