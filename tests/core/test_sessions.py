@@ -10,11 +10,14 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from dsdproto.effects import Show
+from dsdproto.errors import PeerError
 from dsdproto.policy.routing import RoundRobin
 from dsdproto.registry import ErrorCode, Finish, Role
 from dsdproto.roles.client import Completed, Failed
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.verifier import Verifier
+from dsdproto.roles.verifier.leaving import refuse
 from dsdproto.wire.messages import Capacity, Propose, Verdict
 from tests.support.simulated_cluster import Cluster, contract, target_only
 
@@ -214,6 +217,24 @@ def test_stream_continues_only_with_the_same_profile():
     cluster.finish(session)
     failed = cluster.ends[session]
     assert isinstance(failed, Failed) and failed.code == ErrorCode.VERIFIER_LOST
+
+
+def test_a_session_returns_to_a_verifier_that_has_loaded_its_model_again():
+    cluster = Cluster()
+    cluster.leader_node()
+    cluster.target("one", leads=False)
+    node = cluster.world.nodes["one"]
+    verifier = node.machine.roles[Role.VERIFIER]
+    cluster.world.connect("leader", "one", 0.001)
+    request = contract(max_tokens=60)
+    session = cluster.open(request, leader="leader")
+    cluster.finish(until=lambda: len(cluster.streams[session]) > 20 and not verifier.running)
+    (key,) = verifier.sessions
+    refuse(verifier, key, PeerError(ErrorCode.MODEL_UNAVAILABLE, "S-5", "unloaded"))
+    effects = [Show(()), *verifier.taken(), Show((verifier.config.offer,))]
+    node.perform(node.machine.perform(Role.VERIFIER, effects, node.now))
+    cluster.finish(session)
+    cluster.check(session, request)
 
 
 def test_a_verifier_without_trees_gets_chains():
