@@ -1,25 +1,31 @@
 """Fetch a request's image embeddings from the peer before a role's state machine sees it (clauses IM-3 to IM-5).
 
-The receiver of an OPEN, ASSIGN or ENLIST holds it back and requests the missing embeddings on its channel. Each link
-fetches for one channel at a time, which bounds both memory and the delay of other sessions' messages.
+The receiver of an OPEN, ASSIGN or ENLIST holds it back and requests the missing embeddings on its channel. A link
+fetches for several channels at a time, so that a small image does not wait for a large one. A channel that needs the
+same image as an earlier one waits, and then finds it in the cache.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
+from math import inf
 
 from dsdproto._images import digest_of, in_range
 from dsdproto.effects import Key, Received, Refuse, Send, SetTimer, Speaker
 from dsdproto.errors import PeerError
-from dsdproto.registry import DEFAULT_RETENTION_S, IMAGE_CHUNK_BYTES, MAX_IMAGE_BYTES, ErrorCode, Scope
-from dsdproto.wire.messages import Assign, Enlist, Image, ImageData, ImageRequest, Open
+from dsdproto.registry import DEFAULT_RETENTION_S, IMAGE_CHUNK_BYTES, MAX_IMAGE_BYTES, ErrorCode, Feature, Scope
+from dsdproto.wire.messages import Assign, Enlist, Image, ImageData, ImageRequest, Open, Progress
 
 TIMER = ("images", None)
 WITH_ROWS = (Open, Assign, Enlist)
 """Opening messages whose receiver needs the embeddings. Drafters do not."""
 WINDOW = 8
-"""Maximum unanswered requests per link."""
+"""Maximum unanswered requests per channel."""
+MAX_CONCURRENT = 8
+"""Maximum downloads in progress per link."""
+PROGRESS_INTERVAL_S = 5.0
 STALL_TIMEOUT_S = 30.0
 MAX_CACHE_BYTES = 2 * MAX_IMAGE_BYTES
 MAX_CACHE_ENTRIES = 1024
@@ -32,6 +38,8 @@ MAX_DEFERRED = 256
 @dataclass(slots=True)
 class _Download:
     opening: Open | Assign | Enlist
+    report_at: float
+    """when PROGRESS is due next; infinite unless the opener is a leader that supports it"""
     deferred: list[Received] = field(default_factory=list)
     complete: dict[Image, bytes] = field(default_factory=dict)
     """embeddings by :func:`_identity`"""
@@ -48,6 +56,11 @@ class _Download:
         if isinstance(self.opening, Open):
             return None if self.opening.domain == bytes(32) else self.opening.domain or b""
         return self.opening.domain if isinstance(self.opening, Assign) else None
+
+    def overlaps(self, other: _Download) -> bool:
+        """Return whether both need the same image."""
+        digests = {image.digest for image in other.opening.contract.images or ()}
+        return any(image.digest in digests for image in self.opening.contract.images or ())
 
 
 @dataclass(slots=True)
@@ -94,16 +107,21 @@ class ImageTransfer(Speaker):
             return any(image.data is None for image in message.contract.images or ())
         return type(message) in (ImageRequest, ImageData) or (event.link, event.channel) in self.downloads
 
-    def receive(self, event: Received, now: float) -> None:
-        """Handle an intercepted message that does not close its channel. Raises PeerError to refuse it."""
+    def receive(self, event: Received, now: float, features: Collection[int] = ()) -> None:
+        """Handle an intercepted message that does not close its channel. Raises PeerError to refuse it.
+
+        :param features: those of the message's link.
+        """
         key = (event.link, event.channel)
         message = event.message
         if isinstance(message, WITH_ROWS):
-            self._enqueue(key, message)
+            reports = isinstance(message, Assign) and Feature.PROGRESS in features
+            self._enqueue(key, _Download(message, now + PROGRESS_INTERVAL_S if reports else inf))
         elif isinstance(message, ImageRequest):
             self._serve(key, message)
         elif isinstance(message, ImageData):
             self._store(key, message.data, now)
+            self._report_progress(event.link, now)
         elif len(self.downloads[key].deferred) < MAX_DEFERRED:
             self.downloads[key].deferred.append(event)
         else:
@@ -116,11 +134,12 @@ class ImageTransfer(Speaker):
     def advance(self, now: float) -> list[Received]:
         """Apply timeouts and send requests. Return the held messages of the channels whose download is complete."""
         ready: list[Received] = []
-        deadlines: dict[int, float] = {}
+        active: dict[int, list[_Download]] = {}
         for key, download in list(self.downloads.items()):
-            if key[0] in deadlines:
-                continue
+            earlier = active.setdefault(key[0], [])
             if download.deadline is None:
+                if len(earlier) >= MAX_CONCURRENT or any(map(download.overlaps, earlier)):
+                    continue
                 download.deadline = now + STALL_TIMEOUT_S
                 self._plan(key[0], download)
             if not (download.unsent or download.unanswered):
@@ -131,21 +150,29 @@ class ImageTransfer(Speaker):
                 self.close(key)
             else:
                 self._request(key, download)
-                deadlines[key[0]] = download.deadline
-        due = min([*deadlines.values(), *[expiry for _, expiry in self._cache.values()]], default=None)
+                earlier.append(download)
+        deadlines = [each.deadline for each in self.downloads.values() if each.deadline is not None]
+        due = min([*deadlines, *[expiry for _, expiry in self._cache.values()]], default=None)
         if due is not None and (self._timer is None or due < self._timer):
             self._timer = due
             self.out.append(SetTimer(TIMER, due))
         return ready
 
-    def _enqueue(self, key: Key, opening: Open | Assign | Enlist) -> None:
-        size = sum([image.size for image in opening.contract.images or ()])
+    def _report_progress(self, link: int, now: float) -> None:
+        """Keep a leader waiting while its images arrive. The time that they take depends on the link (clause FC-5)."""
+        for key, download in self.downloads.items():
+            if key[0] == link and now >= download.report_at:
+                download.report_at = now + PROGRESS_INTERVAL_S
+                self.out.append(Send(*key, Progress(place=0, computed=0)))
+
+    def _enqueue(self, key: Key, download: _Download) -> None:
+        size = sum([image.size for image in download.opening.contract.images or ()])
         used = sum([count for other, count in self._reserved.items() if other[0] == key[0]])
         if used + size > MAX_LINK_BYTES:
             text = f"this peer's sessions already hold {used} bytes of image rows; the limit is {MAX_LINK_BYTES}"
             raise PeerError(ErrorCode.OVERLOADED, "IM-3", text)
         self._reserved[key] = size
-        self.downloads[key] = _Download(opening)
+        self.downloads[key] = download
 
     def _plan(self, link: int, download: _Download) -> None:
         for image in dict.fromkeys(map(_identity, download.opening.contract.images or ())):

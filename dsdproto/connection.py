@@ -28,6 +28,9 @@ wire and are dropped.
 
 **What costs.** Frames that make us work for nothing (PING, unknown types, status requests, faults that we
 answer) draw on an allowance that refills with time; a peer that exhausts it is FLOODED out (C-11).
+
+**Flow control.** Frames wait in a :class:`~dsdproto._send_queue.SendQueue`, in which bulk data comes last. A driver
+that sends bulk data takes only as many bytes as its socket has room for (spec/flow.md).
 """
 
 from __future__ import annotations
@@ -39,7 +42,8 @@ from operator import attrgetter
 from typing import Any
 
 from dsdproto._placement import authorized
-from dsdproto.channels import OPENING, Channels
+from dsdproto._send_queue import SendQueue
+from dsdproto.channels import OPENING, PLANES, Channels
 from dsdproto.effects import CloseLink, DownCause, Effect, Event, LinkDown, LinkUp, Received, Refuse, Send
 from dsdproto.errors import LocalError, PeerError
 from dsdproto.grease import grease_frame, greased_hello
@@ -47,6 +51,7 @@ from dsdproto.phases import FEATURE_FIELDS, FEATURE_MESSAGES, Party, State, spea
 from dsdproto.registry import (
     ALPN,
     ALPN_STATE,
+    GREASE_TYPES,
     MAX_TEXT,
     ErrorCode,
     Feature,
@@ -55,6 +60,7 @@ from dsdproto.registry import (
     default_scope,
 )
 from dsdproto.versions import KNOWN_ROLES, Negotiated, negotiate
+from dsdproto.wire import cbor
 from dsdproto.wire import messages as m
 from dsdproto.wire.codec import decode_message, encode_payload, payload_item, type_of
 from dsdproto.wire.frames import Frame, FrameCount, FrameDecoder, encode_frame
@@ -64,9 +70,14 @@ from dsdproto.wire.schema import MESSAGES, SPECS
 HANDSHAKE_SECONDS = 10.0
 HANDSHAKE_MAX_PAYLOAD = 1 << 16
 SILENT_HEARTBEATS = 4
+KEEPALIVE_HEARTBEATS = 2
 ALLOWANCE = 128
 """frames that make work for nothing, at once"""
 REFILL_PER_SECOND = 16
+MAX_BACKLOG = 4 << 20
+"""Bytes of unsent messages, without bulk data, beyond which the peer can open no further channel (clause FC-4)."""
+MIN_KEEPALIVE_INTERVAL_S = 0.25
+"""Keeps the frames of clause FC-2 well within the rate that every peer accepts (clause C-11)."""
 CARRIED = {m.Attach: "committed", m.Assign: "committed", m.Enlisted: "tokens", m.Prepare: "tokens"}
 """Fields that hold the whole of a stream."""
 
@@ -96,6 +107,7 @@ class Connection:
     :param handshake_seconds: how long the peer may take to get to READY.
     :param alpn: the protocol that TLS chose, which says what planes there are.
     :param certified: the roles to which the peer's certificate limits it; None: it names none.
+    :param max_backlog: see :data:`MAX_BACKLOG`.
     """
 
     def __init__(
@@ -110,6 +122,7 @@ class Connection:
         handshake_seconds: float = HANDSHAKE_SECONDS,
         alpn: str = ALPN,
         certified: frozenset[int] | None = None,
+        max_backlog: int = MAX_BACKLOG,
     ) -> None:
         if len(entropy) < 16:
             raise LocalError(f"{len(entropy)} bytes of entropy; a connection needs 16 or more")
@@ -121,6 +134,7 @@ class Connection:
         self.channels = Channels(dialer=side is Side.DIALER)
         self.closed = False
         self.received, self.sent = FrameCount(), FrameCount()
+        self.queue = SendQueue()
         self.rtt: float | None = None
         """seconds from the last PING to its PONG"""
         self._entropy = entropy
@@ -131,7 +145,9 @@ class Connection:
         """of the peer, if OFFERS has changed them. Both HELLOs collect every role that was ever declared (RL-2)"""
         self._me = Party()
         self._them = Party()
-        self._out = bytearray()
+        self._max_backlog = max_backlog
+        self._last_sent = 0, now
+        """the count of sent bytes, and when it was first seen"""
         self._decoder = FrameDecoder(HANDSHAKE_MAX_PAYLOAD)
         self._deadline = now + handshake_seconds
         self._heard = now
@@ -155,12 +171,11 @@ class Connection:
         """Between LinkUp and LinkDown."""
         return self._me.state is State.OPEN and self._them.state is State.OPEN
 
-    def data_to_send(self) -> bytes:
-        """Take the bytes that are ready to be written."""
-        if not self._out:
+    def data_to_send(self, max_bytes: int | None = None) -> bytes:
+        """Take the bytes that are ready to be written: all of them, or the next ``max_bytes`` at most."""
+        if not self.queue.size:
             return b""
-        data = bytes(self._out)
-        self._out.clear()
+        data = self.queue.take(max_bytes)
         self.sent.bytes += len(data)
         return data
 
@@ -180,7 +195,15 @@ class Connection:
                     break
         except PeerError as error:
             self._fail(error, events)
+        self._keep_alive(now)
         return events
+
+    def _keep_alive(self, now: float) -> None:
+        """Send a frame to a peer whose PING must be stuck behind its own data, before it times out (clause FC-2)."""
+        if self._last_sent[0] != self.sent.bytes or self.queue.size or not self.open:
+            self._last_sent = self.sent.bytes, now
+        elif now - self._last_sent[1] >= max(KEEPALIVE_HEARTBEATS * self._heartbeat(), MIN_KEEPALIVE_INTERVAL_S):
+            self._put(GREASE_TYPES[0], 0, cbor.encode({}))
 
     def eof(self) -> list[Event]:
         """The peer's byte stream ended. That is a lost link, never the end of a session's stream (clause E-4)."""
@@ -426,6 +449,9 @@ class Connection:
         limit = self._hello.limits.max_channels
         if not sender_is_me and self.channels.opened_by(False) >= limit:
             raise PeerError(ErrorCode.OVERLOADED, "CH-5", f"{limit} channels are open, which is the limit")
+        if not sender_is_me and self.queue.backlog > self._max_backlog:
+            text = f"{self.queue.backlog} bytes of earlier messages have not been read yet"
+            raise PeerError(ErrorCode.OVERLOADED, "FC-4", text)
 
     def _message(self, frame: Frame, message: Any, now: float, events: list[Event]) -> None:
         if frame.channel != 0:
@@ -548,7 +574,13 @@ class Connection:
         self._put(type_of(message), channel, encode_payload(message))
 
     def _put(self, type_code: int, channel: int, payload: bytes) -> None:
-        self._out += encode_frame(type_code, channel, payload)
+        frame = encode_frame(type_code, channel, payload)
+        if type_code in _CLOSING_TYPES:
+            self.queue.discard(channel)
+        if type_code in _HEARTBEAT_TYPES:
+            self.queue.put_heartbeat(frame)
+        else:
+            self.queue.put(channel, frame, type_code in _BULK_TYPES)
         self.sent.messages[type_code] += 1
 
     def _follow(self, channel: int, message: Any, *, sender_is_me: bool) -> None:
@@ -557,6 +589,8 @@ class Connection:
             self.channels.add(channel, type(message), sender_is_me)
         elif channel != 0:
             self.channels.note(channel, message)
+            if channel not in self.channels.open:
+                self.queue.discard(channel)
         elif type(message) is m.StatusRequest:
             self._status_asked += 1
 
@@ -590,11 +624,15 @@ class Connection:
 
     def _down(self, reason: str, cause: DownCause = DownCause.CLOSED) -> list[Event]:
         self.closed = True
+        self.queue.discard()
         self._me.state = self._them.state = State.DONE
         return [LinkDown(self.link, reason, cause)]
 
 
 _HANDSHAKE_TYPES = frozenset(type_code for type_code, cls in MESSAGES.items() if cls in (m.Hello, m.Ready, m.Error))
+_HEARTBEAT_TYPES = frozenset(SPECS[cls].type for cls in (m.Ping, m.Pong))
+_CLOSING_TYPES = frozenset(SPECS[cls].type for cls in (m.Error, *[plane.closing for plane in PLANES]))
+_BULK_TYPES = frozenset(SPECS[cls].type for cls in (m.Rows, m.Step, m.Passed, m.Kept, m.Part, m.ImageData))
 
 
 def _cause_of(code: int) -> DownCause:

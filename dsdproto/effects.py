@@ -192,10 +192,14 @@ class Reach:
 
 @dataclass(frozen=True, slots=True)
 class AfterSent:
-    """Fire ``key`` as soon as everything that is queued on a link has left: who sends much must not pile it up."""
+    """Fire ``key`` once the bulk data that ``channel`` has queued so far has left: its sender waits for room.
+
+    A driver may wait for everything that is queued on the link instead. Nothing fires for a channel that closes first.
+    """
 
     link: int
     key: Hashable
+    channel: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -229,7 +229,7 @@ class NodeMachine:
             if type(event.message) in CLOSERS:
                 self._images.close(key)
             else:
-                self._images.receive(event, now)
+                self._images.receive(event, now, self.links[event.link].features)
         except PeerError as error:
             if key not in self._images.downloads and type(event.message) not in OPENERS:
                 queue.append(_Told(role, Received(*key, error.reply)))  # The role knows this channel.
@@ -326,8 +326,8 @@ class NodeMachine:
                     out.append(SetTimer((role, key), at))
                 case CancelTimer(key):
                     out.append(CancelTimer((role, key)))
-                case AfterSent(link, key):
-                    out.append(AfterSent(link, (role, key)))
+                case AfterSent(link, key, channel):
+                    out.append(AfterSent(link, (role, key), channel))
                 case Compute(job, work, beside):
                     if role != Role.DRAFTER:
                         self._jobs.add((role, job))

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.compute import Compute
+from dsdproto.connection import MAX_BACKLOG
 from dsdproto.registry import MAX_RETENTION_S, Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.voter import VoterConfig
@@ -16,7 +17,6 @@ from reference_nodes.addresses import peer_address
 from reference_nodes.errors import NodeError
 from reference_nodes.network._browsing import asking_places, multicast_fault
 from reference_nodes.network._known_addresses import known_here
-from reference_nodes.network.link import MAX_OUTBOUND
 from reference_nodes.network.peers import Redial
 from reference_nodes.trust import NodeIdentity, load_identity
 
@@ -69,8 +69,8 @@ class NodeConfig:
     """no TLS and no proof of identity: for tests on loopback only"""
     heartbeat_ms: int | None = None
     """None: :data:`VOTING_HEARTBEAT_MS` for voters and clients, else :data:`HEARTBEAT_MS`"""
-    max_outbound: int = MAX_OUTBOUND
-    """bytes that may wait to be sent on one link before its peer counts as too slow"""
+    max_outbound: int = MAX_BACKLOG
+    """bytes that may wait on one link for a peer that has stopped reading (spec/flow.md)"""
     redial: Redial = field(default_factory=Redial)
     seed: int | None = None
     """of the jitter in redialing; None: from the system"""

@@ -45,7 +45,7 @@ def _renumbers_channels(number: str) -> tuple[Patch, ...]:
     """Send the leader's channels as ``number`` on the wire, and map received frames back."""
     return (
         before(
-            "        self._out += encode_frame(", f"if channel and self.channels.is_mine(channel): channel = {number}"
+            "        frame = encode_frame(", f"if channel and self.channels.is_mine(channel): channel = {number}"
         ),
         on_receive(
             f"{CHANNEL} and self.channels.is_mine({CHANNEL})",

@@ -122,4 +122,6 @@ MUTANTS = (
     _mutant("image-no-rows", "accepts an image without rows", "SQ-7", "image-no-rows", CHECKS, "if step.image is not None and step.rows is None:", "if False:", Patch(STEPS, "(image := step.image) is not None", "(image := step.image) and step.runs"), Patch(TABLE, "if step.image is not None and", "if step.image and step.runs and")),
     _mutant("image-tokens", "accepts an image as tokens", "SQ-7", "first-image-tokens", CHECKS, "if step.image is not None and step.rows is None:", "if False:", Patch(STEPS, INPUT_FORM, "False")),
     _mutant("image-needs-tokens", "refuses the rows of an image at layer 0", "SQ-7", "first-image", STEPS, "(first_layer == 0 and step.image is None)", "(first_layer == 0)"),
+    # ------------------------------------------------------------ slow links
+    Mutant("pool-silent-during-a-frame", "sends nothing while a long frame arrives", "FC-2", "stage", ("stage/alive-during-a-frame",), (Patch("dsdproto.connection", "        self._keep_alive(now)\n", ""),)),
 )  # fmt: skip

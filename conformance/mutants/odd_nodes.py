@@ -40,7 +40,7 @@ ODD = (
     Odd("verifier-private", "uses features, keys and message types of the private ranges besides", ("R-2", "R-1"), "verifier",
         (Patch(CONNECTION, "        self._put(*grease_frame(self._entropy))\n",
                "        self._put(*grease_frame(self._entropy))\n"
-               "        for n in range(12):\n            self._out += encode_frame(0xC1 + 2 * n, n, b\"\\xa1\\x01\\x83\\x01\\xa0\\x40\")\n"),
+               "        for n in range(12):\n            self._put(0xC1 + 2 * n, n, b\"\\xa1\\x01\\x83\\x01\\xa0\\x40\")\n"),
          Patch("dsdproto.grease", "features=tuple(sorted({*hello.features, feature})))", "features=tuple(sorted({*hello.features, feature, 0xC00B, 0xC0FF})))"),
          Patch("dsdproto.grease", "extra={key: noise[3 : 3 + noise[2] % 16]})", "extra={key: noise[3 : 3 + noise[2] % 16], 65: {2: 'mine'}, 99: [b'x']})"))),
     Odd("verifier-terse", "gives neither the type nor the offset of what it refuses", ("E-1",), "verifier",

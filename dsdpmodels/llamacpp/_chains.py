@@ -95,6 +95,8 @@ class ChainEngine(Engine):
         self._max_checkpoints, self._lazy = marks, walks
         on_gpu = self.shared is not None and self.shared.model.offloaded
         self._interval = GPU_CHECKPOINT_INTERVAL if walks and on_gpu else CHECKPOINT_INTERVAL
+        if self.shared is not None:
+            self._interval = max(self._interval, self.shared.min_checkpoint_interval())
 
     def cached(self, key: Hashable, prefix: Sequence[int]) -> int:
         """Return how many leading positions of `prefix` are available at no further cost.

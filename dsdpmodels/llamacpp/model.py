@@ -283,6 +283,10 @@ class Context:
         """Why the whole cache is lost, or "". Until `reopen` succeeds, passes and copies raise BackendError."""
         return self._failure
 
+    def min_checkpoint_interval(self) -> int:
+        """Return the fewest positions between routine checkpoints, if they cost more here than a copy."""
+        return 0
+
     def reopen(self) -> None:
         """Recreate the context and its backends, with an empty cache. Raises BackendError, and then stays failed."""
         self._failure = self.failure or "its context could not be recreated"

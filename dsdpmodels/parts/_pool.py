@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Sequence
 from typing import Protocol, runtime_checkable
 
 from dsdpmodels.base import TargetBackend
@@ -33,6 +33,14 @@ class PoolStage(Protocol):
 
         Raises BackendError, after which the state of the sequences is unknown.
         """
+
+
+@runtime_checkable
+class StreamsPrefill(Protocol):
+    """A pooled target. Its machines overlap only within one call, so a prompt should take as few as possible."""
+
+    def stream_prefill(self, key: Hashable, prefix: Sequence[int]) -> int:
+        """Like `TargetBackend.prefill`, but go on for as long as the replies of the stages have `pass_rows`."""
 
 
 @runtime_checkable

@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from dsdproto._send_queue import MIN_BULK_BYTES
 from dsdproto.effects import (
     LOCAL_FAR,
     LOCAL_NEAR,
@@ -45,7 +46,7 @@ from dsdproto.roles.work import RowsGiven, RowsWanted, StepsWanted
 from dsdproto.wire.messages import Error, ModelOffer, Passed, Seat, Seated, Vacate
 
 GROUP_TIMER = "group"
-"""Timer tag: (GROUP_TIMER, None) for timeouts, (GROUP_TIMER, key) when a stage's link can take the next message."""
+"""Timer tag: (GROUP_TIMER, None) for timeouts, (GROUP_TIMER, key) when a large request to a stage has left."""
 PIECE = 1 << 19
 """Maximum bytes of rows in one message (clause LY-8)."""
 MIN_TIMER_DELAY_S = 0.001
@@ -383,12 +384,11 @@ class Group(Speaker):
                 self._resume(forward, RowsGiven(b""))
 
     def _next(self, part: RemoteLayers, stage: StageClient, now: float) -> None:
-        """Send a stage its next message, if allowed. Only one message at a time is queued on the link."""
-        message = stage.next(now, back=stage is not part.seats[-1])
-        if message is not None:
+        """Send a stage as many requests as its window allows. The link writes them when it has room."""
+        while (message := stage.next(now, back=stage is not part.seats[-1])) is not None:
             self.out.append(Send(*stage.key, message))
-            if stage.queue:
-                self.out.append(AfterSent(stage.key[0], (GROUP_TIMER, stage.key)))
+            if len(message.rows or b"") >= MIN_BULK_BYTES:
+                self.out.append(AfterSent(stage.key[0], (GROUP_TIMER, stage.key), stage.key[1]))
 
     def _route_chunk(self, part: RemoteLayers, stage: StageClient, chunk: Chunk, rows: bytes, now: float) -> None:
         """Pass a chunk that a stage has computed to the next stage, or back to the model."""
@@ -418,7 +418,7 @@ class Group(Speaker):
         """Handle a :data:`GROUP_TIMER` timer."""
         if key is not None:
             if key in self.seats:
-                self._next(*self.seats[key], now)
+                self.seats[key][1].written(now)
             return
         self._timer_at = None
         self._assign_vacant(now)

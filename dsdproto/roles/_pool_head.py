@@ -2,23 +2,27 @@
 
 Accepted seats show only that the stages have memory. The trial also runs their engines, the links and the verifier's
 own layers, so that placement can fall back to another layout before any request fails.
+
+A pool's machines overlap only within one job, so a lone prompt is prefilled in one job, which other work preempts.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from dsdproto.effects import Compute, Computed, Effect, Event, SetTimer, TimerFired
 from dsdproto.registry import Method
 from dsdproto.roles._pool_stages import MIN_REPORTED_FAULTS, PoolFault, PoolGroup, fault_backoff_s
 from dsdproto.roles.head import Head
-from dsdproto.roles.work import ScoreItem, VerifyDone, VerifyWork
+from dsdproto.roles.work import RowsGiven, ScoreItem, StepsWanted, VerifyDone, VerifyWork
 from dsdproto.wire.messages import Sampling
 
 TRIAL = "pool trial"
 """The key of the trial's job, timer and sequence."""
 TRIAL_TOKENS = 8
 """Enough for a batch of several rows, and still quick on a slow link."""
+MAX_PASS_S = 1.0
+"""How long the slowest machine or link should take for one pass of a lone prompt. A new session waits for several."""
 _GREEDY = Sampling(method=int(Method.COUPLED), temperature=0, top_k=0, top_p=65536, seed=0)
 
 
@@ -59,7 +63,20 @@ class PoolHead(Head):
                 return self._settle([], now)
             case Computed(result=VerifyDone() as done) if done.walks and not _first_error(done):
                 self.group.note_success()
-        return Head.handle(self, event, now)
+        if isinstance(event, Computed) and (job := self.running.get(event.job)) and job.prefill is not None:
+            is_waiting = isinstance(event.result, StepsWanted) and not job.sessions
+            job.prefill.piped = event.result.position if is_waiting else 0
+        return [self._with_pass_rows(effect, now) for effect in Head.handle(self, event, now)]
+
+    def _with_pass_rows(self, effect: Effect, now: float) -> Effect:
+        """Let a prefill go on while nothing else waits, in passes that are short enough to end it soon."""
+        if not (isinstance(effect, Compute) and isinstance(effect.work, RowsGiven)):
+            return effect
+        job = self.running.get(effect.job)
+        if job is None or job.prefill is None or not self.serves_only(job.prefill):
+            return effect
+        rows_per_s = (job.prefill.piped - job.prefill.cached) / max(now - job.started, 1e-6)
+        return replace(effect, work=replace(effect.work, pass_rows=max(1, int(rows_per_s * MAX_PASS_S))))
 
     def _prepare(self, now: float) -> bool:
         if self._is_trial_running:

@@ -15,6 +15,7 @@ from collections.abc import Sequence, Set
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from dsdproto._send_queue import FRAGMENT_BYTES
 from dsdproto._sequences import num_rows, slice_step
 from dsdproto.effects import Compute, Key, LinkUp, Send
 from dsdproto.policy._layer_split import LayerRange, chain_layers
@@ -173,7 +174,8 @@ class PoolGroup(Group):
             self._answer(RowsGiven(b"", renewed=True))
             return
         if wanted.steps:
-            self._results.clear()  # They belong to a call of the model that failed.
+            if not wanted.appends:
+                self._results.clear()
             self._waiting = job, replace(wanted, steps=())
             for step in wanted.steps:
                 self._queue(part, step, wanted.row_bytes)
@@ -182,7 +184,7 @@ class PoolGroup(Group):
             self._answer(RowsGiven(b"".join([each or b"" for each in self._results.popleft()])))
 
     def _queue(self, part: RemoteLayers, step: Step, row_bytes: int) -> None:
-        size = max(1, min([stage.most for stage in part.seats]) // row_bytes)
+        size = max(1, min(FRAGMENT_BYTES, *[stage.most for stage in part.seats]) // row_bytes)
         starts = range(0, max(1, num_rows(step)), size)
         results: list[bytes | None] = [None] * len(starts)
         self._results.append(results)

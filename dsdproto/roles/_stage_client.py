@@ -106,6 +106,12 @@ class StageClient:
     """moving average of the network round-trip time, in seconds"""
     _row_seconds: float = 0.0
     """decaying maximum of the seconds per row; 0 if unknown"""
+    _unanswered: int = 0
+    """jobs in flight. A chunk that ends inside an image or a pass is no job: the stage waits for the rest"""
+    _partial: tuple[int, float] = (0, 0.0)
+    """rows and seconds of the responses so far, for a job of several chunks"""
+    _written_at: float = 0.0
+    """when the link last finished writing a large request"""
     last_s: float = 0.0
     """seconds that the last response took, including the network but not the wait for earlier responses"""
     latency_s: float = 0.0
@@ -116,15 +122,18 @@ class StageClient:
 
         :param back: always request the output rows, because a later stage needs them.
         """
-        # A chunk that ends inside an image or a pass does not count toward the limit: the stage waits for the rest.
-        complete = [chunk for chunk, _, _ in self._in_flight if not chunk.awaited]
-        if not self.queue or len(complete) >= UNANSWERED_ROWS:
+        if not self.queue or self._unanswered >= UNANSWERED_ROWS:
             return None
         chunk = self.queue.popleft()
+        self._unanswered += not chunk.awaited
         self.job += 1
         message, response_bytes = chunk.request(self.job, back)
         self._in_flight.append((chunk, response_bytes, now))
         return message
+
+    def written(self, now: float) -> None:
+        """Record that a request has left. A stage is not late while the link is still carrying its input."""
+        self._written_at = now
 
     def passed(self, passed: Passed, now: float) -> Chunk:
         """Return the chunk that a response is for. Raises PeerError if it is out of order or has the wrong size."""
@@ -140,7 +149,10 @@ class StageClient:
             raise PeerError(ErrorCode.MESSAGE_INVALID, "LY-5", text, scope=Scope.SESSION)
         # Exclude the time spent waiting for the previous response.
         seconds = now - max(sent, self._responded_at)
-        self._row_seconds = max(seconds / (chunk.num_rows + OVERHEAD_ROWS), 0.9 * self._row_seconds)
+        rows, job_s = self._partial = self._partial[0] + chunk.num_rows, self._partial[1] + seconds
+        if not chunk.awaited:  # A job's first response takes its whole computation, and the others none of it.
+            self._row_seconds = max(job_s / (rows + OVERHEAD_ROWS), 0.9 * self._row_seconds)
+            self._unanswered, self._partial = self._unanswered - 1, (0, 0.0)
         self._responded_at, self.last_s = now, seconds
         self.latency_s = now - sent
         compute_s = seconds if passed.compute_us is None else min(passed.compute_us / 1e6, seconds)
@@ -173,7 +185,8 @@ class StageClient:
             return None
         chunk, _, sent = self._in_flight[0]
         timeout_s = TIMEOUT_FACTOR * self._row_seconds * (chunk.num_rows + chunk.awaited + OVERHEAD_ROWS)
-        return max(sent, self._responded_at) + (max(MIN_TIMEOUT_S, timeout_s) if timeout_s else INITIAL_TIMEOUT_S)
+        since = max(sent, self._responded_at, self._written_at)
+        return since + (max(MIN_TIMEOUT_S, timeout_s) if timeout_s else INITIAL_TIMEOUT_S)
 
 
 def split_rows(work: LayersWork, most: int) -> list[LayersWork]:

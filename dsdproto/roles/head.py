@@ -19,7 +19,7 @@ from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.roles.verifier._admission import MAX_PROGRESS_INTERVAL_S
 from dsdproto.roles.verifier.jobs import start_next_job
 from dsdproto.roles.work import RowsWanted, StepsWanted, VerifyDone
-from dsdproto.wire.messages import Assign, Capacity, Progress
+from dsdproto.wire.messages import Assign, Capacity, Passed, Progress
 
 RETRY_AFTER_S = 5.0
 """Retry delay, in seconds, sent with a refusal because some layers are unavailable."""
@@ -63,6 +63,8 @@ class Head(Verifier):
                 start_next_job(self, now)  # Start another job meanwhile, if possible.
             case Received() if (event.link, event.channel) in group.seats:  # From a reserved stage.
                 group.received(event, now)
+                if isinstance(event.message, Passed):  # On a slow link, one job can outlast a leader's timeout.
+                    self.queue.tell(self.sessions.values(), now, self.out)
             case Received(link, _, Capacity(leaving_ms=leaving_ms)):
                 if leaving_ms is not None:
                     group.drain(link, now)

@@ -18,10 +18,12 @@ A verifier that only borrows the stage for a prefill also gets the computed keys
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dsdproto._coordinates import awaited, continues
+from dsdproto._send_queue import FRAGMENT_BYTES, WRITE_BYTES
 from dsdproto._sequences import SequenceTable, join_steps, num_rows
 from dsdproto.effects import (
     AfterSent,
@@ -39,7 +41,7 @@ from dsdproto.effects import (
     TimerFired,
 )
 from dsdproto.errors import LocalError, PeerError
-from dsdproto.registry import MAX_PAYLOAD, MAX_ROWS, UNANSWERED_ROWS, ErrorCode, Feature, Role, Scope
+from dsdproto.registry import MAX_ROWS, UNANSWERED_ROWS, ErrorCode, Feature, Role, Scope
 from dsdproto.roles._steps import check_fragments, check_input, check_sequences, passed_fragments
 from dsdproto.roles.work import LayersDone, LayersWork, SeatWork, VacateWork
 from dsdproto.wire.messages import Capacity, Error, Kept, ModelOffer, Passed, Rows, Seat, Seated, Step, Vacate
@@ -59,9 +61,10 @@ class _Reservation:
     job: int = 0
     waiting: deque[list[Rows]] = field(default_factory=deque)
     """ROWS messages to compute, grouped into jobs; the first job may be in progress"""
-    answers: deque[Kept | Passed] = field(default_factory=deque)
-    """responses not sent yet, because the KV state of one request can exceed the link's send queue"""
-    sending: bool = False
+    unsent: int = 0
+    """batches of responses that wait in the link's send queue. No job starts while there are too many (clause FC-1)"""
+    batch_bytes: int = 0
+    """size of the responses since the last batch. Short ones are counted together, which saves an event per round"""
     knows_of_drain: bool = False
     table: SequenceTable | None = None
     """present if the state is kept by sequence"""
@@ -73,9 +76,9 @@ class _Reservation:
 
     @property
     def unanswered(self) -> int:
-        """Number of jobs whose output has not been sent, except one that still waits for the rest of an image."""
+        """Number of jobs that have not been computed, except one that still waits for the rest of an image."""
         complete = sum([not awaited(batch[-1].coordinates) for batch in self.waiting])
-        return complete + len(self.passes) + sum([isinstance(answer, Passed) for answer in self.answers])
+        return complete + len(self.passes)
 
 
 @dataclass(slots=True)
@@ -130,7 +133,7 @@ class Stage(Speaker):
             case LinkUp():
                 self._nodes[event.link] = event.peer.node_id
                 if Feature.PREFILL in event.features:
-                    self._max_kept_bytes[event.link] = min(event.peer.limits.max_payload, MAX_PAYLOAD) // 2
+                    self._max_kept_bytes[event.link] = min(event.peer.limits.max_payload // 2, FRAGMENT_BYTES)
             case LinkDown():
                 self._nodes.pop(event.link, None)
                 self._max_kept_bytes.pop(event.link, None)
@@ -144,8 +147,7 @@ class Stage(Speaker):
             case Computed():
                 self._computed(event)
             case TimerFired() if self.tenant is not None and self.tenant.key == event.key:
-                self.tenant.sending = False
-                self._answer(self.tenant)
+                self.tenant.unsent -= 1
         self._start()
         self._announce_drain(now)
         return self.taken()
@@ -268,6 +270,8 @@ class Stage(Speaker):
             self._needs_release, tenant, work = False, None, VacateWork()
         elif tenant is not None and not tenant.seated:
             work = tenant.work
+        elif tenant is not None and tenant.unsent >= UNANSWERED_ROWS:
+            return
         elif tenant is not None and tenant.passes:
             work = join_steps(tenant.passes[0])
         elif tenant is not None and (batch := self._next_batch(tenant)):
@@ -287,8 +291,7 @@ class Stage(Speaker):
             if len(tenant.waiting) == 1:
                 return []
             abandoned = tenant.waiting.popleft()
-            tenant.answers += _passed(abandoned, bytes(len(_joined(abandoned).rows)), 0)
-            self._answer(tenant)
+            self._answer(tenant, _passed(abandoned, bytes(len(_joined(abandoned).rows)), 0))
         return tenant.waiting[0] if tenant.waiting else []
 
     def _computed(self, event: Computed) -> None:
@@ -305,29 +308,26 @@ class Stage(Speaker):
         elif isinstance(result, LayersDone) and tenant.table is not None:
             fragments = tenant.passes.popleft()
             self.counters.rows += sum(map(num_rows, fragments))
-            tenant.answers += passed_fragments(fragments, result)
-            self._answer(tenant)
+            self._answer(tenant, passed_fragments(fragments, result))
         elif isinstance(result, LayersDone):
             batch = tenant.waiting.popleft()
             self.counters.rows += sum([len(rows.slots) for rows in batch])
             took = min(round(result.seconds * 1e6), (1 << 32) - 1)
             size = self._max_kept_bytes.get(tenant.key[0], 1)
-            tenant.answers += [Kept(state=result.state[at : at + size]) for at in range(0, len(result.state), size)]
-            tenant.answers += _passed(batch, result.rows, took)
-            self._answer(tenant)
+            kept = [Kept(state=result.state[at : at + size]) for at in range(0, len(result.state), size)]
+            self._answer(tenant, [*kept, *_passed(batch, result.rows, took)])
         else:
             tenant.seated = True
             self.counters.heads += 1
             self.out.append(Send(*tenant.key, Seated()))
 
-    def _answer(self, tenant: _Reservation) -> None:
-        """Send queued responses. After KV state, wait until it has been written to the link (clause LY-8)."""
-        while tenant.answers and not tenant.sending:
-            answer = tenant.answers.popleft()
-            self.out.append(Send(*tenant.key, answer))
-            if isinstance(answer, Kept):
-                tenant.sending = True
-                self.out.append(AfterSent(tenant.key[0], tenant.key))
+    def _answer(self, tenant: _Reservation, answers: Sequence[Kept | Passed]) -> None:
+        """Send a job's responses, and ask to be told when the link has written them."""
+        self.out += [Send(*tenant.key, answer) for answer in answers]
+        tenant.batch_bytes += sum([len(each.state if isinstance(each, Kept) else each.rows) for each in answers])
+        if tenant.batch_bytes >= WRITE_BYTES:
+            tenant.unsent, tenant.batch_bytes = tenant.unsent + 1, 0
+            self.out.append(AfterSent(tenant.key[0], tenant.key, tenant.key[1]))
 
 
 def _check_runs(tenant: _Reservation, rows: Rows) -> None:

@@ -116,6 +116,8 @@ class PrefillItem:
     """of the last of ``blocks``, if the model has checkpoints (clause CP-1)"""
     branches: tuple[int, ...] = ()
     """block boundaries at which the model should keep a checkpoint, ascending"""
+    open_ended: bool = False
+    """nothing else waits, so a pool may go on beyond ``budget`` for as long as :class:`RowsGiven` has ``pass_rows``"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,10 +291,14 @@ class StepsWanted:
     """Like :class:`RowsWanted`, for a pool. :class:`RowsGiven` has the output of the oldest pass not yet returned."""
 
     steps: tuple[Step, ...]
-    """whole passes to submit, which replace any outstanding ones; empty to wait for the next of those"""
+    """whole passes to submit; may be empty while some are outstanding"""
     row_bytes: int
     forward: int = 0
     """the executor's number for this job"""
+    appends: bool = False
+    """whether ``steps`` follow the outstanding passes. Otherwise they replace those of a call that has failed"""
+    position: int = 0
+    """of the first row that the model waits for"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -308,6 +314,8 @@ class RowsGiven:
     """numbers the machines that came new: several jobs may be told of the same one"""
     forward: int = 0
     """as in the request"""
+    pass_rows: int = 0
+    """in an open-ended prefill: the rows that a further pass should have. 0: other work waits, so it should end"""
 
 
 # ---------------------------------------------------------------- drafter

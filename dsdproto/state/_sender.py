@@ -30,7 +30,7 @@ READ_AHEAD_BLOCKS = 2
 MAX_BUFFERED_BYTES = 16 << 20
 """Maximum bytes of blocks that a transfer buffers between computing their digests and sending them. One always fits."""
 IDLE_TIMEOUT_S = 10.0
-"""Seconds without a message from the receiver after which a transfer ends."""
+"""Seconds after which a transfer ends if the receiver has neither sent a message nor read any data."""
 
 
 def split_names(names: bytes) -> tuple[bytes, ...]:
@@ -47,7 +47,7 @@ class Transfer:
     until: int
     """flow control limit: total bytes that the receiver has granted"""
     heard: float
-    """time of the receiver's last message"""
+    """when the receiver last sent a message or read data"""
     digests: list[bytes] = field(default_factory=list)
     """digests computed so far, in the order of ``names``"""
     sent: int = 0
@@ -140,6 +140,11 @@ class KvSender:
             text = f"a KV transfer's byte limit must not decrease: {message.until} bytes granted after {transfer.until}"
             raise PeerError(ErrorCode.STATE_INVALID, "ST-4", text)
         transfer.until, transfer.heard = message.until, now
+
+    def sent(self, key: Key, now: float) -> None:
+        """Record that a transfer's queued data has left. On a slow link, grants are further apart than the timeout."""
+        if key in self.transfers:
+            self.transfers[key].heard = now
 
     def next(self, without: Collection[Key] = ()) -> tuple[Key, bytes] | None:
         """Return the next transfer in round-robin order that needs a block exported, and the block's name."""

@@ -3,13 +3,14 @@
 ::
 
     stream --> reader --> Connection --> events, in order --> host's mailbox
-    stream <-- writer <-- queue <------ Connection <-- host's core task (send, refuse, close: they only queue)
-                                        Connection <-- clock (heartbeats, handshake timeout)
+    stream <-- writer <-- Connection <-- host's core task (send, refuse, close: they only queue)
+                          Connection <-- clock (heartbeats, handshake timeout)
 
 What a link's reader and the core task have queued by the time they are through goes out in one write, that is in one
 TLS record where it fits: at once if the kernel takes it, else by the writer.
-The queue is bounded: a peer that lets it grow beyond ``max_outbound`` bytes is too slow, and is cut off with that
-reason rather than held against the others. A fault of the stream or of the peer ends this link and nothing else.
+Frames stay in the connection's queue until the stream has room for them, so that they can overtake bulk data. A peer is
+cut off only if it stops reading while more than ``max_outbound`` bytes wait (spec/flow.md). A fault of the stream or of
+the peer ends this link and nothing else.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from typing import Any, Protocol
 
 import trio
 
-from dsdproto.connection import Connection, Side
+from dsdproto._send_queue import STALL_TIMEOUT_S, WRITE_BYTES
+from dsdproto.connection import MAX_BACKLOG, Connection, Side
 from dsdproto.effects import DownCause, Event, LinkDown, LinkUp, Received, TimerFired
 from dsdproto.errors import PeerError
 from dsdproto.wire.messages import Capacity, Hello, Status, StatusRequest
@@ -38,7 +40,6 @@ from reference_nodes.trust._limits import certified_roles
 
 log = logging.getLogger("dsdp.link")
 
-MAX_OUTBOUND = 4 << 20
 CHUNK = 1 << 16
 FAREWELL = 1.0
 """Seconds for the last words to leave and for the peer to hang up."""
@@ -53,7 +54,7 @@ StreamFault = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)
 class LinkOptions:
     hello: Hello
     """what this node says of itself; each link gets a nonce of its own"""
-    max_outbound: int = MAX_OUTBOUND
+    max_outbound: int = MAX_BACKLOG
     handshake_seconds: float = 10.0
     aside: Callable[[bytes, Any], Any] = lambda peer_id, message: None
     """takes what else a peer says on channel 0, with its node id; gives the answer, or None"""
@@ -131,12 +132,12 @@ class Link:
             handshake_seconds=options.handshake_seconds,
             alpn=opened.alpn,
             certified=self.certified,
+            max_backlog=options.max_outbound,
         )
         self.traffic = Traffic(opened.count, opened.handshake, self._connection.received, self._connection.sent)
-        self._queue = bytearray()
-        self._after_sent: list[Any] = []
-        """keys to fire as soon as the queue is empty"""
+        self._queue = self._connection.queue
         self._in_flight = 0
+        self._write_began = self.since
         self._writer = trio.lowlevel.ParkingLot()
         self._idle = trio.lowlevel.ParkingLot()
         self._events: deque[Event] = deque()
@@ -151,7 +152,7 @@ class Link:
         self.status_requests = 0
         """times that the peer was told this node's status"""
         self._num_deferred = 0
-        """STATUS_REQUEST messages that are answered once the queue is empty"""
+        """STATUS_REQUEST messages that are answered once the queue has room"""
         self._statuses, self._answers = trio.open_memory_channel[str](math.inf)
 
     # ------------------------------------------------------------ for the core task and status
@@ -185,7 +186,7 @@ class Link:
     @property
     def queued(self) -> int:
         """Bytes that wait to be sent."""
-        return len(self._queue) + self._in_flight
+        return self._queue.size + self._in_flight
 
     def send(self, channel: int, message: Any) -> None:
         """Queue a message. Raises LocalError for one that is not legal now: a bug of ours."""
@@ -202,9 +203,10 @@ class Link:
         """End the link behind what is queued."""
         self._after(self._connection.close(reason, cause))
 
-    def after_sent(self, key: Any) -> None:
-        """Fire ``key`` when what is queued has left: see :class:`~dsdproto.effects.AfterSent`."""
-        self._after_sent.append(key)
+    def after_sent(self, key: Any, channel: int) -> None:
+        """See :class:`~dsdproto.effects.AfterSent`."""
+        self._queue.mark(channel, key)
+        self._report_room()
 
     async def ask_status(self) -> str:
         """The peer's status document, JSON. Raises :class:`trio.EndOfChannel` if the link ends or none comes."""
@@ -217,22 +219,18 @@ class Link:
 
     def flush(self) -> None:
         """Send what is queued without waiting, as far as that goes; the writer does the rest."""
-        self._collect()
-        if self._send_nowait is None or self._in_flight or not self._queue:
-            self._writer.unpark()
-            return
-        data = bytes(self._queue)
-        self._queue.clear()
+        self._check_stalled()
         try:
-            if not self._send_nowait(data):
-                self._in_flight = len(data)
-                self._writer.unpark()
+            while self._send_nowait is not None and not self._in_flight and (data := self._next_write()):
+                if self._send_nowait(data):
+                    self._in_flight = 0
         except StreamFault as fault:
             log.debug("link %d: %r", self.number, fault)
             self._abandon(self._connection.eof())
-        if self._idle:
+        if self.queued:
+            self._writer.unpark()
+        elif self._idle:
             self._idle.unpark_all()
-        self._emptied()
 
     def _after(self, events: list[Event]) -> None:
         """Outside the link's own tasks: their clock delivers what came back."""
@@ -302,16 +300,12 @@ class Link:
                 if self._in_flight:
                     await self._stream.flush()  # type: ignore[attr-defined]
                     self._in_flight = 0
-                if not self._queue:
+                if data := self._next_write():
+                    await self._stream.send_all(data)
+                    self._in_flight = 0
+                else:
                     self._idle.unpark_all()
-                    self._emptied()
                     await self._writer.park()
-                    continue
-                data = bytes(self._queue)
-                self._queue.clear()
-                self._in_flight = len(data)
-                await self._stream.send_all(data)
-                self._in_flight = 0
         except StreamFault as fault:
             # The reader notices as well, but may be waiting for the mailbox.
             log.debug("link %d: %r", self.number, fault)
@@ -342,29 +336,38 @@ class Link:
     # ------------------------------------------------------------ queue and events
 
     def _flush(self) -> None:
-        if self._collect() and not self._host.gather(self):
-            self._writer.unpark()
+        if self._queue.size:
+            self._last_word = self._connection.closed  # GOODBYE, or an ERROR that ends the connection
+        if self.queued:
+            self._check_stalled()
+            if not self._host.gather(self):
+                self._writer.unpark()
 
-    def _collect(self) -> bool:
-        """Move what the connection has to send to the queue; returns whether there was anything."""
-        data = self._connection.data_to_send()
-        if not data:
-            return False
-        self._last_word = self._connection.closed  # GOODBYE, or an ERROR that ends the connection
-        self._queue += data
-        if self.queued > self._max_outbound and not self._abandoned:
-            reason = f"the peer reads too slowly: {self.queued} bytes are queued, the limit is {self._max_outbound}"
+    def _next_write(self) -> bytes:
+        """Take the bytes for the next write from the connection, and count them as in flight."""
+        data = b"" if self._abandoned else self._connection.data_to_send(WRITE_BYTES)
+        if data:
+            self._in_flight, self._write_began = len(data), trio.current_time()
+            self._report_room()
+        return data
+
+    def _check_stalled(self) -> None:
+        """Cut off a peer that has stopped reading while much waits for it (clause FC-3)."""
+        if self.queued <= self._max_outbound or not self._in_flight or self._abandoned:
+            return
+        if trio.current_time() >= self._write_began + STALL_TIMEOUT_S:
+            reason = f"the peer has stopped reading: {self.queued} bytes have waited for {STALL_TIMEOUT_S:g} s"
             self._abandon(self._connection.close(reason))
-        return True
 
-    def _emptied(self) -> None:
-        """Tell those who waited for it, if nothing is queued any more."""
-        if (self._after_sent or self._num_deferred) and not self.queued:
-            self._events.extend([TimerFired(key) for key in self._after_sent])
-            self._after_sent.clear()
-            if self._num_deferred:
-                self._num_deferred -= 1
-                self._events.append(Received(self.number, 0, StatusRequest()))
+    def _report_room(self) -> None:
+        """Notify the senders that wait for room in the queue."""
+        events: list[Event] = [TimerFired(key) for key in self._queue.reached]
+        self._queue.reached.clear()
+        if self._num_deferred and not self._queue.backlog:
+            self._num_deferred -= 1
+            events.append(Received(self.number, 0, StatusRequest()))
+        if events:
+            self._events.extend(events)
             self._kick.set()
 
     def _take(self) -> bool:
@@ -378,7 +381,6 @@ class Link:
     def _abandon(self, events: list[Event]) -> None:
         """End without last words: they could not be sent."""
         self._abandoned = True
-        self._queue.clear()
         self._events.extend(events)
         self._kick.set()
 
@@ -413,14 +415,14 @@ class Link:
     def _tell_status(self) -> None:
         """One document for all requests that came together: nobody else is served while it is made.
 
-        The responses to a legal burst (clause C-11) can exceed the queue's limit, so they take at most half of it.
+        The responses to a legal burst (clause C-11) can exceed the backlog's limit, so they take at most half of it.
         """
         self._num_deferred += 1
         while self._events and getattr(self._events[0], "message", None) == StatusRequest():
             self._events.popleft()
             self._num_deferred += 1
         answer = None
-        while self._num_deferred and self.queued <= self._max_outbound // 2:
+        while self._num_deferred and self._queue.backlog <= self._max_outbound // 2:
             if answer is None:
                 self.status_requests += 1
                 answer = Status(document=self._document())

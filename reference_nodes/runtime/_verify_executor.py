@@ -28,6 +28,7 @@ from dsdpmodels.base import (
     TreeRequest,
 )
 from dsdpmodels.parts import Assists, HasLayerSizes, TakesHelp
+from dsdpmodels.parts._pool import StreamsPrefill
 from dsdproto._images import ImageToken
 from dsdproto.errors import LocalError
 from dsdproto.registry import STATE_BLOCK
@@ -201,6 +202,8 @@ class VerifyExecutor:
         try:
             if item.blocks:
                 return self._import_blocks(item)
+            if item.open_ended and isinstance(self.backend, StreamsPrefill):
+                return self.backend.stream_prefill(item.session, item.prefix), False
             return self.backend.prefill(item.session, item.prefix, item.budget), False
         except BackendError as error:
             return f"prefill of {len(item.prefix)} positions: {error}", False

@@ -74,8 +74,8 @@ class Port(Protocol):
 
     def close(self, reason: str) -> None: ...
 
-    def after_sent(self, key: Any) -> None:
-        """Post TimerFired of ``key`` when what is queued has left."""
+    def after_sent(self, key: Any, channel: int) -> None:
+        """Post TimerFired of ``key`` when the bulk data that the channel has queued has left."""
         ...
 
     def flush(self) -> None:
@@ -312,9 +312,9 @@ class Host:
                 case CloseLink(link, reason):
                     if (port := self.links.get(link)) is not None:
                         port.close(reason)
-                case AfterSent(link, key):
+                case AfterSent(link, key, channel):
                     if (port := self.links.get(link)) is not None:
-                        port.after_sent(key)
+                        port.after_sent(key, channel)
                 case Reach(node_id):
                     self.reach(node_id)
                 case SetTimer(key, at):

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdplab.simulator.world import ALL_FEATURES
-from dsdproto._image_transfer import STALL_TIMEOUT_S, WINDOW, ImageTransfer
+from dsdproto._image_transfer import MAX_CONCURRENT, STALL_TIMEOUT_S, WINDOW, ImageTransfer
 from dsdproto._images import rows_of, with_images, with_rows, without_rows
 from dsdproto.commit.ledger import Ledger
 from dsdproto.commit.records import Founded
@@ -179,12 +179,24 @@ def test_cached_digest_does_not_match_another_shape():
 
 def test_stalled_download_yields_to_the_next():
     receiver = ImageTransfer()
-    for channel in (1, 3):
+    *stalled, last = channels = range(1, 2 * MAX_CONCURRENT + 2, 2)
+    for channel in channels:
         request(receiver, with_pictures(image(channel)), channel)
     receiver.advance(0.0)
-    assert [each.channel for each in receiver.taken() if isinstance(each, Send)] == [1]
+    assert [each.channel for each in receiver.taken() if isinstance(each, Send)] == stalled
     receiver.advance(STALL_TIMEOUT_S)
-    assert [(type(each), each.channel) for each in receiver.taken()] == [(Refuse, 1), (Send, 3)]
+    expected = [*((Refuse, channel) for channel in stalled), (Send, last)]
+    assert [(type(each), each.channel) for each in receiver.taken()] == expected
+
+
+def test_concurrent_sessions_fetch_an_image_once():
+    receiver, picture = ImageTransfer(), image(1)
+    for channel in (1, 3):
+        request(receiver, with_pictures(picture), channel)
+    receiver.advance(0.0)
+    receiver.receive(Received(0, 1, ImageData(data=picture.data)), 0.0)
+    assert [each.channel for each in receiver.advance(0.0)] == [1, 3]
+    assert [each.channel for each in receiver.taken() if isinstance(each, Send)] == [1]
 
 
 def test_slow_download_lasts_while_it_progresses():

@@ -84,6 +84,32 @@ def test_the_stage_runs_ahead_through_a_chunk_that_is_longer_than_a_batch(model,
     assert error(last_logits(target, "a", text), last_logits(whole, "a", text)) < TOLERANCE
 
 
+@pytest.mark.usual(f"{DENSE}-lost", f"{RECURRENT}-preempted", f"{WINDOWED}-whole")
+@pytest.mark.parametrize(("name", "event"), [*product(KINDS, ["whole", "preempted", "lost"])])
+def test_an_open_ended_prefill_keeps_passes_in_flight_and_matches_the_whole_model(model, name, event, monkeypatch):
+    path, text = model(name), tokens(700)
+    (target, pool), asked = open_pool(path, [6], cells=1024), []
+    (stage,), wanted, answer = pool.stages, PoolGroup.wanted, PoolGroup._answer
+    pool.add(open_part(path, range(6), cells=1024))
+
+    def ask(group, job, request, now):
+        asked.append(request)
+        if event == "lost" and len(asked) == 9:
+            pool.remove(stage)
+        wanted(group, job, request, now)
+
+    def reply(group, given):
+        answer(group, replace(given, pass_rows=0 if event == "preempted" and len(asked) >= 9 else 16))
+
+    monkeypatch.setattr(PoolGroup, "wanted", ask)
+    monkeypatch.setattr(PoolGroup, "_answer", reply)
+    computed = target.stream_prefill("a", text)
+    assert computed == target.cached("a", text) == {"whole": 700, "preempted": 13 * 32, "lost": 2 * 32}[event]
+    assert len(asked[0].steps) == 4 and all(each.appends for each in asked[1:9])
+    whole = open_shared(path, cells=1024)
+    assert error(last_logits(target, "a", text), last_logits(whole, "a", text)) < TOLERANCE
+
+
 def test_python_runs_for_two_nodes_of_a_stage_and_none_of_the_verifier(model, monkeypatch):
     visits, visit = [], tap.Tap._visit
     monkeypatch.setattr(tap.Tap, "_visit", lambda *arguments: (visits.append(1), visit(*arguments))[1])

@@ -312,7 +312,8 @@ async def test_other_cluster_is_rejected_with_a_reason(testbed: LiveCluster, tmp
 
 
 @in_trio
-async def test_stalled_client_alone_is_dropped(testbed: LiveCluster) -> None:
+async def test_stalled_client_alone_is_dropped(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("reference_nodes.network.link.STALL_TIMEOUT_S", 0.0)
     request = contract(30_000)
     # The stalled client sends no heartbeats. On a busy machine, they would time out before the buffer fills.
     config = testbed.config(*SERVER_ROLES, max_outbound=10_000, heartbeat_ms=60_000)
@@ -329,7 +330,7 @@ async def test_stalled_client_alone_is_dropped(testbed: LiveCluster) -> None:
             await session.finish()
         assert session.tokens == target_only(contract(40))
         await gate.until(lambda: not gate.leader.sessions)
-        assert "reads too slowly" in link.reason and "10000" in link.reason
+        assert "has stopped reading" in link.reason
         async with open_session(client, contract(40)) as session:
             await session.finish()
         assert session.tokens == target_only(contract(40))

@@ -3,7 +3,7 @@
 import itertools
 from collections import Counter, deque
 
-from dsdproto.effects import AfterSent, Compute, Computed, LinkDown, LinkUp, Received, Refuse, Send
+from dsdproto.effects import AfterSent, Compute, Computed, LinkDown, LinkUp, Received, Refuse, Send, TimerFired
 from dsdproto.registry import MAX_PAYLOAD, Feature, Role
 from dsdproto.roles._pipeline_stages import GroupConfig
 from dsdproto.roles._pool_stages import PoolGroup
@@ -89,7 +89,7 @@ class Pool:
             if (event.link, event.channel) in self.group.seats:
                 self.group.received(event, self.now)
         else:
-            if isinstance(event.message, Step):
+            if isinstance(event.message, Step) and event.link in self.stages:
                 self.steps[event.link] += 1
                 self.before_step(event.link)
             if event.link in self.stages:
@@ -109,5 +109,7 @@ class Pool:
                 self.refusals.append(effect.error)
                 error = Error(code=int(effect.error.code), clause=effect.error.clause, text=effect.error.text[:200])
                 self._events.append(Received(link, effect.channel, error))
+            elif isinstance(effect, AfterSent):
+                self._at_stage(link, TimerFired(effect.key))
             else:
                 self._events.append(self._received(effect))

@@ -6,7 +6,8 @@ import itertools
 import logging
 import weakref
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 import numpy as np
@@ -37,6 +38,12 @@ CPU_MICRO_BATCH, GPU_MICRO_BATCH = OUTPUT_ROWS, 256
 """The rows in which a longer batch moves through the machines, so that they compute at the same time."""
 PREFILL_CHUNK = 4 * BATCH_ROWS
 """The stages are idle while the last micro-batch of a chunk is here, so a chunk should have many."""
+PASSES_PER_STAGE = 3
+"""Passes in flight that keep a stage busy, and both directions of its link."""
+MIN_MICRO_BATCH = 32
+"""An open-ended prefill begins with passes of this size, and keeps to it where a link or machine is slow."""
+PASSES_PER_CHECKPOINT = 32
+"""A checkpoint has to wait for all passes in flight."""
 RESERVED_HANDLES = 256
 """Handles that copies leave for the checkpoints of running sessions."""
 
@@ -115,33 +122,67 @@ class PooledContext(ViewContext):
     failure_log_level = logging.INFO  # The node reports a lost stage once, and each request would repeat that.
     undoes_last_pass_only = True
     stages: Stages
+    max_deferred = 0
+    """How many passes without logits `decode` may leave at the stages. They are computed here before anything else."""
+    pass_rows = 0
+    """From the stages' last reply; see `RowsGiven`."""
+
+    def _open(self) -> None:
+        self._deferred: deque[tuple[int, Sequence[Row]]] = deque()
+        """Passes whose rows this machine has not computed, each with its first row's index in its `decode` call."""
+        self._unsent: list[Step] = []
+        self._in_flight = 0
+        super()._open()
+
+    @property
+    def micro_batch(self) -> int:
+        """The most rows in a pass."""
+        return GPU_MICRO_BATCH if self.model.offloaded else CPU_MICRO_BATCH
+
+    def min_checkpoint_interval(self) -> int:
+        return PASSES_PER_CHECKPOINT * self.micro_batch
+
+    @property
+    def deferred_rows(self) -> int:
+        """The number of rows that `decode` has left at the stages."""
+        return sum(len(batch) for _, batch in self._deferred)
 
     def decode(self, rows: Sequence[Row], hidden: np.ndarray | None = None) -> None:
         if self.failure:
             raise BackendError(self.failure)
-        size = GPU_MICRO_BATCH if self.model.offloaded else CPU_MICRO_BATCH
+        size = self.micro_batch
         if isinstance(rows[0].token, ImageToken) and self.model.images is ImageMode.BIDIRECTIONAL:
             size = len(rows)
-        batches = [rows[start : start + size] for start in range(0, len(rows), size)]
-        steps = self.stages.steps(batches)
-        outputs = (self._collect(() if number else tuple(steps)) for number in range(len(steps)))
+        batches = {start: rows[start : start + size] for start in range(0, len(rows), size)}
+        self._unsent += self.stages.steps([*batches.values()])
+        self._deferred += batches.items()
         self._logits: dict[int, np.ndarray] = {}
-        for start, batch, output in zip(itertools.count(0, size), batches, filter(None, outputs)):
+        self._finish_passes(0 if any(row.wanted for row in rows) else self.max_deferred)
+
+    def _finish_passes(self, keep: int = 0) -> None:
+        """Compute all but the latest `keep` passes here. Raises BackendError, after which the context has failed."""
+        while len(self._deferred) > keep:
+            start, batch = self._deferred.popleft()
             try:
+                while not (output := self._collect(batch[0].position)):
+                    pass  # That pass had only operations.
                 super().decode(batch, np.frombuffer(output, "<f4").reshape(len(batch), -1))
             except BackendError as error:
                 self._failure = self._failure or str(error)  # The stages are ahead of this machine now.
+                self._deferred.clear()
                 raise
             for number, row in enumerate(batch):
                 if row.wanted:
                     self._logits[start + number] = super().logits(number)
 
-    def _collect(self, steps: tuple[Step, ...]) -> bytes:
-        given = self.stages.ask(StepsWanted(steps, self.stages.row_bytes))
+    def _collect(self, position: int) -> bytes:
+        steps, self._unsent = tuple(self._unsent), []
+        given = self.stages.ask(StepsWanted(steps, self.stages.row_bytes, 0, self._in_flight > 0, position))
+        self._in_flight += len(steps) - 1
+        self.pass_rows = given.pass_rows
         if given.error or given.renewed:
             self.stages = self.stages.emptied()
-            self._failure = given.error or "a machine of the pool was replaced"
-            raise PartMissing(self._failure)
+            raise PartMissing(given.error or "a machine of the pool was replaced")
         return given.rows
 
     def logits(self, row: int) -> np.ndarray:
@@ -153,6 +194,8 @@ class PooledContext(ViewContext):
             self._truncate(sequence, 0)
 
     def cut(self, sequence: int, start: int = 0) -> None:
+        with suppress(BackendError):  # The context has failed then, and is reopened before its next pass.
+            self._finish_passes()
         super().cut(sequence, start)
         self._truncate(sequence, start)
 
@@ -162,6 +205,7 @@ class PooledContext(ViewContext):
 
     def share(self, source: int, target: int, end: int, start: int = 0) -> None:
         assert not start, "only the disk cache shares the middle of a sequence"
+        self._finish_passes()
         super().share(source, target, end)
         if not self.failure:
             self.stages.operate(OperationKind.COPY, target, source, end)
@@ -171,16 +215,19 @@ class PooledContext(ViewContext):
         return max(super().first_position(sequence), self.stages.table.floor(sequence) - self.model.window + 1)
 
     def mark(self, sequence: int = 0) -> np.ndarray:
+        self._finish_passes()
         state = super().mark(sequence)
         self.stages.save(OperationKind.CHECKPOINT, sequence, state)
         return state
 
     def restore(self, mark: np.ndarray, sequence: int = 0) -> None:
+        self._finish_passes()
         handle = self.stages.handle_of(mark)
         super().restore(mark, sequence)
         self.stages.operate(OperationKind.RESTORE, sequence, handle)
 
     def save(self, sequence: int) -> SavedSequence:
+        self._finish_passes()
         if not self.stages.can_save(sequence):
             raise BackendError("another machine of the pool has no memory for it")
         saved = super().save(sequence)
@@ -188,9 +235,38 @@ class PooledContext(ViewContext):
         return saved
 
     def load(self, saved: SavedSequence, sequence: int) -> None:
+        self._finish_passes()
         handle = self.stages.handle_of(saved.data)
         super().load(saved, sequence)
         self.stages.operate(OperationKind.RESTORE, sequence, handle)
+
+
+class PooledTarget(LlamaCppTarget):
+    """A target whose first layers run on `num_stages` other machines."""
+
+    num_stages: int
+
+    def stream_prefill(self, key: Hashable, prefix: Sequence[int]) -> int:
+        """See `StreamsPrefill`."""
+        context = self._engine.shared
+        assert isinstance(context, PooledContext)
+        before, computed, context.pass_rows = -1, self.cached(key, prefix), MIN_MICRO_BATCH
+        try:
+            while True:
+                size = min(context.micro_batch, max(MIN_MICRO_BATCH, context.pass_rows))
+                # The count of computed positions falls if a stage was replaced.
+                goes_on = context.pass_rows > 0 and before < computed < len(prefix) - size
+                context.max_deferred = PASSES_PER_STAGE * self.num_stages if goes_on else 0
+                before, computed = computed, self._engine.prefill(key, prefix, size)
+                self._catch_up(key, prefix[: computed - context.deferred_rows])
+                if not goes_on:
+                    return computed
+        finally:
+            context.max_deferred = 0
+
+
+class PooledChainTarget(PooledTarget, ChainTarget):
+    """A `PooledTarget` with recurrent layers or a sliding window."""
 
 
 class LlamaCppVerifier:
@@ -242,6 +318,8 @@ class LlamaCppVerifier:
         profile = NumericProfile(self._weights, f"{model.description}, {cache_type} cache", kernels, identical=False)
         cache = f"{size_text(self._shape.bytes(loaded.footprint))} of KV cache for {layout.slots:,} tokens"
         placement = f"{loaded.plan.text}; {cache}" if loaded.plan else ""
-        kind = ChainTarget if isinstance(engine, ChainEngine) else LlamaCppTarget
+        kind = PooledChainTarget if isinstance(engine, ChainEngine) else PooledTarget
         name, size = self.held.name, self._vocab_size
-        return kind(name, engine, size, engine.max_context, OUTPUT_ROWS, profile, loaded.has_head, None, placement)
+        target = kind(name, engine, size, engine.max_context, OUTPUT_ROWS, profile, loaded.has_head, None, placement)
+        target.num_stages = len(layout.parts)
+        return target

@@ -191,8 +191,9 @@ def _submit(verifier: VerifierState, task: Task, now: float) -> None:
         job.pipeline = verifier.pipeline.item(prefill, verifier.piece)
         if job.pipeline is not None:
             tokens = job.pipeline.tokens
+        open_ended = not score and verifier.serves_only(prefill) and budget < prefill.missing
         prefill_item = PrefillItem(
-            prefill.key, tokens, budget, start, blocks, job.pipeline, checkpoint, prefill.branches
+            prefill.key, tokens, budget, start, blocks, job.pipeline, checkpoint, prefill.branches, open_ended
         )
     forgotten: tuple[Hashable, ...] = (PIPELINE,) if verifier.pipeline.abandoned else ()
     verifier.pipeline.abandoned = False

@@ -107,6 +107,11 @@ class VerifierState(Speaker):
         """Whether the verifier has sessions or is draining, so that it cannot assist another verifier's prefill."""
         return self.served > 0 or self.announcer.leaves is not None
 
+    def serves_only(self, session: Session) -> bool:
+        """Return whether this session is admitted, and no other one is admitted or queued."""
+        admission = self.queue.admission
+        return len(admission.inside) == 1 and admission.inside.get(session.key) is session and not admission.waiting
+
     # Overridden by the verifier of a split model (dsdproto.roles.head).
 
     def stopped(self) -> bool:

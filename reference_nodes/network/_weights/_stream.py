@@ -7,18 +7,18 @@ from typing import Any
 
 import trio
 
+from dsdproto._send_queue import STALL_TIMEOUT_S, WRITE_BYTES
 from dsdproto.errors import PeerError
 from dsdproto.registry import CHUNK_BYTES, ErrorCode
 from dsdproto.wire.codec import decode_message, encode_message
 from dsdproto.wire.frames import Frame, FrameDecoder
 from dsdproto.wire.messages import Range
 
-MESSAGE_TIMEOUT_S = 30.0
 STREAM_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError)
 
 
 class MessageStream:
-    """All methods raise :data:`STREAM_ERRORS`."""
+    """All methods raise :data:`STREAM_ERRORS`. A message may take any time while it makes progress (clause FC-3)."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         # Freeing a large block raises glibc's trim threshold. Otherwise each copy of a chunk faults in fresh pages.
@@ -28,18 +28,22 @@ class MessageStream:
         self._frames: deque[Frame] = deque()
 
     async def send(self, message: object) -> None:
-        with trio.fail_after(MESSAGE_TIMEOUT_S):
-            await self._stream.send_all(encode_message(0, message))
+        frame = memoryview(encode_message(0, message))
+        for start in range(0, len(frame), WRITE_BYTES):
+            with trio.fail_after(STALL_TIMEOUT_S):
+                await self._stream.send_all(frame[start : start + WRITE_BYTES])
 
     async def receive(self, *kinds: type) -> Any:
         """Return the next message. Raises PeerError if it is invalid, or not one of ``kinds``."""
-        message = None
-        with trio.fail_after(MESSAGE_TIMEOUT_S):
+        message, received = None, 0
+        with trio.fail_after(STALL_TIMEOUT_S) as timeout:
             while message is None:
                 while not self._frames:
                     if not (data := await self._stream.receive_some(CHUNK_BYTES)):
                         raise trio.BrokenResourceError
                     self._frames.extend(self._decoder.feed(bytes(data)))
+                    if (received := received + len(data)) >= WRITE_BYTES:
+                        timeout.relative_deadline, received = STALL_TIMEOUT_S, 0
                 frame = self._frames.popleft()
                 message = decode_message(frame)
         if frame.channel != 0 or not isinstance(message, kinds):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from math import inf
 from typing import Any
 
 import pytest
@@ -13,11 +14,13 @@ import trio
 from trio.testing import MockClock, memory_stream_pair
 
 from dsdproto import _testing
+from dsdproto._send_queue import STALL_TIMEOUT_S
 from dsdproto.connection import Connection, Side
 from dsdproto.effects import Event, LinkDown, LinkUp, Received
 from dsdproto.errors import PeerError
-from dsdproto.registry import ErrorCode, Role
+from dsdproto.registry import GREASE_TYPES, ErrorCode, Role
 from dsdproto.wire.codec import encode_message
+from dsdproto.wire.frames import encode_frame
 from dsdproto.wire.messages import (
     Assigned,
     Attach,
@@ -193,27 +196,41 @@ async def test_queued_frames_share_a_write(bench: LinkHarness) -> None:
     assert bench.link.queued == 0
 
 
+async def read_slowly(bench: LinkHarness, seconds_per_write: float) -> None:
+    """Make each large write take this long, while the peer keeps showing that it is alive."""
+    send_all = bench.near.send_all
+
+    async def slow(data: bytes) -> None:
+        await trio.sleep(seconds_per_write if len(data) > 1000 else 0)
+        await send_all(data)
+
+    bench.near.send_all = slow  # type: ignore[method-assign]
+    for number in range(2, 42, 2):
+        bench.link.send(number, replace(attach(number), committed=(500,) * 8000))
+    while bench.link.queued and not bench.link.reason:
+        await bench.far.send_all(encode_frame(GREASE_TYPES[0], 0, b"\xa0"))
+        await trio.sleep(HEARTBEAT_S / 2)
+
+
 @with_link_harness(max_outbound=2000)
-async def test_a_peer_that_does_not_read_is_cut_off(bench: LinkHarness) -> None:
+async def test_a_peer_that_stops_reading_is_cut_off(bench: LinkHarness) -> None:
     await bench.up()
-    stuck = trio.Event()
-
-    async def never(data: bytes) -> None:
-        stuck.set()
-        await trio.sleep_forever()
-
-    bench.near.send_all = never  # type: ignore[method-assign]
-    number = 2
-    while not bench.link._abandoned:
-        assert bench.link.queued <= 2000
-        bench.link.send(number, attach(number))
-        number += 2
-        await trio.testing.wait_all_tasks_blocked()
+    start = trio.current_time()
+    await read_slowly(bench, inf)
     down = await bench.host.until(LinkDown)
-    assert "reads too slowly" in down.reason and "2000" in down.reason
+    assert "has stopped reading" in down.reason
+    assert STALL_TIMEOUT_S <= trio.current_time() - start <= STALL_TIMEOUT_S + 2 * HEARTBEAT_S
     assert bench.owner.down == [bench.link]
     # Later sends are dropped without an error, because the state machines have not been notified yet.
-    bench.link.send(number, attach(number))
+    bench.link.send(42, attach(42))
+
+
+@with_link_harness(max_outbound=2000)
+async def test_a_peer_that_reads_slowly_gets_everything(bench: LinkHarness) -> None:
+    await bench.up()
+    await read_slowly(bench, 0.9 * STALL_TIMEOUT_S)
+    assert trio.current_time() > 4 * STALL_TIMEOUT_S and bench.link.reason == ""
+    assert [event.channel for event in await bench.pump()] == [*range(2, 42, 2)]
 
 
 @pytest.mark.parametrize("seed", range(8))

@@ -3,6 +3,7 @@
 import errno
 import io
 import shutil
+from contextlib import nullcontext
 from functools import partial
 from hashlib import sha256
 from math import inf
@@ -20,7 +21,7 @@ from dsdpmodels.files._hub import partial_download as hub_layers
 from dsdpmodels.files._store import State, part_path, remove, stored
 from dsdpmodels.files.models_store import locate, locate_text
 from dsdproto.registry import CHUNK_BYTES, Role
-from dsdproto.wire.messages import Error, Manifest, ManifestEntry, ManifestRequest, RangeRequest
+from dsdproto.wire.messages import Error, Manifest, ManifestEntry, ManifestRequest, Range, RangeRequest
 from reference_nodes.control._local_models import find_on_peers, weights_at
 from reference_nodes.network._weights import _stream, client, server
 from reference_nodes.network._weights.client import find_sources
@@ -310,7 +311,7 @@ def test_an_open_download_ends_when_sharing_stops(run, folder, monkeypatch):
 
 
 def test_revocation_closes_an_idle_connection(run, folder, monkeypatch):
-    monkeypatch.setattr(_stream, "MESSAGE_TIMEOUT_S", inf)
+    monkeypatch.setattr(_stream, "STALL_TIMEOUT_S", inf)
 
     @run
     def _(cluster):
@@ -389,3 +390,24 @@ def test_small_files_are_hashed_once_until_they_change(tmp_path):
             entry, _ = _peers.index_file(path.name, path, lambda: chunks.append(1))
             assert entry.digest == sha256(content).digest()
     assert len(chunks) == 2
+
+
+@pytest.mark.parametrize(("bits_per_s", "arrives"), [(50e3, True), (10e3, False)])
+def test_a_range_may_take_any_time_while_it_makes_progress(bits_per_s, arrives):
+    near, far = trio.testing.memory_stream_pair()
+    send_all, message = near.send_all, Range(data=bytes(CHUNK_BYTES))
+
+    async def slow(data):
+        for start in range(0, len(data), 1000):
+            await trio.sleep(8000 / bits_per_s)
+            await send_all(data[start : start + 1000])
+
+    async def transfer():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_stream.MessageStream(near).send, message)
+            assert await _stream.MessageStream(far).receive(Range) == message
+
+    near.send_all = slow
+    times_out = pytest.raises(ExceptionGroup, check=lambda group: group.subgroup(trio.TooSlowError))
+    with nullcontext() if arrives else times_out:
+        trio.run(transfer, clock=MockClock(autojump_threshold=0))

@@ -196,7 +196,7 @@ async def test_next_encoder_takes_over_when_the_link_ends(tmp_path, encoder):
         await start(Role.VOTER, encodes=True)
         first.weights.encode = freeze
         peers = PeerEncoders(await start(Role.CLIENT))
-        with patch("reference_nodes.network._weights._stream.MESSAGE_TIMEOUT_S", inf):
+        with patch("reference_nodes.network._weights._stream.STALL_TIMEOUT_S", inf):
             assert (await peers.request(vocabulary, FILE, "low")).tiles == encode_image(FILE, "low").images
 
 

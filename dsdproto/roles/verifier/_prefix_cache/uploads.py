@@ -96,6 +96,7 @@ class Uploads(Speaker):
                 self.out.append(SetTimer(TIMEOUT_TIMER, now + IDLE_TIMEOUT_S))
         elif isinstance(key, tuple) and key[0] == SENT_TIMER:
             self._sending.discard(key[1])
+            self.holder.sent(key[1], now)
             self._send(key[1])
 
     def _find(self, message: Fetch, prefixes: Iterable[Prefix]) -> dict[bytes, tuple[Prefix, int]]:
@@ -185,7 +186,7 @@ class Uploads(Speaker):
         self.counters.given += transfer.sent - before
         if parts:
             self._sending.add(key)
-            self.out += [*parts, AfterSent(key[0], (SENT_TIMER, key))]
+            self.out += [*parts, AfterSent(key[0], (SENT_TIMER, key), key[1])]
 
     def _end(self, key: Key) -> None:
         self._forget(key)
