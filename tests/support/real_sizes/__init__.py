@@ -1,0 +1,1 @@
+"""Clusters on a simulated clock whose messages have the sizes of published models."""
