@@ -1,7 +1,8 @@
 """Every request field of vLLM, SGLang, llama-server and Ollama is applied, rejected, or cannot change the output.
 
 The names come from `entrypoints/**/protocol.py` in vLLM 0.36 and SGLang 1.0.1, `tools/server/server-schema.cpp` in
-llama.cpp, and `api/types.go` in Ollama. Each has a value that asks for something.
+llama.cpp, and `api/types.go` in Ollama. Each has a value that asks for something. OpenAI's and Anthropic's structural
+fields, such as `messages` and `tool_choice`, are in `test_field_tracking.py`.
 """
 
 import json

@@ -158,7 +158,8 @@ class ResponseWriter(ResponseEncoder):
 
     def _new_logprobs(self) -> list[dict[str, Any]]:
         """Return the logprobs of the text since the last call; none unless they were requested."""
-        assert self._answer is not None
+        if self._answer is None:
+            return []
         found = self._answer.judged(self._num_scored)
         self._num_scored += len(found)
         return list(chat_logprobs(found, self._answer.target.vocabulary)["content"])
