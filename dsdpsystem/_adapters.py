@@ -1,4 +1,4 @@
-"""Find out whether a network adapter is wired or wireless, and how fast it is."""
+"""Find out whether a network adapter is wired, wireless or a tunnel, and how fast it is."""
 
 from __future__ import annotations
 
@@ -16,6 +16,9 @@ THUNDERBOLT_MBPS = 10_000
 """Assumed if the driver reports no speed. It is the rate of the first generation."""
 _WIRELESS = re.compile(r"^(wl|ww)|wi-?fi|wireless|wlan|802\.11|airport|cellular|iphone|bluetooth", re.I)
 _WIRED = re.compile(r"^(en[opsx]|eth|em\d|ib|usb|bond|br)|ethernet|thunderbolt|usb4|\blan\b", re.I)
+_TUNNEL_TYPES = frozenset({512, 768, 769, 776, 778, 823, 65534})
+"""From linux/if_arp.h: PPP, IP in IPv4 and IPv6, SIT, GRE over both, and no link layer, as in WireGuard."""
+_TUNNEL_DEVICE = re.compile(r"^DEVTYPE=(vxlan|geneve|l2tpeth)$", re.M)
 
 
 class Adapter(NamedTuple):
@@ -35,6 +38,18 @@ def describe(name: str, description: str = "") -> Adapter:
         return Adapter("wireless")
     mbps = _speed_mbps(name) or (THUNDERBOLT_MBPS if "thunderbolt" in label.lower() else 0)
     return Adapter("wired", mbps) if mbps or _WIRED.search(label) else Adapter("unknown")
+
+
+def is_tunnel(name: str) -> bool:
+    """Return whether Linux reports an interface as a tunnel, whatever its name. Other systems give False."""
+    with suppress(OSError, ValueError):
+        folder = SYSFS / name
+        if (folder / "device").exists():  # Cellular modems also have no link layer.
+            return False
+        if (folder / "tun_flags").exists() or int((folder / "type").read_text("ascii")) in _TUNNEL_TYPES:
+            return True
+        return _TUNNEL_DEVICE.search((folder / "uevent").read_text("ascii")) is not None
+    return False
 
 
 def _speed_mbps(name: str) -> int:

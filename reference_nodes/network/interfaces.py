@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from dsdpsystem import _network
+from dsdpsystem import _adapters, _network
 from reference_nodes.errors import NodeError
 
 if TYPE_CHECKING:
@@ -35,6 +35,7 @@ _VIRTUAL = (
     (r"vEthernet \((WSL|Default Switch|nat\)|DockerNAT)", "container bridge"),
     (r"VirtualBox Host-Only|VMware Virtual Ethernet", "network of virtual machines"),
     (r"WireGuard|Wintun|TAP-Win|OpenVPN|Tailscale|ZeroTier", _TUNNEL),
+    (r"Cisco AnyConnect|PANGP|Fortinet|NordLynx|.*\b(VPN|Tunnel)\b", _TUNNEL),
     (r"Microsoft Wi-Fi Direct|Bluetooth Device", "peer-to-peer link"),
 )
 _WILDCARDS = {"all", "*", "any", "0.0.0.0", "::"}
@@ -217,6 +218,8 @@ def _reason_to_skip(interface: Interface, up: bool) -> str:
     for pattern, reason in _VIRTUAL:
         if re.match(pattern, interface.name) or re.match(pattern, interface.description):
             return reason
+    if _adapters.is_tunnel(interface.name):
+        return _TUNNEL
     if not up:
         return "down, or without a cable or network"
     if not interface.addresses:

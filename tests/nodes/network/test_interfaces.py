@@ -33,6 +33,29 @@ def machine():
     return list_interfaces(MACHINE, is_up=lambda name: name != "eth1")
 
 
+@pytest.mark.parametrize(
+    ("files", "is_tunnel"),
+    [
+        ({"type": "65534", "tun_flags": "0x1001"}, True),
+        ({"type": "1", "tun_flags": "0x1002"}, True),
+        ({"type": "65534", "uevent": "DEVTYPE=wireguard"}, True),
+        ({"type": "512"}, True),
+        ({"type": "1", "uevent": "DEVTYPE=vxlan"}, True),
+        ({"type": "65534", "device": ""}, False),
+        ({"type": "1", "uevent": "DEVTYPE=vlan"}, False),
+    ],
+    ids=["TUN", "TAP", "WireGuard", "PPP", "VXLAN", "modem", "VLAN"],
+)
+def test_a_tunnel_is_recognized_by_its_type(tmp_path, monkeypatch, files, is_tunnel):
+    monkeypatch.setattr("dsdpsystem._adapters.SYSFS", tmp_path)
+    (tmp_path / "office").mkdir()
+    for name, text in files.items():
+        (tmp_path / "office" / name).write_text(f"{text}\n")
+    machine = list_interfaces([adapter("lan", 1, "192.168.1.2"), adapter("office", 2, "10.9.0.2")])
+    assert [each.name for each in choose_interfaces((), machine)] == ["lan", "office"][: 2 - is_tunnel]
+    assert choose_interfaces(["office"], machine)[0].is_tunnel == is_tunnel
+
+
 def test_virtual_interfaces_are_left_out_and_why(machine):
     reasons = {item.name: item.skip for item in machine}
     assert [item.name for item in machine][-1] == "lo"
