@@ -25,8 +25,9 @@ def add(parsers: Any) -> None:
         run,
         COMMANDS["rm"],
         "Delete a model's downloaded files, its 4-bit version and its cached prompts from this machine. Your own "
-        "files are never deleted. Hugging Face models are deleted from the cache that other programs share. Unlike "
-        "`ollama rm`, this refuses to delete a model that a node on this machine is using.",
+        "files are never deleted. Hugging Face models are deleted from the cache that other programs share, except "
+        "for commits that they pinned. Unlike `ollama rm`, this refuses to delete a model that a node on this machine "
+        "is using.",
         "dsdp rm Qwen/Qwen3-0.6B\ndsdp rm Qwen/Qwen3-0.6B:q4      only the 4-bit version",
     )
     parser.add_argument("models", nargs="+", metavar="MODEL", help="model to delete, as `dsdp list` names it")

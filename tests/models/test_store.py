@@ -1,5 +1,6 @@
 """The model store against a mock hub: every listed model loads, and no operation changes another model."""
 
+import functools
 import os
 import shutil
 import tempfile
@@ -9,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from filelock import FileLock
-from huggingface_hub import constants, scan_cache_dir
+from huggingface_hub import constants, hf_hub_download, scan_cache_dir
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
@@ -17,7 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from dsdpmodels.base import ModelError, TreeRequest
 from dsdpmodels.files._gguf.conversion_cache import sha256_of
 from dsdpmodels.files._hub import download as client
-from dsdpmodels.files._hub.cache import BLOB_NOTES, HubName, blob_lock, cache_folder
+from dsdpmodels.files._hub.cache import BLOB_NOTES, DOWNLOADED, HubName, blob_lock, cache_folder
 from dsdpmodels.files._store import State, remove, resolve, stored
 from dsdpmodels.files.models_store import locate, pull
 from dsdpmodels.loading import load_target
@@ -216,6 +217,34 @@ def test_other_branches_are_neither_served_nor_removed(hub, versions):
     remove(FOLDER)
     assert stored() == []
     assert (folder / "model.safetensors").is_file()
+
+
+@pytest.mark.parametrize("same_weights", [False, True])
+@pytest.mark.parametrize("name", [FOLDER, SMALL])
+def test_a_commit_that_another_program_pinned_is_kept(name, same_weights, hub, versions):
+    push(hub, versions[0])
+    download = functools.partial(hf_hub_download, FOLDER, revision=[*hub.revisions][-1], endpoint=hub.url)
+    pinned = [Path(download(file)) for file in ("config.json", weight_file(name))]
+    unfinished = cache_folder(HubName(FOLDER)) / "blobs" / "0123.incomplete"
+    unfinished.write_bytes(b"abc")
+    own = []
+    for _ in range(2):
+        push(hub, versions[not same_weights])
+        pull(name)
+        own += [file.path for file in resolve(name).files()]
+    assert pinned[1] in remove(name).kept
+    assert all(path.is_file() for path in (*pinned, unfinished))
+    assert not any(path.exists() for path in own)
+    assert stored() == [] and not scan_cache_dir(constants.HF_HUB_CACHE).warnings
+
+
+def test_an_older_revision_from_an_earlier_release_is_removed(hub, versions):
+    pull(FOLDER)
+    push(hub, versions[1])
+    pull(FOLDER)
+    shutil.rmtree(cache_folder(HubName(FOLDER)) / DOWNLOADED)
+    remove(FOLDER)
+    assert not cache_folder(HubName(FOLDER)).exists()
 
 
 def test_shared_blob_is_freed_with_its_last_user(tmp_path):

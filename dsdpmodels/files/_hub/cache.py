@@ -35,6 +35,8 @@ Q4 = ":q4"  # model name suffix that selects the four-bit copy
 BRANCH = "main"
 BLOB_NOTES = ".dsdp"
 """Subfolder of a repository with a JSON note per blob that dsdp downloads: its `file` name and its full `size`."""
+DOWNLOADED = ".dsdp-downloads"
+"""Subfolder of a repository with an empty file COMMIT/FILE for each file of a snapshot that dsdp downloads."""
 _COMPANION = re.compile(f"mmproj|imatrix|{HEAD_FILE.pattern}", re.IGNORECASE)
 """Matches files that accompany a model: vision projectors, draft heads and importance matrices."""
 

@@ -31,6 +31,7 @@ from dsdpsystem._files import extend, remove, replace
 
 from .cache import (
     BLOB_NOTES,
+    DOWNLOADED,
     HubName,
     blob_lock,
     cache_folder,
@@ -133,6 +134,9 @@ def download_files(name: HubName, commit: str, sizes: Mapping[str, int], progres
     for file, remote in missing.items():
         notes.mkdir(parents=True, exist_ok=True)
         note(notes / remote.etag, {"file": file, "size": remote.size})
+        marker = cache_folder(name) / DOWNLOADED / commit / file
+        marker.parent.mkdir(parents=True, exist_ok=True)
+        marker.touch()
         if (remote.size or 0) > HUGE:
             truncated = (folder / file).is_file() or (remote.etag in new and (blobs / remote.etag).is_file())
             _fetch_huge(name, file, remote, bar, force=truncated)

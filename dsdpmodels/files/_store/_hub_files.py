@@ -17,6 +17,8 @@ from dsdpmodels.base import ModelError
 from dsdpmodels.files._digest_cache import read_record
 from dsdpmodels.files._hub.cache import (
     BLOB_NOTES,
+    BRANCH,
+    DOWNLOADED,
     HubName,
     blob_lock,
     cache_folder,
@@ -47,6 +49,23 @@ def written_by_dsdp(path: Path) -> bool:
     return path.parent.name == BLOB_NOTES or path.name.endswith(".dsdp.incomplete")
 
 
+def foreign_files(name: HubName, paths: Collection[Path]) -> set[Path]:
+    """Return those of `files_by_model` that another program downloaded, and that are not in the main revision."""
+    root = cache_folder(name)
+    notes = {path.name for path in root.glob(f"{BLOB_NOTES}/*")}
+    partial = [path for path in paths if path.parent == root / "blobs" and not written_by_dsdp(path)]
+    found = {path for path in partial if path.name.partition(".")[0] not in notes}
+    blobs = {folder: set(map(etag_of, folder.rglob("*"))) for folder in root.glob("snapshots/*")}
+    for folder in blobs.keys() - {snapshot(name)}:
+        markers = root / DOWNLOADED / folder.name
+        # A revision without markers is also dsdp's if only it has a blob that dsdp downloaded.
+        unshared = blobs[folder].difference(*(blobs[other] for other in blobs if other != folder))
+        if markers.exists() or not unshared & notes:
+            inside = (path for path in paths if path.is_relative_to(folder))
+            found |= {path for path in inside if not (markers / path.relative_to(folder)).exists()}
+    return found
+
+
 def delete(name: HubName, paths: Collection[Path]) -> None:
     """Delete one model's `paths`, and the blobs that nothing else links to.
 
@@ -60,6 +79,8 @@ def delete(name: HubName, paths: Collection[Path]) -> None:
     etags = {path.name if path.parent.name == BLOB_NOTES else etag_of(path) for path in paths}
     for path in paths:
         path.unlink(missing_ok=True)
+        if path.is_relative_to(root / "snapshots"):
+            (root / DOWNLOADED / path.relative_to(root / "snapshots")).unlink(missing_ok=True)
     links = [path for path in root.glob("snapshots/**/*") if not path.is_dir()]
     etags -= set(map(etag_of, links))
     # refs/main must keep its folder, or huggingface_hub considers the repository corrupted.
@@ -71,10 +92,15 @@ def delete(name: HubName, paths: Collection[Path]) -> None:
     extra: dict[str, Any] = {"cache_dir": root.parent} if hasattr(DeleteCacheStrategy, "cache_dir") else {}
     # Deleting a repository does not follow links, and its folder or its blobs may have been moved to another disk.
     DeleteCacheStrategy(0, blobs=blobs, refs=none, repos=none, snapshots=empty, **extra).execute()
-    if links or files_by_model(name):
+    left = [path for paths in files_by_model(name).values() for path in paths]
+    if left and foreign_files(name, left).issuperset(left) and (main := snapshot(name)):
+        # Without the branch, another program's pinned commit is not listed or served in the model's place.
+        (root / "refs" / BRANCH).unlink()
+        shutil.rmtree(main)
+    if links or left:
         return
     if root.is_symlink():  # The link is the user's, and directs the next download.
-        for folder in ("blobs", "refs", "snapshots"):
+        for folder in ("blobs", "refs", "snapshots", DOWNLOADED):
             shutil.rmtree(root / folder, ignore_errors=True)
     else:
         DeleteCacheStrategy(0, blobs=none, refs=none, repos=frozenset([root]), snapshots=none, **extra).execute()

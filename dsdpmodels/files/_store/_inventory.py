@@ -44,6 +44,8 @@ class Stored:
     """Whether all its files are stored."""
     external: bool = False
     """Whether its source files belong to the user or to Ollama, and are never deleted."""
+    kept: tuple[Path, ...] = ()
+    """From `remove`: the files that stay, because another program downloaded them."""
 
     @property
     def state(self) -> State:
@@ -77,7 +79,7 @@ def find(name: str) -> Manifest | None:
 
 
 def remove(name: str) -> Stored:
-    """Delete a model's downloads in all revisions and its derived files, or only its four-bit copy (NAME:q4).
+    """Delete a model's main revision, dsdp's other downloads and derived files, or only its four-bit copy (NAME:q4).
 
     A user's or Ollama's model is unregistered, and keeps its own files. Raises ModelError if there is nothing to
     delete or a file cannot be deleted, and UnsupportedModel if several models match.
@@ -92,10 +94,11 @@ def remove(name: str) -> Stored:
     hub = parse_name(entry.manifest.name) if entry.hub_files and not only_q4 else None
     roots = [*paths, cache_folder(hub)] if hub else paths
     try:
+        kept = _hub_files.foreign_files(hub, entry.hub_files) if hub else set()
         # A file with another hard link keeps its space.
         before = {file: size for file, size in _sizes(roots).items() if file.stat().st_nlink <= 1}
         if hub:
-            _hub_files.delete(hub, entry.hub_files)
+            _hub_files.delete(hub, set(entry.hub_files) - kept)
         for path in paths:
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
@@ -104,7 +107,7 @@ def remove(name: str) -> Stored:
     except OSError as error:
         raise ModelError(f"cannot remove {name}: {error}") from error
     freed = sum(size for file, size in before.items() if not file.exists())
-    return Stored(name, freed, roots[-1], external=entry.manifest.external and not only_q4)
+    return Stored(name, freed, roots[-1], external=entry.manifest.external and not only_q4, kept=tuple(sorted(kept)))
 
 
 def _scan() -> dict[str, _Entry]:
