@@ -22,6 +22,8 @@ ATTENTIONS = frozenset({"full_attention", "sliding_attention"})
 OTHER_LAYER_TYPES = frozenset({"linear_attention", "conv", "hybrid", "hybrid_sliding", "mlp", "moe"})
 """Other `layer_types` that may support draft trees, subject to the load-time check (`check.Reference`). That check
 cannot judge the remaining types, such as chunked attention, whose effect appears only after thousands of positions."""
+RECURRENT_FAMILIES = frozenset({"rwkv", "xlstm"})
+"""The recurrent families whose configuration has no `layer_types`."""
 INDEXED_FAMILY = "qwen4_exp_text"
 """The only family whose indexed attention is patched for draft trees (see `_lookback`)."""
 MAX_LAYERS = 1024
@@ -83,10 +85,11 @@ def model_class(config: Any) -> Any:
     return found[0] if isinstance(found, tuple) else found
 
 
-def is_recurrent(kind: Any, config: Any) -> bool:
+def is_recurrent(config: Any) -> bool:
     """Return whether the model has recurrent layers, on this or any other pipeline stage."""
-    types = getattr(config.get_text_config(), "layer_types", None)
-    return bool(set(types) - ATTENTIONS if types else kind._is_stateful)
+    text = config.get_text_config()
+    types = getattr(text, "layer_types", None)
+    return bool(set(types) - ATTENTIONS) if types else text.model_type in RECURRENT_FAMILIES
 
 
 @contextmanager

@@ -83,7 +83,7 @@ class PathModel:
         if whole.config.get_text_config() is not whole.config:
             decoder_path = decoder_path.partition(".")[0]  # also replace the module that would insert image embeddings
         whole.set_submodule(decoder_path, self._stub_decoder)
-        self._recurrence, self._is_recurrent = Recurrence(), is_recurrent(type(whole), whole.config)
+        self._recurrence, self._is_recurrent = Recurrence(), is_recurrent(whole.config)
         self._recurrence.adapt(self._decoder)
         patch_lookback_modules(self._decoder, self._recurrence)
         self._hidden_bytes = 0

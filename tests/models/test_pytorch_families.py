@@ -115,3 +115,14 @@ def test_long_sliding_window_is_applied_and_checked(family: str, monkeypatch: py
     monkeypatch.setattr(attention.Plan, "groups", lambda plan, window, groups=attention.Plan.groups: groups(plan, None))
     with pytest.raises(UnsupportedModel, match="gives different logits"):
         reference.compare(model)
+
+
+@pytest.mark.parametrize(
+    ("family", "expected"), [("llama", False), ("gemma3", False), ("qwen3_5", True), ("mamba2", True), ("xlstm", True)]
+)
+def test_recurrence_is_read_from_the_configuration(family, expected):
+    from transformers import CONFIG_MAPPING
+
+    from dsdpmodels.pytorch.families import is_recurrent
+
+    assert is_recurrent(CONFIG_MAPPING[family]()) is expected
