@@ -37,6 +37,13 @@ def _load(source: object, detail: str) -> ImageFile:
         return ImageFile(b"", "image", error=RequestError(str(error), code="invalid_image"))
 
 
+def _from_message(source: object) -> object:
+    """Refuse a path as a string. Messages may be JSON from a program's own users, who must not read its files."""
+    if isinstance(source, str) and not source.startswith("data:"):
+        raise UsageError(f"an image in a message must be a pathlib.Path, bytes or a data: URL, not {source!r:.80}")
+    return source
+
+
 def _as_list(value: object) -> list[object]:
     if value is None:
         return []
@@ -46,7 +53,7 @@ def _as_list(value: object) -> list[object]:
 def _message(message: Message, added: list[object], detail: str) -> Message:
     if not isinstance(message, Mapping):
         raise UsageError(f"a message is a mapping with `role` and `content`, not {message!r:.80}")
-    sources = _as_list(message.get("images")) + added
+    sources = [*map(_from_message, _as_list(message.get("images"))), *added]
     parts = _as_list(message.get("content"))
     if not sources and not any(isinstance(part, Mapping) and "image" in str(part.get("type")) for part in parts):
         return message
@@ -63,6 +70,6 @@ def _part(part: object, detail: str) -> Part:
         case str(text) | {"type": "text", "text": str(text)}:
             return text
         case {"type": "image", "image": source, **options}:
-            return _load(source, str(options.get("detail", detail)))
+            return _load(_from_message(source), str(options.get("detail", detail)))
     forms = '{"type": "text", "text": ...} or {"type": "image", "image": ...}'
     raise UsageError(f"a content part is {forms}, not {part!r:.80}")

@@ -448,6 +448,9 @@ def test_python_client(home, peer, photo, encoder, contracts):
                 cluster.stream("What?", images=images).read()
         with pytest.raises(dsdp.Error, match="raw prompt"):
             cluster.stream("What?", images=photo, raw=True)
+        for message in (user() | {"images": [str(photo)]}, user({"type": "image", "image": str(photo)})):
+            with pytest.raises(dsdp.Error, match=r"must be a pathlib\.Path"):
+                cluster.stream([message, ANSWER, user()])
     assert len({contract.prompt for contract in contracts}) == 1
     assert [has_images(contract, b"photo") for contract in contracts] == [True] * 3
     assert encoder.files == [b"photo", DAMAGED]
