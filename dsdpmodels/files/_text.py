@@ -46,25 +46,28 @@ def read_lines(stream: io.BufferedReader, source: str) -> Iterator[str]:
 def _decode(stream: io.BufferedReader, source: str, read_next: Callable[[io.TextIOWrapper], str]) -> Iterator[str]:
     encoding = json.detect_encoding(stream.peek(4))  # RFC 4627, section 3
     line = 1
-    with io.TextIOWrapper(stream, encoding) as reader:
-        try:
-            while text := read_next(reader):
-                if "\0" in text:
-                    raise _not_text(source)
-                yield text.removeprefix("\ufeff") if line == 1 else text
-                line += text.count("\n")
-        except UnicodeDecodeError as error:
-            if encoding == "utf-8" and b"\0" in error.object:
-                raise _not_text(source) from None
-            before = error.object[: error.start].decode(error.encoding, "ignore")
-            line += before.count("\n")
-            after = before.rpartition("\n")[2][-ERROR_CONTEXT_CHARS:]
-            where = f"in line {line} after {after!r}" if after else f"in line {line}"
-            name = encoding.removesuffix("-sig").upper()
-            raise TextError(
-                f"{source} is not valid {name}: byte 0x{error.object[error.start]:02x} {where}.",
-                "Save it as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 (-f takes its current encoding).",
-            ) from None
+    reader = io.TextIOWrapper(stream, encoding)
+    try:
+        while text := read_next(reader):
+            if "\0" in text:
+                raise _not_text(source)
+            yield text.removeprefix("\ufeff") if line == 1 else text
+            line += text.count("\n")
+    except UnicodeDecodeError as error:
+        if encoding == "utf-8" and b"\0" in error.object:
+            raise _not_text(source) from None
+        before = error.object[: error.start].decode(error.encoding, "ignore")
+        line += before.count("\n")
+        after = before.rpartition("\n")[2][-ERROR_CONTEXT_CHARS:]
+        where = f"in line {line} after {after!r}" if after else f"in line {line}"
+        name = encoding.removesuffix("-sig").upper()
+        raise TextError(
+            f"{source} is not valid {name}: byte 0x{error.object[error.start]:02x} {where}.",
+            "Save it as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 (-f takes its current encoding).",
+        ) from None
+    finally:
+        if not stream.closed:
+            reader.detach()  # The caller owns the stream.
 
 
 def _not_text(source: str) -> TextError:

@@ -28,6 +28,7 @@ def as_typed(text: str) -> str:
 
 def question(read: Callable[[str], str]) -> str | None:
     """Read the next message, which may span lines if it starts with triple quotes. Return None at end of input."""
+    lines: list[str] = []
     try:
         text = read(PROMPT)
         if starts_literally(text):
@@ -38,8 +39,8 @@ def question(read: Callable[[str], str]) -> str | None:
         while not lines[-1].endswith(FENCE) or (isinstance(text, Line) and text.literal_end):
             lines.append(text := read(""))
         return _literal("\n".join(lines).removesuffix(FENCE))
-    except EOFError:
-        return None
+    except EOFError:  # On a terminal, Ctrl-D discards an unfinished message.
+        return _literal("\n".join(lines)) if lines and not sys.stdin.isatty() else None
     except KeyboardInterrupt:
         if not sys.stdin.isatty():
             raise

@@ -161,7 +161,8 @@ class Chat:
             case "/quit" | "/exit" | "/bye":
                 return False
             case _:
-                say(f"unknown command {command}; type /help for a list")
+                say(f"unknown command {command}; type /help for a list, or send it as text in {FENCE}")
+                self.unanswered += not sys.stdin.isatty()
         return True
 
     def _send(self, text: str) -> None:

@@ -51,11 +51,12 @@ def test_lines_split_only_on_cr_and_lf() -> None:
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_a_line_is_read_while_the_pipe_is_open(encoding: str) -> None:
     source, sink = os.pipe()
-    found = read_lines(open(source, "rb"), "stdin")  # noqa: SIM115
-    with open(sink, "wb", buffering=0) as writer:
+    with open(source, "rb") as pipe, open(sink, "wb", buffering=0) as writer:
+        found = read_lines(pipe, "stdin")
         writer.write(f"{QUESTION}\r\nlast".encode(encoding))
         assert next(found) == QUESTION
-    assert list(found) == ["last"]
+        writer.close()
+        assert list(found) == ["last"] and not pipe.closed
 
 
 def test_an_error_in_a_long_pipe_names_its_line() -> None:

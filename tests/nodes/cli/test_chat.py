@@ -64,7 +64,7 @@ def test_a_conversation_is_remembered(address: str) -> None:
         second,
         expected_text("Be short.", "And?", second, "/etc/fstab?"),
     ], result.stderr
-    assert "unknown command /dance" in result.stderr and result.returncode == 0
+    assert "unknown command /dance" in result.stderr and result.returncode == 1
 
 
 def test_first_question_may_be_an_argument(address: str) -> None:
@@ -100,3 +100,10 @@ def test_a_question_of_several_lines() -> None:
         raise EOFError
 
     assert [question(read) for _ in range(4)] == ["one\n  two\nthree", "four", "five", None]
+
+
+def test_no_piped_message_is_lost_in_silence(address: str) -> None:
+    options = ["--peer", address, "-n", str(MAX_TOKENS), "--quiet"]
+    unclosed = dsdp("chat", *options, text='"""one\ntwo\n')
+    assert (unclosed.returncode, unclosed.stdout) == (0, expected_text("one\ntwo") + "\n")
+    assert dsdp("chat", *options, text="/usr is full\n").returncode == 1

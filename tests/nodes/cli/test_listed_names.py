@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 import shutil
 from pathlib import Path
@@ -36,6 +35,7 @@ from reference_nodes.text._resolver import ClusterModels, resolve
 from reference_nodes.text.catalogue import Catalogue
 from reference_nodes.trust import create_identity
 from tests.http.plain_requests import ask
+from tests.nodes.cli.chat_commands import stdin_with
 from tests.support.http_node import ControllerStub
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.tiny_gguf import write_bert_gguf, write_gguf
@@ -144,7 +144,7 @@ async def test_every_spelling_works_at_every_entry_point(typed, tmp_path, monkey
             response.read()
             return response.model
 
-    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
+    monkeypatch.setattr("sys.stdin", stdin_with(""))
     monkeypatch.setattr("dsdpmodels.files._hub.download.fetch", lambda *args: None)  # The cache has the files.
     testbed, served = LiveCluster.create(tmp_path), locate(typed).name
     create_identity(testbed.cluster, tmp_path, "client")
