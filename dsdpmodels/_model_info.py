@@ -16,13 +16,12 @@ from .files._context import max_context_of
 from .files._gguf.conversion_cache import header_of, read_metadata
 from .files._gguf.reader import parts_of
 from .files._hub.partial_download import sparse_bytes
-from .files._modelfile import renderer_of
 from .files._store import Stored, remove, stored
 from .files.hf_files import read_config
 from .files.hf_weights import contents
 from .files.models_store import ModelFiles
 from .files.safetensors_files import read_json
-from .files.tokens import Text, vocabulary_of
+from .files.tokens import text_of, vocabulary_of
 
 __all__ = ["Stored", "about", "remove", "size_of", "stored"]
 
@@ -56,7 +55,7 @@ def about(files: ModelFiles, compute: Compute) -> dict[str, Any]:
     }
     if files.kind != "draft":
         size, digest = vocabulary_of(files)
-        text = Text(files.path, renderer_of(files.name))
+        text = text_of(files)
         found |= {
             "vocabulary": size, "vocabulary_digest": digest.hex(), "stop_tokens": list(text.eos_ids),
             "chat_template": text.chats,

@@ -14,13 +14,12 @@ from .base import DraftBackend, TargetBackend, UnsupportedModel
 from .choice import OWN, TORCH, check_target_engine, choose
 from .compute import CONTEXT, NO_BATCH_INVARIANCE, NO_KV_CACHE_TYPE, Compute
 from .engines import Engine, LoadRequest, SplitsModels, engine_for
-from .files._modelfile import renderer_of
 from .files._shipped_draft import read_shipped
 from .files.hf_files import LlamaConfig, from_bf16, read_config, read_json, read_weights
 from .files.hub_layers import missing
 from .files.models_store import ModelError, ModelFiles
 from .files.scratch import Say, silent
-from .files.tokens import Text, speaks_otherwise, vocabulary
+from .files.tokens import speaks_otherwise, text_of, vocabulary
 from .memory import context_asked_for
 from .parts import ComputesHead, ComputesPart
 
@@ -192,7 +191,7 @@ def load_draft(
     from .translate._mapped import MappedDraft
     from .translate._server_draft import open_server_draft
 
-    spoken = Text(target.path, renderer_of(target.name))
+    spoken = text_of(target)
     if files.kind == "server":
         try:
             return open_server_draft(files.options, spoken, vocabulary(target.path)[0], say)
@@ -201,7 +200,7 @@ def load_draft(
     assert files.path is not None
     backend = engine.load_draft(request)
     log.info("%s drafts for %s in another vocabulary; its tokens are mapped to the target's", files.name, target.name)
-    return MappedDraft(backend, Text(files.path, renderer_of(files.name)), spoken, vocabulary(target.path)[0])
+    return MappedDraft(backend, text_of(files), spoken, vocabulary(target.path)[0])
 
 
 def read_draft(files: ModelFiles, target: ModelFiles) -> tuple[LlamaConfig, dict[str, np.ndarray]]:

@@ -33,7 +33,7 @@ def head_mismatch(head: HeadFile, target: ModelFiles) -> str:
         # The config.json of a GGUF file is complete only if the built-in engine reads the file.
         model = _shape(target.gguf if target.gguf and target.refusal else target.directory)
         own = _shape(head.path)
-        for file in head.path.glob("*.safetensors"):
+        for file in head.path.glob("[!.]*.safetensors"):
             tensor_places(file)
         names = ["width", "vocabulary size"]
         if head.kind is not HeadKind.DFLASH:

@@ -21,6 +21,7 @@ from ._generation_config import FILE
 from ._gguf.conversion_cache import open_gguf
 from ._hub.cache import Q4
 from ._store import COPY_OF, PART_OF, TEXT_OF, find_part, part_path
+from ._supplied_templates import supplied_template
 from ._tokenizer.loader import TokenizerFiles
 from .ollama_models import MEDIA_TYPE, PREFIX, _renderer, ollama_file, ollama_layers
 
@@ -66,8 +67,8 @@ class Modelfile:
         what = f"RENDERER {self.renderer!r:.64}" if self.renderer else "Go TEMPLATE"
         raise UnsupportedModel(
             f"this model has only Ollama's {what}, which is not supported. Use the model's GGUF repository on Hugging "
-            "Face, whose files include a chat template, or send a raw prompt. If one of these has the model's format, "
-            f"you can also set it as RENDERER in a Modelfile: {', '.join(RENDERERS)}"
+            "Face, whose files include a chat template, pass one with --chat-template, or send a raw prompt. If one of "
+            f"these has the model's format, you can also set it as RENDERER in a Modelfile: {', '.join(RENDERERS)}"
         )
 
     def conversation(self, messages: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
@@ -98,7 +99,7 @@ def read_modelfile(name: str) -> Modelfile:
         log.warning("%s: ignoring Modelfile parameters that are unsupported or out of range: %s", name, ignored)
     renderer = renderer_of(name)
     has_markers = bool(renderer or GO_ACTION.sub("", str(layers.get("template", ""))).strip())
-    lacks_format = has_markers and not _has_chat_template(name.removesuffix(Q4), renderer)
+    lacks_format = has_markers and not (supplied_template(name) or _has_chat_template(name.removesuffix(Q4), renderer))
     return Modelfile(str(layers.get("system", "")), messages, parameters, "template" in layers, renderer, lacks_format)
 
 

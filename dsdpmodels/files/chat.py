@@ -28,6 +28,11 @@ from ._chat.segments import any_token_pattern as any_token_pattern
 from ._chat.segments import fix_surrogates as fix_surrogates
 from ._chat.segments import unescaped as unescaped
 
+CHATML = (
+    "{% for message in messages %}<|im_start|>{{ message.role }}\n{{ message.content }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
+"""The format for a model without a template, as in llama-server."""
 _REMOVAL = re.compile(r"""\breplace\(\s*["']([^"']+)["']\s*,\s*(?:""|'')""")
 """Matches where a template deletes a string from a message, as SmolLM3's does with `/no_think`."""
 
@@ -95,6 +100,13 @@ class ChatTemplate:
             return self._renderer(Steps(), {})(*to_plain_data([normalize(messages), tools]))
         except Exception:  # A template is untrusted code, and may raise anything.
             return ""
+
+    def after_response(self) -> str:
+        """Return the text between a response and the user's next message. Raises as `render` does."""
+        turns = {"question": "user", "RESPONSE_TEXT": "assistant", "FOLLOW_UP_TEXT": "user"}
+        text, _ = self.render([{"role": role, "content": content} for content, role in turns.items()], ())
+        between, found, _ = text.partition("RESPONSE_TEXT")[2].partition("FOLLOW_UP_TEXT")
+        return between if found else ""
 
     def _capabilities(self, with_tools: bool) -> Capabilities:
         """Probe the template once. All samples share one budget of steps, in case it never ends."""

@@ -34,12 +34,18 @@ LLAMA_TENSOR = re.compile(rf"({'|'.join(TOP.values())}|model\.layers\.\d+\.({'|'
 def weight_files(directory: Path) -> dict[Path, list[str] | None]:
     """Return the model's weight files, each with the names of the tensors to read from it (None: all).
 
-    The index lists them. Without an index, use model.safetensors, a complete set of shards, or the only file. The
-    result is empty if there are no weights. Raises UnsupportedModel if shards are missing or there are several models.
+    The index lists them. Without a usable one, use model.safetensors. Without any, also accept a complete set of shards
+    or the only file. The result is empty if there are no weights.
+
+    Raises UnsupportedModel if shards are missing or there are several models.
     """
+    found = sorted(directory.glob("[!.]*.safetensors"))  # macOS writes a hidden twin of each file to some drives.
     if (directory / INDEX).is_file():
-        return _indexed(directory)
-    found = sorted(directory.glob("*.safetensors"))
+        try:
+            return _indexed(directory)
+        except UnsupportedModel:
+            if (directory / SINGLE_FILE) not in found:  # Otherwise the shards were merged.
+                raise
     if (directory / SINGLE_FILE) in found:
         return {directory / SINGLE_FILE: None}
     parts = [SHARD.fullmatch(path.name) for path in found]

@@ -172,7 +172,7 @@ def locate(name_or_path: str) -> ModelFiles:
             return _open(manifest)
     known = ", ".join([*sorted(PULLABLE), *SHORT])
     what = "has no config.json" if path.is_dir() else "is neither a known model nor an existing path"
-    if ggufs := model_files(file.name for file in path.glob("*.gguf")) if path.is_dir() else []:  # as in LM Studio
+    if ggufs := model_files(file.name for file in path.glob("[!.]*.gguf")) if path.is_dir() else []:  # as in LM Studio
         first = path / ggufs[0]
         raise ModelError(f"{name_or_path!r} is a folder with {len(ggufs)} .gguf file(s): choose one, such as {first}")
     if _ollama_has(name_or_path):

@@ -17,10 +17,12 @@ from dsdpmodels.base import BackendError, UnsupportedModel
 from ._chat.adapt import TAGS
 from ._chat.images import SLOT
 from ._chat.segments import CLOSE, OPEN, Content, Segment, parse
-from .chat import ChatTemplate, mark, to_plain_data, whole
+from ._gguf.config import STOP_EXCEPTIONS
+from ._modelfile import renderer_of
+from ._supplied_templates import supplied_template
+from .chat import CHATML, ChatTemplate, mark, to_plain_data, whole
 from .control_tokens import ControlTokens
 from .models_store import ModelError, ModelFiles
-from .retelling import spelled
 from .spelling import bytes_of, steps
 from .tokenizer_files import TokenizerFiles, encoded
 
@@ -86,12 +88,17 @@ class TooLong(BackendError):
         super().__init__(f"the text has over {most} tokens")
 
 
+def text_of(files: ModelFiles) -> Text:
+    """Return a model's tokenizer, with the chat template that it has on this machine. Raises as `Text` does."""
+    return Text(files.directory, renderer_of(files.name), supplied_template(files.name))
+
+
 class Text:
     """The tokenizer of a model directory."""
 
-    def __init__(self, directory: Path, renderer: str = "") -> None:
-        """Raises UnsupportedModel where tokenizer.json is missing or broken. `renderer`: see `TokenizerFiles`."""
-        self._files = TokenizerFiles(directory, renderer)
+    def __init__(self, directory: Path, renderer: str = "", supplied: str = "") -> None:
+        """Takes the arguments of `TokenizerFiles`. Raises UnsupportedModel if tokenizer.json is missing or broken."""
+        self._files = TokenizerFiles(directory, renderer, supplied)
         self._tokenizer = self._files.open()
         self._templates: dict[str, ChatTemplate] = {}
         """by source"""
@@ -197,8 +204,9 @@ class Text:
     ) -> list[int]:
         """A conversation ([{"role": ..., "content": ...}, ...]) to the ids that the model answers to.
 
-        A control token in a message stays text. A model without a chat template gets the messages' contents as plain
-        text. `variables`: what the template has besides, such as `enable_thinking`. `most`: tokens that are of use.
+        A control token in a message stays text. A model without a chat template gets ChatML, or a base model's lone
+        question as plain text. `variables`: further template variables, such as `enable_thinking`. `most`: tokens that
+        are of use.
 
         Raises UnsupportedModel where the template refuses the conversation, or has no place for its tools; TooLong
         perhaps where there are more than `most`.
@@ -262,14 +270,49 @@ class Text:
         if tools and not self.takes_tools:
             raise UnsupportedModel(f"{self._files.directory}: the chat template does not support tools")
         template = self._template_for(bool(tools))
-        if template is None:
-            return "\n".join(message["content"] for message in spelled(to_plain_data(messages, self._control)))
+        if template is None and [each["role"] for each in messages] == ["user"] and self.id_of("<|im_start|>") is None:
+            return str(to_plain_data(messages[0]["content"], self._control))
+        template = template or self._compiled(CHATML)
         control = self._control if image_marker is None else self._control | {image_marker}
         return template.render(messages, control, tools, variables, image_marker)[0]
 
     @cached_property
     def eos_ids(self) -> tuple[int, ...]:
-        """Ids that end an answer, ascending: those at which transformers stops, and the tokenizer's `eos_token`."""
+        """Ids that end an answer, ascending: those that the files declare, and the template's end of turn."""
+        token = self.id_of(self._end_of_turn) if self._end_of_turn else None
+        return tuple(sorted(self._declared_eos | ({token} if token in self._added else set())))
+
+    @cached_property
+    def stop_string(self) -> str:
+        """The text with which the template ends a turn, if that is no token; otherwise empty."""
+        return "" if self.id_of(self._end_of_turn) in self._added else self._end_of_turn
+
+    @cached_property
+    def _end_of_turn(self) -> str:
+        """The token or line that follows a response in the template; empty if a declared token ends the turn.
+
+        Fine-tuned models often declare only their base model's end token.
+        """
+        try:
+            after = (self._template_for(False) or self._compiled(CHATML)).after_response()
+            control = self._control
+        except (UnsupportedModel, OSError, ValueError):  # A broken template fails only chats.
+            return ""
+        if any(self._tokenizer.id_to_token(number) in after for number in self._declared_eos):
+            return ""
+        line = re.match(r"\s*\S.*", after)
+        if line is None:
+            return ""
+        added = {token.content for token in self._tokenizer.get_added_tokens_decoder().values()}
+        tags = {token for token in added if token.startswith(("<", "[")) and line[0].lstrip().startswith(token)}
+        tokens = [token for token in control | tags if token in line[0]]
+        first = min(tokens, key=lambda token: (after.index(token), -len(token)), default=line[0].rstrip())
+        # Some formats end each part of a response, such as its reasoning, with that token.
+        return "" if any(first == token and others <= added for token, others in STOP_EXCEPTIONS) else first
+
+    @cached_property
+    def _declared_eos(self) -> frozenset[int]:
+        """The ids at which transformers stops, and the tokenizer's `eos_token`."""
         config = self._files.optional("config.json")
         places = (self._files.optional("generation_config.json"), config, config.get("text_config"))
         values = (place.get("eos_token_id") for place in places if isinstance(place, dict))
@@ -280,7 +323,7 @@ class Text:
         token = self._files.named.get("eos_token")
         if token and (known := self._tokenizer.token_to_id(token)) is not None:
             found.add(known)
-        return tuple(sorted(found.difference(unknown)))
+        return frozenset(found.difference(unknown))
 
     def _knows(self, number: int) -> bool:
         return self._tokenizer.id_to_token(number) is not None
@@ -347,7 +390,7 @@ class Text:
         """Added tokens that only markup may contain: special ones, and the tags that the template or adapters write."""
         added = self._tokenizer.get_added_tokens_decoder().values()
         listed = self._files.config.get("chat_control_tokens")
-        written = "\0".join(self._compiled(source).literals for source in self._files.templates.values())
+        written = "\0".join(self._compiled(source).literals for source in self._files.templates.values() or [CHATML])
 
         def controls(token: str) -> bool:
             opening = token.replace("</", "<", 1)

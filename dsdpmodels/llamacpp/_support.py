@@ -14,7 +14,7 @@ from typing import Any
 from dsdpmodels.compute import OWN_BUILD
 from dsdpmodels.files._gguf.config import MODEL_HINT, why_not_generative
 from dsdpmodels.files._gguf.reader import ARRAY, MAGIC, STRING
-from dsdpmodels.files._gguf.tokenizer import tokenizer_refusal
+from dsdpmodels.files._gguf.tokenizer import pre_tokenizer_of, tokenizer_refusal
 from dsdpmodels.files._unsupported import unsupported_key
 
 from ._scratch_file import scratch_file
@@ -61,7 +61,7 @@ def refusal(metadata: Mapping[str, Any]) -> str:
     if why := tokenizer_refusal(metadata):
         return why
     if metadata["tokenizer.ggml.model"] == "gpt2":
-        name = str(metadata["tokenizer.ggml.pre"])
+        name = pre_tokenizer_of(metadata)
         tokens = [*string.ascii_letters, "ab"]  # the library assumes that id 11 exists
         tokenizer: dict[str, str | list[str]] = {"model": "gpt2", "pre": name, "tokens": tokens, "merges": ["a b"]}
         if (

@@ -37,7 +37,7 @@ CONFLICTS = (
     *((option, "no-http") for option in (*DEFAULT_OPTIONS, "truncate-embeddings")),
 )
 """Pairs of conflicting options. Passing one removes the other from the saved options."""
-CLUSTER_OPTIONS = ("model", "draft-model", "roles", "peer", "advertise")
+CLUSTER_OPTIONS = ("model", "chat-template", "draft-model", "roles", "peer", "advertise")
 """Options that are dropped when the machine joins another cluster."""
 DISCOVERY_OPTIONS = ("peer", "interface", "no-mdns")
 """Options that a machine may need to find its cluster again. Saved after a join even if the start then fails."""
@@ -246,7 +246,7 @@ def savable_options(parser: argparse.ArgumentParser) -> dict[str, argparse.Actio
     return {
         max(action.option_strings, key=len).removeprefix("--"): action
         for action in parser._actions
-        if action.option_strings and action.dest not in NEVER_SAVED
+        if action.option_strings and action.dest not in NEVER_SAVED and action.help != argparse.SUPPRESS
     }
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -114,6 +115,9 @@ def remove(model: str, as_json: bool) -> None:
     size = size_text(gone.size) if gone.size >= 500_000 else f"{gone.size:,} bytes"
     action = f"unregistered {gone.name} and kept its own files" if gone.external else f"removed {gone.name}"
     print(json.dumps(freed) if as_json else f"{action}, {size} freed")
+    if gone.kept:
+        count, folder = len(gone.kept), os.path.commonpath([path.parent for path in gone.kept])
+        say(f"note: kept {count} file(s) in {folder}, which another program may use; `hf cache rm` deletes them")
 
 
 def _remove_with_warning(args: argparse.Namespace) -> None:
@@ -182,11 +186,10 @@ def _about(files: ModelFiles, compute: Compute, fetched: bool) -> dict[str, Any]
 def _output_formats(files: ModelFiles) -> dict[str, Any]:
     """Return the tool-call format ("unknown" if unparsable, None without tools) and whether the model reasons."""
     from dsdpmodels.base import UnsupportedModel
-    from dsdpmodels.files._modelfile import renderer_of
-    from dsdpmodels.files.tokens import Text
+    from dsdpmodels.files import tokens
     from reference_nodes.text.vocabulary import dialect_in
 
-    text = Text(files.directory, renderer_of(files.name))
+    text = tokens.text_of(files)
     try:
         dialect, tools = dialect_in(text), text.takes_tools
     except UnsupportedModel:  # a broken template, with which plain completions still work
@@ -229,7 +232,7 @@ def text_of(found: dict[str, Any]) -> str:
         rows["vocabulary"] = f"{found['vocabulary']} tokens"
     if "vocabulary_digest" in found:
         rows["vocabulary"] += f", {found['vocabulary_digest'][:12]}"
-        rows["chat template"] = "yes" if found["chat_template"] else "none: prompts are continued as they are"
+        rows["chat template"] = "yes" if found["chat_template"] else "none: chats use ChatML; see --chat-template"
     if "calls" in found:
         rows["tool calls"] = _TOOL_CALL_NOTES.get(found["calls"], f"parsed, in the {found['calls']} format")
         rows["reasoning"] = "parsed, and returned separately" if found["thoughts"] else "none"

@@ -18,6 +18,7 @@ from reference_nodes.cli._default_options import add_default_options, defaults_o
 from reference_nodes.cli._engine_report import loaded_rows
 from reference_nodes.cli._limit_options import add_draft_limits, add_logging, add_session_limits, with_limits
 from reference_nodes.cli._memory_option import add_max_memory, apply_max_memory
+from reference_nodes.cli._template_option import add_chat_template, apply_chat_template
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
     UsageError,
@@ -79,6 +80,7 @@ def add(parsers: Any) -> None:
     parser.add_argument(
         "--model", "-m", metavar="MODEL", help="target model, which a verifier runs and a drafter drafts for"
     )
+    add_chat_template(parser)
     parser.add_argument(
         "--draft-model", metavar="MODEL", help="draft model or draft head (default: chosen by a benchmark)"
     )
@@ -268,6 +270,7 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError("--audit requires the leader role, because the leader schedules audits")
     http = http_options(args)
     identity = identity or _identity(args)
+    apply_chat_template(args, identity.directory)
     args = with_draft_head(args)
     ensure_models(args.roles, args.model, args.draft_model, compute_of(args), layers=args.layers, pooled=args.pooled)
     return supervise(lambda again: run_trio(_serve, args, http, _identity(args) if again else identity, again))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +15,7 @@ from reference_nodes.cli._cache_option import add_disk_cache
 from reference_nodes.cli._default_options import given_default_option
 from reference_nodes.cli._limit_options import add_draft_limits, add_logging, add_session_limits
 from reference_nodes.cli._memory_option import add_max_memory, apply_max_memory
+from reference_nodes.cli._template_option import add_chat_template, apply_chat_template, template_source
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
     UsageError,
@@ -72,6 +74,7 @@ def add(parsers: Any) -> None:
         help="model to serve: a name, ORG/NAME on the Hugging Face hub, a directory or a .gguf file (default: the "
         f"cluster's model, or {MODEL}); `dsdp models` suggests some",
     )
+    add_chat_template(parser)
     parser.add_argument(
         "--forget",
         action="append",
@@ -162,10 +165,17 @@ def run(args: argparse.Namespace) -> int:
         options.choose("port", ports["port"])
     if "http" in ports and args.http is None and not args.no_http:
         options.choose("http", str(ports["http"]))
-    with options.tried():
+
+    def commit() -> None:
+        undo.pop_all()
+        options.commit()
+
+    with options.tried(), ExitStack() as undo:
         _warn_unused_key(args)
+        directory = node_dir(home_of(args), args.name)
+        undo.callback(apply_chat_template(args, directory, saved="chat_template" not in args.typed))
         recover_identities(args, wait=args.token is None)
-        return start(args, _http(args), options.commit)
+        return start(args, _http(args), commit)
 
 
 def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[], None]) -> int:
@@ -181,6 +191,7 @@ def _check(args: argparse.Namespace) -> None:
     from reference_nodes.cli.network import serving_places
 
     compute_of(args)
+    template_source(args)
     serving_places(argparse.Namespace(**vars(args) | {"host": None}))
     if args.no_http and args.http is not None:
         raise UsageError("--http and --no-http contradict each other")

@@ -13,10 +13,9 @@ from dsdpmodels._gpu.detection import local_card, local_memory
 from dsdpmodels._memory_check import BYTES_4BIT, BYTES_16BIT, DEFAULT, estimate_from_headers
 from dsdpmodels.compute import Compute
 from dsdpmodels.cores import usual_threads
-from dsdpmodels.files._modelfile import renderer_of
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.scratch import size_text
-from dsdpmodels.files.tokens import Text
+from dsdpmodels.files.tokens import text_of
 from reference_nodes._display.status_view import StatusView, trusted_fields
 from reference_nodes.control._suggestions import Hardware, suggest
 from reference_nodes.draft_models import is_here
@@ -82,7 +81,7 @@ def advise(model: str, hardware: Hardware | None = None) -> Advice:
     is_q4 = files.options == "q4"
     hardware = hardware or local_hardware()
     better = better_than(weights, is_q4, int(hardware.memory_bytes), hardware.bytes_per_s, hardware.gpu_bytes)
-    if not Text(files.path, renderer_of(files.name)).chats:
+    if not text_of(files).chats:
         return Advice("text completion only: it was not trained to answer questions", better)
     return Advice(next((text for limit, text in QUALITY_BY_SIZE if weights < limit), BEST), better)
 

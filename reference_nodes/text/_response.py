@@ -98,7 +98,9 @@ class ResponseStream(SessionStream):
     ) -> None:
         stream, reader, specials = _decoding(request, target.vocabulary, session.contract.prompt)
         spare = None if request.receipt else spare  # Signatures arrive with the statistics, so wait for them.
-        super().__init__(node, session, begin, stream, request.stop, spare, reader, specials, request.min_tokens)
+        end_of_turn = target.vocabulary.stop_string if request.messages and not request.ignore_eos else ""
+        self._stops = (*request.stop, *filter(None, [end_of_turn]))
+        super().__init__(node, session, begin, stream, self._stops, spare, reader, specials, request.min_tokens)
         self.target = target
         self.prompt_logprobs: Sequence[Logprob] | None = None
         """For all tokens of the prompt but the first, if the request has ``echo`` and ``logprobs``."""
@@ -131,7 +133,7 @@ class ResponseStream(SessionStream):
                 parts = []
                 self._logprobs = []
                 stream, reader, specials = _decoding(request, self.target.vocabulary, prompt)
-                self._pieces = OutputDecoder(stream, request.stop, reader, specials, request.min_tokens)
+                self._pieces = OutputDecoder(stream, self._stops, reader, specials, request.min_tokens)
             elif isinstance(item, TextDelta):
                 parts += item.parts
         return parts
@@ -161,8 +163,8 @@ class ResponseStream(SessionStream):
 
     @property
     def stop(self) -> str | None:
-        """The stop string that ended the response, if any."""
-        return self._pieces.stop
+        """The request's stop string that ended the response, if any."""
+        return self._pieces.stop if self._pieces.stop in self._request.stop else None
 
     @property
     def calls(self) -> list[Call]:

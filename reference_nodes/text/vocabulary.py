@@ -11,7 +11,7 @@ from dsdpmodels.files._generation_config import read_sampling
 from dsdpmodels.files._modelfile import read_modelfile
 from dsdpmodels.files._served_names import recall
 from dsdpmodels.files.models_store import ModelError, ModelFiles, Progress, locate_text, quiet
-from dsdpmodels.files.tokens import Text, TooLong, vocabulary_of
+from dsdpmodels.files.tokens import Text, TooLong, text_of, vocabulary_of
 from dsdproto.testmodel import EOS, TestModel
 from reference_nodes.errors import UsageError
 from reference_nodes.text._output_decoder import Stream as Stream
@@ -53,8 +53,7 @@ class Vocabulary:
         if self.files.kind == "tm-1":
             self.name = TestModel.parse(f"tm-1:{self.files.options}".rstrip(":")).target.name
         else:
-            assert self.files.path is not None
-            self._text = Text(self.files.path, self.modelfile.renderer)
+            self._text = text_of(self.files)
 
     def encode(self, prompt: Prompt, most: int | None = None) -> list[int]:
         """Return a prompt's token IDs, with the chat template unless it is raw. ``most`` is the useful maximum.
@@ -219,6 +218,11 @@ class Vocabulary:
     def stop_tokens(self) -> tuple[int, ...]:
         """IDs of the tokens that end a response."""
         return (EOS,) if self._text is None else self._text.eos_ids
+
+    @property
+    def stop_string(self) -> str:
+        """The text that ends a response in a chat, if the template has no token for that; otherwise empty."""
+        return "" if self._text is None else self._text.stop_string
 
     def decode(self, ids: Sequence[int]) -> str:
         return " ".join(map(str, ids)) if self._text is None else self._text.decode(ids)

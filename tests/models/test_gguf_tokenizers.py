@@ -84,6 +84,10 @@ def test_random_text_is_cut_as_llama_cpp_cuts_it(tmp_path: Path, splitter: str, 
     compare(byte_level_file(tmp_path / "m.gguf", splitter, pairs=True), random_texts(1, count, splitter))
 
 
+def test_a_file_without_a_pre_tokenizer_is_read_as_in_llama_cpp(tmp_path: Path) -> None:
+    compare(byte_level_file(tmp_path / "m.gguf", "", **{"tokenizer.ggml.pre": None}))
+
+
 def test_pre_tokenizers_newer_than_pinned_llama_cpp() -> None:
     from tokenizers import Regex, pre_tokenizers
 
@@ -213,7 +217,6 @@ def test_vocabulary_size_excludes_padding(tmp_path: Path) -> None:
     ("fields", "why"),
     [
         ({"tokenizer.ggml.pre": "superbpe"}, "pre-tokenizer is 'superbpe'; supported ones are a.x-4.0, "),
-        ({"tokenizer.ggml.pre": None}, "pre-tokenizer is 'missing';"),
         ({"tokenizer.ggml.model": "bert"}, "its tokenizer type is 'bert'; supported types are gpt2, llama and gemma4"),
     ],
 )

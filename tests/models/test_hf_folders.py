@@ -217,6 +217,30 @@ def test_index_selects_weight_files(tmp_path: Path) -> None:
         locate(str(path))  # transformers would take the other file
 
 
+APPLE_DOUBLE = b"\0\5\x16\7".ljust(4096, b"\0")
+"""What macOS writes beside each file on an exFAT drive."""
+
+
+def test_leftover_files_are_ignored(tmp_path: Path) -> None:
+    plain, path = write_folder(tmp_path / "plain"), write_folder(tmp_path / "m")
+    (path / "additional_chat_templates").mkdir()
+    for name in ("._weights.safetensors", "additional_chat_templates/._tool_use.jinja"):
+        (path / name).write_bytes(APPLE_DOUBLE)
+    (index := path / "model.safetensors.index.json").write_text('{"weight_map": {"a": "model-1-of-2.safetensors"}}')
+    assert np.array_equal(our_logits(path), our_logits(plain))
+    index.unlink()
+    (path / "model.safetensors").rename(path / "weights.safetensors")
+    assert np.array_equal(our_logits(path), our_logits(plain))
+    assert Text(path).chats == Text(plain).chats
+
+
+def test_the_advice_for_a_folder_of_gguf_files_names_a_model(tmp_path: Path) -> None:
+    for name in ("._tiny.gguf", "tiny.gguf"):
+        (tmp_path / name).write_bytes(APPLE_DOUBLE)
+    with pytest.raises(ModelError, match=r"with 1 \.gguf file.*[/\\]tiny\.gguf$"):
+        locate(str(tmp_path))
+
+
 def test_sharded_weights(tmp_path: Path) -> None:
     plain, path = write_folder(tmp_path / "plain"), write_folder(tmp_path / "m")
     write_shards(path)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -19,11 +20,17 @@ NAMED = {"bos_token": "bos", "eos_token": "eos", "unk_token": "unknown", "pad_to
 TEMPLATE = "tokenizer.chat_template."
 """Key prefix of named chat templates."""
 SPACE = "▁"
+log = logging.getLogger("dsdp.models")
+
+
+def pre_tokenizer_of(fields: Mapping[str, Any]) -> str:
+    """Return the name of a byte-level file's pre-tokenizer. Old files have none, and get llama.cpp's default."""
+    return str(fields.get("tokenizer.ggml.pre") or "default")
 
 
 def tokenizer_refusal(fields: Mapping[str, Any]) -> str:
     """Return why a GGUF file's tokenizer cannot be converted and what to do instead, or "" if it can."""
-    kind, name = fields.get("tokenizer.ggml.model"), str(fields.get("tokenizer.ggml.pre", "missing"))
+    kind, name = fields.get("tokenizer.ggml.model"), pre_tokenizer_of(fields)
     advice = "Use the model's Hugging Face repository or directory, which includes the original tokenizer"
     if kind not in ("gpt2", "llama", "gemma4"):
         return f"its tokenizer type is {kind!r}; supported types are gpt2, llama and gemma4. {advice}"
@@ -78,7 +85,9 @@ def _byte_level(fields: Mapping[str, Any]) -> Any:
     """Build a byte-level BPE tokenizer, as in GPT-2, Llama 3, Qwen and newer Mistral models."""
     from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
 
-    name = str(fields["tokenizer.ggml.pre"])
+    name = pre_tokenizer_of(fields)
+    if not fields.get("tokenizer.ggml.pre"):
+        log.warning("this GGUF file names no pre-tokenizer, so responses may be worse; a newer conversion has one")
     entries = _entries(fields)
     merges = [tuple(merge.split(" ")) for merge in fields["tokenizer.ggml.merges"]]
     model = models.BPE(

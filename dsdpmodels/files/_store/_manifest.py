@@ -86,7 +86,7 @@ class Manifest:
             return []
         found = []
         with suppress(UnsupportedModel, OSError):
-            paths = [*(self.path / name for name in (*TEXT_FILES, INDEX)), *self.path.glob(f"{TEMPLATES}/*.jinja")]
+            paths = [*(self.path / name for name in (*TEXT_FILES, INDEX)), *self.path.glob(f"{TEMPLATES}/[!.]*.jinja")]
             found += [ManifestFile(path, path.stat().st_size) for path in paths if path.is_file()]
             found += weights_in(self.path)
         return found
@@ -109,7 +109,7 @@ def companions_of(kind: Companion, name: str, gguf: Path) -> list[Path]:
         paths = [each / file for file in kind.candidates(hub.file, files) for each in snapshots_with(hub, file)]
         return list(filter(is_intact, paths))
     folder = gguf.parent
-    paths = [*folder.glob("*.gguf"), *folder.glob("[Mm][Tt][Pp]/*.gguf")]
+    paths = [*folder.glob("[!.]*.gguf"), *folder.glob("[Mm][Tt][Pp]/[!.]*.gguf")]
     files = {path.relative_to(folder).as_posix() for path in paths if path.is_file()}
     found = kind.candidates(gguf.name, files, same_repository=False)
     return [folder / file for file in found if kind is not HEAD or HEAD_FILE.search(file) or head_file(folder / file)]

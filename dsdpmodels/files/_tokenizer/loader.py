@@ -47,10 +47,14 @@ def encoded(tokenizer: Any, text: str, special: bool = False) -> Any:
 class TokenizerFiles:
     """tokenizer.json, merged with tokenizer_config.json and legacy files. Any method may raise UnsupportedModel."""
 
-    def __init__(self, directory: Path, renderer: str = "") -> None:
-        """`renderer`: that of an Ollama model, which selects the chat template if the model has none."""
+    def __init__(self, directory: Path, renderer: str = "", supplied: str = "") -> None:
+        """`renderer`: that of an Ollama model, which selects the chat template if the model has none.
+
+        `supplied`: a chat template that replaces the model's.
+        """
         self.directory = directory
         self._renderer = renderer
+        self._supplied = supplied
         self.path = directory / "tokenizer.json"
         self.config = self.optional("tokenizer_config.json")
 
@@ -120,11 +124,13 @@ class TokenizerFiles:
     @cached_property
     def templates(self) -> dict[str, str]:
         """Sources of all chat templates by name."""
+        if self._supplied:
+            return {"default": self._supplied}
         return select_templates(self._stored_templates(), self._renderer)
 
     def _stored_templates(self) -> dict[str, str]:
         """Separate .jinja files take precedence over the configuration."""
-        more = sorted((self.directory / TEMPLATES).glob("*.jinja"))
+        more = sorted((self.directory / TEMPLATES).glob("[!.]*.jinja"))
         files = {"default": self.directory / "chat_template.jinja", **{path.stem: path for path in more}}
         if found := {name: read(path) for name, path in files.items() if path.is_file()}:
             return found
