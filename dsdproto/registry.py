@@ -94,8 +94,9 @@ MAX_ENDPOINTS = 8
 MAX_LOCAL_MODELS = 128
 """Models in one PEER_REPORT. A full report then fits the smallest ``max_payload``."""
 MAX_REASON = 256
-MAX_POOL_FAILURES = 16
 """Bytes of the reason why a model could not be loaded."""
+MAX_POOL_FAILURES = 16
+"""Failures of a pool's members in one PEER_REPORT."""
 CHUNK_BYTES = 1 << 19
 """Size of the chunks in which a model's files are transferred and verified."""
 MAX_FILE_BYTES = 1 << 40
