@@ -17,6 +17,7 @@ from dsdproto._replicas import weight_ids
 from dsdproto.identity import node_id_text
 from dsdproto.policy._layer_split import gaps
 from dsdproto.registry import Role
+from dsdproto.roles._pool_head import PoolHead
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.leader._worker_selection import replicas_in_use
@@ -168,8 +169,11 @@ def _held_layers(head: Head) -> list[tuple[int, int]]:
 
 
 def _missing_layers(node: Node) -> Iterable[Notice]:
-    """Report layers that no node holds, if this node is the head of a split model."""
+    """Report layers that no node holds, or that fail here, if this node is the head of a split model."""
     head = _head(node)
+    if isinstance(head, PoolHead) and (fault := head.fault) and fault.node is None:
+        text = f"this machine's layers of {head.config.offer.name} fail the pool's trial pass: {fault.reason}."
+        yield Notice("pool-trial-failed", text, "The node retries automatically.")
     if head is not None and (missing := head.group.missing):
         advice = "A `dsdp up` machine with free memory loads the missing layers: wait, or add one with `dsdp up TOKEN`."
         if node.config.pooled and not node.config.upkept:

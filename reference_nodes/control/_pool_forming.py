@@ -22,6 +22,8 @@ from reference_nodes.control.placement._pool_costs import Layout, has_memory, po
 
 TRIAL_TIMEOUT_S = 120.0
 """Seconds in which a pool must answer once its layers are loaded. A first pass may have to compile GPU kernels."""
+MAX_UNSUPPORTED_RANGES = 8
+"""Ranges that a machine rules out one by one. After that it backs off, as from any other failure."""
 
 
 def prepare(state: NodeState, span: Span) -> Steps[bool]:
@@ -35,7 +37,8 @@ def prepare(state: NodeState, span: Span) -> Steps[bool]:
         return False
     own = state.capacity and state.capacity.pool
     if unsupported:
-        fail(state, state.me, span, unsupported, is_unsupported=True)
+        num_tried = sum(each.is_unsupported for each in state.pool_failures.active)
+        fail(state, state.me, span, unsupported, is_unsupported=num_tried < MAX_UNSUPPORTED_RANGES)
     elif fit and own and state.capacity and not has_memory(fit, span, fit.layers):
         # Other programs have taken memory since the last probe. A smaller share may still fit.
         state.notify(f"note: this machine no longer has the memory for {format_layers(*span)} of {name}")

@@ -196,7 +196,9 @@ class Reconciler:
         machines, layers = state.machines()
         if state.model is not None:
             awaited = state.model in state.wanted()
-            if change := state.placement.look(machines, layers, state.is_cluster_idle(), state.now, awaited):
+            runs_other = any(each != state.loaded_shard() for each in state.models_for(Role.VERIFIER, Role.STAGE))
+            is_idle = state.is_cluster_idle()
+            if change := state.placement.look(machines, layers, is_idle, state.now, awaited, runs_other):
                 span = change.share.layers if change.share else None
                 state.assigned_span, state.urgent, state.evicted = (
                     ALL if span == (0, layers) else span,

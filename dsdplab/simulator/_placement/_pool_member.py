@@ -32,6 +32,7 @@ class Fault(StrEnum):
     """What goes wrong with a machine's layers of a pool."""
 
     FULL_DISK = "has a full disk"
+    UNSUPPORTED = "cannot run any range of layers"
     NO_MEMORY = "has lost memory to another program"
     SHORT_CONTEXT = "has a shorter context"
     LOAD_ERROR = "cannot load them"
@@ -141,8 +142,8 @@ class PoolMember:
                     self._requests[action] = now
         if seen := self.reconciler.observed:
             wanted = tuple(ModelName(name=name) for name in seen.wanted)
-            report = PeerReport(wanted=wanted, head=seen.head, node=self._report, leaving=1 if self.leaving else None)
-            self.as_peer = Peer(seen.hello, report)
+            own = PeerReport(wanted=wanted, head=seen.head, node=self._report, leaving=1 if self.leaving else None)
+            self.as_peer = Peer(seen.hello, own)
 
     def _finish(self, request: e.Request) -> e.Done:
         del self._requests[request]
@@ -173,6 +174,8 @@ class PoolMember:
                 return self._fit(self.total_layers), ""
             case e.CheckLayers() if self.fault is Fault.FULL_DISK:
                 raise ModelError("the disk is full")
+            case e.CheckLayers() if self.fault is Fault.UNSUPPORTED:
+                return None, "the graph of this range differs"
             case e.CheckLayers():
                 return self._fit(1 if self.fault is Fault.NO_MEMORY else self.total_layers), ""
             case e.MeasureLink(peer):

@@ -30,7 +30,7 @@ FAULT_S = 1200
 MAX_TRIES = 5
 """Tries of a faulty pool within :data:`FAULT_S`."""
 VERIFIER_FAULTS = [each for each in Fault if each not in (Fault.SHORT_CONTEXT, Fault.MISMATCH, Fault.REFUSES)]
-FOUND_BEFORE_UNLOADING = (Fault.FULL_DISK, Fault.NO_MEMORY)
+FOUND_BEFORE_UNLOADING = (Fault.FULL_DISK, Fault.UNSUPPORTED, Fault.NO_MEMORY)
 _NOTICED_BY_STAGE = (*FOUND_BEFORE_UNLOADING, Fault.LOAD_ERROR, Fault.SHORT_CONTEXT)
 
 
@@ -77,8 +77,8 @@ class PoolScenario:
             raise Violation("takes-away", f"{first.name} unloaded the model for a pool that could not form")
         if tries := next((len(each.loads) for each in self.members if len(each.loads) > 2 * MAX_TRIES), 0):
             raise Violation("spins", f"a machine loaded layers {tries} times in {FAULT_S} s")
-        if fault is Fault.NO_MEMORY:
-            return  # The machine now reports what it has.
+        if fault in (Fault.NO_MEMORY, Fault.UNSUPPORTED):
+            return  # These change what the machine offers, and no repair follows.
         self._wait_until(lambda: first.running and first.span == ALL, 2 * limit_s, "the model did not return")
         self._wait_until(lambda: self._blames(first, faulty), SETTLE_S, f"status does not blame {faulty.name}")
         faulty.fault = None

@@ -62,7 +62,13 @@ class PlacementController:
     """whether this machine is loading the model without having waited for that holder"""
 
     def look(
-        self, machines: Sequence[Machine], layers: int, quiet: bool, now: float, awaited: bool = False
+        self,
+        machines: Sequence[Machine],
+        layers: int,
+        quiet: bool,
+        now: float,
+        awaited: bool = False,
+        runs_other_model: bool = False,
     ) -> Change | None:
         """Return the change to apply now, if any. The caller must at once report the new layers as held but not ready.
 
@@ -70,6 +76,7 @@ class PlacementController:
         :param layers: number of layers in the model.
         :param quiet: no response is being generated on any machine.
         :param awaited: a request is waiting for the model.
+        :param runs_other_model: this machine would have to unload another model for the layers of a pool.
         """
         if self._holders - {each.id for each in machines}:
             self.lost = now
@@ -96,6 +103,10 @@ class PlacementController:
         self.due = self._due(me, machines, layers, awaited or not quiet)
         if now < self.due:
             return None
+        if runs_other_model and assignment is not None and assignment.reason is Reason.POOLED:
+            self.to_prepare = wanted
+            if not _are_prepared(machines, assignments, layers):
+                return None
         if assignment is not None and not answers(machines, layers):  # The model is unavailable, so do not wait.
             # Urgent if the machine always hosts these layers, or if the model cannot run without it.
             return Change(assignment, urgent=assignment.reason in (Reason.OWN, Reason.STANDS_IN, Reason.POOLED))
@@ -152,12 +163,20 @@ def _waits_for_pool(me: Machine, machines: Sequence[Machine], assignments: Plan,
         is_last_copy = one.holds == (0, layers) and verifies(assignments[one.id].layers, layers)
         return is_last_copy or not answers((each for each in machines if each is not one), layers)
 
-    def is_prepared(one: Machine) -> bool:
-        fit = pool_fit(one, layers)
-        return one.prepared == assignments[one.id].layers or fit is None or fit.row_bytes is None
-
-    members = [each for each in machines if each.id in assignments and assignments[each.id].reason is Reason.POOLED]
-    loading = [each for each in members if not (each.ready and each.holds == assignments[each.id].layers)]
-    if me.holds is not None and not all(map(is_prepared, loading)):
+    if me.holds is not None and not _are_prepared(machines, assignments, layers):
         return True
-    return is_serving(me) and not all(map(is_serving, loading))
+    return is_serving(me) and not all(map(is_serving, _unready_members(machines, assignments)))
+
+
+def _unready_members(machines: Sequence[Machine], assignments: Plan) -> list[Machine]:
+    members = [each for each in machines if each.id in assignments and assignments[each.id].reason is Reason.POOLED]
+    return [each for each in members if not (each.ready and each.holds == assignments[each.id].layers)]
+
+
+def _are_prepared(machines: Sequence[Machine], assignments: Plan, layers: int) -> bool:
+    """Return whether all members of the planned pool have checked their layers, as far as they report that."""
+    return all(
+        each.prepared == assignments[each.id].layers
+        for each in _unready_members(machines, assignments)
+        if (fit := pool_fit(each, layers)) and fit.row_bytes
+    )

@@ -187,6 +187,21 @@ def test_a_member_that_cannot_load_other_layers_keeps_its_pool():
     assert pooled([failed, second, third], layers) == layout
 
 
+def test_another_model_stays_loaded_until_every_member_has_checked_its_layers():
+    machines, layers = household("qwen3.5-27b", MAC_16, MAC_16)
+    (first, second), controller = linked(machines), PlacementController("a")
+    layout = pooled([first, second], layers)
+
+    def look(now):
+        return controller.look([first, second], layers, True, now, runs_other_model=True)
+
+    assert (look(0), look(100), controller.to_prepare) == (None, None, layout["a"])
+    first, second = replace(first, prepared=layout["a"]), replace(second, holds=layout["b"], ready=False)
+    assert look(200) is None, "the other member is still downloading"
+    second = replace(second, prepared=layout["b"])
+    assert look(300).share.layers == layout["a"]
+
+
 def settle(machines, layers, rng):
     """Run each machine's controller until nothing changes. Return the machines, and the number of loads."""
     machines = {each.id: each for each in machines}
