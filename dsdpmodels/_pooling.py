@@ -33,7 +33,7 @@ from .files.tokens import vocabulary
 from .llamacpp._memory_plan import Demand, gguf_size
 from .llamacpp._placement import EXPERTS, Weights
 from .llamacpp._pool.check import Cuts, check_range, find_cuts
-from .llamacpp._pool.view import ViewSource
+from .llamacpp._pool.view import ViewSource, row_width, token_layers
 from .llamacpp.exported import gguf_of
 from .parts._pool import PoolStage, PoolVerifier
 
@@ -93,7 +93,7 @@ def estimate_pool(files: ModelFiles, compute: Compute, *, forced: bool = False) 
 
 def row_bytes(weights: Weights) -> int:
     """Return the bytes that a stage of this model returns for one position."""
-    return 4 * weights.number("embedding_length") * max(1, weights.number("hyper_connection.count"))
+    return 4 * row_width(weights.keys)
 
 
 def pool_fit(weights: Weights, size: ModelSize, memory: MachineMemory) -> PoolFit:
@@ -114,7 +114,10 @@ def pool_fit(weights: Weights, size: ModelSize, memory: MachineMemory) -> PoolFi
 
     system = int(memory.system_bytes * SYSTEM_SHARE)
     both = max(system, memory.gpu_bytes) if memory.shared else system + memory.gpu_bytes
-    gpu_stage, stage = (most(stage_bytes, each, total - 1) for each in (memory.gpu_bytes, both))
+    # A first stage that reads tokens has the whole vocabulary, and so the embeddings and the output layer.
+    output, embedding = (size.output, size.embedding) if token_layers(weights.keys) else (0, 0)
+    gpu_stage, stage = (most(stage_bytes, each - output, total - 1) for each in (memory.gpu_bytes, both - embedding))
+    gpu_stage = min(gpu_stage, stage)
     gpu_last, last = (most(last_bytes, each, total) for each in (memory.gpu_bytes, both - size.embedding))
     if memory_need(size, memory).system_bytes <= memory.system_bytes:  # Alone, it may fill the reserve too.
         last = total
@@ -147,7 +150,7 @@ def pool_ranges(files: ModelFiles, layers: range) -> dict[str, list[Span]]:
     if files.gguf is None or "held" not in read_metadata(files.directory):
         return {}
     ranges = defaultdict(list)
-    for path, offset, size in ViewSource(files.gguf).extents(layers):
+    for path, offset, size, _ in ViewSource(files.gguf).extents(layers):
         ranges[path.relative_to(files.directory).as_posix()].append((offset, offset + size))
     return ranges
 

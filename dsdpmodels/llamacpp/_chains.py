@@ -6,6 +6,7 @@ Each session is a single llama.cpp sequence, and a draft tree is computed one br
   architectures have none. A parallel branch would need its own state, and would read all weights again.
 - **A sliding window** rolls back as far as its KV cache cells still exist. Attention sums in cell order, so a cache
   that wrapped around would round differently. A session's own context moves the window to the front instead.
+- **Separate caches** can be truncated anywhere, and need no checkpoints. But branches cannot share their prefix.
 
 To roll back further, a session restores a state checkpoint (see :class:`Checkpoints`).
 Two positions always get a checkpoint: near the end of the prompt, and where the sequence diverged before.
@@ -231,10 +232,12 @@ class ChainEngine(Engine):
         alone: list[list[_Step]] = []
         groups: list[list[_Step]] = []
         for step in steps:
-            snapshots = step.session.context.snapshots
+            context = step.session.context
+            snapshots = context.snapshots
             # With snapshots, the steps of a pass are filled to the same length, and the filling must be undone.
             cannot_fill = snapshots and not (is_last and len(step.rows) <= snapshots + 1)
-            if cannot_fill or isinstance(step.rows[0].token, ImageToken):
+            cannot_mix = not (snapshots or context.model.can_batch([len(step.rows), 1]))
+            if cannot_fill or cannot_mix or isinstance(step.rows[0].token, ImageToken):
                 alone.append([step])
             elif groups and self._forward.holds([row for each in (*groups[-1], step) for row in each.rows]):
                 groups[-1].append(step)
@@ -270,7 +273,7 @@ class ChainEngine(Engine):
     def _prepare(self, session: Session[Context], batch: Sequence[Row], committed: int) -> None:
         """Before a forward pass, save a checkpoint if one is due, and move the window if its cache is almost full."""
         context, checkpoints, start = session.context, session.marks, len(session.chain)
-        if _continues_image(batch[0]):
+        if _continues_image(batch[0]) or not context.model.needs_checkpoints:
             return  # No sequence diverges inside an image.
         rows, since_checkpoint = len(batch), start - checkpoints.before(start)
         window = 0 if context.shared else context.model.window

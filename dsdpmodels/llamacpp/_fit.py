@@ -51,7 +51,8 @@ class FitRequest:
 
 def fit(library: ctypes.CDLL, request: FitRequest) -> tuple[Placement, int]:
     """Return where the weights go, and how many cells fit beside them. No weights are read."""
-    found = _library_fit(library, request) if hasattr(library, FIT_SYMBOL) else None
+    # The library's choice of cells assumes one cache for all sequences.
+    found = _library_fit(library, request) if hasattr(library, FIT_SYMBOL) and not request.shape.separate else None
     if found is None:
         free = [usable_gpu_bytes(free_bytes_of(library, gpu), margin) for gpu, margin in request.margins.items()]
         found = estimate_fit(request, free)

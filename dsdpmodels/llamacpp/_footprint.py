@@ -33,6 +33,9 @@ FULL_ATTENTION_PERIODS = {
     "lfm2": 0,
 }
 """Every n-th layer has full attention (0: none), unless the file says otherwise. Other families default to 1."""
+SEPARATE_CACHE_FAMILIES = ("minimax-m3",)
+"""llama.cpp computes their sparse attention only with flash attention and a separate cache for each sequence.
+Otherwise it falls back to dense attention, which is a different model."""
 F16_BYTES, F32_BYTES = 2, 4
 """Bytes per element of a key or value, and of the recurrent state."""
 
@@ -171,6 +174,9 @@ def estimate_layers(metadata: Mapping[str, Any]) -> list[Footprint]:
         marked = get("attention.sliding_window_pattern", layer)
         slides = window and (marked if isinstance(pattern, list) else not pattern or (layer + 1) % pattern)
         key, value = (get(f"attention.{name}_length", default=width // max(1, heads)) for name in ("key", "value"))
+        if family == "deepseek4":  # It keeps the keys and scores of a block until they are compressed.
+            ratio = get("attention.compress_ratios", layer)
+            state += 2 * ratio * (4 * (key + get("attention.indexer.key_length")) if ratio == 4 else key)
         if slides:
             key, value = get("attention.key_length_swa", default=key), get("attention.value_length_swa", default=value)
             sliding += kv_heads * (key + value)

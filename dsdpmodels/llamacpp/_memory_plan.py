@@ -19,7 +19,14 @@ from dsdpmodels.compute import CONTEXT, Compute
 from dsdpmodels.files._heads import HeadFile, HeadKind
 
 from ._fit import FitRequest, fit
-from ._footprint import MAX_SAVED_STATES, MIN_SAVED_STATES, PREFERRED_SESSIONS, Footprint, estimate
+from ._footprint import (
+    MAX_SAVED_STATES,
+    MIN_SAVED_STATES,
+    PREFERRED_SESSIONS,
+    SEPARATE_CACHE_FAMILIES,
+    Footprint,
+    estimate,
+)
 from ._placement import Placement, Weights
 from ._shape import MAX_LEAVES, SharedShape
 from ._shared import SwapSpace
@@ -65,9 +72,11 @@ class Demand:
         cells = self.cache_tokens or min(self.max_context, trained_context or self.max_context) + memory.DRAFT_POSITIONS
         return max(MIN_CELLS, -(-cells // STEP) * STEP)
 
-    def smallest_shape(self, cells: int, needs_checkpoints: bool, recurrent: bool) -> SharedShape:
-        """Return the cheapest shape with these cells. Only a window or a recurrent state makes a sequence costly."""
+    def smallest_shape(self, cells: int, needs_checkpoints: bool, recurrent: bool, separate: bool) -> SharedShape:
+        """Return the cheapest shape with these cells. For most models, further sequences cost nothing."""
         cache_type = self.compute.kv_cache_type or "f16"
+        if separate:
+            return SharedShape(cells, PREFERRED_SESSIONS, 0, 0, cache_type, separate=True)
         if not needs_checkpoints:
             return SharedShape(cells, memory.MAX_CONTEXTS, MAX_LEAVES, 0, cache_type)
         needs_snapshots = self.head or self.head_file or self.pooled  # A head always drafts.
@@ -109,10 +118,11 @@ def _smallest_cache(weights: Weights, demand: Demand) -> tuple[SharedShape, int]
     except (TypeError, ValueError, OverflowError) as error:
         raise UnsupportedModel(f"a key of the GGUF file has the wrong type: {error}") from error
     full = demand.full_cells(weights.number("context_length"))
-    shape = demand.smallest_shape(full, bool(footprint.state or footprint.window), bool(footprint.state))
+    separate = weights.keys.get("general.architecture") in SEPARATE_CACHE_FAMILIES
+    shape = demand.smallest_shape(full, bool(footprint.state or footprint.window), bool(footprint.state), separate)
     if demand.cache_tokens or (demand.is_target and demand.compute.max_context):
         return shape, full
-    cheap = MIXTURE_CACHE_BYTES // shape.position_bytes(footprint) if weights.number("expert_count") else 0
+    cheap = MIXTURE_CACHE_BYTES // shape.cell_bytes(footprint) if weights.number("expert_count") else 0
     return shape, min(full, max(MIN_CONTEXT + memory.DRAFT_POSITIONS, _whole_steps(cheap)))
 
 
@@ -169,7 +179,7 @@ def open_context(
     :param snapshots: whether llama.cpp's snapshots work for this model.
     """
     full = demand.full_cells(model.trained_context)
-    least = demand.smallest_shape(full, model.needs_checkpoints, snapshots)
+    least = demand.smallest_shape(full, model.needs_checkpoints, snapshots, model.separate_caches)
     available = int(free_system_bytes(model, plan) * memory.CACHE_SHARE)
     if plan is None:
         least = _within_system_memory(least, footprint, demand, free_system_bytes(model))
@@ -198,7 +208,7 @@ def open_context(
 
 def _within_system_memory(shape: SharedShape, footprint: Footprint, demand: Demand, free: int) -> SharedShape:
     """Reduce the sessions until their states take at most half of the cache's share, and then the cells."""
-    position = shape.position_bytes(footprint)
+    position = shape.cell_bytes(footprint)
     while (fixed := shape.bytes(footprint) - shape.cells * position) > free * memory.CACHE_SHARE / 2:
         if shape.sessions == 1 or demand.pooled:
             break
@@ -224,7 +234,7 @@ def _enlarged(
         shape = larger
     if full_cells is None:
         return shape
-    more = _whole_steps(max(0, budget - shape.bytes(footprint)) // shape.position_bytes(footprint))
+    more = _whole_steps(max(0, budget - shape.bytes(footprint)) // shape.cell_bytes(footprint))
     return replace(shape, cells=min(shape.cells + more, max(USEFUL_CELLS, PREFERRED_SESSIONS * full_cells)))
 
 

@@ -25,6 +25,9 @@ def resumable_length(session: Session[Context], length: int) -> int:
 def _update_floor(session: Session[Context]) -> None:
     """In a shared context, any pass may overwrite the cells that have left a session's window."""
     context, marks, length = session.context, session.marks, len(session.chain)
+    if not context.model.needs_checkpoints:
+        marks.floor = 0
+        return
     is_exposed = context.shared and not context.model.recurrent and marks.floor < length
     if is_exposed and (first := context.first_position(session.sequence)) > 0:
         marks.floor = min(length, max(marks.floor, first + context.model.window - 1))

@@ -20,7 +20,7 @@ CACHE_TYPES = {"f16": (1, 2.0), "q8_0": (8, 34 / 32), "q4_0": (2, 18 / 32)}
 
 @dataclass(frozen=True, slots=True)
 class SharedShape:
-    """The size of a unified KV cache. It is allocated once, and never grows."""
+    """The size of a KV cache for many sessions. It is allocated once, and never grows."""
 
     cells: int
     """Positions of all sessions together."""
@@ -31,10 +31,17 @@ class SharedShape:
     snapshots: int = 0
     """Recurrent states that llama.cpp keeps of each sequence's last pass, to undo rejected drafts."""
     cache_type: str = "f16"
+    separate: bool = False
+    """Whether each sequence has its own `cells`. Sequences then cannot share any."""
+
+    @property
+    def copies(self) -> int:
+        """How many times the `cells` are allocated."""
+        return self.sessions + self.spare if self.separate else 1
 
     def apply(self, params: Any) -> None:
         """Set the fields of a `llama_context_params`."""
-        params.n_ctx = self.cells
+        params.n_ctx = self.cells * self.copies
         params.n_seq_max = self.sessions + self.spare
         params.n_rs_seq = self.snapshots
         params.n_batch = params.n_ubatch = BATCH_ROWS
@@ -43,12 +50,16 @@ class SharedShape:
         params.type_k = params.type_v = CACHE_TYPES[self.cache_type][0]
         if self.cache_type != "f16":
             params.flash_attn_type = FLASH_ATTENTION_ON  # Nothing else reads quantized values.
-        params.kv_unified = True
+        params.kv_unified = not self.separate
         params.swa_full = False
 
     def position_bytes(self, footprint: Footprint) -> int:
         """Return the bytes of one cell in the full-attention layers; at least 1."""
         return max(1, self._scaled(footprint.whole))
+
+    def cell_bytes(self, footprint: Footprint) -> int:
+        """Return the bytes that each of the `cells` adds to the cache."""
+        return self.copies * self.position_bytes(footprint)
 
     def checkpoint_bytes(self, footprint: Footprint) -> int:
         """Return the bytes of one sequence's recurrent state and sliding window."""
@@ -59,7 +70,7 @@ class SharedShape:
         sequences = self.sessions + self.spare
         window_cells = min(self.cells, sequences * footprint.window + BATCH_ROWS)
         states = sequences * (1 + self.snapshots) * footprint.state
-        return self.cells * self.position_bytes(footprint) + window_cells * self._scaled(footprint.sliding) + states
+        return self.cells * self.cell_bytes(footprint) + window_cells * self._scaled(footprint.sliding) + states
 
     def _scaled(self, f16_bytes: int) -> int:
         return int(f16_bytes * CACHE_TYPES[self.cache_type][1] / F16_BYTES)

@@ -145,7 +145,7 @@ class SharedSessions:
     def can_share_cells(self, source: Hashable, length: int) -> bool:
         """Return whether a fork of `length` positions of session `source` needs no copy."""
         fits = len(self._resident) < self.most and length <= self.free
-        return fits and self._entries[source].resident and not self.context.model.needs_checkpoints
+        return fits and self._entries[source].resident and not self.context.model.chains_only
 
     def fork(self, key: Hashable, source: Hashable, need: int, rewind: Callable[[Session[Context]], None]) -> None:
         """Make `key` a copy of `source`, of which `rewind` keeps fewer than `need` positions. Raises BackendError."""

@@ -36,6 +36,14 @@ ARCHITECTURE_KEYS: dict[str, tuple[str, ...]] = {
     "residual_scale": _GRANITE,
 }
 """Keys that change the output, and those of the built-in engine's architectures for which llama.cpp reads them."""
+_BROKEN = {
+    "chameleon": "aborts in a pass without logits",
+    "cogvlm": "returns the logits of the wrong tokens",
+    "plm": "aborts with flash attention",
+}
+"""What the pinned llama.cpp does with these architectures."""
+_WITHOUT_LOGITS = ("clef", "llama-embed")
+"""These compute no logits, although neither the library nor their keys need say so."""
 
 
 def refusal(metadata: Mapping[str, Any]) -> str:
@@ -54,7 +62,9 @@ def refusal(metadata: Mapping[str, Any]) -> str:
     generates = _is_autoregressive(library, keys)
     if generates is None:
         return f"llama.cpp in {library_version()} does not know the architecture {family!r}. {NEWER_BUILD_ADVICE}"
-    if not generates:
+    if family in _BROKEN and not os.environ.get(OWN_BUILD):
+        return f"llama.cpp in {library_version()} {_BROKEN[family]} for {family!r}. {NEWER_BUILD_ADVICE}"
+    if not generates or family in _WITHOUT_LOGITS:
         return f"the architecture {family!r} does not generate text token by token. {MODEL_HINT}"
     if "tokenizer.ggml.model" not in metadata:
         return ""

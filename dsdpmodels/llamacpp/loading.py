@@ -335,7 +335,7 @@ def _engine_for(
         max_context = min(max_context, context.positions - memory.DRAFT_POSITIONS)
     forward = Forward(1, OUTPUT_ROWS, bulk=bulk, multiple=1 if model.offloaded else TILE_ROWS)
     common = (sessions, forward, vocab_size, max_context, counters, context.positions)
-    engine = ChainEngine(*common, checkpoints, demand.is_target) if model.needs_checkpoints else Engine(*common)
+    engine = ChainEngine(*common, checkpoints, demand.is_target) if model.chains_only else Engine(*common)
     return engine, sessions
 
 

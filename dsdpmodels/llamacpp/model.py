@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,7 +16,7 @@ from dsdpmodels.base import BackendError, UnsupportedModel
 from dsdpmodels.files._gguf.config import why_not_generative
 from dsdproto._images import ImageToken
 
-from ._footprint import WINDOW_SLACK_CELLS, Footprint
+from ._footprint import SEPARATE_CACHE_FAMILIES, WINDOW_SLACK_CELLS, Footprint
 from ._images import GridImage, ImageMode, embeddings, grid_positions, position_of
 from ._placement import Placement
 from ._reference_kernels import reference_switch
@@ -43,6 +43,16 @@ class Row(NamedTuple):
     """Ids of the sequences that the token belongs to; at least one."""
     wanted: bool
     """Whether to compute the token's logits."""
+
+
+class BatchInputs(NamedTuple):
+    """What llama.cpp is given for some rows."""
+
+    tokens: list[int]
+    """Empty if the rows have none."""
+    embeddings: np.ndarray | None
+    """Those of an image, or a draft head's hidden states: float32 [rows, width]."""
+    positions: list[int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,8 +107,6 @@ class Model:
         """The weights of its draft head, if they are in a separate file."""
         self.contexts: type[Context] = Context
         """The class that `open` instantiates."""
-        self.batch_invariant = not fast
-        """Whether new contexts must give a row bit-identical logits in every batch."""
         self.reference_kernels = False
         """Whether new contexts compute a single row with ggml's reference kernels."""
         pop_errors()
@@ -125,6 +133,13 @@ class Model:
         """Whether any layer is recurrent."""
         self.window: int = library.llama_model_n_swa(self._handle)
         """Sliding window size in positions, or 0 if there is none."""
+        self._family = self._metadata("general.architecture")
+        # llama.cpp reports no window for DeepSeek V4.
+        self._slides = bool(self.window or int(self._metadata(f"{self._family}.attention.sliding_window") or 0))
+        self.separate_caches = self._family in SEPARATE_CACHE_FAMILIES
+        """Whether each sequence needs its own KV cache."""
+        self.batch_invariant = not (fast or self.separate_caches)  # The probe is too short to reach sparse attention.
+        """Whether new contexts must give a row bit-identical logits in every batch."""
 
     def _load(self, path: Path, params: Any) -> int | None:
         return self.library.llama_model_load_from_file(str(path).encode(), params)
@@ -135,8 +150,25 @@ class Model:
         return self.recurrent or self.window > 0
 
     @property
+    def chains_only(self) -> bool:
+        """Whether sequences in a shared context cannot share cells, which draft trees and cheap forks need."""
+        return self.needs_checkpoints or self.separate_caches
+
+    def can_batch(self, lengths: Collection[int]) -> bool:
+        """Return whether llama.cpp correctly computes one pass over sequences with these numbers of rows.
+
+        It computes a recurrent model's uneven pass in parts, and planning the later ones drops cells from the sliding
+        window of the first. For some architectures, it mixes up the states of several sequences.
+        """
+        if self._family in ("arwkv7", "plamo2", "rwkv6qwen2"):
+            return len(lengths) == 1
+        return not (self.recurrent and self._slides) or len(set(lengths)) == 1
+
+    @property
     def flash_attention(self) -> int:
         """The `llama_flash_attn_type` of new contexts."""
+        if self.separate_caches:
+            return FLASH_ATTENTION_ON
         if self.batch_invariant:
             return FLASH_ATTENTION_ON  # Without it, a single row's logits differ from those in a batch.
         # "auto" enables it on a CPU too, where it is several times slower for a few rows.
@@ -226,7 +258,8 @@ class Context:
         self._model_handle, self._has_lender = handle, lender is not None
         library = self._library = model.library
         params = self._params = library.llama_context_default_params()
-        trees = self._trees = snapshots is None and not model.recurrent  # each sequence would need a full state
+        # Otherwise each branch would need a full state or cache.
+        trees = self._trees = snapshots is None and not (model.recurrent or model.separate_caches)
         params.n_ctx, params.n_seq_max, params.kv_unified = positions, MAX_SEQUENCES if trees else 1, True
         params.ctx_other = lender._handle if lender else None
         params.ctx_type = int(self.of_head)
@@ -320,11 +353,11 @@ class Context:
         sequences is unknown, or that of all sequences if `failure` is set.
         """
         count, first = len(rows), rows[0].token
-        has_tokens, hidden, positions = self._inputs(rows, hidden)
+        tokens, hidden, positions = self._inputs(rows, hidden)
         sequences: list[Any] = [(INT * len(row.sequences))(*row.sequences) for row in rows]
         batch = Batch(
             n_tokens=count,
-            token=(INT * count)(*(row.token for row in rows)) if has_tokens else None,
+            token=(INT * count)(*tokens) if tokens else None,
             embd=None if hidden is None else hidden.ctypes.data,
             pos=(INT * len(positions))(*positions),
             n_seq_id=(INT * count)(*map(len, sequences)),
@@ -344,11 +377,10 @@ class Context:
                 reason = f"llama.cpp failed to compute {count} rows (code {code}): {pop_errors()}"
                 raise self._fail(reason) if code == _COMPUTE_FAILED else BackendError(reason)
 
-    def _inputs(self, rows: Sequence[Row], hidden: np.ndarray | None) -> tuple[bool, np.ndarray | None, list[int]]:
-        """Return whether a batch has tokens, its embeddings or hidden states if any, and its positions."""
+    def _inputs(self, rows: Sequence[Row], hidden: np.ndarray | None) -> BatchInputs:
         if isinstance(first := rows[0].token, ImageToken):
-            return False, embeddings(first, len(rows)), self._positions(rows)
-        return first != NO_TOKEN, hidden, self._positions(rows)
+            return BatchInputs([], embeddings(first, len(rows)), self._positions(rows))
+        return BatchInputs([] if first == NO_TOKEN else [row.token for row in rows], hidden, self._positions(rows))
 
     def _positions(self, rows: Sequence[Row]) -> list[int]:
         """Return llama.cpp's positions for a batch, and record an M-RoPE image that starts in it."""

@@ -1,4 +1,4 @@
-"""Quantize weights to GGUF types with llama.cpp itself, because the Python package `gguf` lacks the K-quants."""
+"""Convert weights to and from GGUF types with llama.cpp itself, because the Python package `gguf` lacks some."""
 
 from __future__ import annotations
 
@@ -11,6 +11,27 @@ from .library import load_library
 
 if TYPE_CHECKING:
     from gguf import GGMLQuantizationType
+
+
+class _TypeTraits(ctypes.Structure):
+    """The beginning of ggml_type_traits."""
+
+    _fields_ = (
+        ("name", ctypes.c_char_p), ("block_sizes", ctypes.c_int64 * 2), ("type_size", ctypes.c_size_t),
+        ("is_quantized", ctypes.c_bool),
+        ("to_float", ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_int64)),
+    )  # fmt: skip
+
+
+def dequantize(rows: np.ndarray, kind: int, columns: int) -> np.ndarray:
+    """Convert rows of the ggml type `kind`, as a file stores them, to float32 [rows, columns]. Raises LibraryError."""
+    traits = ctypes.CFUNCTYPE(ctypes.POINTER(_TypeTraits), ctypes.c_int)(("ggml_get_type_traits", load_library()))
+    to_float = traits(kind).contents.to_float
+    if not to_float:  # F32 has none.
+        return rows.astype(np.float32)
+    source, out = np.ascontiguousarray(rows), np.empty((len(rows), columns), np.float32)
+    to_float(source.ctypes.data, out.ctypes.data, out.size)
+    return out
 
 
 def quantise(weight: np.ndarray, kind: GGMLQuantizationType) -> np.ndarray:

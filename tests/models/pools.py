@@ -1,6 +1,6 @@
 """Tiny GGUF models that are deep enough to be cut, and pools of them in one process."""
 
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 
 import pytest
@@ -76,11 +76,18 @@ def open_part(path, layers, compute=FAST, cells=512, head=None):
         return open_layers(path, "m", layers, Demand(compute, cells, cells, True, head_file=head), bytes(32))
 
 
+@contextmanager
+def one_checker(source):
+    """Check all views in this block with one worker, because starting one takes a second."""
+    with check.view_checker(source) as checker, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(check, "view_checker", lambda _: nullcontext(checker))
+        yield checker
+
+
 def open_pool(path, cuts, compute=FAST, cells=512, swap_positions=4096, head=None, max_payload=MAX_PAYLOAD):
     """Return the pooled target, and the `Pool` of its stages."""
     source = ViewSource(path)
-    with check.view_checker(source) as checker, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(check, "view_checker", contextmanager(lambda _: (yield checker)))  # Starting one takes a second.
+    with one_checker(source):
         bounds = zip([0, *cuts], [*cuts, source.layers])
         *stages, last = (open_part(path, range(*each), compute, cells, head) for each in bounds)
     pool = Pool(last.held, last.limits, source.vocab_size, max_payload)

@@ -20,8 +20,11 @@ from dsdpmodels.llamacpp._probe import ProbeResult
 from dsdpmodels.parts.split import PartMissing
 from dsdproto._sequences import SequenceTable, num_rows, runs_of
 from dsdproto.roles._pool_stages import PoolGroup
+from dsdproto.roles.work import PrefillItem, VerifyWork
 from dsdproto.wire.messages import ImagePart, SequenceLimits, Step
+from reference_nodes.runtime._verify_executor import VerifyExecutor
 from tests.models import head_models
+from tests.models.architectures import tiny_gguf
 from tests.models.pools import DEEP, deep_gguf, open_part, open_pool, write_shards
 from tests.models.shared_context import FAST, TOLERANCE, RandomSessions, error, image, last_logits, open_shared, tokens
 from tests.support.mock_gpu import GIB, MockGpu, install
@@ -35,7 +38,7 @@ ON_GPU = replace(FAST, device="cuda")
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
     folder = tmp_path_factory.mktemp("pool")
-    return lambda name: deep_gguf(folder, name)
+    return lambda name: (deep_gguf if name in DEEP else tiny_gguf)(folder, name)
 
 
 @pytest.mark.usual(*(f"{name}-1" for name in KINDS))
@@ -110,18 +113,28 @@ def test_an_open_ended_prefill_keeps_passes_in_flight_and_matches_the_whole_mode
     assert error(last_logits(target, "a", text), last_logits(whole, "a", text)) < TOLERANCE
 
 
-def test_python_runs_for_two_nodes_of_a_stage_and_none_of_the_verifier(model, monkeypatch):
+def test_python_runs_for_three_nodes_of_a_stage_and_one_of_the_verifier(model, monkeypatch):
     visits, visit = [], tap.Tap._visit
     monkeypatch.setattr(tap.Tap, "_visit", lambda *arguments: (visits.append(1), visit(*arguments))[1])
     target, _ = open_pool(model(DENSE), [6])
     visits.clear()
     last_logits(target, "a", tokens(5))
-    assert len(visits) == 2
+    assert len(visits) == 4
 
 
-def test_logits_on_gpus_are_identical(model, monkeypatch):
+def test_a_pass_may_use_every_sequence_that_a_stage_offers(model):
+    stage = open_part(model(DENSE), range(6))
+    limits, text = SequenceLimits(sequences=stage.held.sequences), tokens(stage.held.sequences)
+    stage.open_sequences(256, limits)
+    rows = stage.step(Step(job=0, runs=runs_of([(each,) for each in range(len(text))]), tokens=text))
+    assert error(np.frombuffer(rows, "<f4")[-256:], _last_row(stage, limits, text[-1:])) < TOLERANCE
+
+
+@pytest.mark.usual(RECURRENT, "deepseek4")
+@pytest.mark.parametrize("name", [RECURRENT, "deepseek4", "minimax-m3", "qwen4exp"])
+def test_logits_on_gpus_are_identical(model, name, monkeypatch):
     (gpu,) = install(monkeypatch, MockGpu(4 * GIB))
-    whole, (target, _) = open_shared(model(RECURRENT), compute=ON_GPU), open_pool(model(RECURRENT), [5], ON_GPU)
+    whole, (target, _) = open_shared(model(name), compute=ON_GPU), open_pool(model(name), [5], ON_GPU)
     expected, before = last_logits(whole, "a", tokens(200)), gpu.passes
     assert last_logits(target, "a", tokens(200)).tobytes() == expected.tobytes()
     assert gpu.passes - before == 2 * target.counters.forwards
@@ -182,7 +195,7 @@ def test_a_pool_without_a_spare_fails_its_pass_and_recovers_when_the_stage_retur
 
 
 @pytest.mark.parametrize("name", [DENSE, RECURRENT])
-def test_sessions_that_lose_their_cache_with_a_stage_are_reported_once(model, name):
+def test_prefixes_that_are_lost_with_a_stage_do_not_count_as_cached(model, name):
     path, texts = model(name), {"swapped": tokens(150), "resident": tokens(30, 2)}
     target, pool = open_pool(path, [6])
     for key, text in texts.items():
@@ -191,9 +204,11 @@ def test_sessions_that_lose_their_cache_with_a_stage_are_reported_once(model, na
     assert target._engine._sessions.swapped_bytes and target.pop_lost() == set()
     pool.add(open_part(path, range(6)))
     pool.remove(min(pool.stages))
+    executor = VerifyExecutor(target)
     for key in ("resident", "swapped"):
-        last_logits(target, key, texts[key] + tokens(1))
-        assert target.pop_lost() == {key}
+        for more, cached in ((1, 0), (2, len(texts[key]) + 1)):
+            prefill = PrefillItem(key, texts[key] + (7,) * more, 512)
+            assert executor.run(VerifyWork((), prefill, ())).had == {key: cached}
 
 
 @pytest.mark.usual(f"{RECURRENT}-stage")
@@ -218,7 +233,8 @@ def test_layers_load_without_a_writable_disk(model, monkeypatch):
 @pytest.mark.usual(*(f"{name}-None" for name in KINDS[:3]), f"{RECURRENT}-9")
 @pytest.mark.parametrize(("name", "rollback"), [
     *product([*KINDS, "gemma-4-31b", "nemotron-3-nano", "lfm2-window", "mamba2"], [None]),
-    *product([RECURRENT, "mamba2"], [9]),  # More than llama.cpp has snapshots for.
+    *product(["deepseek4", "minimax-m3", "plamo2"], [None]),
+    *product([RECURRENT, "lfm2-window", "mamba2"], [9]),  # More than llama.cpp has snapshots for.
 ])  # fmt: skip
 def test_fuzzed_passes_that_the_table_accepts_are_computed_exactly_or_refused(model, name, rollback):
     """llama.cpp would end this process on a request that it cannot handle."""
@@ -236,7 +252,7 @@ def test_fuzzed_passes_that_the_table_accepts_are_computed_exactly_or_refused(mo
         for _ in range(25):
             step = valid_step(rng, table, source.vocab_size)
             try:
-                rows = np.frombuffer(stage.step(step), "<f4").reshape(-1, source.width)
+                rows = np.frombuffer(stage.step(step), "<f4").reshape(-1, source.row_width)
             except BackendError:  # The cache is full.
                 assert sum(map(table.length, range(3))) > 256
                 break

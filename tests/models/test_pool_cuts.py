@@ -1,12 +1,24 @@
 """The graph check accepts a cut only if the split model computes the same as the whole."""
 
+import hashlib
+import shutil
+import sys
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
-from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.llamacpp._pool.check import find_cuts
+from dsdplab.bench._gguf_writer import write_file
+from dsdpmodels._pooling import check_pool_layers, estimate_pool
+from dsdpmodels.base import ModelError, UnsupportedModel
+from dsdpmodels.files._gguf.tensor_types import tensor_types
+from dsdpmodels.files.models_store import locate
+from dsdpmodels.llamacpp._pool import stream, view
+from dsdpmodels.llamacpp._pool.check import Cuts, find_cuts
 from dsdpmodels.llamacpp._pool.graph import GraphCheck
-from dsdpmodels.llamacpp._pool.view import ViewSource
+from dsdpmodels.llamacpp._pool.view import EMBEDDINGS, ViewSource
+from dsdpmodels.llamacpp.library import library_version
+from tests.models.architectures import WIDTH, tiny_gguf
 from tests.models.pools import deep_gguf, open_part, open_pool
 from tests.models.popular_gguf import (
     ATTENTION,
@@ -20,10 +32,10 @@ from tests.models.popular_gguf import (
     SHARED,
     WINDOW,
     Layout,
-    derived,
+    contents_of,
     popular_gguf,
 )
-from tests.models.shared_context import last_logits, open_shared, tokens
+from tests.models.shared_context import FAST, TOLERANCE, error, last_logits, open_shared, tokens
 
 pytest.importorskip("xllamacpp")
 
@@ -77,17 +89,77 @@ def test_accepted_cuts_of_other_families_give_identical_logits(tmp_path, name):
         assert last_logits(open_pool(path, [cut])[0], "a", text).tobytes() == whole.tobytes(), cut
 
 
-@pytest.mark.usual("gemma-3-27b")
-@pytest.mark.parametrize("name", ["gemma-4-e4b", "qwen3.8-flash-next", "gemma-3-27b"])
-def test_models_without_a_cut_say_why(tmp_path, name):
-    # llama.cpp knows the attention scale of Gemma 3 27B by its 62 layers.
-    deep = derived("gemma-3-12b", "gemma3", [*range(48), *range(14)], {"attention.head_count": 2})
-    path = popular_gguf(tmp_path, name, "Q8_0", LAYOUTS.get(name, deep))
-    source = ViewSource(path)
-    cuts = find_cuts(source)
-    assert not cuts.starts and "cannot run alone" in cuts.why_not
-    with pytest.raises(UnsupportedModel, match="cannot run alone"):
-        open_part(path, range(source.layers // 2))
+def test_a_model_with_per_layer_embeddings_is_refused_with_the_reason(tmp_path):
+    path = popular_gguf(tmp_path, "gemma-4-e4b", "Q8_0")
+    assert not find_cuts(ViewSource(path)).starts
+    with pytest.raises(UnsupportedModel, match=r"its layers read the tokens.*It cannot be pooled"):
+        open_part(path, range(2))
+
+
+@pytest.mark.parametrize(("family", "first"), [("deepseek4", 2), ("qwen4exp", 3)])
+def test_layers_that_read_tokens_stay_on_the_first_stage(tmp_path, family, first):
+    check = GraphCheck(tiny_gguf(tmp_path, family))
+    assert check.ports(range(first + 1)).entry == "" and check.ports(range(first, 8)).entry == "hc_init"
+    with pytest.raises(UnsupportedModel, match=f"layer {first - 1} reads the tokens"):
+        check.ports(range(first - 1, 8))
+
+
+@pytest.mark.parametrize("family", ["deepseek4", "qwen4exp"])
+def test_the_graph_reveals_layers_that_read_tokens_if_the_keys_do_not(tmp_path, monkeypatch, family):
+    monkeypatch.setattr(ViewSource, "_shifted_keys", lambda *_: {})
+    monkeypatch.setattr(view, "token_layers", lambda _: frozenset())
+    with pytest.raises(UnsupportedModel, match="read the tokens"):
+        GraphCheck(tiny_gguf(tmp_path, family))
+
+
+def test_gemma_3_27b_keeps_its_attention_scale_in_a_pool(tmp_path, monkeypatch):
+    """llama.cpp knows that scale by the model's 62 layers."""
+    keys = {"block_count": 62, "attention.key_length": 32, "attention.value_length": 32}
+    path, text = tiny_gguf(tmp_path, "gemma3", keys), tokens(48)
+    target, _ = open_pool(path, [20, 41])
+    assert error(last_logits(target, "a", text), last_logits(open_shared(path), "a", text)) < TOLERANCE
+    right = ViewSource._factors
+    for wrong in (lambda *_: {}, lambda *given: dict.fromkeys(right(*given), 0.5)):
+        monkeypatch.setattr(ViewSource, "_factors", wrong)
+        with pytest.raises(UnsupportedModel, match="differently"):
+            GraphCheck(path).ports(range(20))
+
+
+@pytest.mark.usual("Q2_0")
+@pytest.mark.parametrize("name", ["Q1_0", "Q2_0", "Q4_K", "Q6_K", "IQ4_XS", "F16", "BF16"])
+def test_the_first_stage_reads_embeddings_of_any_type(tmp_path, name):
+    import gguf
+
+    kind, *sizes = next(each for each in tensor_types().values() if each.kind.name == name)
+    with pytest.MonkeyPatch.context() as writing:  # The package lacks Q2_0.
+        writing.setattr(gguf, "GGMLQuantizationType", {name: kind})
+        writing.setitem(gguf.GGML_QUANT_SIZES, kind, tuple(sizes))
+        path = write_file(tmp_path / "model.gguf", *contents_of(LAYOUTS["qwen3-8b"]), {EMBEDDINGS: name})
+    expected = last_logits(open_shared(path), "a", tokens(20))
+    assert last_logits(open_pool(path, [2])[0], "a", tokens(20)).tobytes() == expected.tobytes()
+
+
+def test_cuts_that_0_10_0_stored_are_found_again(tmp_path, monkeypatch):
+    source = ViewSource(tiny_gguf(tmp_path, "mimo2"))
+    monkeypatch.setenv("DSDP_HOME", str(tmp_path))
+    header = hashlib.sha256(source.view(range(source.layers)).header).hexdigest()
+    stored = tmp_path / "probes" / hashlib.sha256(f"cuts 1 {library_version()} True {header}".encode()).hexdigest()[:32]
+    stored.parent.mkdir()
+    stored.write_text('{"starts": [], "min_layers": 2, "why_not": "its graph has 0 nodes named l_out-3"}')
+    assert find_cuts(source) == Cuts([2, 3, 4, 5, 6], 2)
+
+
+def test_a_machine_learns_the_size_of_a_row_and_whether_it_can_load_a_range(tmp_path, monkeypatch):
+    files = locate(str(tiny_gguf(tmp_path, "deepseek4")))
+    assert estimate_pool(files, FAST).row_bytes == 4 * 4 * WIDTH
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    with pytest.raises(UnsupportedModel, match="can begin at layer 0, 3, 4, 5"):
+        check_pool_layers(files, range(1, 8), FAST)
+    if sys.platform == "linux":
+        check_pool_layers(files, range(4), FAST)
+    monkeypatch.setattr(stream, "sys", SimpleNamespace(platform="darwin"))
+    with pytest.raises(ModelError, match="temporary copy"):
+        check_pool_layers(files, range(4), FAST)
 
 
 @pytest.mark.parametrize(("name", "cut"), [("gpt-oss-20b", 5), ("gemma-3-12b", 7), ("smollm3-3b", 6)])

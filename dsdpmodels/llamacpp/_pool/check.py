@@ -18,7 +18,7 @@ from dsdproto.roles.stage import format_layers
 from .tap import Ports
 from .view import ViewSource
 
-CHECK_VERSION = 1
+CHECK_VERSION = 2
 """Part of the key of cached results. Raise it when views or their check change."""
 
 

@@ -22,7 +22,8 @@ from dsdpmodels.llamacpp._memory_plan import Demand, GpuPlan, open_context
 from dsdpmodels.llamacpp._probe import probe_rollback
 from dsdpmodels.llamacpp._scratch_file import scratch_file
 from dsdpmodels.llamacpp.loading import _model, _with_head, thread_count
-from dsdpmodels.llamacpp.model import Context, Model, Row
+from dsdpmodels.llamacpp.model import BatchInputs, Context, Model, Row
+from dsdproto._images import ImageToken
 
 from .check import check_range
 from .stream import load_view
@@ -57,16 +58,22 @@ class ViewContext(Context):
         super()._open()
 
     def decode(self, rows: Sequence[Row], hidden: np.ndarray | None = None) -> None:
-        self.model.tap.begin(hidden)
         super().decode(rows, hidden)
         self.model.tap.check_input()
 
-    def _inputs(self, rows: Sequence[Row], hidden: np.ndarray | None) -> tuple[bool, np.ndarray | None, list[int]]:
+    def _inputs(self, rows: Sequence[Row], hidden: np.ndarray | None) -> BatchInputs:
+        tap = self.model.tap
         if hidden is None:
+            tap.begin(None)
             return super()._inputs(rows, hidden)
-        positions = self._positions(rows)
-        # With M-RoPE, llama.cpp reads four sections for hidden states. Other models read only the first.
-        return False, hidden, positions if len(positions) > len(rows) else positions * 3 + [0] * len(rows)
+        if isinstance(rows[0].token, ImageToken):
+            tap.begin(hidden)
+            return BatchInputs([], hidden, self._positions(rows))
+        # Given embeddings, llama.cpp would build the graph for an image, which was not checked and may differ.
+        numbers: dict[int, int] = {}
+        labels = [numbers.setdefault(row.sequences[0], len(numbers)) for row in rows]
+        tap.begin(hidden, labels)
+        return BatchInputs(labels, None, self._positions(rows))
 
     def output(self, count: int) -> np.ndarray:
         """Return the last layer's output for a pass in which all `count` rows were wanted: float32 [count, width]."""
@@ -124,5 +131,5 @@ def load_layers(gguf: Path, layers: range, demand: Demand, images: bool, say: Sa
     has_head = bool(demand.head or demand.head_file) and use_head(model, demand.head_file, say)
     snapshots, footprint = probe_rollback(model, threads).snapshots, model.footprint(threads)
     model.images = usable_image_mode(source.keys, model.needs_checkpoints) if images else None
-    text = f"engine=llama.cpp views 1\nlongrope={longrope.factors}\n"
+    text = f"engine=llama.cpp views 2\nlongrope={longrope.factors}\n"
     return LoadedView(source, layers, model, demand, plan, footprint, snapshots, has_head, text)

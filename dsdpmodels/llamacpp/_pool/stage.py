@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import replace
+from itertools import repeat
 from typing import NamedTuple
 
 import numpy as np
-from gguf import dequantize
 
 from dsdpmodels import memory
 from dsdpmodels.base import BackendError, BadRequest
@@ -15,6 +16,7 @@ from dsdpmodels.llamacpp._images import ImageMode
 from dsdpmodels.llamacpp._memory_plan import free_system_bytes, plan_swap
 from dsdpmodels.llamacpp.loading import thread_count
 from dsdpmodels.llamacpp.model import Row, SavedSequence
+from dsdpmodels.llamacpp.quantise import dequantize
 from dsdpmodels.llamacpp.sessions import STEP
 from dsdpmodels.parts import StageInfo
 from dsdproto._images import ImageToken
@@ -27,12 +29,19 @@ from .model import LoadedView, ViewContext
 from .view import EMBEDDINGS
 
 
-class _Replay(NamedTuple):
-    """A sequence's state before the latest pass, and its rows in that pass with their input."""
+class _Pass(NamedTuple):
+    """Rows to compute."""
 
-    checkpoint: np.ndarray
     rows: list[Row]
-    hidden: np.ndarray
+    hidden: np.ndarray | None
+    """their input, float32 [rows, width]; None if the view looks up their tokens"""
+
+    def select(self, places: Sequence[int]) -> _Pass:
+        return _Pass([self.rows[place] for place in places], None if self.hidden is None else self.hidden[places])
+
+    def run(self, context: ViewContext) -> np.ndarray:
+        context.decode(self.rows, self.hidden)
+        return context.output(len(self.rows))
 
 
 class LlamaCppStage:
@@ -66,6 +75,8 @@ class LlamaCppStage:
         max_window = 0 if model.recurrent else model.window
         if model.needs_checkpoints and (rollback is None or (limits.window or 0) > max_window):
             raise BadRequest("these layers have a recurrent state or a sliding window, which limits their rollback")
+        if model.separate_caches and rollback is None:
+            raise BadRequest("these layers have a separate cache for each sequence, so they cannot share positions")
         self._rollback = (rollback or 0) if model.recurrent else 0
         snapshots = self._rollback if self._rollback <= self._shape.snapshots else 0
         cells = slots + -slots % STEP
@@ -79,8 +90,8 @@ class LlamaCppStage:
         self._context = None
         self._saved: dict[int, tuple[int, SavedSequence | np.ndarray]] = {}
         """By handle: the length, and the copy or checkpoint."""
-        self._replays: dict[int, _Replay] = {}
-        """By sequence, for those that the latest pass left without usable snapshots."""
+        self._replays: dict[int, tuple[np.ndarray, _Pass]] = {}
+        """By sequence, if snapshots cannot undo the latest pass: the checkpoint before it, and its rows."""
 
     def step(self, step: Step) -> bytes:
         context = self._context
@@ -88,33 +99,47 @@ class LlamaCppStage:
         hidden = self._hidden(step) if step.runs else None
         for operation in step.operations:
             self._operate(context, operation)
-        if hidden is None:
+        if not step.runs:
             return b""
-        rows = self._rows(step)
-        self._replays = self._prepare_replays(context, rows, hidden)
-        context.decode(rows, hidden)
-        return context.output(len(hidden)).astype("<f4", copy=False).tobytes()
+        return self._compute(context, _Pass(self._rows(step), hidden)).astype("<f4", copy=False).tobytes()
 
-    def _hidden(self, step: Step) -> np.ndarray:
-        """Return the input of the first layer: float32 [rows, width]."""
-        source = self._loaded.source
+    def _compute(self, context: ViewContext, batch: _Pass) -> np.ndarray:
+        """Return the output rows of a pass. If snapshots could not undo it, first checkpoint its sequences."""
+        places = defaultdict(list)
+        for place, row in enumerate(batch.rows):
+            places[row.sequences[0]].append(place)
+        lengths = [len(own) for own in places.values()]
+        # Whether snapshots work depends on the build and the device, and an uneven pass can mix them up.
+        needs_replay = self._rollback and not (context.snapshots and len(set(lengths)) == 1)
+        # The first row of a pass cannot be removed (clause SQ-5).
+        removable = {sequence: own for sequence, own in places.items() if needs_replay and len(own) > 1}
+        self._replays = {sequence: (context.mark(sequence), batch.select(own)) for sequence, own in removable.items()}
+        if context.model.can_batch(lengths):
+            return batch.run(context)
+        output = np.empty((len(batch.rows), context.model.ports.row_width), np.float32)
+        for own in places.values():
+            output[own] = batch.select(own).run(context)
+        return output
+
+    def _hidden(self, step: Step) -> np.ndarray | None:
+        """Return the view's input, float32 [rows, width], or None if it looks up the tokens itself."""
+        source, ports = self._loaded.source, self._loaded.model.ports
         if step.tokens is not None:
             if max(step.tokens) >= source.vocab_size:
                 raise BadRequest(f"the token {max(step.tokens)} has no embedding")
             table = source.tensors[EMBEDDINGS]
-            hidden = dequantize(table.data[list(step.tokens)], table.tensor_type).astype(np.float32)
-            return hidden * np.sqrt(np.float32(source.width)) if self._loaded.model.ports.scales_tokens else hidden
-        if len(step.rows or b"") != 4 * source.width * num_rows(step):
-            raise BadRequest(f"got {len(step.rows or b'')} bytes for {num_rows(step)} rows of {source.width} floats")
-        hidden = np.frombuffer(step.rows or b"", "<f4").reshape(-1, source.width)
+            return dequantize(table.data[list(step.tokens)], table.tensor_type, source.width) if ports.entry else None
+        if len(step.rows or b"") != 4 * ports.row_width * num_rows(step):
+            raise BadRequest(f"got {len(step.rows or b'')} bytes for {num_rows(step)} rows of {ports.row_width} floats")
+        hidden = np.frombuffer(step.rows or b"", "<f4").reshape(-1, ports.row_width)
         if not np.isfinite(hidden).all():
             raise BadRequest("got hidden states with NaN or infinity")
         return hidden
 
     def _rows(self, step: Step) -> list[Row]:
         rows = []
-        for sequences in row_sequences(step):
-            rows.append(Row(0, self._lengths[sequences[0]], sequences, True))
+        for token, sequences in zip(step.tokens or repeat(0), row_sequences(step)):
+            rows.append(Row(token, self._lengths[sequences[0]], sequences, True))
             for sequence in sequences:
                 self._lengths[sequence] += 1
         if (part := step.image) is None:
@@ -128,35 +153,15 @@ class LlamaCppStage:
         image = Image(position=position, height=part.height, width=part.width, hidden=width, digest=bytes(DIGEST_BYTES))
         return [row._replace(token=ImageToken(image, index, 0)) for index, row in enumerate(rows, part.index)]
 
-    def _prepare_replays(self, context: ViewContext, rows: list[Row], hidden: np.ndarray) -> dict[int, _Replay]:
-        """Before a pass, checkpoint the recurrent states that llama.cpp's snapshots could not roll back.
-
-        Whether snapshots work depends on the build and the device. This way, every stage can serve every verifier.
-        """
-        if not self._rollback:
-            return {}
-        places = defaultdict(list)
-        for place, row in enumerate(rows):
-            places[row.sequences[0]].append(place)
-        # llama.cpp computes sequences of unequal lengths in several parts, and can then mix up their snapshots.
-        if context.snapshots and len(set(map(len, places.values()))) == 1:
-            return {}
-        return {
-            sequence: _Replay(context.mark(sequence), [rows[place] for place in own], hidden[own])
-            for sequence, own in places.items()
-            if len(own) > 1  # The first row of a pass cannot be removed (clause SQ-5).
-        }
-
     def _truncate(self, context: ViewContext, sequence: int, length: int) -> None:
-        replay = self._replays.pop(sequence, None)
-        if replay is None or not length:
-            context.cut(sequence, length)
-        else:
-            start = replay.rows[0].position
-            if start:
-                context.restore(replay.checkpoint, sequence)
+        if length and sequence in self._replays:
+            checkpoint, batch = self._replays.pop(sequence)
+            if start := batch.rows[0].position:
+                context.restore(checkpoint, sequence)
             context.cut(sequence, start)
-            context.decode(replay.rows[: length - start], replay.hidden[: length - start])
+            batch.select(range(length - start)).run(context)
+        else:
+            context.cut(sequence, length)
         self._lengths[sequence] = length
 
     def _operate(self, context: ViewContext, operation: Operation) -> None:

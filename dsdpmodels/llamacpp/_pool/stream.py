@@ -12,6 +12,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from dsdpmodels.disk import home
 from dsdpmodels.files.scratch import check_space
 from dsdpmodels.llamacpp.structs import POINTER
@@ -37,7 +39,7 @@ class ViewReader(io.RawIOBase):
         self._view, self._position = view, 0
         self._starts = [start for start, _ in view.pieces] + [view.size]
         self._stack = ExitStack()
-        self._files: dict[Path, io.FileIO] = {}
+        self._files: dict[Path, io.BufferedReader] = {}
 
     def readable(self) -> bool:
         return True
@@ -58,14 +60,21 @@ class ViewReader(io.RawIOBase):
             target[:count] = bytes(count)
         elif isinstance(piece, bytes):
             target[:count] = piece[offset : offset + count]
+        elif piece.factor == 1:
+            self._read_extent(piece, offset, target[:count])
         else:
-            if piece.path not in self._files:
-                self._files[piece.path] = self._stack.enter_context(io.FileIO(piece.path))
-            self._files[piece.path].seek(piece.offset + offset)
-            if not (count := self._files[piece.path].readinto(target[:count]) or 0):
-                raise OSError(f"{piece.path} is shorter than its header says")
+            values = np.empty(piece.size // 4, "<f4")
+            self._read_extent(piece, 0, values.data.cast("B"))
+            target[:count] = (values * np.float32(piece.factor)).tobytes()[offset : offset + count]
         self._position += count
         return count
+
+    def _read_extent(self, extent: Extent, offset: int, target: memoryview) -> None:
+        if extent.path not in self._files:
+            self._files[extent.path] = self._stack.enter_context(extent.path.open("rb"))
+        self._files[extent.path].seek(extent.offset + offset)
+        if self._files[extent.path].readinto(target) != len(target):
+            raise OSError(f"{extent.path} is shorter than its header says")
 
     def close(self) -> None:
         self._stack.close()

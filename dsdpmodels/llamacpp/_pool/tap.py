@@ -1,13 +1,15 @@
 """Read a layer's output from llama.cpp's graph, and replace a layer's input, through its eval callback.
 
 llama.cpp asks the callback about each of a pass's thousands of nodes. A compiled filter answers, and calls Python only
-for the two or three that are wanted.
+for the few that are wanted.
 """
 
 from __future__ import annotations
 
 import ctypes
-from collections import defaultdict
+import math
+from collections import defaultdict, deque
+from collections.abc import Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -16,22 +18,28 @@ import numpy as np
 from dsdpmodels.base import BackendError
 from dsdpmodels.llamacpp.structs import POINTER
 
-NAME_OFFSET, NAME_BYTES = 256, 64
-"""The place of the name in ggml_tensor, which :mod:`.graph` checks."""
+from .nodes import Tensor
+
+NAME_OFFSET, NAME_BYTES = Tensor.name.offset, Tensor.name.size
 LOGITS = "result_output"
-_SLOTS = 3
+FINGERPRINT_LOGITS = 128
+"""The logits by which a row is recognized."""
+_SLOTS = 4
+_LOOKUP, _ENTRY, _OUTPUT, _LOGITS = range(_SLOTS)
 _VISITOR = ctypes.CFUNCTYPE(None, POINTER, ctypes.c_int64)
 
 
 class Ports(NamedTuple):
     """Where rows enter and leave a view, by the names of its nodes."""
 
-    input: str
-    """the node to overwrite with the given rows, because earlier ones change them; "" if none does"""
+    lookup: str
+    """the node that looks up the tokens; "" if the view must be given the real ones instead of rows"""
+    entry: str
+    """the node to overwrite with the given rows: the lookup or a later one"""
     output: str
     """empty for the last layers"""
-    scales_tokens: bool
-    """whether the embeddings of tokens are multiplied by the square root of their width"""
+    row_width: int
+    """the floats in a row that crosses a cut"""
 
 
 class _Watched(ctypes.Structure):
@@ -86,39 +94,49 @@ class Tap:
 
     def __init__(self, library: ctypes.CDLL, ports: Ports) -> None:
         self._ports = ports
-        self._names = (ports.input, ports.output, LOGITS if ports.output else "")
+        self._names = (ports.lookup, ports.entry, ports.output, LOGITS if ports.output else "")
         self._watched = _Watched(visit=_VISITOR(self._visit))
         for slot, name in zip(self._watched.names, self._names):
             slot.value = name.encode()
         transfer = ctypes.CFUNCTYPE(None, POINTER, POINTER, ctypes.c_size_t, ctypes.c_size_t)
         self._get, self._set = (transfer((f"ggml_backend_tensor_{verb}", library)) for verb in ("get", "set"))
-        self._size = ctypes.CFUNCTYPE(ctypes.c_int64, POINTER)(("ggml_nelements", library))
         self.begin(None)
 
     def attach(self, params: Any) -> None:
-        """Set the callback in a `llama_context_params`, if the view needs one."""
-        if any(self._names):
-            params.cb_eval = ctypes.cast(_filter(), POINTER)
-            params.cb_eval_user_data = ctypes.addressof(self._watched)
+        """Set the callback in a `llama_context_params`."""
+        params.cb_eval = ctypes.cast(_filter(), POINTER)
+        params.cb_eval_user_data = ctypes.addressof(self._watched)
 
-    def begin(self, given: np.ndarray | None) -> None:
-        """Prepare for a pass over the rows `given`, float32 [rows, width], or over tokens."""
-        self._given = given
-        self._replaced = given is None or not self._ports.input
-        self._read: dict[str, list[np.ndarray]] = defaultdict(list)
+    def begin(self, given: np.ndarray | None, labels: Sequence[int] | None = None) -> None:
+        """Prepare for a pass that starts from the rows `given`, float32 [rows, width], or else from its tokens.
+
+        llama.cpp may divide a pass and reorder its rows. So the rows get `labels` as their tokens, which the lookup
+        reveals. Rows with equal labels must belong to one sequence, because that keeps them in order. Without labels,
+        the pass must be one sequence's, and have the rows as its embeddings.
+        """
+        self._given, self._has_labels = given, labels is not None
+        self._waiting: dict[int, deque[int]] = defaultdict(deque)
+        for place, label in enumerate(labels or ()):
+            self._waiting[label].append(place)
+        self._places: Sequence[int] = range(0 if given is None else len(given))
+        """The rows that are being computed, in llama.cpp's order."""
+        is_embedding = labels is None and self._ports.entry == self._ports.lookup != ""
+        self._missing = 0 if is_embedding else len(self._places)
+        self._read: dict[int, list[np.ndarray]] = {_OUTPUT: [], _LOGITS: []}
 
     def check_input(self) -> None:
         """Raise BackendError unless the pass has started from the given rows."""
-        if not self._replaced:
-            raise BackendError(f"llama.cpp did not compute {self._ports.input} for all rows at once")
+        if self._missing:
+            raise BackendError(f"llama.cpp did not compute {self._ports.entry or 'an input'} once for each row")
 
     def output(self, logits: np.ndarray) -> np.ndarray:
         """Return the output of the last layer in the order of the batch, given its `logits` in that order.
 
         llama.cpp may compute the rows in another order, and sorts only the logits back. Raises BackendError.
         """
-        rows, computed = (np.concatenate(self._read[name] or [np.empty(0, np.float32)]) for name in self._names[1:])
-        if computed.size != logits.size or not rows.size or rows.size % len(logits):
+        logits = logits[:, :FINGERPRINT_LOGITS]
+        rows, computed = (np.concatenate(self._read[slot] or [np.empty(0, np.float32)]) for slot in (_OUTPUT, _LOGITS))
+        if computed.size != logits.size or rows.size != len(logits) * self._ports.row_width:
             raise BackendError(f"llama.cpp did not compute {self._ports.output} once for each row")
         rows, computed = rows.reshape(len(logits), -1), computed.reshape(logits.shape)
         if computed.tobytes() == logits.tobytes():
@@ -131,12 +149,29 @@ class Tap:
         except IndexError:
             raise BackendError("llama.cpp returned logits that it did not compute") from None
 
-    def _visit(self, tensor: int, slot: int) -> None:
-        size = self._size(tensor)
-        if slot:
-            values = np.empty(size, np.float32)
-            self._get(tensor, values.ctypes.data, 0, values.nbytes)
-            self._read[self._names[slot]].append(values)
-        elif self._given is not None and size == self._given.size:
-            self._set(tensor, self._given.ctypes.data, 0, self._given.nbytes)
-            self._replaced = True
+    def _visit(self, address: int, slot: int) -> None:
+        tensor = Tensor.from_address(address)
+        if slot == _LOGITS and tensor.shape[0] > FINGERPRINT_LOGITS:
+            offsets = range(0, tensor.shape[1] * tensor.strides[1], tensor.strides[1])
+            self._read[slot] += [self._copy(tensor, np.float32, FINGERPRINT_LOGITS, offset) for offset in offsets]
+        elif slot in self._read:
+            self._read[slot].append(self._copy(tensor, np.float32, math.prod(tensor.shape)))
+        elif self._missing:
+            if slot == _LOOKUP and self._has_labels:
+                tokens = tensor.sources[1].contents
+                labels = self._copy(tokens, np.int32, tokens.shape[0]).tolist()
+                self._places = [self._waiting[label].popleft() for label in labels if self._waiting[label]]
+            if self._names[slot] == self._ports.entry:
+                self._overwrite(tensor)
+
+    def _overwrite(self, tensor: Tensor) -> None:
+        assert self._given is not None
+        rows = self._given[self._places]
+        if rows.size == math.prod(tensor.shape):
+            self._set(ctypes.addressof(tensor), rows.ctypes.data, 0, rows.nbytes)
+            self._missing -= len(rows)
+
+    def _copy(self, tensor: Tensor, kind: type, count: int, offset: int = 0) -> np.ndarray:
+        values: np.ndarray = np.empty(count, kind)
+        self._get(ctypes.addressof(tensor), values.ctypes.data, offset, values.nbytes)
+        return values

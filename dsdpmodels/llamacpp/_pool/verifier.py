@@ -30,7 +30,7 @@ from dsdproto._sequences import SequenceTable, runs_of
 from dsdproto.registry import MAX_OPERATIONS, MAX_SAVED, OperationKind
 from dsdproto.roles.layout import Layout
 from dsdproto.roles.work import StepsWanted
-from dsdproto.wire.messages import ImagePart, Operation, SequenceLimits, Step
+from dsdproto.wire.messages import U32, ImagePart, Operation, SequenceLimits, Step
 
 from .model import LoadedView, ViewContext
 
@@ -295,8 +295,10 @@ class LlamaCppVerifier:
         self._context, self._shape, self._is_used = context, context.shared, False
         rollback = context.snapshots if model.recurrent else BATCH_ROWS if model.window else None
         window = None if model.recurrent else model.window or None
+        if model.separate_caches:  # This allows any truncation, but no shared positions (clause SQ-5).
+            rollback, window = BATCH_ROWS, U32
         self.limits = SequenceLimits(sequences=context.spare.stop, rollback=rollback, window=window)
-        self.trees = not model.needs_checkpoints
+        self.trees = not model.chains_only
         """See `PrefersChains`."""
         total, text = loaded.source.layers, loaded.profile_text
         self.held = StageInfo(name, loaded.layers, total, digests, text, self._shape.cells, loaded.max_context)
@@ -304,7 +306,7 @@ class LlamaCppVerifier:
     def pooled_target(self, layout: Layout, ask: AskStages) -> TargetBackend:
         loaded, context, model = self._loaded, self._context, self._loaded.model
         table = SequenceTable(self.limits, layout.slots, layout.saved_slots)
-        context.stages, context.positions = Stages(table, ask, 4 * model.hidden_size), layout.slots
+        context.stages, context.positions = Stages(table, ask, 4 * model.ports.row_width), layout.slots
         if self._is_used:
             context.reopen()
         self._is_used = True

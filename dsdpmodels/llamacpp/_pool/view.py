@@ -7,6 +7,7 @@ import re
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,12 +16,18 @@ import numpy as np
 from dsdpmodels.base import UnsupportedModel, unreadable
 from dsdpmodels.files._gguf.reader import ARRAY, MAGIC, STRING, Tensor, parts_of, read_encoded_keys, read_gguf
 from dsdpmodels.llamacpp._footprint import FULL_ATTENTION_PERIODS
+from dsdproto.registry import MAX_LAYERS
 
 EMBEDDINGS = "token_embd.weight"
-STUB_VOCABULARY = 32
-"""Tokens in a view without the last layer. llama.cpp always computes logits, which then cost almost nothing."""
+NGRAM_EMBEDDINGS = "per_layer_token_embd.weight"
+STUB_VOCABULARY = 128
+"""Tokens in a view that needs no real ones. llama.cpp always computes logits, which then cost almost nothing.
+
+There must be one for each of a stage's sequences: see `Tap.begin`.
+"""
 ALIGNMENT = 32
 _UINT32, _BOOL, _F32 = 4, 7, 0
+_GEMMA_27B_LAYERS = 62
 _LAYER = re.compile(r"blk\.(\d+)\.(.+)")
 _FULL_ATTENTION_FIRST = ("laguna",)
 """Families whose period of sliding windows begins with its full-attention layer."""
@@ -32,6 +39,8 @@ class Extent(NamedTuple):
     path: Path
     offset: int
     size: int
+    factor: float = 1.0
+    """what the view multiplies them by, as float32"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +51,8 @@ class View:
     pieces: tuple[tuple[int, bytes | Extent], ...]
     """the offset in the view and the content of the header and of each tensor, in order"""
     size: int
+    factors: Mapping[str, float]
+    """by name, the factors of the tensors that have one"""
 
     @property
     def extents(self) -> list[Extent]:
@@ -90,6 +101,8 @@ class ViewSource:
         if EMBEDDINGS not in self.tensors or len(self.tensors[EMBEDDINGS].shape) != 2 or self.layers < 1:
             raise UnsupportedModel(f"{gguf} has no token embeddings or no layers")
         self.width, self.vocab_size = self.tensors[EMBEDDINGS].shape
+        self.row_width = row_width(self.keys)
+        self.token_layers = token_layers(self.keys)
 
     def number(self, key: str) -> int:
         """Return an integer key of the architecture, or 0."""
@@ -100,8 +113,10 @@ class ViewSource:
         """Return the view of some layers. `tokenizer`: keep it if they include the last, which makes loading slower."""
         is_last = layers.stop == self.layers
         blocks = range(layers.start, self._blocks if is_last else layers.stop)
-        keys = self._view_keys(blocks, is_last, tokenizer and is_last)
-        entries = dict(self._view_tensors(blocks, is_last))
+        is_stub = not is_last and self.token_layers.isdisjoint(layers)
+        keys = self._view_keys(blocks, is_last, is_stub, tokenizer and is_last)
+        entries = dict(self._view_tensors(blocks, is_stub))
+        factors = self._factors(layers, entries)
         header = bytearray(MAGIC + struct.pack("<IQQ", 3, len(entries), len(keys)))
         for name, value in keys.items():
             header += _text(name) + value
@@ -111,33 +126,55 @@ class ViewSource:
             offsets.append(end)
             end += _aligned(content.size if isinstance(content, Extent) else len(content))
         start = _aligned(len(header))
-        pieces = [(start + offset, entry.content) for offset, entry in zip(offsets, entries.values())]
-        return View(layers, ((0, bytes(header)), *pieces), start + end)
+        pieces: list[tuple[int, bytes | Extent]] = [(0, bytes(header))]
+        for offset, (name, (_, _, content)) in zip(offsets, entries.items()):
+            content = content._replace(factor=factors.get(name, 1.0)) if isinstance(content, Extent) else content
+            pieces.append((start + offset, content))
+        return View(layers, tuple(pieces), start + end, factors)
 
-    def _view_keys(self, blocks: range, is_last: bool, tokenizer: bool) -> dict[str, bytes]:
+    def _factors(self, layers: range, entries: Mapping[str, _Entry]) -> dict[str, float]:
+        """llama.cpp knows Gemma 3 27B's attention scale by its depth. A shallower view scales the queries instead."""
+        heads = self.number("attention.head_count")
+        if self.family != "gemma3" or not heads or not len(layers) < self.layers == _GEMMA_27B_LAYERS:
+            return {}
+        norms = {name: each for name, each in entries.items() if name.endswith(".attn_q_norm.weight")}
+        head_width = max(1, self.width // heads)
+        return {name: math.sqrt(each.shape[0] / head_width) for name, each in norms.items() if each.kind == _F32}
+
+    def _view_keys(self, blocks: range, is_last: bool, is_stub: bool, tokenizer: bool) -> dict[str, bytes]:
         prefix = f"{self.family}."
         dropped = ("general.alignment", "split.", *(() if tokenizer else ("tokenizer.",)))
         keys = {name: value for name, value in self._encoded.items() if not name.startswith(dropped)}
         for name, value in self.keys.items():
-            is_per_layer = isinstance(value, list) and len(value) in (self._blocks, self.layers)
-            if is_per_layer and name.startswith(prefix) and not name.endswith("dimension_sections"):
+            if isinstance(value, list) and self._is_per_layer(name, len(value)):
                 keys[name] = _slice_array(keys[name], len(value), blocks)
         changes: dict[str, bytes | None] = {"block_count": _number(len(blocks)), **self._shifted_keys(blocks)}
         if not is_last:
             changes["nextn_predict_layers"] = None
         if not tokenizer:
             keys["tokenizer.ggml.model"] = struct.pack("<I", STRING) + _text("none")
-            changes["vocab_size"] = _number(self.vocab_size if is_last else STUB_VOCABULARY)
+            changes["vocab_size"] = _number(STUB_VOCABULARY if is_stub else self.vocab_size)
         for name, value in changes.items():
             keys.pop(prefix + name, None)
             keys |= {} if value is None else {prefix + name: value}
         return keys
 
+    def _is_per_layer(self, key: str, length: int) -> bool:
+        if not key.startswith((f"{self.family}.", "xielu.")):
+            return False
+        if key.endswith(".compress_ratios"):  # It also lists the layers of a draft head that the file may lack.
+            return length >= self.layers
+        return length in (self._blocks, self.layers) and not key.endswith("dimension_sections") and ".ple." not in key
+
     def _shifted_keys(self, blocks: range) -> Mapping[str, bytes | None]:
         """Spell out what llama.cpp would derive from a layer's number. The graph check finds any mistake here."""
-        changes: dict[str, bytes | None] = {"embedding_scale": None} if blocks.start else {}
-        if dense := self.number("leading_dense_block_count"):
-            changes["leading_dense_block_count"] = _number(sum(block < dense for block in blocks))
+        # These add further columns of an image's embeddings to the first layers. For text, they are all zero.
+        changes: dict[str, bytes | None] = {"n_deepstack_layers": None, "deepstack_mapping": None}
+        for key in ("leading_dense_block_count", "hash_layer_count"):
+            if count := self.number(key):
+                changes[key] = _number(sum(block < count for block in blocks))
+        if self.token_layers.isdisjoint(blocks):
+            changes["ple.layers"] = None
         period = self.number("full_attention_interval")
         if period and blocks.start % period and f"{self.family}.attention.recurrent_layers" not in self.keys:
             recurrent = [block < self.layers and (block + 1) % period > 0 for block in blocks]
@@ -149,17 +186,14 @@ class ViewSource:
             changes["attention.sliding_window_pattern"] = _flags([(block + shift) % period > 0 for block in blocks])
         return changes
 
-    def _view_tensors(self, blocks: range, is_last: bool) -> Iterator[tuple[str, _Entry]]:
+    def _view_tensors(self, blocks: range, is_stub: bool) -> Iterator[tuple[str, _Entry]]:
         for name, entry in self._entries.items():
             if found := _LAYER.fullmatch(name):
                 if int(found[1]) in blocks:
                     yield f"blk.{int(found[1]) - blocks.start}.{found[2]}", entry
-            elif not is_last and name.startswith(("token_embd.", "output.")) and entry.shape[-1] == self.vocab_size:
-                shape = (*entry.shape[:-1], STUB_VOCABULARY)
-                # Random weights give each row its own logits, by which the tap recognizes it.
-                values = np.random.default_rng(0).standard_normal(math.prod(shape), np.float32) / math.sqrt(self.width)
-                yield name, _Entry(shape, _F32, values.astype("<f4").tobytes())
-            else:
+            elif is_stub and name.startswith(("token_embd.", "output.")) and entry.shape[-1] == self.vocab_size:
+                yield name, _stub((*entry.shape[:-1], STUB_VOCABULARY))
+            elif name != NGRAM_EMBEDDINGS or not self.token_layers or not self.token_layers.isdisjoint(blocks):
                 yield name, entry
 
     def extents(self, layers: range) -> list[Extent]:
@@ -167,6 +201,28 @@ class ViewSource:
         embeddings = self._entries[EMBEDDINGS].content
         assert isinstance(embeddings, Extent)
         return self.view(layers).extents + ([] if layers.start else [embeddings])
+
+
+def row_width(keys: Mapping[str, Any]) -> int:
+    """Return the floats that a model with these keys passes on for each position, in all its residual streams."""
+    family = keys.get("general.architecture")
+    sizes = (keys.get(f"{family}.{key}") for key in ("embedding_length", "hyper_connection.count"))
+    return math.prod(size for size in sizes if isinstance(size, int) and size > 0)
+
+
+def token_layers(keys: Mapping[str, Any]) -> frozenset[int]:
+    """Return the layers that route by token, or add n-gram embeddings. Their view has the whole vocabulary."""
+    family = keys.get("general.architecture")
+    hashed, ngrams = keys.get(f"{family}.hash_layer_count"), keys.get(f"{family}.ple.layers")
+    routed = range(min(hashed, MAX_LAYERS) if isinstance(hashed, int) else 0)
+    return frozenset(routed).union(ngrams if isinstance(ngrams, list) else ())
+
+
+@lru_cache(maxsize=2)
+def _stub(shape: tuple[int, ...]) -> _Entry:
+    """Random weights give each row its own logits, by which the tap recognizes it."""
+    values = np.random.default_rng(0).standard_normal(math.prod(shape), np.float32) / math.sqrt(shape[0])
+    return _Entry(shape, _F32, values.astype("<f4").tobytes())
 
 
 def _aligned(size: int) -> int:
