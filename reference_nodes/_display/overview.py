@@ -56,7 +56,8 @@ class Overview:
         self._documents = list({each["node"].text: each for each in views if each["node"].text}.values())
         self._machines = machines_in(self._documents)
         self._departed = {peer["node"].text for each in self._documents for peer in each["departed"]}
-        self._newcomers = set(newcomers) - self._departed
+        self.newcomers = set(newcomers) - self._departed
+        """Node IDs of the members that are expected to be missing, because they have just joined."""
         leaders = {each.node for each in self._machines if "leader" in each.roles}
         self._has_leader = bool(leaders)
         self._serving = [
@@ -171,7 +172,7 @@ class Overview:
         }
         for node, name in self.missing().items():
             drafted = f"; it drafted {share} of the text" if (share := shares.pop(node, "")) and accepted[node] else ""
-            state = JOINING if node in self._newcomers else f"is not connected{drafted}"
+            state = JOINING if node in self.newcomers else f"is not connected{drafted}"
             rows[f"{name} ({short(node)})" if name in rows else name] = state
         names = names_in(*self._documents)
         for node in filter(accepted.get, shares):

@@ -117,6 +117,8 @@ def _roll_back(state: NodeState, failed: str, kept: str) -> None:
     found = state.availability()
     reason = found.diagnosis() or found.load_error_text() or f"no machine could load {failed}"
     state.notify(f"note: the model switch failed, so the cluster keeps {kept}: {reason}")
+    text = f"The switch to {failed} failed, so the cluster keeps {kept}: {reason}"
+    state.failed_change = {"id": str(state.saved.register.desired.stamp), "kept": kept, "text": text}
     sources = dict(state.saved.sources)
     if failed == kept or failed in state.failures or state.load_blocker:
         sources.pop(failed, None)

@@ -193,7 +193,8 @@ class Runner:
         def progress(stage: str, done: int, total: int) -> None:
             if cancelled.is_set():
                 raise ModelError(f"download cancelled: {model} is no longer needed here")
-            self.activities[request] = f"downloading {model}: {stage}, {100 * done // max(total, 1)} %"
+            step = "" if stage == "downloading" else f"{stage}, "
+            self.activities[request] = f"downloading {model}: {step}{100 * done // max(total, 1)} %"
 
         if await in_thread(is_here, model):
             return

@@ -78,6 +78,8 @@ class NodeState:
         """when each condition that :meth:`lasted` tracks became true"""
         self.previous_model: str | None = None
         """the model that was desired before the current one"""
+        self.failed_change: dict[str, str] | None = None
+        """the last change of the model that was rolled back: its ``id``, the model that was ``kept`` and a ``text``"""
         self.snapshot: Observed
         """the latest snapshot of the node and its peers"""
         self.models: list[Model] = []

@@ -33,6 +33,7 @@ def document(state: NodeState, machine_name: Names) -> dict[str, Any]:
         "model": state.model,
         "why": state.part.why,
         "trouble": problem,
+        "failed_change": change if (change := state.failed_change) and change["kept"] == state.model else None,
         "survival": survival(state.saved.wish, state.nodes(), machine_name),
         "pool": pool_status(state, machine_name),
         "loadable": [name for name in listing["loadable"] if not problem or name != state.model],

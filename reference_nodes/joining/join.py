@@ -214,8 +214,9 @@ async def _reach(token: JoinToken) -> tls.Stream:
     reasons = " ".join(fault.text for fault in failures)
     raise JoinUnreachable(
         f"cannot reach the join service at any of the token's addresses. {reasons}",
-        "Check that `dsdp up` (or `dsdp token`) is still running there, that both machines are on one network, and that"
-        " no firewall blocks the port. Across the internet, set that machine's public address with --advertise."
+        "A token works once. If this one was used, or its dialog in the web UI was closed, get a new one. Otherwise"
+        " check that `dsdp up` (or `dsdp token`) is still running there, that both machines are on one network, and"
+        " that no firewall blocks the port. Across the internet, set that machine's public address with --advertise."
         + permission_hint(),
     )
 
