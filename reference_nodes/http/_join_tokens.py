@@ -34,6 +34,7 @@ class JoinTokenEndpoint:
 
     def __init__(self, service: Service) -> None:
         self._service = service
+        self._is_offering = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         http, sender = Http(scope, receive), Sender(send)
@@ -84,9 +85,16 @@ class JoinTokenEndpoint:
             raise ApiError(409, text, code="other_cluster")
         if config.advertised:
             return await invite(cluster, config.advertised, valid_for=VALID_SECONDS, on_token=on_token)
-        return await offer(
-            cluster, reachable(config), port=options.join_port, valid_for=VALID_SECONDS, on_token=on_token
-        )
+        if self._is_offering and options.join_port:  # The port serves one token at a time.
+            text = "Another tab or window is showing a join command. Use that one, or close its dialog and try again."
+            raise ApiError(409, text, code="busy")
+        self._is_offering = True
+        try:
+            return await offer(
+                cluster, reachable(config), port=options.join_port, valid_for=VALID_SECONDS, on_token=on_token
+            )
+        finally:
+            self._is_offering = False
 
 
 def reachable(config: NodeConfig) -> list[str]:

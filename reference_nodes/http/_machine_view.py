@@ -149,27 +149,47 @@ class _Step(NamedTuple):
     ready: bool = False
 
 
-def layer_path(document: StatusView, workload: Workload) -> dict[str, Any]:
-    """Return the machines through which a verifier's split model computes each token, in the order of their layers.
+def layer_paths(documents: Sequence[StatusView], workload: Workload) -> list[dict[str, Any]]:
+    """Return for each split model the machines that compute each token, in the order of their layers.
 
     A step's ``node`` is None where no machine runs the layers. Its ``link`` is the one to the verifier.
     """
+    paths = [_verifier_path(each, workload) for each in documents if each["group"]]
+    offered = {offer["name"].text for each in documents for offer in each["models"] if offer["role"].text == "verifier"}
+    offered |= {name.text for each in documents for link in each["links"] for name in link["targets"]}
+    offered |= {each["group"]["model"].text for each in documents}
+    # Stages whose verifier is gone still show which layers are left.
+    for model in sorted({each["stage"]["model"].text for each in documents} - {"", *offered}):
+        stages = [each for each in documents if each["stage"]["model"].text == model and not each["stage"]["head"]]
+        held = [
+            _Step(*span, node_of(each), ready=True) for each in stages if (span := layer_range(each["stage"]["layers"]))
+        ]
+        if held:
+            num_layers = max(int(each["up"]["facts"]["layers"].number) for each in stages)
+            paths.append(_path(model, held, num_layers) | {"verifier": "", "busy": False})
+    return paths
+
+
+def _verifier_path(document: StatusView, workload: Workload) -> dict[str, Any]:
     group, verifier = document["group"], node_of(document)
     held = [_Step(*span, verifier, ready=True)] if (span := layer_range(group["here"])) else []
     for other in group["others"]:
         link = link_by_number(document, other["link"])
         if span := layer_range(other["layers"]):
             held.append(_Step(*span, node_of(link), other["machine"].text, link_text(link), bool(other["ready"])))
+    path = _path(group["model"].text, held, int(group["layers"].number))
+    return path | {"verifier": verifier, "busy": workload.is_verifying(verifier)}
+
+
+def _path(model: str, held: Sequence[_Step], num_layers: int) -> dict[str, Any]:
     steps: list[_Step] = []
     done = 0
     for step in sorted(held, key=lambda step: step.first):
         steps += [_Step(done, step.first), step]
         done = max(done, step.end)
-    steps.append(_Step(done, int(group["layers"].number)))
+    steps.append(_Step(done, num_layers))
     return {
-        "model": _short_names([group["model"].text]),
-        "verifier": verifier,
-        "busy": workload.is_verifying(verifier),
+        "model": _short_names([model]),
         "steps": [
             step._asdict() | {"layers": layers_text(step.first, step.end), "count": step.end - step.first}
             for step in steps

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import secrets
+import time
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -23,6 +25,8 @@ log = logging.getLogger("dsdp.http")
 
 POLL_INTERVAL_S = 0.5
 """Seconds between progress checks."""
+STALL_S = 10.0
+"""Seconds without progress after which the web UI says that the download is waiting."""
 
 
 class Fetch:
@@ -34,6 +38,18 @@ class Fetch:
         self._latest: dict[str, Any] = {}
         """The latest progress event, written by the download thread."""
         self._fault: ApiError | None = None
+        self._id = secrets.token_hex(8)
+        self._progressed_at = time.monotonic()
+
+    def describe(self) -> dict[str, Any]:
+        """Return the download's ``id``, ``name``, latest progress event, and whether it is stalled, over or failed."""
+        return self._latest | {
+            "id": self._id,
+            "name": self.name,
+            "stalled": not self.over.is_set() and time.monotonic() > self._progressed_at + STALL_S,
+            "over": self.over.is_set(),
+            "error": self._fault and self._fault.text,
+        }
 
     async def run(self) -> None:
         """Download the model. An interrupted download resumes when it is requested again."""
@@ -49,6 +65,7 @@ class Fetch:
 
     def _progress(self, stage: str, done: int, total: int) -> None:
         self._latest = {"stage": stage, "done": done, "total": total}
+        self._progressed_at = time.monotonic()
 
     def _on_status(self, text: str) -> None:
         self._latest = {"said": text}
@@ -78,6 +95,8 @@ class DownloadEndpoint:
     def __init__(self, service: Service) -> None:
         self._service = service
         self._running: dict[str, Fetch] = {}
+        self.latest: Fetch | None = None
+        """The download that is running or ran last."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         http, sender = Http(scope, receive), Sender(send)
@@ -98,7 +117,7 @@ class DownloadEndpoint:
         if self._running:
             other = next(iter(self._running))
             raise ApiError(409, f"{other} is being downloaded. Wait for it to finish.", code="busy")
-        fetch = self._running[name] = Fetch(name)
+        fetch = self.latest = self._running[name] = Fetch(name)
 
         async def run() -> None:
             try:

@@ -11,21 +11,25 @@ import trio
 from starlette.requests import Request as Http
 from starlette.types import Receive, Scope, Send
 
+from dsdpmodels.files._served_names import has_tokenizer
 from dsdproto.identity import short_node_id
 from dsdproto.registry import Role
 from dsdproto.roles.client import Interrupted, Resumed
 from reference_nodes._display.names import peer_status
-from reference_nodes._display.status_view import StatusView
+from reference_nodes._display.overview import Overview
+from reference_nodes._display.status_view import StatusView, trusted_fields
 from reference_nodes.http._alternates import alternate_apis
 from reference_nodes.http._asgi import Sender, while_connected
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._generation import with_keepalive
 from reference_nodes.http._member_statuses import MemberStatuses
+from reference_nodes.http._model_download import DownloadEndpoint
 from reference_nodes.http._openai_responses import KEEPALIVE, event
 from reference_nodes.http.chat._response_buffer import figures, with_drafter_ids
 from reference_nodes.http.service import Service
 from reference_nodes.http.static import page_version
-from reference_nodes.http.view import cluster_view
+from reference_nodes.http.view import cluster_view, status_view
+from reference_nodes.network._known_members import newcomers
 from reference_nodes.running import Node
 from reference_nodes.status import status_document
 from reference_nodes.text._response import ResponseStream, TextDelta
@@ -34,6 +38,8 @@ from reference_nodes.text.request import Request
 
 LOOK_SECONDS = 1.0
 """Seconds between status polls."""
+HEARTBEAT_S = 4.0
+"""Seconds after which an unchanged status is sent again, so that the web UI notices a frozen node."""
 STATUS_TIMEOUT_S = 3.0
 """Seconds to wait for a remote leader's status."""
 
@@ -73,7 +79,7 @@ class PollingEndpoint:
         shown, idle_s = None, 0.0
         while True:
             current = await self._view()
-            if current != shown or idle_s >= 15:
+            if current != shown or idle_s >= HEARTBEAT_S:
                 await sender.more(event({**current, "page": page_version()}))
                 shown, idle_s = current, 0.0
             idle_s += LOOK_SECONDS
@@ -81,10 +87,12 @@ class PollingEndpoint:
 
 
 class StatusEndpoint:
-    """The cluster status endpoint. ``guests`` returns the guest list, which is only sent with the admin key."""
+    """The cluster status endpoint. The guest list and the latest download are only sent with the admin key."""
 
-    def __init__(self, service: Service, guests: Callable[[], list[dict[str, Any]]] | None = None) -> None:
-        self._service, self._guests = service, guests
+    def __init__(
+        self, service: Service, downloads: DownloadEndpoint, guests: Callable[[], list[dict[str, Any]]] | None = None
+    ) -> None:
+        self._service, self._downloads, self._guests = service, downloads, guests
         self._members = MemberStatuses()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -97,15 +105,22 @@ class StatusEndpoint:
 
     async def _view(self, is_admin: bool) -> dict[str, Any]:
         node = self._service.node
-        status = await leader_status(node)
-        members = self._members.latest(node)
-        if Role.LEADER not in node.host.machine.roles:
-            members.append(StatusView(status_document(node)))
+        members = await self._members.latest(node)
+        documents = [StatusView(status_document(node)), *map(trusted_fields, members)]
+        leader = next((each for each in documents if each["leader"]), documents[0])
+        assert isinstance(leader.value, dict)
+        known = self._members.expected(node)
+        joining = newcomers(node.identity) if node.identity else ()
+        overview = Overview([documents[0].value, *(each.value for each in members)], known, has_tokenizer, joining)
         return {
-            "cluster": None if status is None else cluster_view(status, short_node_id(node.node_id), members),
+            "cluster": cluster_view(leader.value, short_node_id(node.node_id), documents),
+            "status": status_view(overview),
+            "instance": node.hello.instance.hex(),
             "offered": sorted(self._service.catalogue.offers()),
             "up": _up_section(node),
             "guests": self._guests() if is_admin and self._guests else None,
+            "admin": is_admin,
+            "download": self._downloads.latest.describe() if is_admin and self._downloads.latest else None,
         }
 
 
@@ -114,7 +129,7 @@ def _up_section(node: Node) -> dict[str, Any] | None:
     if node.upkeep is None:
         return None
     up = node.upkeep.document()
-    shown = {name: up[name] for name in ("model", "doing", "trouble", "survival", "loadable")}
+    shown = {name: up.get(name) for name in ("model", "doing", "trouble", "survival", "loadable", "failed_change")}
     return shown | {"elsewhere": [asdict(other) for other in alternate_apis(node)]}
 
 

@@ -60,6 +60,7 @@ ERROR_FORMATS: dict[str, Callable[[], Api]] = {"/v1/messages": Messages, "/api/"
 def make_app(service: Service, guests: GuestManager | None = None) -> Starlette:
     """Build the ASGI application. If ``guests`` is None, no guests can be invited."""
     downloads = DownloadEndpoint(service)
+    status = StatusEndpoint(service, downloads, guests.listed if guests else None)
     health = Health(service)
     app = Starlette(
         routes=[
@@ -80,7 +81,7 @@ def make_app(service: Service, guests: GuestManager | None = None) -> Starlette:
             Route("/dsdp/models", list_models, methods=["GET"]),
             Route("/dsdp/models", downloads, methods=["POST"]),
             Route("/dsdp/wish", set_default_model, methods=["POST"]),
-            Route("/dsdp/cluster", StatusEndpoint(service, guests.listed if guests else None), methods=["GET"]),
+            Route("/dsdp/cluster", status, methods=["GET"]),
             *(guests.routes if guests else ()),
             Route("/dsdp/tokens", JoinTokenEndpoint(service), methods=["POST"]),
             *(Route(path, health, methods=["GET"]) for path in HEALTH_PATHS),

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from reference_nodes._display.overview import JOINING, Overview
 from reference_nodes._display.speedup import reported_speedup
-from reference_nodes._display.status_view import StatusView, is_engine_entry
+from reference_nodes._display.status_view import StatusView, is_engine_entry, names_in
 from reference_nodes._display.status_view import short as short
-from reference_nodes.http._machine_view import Workload, layer_path, link_text, machine_details
+from reference_nodes.http._machine_view import Workload, layer_paths, link_text, machine_details
 from reference_nodes.http._machine_view import node_of as _id
-from reference_nodes.paths import DEFAULT_NAME
 
 
 def cluster_view(status: Mapping[str, Any], here: str, members: Sequence[StatusView] = ()) -> dict[str, Any]:
     """Return the cluster's machines, the paths through its split models, and the generation speed.
 
-    :param status: a leader's status (:func:`reference_nodes.status.status_document`). Any content is tolerated.
+    :param status: a leader's status document, or without one this node's. Any content is tolerated.
     :param here: short id of the node that serves the web UI.
     :param members: the trusted fields of other nodes' status documents.
     """
@@ -48,9 +48,9 @@ def cluster_view(status: Mapping[str, Any], here: str, members: Sequence[StatusV
     measured = (each for rate in rates for each in leader["paces"] if each[rate].number)
     speed = next(measured, StatusView(None))
     return {
-        "leader": _id(document),
+        "leader": _id(document) if leader else None,
         "nodes": list(nodes.values()),
-        "paths": [layer_path(each, workload) for each in documents.values() if each["group"]],
+        "paths": layer_paths(list(documents.values()), workload),
         "sessions": len(list(leader["sessions"])) + _count(leader["sessions_left_out"]),
         "tokens": tokens,
         "takeovers": _count(totals["takeovers"]),
@@ -61,18 +61,34 @@ def cluster_view(status: Mapping[str, Any], here: str, members: Sequence[StatusV
     }
 
 
+def status_view(overview: Overview) -> dict[str, Any]:
+    """Return what ``dsdp status`` says: the headline, each problem with its remedy, and the missing machines."""
+    headline, *problems = overview.lines()
+    missing = [
+        {"node": short(node), "name": name, "joining": JOINING if node in overview.newcomers else None}
+        for node, name in overview.missing().items()
+    ]
+    return {
+        "ready": overview.ready,
+        "headline": headline,
+        "problems": problems,
+        "missing": missing,
+        "pool": overview.pool(),
+        "survival": overview.survival(),
+    }
+
+
 def _machines(documents: Mapping[str, StatusView], here: str, workload: Workload) -> dict[str, dict[str, Any]]:
     """Describe the nodes of these documents, the leader's first, and the nodes that they are linked to."""
     nodes: dict[str, dict[str, Any]] = {}
+    names = names_in(*documents.values())
     for entry in (entry for each in documents.values() for entry in (each, *each["links"])):
         node = _id(entry)
         is_command = entry["roles"].value == ["client"] and node != here and not entry["listens"]
         if node and node not in nodes and not is_command and not is_engine_entry(entry):
             own = documents.get(node, StatusView(None))
-            nodes[node] = _node(entry) | machine_details(entry, own)
+            nodes[node] = _node(entry) | {"name": names.get(entry["node"].text, "")} | machine_details(entry, own)
             nodes[node] |= {"work": workload.describe(node, own), "unused": workload.unused.get(node), "link": ""}
-            if own["machine_name"]:  # Peers do not know the name of the machine that created the cluster.
-                nodes[node]["name"] = _name(own)
     # Show a machine's link to this one, or else to another.
     for source in sorted(documents, key=lambda node: node != here):
         for link in documents[source]["links"]:
@@ -89,14 +105,7 @@ def _count(field: StatusView) -> int:
 def _node(entry: StatusView) -> dict[str, Any]:
     return {
         "node": _id(entry),
-        "name": _name(entry),
         "roles": [role.text for role in entry["roles"]],
         "models": [item.text or item["name"].text for item in entry["models"]],
         "rtt_ms": None if entry["rtt_ms"].value is None else round(entry["rtt_ms"].number, 1),
     }
-
-
-def _name(entry: StatusView) -> str:
-    """Return a node's display name: the configured name, else its host name, else an empty string."""
-    name = entry["machine_name"].text or entry["name"].text
-    return entry["machine"].text or name if name in ("", DEFAULT_NAME) else name

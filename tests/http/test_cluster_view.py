@@ -10,6 +10,7 @@ from reference_nodes._display.status_view import StatusView
 from reference_nodes.http.view import cluster_view
 from reference_nodes.node import open_node
 from tests.http.servers import start_http
+from tests.http.web_ui import open_browser
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, drafter
 
 GIB = 2**30
@@ -149,3 +150,41 @@ async def test_twelve_machines_fit_a_phone_and_a_lost_stage_leaves_a_gap(tmp_pat
             await trio.to_thread.run_sync(look, browser)
         for each in others:
             await each.leave()
+
+
+def test_stages_without_their_verifier_show_the_missing_layers():
+    stage = {"node": "two", "stage": {"model": "org/big", "layers": [0, 22]}, "up": {"facts": {"layers": 30}}}
+    view = cluster_view(stage, "two")
+    (path,) = view["paths"]
+    assert view["leader"] is None
+    steps = [(step["node"], step["layers"]) for step in path["steps"]]
+    assert steps == [("two", "layers 0–21"), (None, "layers 22–29")]
+
+
+@pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install")
+@pytest.mark.slow
+@pytest.mark.parametrize("role", [Role.STAGE, Role.DRAFTER])
+@pytest.mark.trio
+async def test_a_machine_without_a_leader_shows_the_lost_one(tmp_path, role):
+    testbed, is_split = LiveCluster.create(tmp_path), role == Role.STAGE
+    config = testbed.config(Role.LEADER, Role.VERIFIER, layers="0:8" if is_split else None, heartbeat_ms=60_000)
+    async with trio.open_nursery() as nursery:
+        first = await BackgroundNode.start(nursery, config)
+        options = {"target": TARGET, "layers": "8:"} if is_split else {"draft": drafter(1)}
+        config = testbed.config(Role.CLIENT, role, peers=(str(first.node.address),), heartbeat_ms=60_000, **options)
+        async with open_node(config) as node:
+            server = await start_http(node)
+
+            def look(tab):
+                tab.browser.visit(server.page)
+                tab.sees("All is well", "#headline")
+                trio.from_thread.run(first.leave)
+                for _ in range(2):
+                    tab.shows("#nodes .lost", ["node1Disconnected"])
+                    tab.sees("Not ready", "#headline")
+                    assert len(tab.texts("#nodes li")) == 2
+                    assert sum("Not ready" in text for text in tab.texts("#events li")) == 1
+                    tab.browser.visit(server.address)
+
+            with open_browser(server.address) as tab:
+                await trio.to_thread.run_sync(look, tab)

@@ -63,7 +63,10 @@ class Site:
     def reconnect(self):
         self.proxy.upstream = self.server.address
 
-    def call(self, function, *args):
+    def call(self, function, *args, wait=True):
+        """Run a function on the node's event loop."""
+        if not wait:
+            return self._token.run_sync_soon(function, *args)
         return trio.from_thread.run_sync(partial(function, *args), trio_token=self._token)
 
     def pause_at(self, position):

@@ -134,7 +134,8 @@ class GuestManager:
         self._service.access.check_change(http.headers)
         (address, code), ticket = self._invitation(VALID_SECONDS)
         expires = int(time.time() + VALID_SECONDS)
-        return JSONResponse({"id": _invitation_id(ticket), "address": address, "expires": expires, "code": code})
+        invitation = {"id": _invitation_id(ticket), "address": address, "expires": expires, "code": code}
+        return JSONResponse(invitation | {"instance": self._node.hello.instance.hex()})  # A restart voids the ticket.
 
     # ------------------------------------------------------------ joining and removal
 

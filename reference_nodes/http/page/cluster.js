@@ -1,37 +1,57 @@
-// The cluster sidebar: generation speed, the machines and recent events.
+// The cluster sidebar. It shows only what the latest status event says, and marks that as out of date without a stream.
 
-import { byId, element } from "./element.js";
-import { label, machineCards, pathFigure } from "./machines.js";
+import { byId, element, say, withCode } from "./element.js";
+import { logEvent, timeElement } from "./event-log.js";
+import { label, machineCards, missingCard, pathFigure } from "./machines.js";
+import { downloadText } from "./models.js";
 
-const LOST_SECONDS = 30;
-let known = new Map();
-let first = true;
-const takeovers = new Map(); // by leader
+const names = new Map(); // by node id, including machines that have left
+let previous = null; // the last event that was shown, plus its time `at`
 
-export const nameOf = (id) => (known.has(id) ? label(known.get(id)) : id);
+export const nameOf = (id) => names.get(id) ?? id;
 
-export function showCluster(cluster) {
-  if (cluster === null) {
-    byId("summary").textContent = "No leader is connected";
-    happened("No leader is connected.", true);
-    return;
-  }
-  const now = new Map(cluster.nodes.map((node) => [node.node, node]));
-  for (const [id, node] of now) if (!first && (!known.has(id) || known.get(id).lost)) happened(`${label(node)} connected.`);
-  for (const [id, node] of known)
-    if (!now.has(id)) {
-      if (!node.lost) happened(`${label(node)} disconnected.`, true);
-      const lost = node.lost ?? Date.now();
-      if (Date.now() - lost < 1000 * LOST_SECONDS) now.set(id, { ...node, lost });
-    }
-  if (cluster.takeovers > (takeovers.get(cluster.leader) ?? cluster.takeovers))
-    happened("A response failed over from a lost machine.", true);
-  takeovers.set(cluster.leader, cluster.takeovers);
-  [known, first] = [now, false];
-  drawSpeed(cluster);
+// event.status has the sentences of `dsdp status`, and event.cluster the details of the connected machines.
+export function showCluster(event) {
+  const { cluster, status, download } = event;
+  for (const node of cluster.nodes) names.set(node.node, label(node));
+  if (previous) logChanges(previous, event);
+  previous = { ...event, at: Date.now() };
+  byId("cluster").classList.remove("stale");
+  say("headline", status.headline);
+  byId("headline").classList.toggle("fault", !status.ready);
+  redraw("problems", status.problems.map((text) => element("li", {}, ...withCode(text))));
+  showSpeed(cluster, status);
   byId("paths-part").hidden = !cluster.paths.length;
   redraw("paths", cluster.paths.map((path) => pathFigure(path, nameOf)));
-  redraw("nodes", machineCards([...known.values()], cluster.paths));
+  const isDownloading = (node) => node.here && download && !download.over;
+  const nodes = cluster.nodes.map((node) => (isDownloading(node) ? { ...node, work: [node.work, downloadText(download)].filter(Boolean).join(", ") } : node));
+  redraw("nodes", [...machineCards(nodes, cluster.paths), ...status.missing.map(missingCard)]);
+  say("pool", status.pool);
+  say("survival", status.survival.replace("`--commit quorum`", "“Replicate responses”"));
+  byId("needs-admin").hidden = event.admin;
+}
+
+// Keeps the machines' names and roles, but nothing that says what they do now.
+export function markClusterStale() {
+  byId("cluster").classList.add("stale");
+  byId("headline").classList.add("fault");
+  byId("headline").replaceChildren(...(previous ? ["Out of date. The last update was at ", timeElement(previous.at), "."] : ["Not connected."]));
+  byId("summary").textContent = previous ? "Out of date" : "Not connected";
+  byId("problems").replaceChildren();
+  for (const id of ["gain", "pool", "survival", "needs-admin"]) say(id, "");
+  for (const id of ["fast-text", "alone-text"]) byId(id).textContent = "unknown";
+  for (const each of byId("cluster").querySelectorAll("#nodes > li, #paths > figure")) each.removeAttribute("class");
+  for (const work of byId("nodes").querySelectorAll(".work")) work.textContent = "Unknown";
+}
+
+function logChanges(before, { cluster, status }) {
+  const except = (nodes, others) => nodes.filter(({ node }) => !others.some((other) => other.node === node));
+  for (const node of except(cluster.nodes, before.cluster.nodes)) logEvent(`${label(node)} connected.`);
+  for (const node of except(before.cluster.nodes, cluster.nodes)) logEvent(`${label(node)} disconnected.`, true);
+  for (const { name, joining } of except(status.missing, before.status.missing)) if (joining) logEvent(`${name} joined.`);
+  if (cluster.leader === before.cluster.leader && cluster.takeovers > before.cluster.takeovers)
+    logEvent("A response failed over from a lost machine.", true);
+  if (status.ready !== before.status.ready) logEvent(status.headline, !status.ready);
 }
 
 // Replaces only the children that have changed, so that the others keep their selection, tooltip and animation.
@@ -45,35 +65,30 @@ function redraw(id, children) {
   while (parent.children.length > children.length) parent.lastChild.remove();
 }
 
-const isDrafter = (node) => node.roles.includes("drafter");
-
-// ---------------------------------------------------------------- speed
-
-function drawSpeed({ tokens_per_s: fast, alone_tokens_per_s: alone, speedup, resting, nodes }) {
-  const most = Math.max(fast ?? 0, alone ?? 0) || 1;
-  for (const [id, rate] of [["fast", fast], ["alone", alone]]) {
-    byId(id).value = (rate ?? 0) / most;
-    byId(`${id}-text`).textContent = rate ? `${rate.toFixed(1)} tokens/s` : "not measured yet";
-  }
-  byId("gain").textContent = !nodes.some(isDrafter)
-    ? "No drafter is connected, so the target runs without drafts."
-    : resting
-      ? "Drafting is paused: the target is faster without it, or is being measured."
-      : speedup
-        ? `Estimated speedup: ${speedup.toFixed(1)}×.`
-        : "The speedup is not known yet.";
-  const machines = `${nodes.length} machine${nodes.length === 1 ? "" : "s"}`;
-  const now = resting ? alone : (fast ?? alone);
-  byId("summary").textContent = now ? `${machines}, ${now.toFixed(0)} tokens/s` : machines;
+function gainText({ speedup, resting, nodes }) {
+  if (!nodes.some(({ roles }) => roles.includes("drafter"))) return "No drafter is connected, so the target runs without drafts.";
+  if (resting) return "Drafting is paused: the target is faster without it, or is being measured.";
+  return speedup ? `Estimated speedup: ${speedup.toFixed(1)}×.` : "The speedup is not known yet.";
 }
 
-// ---------------------------------------------------------------- events
-
-export function happened(text, alarm = false) {
-  const list = byId("events");
-  if (!list.querySelector("time")) list.replaceChildren();
-  const now = new Date();
-  const when = element("time", { datetime: now.toISOString() }, now.toLocaleTimeString([], { timeStyle: "short" }));
-  list.prepend(element("li", { class: alarm ? "alarm" : null }, when, text));
-  while (list.children.length > 8) list.lastChild.remove();
+function showSpeed(cluster, { ready, problems, missing }) {
+  // A leader keeps its measurements when the model becomes unavailable.
+  const { tokens_per_s: fast, alone_tokens_per_s: alone } = ready ? cluster : {};
+  const highest = Math.max(fast ?? 0, alone ?? 0) || 1;
+  for (const [id, rate] of [["fast", fast], ["alone", alone]]) {
+    byId(id).value = (rate ?? 0) / highest;
+    byId(`${id}-text`).textContent = rate ? `${rate.toFixed(1)} tokens/s` : ready ? "not measured yet" : "unknown";
+  }
+  say("gain", ready ? gainText(cluster) : "");
+  const rate = cluster.resting ? alone : (fast ?? alone);
+  const numJoining = missing.filter(({ joining }) => joining).length;
+  const facts = [
+    !ready && "Not ready",
+    `${cluster.nodes.length} machine${cluster.nodes.length === 1 ? "" : "s"}`,
+    numJoining && `${numJoining} joining`,
+    missing.length > numJoining && `${missing.length - numJoining} disconnected`,
+    ready && problems.length && `${problems.length} problem${problems.length === 1 ? "" : "s"}`,
+    rate && `${rate.toFixed(0)} tokens/s`,
+  ];
+  byId("summary").textContent = facts.filter(Boolean).join(", ");
 }

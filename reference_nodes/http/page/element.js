@@ -49,4 +49,6 @@ export function say(id, text) {
   if (text && byId(id).textContent !== text.replace(/`([^`]+)`/g, "$1")) byId(id).replaceChildren(...withCode(text));
 }
 
+export const sentence = (text) => `${text.charAt(0).toUpperCase()}${text.slice(1)}`;
+
 export const size = (bytes) => (bytes >= 1e9 ? `${(bytes / 1e9).toFixed(1)} GB` : `${Math.max(1, Math.round(bytes / 1e6))} MB`);

@@ -62,14 +62,14 @@ export async function ask(path, body, signal, method = body === undefined ? "GET
 }
 
 // Yields a response's bytes as they arrive. A connection lost with the Wi-Fi may never report it, so silence times out.
-// patient: disables that timeout, for responses with long pauses.
-export async function* chunks(path, body, signal, patient = false) {
+// silentMs: that timeout, or null for a response with long pauses.
+export async function* chunks(path, body, signal, silentMs = SILENT_MS) {
   const request = new AbortController();
   const abort = () => request.abort();
   let timer;
   const expect = () => {
     clearTimeout(timer);
-    if (!patient) timer = setTimeout(abort, SILENT_MS);
+    if (silentMs) timer = setTimeout(abort, silentMs);
   };
   if (signal?.aborted) abort();
   signal?.addEventListener("abort", abort);
@@ -91,10 +91,10 @@ export async function* chunks(path, body, signal, patient = false) {
 }
 
 // Yields each server-sent event as an object. Throws Refused for an error event.
-export async function* events(path, body, signal, patient = false) {
+export async function* events(path, body, signal, silentMs) {
   const decoder = new TextDecoder();
   let text = "";
-  for await (const bytes of chunks(path, body, signal, patient)) {
+  for await (const bytes of chunks(path, body, signal, silentMs)) {
     text += decoder.decode(bytes, { stream: true });
     const parts = text.split("\n\n");
     text = parts.pop();

@@ -1,13 +1,12 @@
 // Draws the sidebar's machines, and the path of a response through a split model.
 
 import { colour } from "./colours.js";
-import { element } from "./element.js";
+import { element, sentence } from "./element.js";
 
 export const label = (node) => node.name || node.node;
 
 const has = (node, ...roles) => roles.some((role) => node.roles.includes(role));
 const percent = (share) => `${Math.round(100 * share)}%`;
-const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}`;
 const line = (text, attributes = {}) => (text ? element("small", attributes, text) : "");
 
 // The machines that run the model come first, in the order of their layers, and the drafters next.
@@ -20,19 +19,25 @@ export function machineCards(nodes, paths) {
 
 function card(node) {
   const tint = has(node, "drafter") ? colour(node.node) : has(node, "verifier", "stage") ? "who-0" : "aside";
-  const state = node.lost ? "lost" : node.work ? "busy" : "idle";
   return element(
     "li",
-    { class: state },
+    { class: node.work ? "busy" : "idle" },
     element(
       "div",
       { class: "title" },
       element("b", { class: tint, title: `Node ${node.node}` }, label(node)),
-      element("span", { class: "work" }, node.lost ? "Disconnected" : sentence(node.work || "idle")),
+      element("span", { class: "work" }, sentence(node.work || "idle")),
     ),
     ...node.jobs.map((job) => element("p", {}, job)),
-    ...(node.lost ? [] : details(node)),
+    ...details(node),
   );
+}
+
+// machine: a member that is not connected. Nothing is known about it but its name.
+export function missingCard(machine) {
+  const name = element("b", { class: "aside", title: `Node ${machine.node}` }, machine.name);
+  const title = element("div", { class: "title" }, name, element("span", { class: "work" }, machine.joining ? "Joining" : "Disconnected"));
+  return element("li", { class: machine.joining ? "joining" : "lost" }, title, line(machine.joining && `It ${machine.joining}.`));
 }
 
 function details(node) {

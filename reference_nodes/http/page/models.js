@@ -2,12 +2,16 @@
 
 import { updateSettings } from "./chat-changes.js";
 import { copyButton } from "./copying.js";
-import { button, byId, element, size, withCode } from "./element.js";
-import { ask, events } from "./events.js";
+import { button, byId, element, say, sentence, size, withCode } from "./element.js";
+import { showError } from "./event-log.js";
+import { ask } from "./events.js";
 import { onOpenChatChange, openChat } from "./open-chat.js";
 
 const STARTER = /^smollm2(:q4)?$/;
-const [fetching, wanted, news] = ["fetch", "fetch-name", "fetch-news"].map(byId);
+const SLOW_HUB_MS = 10_000;
+const SLOW_HUB = "The hub is slow or not responding. Still trying.";
+const [fetching, wanted] = ["fetch", "fetch-name"].map(byId);
+let shownDownload = ""; // the latest download's status, as JSON
 let up = null; // the status from `dsdp up`; null under `dsdp serve`
 let listed = []; // the entries of /v1/models
 let seen = ""; // the cluster state for which `listed` was fetched
@@ -26,13 +30,14 @@ export const onModelChange = (listener) => listeners.push(listener);
 export const contextLength = () => listed.find(({ id }) => id === chosen())?.max_input_tokens ?? undefined;
 
 // Updates the model list from a cluster status event.
-export async function followModels(event) {
+export async function followModels(event, signal) {
   up = event.up;
-  const verifiers = event.cluster?.nodes.filter((node) => node.roles.includes("verifier")).map((node) => node.models);
-  const now = JSON.stringify([verifiers, event.offered, up?.model, up?.loadable]);
+  showDownload(event.download);
+  const verifiers = event.cluster.nodes.filter((node) => node.roles.includes("verifier")).map((node) => node.models);
+  const now = JSON.stringify([verifiers, event.offered, up?.model, up?.loadable, Boolean(up?.doing)]);
   if (now === seen) return;
   if (up) showChosen(); // The next message already goes to the new default.
-  listed = (await (await ask("/v1/models")).json()).data.filter(({ embedding }) => !embedding);
+  listed = (await (await ask("/v1/models", undefined, signal)).json()).data.filter(({ embedding }) => !embedding);
   seen = now;
   const names = listed.map(({ id }) => id);
   if (!names.includes(first)) first = names[0] ?? "";
@@ -91,14 +96,15 @@ async function list() {
 }
 
 function answering(served, loadable, here) {
-  const names = [...served, ...loadable].sort((a, b) => (b === up?.model) - (a === up?.model));
+  // The default is in neither list while it is downloaded, or if no machine can run it.
+  const names = [...new Set([...served, ...loadable, up?.model].filter(Boolean))].sort((a, b) => (b === up?.model) - (a === up?.model));
   const rows = names.map((name) => {
     const use = () => {
       pick(name === up?.model ? "" : name);
       byId("models").close();
     };
     const stored = here?.find(({ listed }) => listed === name);
-    const facts = [name === up?.model && "default", loadable.includes(name) ? "loads on demand" : up && "loaded", stored && size(stored.bytes)];
+    const facts = [name === up?.model && "default", up && state(name, served), stored && size(stored.bytes)];
     return element(
       "li",
       {},
@@ -108,6 +114,11 @@ function answering(served, loadable, here) {
     );
   });
   return element("ul", {}, ...(rows.length ? rows : [element("li", {}, "No model is being served.")]));
+}
+
+function state(name, served) {
+  if (served.includes(name)) return "loaded";
+  return name !== up.model ? "loads on demand" : up.doing ? "being prepared" : "not running";
 }
 
 function others(here) {
@@ -131,16 +142,19 @@ const command = (name) =>
 const wishing = (name, label = "Set as default") =>
   button(label, async ({ target }) => {
     target.disabled = true; // The server first checks the model on the hub.
+    say("fetch-news", `Checking ${name} …`);
+    const slow = setTimeout(() => say("fetch-news", `Checking ${name} … ${SLOW_HUB}`), SLOW_HUB_MS);
     try {
       await ask("/dsdp/wish", { name });
-      news.textContent = "";
+      say("fetch-news", "");
       pick("");
       list();
       byId("models").scrollTop = 0;
     } catch (fault) {
-      news.replaceChildren(...withCode(fault.message));
-      news.scrollIntoView();
+      say("fetch-news", fault.message);
+      showError(`Could not switch to ${name}: ${fault.message}`);
     }
+    clearTimeout(slow);
     target.disabled = false;
   });
 
@@ -157,25 +171,34 @@ function suggestions(models) {
   return [element("h3", {}, "Suggested for your hardware"), element("ul", {}, ...rows), element("p", { class: "hint" }, note + howToUse())];
 }
 
-// The download continues on the server if the dialog is closed. Submitting the name again shows its progress.
+// The download runs on the server. Its progress arrives with the status events, so every tab shows it.
 fetching.addEventListener("submit", async (event) => {
   event.preventDefault();
-  const closed = new AbortController();
-  byId("models").addEventListener("close", () => closed.abort(), { once: true });
   const name = wanted.value.trim();
-  news.textContent = `Looking for ${name} …`;
+  say("fetch-news", `Looking for ${name} …`);
   try {
-    for await (const { said, stage, done, total, model } of events("/dsdp/models", { name }, closed.signal, true)) {
-      if (said) news.textContent = said;
-      if (stage) news.textContent = `${name}: ${stage}, ${far(done, total)}`;
-      if (!model) continue;
-      news.textContent = `${name} has been downloaded.`;
-      wanted.value = "";
-      await list();
-    }
-  } catch (fault) {
-    news.replaceChildren(...withCode(fault.name === "AbortError" ? "" : fault.message));
+    await (await ask("/dsdp/models", { name })).body.cancel();
+  } catch (error) {
+    say("fetch-news", error.message);
   }
 });
 
-const far = (done, total) => `${Math.round((100 * done) / (total || 1))}%${total > 1e7 ? ` of ${size(total)}` : ""}`;
+// Describes a running download, as in "downloading NAME: 40% of 2.0 GB".
+export function downloadText({ name, stage, done, total }) {
+  if (!stage) return `downloading ${name}`;
+  return `${stage} ${name}: ${Math.floor((100 * done) / (total || 1))}%${total > 1e7 ? ` of ${size(total)}` : ""}`;
+}
+
+function showDownload(download) {
+  const previous = shownDownload;
+  shownDownload = JSON.stringify(download);
+  if (shownDownload === previous || (!download && !previous)) return;
+  if (!download) return say("fetch-news", "");
+  const { id, name, said, stalled, over, error } = download;
+  if (error) showError(`Could not download ${name}: ${error}`, id);
+  if (!over) return say("fetch-news", `${sentence(said ?? downloadText(download))} … ${stalled ? SLOW_HUB : ""}`);
+  if (!previous) return; // It ended before this page was loaded.
+  say("fetch-news", error ?? `${name} has been downloaded.`);
+  if (!error && wanted.value.trim() === name) wanted.value = "";
+  if (byId("models").open) list();
+}

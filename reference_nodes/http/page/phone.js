@@ -1,8 +1,8 @@
 // The "Add a phone" dialog with its QR code, and the list of guests.
 
-import { happened } from "./cluster.js";
 import { copyButton } from "./copying.js";
 import { button, byId, element, say, shape } from "./element.js";
+import { logEvent, showError } from "./event-log.js";
 import { ask } from "./events.js";
 
 const QUIET_ZONE = 4; // modules of white around a QR code, which scanners need
@@ -10,18 +10,18 @@ const dialog = byId("phone");
 const rows = new Map(); // by a guest's id: { item, name, doing }
 let first = true;
 let expiry = null; // timer, while a QR code is shown
-let shownInvitation = null; // id, while a QR code is shown
+let shownInvitation = null; // { id, instance }, while a QR code is shown
 
 // ---------------------------------------------------------------- the QR code
 
 async function invite() {
   withoutCode("Creating a QR code …", false);
   try {
-    const { id, address, expires, code } = await (await ask("/dsdp/guests", {})).json();
+    const { id, instance, address, expires, code } = await (await ask("/dsdp/guests", {})).json();
     const until = new Date(1000 * expires).toLocaleTimeString([], { timeStyle: "short" });
     say("phone-text", `Scan this with the phone's camera before ${until}. It admits one device as a guest, which sees only its own chats.`);
     draw(code);
-    shownInvitation = id;
+    shownInvitation = { id, instance };
     byId("phone-address").textContent = address;
     byId("phone-plain").hidden = !address.startsWith("http:");
     byId("phone-code").hidden = false;
@@ -37,6 +37,12 @@ function withoutCode(text, again = true) {
   say("phone-text", text);
   byId("phone-code").hidden = true;
   byId("phone-again").hidden = !again;
+}
+
+// A code works only until its node restarts. instance: identifies the node's current run; null if it is not responding.
+export function checkQrCode(instance) {
+  if (!shownInvitation || shownInvitation.instance === instance) return;
+  withoutCode(instance ? "The node has restarted, so this QR code no longer works." : "The server is not responding, so this QR code was withdrawn.");
 }
 
 // Always black on white, even in dark mode: some scanners cannot read inverted codes.
@@ -67,10 +73,10 @@ export function showGuests(guests) {
   for (const [id, { name, linked, answers, invitation }] of now) {
     if (!rows.has(id)) {
       rows.set(id, row(id));
-      if (!first) happened(`${name} joined as a guest.`);
+      if (!first) logEvent(`${name} joined as a guest.`);
     }
     // A guest who used another code leaves the one on screen valid.
-    if (invitation && invitation === shownInvitation) withoutCode(`${name} has joined.`);
+    if (invitation && invitation === shownInvitation?.id) withoutCode(`${name} has joined.`);
     rows.get(id).name.textContent = name;
     rows.get(id).doing.textContent = `${linked ? "available to draft" : "not drafting"}, ${answers} response${answers === 1 ? "" : "s"}`;
   }
@@ -80,15 +86,17 @@ export function showGuests(guests) {
 
 // A removed guest needs a new QR code, so the first click only asks for confirmation.
 function row(id) {
-  const [name, doing] = [element("bdi"), element("small")];
-  const putOut = () => ask(`/dsdp/guests/${id}`, undefined, undefined, "DELETE").catch((fault) => happened(fault.message, true));
-  const sure = button("Confirm removal", putOut, "quiet fault");
-  const askAgain = () => {
-    asking.replaceWith(sure);
-    sure.focus();
+  const [name, doing, actions] = [element("bdi"), element("small"), element("p", { class: "actions" })];
+  const show = (...buttons) => {
+    actions.replaceChildren(...buttons);
+    buttons.at(-1).focus();
   };
-  const asking = button("Remove", askAgain, "quiet");
-  const item = element("li", {}, element("span", {}, name, doing), asking);
+  const remove = () =>
+    ask(`/dsdp/guests/${id}`, undefined, undefined, "DELETE").catch((error) => showError(`${name.textContent} was not removed. ${error.message}`));
+  const confirm = () => show(button("Confirm removal", remove, "quiet fault"), button("Cancel", () => show(start), "quiet"));
+  const start = button("Remove", confirm, "quiet");
+  actions.append(start);
+  const item = element("li", {}, element("span", {}, name, doing), actions);
   byId("guests").append(item);
   return { item, name, doing };
 }

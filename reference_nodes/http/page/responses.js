@@ -121,9 +121,9 @@ class ResponseReader {
 
   async #body({ system, imageDetail, ...parameters }) {
     // For the open chat, read only what has changed. Another tab may have received more of a response that this one stopped.
-    const open = openChat().id === this.chatId && openChat();
-    if (open) await open.refresh({ messageIds: [], draftNames: [] });
-    const { messages } = open && open.messages.has(this.message.id) ? open : await readChat(this.chatId, { draftNames: [] });
+    const open = openChat().id === this.chatId ? openChat() : null;
+    await open?.refresh({ messageIds: [], draftNames: [] });
+    const { messages } = open?.messages.has(this.message.id) ? open : await readChat(this.chatId, { draftNames: [] });
     const sent = sentMessages(pathTo(messages, this.message.parent)).map((each) => ({ role: each.role, content: contentOf(each, imageDetail) }));
     const begun = this.message.begun && { begun: textOf(this.message), thought: this.message.thought ?? "" };
     return { answer: this.message.answer, messages: system ? [{ role: "system", content: system }, ...sent] : sent, ...parameters, ...begun };

@@ -13,6 +13,7 @@ from random import Random
 import httpx
 import pytest
 
+from dsdplab.bench.chromium import Browser, find_chromium
 from dsdpmodels.files.models_store import PULLABLE
 from tests.nodes.control.layouts import SHORT_CONTEXT, commands_in, draw_layout, draw_pool
 from tests.nodes.control.up_processes import until
@@ -106,6 +107,29 @@ def run_printed_commands(node, folder):
         assert done.returncode == 0, (words, done.stdout)
 
 
+PAGE_JS = """(() => {
+    const texts = (selector) => [...document.querySelectorAll(selector)].map((each) => each.textContent);
+    return [texts("#headline, #problems li"), texts("#nodes li:not(.lost) b").sort(), texts("#nodes .lost b").sort()];
+})()"""
+
+
+def check_page_agrees_with_status(tab, node):
+    """Wait until a node's web UI has the headline, problems and machines that `dsdp status` prints on its host."""
+
+    def agrees():
+        lines, machines = node.run("status").stdout.replace("`", "").split("\n\n")[:2]
+        rows = [re.split(r"\s{2,}", row.strip(), maxsplit=1) for row in machines.splitlines()]
+        lost = sorted(name for name, state in rows if state.startswith("is not connected"))
+        connected = sorted(name for name, _ in rows if name not in lost)
+        headline, *problems = map(str.strip, lines.splitlines())
+        (shown_headline, *shown_problems), *cards = tab.js(PAGE_JS)
+        printed, shown = [headline, sorted(problems), connected, lost], [shown_headline, sorted(shown_problems), *cards]
+        print(f"{node.spec.name}: status {printed}\n{node.spec.name}: page   {shown}")
+        return lost and shown == printed
+
+    until(agrees)
+
+
 @pytest.mark.parametrize("seed", sampled(range(18), 0, 1, FIRST_POOL_SEED))
 def test_status_is_true_with_real_processes(tmp_path, record_property, seed):
     rng, is_pooled = Random(f"real layout {seed}"), seed >= FIRST_POOL_SEED
@@ -146,6 +170,11 @@ def test_status_is_true_with_real_processes(tmp_path, record_property, seed):
         lost = [node for node in nodes if node.port in map(ports.get, loss["nodes"])]
         rest = [node for node in nodes if node not in lost]
         had_long_context = first.answers(SHORT_CONTEXT + 10)
+        browser = find_chromium() and stack.enter_context(Browser(find_chromium()))
+        tabs = {node: browser.new_tab() for node in rest} if browser else {}
+        for node, tab in tabs.items():
+            tab.visit(f"http://127.0.0.1:{node.http}/")
+            tab.until("document.querySelector('#nodes li')")
         for node in lost:
             node.process.send_signal(signal.SIGSTOP)
         with ThreadPoolExecutor() as pool:
@@ -157,3 +186,5 @@ def test_status_is_true_with_real_processes(tmp_path, record_property, seed):
             until(lambda: rest[0].answers(SHORT_CONTEXT + 10))
         elif had_long_context and loss["outcome"] != "fails":
             assert rest[0].answers(SHORT_CONTEXT + 10) == (loss["max_context"] is None), loss
+        for node, tab in tabs.items():
+            check_page_agrees_with_status(tab, node)
