@@ -172,7 +172,8 @@ async def _up(
 
     def ready(node: Node, server: HttpSide | None) -> None:
         nonlocal running, ui_url
-        running, ui_url = True, server and web_ui_url(server, args.json, args.unattended)
+        running = True
+        ui_url = None if server is None else web_ui_url(server, args.json, args.unattended)
         if on_started is not None:
             on_started()
         print_ready(node, server, assignment, member, args, advice, rows, guest_urls.first)

@@ -95,11 +95,14 @@ def _objects(text: str) -> Iterator[tuple[str, Any]]:
     for number, line in enumerate(lines(text), 1):
         if not line.strip():
             continue
+        where = f"line {number}"
         try:
             entry = from_json(line)
-        except ValueError:
+        except ValueError as error:
             entry = None
-        yield f"line {number}", entry if isinstance(entry, dict) else _InvalidLine(line)
+            if isinstance(error, json.JSONDecodeError) and line.lstrip().startswith("{"):
+                where += f" (invalid JSON at column {error.colno}: {error.msg})"
+        yield where, entry if isinstance(entry, dict) else _InvalidLine(line)
 
 
 class _InvalidLine(str):

@@ -123,6 +123,7 @@ def test_common_prompt_file_formats(tmp_path: Path, name: str, text: str) -> Non
         ("p.jsonl", '{"messages": [{"role": "user"}]}', "message 1 must have a role"),
         ("p.jsonl", '{"messages": [{"role": "assistant", "content": "x"}]}', "last message has the role assistant"),
         ("p.jsonl", "", "holds no prompts"),
+        ("p.jsonl", '{"prompt": "a",}', "line 1 (invalid JSON at column"),
         ("p.md", "Why?", "for one prompt per line, use a .txt file"),
         ("p.txt", '{"prompt": "a"}\n', "rename it to p.jsonl"),
         ("p.txt", '[\n "a",\n "b"\n]', "rename it to p.jsonl"),
