@@ -180,7 +180,9 @@ def test_call_to_a_forbidden_tool_stays_text(qwen: Clients) -> None:
     assert item["content"][0]["text"] == CALL
     removal = {"role": "system", "content": [{"type": "tool_removal", "tool": {"name": "write"}}]}
     body = {"messages": [QUESTION, removal], "tools": [*MESSAGES["tools"], {"name": "read"}]}
-    assert qwen.post("/v1/messages", body, thinking={"type": "adaptive"})["content"] == [{"type": "text", "text": CALL}]
+    assert qwen.post("/v1/messages", body, thinking={"type": "adaptive"})["content"] == [
+        {"type": "text", "text": CALL, "citations": None}
+    ]
 
 
 def test_arguments_stay_as_they_were_written(qwen: Clients) -> None:
@@ -199,7 +201,10 @@ def test_truncated_call_is_neither_text_nor_a_complete_call(qwen: Clients) -> No
     assert (choice["finish_reason"], choice["message"]["content"]) == ("length", "I look.\n")
     assert choice["message"]["tool_calls"][0]["function"]["arguments"] == '{"text": "Once upon'
     message = qwen.post("/v1/messages", MESSAGES, max_tokens=limit)
-    assert (message["stop_reason"], message["content"]) == ("max_tokens", [{"type": "text", "text": "I look.\n"}])
+    assert (message["stop_reason"], message["content"]) == (
+        "max_tokens",
+        [{"type": "text", "text": "I look.\n", "citations": None}],
+    )
     assert "tool_calls" not in qwen.post("/api/chat", CHAT, options={"num_predict": limit})["message"]
     whole = qwen.post("/v1/responses", RESPONSES, max_output_tokens=limit)
     for response in (whole, qwen.events("/v1/responses", RESPONSES, max_output_tokens=limit)[-1]["response"]):

@@ -117,12 +117,12 @@ def _call(rules: Rules, fmt: CallFormat, tools: Sequence[tuple[str, str, str]]) 
                 found.append(rules.rule(either(map(rules.delimiter, filter(None, element))) + "?" * ("" in element)))
         return found
 
-    # The lexer does not backtrack. If Muse's lead were a lexeme of its own, " to=search" would begin " to=self".
-    joined = fmt.anchored and fmt.call[1:2] == (NAME,)
+    # The lexer does not backtrack. If Muse's "to=" were a lexeme of its own, "to=search" would begin "to=self".
+    joined = fmt.lead.lstrip() if fmt.anchored and fmt.call[1:2] == (NAME,) else ""
 
     def option(name: str, schema: str, param: str) -> str:
-        head = [quoted(fmt.lead + name), *atoms(first + 1, last, name)] if joined else atoms(first, last, name)
+        head = [quoted(joined + name), *atoms(first + 1, last, name)] if joined else atoms(first, last, name)
         return " ".join([*head, Arguments(rules, fmt, schema, param).grammar()])
 
-    common = [] if joined else atoms(0, first)
+    common = rules.atoms(fmt.lead.removesuffix(joined)) if joined else atoms(0, first)
     return [*common, rules.rule(either(option(*tool) for tool in tools)), *atoms(last + 1, len(elements))]

@@ -24,12 +24,12 @@ def tools_named(names):
     return [{"type": "function", "function": {"name": name, "parameters": SCHEMA}} for name in names]
 
 
-@pytest.mark.parametrize("family", FAMILIES)
-def test_any_name_is_parsed_and_enforced(tmp_path, family):
+@pytest.mark.parametrize(("family", "reasons"), [*((name, False) for name in FAMILIES), ("Muse Glimmer", True)])
+def test_any_name_is_parsed_and_enforced(tmp_path, family, reasons):
     model = Model(tmp_path / "m", FAMILIES[family])
     tools = tools_named([*NAMES, *ESCAPED_NAMES])
     request = read_chat({"messages": [QUESTION], "tools": tools})
-    reasoning = "hm" if FAMILIES[family].opened else ""
+    reasoning = "hm" if reasons or FAMILIES[family].opened else ""
     for seed, name in enumerate([*NAMES, *ESCAPED_NAMES]):
         written = Sample(tools, reasoning, "", [(name, ARGUMENTS)]).written(model.vocabulary)
         # Templates write a name without escapes, but a grammar keeps JSON valid.
