@@ -14,7 +14,7 @@ from dsdpmodels.files._model_name import ModelName
 from reference_nodes.control._suggestions import MODELS, TOOLS
 from tests.lan.terminals import Terminal
 from tests.support.guest_page import BrowserUser
-from tests.support.hub_server import serve_hub
+from tests.support.hub_server import Answer, serve_hub
 from tests.support.ports import free_ports
 from tests.support.processes import DSDP
 from tests.support.scripted_model import write_scripted_model
@@ -35,7 +35,8 @@ class User:
             write_scripted_model(folder / "hub/acme/first", ["Sydney"])
             for model in (each for each in MODELS if each.tested):
                 write_scripted_model(folder / "hub" / ModelName.parse(model.name).hub.repository, ["Canberra"])
-            self.env |= {"HF_ENDPOINT": stack.enter_context(serve_hub(folder / "hub")).url, "HF_HUB_OFFLINE": "0"}
+            self.hub = stack.enter_context(serve_hub(folder / "hub"))
+            self.env |= {"HF_ENDPOINT": self.hub.url, "HF_HUB_OFFLINE": "0"}
 
     def type(self, line, machine="one"):
         env = self.env | {"DSDP_HOME": str(self.folder / machine), "HF_HUB_CACHE": str(self.folder / machine / "hf")}
@@ -95,6 +96,25 @@ def test_web_ui_leads_to_a_larger_model(user):
         assert "Canberra" in person.answer()[0]
         assert browser.js("document.querySelector('footer .model').textContent") == served
         assert person.uncaught_errors() == []
+
+
+@pytest.mark.skipif(find_chromium() is None, reason="there is no Chromium: see .ci/install")
+@pytest.mark.parametrize("user", [MOCK], indirect=True)
+def test_web_ui_reports_a_failed_download_after_the_rollback(user):
+    node = user.start()
+    url = user.type("dsdp url").wait_for_exit().strip()
+    with Browser(find_chromium()) as browser:
+        person = BrowserUser(browser)
+        person.open(url)
+        person.click("acme/first")
+        user.hub.response_hook = lambda request, answer: Answer(503) if len(answer.body) > 50_000 else answer
+        person.sees("Tested with trained weights")
+        browser.js("document.querySelector('#suggested li:has(b) button').click()")
+        browser.until("document.getElementById('model').textContent !== 'acme/first'")
+        browser.visit("about:blank")
+        node.wait_for_output("the model switch failed", LOAD_TIMEOUT_S)
+        person.open(url)
+        browser.until("/keeps acme.first.*503/.test(document.getElementById('errors').textContent)")
 
 
 @pytest.mark.parametrize("user", [MOCK], indirect=True)
