@@ -11,8 +11,9 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from dsdproto._durations import wire_us
 from dsdproto.registry import MAX_LAYERS
-from dsdproto.wire.messages import U32, PoolFit
+from dsdproto.wire.messages import PoolFit
 
 from ._engine_selection import choose
 from ._gpu.detection import has_fast_gpu, local_memory
@@ -122,7 +123,7 @@ def pool_fit(weights: Weights, size: ModelSize, memory: MachineMemory) -> PoolFi
     if memory_need(size, memory).system_bytes <= memory.system_bytes:  # Alone, it may fill the reserve too.
         last = total
     gpu_s, cpu_s = _layer_seconds(weights, total, is_dedicated=bool(memory.gpu_bytes) and not memory.shared)
-    gpu_us, cpu_us = (min(U32, max(1, round(1e6 * seconds))) for seconds in (gpu_s, cpu_s))
+    gpu_us, cpu_us = (max(1, wire_us(seconds)) for seconds in (gpu_s, cpu_s))
     return PoolFit(
         gpu_stage=gpu_stage, gpu_last=gpu_last, stage=stage, last=max(last, gpu_last), gpu_us=gpu_us, cpu_us=cpu_us,
         layers=total, min_layers=1,

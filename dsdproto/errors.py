@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from dsdproto._durations import wire_ms
 from dsdproto.registry import MAX_TEXT, ErrorCode, Scope, default_scope
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ class PeerError(DsdpError):
             text=text,
             message_type=self.message_type,
             offset=self.offset,
-            retry_ms=None if self.retry is None else round(1000 * self.retry),
+            retry_ms=None if self.retry is None else wire_ms(self.retry),
         )
 
 

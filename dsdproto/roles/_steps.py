@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dsdproto._durations import wire_us
 from dsdproto._sequences import invalid, num_rows
 from dsdproto.errors import PeerError
 from dsdproto.registry import MAX_IMAGE_ROWS, MAX_PASS_ROWS, ErrorCode
@@ -50,7 +51,7 @@ def check_input(step: Step, first_layer: int, vocabulary_size: int) -> None:
 def passed_fragments(fragments: list[Step], done: LayersDone) -> list[Passed]:
     """Divide a pass's output rows and duration among its STEP messages."""
     size = len(done.rows) // max(1, sum(map(num_rows, fragments)))
-    compute_us = min(round(done.seconds * 1e6), (1 << 32) - 1) // len(fragments)
+    compute_us = wire_us(done.seconds) // len(fragments)
     answers = []
     start = 0
     for step in fragments:

@@ -23,6 +23,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dsdproto._coordinates import awaited, continues
+from dsdproto._durations import wire_ms, wire_us
 from dsdproto._send_queue import FRAGMENT_BYTES, WRITE_BYTES
 from dsdproto._sequences import SequenceTable, join_steps, num_rows
 from dsdproto.effects import (
@@ -123,7 +124,7 @@ class Stage(Speaker):
         tenant = self.tenant
         if self._leaves_at is not None and tenant is not None and tenant.seated and not tenant.knows_of_drain:
             tenant.knows_of_drain = True
-            leaving_ms = max(0, round(1000 * (self._leaves_at - now)))
+            leaving_ms = wire_ms(self._leaves_at - now)
             capacity = Capacity(role=int(Role.STAGE), sessions=1, room=0, leaving_ms=leaving_ms)
             self.out.append(Send(tenant.key[0], 0, capacity))
 
@@ -312,7 +313,7 @@ class Stage(Speaker):
         elif isinstance(result, LayersDone):
             batch = tenant.waiting.popleft()
             self.counters.rows += sum([len(rows.slots) for rows in batch])
-            took = min(round(result.seconds * 1e6), (1 << 32) - 1)
+            took = wire_us(result.seconds)
             size = self._max_kept_bytes.get(tenant.key[0], 1)
             kept = [Kept(state=result.state[at : at + size]) for at in range(0, len(result.state), size)]
             self._answer(tenant, [*kept, *_passed(batch, result.rows, took)])

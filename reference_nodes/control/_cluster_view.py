@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
 
+from dsdproto._durations import wire_us
 from dsdproto.identity import node_id_text, parse_node_id
 from dsdproto.registry import MAX_REASON, Role
 from dsdproto.wire import messages as m
@@ -59,7 +60,7 @@ def links_to_wire(links: Mapping[str, LinkSpeed]) -> tuple[m.LinkReport, ...]:
     return tuple(
         m.LinkReport(
             node_id=id_bytes(node),
-            rtt_us=round(min(link.rtt_s * 1e6, m.U32)),
+            rtt_us=wire_us(link.rtt_s),
             receive_kbps=max(1, round(min(link.bytes_per_s / 125, m.U32))) if link.bytes_per_s else None,
         )
         for node, link in sorted(links.items())

@@ -7,6 +7,7 @@ from dataclasses import replace
 from math import ceil, inf
 from typing import NamedTuple
 
+from dsdproto._durations import wire_us
 from dsdproto._private_models import public_targets
 from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_REASON, ModelState, Role
 from dsdproto.wire import messages as m
@@ -268,7 +269,7 @@ class NodeState:
             keeps=int(me.keeps),
             drafts=int(me.drafts),
             stored=int(me.stored),
-            forward_us=None if me.seconds is None else min(round(me.seconds * 1e6), m.U32),
+            forward_us=None if me.seconds is None else wire_us(me.seconds),
             models=self._local_models(),
             host=self.settings.host,
             max_context=min(self.settings.compute.max_context or 0, m.U32) or None,

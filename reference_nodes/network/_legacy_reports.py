@@ -16,6 +16,7 @@ from typing import Any
 
 import trio
 
+from dsdproto._durations import wire_us
 from dsdproto._placement import authorized
 from dsdproto.errors import LocalError
 from dsdproto.identity import IdentityError, parse_node_id
@@ -139,7 +140,7 @@ def _node(facts: StatusView) -> m.NodeReport | None:
         keeps=int(bool(facts["keeps"])),
         drafts=int(bool(facts["drafts"])),
         stored=int(bool(facts["stored"])),
-        forward_us=None if seconds.value is None else round(seconds.number * 1e6),
+        forward_us=None if seconds.value is None else wire_us(seconds.number),
         models=tuple(models[:MAX_LOCAL_MODELS]),
         api=facts["api"].string or None,
     )

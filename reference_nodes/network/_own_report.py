@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 
+from dsdproto._durations import wire_us
 from dsdproto.node import RoleMachine
 from dsdproto.registry import MAX_NEIGHBOURS, Role
 from dsdproto.roles.head import Head
@@ -72,5 +73,5 @@ def leader_load(drafters: Iterable[str], contention: float, seconds: dict[int, f
     return m.LeaderLoad(
         drafters=tuple(m.ModelName(name=name) for name in dict.fromkeys(drafters))[: m.MAX_MODELS],
         crowd=round(100 * min(contention, 1.0)),
-        forward_us=tuple(min(round(1e6 * seconds.get(rows, 0.0)), m.U32) for rows in range(1, 17)),
+        forward_us=tuple(wire_us(seconds.get(rows, 0.0)) for rows in range(1, 17)),
     )

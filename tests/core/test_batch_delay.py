@@ -47,7 +47,8 @@ def test_sessions_of_a_remote_leader_are_batched() -> None:
     assert counters.verdicts / counters.forwards > 7
 
 
-def test_queue_time_includes_prefill_of_other_sessions() -> None:
+@pytest.mark.parametrize(("done_at", "queue_us"), [(1.5, 1_125_000), (7200.0, 2**32 - 1)])
+def test_queue_time_includes_prefill_of_other_sessions(done_at, queue_us) -> None:
     """`queue_us` runs until the forward pass starts, so leaders can use it to detect prefill load."""
     verifier = Verifier(VerifierConfig(offer(Role.VERIFIER, "m")))
     verifier.handle(LinkUp(1, hello("leader", [Role.LEADER], []), ALL_FEATURES, False), 0.0)
@@ -61,9 +62,9 @@ def test_queue_time_includes_prefill_of_other_sessions() -> None:
     effects += verifier.handle(_fire_batch_timer(effects), 0.5)
     (job,) = [effect for effect in effects if isinstance(effect, Compute)]
     assert job.work.score and job.work.prefill
-    effects = verifier.handle(Computed(job.job, VerifyDone((Walked(0, (5,), 0),), 128, 1, 0.125)), 1.5)
+    effects = verifier.handle(Computed(job.job, VerifyDone((Walked(0, (5,), 0),), 128, 1, 0.125)), done_at)
     (verdict,) = [each.message for each in effects if isinstance(each, Send) and isinstance(each.message, Verdict)]
-    assert (verdict.queue_us, verdict.compute_us) == (1_125_000, 125_000)
+    assert (verdict.queue_us, verdict.compute_us) == (queue_us, 125_000)
 
 
 def _fire_batch_timer(effects: list[Effect]) -> TimerFired:

@@ -35,22 +35,22 @@ IMPURE_MODULES = frozenset(
 IMPURE_CALLS = frozenset({"open", "input", "print", "exec", "eval", "hash", "__import__"})
 
 WIRE_LAYERS = (
-    ("dsdproto.registry",),
+    ("dsdproto.registry", "dsdproto._durations"),
     ("dsdproto.errors",),
     ("dsdproto.wire",),
     ("dsdproto.effects", "dsdproto.identity", "dsdproto.versions", "dsdproto.phases", "dsdproto.channels"),
-    ("dsdproto.grease", "dsdproto._placement"),
+    ("dsdproto.grease", "dsdproto._placement", "dsdproto._send_queue"),
     ("dsdproto.connection",),
 )
 """Within the package, each layer imports only itself and lower layers."""
 
 ORDER = """
-dsdproto.old_paths dsdproto.registry
+dsdproto.old_paths dsdproto.registry dsdproto._durations
 dsdproto.errors
 dsdproto.prefix dsdproto.wire
 dsdproto.channels dsdproto.effects dsdproto.grease dsdproto.identity dsdproto.phases dsdproto.sampling
     dsdproto.versions dsdproto._coordinates dsdproto._images dsdproto._placement dsdproto._weights
-    dsdproto._private_models dsdproto._replicas dsdproto._sequences
+    dsdproto._private_models dsdproto._replicas dsdproto._sequences dsdproto._send_queue
 dsdproto.connection dsdproto._testing dsdproto.session dsdproto.testmodel dsdproto.trie_types dsdproto._image_transfer
 dsdproto.commit dsdproto.node dsdproto.state dsdproto.trie
 dsdproto.policy

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import replace
 from typing import NamedTuple
 
+from dsdproto._durations import wire_ms
 from dsdproto._images import check_images
 from dsdproto._replicas import replica_ids, shared_profile_text, weight_ids, weights_of
 from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
@@ -26,8 +27,6 @@ from dsdproto.roles.leader.state import LeaderState
 from dsdproto.session import check_engine, check_vocabulary, parameters_of
 from dsdproto.wire.messages import Assign, Assigned, Contract, Hello, ModelOffer
 
-MAX_AGE = (1 << 32) - 1
-"""Largest session age that ASSIGN can carry, in milliseconds."""
 MIN_FETCH_GAIN = TransferPolicy().least
 """Additional cached positions that another verifier needs to be worth a KV cache download (clause ST-6)."""
 NO_PROFILE = bytes(32)
@@ -354,7 +353,7 @@ def build_assign(
         follow=follow,
         domain=session.domain,
         sources=sources,
-        age_ms=min(round(1000 * (now - (session.since or now))), MAX_AGE) or None,
+        age_ms=wire_ms(now - (session.since or now)) or None,
         logprobs=session.logprobs,
         receipt=int(session.receipt) or None,
         assist=int(session.max_followers > 0) if assist else None,

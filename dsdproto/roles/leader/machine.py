@@ -24,6 +24,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from dsdproto._durations import wire_ms
 from dsdproto._scheduler import tuning
 from dsdproto.effects import (
     LOCAL_FAR,
@@ -128,7 +129,7 @@ class Leader(OldNames):
         """Start draining: refuse new sessions and notify clients. Running sessions continue (clause C-15)."""
         self.leaves = True
         count = len(self.sessions)
-        report = Capacity(role=int(Role.LEADER), sessions=count, room=0, leaving_ms=round(1000 * within))
+        report = Capacity(role=int(Role.LEADER), sessions=count, room=0, leaving_ms=wire_ms(within))
         links = [link for link, each in self.links.items() if each.does(Role.CLIENT) and link != LOCAL_LINK]
         return [Send(link, 0, report) for link in links]
 

@@ -8,9 +8,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from math import inf
 
+from dsdproto._durations import wire_us
 from dsdproto._scheduler.verifier import probe_interval
 from dsdproto.effects import Key
-from dsdproto.wire.messages import U32, Assign
+from dsdproto.wire.messages import Assign
 
 MAX_PROBE_TOKENS = 32
 
@@ -47,4 +48,4 @@ class Probe:
             return None
         if self.key is not None:
             return ()
-        return tuple([value for rows, seconds in timed for value in (rows, min(round(1e6 * seconds), U32))]) or None
+        return tuple([value for rows, seconds in timed for value in (rows, wire_us(seconds))]) or None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from dsdproto._durations import wire_ms
 from dsdproto.effects import LOCAL_NEAR, Effect, LinkUp, Send, SetTimer
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Capacity
@@ -77,7 +78,7 @@ class CapacityAnnouncer:
     def _capacity(self, load: tuple[int, int], now: float) -> Capacity:
         """Build a report. A draining node advertises no free slots, and the time until it shuts down."""
         sessions, free_slots = load
-        leaving_ms = None if self.leaves is None else max(0, round(1000 * (self.leaves - now)))
+        leaving_ms = None if self.leaves is None else wire_ms(self.leaves - now)
         return Capacity(
             role=int(Role.VERIFIER),
             sessions=sessions,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from dsdproto._durations import wire_us
 from dsdproto.effects import Computed, Send
 from dsdproto.errors import LocalError, PeerError
 from dsdproto.registry import ErrorCode
@@ -198,9 +199,9 @@ def _verdict(verifier: VerifierState, session: Session, walk: Walked, done: Veri
         digest=session.chain.short,
         margin=walk.margin,
         finish=None if finish is None else int(finish),
-        compute_us=round(done.seconds * 1e6),
+        compute_us=wire_us(done.seconds),
         rows=done.rows,
-        queue_us=max(0, round(waited * 1e6)),
+        queue_us=wire_us(waited),
         forced=walk.forced or None,
         logprobs=pack_logprobs(walk.logprobs) or None,
         signed_at=signed_at,
@@ -208,7 +209,7 @@ def _verdict(verifier: VerifierState, session: Session, walk: Walked, done: Veri
         cached=reused if reused > 0 else None,
         guesses=tuple([guess.token for guess in walk.guesses]) or None,
         guess_scores=bytes([guess.score for guess in walk.guesses]) or None,
-        guess_us=round(walk.guessing * 1e6) if walk.guesses else None,
+        guess_us=wire_us(walk.guessing) if walk.guesses else None,
     )
 
 
