@@ -123,7 +123,8 @@ def who_can_serve(need: Need, nodes: Sequence[Peer], desired: DesiredModel | Non
     desired = desired if desired and is_default else DesiredModel(0, need.model)
     (_, *machines), layers = machines_of(Machine(""), 1, nodes, desired)
     with_files = machines
-    machines = machines if can_get_files(desired, nodes) else without_downloads(machines)
+    has_files = can_get_files(desired, nodes)
+    machines = machines if has_files else without_downloads(machines)
 
     offers = _complete_offers(need.model, nodes, machines, layers)
     all_offers = [*offers.values(), *filter(None, [need.replica_of])]
@@ -152,7 +153,9 @@ def who_can_serve(need: Need, nodes: Sequence[Peer], desired: DesiredModel | Non
     elif not is_default:
         cause = Cause.LOAD if error else Cause.NO_MACHINE
     elif all(each.room is not None for each in machines):
-        cause = _why_not_placed(machines, bool(nodes), bool(_planned(with_files, layers)), bool(error))
+        # A machine whose download has failed reports no capacity, so files may be all that it lacks.
+        needs_files = not has_files and bool(error or _planned(with_files, layers))
+        cause = _why_not_placed(machines, bool(nodes), needs_files, bool(error))
     may_grow = False
     if is_default and verifiers and max_context is not None:
         added = [members[node] for node in _planned(machines, layers) if node in members and node not in offers]
@@ -242,10 +245,10 @@ def _planned(machines: Sequence[Machine], layers: int) -> list[str]:
     return loading or list(assigned)  # All layers may be loaded already, before their verifier offers the model.
 
 
-def _why_not_placed(machines: Sequence[Machine], has_nodes: bool, only_lack_files: bool, has_failed: bool) -> Cause:
+def _why_not_placed(machines: Sequence[Machine], has_nodes: bool, needs_files: bool, has_failed: bool) -> Cause:
     candidates = [each for each in machines if not each.fixed or each.keeps]
     if not candidates:
         return Cause.ROLES if has_nodes else Cause.NO_MACHINE
-    if only_lack_files:
+    if needs_files and not all(map(_has_files, candidates)):
         return Cause.FILES
     return Cause.LOAD if has_failed else Cause.MEMORY
