@@ -12,7 +12,7 @@ function on rungs 3 and 4. It returns if all is well and raises an exception of 
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import inspect
 import pkgutil
 import re

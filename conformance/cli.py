@@ -210,7 +210,7 @@ def _selection_options(command: argparse.ArgumentParser) -> None:
     group = command.add_argument_group("case selection (each option may be repeated)")
     levels = [*(str(int(rung)) for rung in Rung), *Level.__members__]
     group.add_argument("--level", action=_AddLevel, choices=levels, default=[], help="test level, or requirement level")
-    group.add_argument("--rung", type=int, action="append", choices=[*Rung], default=[], help=argparse.SUPPRESS)
+    command.set_defaults(rung=[])
     roles = [role.name.lower() for role in Role]
     what = "what this role must do; add --document for an extension"
     group.add_argument("--role", action="append", choices=roles, default=[], help=what)

@@ -13,8 +13,9 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from conformance import _extra_scenarios as stories
 from conformance import case as cases
-from conformance import stories
+from conformance._implementation_order import in_order
 from conformance._rerun import check_rerun_commands
 from conformance.case import Level, Registry, Rung
 from conformance.clauses import DOCUMENTS, Clause, known
@@ -31,7 +32,6 @@ from conformance.report.terminal import TerminalProgress, summary
 from conformance.requirements import HELD, Requirement, requirements
 from conformance.runner import Options, Runner
 from conformance.selection import Selection
-from conformance.teaching import in_order
 from conformance.testee import Door
 from conformance.verdict import Verdict
 from dsdproto.errors import DsdpError
@@ -129,13 +129,13 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _chosen(registry: Registry, selection: Selection, options: argparse.Namespace) -> list[cases.Case]:
-    chosen = selection.of([*registry, *stories.named(registry, selection.ids)])
+    chosen = selection.of([*registry, *stories.cases_by_id(registry, selection.ids)])
     if options.exec is None and options.dial is None:
         # Whoever has these commands alone is asked nothing else.
         chosen = [case for case in chosen if case.joining]
         if not chosen:
             raise DsdpError("none of the selected cases tests joining: also specify a node with --exec or --dial")
-    chosen += stories.more(chosen, options.stories)
+    chosen += stories.extra_cases(chosen, options.stories)
     return in_order(chosen, selection.roles) if options.first else chosen
 
 
@@ -182,7 +182,7 @@ def _node_door(options: argparse.Namespace) -> Door | None:
     """The door of the node itself; None: only joining is under test."""
     if options.exec is not None:
         from conformance.door.exec import ExecDoor
-        from conformance.door.mixed import MixedDoor
+        from conformance.door.mixed import MixedAdapter as MixedDoor
 
         doors = [ExecDoor(command, patience=options.patience) for command in options.exec]
         return doors[0] if len(doors) == 1 else MixedDoor(doors)
@@ -340,7 +340,7 @@ def vectors(options: argparse.Namespace) -> int:
 
 
 def judge(options: argparse.Namespace) -> int:
-    from conformance.referee.capture import judged
+    from conformance.referee.capture import check_file as judged
 
     total = breaches = 0
     for name, found in judged(options.capture):
@@ -383,8 +383,7 @@ def _render(made: Report, options: argparse.Namespace) -> None:
 
         options.badges.mkdir(parents=True, exist_ok=True)
         for badge in made.badges:
-            for prefix in ("level", "rung"):  # Existing pages link to the second name.
-                (options.badges / f"{prefix}-{badge.rung}.svg").write_text(svg(badge, made), "utf-8")
+            (options.badges / f"level-{badge.rung}.svg").write_text(svg(badge, made), "utf-8")
         for document in made.documents:
             if document.name in DOCUMENTS:  # a report that is rendered again is a file from anywhere
                 (options.badges / f"{document.name}.svg").write_text(document_svg(document, made), "utf-8")
@@ -424,7 +423,5 @@ def certificates(options: argparse.Namespace) -> int:
 
     _, node = issue(options.directory)
     print(f"certificates for the node under test: {node}  (node.key, node.pem, authority.pem)")
-    print(
-        f"for the suite: {PROG} run --dial HOST:PORT --role ROLE --certificates {quoted(str(options.directory))}"
-    )
+    print(f"for the suite: {PROG} run --dial HOST:PORT --role ROLE --certificates {quoted(str(options.directory))}")
     return PASSED

@@ -13,7 +13,7 @@ from hashlib import sha256
 from math import log, log1p, log2
 from struct import pack, unpack
 
-M32, M64 = 2**32 - 1, 2**64 - 1
+M32 = 2**32 - 1
 
 
 def nearest(x: Decimal | float) -> int:

@@ -356,7 +356,7 @@ class Runner:
         itself was not there to listen or to answer."""
         outcome = concluded(case, trial, error, self.options.clauses)
         stall = self._stalls.worst_since(trial.began)
-        excuse = _retry.excuse(trial, error, outcome.findings, stall) if outcome.verdict in BROKEN else ""
+        excuse = _retry.timing_explanation(trial, error, outcome.findings, stall) if outcome.verdict in BROKEN else ""
         if outcome.verdict in BROKEN and trial.delays and trial.is_busy:
             trial.note(f"the machine was busy, and {trial.delays[0]}")
         if stall and excuse:

@@ -7,10 +7,12 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import cached_property
 
-from conformance._role_scope import adds_evidence, binds, documents_of
+from conformance._implementation_order import in_order
+from conformance._role_scope import applies_to_role as binds
+from conformance._role_scope import documents_of
+from conformance._role_scope import is_supported_optional as adds_evidence
 from conformance.case import Case, Level, Rung
 from conformance.clauses import known
-from conformance.teaching import in_order
 from dsdproto.errors import DsdpError
 from dsdproto.registry import Role
 

@@ -26,19 +26,17 @@ SPEC = Path(__file__).parents[1] / "SPEC.md"
 POINTER = re.compile(
     r"^(?P<heading>#+ (?P<title>[^\n]+))\n\n(?:See|Stands in) \[(?P<file>spec/[\w-]+\.md)\]\([^)\n]+\)\.\n", re.M
 )
-"""A heading whose text is in another file. Up to draft 5, SPEC.md had these itself, worded "Stands in"."""
+"""A heading whose text is in another file. Frozen drafts up to 5 word it "Stands in"."""
 ADDED = re.compile(r"^\| in \| key \|.*\n.*\n((?:\|.*\n)+)", re.M)
 """An extension's table of the fields that it adds to core messages."""
 _INDEX = re.compile(r"^\| heading \| within \|.*\n.*\n((?:\|.*\n)+)", re.M)
 _LINK = re.compile(r"\[(?P<title>.+)\]\((?P<target>(?P<file>[^#]+)#.+)\)")
 _NUMBERED_HEADING = re.compile(r"^#{2,3} (\d[\d.]*|Appendix [A-Z])", re.M)
-_LEGACY_ANCHOR = re.compile(r'<a id="[^"]+"></a>(?:\n\n)?')
-"""Keeps links to a moved or renamed heading working."""
 
 
 def with_pointers(spec: Path = SPEC) -> str:
-    """Return SPEC.md without HTML anchors, and with a :data:`POINTER` in place for each row of Appendix C."""
-    return _insert_pointers(_LEGACY_ANCHOR.sub("", spec.read_text("utf-8")))
+    """Return SPEC.md with a :data:`POINTER` in place for each row of Appendix C."""
+    return _insert_pointers(spec.read_text("utf-8"))
 
 
 @lru_cache(maxsize=8)
@@ -94,7 +92,7 @@ def _section_key(title: str) -> tuple[int, ...]:
 
 
 def _expand_pointer(spec: Path, pointer: re.Match[str]) -> str:
-    text = _LEGACY_ANCHOR.sub("", (spec.parent / pointer["file"]).read_text("utf-8"))
+    text = (spec.parent / pointer["file"]).read_text("utf-8")
     found = re.search(rf"^(#+) {re.escape(pointer['title'])}\n", text, re.M)
     if found is None:
         raise ValueError(f"{pointer['file']} has no heading {pointer['title']!r}, which {spec.name} points to")

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from conformance.wording import shown
+from conformance._formatting import shown
 from dsdproto.registry import DismissReason, ErrorCode
 from dsdproto.wire.messages import Dismiss, Error
 

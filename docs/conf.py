@@ -1,6 +1,6 @@
 """Sphinx configuration for `make docs`. The site is built from the repository's Markdown files.
 
-The table of contents, command help, API docstrings and old import paths are generated while the pages are read.
+The table of contents, command help and API docstrings are generated while the pages are read.
 """
 
 from __future__ import annotations
@@ -10,14 +10,12 @@ import os
 import re
 import shutil
 from collections.abc import Iterator
-from importlib import import_module
 from pathlib import Path
 
 from pygments.lexers import TextLexer
 from sphinx.application import Sphinx
 
 from conformance.cli import parser as suite_parser
-from dsdproto import old_paths
 from reference_nodes.cli.main import make_parser
 
 project = html_title = "DSDP"
@@ -74,23 +72,13 @@ def docstrings(page: str) -> Iterator[str]:
         yield "\n".join([f"\n## {module}\n", "```{eval-rst}", *lines, "```\n"])
 
 
-def moved_modules() -> str:
-    moved = dict(old_paths.MOVED)
-    for package in ("conformance", "dsdplab", "dsdpmodels", "reference_nodes"):
-        moved |= import_module(f"{package}._moved").MOVED
-    rows = [f"| `{old}` | `{old_paths.current_path(old)}` |\n" for old in sorted(moved)]
-    return "".join(["\n| Old path | Current path |\n|---|---|\n", *rows])
-
-
 def complete(app: Sphinx, name: str, source: list[str]) -> None:
     if name == root_doc:
         source[0] += "".join(manual(source[0]))
     elif name == "docs/reference/commands":
         source[0] += "".join([*helps(make_parser()), *helps(suite_parser())])
     elif name == "docs/reference/api":
-        source[0] += "".join([moved_modules(), *docstrings(source[0])])
-    elif re.fullmatch(r"docs/[^/]+", name):  # These pages only forward old links.
-        source[0] = f"---\norphan: true\nnosearch: true\n---\n{source[0]}"
+        source[0] += "".join(docstrings(source[0]))
     elif name in BELOW:
         listed = (Path(app.srcdir) / "README.md").read_text("utf-8").partition("\n## Manual\n")[2]
         pages = [page for pattern in BELOW[name] for page in sorted(Path(app.srcdir).glob(f"{pattern}.md"))]

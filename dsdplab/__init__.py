@@ -2,7 +2,3 @@
 
 Nothing here is needed to run a node; `reference_nodes` never imports it.
 """
-
-from dsdplab import _moved
-
-_moved.install()

@@ -2,7 +2,3 @@
 
 A verifier scores with them and a drafter proposes with them. Start at `base`.
 """
-
-from dsdpmodels import _moved
-
-_moved.install()

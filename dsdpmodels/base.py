@@ -25,8 +25,7 @@ import numpy as np
 
 from dsdproto.errors import DsdpError
 from dsdproto.policy.batching import PREFILL_CHUNK
-from dsdproto.registry import MAX_GUESSES as MAX_GUESSES
-from dsdproto.roles.work import CacheLayout as CacheLayout
+from dsdproto.roles.work import CacheLayout
 
 
 class _Named(DsdpError):

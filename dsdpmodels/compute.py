@@ -19,8 +19,6 @@ NO_GPU = "DSDP_NO_GPU"
 """Environment variable that makes the device ``auto`` select the CPU, also in child processes."""
 EQUAL_BITS = "DSDP_EQUAL_BITS"
 """Environment variable that makes PyTorch use its CPU attention code on a GPU: slower, but possibly batch-invariant."""
-PACKING = "DSDP_PACKING"
-"""Environment variable that sets :attr:`Compute.packing` where that is None, in child processes too."""
 LATEST_PACKING = 2
 PACKING_CLASS = "dsdp-packing-2"
 """Added to the kernels of a numeric profile if packing version 2 changes the logits."""
@@ -59,7 +57,7 @@ class Compute:
     max_context: int | None = None
     """Maximum tokens of prompt and response. None: the least of the model's limit, :data:`CONTEXT` and what fits."""
     packing: int | None = None
-    """How the built-in engine stores quantized weights. 1: as in releases up to 0.4.0, with their numeric profiles.
+    """How the built-in engine stores quantized weights. 1: plain scales, for the receipts that name them.
     2: `:q4` uses fitted scales, and K-quants in a model with four-bit matrices keep their bit width."""
     batch_invariant: bool = True
     """False: llama.cpp uses its fastest settings, skips the probe and claims no numeric profile (clause S-16).

@@ -11,9 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdproto.errors import NodeError
-from dsdpsystem._files import CANNOT_SYNC as CANNOT_SYNC
-from dsdpsystem._files import replace
-from dsdpsystem._files import sync_directory as sync_directory
+from dsdpsystem._files import replace, sync_directory
 
 HOME_VARIABLE = "DSDP_HOME"
 

@@ -8,15 +8,16 @@ from pathlib import Path
 
 import numpy as np
 
+from dsdpmodels._engine_selection import OWN, TORCH, check_target_engine, choose
+from dsdpmodels.files._hub.partial_download import missing
+
 from ._engine_selection import choose_for_drafter
 from ._head_selection import head_to_load
 from .base import DraftBackend, TargetBackend, UnsupportedModel
-from .choice import OWN, TORCH, check_target_engine, choose
 from .compute import CONTEXT, NO_BATCH_INVARIANCE, NO_KV_CACHE_TYPE, Compute
 from .engines import Engine, LoadRequest, SplitsModels, engine_for
 from .files._shipped_draft import read_shipped
 from .files.hf_files import LlamaConfig, from_bf16, read_config, read_json, read_weights
-from .files.hub_layers import missing
 from .files.models_store import ModelError, ModelFiles
 from .files.scratch import Say, silent
 from .files.tokens import speaks_otherwise, text_of, vocabulary

@@ -10,10 +10,10 @@ from collections.abc import Hashable, Sequence
 
 import numpy as np
 
+from dsdpmodels._ngram_index import LONGEST, SHORTEST, Index
 from dsdproto.prefix import common_prefix_length
 
 from .base import BadRequest, Candidates, Counters, ExpandRequest, check_tree, path_to
-from .repeats import LONGEST, SHORTEST, Index
 
 CHOICES = 4  # distinct continuations offered per node
 _ANY_TOKEN = 1 << 31  # the lookup works for every vocabulary

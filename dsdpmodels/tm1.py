@@ -6,6 +6,8 @@ from collections.abc import Hashable, Sequence
 
 import numpy as np
 
+from dsdpmodels._testmodel.layers import LayersStage
+from dsdpmodels._testmodel.layers import stage_info as held_of
 from dsdproto._images import ImageToken, with_placeholders
 from dsdproto.prefix import common_prefix_length
 from dsdproto.registry import STATE_BLOCK
@@ -13,7 +15,6 @@ from dsdproto.sampling.parameters import Q16
 from dsdproto.state.names import TM1_LAYOUT
 from dsdproto.testmodel import CONTEXT_START, LAYERS, STATE_VALUES, ModelNameError, TestModel, advance, state_row
 
-from ._tm1_layers import LayersStage, held_of
 from .base import (
     BadRequest,
     CacheFull,

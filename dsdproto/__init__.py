@@ -5,7 +5,3 @@ as arguments; what should happen leaves as effects (:mod:`dsdproto.effects`). Da
 
 ``bytes -> frame -> CBOR item -> message (typed, validated) -> role machine -> effects -> actor -> node``
 """
-
-from dsdproto import old_paths
-
-old_paths.install(old_paths.MOVED)

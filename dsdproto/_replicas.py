@@ -1,6 +1,6 @@
 """Recognize replicas: targets that run the same weights, on any engine or device (spec/replicas.md).
 
-An offer identifies its weights twice. Its ``source`` is the same for every engine, but older nodes omit it. The
+An offer identifies its weights twice. Its ``source`` is the same for every engine, but is optional. The
 ``weights`` line of its profile text depends on the engine. Offers that share either id are replicas.
 """
 
@@ -38,6 +38,5 @@ def replica_ids(offer: ModelOffer, others: Iterable[ModelOffer]) -> frozenset[st
 
 def shared_profile_text(source: bytes) -> str:
     """Return the profile text of a stream that any replica may generate (clause RP-3)."""
-    # Clients of 0.3.0 ignore the profile's digest, and look for this line instead.
     promise = "promise=same tokens in practice, not bit-identical"
     return f"weights={source.hex()}\ndtype=any\nkernels=any\nthreads=any\n{promise}\n"

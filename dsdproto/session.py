@@ -14,8 +14,6 @@ from dsdproto.wire.messages import Contract, ModelOffer, Sampling
 from dsdproto.wire.parameters import Parameters, decode_parameters
 
 NOTHING = Parameters()
-SCORE_UNITS = 16
-"""Scores are in 1/16 of a bit: u8 = -16 log2 p (clause D-5)."""
 
 
 def chain_of(contract: Contract, committed: tuple[int, ...] = ()) -> PrefixChain:

@@ -6,12 +6,10 @@ import hashlib
 from dataclasses import dataclass
 
 from dsdproto.errors import PeerError
-from dsdproto.registry import GREASE_FEATURES, VERSION, ErrorCode, Feature, MessageType, Role
+from dsdproto.registry import GREASE_FEATURES, ErrorCode, Feature, MessageType, Role
 from dsdproto.wire import cbor
 from dsdproto.wire.messages import Hello
 
-VERSION_MIN = VERSION
-VERSION_MAX = VERSION
 KNOWN_FEATURES = frozenset(int(feature) for feature in Feature)
 KNOWN_ROLES = frozenset(int(role) for role in Role)
 

@@ -65,7 +65,7 @@ def _outcomes(leader: LeaderState, peer: Peer) -> list[DraftOutcomes]:
 
 def _reason(peer: Peer, outcomes: Sequence[DraftOutcomes], targets: set[tuple[int, bytes]]) -> str | None:
     """Return the reason code for one drafter, or None."""
-    offered, paused = _vocabularies(peer, Role.DRAFTER), peer.worth is not None and peer.worth.resting
+    offered, paused = _vocabularies(peer, Role.DRAFTER), bool(peer.is_paused)
     if offered and targets and not offered & targets:
         return "vocabulary"
     if not outcomes:

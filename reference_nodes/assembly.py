@@ -11,6 +11,9 @@ from typing import Any, TypeVar
 
 import trio
 
+from dsdpmodels._memory_check import InsufficientMemory as NoRoom
+from dsdpmodels._memory_check import check_memory as check_room
+from dsdpmodels._memory_check import estimate_from_headers as wanted
 from dsdpmodels._memory_check import with_room_for_drafter
 from dsdpmodels.base import (
     TargetBackend,
@@ -27,20 +30,19 @@ from dsdpmodels.base import (
     state_form,
     takes_trees,
 )
+from dsdpmodels.files._served_names import remember
 from dsdpmodels.files.models_store import locate, locate_some
-from dsdpmodels.files.served import remember
 from dsdpmodels.loading import layers_of
-from dsdpmodels.room import NoRoom, check_room, wanted
 from dsdproto._image_transfer import ImageTransfer
 from dsdproto.effects import Effect
 from dsdproto.node import NodeMachine, RoleMachine
 from dsdproto.registry import MAX_PAYLOAD, VERSION, Feature, Role
+from dsdproto.roles._external_verifier import ExternalVerifier as EngineSeats
+from dsdproto.roles._pipeline_stages import Group, GroupConfig
 from dsdproto.roles._pool_head import PoolHead
 from dsdproto.roles._pool_stages import PoolGroup
 from dsdproto.roles.client import Clients, SessionItem
 from dsdproto.roles.drafter import LOOKAHEAD, MAX_WIDTH, Drafter, DrafterConfig
-from dsdproto.roles.engine_seat import EngineSeats
-from dsdproto.roles.group import Group, GroupConfig
 from dsdproto.roles.head import Head
 from dsdproto.roles.layout import Layout
 from dsdproto.roles.leader import Leader, LeaderConfig
@@ -49,13 +51,15 @@ from dsdproto.roles.signing import Notary
 from dsdproto.roles.stage import Stage
 from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.roles.voter import Voter
-from dsdproto.state.names import Form
+from dsdproto.state.names import KvFormat
 from dsdproto.wire.messages import Hello, Limits, ModelOffer
 from reference_nodes.about import agent
 from reference_nodes.config import ConfigError, NodeConfig
-from reference_nodes.runtime.holding import LoadedHead, LoadedStage, assistant_of, load_some, part_of, pipeline_of
+from reference_nodes.runtime._progress import still
+from reference_nodes.runtime._stage_loading import LoadedHead, LoadedStage, assistant_of, pipeline_of
+from reference_nodes.runtime._stage_loading import load_layer_range as load_some
+from reference_nodes.runtime._stage_loading import parse_layer_range as part_of
 from reference_nodes.runtime.offers import LoadedTarget, Say, load_drafter, load_verifier
-from reference_nodes.runtime.patience import still
 from reference_nodes.sessions import SessionBook
 from reference_nodes.votes import open_votes
 from reference_nodes.votes.journal_sqlite import SqliteJournal
@@ -251,7 +255,7 @@ def role_machine(
 
 
 def _verifying(
-    config: NodeConfig, backend: TargetBackend, offer: ModelOffer, notary: Notary | None, state: Form | None = None
+    config: NodeConfig, backend: TargetBackend, offer: ModelOffer, notary: Notary | None, state: KvFormat | None = None
 ) -> VerifierConfig:
     rows = min(config.max_rows, backend.max_rows)
     return VerifierConfig(
@@ -276,12 +280,12 @@ def _verifying(
     )
 
 
-def _local_form(backend: TargetBackend) -> Form | None:
+def _local_form(backend: TargetBackend) -> KvFormat | None:
     """Return the format in which a target without a numeric profile stores its own state (clause DK-6)."""
     form = state_form(backend)
     if form is None or backend.profile.identical:
         return None
-    return Form(backend.profile.digest, *form, checkpoint_bytes_of(backend))
+    return KvFormat(backend.profile.digest, *form, checkpoint_bytes_of(backend))
 
 
 def _head(config: NodeConfig, head: LoadedHead, machine: NodeMachine, notary: Notary | None) -> Head:
@@ -310,12 +314,12 @@ def _with_secret(config: NodeConfig) -> LeaderConfig:
     return replace(config.leader, secret=os.urandom(32) if identity is None else identity.secret("dsdp leader"))
 
 
-def form_of(target: LoadedTarget) -> Form | None:
+def form_of(target: LoadedTarget) -> KvFormat | None:
     """In which form state passes between it and others; None where it promises no equal bits (clause ST-2)."""
     form, profile = state_form(target.backend), target.offer.profile
     if form is None or profile is None or not promises_bits(target.offer.profile_text or ""):
         return None
-    return Form(profile, *form, checkpoint_bytes_of(target.backend))
+    return KvFormat(profile, *form, checkpoint_bytes_of(target.backend))
 
 
 def restore_votes(config: NodeConfig, machine: NodeMachine, say: Say) -> SqliteJournal:

@@ -14,7 +14,6 @@ iterator says Interrupted, then Resumed, and goes on where it was (:mod:`referen
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -48,7 +47,6 @@ from dsdproto.sampling import SamplingParameters
 from dsdproto.session import is_scoring
 from dsdproto.wire.messages import Contract, Image, Sampling
 from dsdproto.wire.parameters import Parameters, encode_parameters
-from reference_nodes._recovery import MAX_RECONNECTS as MAX_RECONNECTS
 from reference_nodes._recovery import Loader
 from reference_nodes._retry import RetryLoop
 from reference_nodes.running import Node
@@ -73,7 +71,6 @@ __all__ = [
     "open_session",
 ]
 
-log = logging.getLogger("dsdp.client")
 
 LEADER_WAIT = 10.0
 PATIENCE = 30.0

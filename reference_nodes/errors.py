@@ -7,7 +7,6 @@ gives both. Protocol faults of a peer are :class:`dsdproto.errors.PeerError`; th
 from __future__ import annotations
 
 from dsdproto.errors import DsdpError
-from dsdproto.errors import NodeError as NodeError
 
 
 class UsageError(DsdpError):

@@ -26,21 +26,28 @@ from typing import Any
 
 import trio
 
-from dsdproto.errors import DsdpError
+from dsdproto.errors import DsdpError, NodeError
 from dsdproto.identity import node_id_text
 from dsdproto.registry import ALPN_WEIGHTS, Role
-from dsdproto.roles.engine_seat import EngineSeats
+from dsdproto.roles._external_verifier import ExternalVerifier as EngineSeats
 from dsdproto.wire.messages import Clear, Endpoint, Hello, PeerReport
 from reference_nodes._disk_cache.files import FOLDER
 from reference_nodes._disk_cache.store import DiskStore
 from reference_nodes._lifecycle.cache_clearing import CacheClearing
+from reference_nodes._lifecycle.draining import SIGNALS
+from reference_nodes._lifecycle.draining import wait_for_shutdown as farewell
+from reference_nodes._lifecycle.notices import log_notices as tell
+from reference_nodes._lifecycle.renewal import Renewal, authority_of
+from reference_nodes._lifecycle.renewal import rejoin_if_overdue as rejoined
+from reference_nodes._lifecycle.revocation import Revocation
+from reference_nodes._lifecycle.revocation import trust_message_handler as beside
 from reference_nodes._lifecycle.route_selection import RouteSelector
-from reference_nodes._voting import VOTER_STOPPED, VoterSupervisor
+from reference_nodes._lifecycle.voter_supervisor import VOTER_STOPPED, VoterSupervisor
+from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.assembly import hello_of, load_models, machine_of, sink_of
 from reference_nodes.config import ConfigError, NodeConfig, config_of, parse_address
-from reference_nodes.errors import NodeError, leaves
+from reference_nodes.errors import leaves
 from reference_nodes.joining._handler import JoinHandler
-from reference_nodes.leaving import SIGNALS, farewell
 from reference_nodes.network._gate import Arrival, Gate
 from reference_nodes.network._guests import GuestLinks
 from reference_nodes.network._key_log import key_log
@@ -58,17 +65,14 @@ from reference_nodes.network.interfaces import (
 )
 from reference_nodes.network.link import Link, LinkOptions
 from reference_nodes.network.peers import MAX_HANDSHAKES, Accept, Peers
-from reference_nodes.network.presence import Places, Presence
+from reference_nodes.network.presence import ListenAddresses as Places
+from reference_nodes.network.presence import Presence
 from reference_nodes.network.state_links import StateLinks
 from reference_nodes.network.transport import Opened, PlainTransport, TlsTransport
 from reference_nodes.network.txt import Description
-from reference_nodes.notices import tell
-from reference_nodes.plain import begin_log
-from reference_nodes.renewal import Renewal, authority_of, rejoined
-from reference_nodes.revocation import Revocation, beside
 from reference_nodes.running import Node
+from reference_nodes.runtime._stage_loading import LoadedHead
 from reference_nodes.runtime.descriptors import raise_limit
-from reference_nodes.runtime.holding import LoadedHead
 from reference_nodes.runtime.host import Host, HostFailed
 from reference_nodes.runtime.job_trace import JobTrace
 from reference_nodes.runtime.offers import Say
@@ -76,7 +80,7 @@ from reference_nodes.sessions import SessionBook
 from reference_nodes.status import status_text
 from reference_nodes.trust import NodeIdentity
 from reference_nodes.trust._limits import check_roles
-from reference_nodes.trust.notary import NodeNotary
+from reference_nodes.trust._receipt_signer import NodeNotary
 
 log = logging.getLogger("dsdp.node")
 

@@ -22,13 +22,9 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from dsdpmodels import disk
-from dsdpmodels.disk import CANNOT_SYNC as CANNOT_SYNC
-from dsdpmodels.disk import HOME_VARIABLE as HOME_VARIABLE
-from dsdpmodels.disk import NoHome as NoHome
-from dsdpmodels.disk import home as home
-from dsdpmodels.disk import sync_directory, write_new
-from dsdpsystem._files import inherit_owner, replace
-from reference_nodes.errors import NodeError
+from dsdpmodels.disk import write_new
+from dsdproto.errors import NodeError
+from dsdpsystem._files import inherit_owner, replace, sync_directory
 
 DEFAULT_NAME = "default"
 CLIENT_NAME = "client"

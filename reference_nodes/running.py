@@ -272,12 +272,6 @@ class Node:
         usable = [link for link in ranks if any_leader or can_delegate or any(ranks[link])]
         return sorted(usable, key=ranks.__getitem__, reverse=True)
 
-    async def leader_again(self, lost: bytes, started: Started | None, features: Collection[Feature]) -> int:
-        """Wait for the first of :meth:`leaders_for`."""
-        while not (links := self.leaders_for(started.model if started else "", started, lost, features)):
-            await self.peers.wait_for_change()
-        return links[0]
-
     def targets(self) -> set[str]:
         """Return the names of the models that this node or a linked one verifies."""
         hellos = self._verifier_hellos()

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 import trio
 
 from dsdproto.effects import DownCause
+from dsdproto.errors import NodeError
 from dsdproto.roles.client import (
     Client,
     Committed,
@@ -28,7 +29,6 @@ from dsdproto.roles.client import (
 from dsdproto.session import parameters_of
 from dsdproto.wire.messages import Contract, DrafterEntry
 from dsdproto.wire.parameters import encode_parameters
-from reference_nodes.errors import NodeError
 
 Item = Started | Committed | Interrupted | Resumed | Completed
 """A stream event: the session was accepted, tokens became final, the stream stalled, it resumed, or it ended."""
@@ -163,11 +163,6 @@ class Session:
     def can_restart(self) -> bool:
         """Whether the request may start over, because its client has received nothing."""
         return self.discards or not self.tokens
-
-    @property
-    def unheard(self) -> Failed | None:
-        """:attr:`cut`, if no leader has accepted the session yet."""
-        return self.cut if self.opened is None else None
 
     def allow_restart(self) -> None:
         """Promise that the reader passes no token on before the end, and discards them all on :class:`Restarted`."""

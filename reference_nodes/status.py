@@ -12,15 +12,15 @@ from dsdpmodels.base import ReportsUsage, promises_bits
 from dsdproto.commit.ballot import Ballot
 from dsdproto.commit.quorum import leader_of
 from dsdproto.identity import node_id_text
+from dsdproto.policy._draft_speedup import Mean
 from dsdproto.policy.cost import CostModel
-from dsdproto.policy.pace import Mean
 from dsdproto.registry import Method, Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader
+from dsdproto.roles.leader._audit_queue import Contradiction
 from dsdproto.roles.leader._autoscaling import drafters_needed, verifiers_needed
 from dsdproto.roles.leader._gains import planner_for
-from dsdproto.roles.leader.audit_book import Contradiction
 from dsdproto.roles.leader.opening import sessions_of
 from dsdproto.roles.leader.session import WASTE_CAUSES
 from dsdproto.roles.leader.session import Session as LeaderSession
@@ -32,10 +32,10 @@ from reference_nodes._display.names import machine_name
 from reference_nodes._display.survival import engine_name
 from reference_nodes._drafter_status import REASONS, contributions, speedups_by_node, unused_drafters
 from reference_nodes._host_info import host_document
+from reference_nodes._lifecycle.notices import notices
 from reference_nodes.network._known_members import known_members
 from reference_nodes.network._status_size import fit, keep_entries
 from reference_nodes.network.link import Link
-from reference_nodes.notices import notices
 from reference_nodes.running import Node
 from reference_nodes.runtime.executors import HasBackend
 
@@ -315,9 +315,9 @@ def _load(cost: CostModel | None) -> dict[str, Any]:
 def _drafters(leader: Leader) -> list[dict[str, Any]]:
     """Those that drafted lately; one rests that adds next to nothing to the others."""
     return [
-        {"node": node_id_text(each.node_id), "resting": each.worth.resting}
+        {"node": node_id_text(each.node_id), "resting": each.is_paused}
         for each in leader.links.values()
-        if each.worth is not None
+        if each.is_paused is not None
     ]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from conformance.chaos._clients import ENOUGH, checked_outcomes, client_config  # noqa: F401
+from conformance.chaos._clients import checked_outcomes, client_config
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Town
 from conformance.verdict import Inconclusive, Unsupported

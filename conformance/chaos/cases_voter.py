@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from conformance.chaos._single_voter import PeerConnector, prepare_two_blocks, start_single_voter  # noqa: F401
+from conformance.chaos._single_voter import prepare_two_blocks, start_single_voter
 from conformance.chaos.registering import chaos_case
 from conformance.chaos.town import Town as ChaosCluster
 from conformance.verdict import Failed

@@ -18,8 +18,8 @@ from typing import Any
 
 import trio
 
-from conformance.chaos.casting import Casting
-from conformance.chaos.network import Way, Wire
+from conformance.chaos._node_assignment import NodeAssignment as Casting
+from conformance.chaos.network import Wire
 from conformance.chaos.pool import Mortal, Pool, Stock
 from conformance.chaos.reader import Reader
 from conformance.chaos.tap import Tap
@@ -27,7 +27,7 @@ from conformance.live._kit.final_checks import refereed
 from conformance.live._kit.hello import hello_of
 from conformance.live._kit.peer import Peer
 from conformance.live._kit.sessions import Model, Session, make_session
-from conformance.reach._answers import started
+from conformance.reach._responses import parse_start_response as started
 from conformance.reach.dial import Dial, Refused, Unreachable
 from conformance.reach.pki import Identity, key_pem, pem
 from conformance.reach.process import SHOWN_STDERR, START_SECONDS, DoorBroken, DoorSilent
@@ -133,10 +133,6 @@ class Node:
         """All its wires to other nodes, whoever dials."""
         mine = list(self.wires.values())
         return mine + [node.wires[self.name] for node in self.town.nodes.values() if self.name in node.wires]
-
-    def ways_out(self) -> list[tuple[Wire, Way]]:
-        """Everything that it says to others travels on these."""
-        return [(wire, wire.there if wire in self.wires.values() else wire.back) for wire in self.around()]
 
     def isolate(self) -> None:
         """Its links stay up and silent, both ways."""

@@ -2,10 +2,3 @@
 
 The verbs of the exec door are data here (:mod:`.verbs`), from which its schema is made.
 """
-
-import sys
-
-from conformance.reach import pki, process
-
-# The names that these two have in version 0.1.0.
-sys.modules.update({f"{__name__}.pki": pki, f"{__name__}.process": process})

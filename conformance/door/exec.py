@@ -15,11 +15,11 @@ from conformance.case import FIRST_STAGE, WELCOME, Case, Rung
 from conformance.chaos.pool import Pool, Stock
 from conformance.chaos.town import chaos_trial
 from conformance.live._kit.harness import HELLO_SECONDS, Site, ask, live_trial, shut_out
-from conformance.reach._answers import started
+from conformance.reach._listen_addresses import reserve_addresses as free_places
+from conformance.reach._responses import parse_start_response as started
 from conformance.reach.dial import Dial, Refused, Unreachable
-from conformance.reach.exec import ExecTestee
+from conformance.reach.exec import ExecClient as ExecTestee
 from conformance.reach.pki import Authority, key_pem, pem
-from conformance.reach.places import free_places
 from conformance.reach.process import SHOWN_STDERR, START_SECONDS, Answer, DoorBroken, DoorSilent, Process, Refusal
 from conformance.testee import About
 from conformance.trial import STEP_SECONDS, Trial

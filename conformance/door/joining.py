@@ -19,9 +19,10 @@ import trio
 from conformance.case import FLEET_COMMAND, JOIN_COMMAND, TOKEN_COMMAND, Case
 from conformance.live._kit.authority import JoinerHarness
 from conformance.live._kit.newcomer import AuthorityHarness
-from conformance.reach.command import START_SECONDS, TOKEN, Running, filled, running
+from conformance.reach._listen_addresses import reserve_addresses as free_places
+from conformance.reach.command import START_SECONDS, TOKEN, filled, running
+from conformance.reach.command import RunningCommand as Running
 from conformance.reach.pki import Authority
-from conformance.reach.places import free_places
 from conformance.testee import About, Door
 from conformance.trial import Trial
 from conformance.verdict import Conclusion, Skipped, Unsupported

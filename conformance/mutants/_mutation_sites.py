@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from conformance.mutants.patching import Patch
-from dsdproto.old_paths import current_path
 
 OFF_BY_ONE = {ast.Lt: "<=", ast.LtE: "<", ast.Gt: ">=", ast.GtE: ">"}
 """The off-by-one replacement for each comparison operator."""
@@ -47,8 +46,6 @@ def source_of(module: str) -> str:
     spec = importlib.util.find_spec(module)
     if spec is None or spec.origin is None:
         raise ModuleNotFoundError(module)
-    if (current := current_path(module)) != module:  # A patch of an alias would not reach the module's importers.
-        raise ModuleNotFoundError(f"{module} has moved to {current}")
     return Path(spec.origin).read_text("utf-8")
 
 

@@ -43,7 +43,7 @@ MUTANTS = (
            (Patch(CHECKS, Unchecked("V-2")),)),
     Mutant("verifier-unasked-progress", "sends PROGRESS to leaders that do not know it", "C-17", "verifier",
            ("verifier/overloaded",),
-           (Patch("dsdproto.roles.verifier.room", "return Feature.PROGRESS in self.features.get(guest.key[0], ())", "return True"),
+           (Patch("dsdproto.roles.verifier._admission", "return Feature.PROGRESS in self.features.get(guest.key[0], ())", "return True"),
             Patch("dsdproto.connection", Unchecked(within="_check_kind", about="_negotiated"))), hopeless=True),
     Mutant("verifier-ignores-a-second", "ignores a second VERIFY before the VERDICT", "V-3", "verifier",
            ("verifier/verify-while-waiting",),

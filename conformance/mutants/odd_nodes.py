@@ -3,7 +3,7 @@
 # ruff: noqa: E501 (pieces of source stand as they are)
 from __future__ import annotations
 
-from conformance.mutants._guesses import WITH_HEAD
+from conformance.mutants._draft_head import WITH_HEAD
 from conformance.mutants.kinds import CHAOS, Odd
 from conformance.mutants.patching import Patch
 

@@ -19,7 +19,6 @@ from difflib import SequenceMatcher
 from types import CodeType, ModuleType
 
 from conformance.mutants.checks import PatchError, Unchecked
-from dsdproto.old_paths import AliasingLoader, current_path
 
 __all__ = ["Patch", "PatchError", "Unchecked", "install"]
 
@@ -36,9 +35,6 @@ class Patch:
     module: str
     old: str | Unchecked
     new: str = ""
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "module", current_path(self.module))
 
     def applied(self, source: str) -> str:
         """Raises PatchError unless ``old`` is there exactly once."""
@@ -74,7 +70,7 @@ def _literal(text: str) -> str:
     return quoted if text.count('"') <= text.count("'") else repr(text)
 
 
-class _Loader(AliasingLoader):
+class _Loader(importlib.machinery.SourceFileLoader):
     """Compiles the changed source; nothing is read from or written to the cache of compiled modules."""
 
     def __init__(self, name: str, path: str, patches: Sequence[Patch]) -> None:

@@ -80,7 +80,7 @@ SURVIVORS = (
     Survivor(
         "invents-times", "reports that every forward pass took one microsecond", "V-13",
         "Only the verifier knows the real duration. The suite does test that reported times do not affect a leader's output tokens.",
-        "verifier", _patch("dsdproto.roles.verifier.results", "compute_us=round(done.seconds * 1e6)", "compute_us=1"),
+        "verifier", _patch("dsdproto.roles.verifier.results", "compute_us=wire_us(done.seconds)", "compute_us=1"),
     ),
     Survivor(
         "owes-three", "accepts a third FOLLOW before it has answered the first", "V-15",

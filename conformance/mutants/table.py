@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
+from conformance.mutants import _access as _entrance
 from conformance.mutants import (
     _bytes,
     _disk,
     _drafts,
-    _entrance,
-    _guesses,
     _guests,
     _images,
     _links,
     _pools,
     _prefill,
     _probes,
-    _remembering,
     _replicas,
     _retention,
     _role_changes,
@@ -27,10 +25,8 @@ from conformance.mutants import (
     _weights,
     broken_audits,
     broken_bytes,
-    broken_company,
     broken_details,
     broken_followers,
-    broken_guesses,
     broken_histories,
     broken_leaders,
     broken_links,
@@ -42,6 +38,10 @@ from conformance.mutants import (
     broken_state,
     broken_workers,
 )
+from conformance.mutants import _draft_head as _guesses
+from conformance.mutants import _peer_changes as broken_company
+from conformance.mutants import _response_history as _remembering
+from conformance.mutants import _spec_misreadings as broken_guesses
 from conformance.mutants.kinds import Mutant, Odd
 from conformance.mutants.odd_nodes import ODD as ALL_ODD
 

@@ -18,11 +18,11 @@ from typing import IO
 from conformance.case import Case, Rung, load
 from conformance.door.dial import Dial, DialDoor
 from conformance.door.exec import ExecDoor
-from conformance.mutants import warm
+from conformance.mutants import _fork_server as warm
 from conformance.mutants.kinds import CHAOS, EXEC, STARTED
 from conformance.mutants.patching import PATCHES, Patch
+from conformance.reach._listen_addresses import reserve_addresses as free_places
 from conformance.reach.pki import issue
-from conformance.reach.places import free_places
 from conformance.runner import Options, Runner
 from conformance.testee import Door
 from conformance.verdict import Verdict

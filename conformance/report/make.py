@@ -9,13 +9,13 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from importlib import metadata
 
+from conformance._implementation_order import FIRST
 from conformance.case import Case, Rung
 from conformance.clauses import document, known
 from conformance.report import _documents, _pairs, _roles, model
 from conformance.requirements import requirements
 from conformance.runner import Options, Result
 from conformance.selection import Selection
-from conformance.teaching import FIRST
 from conformance.testee import About
 from conformance.verdict import Verdict
 from conformance.wirelog import Entry

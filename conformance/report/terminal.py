@@ -7,7 +7,9 @@ from collections.abc import Callable, Mapping
 from typing import TextIO
 
 from conformance.case import Case
-from conformance.report.groups import Group, alike, unjudged
+from conformance.report.groups import Group
+from conformance.report.groups import group_failures as alike
+from conformance.report.groups import group_skipped as unjudged
 from conformance.report.html import headline
 from conformance.report.model import Badge, BadgeState, CaseReport, Document, Report
 from conformance.runner import LIFE_SECONDS, Result

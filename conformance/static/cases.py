@@ -7,7 +7,7 @@ from collections.abc import Callable
 import cbor2
 
 from conformance.case import Level, Rung, case
-from conformance.reach.exec import ExecTestee
+from conformance.reach.exec import ExecClient as ExecTestee
 from conformance.static import vectors
 from conformance.static._roles import roles_of
 from conformance.static.compare import difference

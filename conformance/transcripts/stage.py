@@ -9,7 +9,7 @@ from struct import pack, unpack
 from conformance import reference as ref
 from conformance.example_session import profile_text, vocabulary_digest
 from conformance.transcripts.world import Node, World
-from dsdproto.madeup import hello
+from dsdproto._testing import hello
 from dsdproto.node import NodeMachine
 from dsdproto.registry import CommitProfile, Method, Role
 from dsdproto.roles.client import Client, Clients

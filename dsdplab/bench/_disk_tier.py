@@ -26,7 +26,8 @@ from dsdplab.bench._scaling_conditions import ETHERNET, PROBE_S, URL, WARM_UP_PR
 from dsdplab.bench._up_cluster import DSDP, Started, cores, start_machine, wait_for_event
 from dsdplab.bench.http_client import ChatConnection, TimedResponse
 from reference_nodes._disk_cache.files import FOLDER
-from reference_nodes.cli.output import say, table
+from reference_nodes._display.progress import say
+from reference_nodes.cli.output import table
 from reference_nodes.control._probing import first_draft
 from reference_nodes.errors import UsageError
 

@@ -23,9 +23,11 @@ from dsdplab.bench.spread import spread_text
 from dsdplab.profile.measure import machine
 from dsdproto.wire.messages import Contract
 from reference_nodes._display.fetching import ensure_model
+from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.local import LocalCluster
-from reference_nodes.cli.options import Prompt, UsageError
-from reference_nodes.cli.output import Progress, say, table
+from reference_nodes.cli.output import table
+from reference_nodes.errors import UsageError
+from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 
 TARGET_WIDTHS = Widths(64, 1280, 6, 1, 4, 12, 4352, 248320 // 4)

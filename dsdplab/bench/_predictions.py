@@ -23,8 +23,9 @@ from dsdplab.simulator.plan.compare._layouts import Planner
 from dsdplab.simulator.plan.compare._prediction import predict
 from dsdplab.simulator.plan.hardware._catalog import DEFAULT_CPU
 from dsdplab.simulator.plan.hardware._model_costs import model_costs
+from reference_nodes._display.progress import say
 from reference_nodes.cli.local import LocalCluster, Member, open_local
-from reference_nodes.cli.output import say, table
+from reference_nodes.cli.output import table
 from reference_nodes.client import make_contract
 from reference_nodes.text.generation import generate
 from reference_nodes.text.vocabulary import Vocabulary
@@ -113,8 +114,7 @@ def predictions_text(report: dict[str, Any]) -> str:
     """Format the report for people."""
     speeds = "live_tokens_per_s", "predicted_tokens_per_s"
     rows = [
-        (x["layout"], x["load"], *[f"{x[key]:.1f}" for key in speeds], f"{x['error']:+.0%}")
-        for x in report["cells"]
+        (x["layout"], x["load"], *[f"{x[key]:.1f}" for key in speeds], f"{x['error']:+.0%}") for x in report["cells"]
     ]
     head = "layout", "load", "live tokens/s", "predicted", "error"
     return f"{table(head, rows)}\n\n{report['model']}: the median error is {report['median_error']:.1%}"

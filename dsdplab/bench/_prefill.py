@@ -23,7 +23,6 @@ from dsdplab.bench.state_world import (
     Target,
     cipher_cost,
     hello_of,
-    node_id,
 )
 from dsdplab.simulator.host import SimNode
 from dsdplab.simulator.world import SimLink
@@ -31,6 +30,7 @@ from dsdpmodels.base import TreeRequest
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.loading import layers_of
 from dsdproto import _testing
+from dsdproto._testing import node_id
 from dsdproto.effects import Send
 from dsdproto.node import NodeMachine
 from dsdproto.prefix import short_digest
@@ -39,9 +39,9 @@ from dsdproto.roles.stage import Stage
 from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Assign, Verify
-from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import table
 from reference_nodes.control._prefill_assist import choose_assist_layers
+from reference_nodes.errors import UsageError
 from reference_nodes.runtime._stage_loading import LoadedStage, load_layer_range, pipeline_of
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.text.vocabulary import Vocabulary

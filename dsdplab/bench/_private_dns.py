@@ -19,8 +19,8 @@ from pathlib import Path
 
 import trio
 
+from dsdproto.errors import NodeError
 from reference_nodes.cli.processes import ChildFailed, tail
-from reference_nodes.errors import NodeError
 
 RUN_DIR_VARIABLE = "_DSDP_PRIVATE_DNS"
 """Environment variable that holds the run's temporary directory. It is set only inside the namespaces."""

@@ -26,9 +26,10 @@ from dsdplab.bench._up_cluster import DSDP, Started, start_machine, wait_for_eve
 from dsdplab.bench.http_client import ChatConnection
 from dsdpmodels.files.models_store import locate_text
 from reference_nodes._display.fetching import ensure_model
-from reference_nodes.cli.options import Prompt
-from reference_nodes.cli.output import say, table
+from reference_nodes._display.progress import say
+from reference_nodes.cli.output import table
 from reference_nodes.control._probing import first_draft
+from reference_nodes.text.prompt_files import Prompt
 
 Chat = list[dict[str, str]]
 URL = "http://127.0.0.1:7180"

@@ -25,8 +25,9 @@ from dsdplab.simulator.plan.run import seldom_collected as reduced_gc
 from dsdplab.simulator.plan.scenario import Live
 from dsdplab.simulator.plan.workload import Request
 from dsdpmodels.base import shares_prefixes
-from reference_nodes.cli.options import Prompt, UsageError
 from reference_nodes.draft_models import size_of
+from reference_nodes.errors import UsageError
+from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 
 WARM_UP_TOKENS = 16

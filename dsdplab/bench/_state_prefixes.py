@@ -12,7 +12,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dsdplab.bench.llamacpp import missing, open_llamacpp
-from dsdplab.bench.state_world import NUM_COMPARED_ROWS, Target, VerifierCluster, equal_rows, node_id, time_next_token
+from dsdplab.bench.state_world import NUM_COMPARED_ROWS, Target, VerifierCluster, equal_rows, time_next_token
+from dsdproto._testing import node_id
 from dsdproto.wire.messages import Contract
 from reference_nodes.cli.output import table
 from reference_nodes.text.vocabulary import Vocabulary

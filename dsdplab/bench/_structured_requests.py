@@ -13,7 +13,7 @@ from dsdproto.wire.messages import Contract
 from reference_nodes.client import make_contract
 from reference_nodes.http.requests import read_chat
 from reference_nodes.http.tools import calls_in
-from reference_nodes.text._response import prompt_of
+from reference_nodes.text._prompt import prompt_of
 from reference_nodes.text.catalogue import UNKNOWN_CONTEXT, Target
 from reference_nodes.text.constraint import parameters_of
 from reference_nodes.text.vocabulary import Vocabulary

@@ -16,6 +16,7 @@ import psutil
 import trio
 
 from dsdpmodels.cores import usable_processors, usual_threads
+from dsdpmodels.disk import home
 from dsdproto.identity import parse_node_id
 from dsdproto.registry import Role
 from dsdpsystem._processes import NEW_PROCESS_GROUP, kill_all
@@ -23,7 +24,7 @@ from dsdpsystem._processors import physical_cores
 from reference_nodes.cli.network import LOOPBACK
 from reference_nodes.cli.processes import ChildFailed, tail
 from reference_nodes.node import Node, NodeConfig, open_node
-from reference_nodes.paths import CLIENT_NAME, home, models_dir
+from reference_nodes.paths import CLIENT_NAME, models_dir
 from reference_nodes.trust import load_identity
 
 DSDP = (sys.executable, "-m", "reference_nodes.cli.main")

@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cache
 
-from dsdproto import madeup
+from dsdproto import _testing as madeup
 from dsdproto.sampling import CoupledSampler, SamplingParameters
 from dsdproto.testmodel import TestModel, advance, context_of
 from dsdproto.wire.messages import Contract

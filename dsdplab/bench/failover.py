@@ -28,14 +28,14 @@ from dsdpmodels.loading import load_target
 from dsdproto.registry import CommitProfile
 from dsdproto.roles.client import Committed, Interrupted, Resumed
 from dsdproto.wire.messages import Contract
+from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.local import draft_names
-from reference_nodes.cli.options import Prompt
-from reference_nodes.cli.output import Progress, figures, say
+from reference_nodes.cli.output import figures
 from reference_nodes.cli.processes import Child
 from reference_nodes.client import SessionFailed, open_session
+from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 
-FAULTS = ("kill-leader", "stop-leader", "kill-follower", "stop-follower")
 PROMPTS = (
     Prompt("A train leaves at 3 pm at 60 km/h. When has it gone 150 km?"),
     Prompt("Explain in a few sentences why the sky is blue and the evening sun is red."),

@@ -15,7 +15,7 @@ from typing import Any
 from dsdplab.bench.fidelity_cells import Request, Run
 from dsdplab.bench.fidelity_plan import Setting, SharedDevice, SharedMachine, SharingFleet, SharingNode, scenario_of
 from dsdplab.simulator.plan import workload
-from dsdplab.simulator.plan.devices import DeviceModel
+from dsdplab.simulator.plan._device_model import DeviceModel
 from dsdplab.simulator.plan.measure import Meter
 from dsdplab.simulator.plan.scenario import Device, Group
 from dsdplab.simulator.plan.world import PlanNode

@@ -16,7 +16,7 @@ from typing import Any
 from dsdplab.profile.document import load_profile
 from dsdplab.profile.load import CONTEXT, ROWS
 from dsdplab.profile.table import Table
-from dsdplab.simulator.plan.devices import DeviceModel
+from dsdplab.simulator.plan._device_model import DeviceModel
 from dsdplab.simulator.plan.driver import Drive
 from dsdplab.simulator.plan.fleet import Fleet
 from dsdplab.simulator.plan.loader import parse

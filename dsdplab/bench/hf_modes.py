@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from dsdpmodels.files.converted import add_weights
+from dsdpmodels.files._gguf.conversion_cache import add_weights
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
 
 LOOKUP_TOKENS = 10

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import h11
 import trio
 
-from reference_nodes.errors import NodeError
+from dsdproto.errors import NodeError
 
 MAX_ERROR_BYTES = 500
 

@@ -20,7 +20,8 @@ from starlette.types import Receive, Scope, Send
 
 from dsdplab.bench.chromium import Browser, require_chromium
 from dsdplab.bench.spread import spread, spread_text
-from reference_nodes.cli.output import say, table
+from reference_nodes._display.progress import say
+from reference_nodes.cli.output import table
 from reference_nodes.http._asgi import Sender
 from reference_nodes.http.chat import ResponseBuffer, markdown, tell
 from reference_nodes.http.options import LOOPBACK

@@ -69,12 +69,6 @@ def random_model(family: str, seed: int = 1, **changes: Any) -> Any:
     return model
 
 
-def write_random_model(family: str, folder: Path, seed: int = 1, **changes: Any) -> Path:
-    """Write `random_model`'s model to `folder`, with a tokenizer that can encode any text."""
-    write_folder(random_model(family, seed, **changes), folder)
-    return folder
-
-
 def write_folder(model: Any, folder: Path) -> None:
     """Save a `PreTrainedModel` together with the byte-level tokenizer."""
     from dsdpmodels.pytorch import quietly

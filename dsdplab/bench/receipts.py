@@ -30,8 +30,9 @@ from dsdplab.bench.structured import BASELINE_SESSION, CHAIN_LEADER, KILL_AT, SE
 from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
 from dsdproto.roles.work import VerifyWork
 from dsdproto.wire.messages import Contract
+from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.local import LocalCluster, Member, draft_names
-from reference_nodes.cli.output import Progress, say, table
+from reference_nodes.cli.output import table
 from reference_nodes.receipts import Receipt, check_signatures, replay
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.text._default_prompts import questions

@@ -30,9 +30,9 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import layers_of, load_head, load_stage, load_target
 from dsdproto.roles.work import RowsGiven, RowsWanted
-from reference_nodes.cli.options import Prompt
 from reference_nodes.runtime.executors import VerifyExecutor
 from reference_nodes.runtime.offers import LoadedTarget, offer_of
+from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 
 Progress = Callable[[str, int, int], None]

@@ -21,15 +21,16 @@ from dsdplab.bench.state_world import (
     VerifierCluster,
     cipher_cost,
     equal_rows,
-    node_id,
     time_next_token,
 )
 from dsdplab.bench.takeover import contract_of
 from dsdpmodels.files.models_store import ModelError
+from dsdproto._testing import node_id
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.wire.messages import Contract
+from reference_nodes._display.progress import Progress
 from reference_nodes.assembly import form_of as kv_format_of
-from reference_nodes.cli.output import Progress, table
+from reference_nodes.cli.output import table
 from reference_nodes.runtime.offers import load_verifier
 from reference_nodes.text.vocabulary import Vocabulary
 

@@ -18,8 +18,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from dsdplab.simulator.host import SimNode
 from dsdplab.simulator.world import SimLink, World
 from dsdpmodels.base import TargetBackend, TreeRequest
-from dsdproto._testing import hello
-from dsdproto._testing import node_id as node_id
+from dsdproto._testing import hello, node_id
 from dsdproto.effects import Effect, Event, LinkUp, Received, Send
 from dsdproto.node import LOCAL_FAR, LOCAL_NEAR, NodeMachine
 from dsdproto.prefix import short_digest

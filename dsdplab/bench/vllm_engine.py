@@ -32,8 +32,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from reference_nodes.cli.options import UsageError
-from reference_nodes.errors import NodeError
+from dsdproto.errors import NodeError
+from reference_nodes.errors import UsageError
 
 ENVIRONMENT = {
     "HF_HUB_OFFLINE": "1",

@@ -10,10 +10,10 @@ from typing import Any
 import trio
 
 from dsdplab.bench.exchange import SCORE, SESSION, VOCABULARY, WINDOW, Round, contract
+from dsdproto._testing import hello
 from dsdproto.connection import Connection, Side
 from dsdproto.effects import LinkDown, LinkUp, Received
 from dsdproto.errors import DsdpError
-from dsdproto.madeup import hello
 from dsdproto.registry import MAX_PAYLOAD, Feature, Role
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Advance, Attach, Attached, Limits, ModelOffer, Propose

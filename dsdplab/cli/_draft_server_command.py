@@ -7,7 +7,8 @@ from importlib.util import find_spec
 from typing import Any
 
 from dsdplab.cli._report import print_report
-from reference_nodes.cli.options import UsageError, add_command, add_json, count
+from reference_nodes.cli.options import add_command, add_json, count
+from reference_nodes.errors import UsageError
 
 TEMPERATURE = 0.8
 

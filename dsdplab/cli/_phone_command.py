@@ -8,8 +8,9 @@ from typing import Any
 
 from dsdplab.cli._report import print_report
 from dsdplab.cli.fidelity_command import delays
-from reference_nodes.cli.options import add_command, add_json, count, read_prompts
-from reference_nodes.cli.output import Progress, say
+from reference_nodes._display.progress import Progress, say
+from reference_nodes.cli.options import add_command, add_json, count
+from reference_nodes.text.prompt_files import read_prompts
 
 RTTS = (5.0, 40.0, 100.0)
 

@@ -6,8 +6,8 @@ import argparse
 from typing import Any
 
 from dsdplab.cli._report import print_report
+from reference_nodes._display.progress import Progress
 from reference_nodes.cli.options import add_command, add_json, count
-from reference_nodes.cli.output import Progress
 from reference_nodes.cli.runner import run_trio
 
 

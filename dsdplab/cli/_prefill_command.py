@@ -6,8 +6,9 @@ import argparse
 from typing import Any
 
 from dsdplab.cli._report import print_report
-from reference_nodes.cli.options import UsageError, add_command, add_json, count
-from reference_nodes.cli.output import say
+from reference_nodes._display.progress import say
+from reference_nodes.cli.options import add_command, add_json, count
+from reference_nodes.errors import UsageError
 
 
 def add(kinds: Any) -> None:

@@ -46,10 +46,10 @@ def add(kinds: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdplab.bench._quality import bench_quality, default_text, quality_text
-    from reference_nodes._local.text_files import read
+    from dsdpmodels.files._text import read_text
     from reference_nodes.cli.fetching import ensure_model
 
-    files, text = ensure_model(args.model), read(args.text) if args.text else default_text()
+    files, text = ensure_model(args.model), read_text(args.text) if args.text else default_text()
     with tempfile.TemporaryDirectory(prefix="dsdp-quality-") as scratch:
         found = bench_quality(files, text, args.positions, args.formats, args.cache or Path(scratch), args.threads)
     print_report(args, found, quality_text)

@@ -8,9 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from dsdplab.cli._report import print_report
-from reference_nodes.cli.options import UsageError, add_command, add_json, count, read_prompts
+from reference_nodes.cli.options import add_command, add_json, count
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.text.usual_prompts import USUAL
+from reference_nodes.errors import UsageError
+from reference_nodes.text._default_prompts import DEFAULT_PROMPTS as USUAL
+from reference_nodes.text.prompt_files import read_prompts
 
 RTT = (0.0, 10.0, 40.0, 80.0)
 SESSIONS = (1, 4)
@@ -91,7 +93,8 @@ def run(args: argparse.Namespace) -> int:
         if args.temperature:
             raise UsageError("--temperature: vLLM is only compared at temperature 0; omit this option")
     from dsdplab.bench.fidelity import bench_fidelity, fidelity_text
-    from reference_nodes.cli.demo_command import ensure_model, log_directory
+    from reference_nodes._display.fetching import ensure_model
+    from reference_nodes.cli.demo_command import log_directory
 
     prompts = read_prompts(args.prompts, args.max_prompts) if args.prompts else list(USUAL)
     if args.max_prompts:

@@ -9,9 +9,10 @@ from typing import Any
 
 from dsdplab.cli._report import print_report
 from dsdplab.cli.fidelity_command import several as parse_counts
-from reference_nodes.cli.options import add_command, add_json, count, read_prompts
+from reference_nodes.cli.options import add_command, add_json, count
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.errors import UsageError
+from reference_nodes.text.prompt_files import read_prompts
 
 WORKLOADS = ("chat", "sampled", "document", "users")
 LOCAL_OPTIONS = ("model", "drafters", "pairs", "chats", "questions", "no_llamacpp", "llamacpp_threads")
@@ -82,7 +83,8 @@ def add(kinds: Any) -> None:
 def run(args: argparse.Namespace) -> int:
     from dsdplab.bench.failover import PROMPTS as USUAL
     from dsdplab.bench.http import bench_http, http_text
-    from reference_nodes.cli.demo_command import ensure_model, log_directory
+    from reference_nodes._display.fetching import ensure_model
+    from reference_nodes.cli.demo_command import log_directory
 
     prompts = read_prompts(args.prompts) if args.prompts else list(USUAL)
     if args.servers:
@@ -100,7 +102,8 @@ def run(args: argparse.Namespace) -> int:
 
 def _disk_tier(args: argparse.Namespace) -> int:
     from dsdplab.bench._disk_tier import bench_disk_tier, disk_tier_text
-    from reference_nodes.cli.demo_command import ensure_model, log_directory
+    from reference_nodes._display.fetching import ensure_model
+    from reference_nodes.cli.demo_command import log_directory
 
     _refuse(args, [*LOCAL_OPTIONS[1:], "prompts"], "the agent workload; omit it")
     ensure_model(args.model)

@@ -6,7 +6,8 @@ import argparse
 from typing import Any
 
 from dsdplab.cli._report import print_report
-from reference_nodes.cli.options import UsageError, add_command, add_compute, add_json, compute_of, count
+from reference_nodes.cli.options import add_command, add_compute, add_json, compute_of, count
+from reference_nodes.errors import UsageError
 
 
 def add(kinds: Any) -> None:

@@ -19,7 +19,8 @@ from dsdplab.simulator.shrink import shrink
 from dsdplab.simulator.swarm import Swarm, about_machines, scenario_of, sweep
 from dsdpmodels.cores import worth_starting
 from reference_nodes.cli.commands import COMMANDS
-from reference_nodes.cli.options import UsageError, add_command, add_json, count
+from reference_nodes.cli.options import add_command, add_json, count
+from reference_nodes.errors import UsageError
 
 SHOWN = 3
 """Violations that are explained with a chart."""

@@ -10,19 +10,10 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
-from reference_nodes.cli.options import (
-    UsageError,
-    add_command,
-    add_json,
-    add_network,
-    add_node,
-    client_name,
-    count,
-    home_of,
-    share,
-)
+from reference_nodes.cli.options import add_command, add_json, add_network, add_node, client_name, count, home_of, share
 from reference_nodes.cli.output import table
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
     from dsdplab.simulator.plan.compare import Question
@@ -200,7 +191,8 @@ def _check_hardware(args: argparse.Namespace) -> int:
 
 
 def _plan_file(args: argparse.Namespace) -> int:
-    from dsdplab.simulator.plan.deploy import load_spec, plan
+    from dsdplab.simulator.plan._deployment_spec import load_spec
+    from dsdplab.simulator.plan.deploy import plan
     from dsdplab.simulator.plan.start import commands, text_of
 
     planned = plan(load_spec(args.file), (args.seed, args.seed + 1))

@@ -14,7 +14,8 @@ from dsdplab.simulator.plan.loader import gallery, load
 from dsdplab.simulator.plan.report import text_of
 from dsdplab.simulator.plan.rows import RowWriter, write_series
 from dsdplab.simulator.plan.run import run
-from reference_nodes.cli.options import UsageError, add_command, add_json, add_settings
+from reference_nodes.cli.options import add_command, add_json, add_settings
+from reference_nodes.errors import UsageError
 
 WINDOWS = 100
 """Over time, where the scenario does not say how wide they are."""

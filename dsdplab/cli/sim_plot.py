@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 from dsdplab.cli.sim_plan import TimeProgress
 from dsdplab.simulator.plan.schema import ScenarioError
-from reference_nodes.cli.options import UsageError, add_command, add_json, add_settings, count
-from reference_nodes.cli.output import say
+from reference_nodes._display.progress import say
+from reference_nodes.cli.options import add_command, add_json, add_settings, count
+from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
     from dsdplab.simulator.plan.sources import Source

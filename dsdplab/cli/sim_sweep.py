@@ -11,7 +11,8 @@ from typing import Any, TextIO
 
 from dsdplab.simulator.progress import EVERY, duration
 from dsdpmodels.cores import worth_starting
-from reference_nodes.cli.options import UsageError, add_command, add_json, add_settings, count
+from reference_nodes.cli.options import add_command, add_json, add_settings, count
+from reference_nodes.errors import UsageError
 
 
 class RunsProgress:

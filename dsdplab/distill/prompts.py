@@ -8,7 +8,8 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from reference_nodes._local.text_files import lines, read
+from dsdpmodels.files._text import read_text
+from reference_nodes._local.text_files import lines
 
 from .chat import SYSTEMS
 from .library_stubs import stdlib_stubs
@@ -45,7 +46,7 @@ class Overlap:
 def load_prompts(path: Path) -> list[str]:
     """The ``prompt`` fields of a JSON-lines file. Raises ValueError naming the line that has none."""
     found = []
-    for n, line in enumerate(lines(read(path)), 1):
+    for n, line in enumerate(lines(read_text(path)), 1):
         record = json.loads(line)
         if not isinstance(record.get("prompt"), str):
             raise ValueError(f"{path}:{n}: no text field 'prompt'; each line must be {{\"prompt\": ...}}")

@@ -23,8 +23,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from dsdpmodels.disk import from_json
+from dsdpmodels.files._text import read_text
 from dsdproto.errors import DsdpError
-from reference_nodes import textfiles
 
 VERSION = 1
 ROLES = ("verifier", "drafter")
@@ -127,7 +128,7 @@ class Profile:
 def load_profile(path: Path) -> Profile:
     """Raises :class:`ProfileError`."""
     try:
-        found = textfiles.from_json(textfiles.read(path))
+        found = from_json(read_text(path))
     except (OSError, ValueError) as error:
         raise ProfileError(f"cannot read the profile {path}: {error}. `dsdp profile` writes one") from error
     return profile_of(found, str(path))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dsdplab.profile.steps import DraftStepper, Stepper, VerifyStepper, sampling_of
 from dsdpmodels.compute import Compute
-from reference_nodes.cli.options import Prompt
 from reference_nodes.runtime.offers import load_drafter, load_verifier
+from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 
 TEXT = (

@@ -29,10 +29,10 @@ from dsdplab.bench.distant import Distant, open_distant
 from dsdplab.profile.document import ProfileError
 from dsdproto.roles.client import NOBODY
 from dsdproto.wire.messages import Contract
-from reference_nodes.cli.options import Prompt
 from reference_nodes.client import make_contract
 from reference_nodes.runtime.job_trace import Job, read_jobs
 from reference_nodes.text.generation import generate
+from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 
 TEXT = Prompt("one two three four, one two three four, one two three four, one two")

@@ -21,10 +21,12 @@ from typing import Any
 
 from dsdplab.profile import published
 from dsdpmodels.base import BackendError
+from dsdpmodels.disk import from_json
+from dsdpmodels.files._text import TextError, read_text
 from dsdproto.errors import DsdpError
 from dsdproto.roles.work import DraftWork, ScoreItem, VerifyWork
 from dsdproto.wire.messages import Contract
-from reference_nodes import textfiles
+from reference_nodes._local import text_files as textfiles
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor, choices_at
 
 VERSION = 1
@@ -133,14 +135,14 @@ def write_records(path: Path, records: Iterable[StreamRecord]) -> None:
 def read_records(path: Path) -> list[StreamRecord]:
     """Every stream of a file, also of one of SpecDecode-Bench. Raises :class:`RecordError` that names the line."""
     try:
-        lines = textfiles.lines(textfiles.read(path))
-    except (OSError, textfiles.TextError) as error:
+        lines = textfiles.lines(read_text(path))
+    except (OSError, TextError) as error:
         raise RecordError(f"cannot read the record {path}: {error}. `dsdp record` writes one") from error
     records = []
     for number, line in enumerate(lines, 1):
         if line.strip():
             try:
-                found = textfiles.from_json(line)
+                found = from_json(line)
             except ValueError as error:
                 raise RecordError(f"{path}, line {number}: invalid JSON: {error}") from error
             where = f"{path}, line {number}"

@@ -28,12 +28,12 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from dsdplab.simulator._instrumented import check_prefixes
 from dsdplab.simulator.cluster import model_of, name_of
 from dsdplab.simulator.host import SimNode
 from dsdplab.simulator.network import MAX_HELD, FaultyWorld
 from dsdplab.simulator.tables import alone
 from dsdplab.simulator.violation import Violation
-from dsdplab.simulator.watched import check_prefixes
 from dsdproto.commit.quorum import majority
 from dsdproto.commit.records import Accepted, Forgotten, Founded, Promised
 from dsdproto.invariants import InvariantBroken, check_node
@@ -43,25 +43,6 @@ from dsdproto.session import chain_of
 from dsdproto.wire.groups import split_group
 from dsdproto.wire.messages import Advance, Attach, Contract, Detach, Enlist, Error, Vote
 
-CHECKS = (
-    "agreement",
-    "one-writer",
-    "promise",
-    "stored-first",
-    "stream",
-    "durability",
-    "one-verifier",
-    "prefix",
-    "refusal",
-    "verdict",
-    "state",
-    "memory",
-    "guest",
-    "progress",
-    "bounds",
-    "invariant",
-    "exception",
-)
 BREACHES = frozenset(
     {
         ErrorCode.MESSAGE_INVALID,

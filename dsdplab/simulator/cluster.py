@@ -8,27 +8,30 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any
 
+from dsdplab.simulator._instrumented import WatchedVerifier
+from dsdplab.simulator._split_model import SimulatedHead as HeadTable
+from dsdplab.simulator._split_model import SimulatedStage as StageTable
+from dsdplab.simulator._split_model import rows_in
+from dsdplab.simulator._split_model import with_queueing as one_by_one
 from dsdplab.simulator.disk import Disk
 from dsdplab.simulator.host import Clock, SimNode
 from dsdplab.simulator.network import FaultyWorld
-from dsdplab.simulator.parts import HeadTable, StageTable, one_by_one, rows_in
 from dsdplab.simulator.scenario import CLIENT, DRAFTERS, GUESTS, Numerics, Scenario
 from dsdplab.simulator.tables import TableDrafter, TableVerifier
 from dsdplab.simulator.targets import WatchedTarget
-from dsdplab.simulator.watched import WatchedVerifier
 from dsdpmodels.tm1 import Tm1Target
+from dsdproto._testing import contract, hello, node_id
 from dsdproto.effects import Key
-from dsdproto.madeup import contract, hello
-from dsdproto.madeup import node_id as node_id
 from dsdproto.node import NodeMachine
-from dsdproto.policy.following import Following
-from dsdproto.policy.placement import Placement, Stay
+from dsdproto.policy._followers import FollowerPolicy as Following
+from dsdproto.policy._migration import MigrationCosts as Stay
+from dsdproto.policy._migration import Placement
 from dsdproto.policy.routing import Candidate, ShortestQueue
-from dsdproto.policy.transfer import Transferring
+from dsdproto.policy.transfer import TransferPolicy
 from dsdproto.registry import DIGEST_BYTES, STATE_BLOCK, CommitProfile, Feature, GrammarKind, Role
+from dsdproto.roles._pipeline_stages import Group, GroupConfig
 from dsdproto.roles.client import Clients
 from dsdproto.roles.drafter import Drafter, DrafterConfig
-from dsdproto.roles.group import Group, GroupConfig
 from dsdproto.roles.head import Head
 from dsdproto.roles.layout import Layout
 from dsdproto.roles.leader import Leader, LeaderConfig
@@ -37,7 +40,7 @@ from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.roles.voter import Voter, VoterConfig
 from dsdproto.roles.work import GrammarWork, LayersWork, VerifyWork
 from dsdproto.sampling.grammar import TableEngine
-from dsdproto.state.names import TM1_LAYOUT, Form
+from dsdproto.state.names import TM1_LAYOUT, KvFormat
 from dsdproto.testmodel import LAYERS, TestModel
 from dsdproto.wire.messages import Contract, Hello, Limits, ModelOffer
 from dsdproto.wire.parameters import Parameters, encode_parameters
@@ -220,8 +223,8 @@ class SimCluster:
         machine = NodeMachine(_hello(name, roles, () if name in scenario.heads else (offer,), life))
         config = VerifierConfig(offer, checks=scenario.followers > 0)
         if scenario.state:
-            form = Form(offer.profile or bytes(32), TM1_LAYOUT, Tm1Target.block_bytes)
-            config = replace(config, state=form, transferring=Transferring(least=STATE_BLOCK), keeps=True)
+            form = KvFormat(offer.profile or bytes(32), TM1_LAYOUT, Tm1Target.block_bytes)
+            config = replace(config, state=form, transferring=TransferPolicy(least=STATE_BLOCK), keeps=True)
         if name in scenario.heads:
             machine.roles[Role.VERIFIER] = self._head(name, life, config, machine)
         else:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any
 
+from dsdplab.simulator._instrumented import WatchedLeader, WatchedVerifier
 from dsdplab.simulator.checks import Checker
 from dsdplab.simulator.cluster import Makers, SimCluster, contract_of, model_of
 from dsdplab.simulator.driver import ClientDriver, ask
@@ -17,7 +18,6 @@ from dsdplab.simulator.network import FaultyWorld
 from dsdplab.simulator.scenario import Numerics, Scenario
 from dsdplab.simulator.tables import alone
 from dsdplab.simulator.violation import Violation
-from dsdplab.simulator.watched import WatchedLeader, WatchedVerifier
 from dsdproto.registry import Role
 from dsdproto.roles.head import Head
 from dsdproto.roles.leader import Leader

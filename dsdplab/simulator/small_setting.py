@@ -7,8 +7,8 @@ from functools import lru_cache
 from itertools import combinations
 from typing import Any
 
+from dsdproto._testing import contract, hello
 from dsdproto.effects import Compute, Computed, Effect, Received, Send
-from dsdproto.madeup import contract, hello
 from dsdproto.policy.routing import ShortestQueue
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import CommitProfile, Role

@@ -23,8 +23,10 @@ from dsdproto.node import NodeMachine
 from dsdproto.prefix import PrefixChain
 from dsdproto.roles.client import Client
 from dsdproto.roles.leader import Leader, LeaderConfig
-from dsdproto.roles.leader.links import Neighbour
-from dsdproto.roles.leader.session import Answers, Session, VerifierSeat
+from dsdproto.roles.leader.links import Peer as Neighbour
+from dsdproto.roles.leader.session import Session
+from dsdproto.roles.leader.session import TargetInfo as Answers
+from dsdproto.roles.leader.session import VerifierHandle as VerifierSeat
 from dsdproto.roles.voter import Seat, Voter, VoterConfig
 from dsdproto.wire.messages import Contract, Hello, ModelOffer
 from dsdproto.wire.schema import SPECS

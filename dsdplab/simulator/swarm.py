@@ -13,7 +13,7 @@ from typing import Any
 
 from dsdplab.simulator import _placement
 from dsdplab.simulator.mutants import MUTANTS, planted
-from dsdplab.simulator.pool import side_by_side
+from dsdplab.simulator.pool import process_pool as side_by_side
 from dsdplab.simulator.runner import Outcome, run
 from dsdplab.simulator.scenario import Scenario, draw, followed, split, visited
 

@@ -12,7 +12,7 @@ from typing import overload
 
 from dsdproto.errors import LocalError
 from dsdproto.registry import GrammarKind
-from dsdproto.roles.judging import judged
+from dsdproto.roles._tree_verification import judged
 from dsdproto.roles.work import (
     Child,
     DraftDone,

@@ -18,7 +18,6 @@ from dsdproto.testmodel import TestModel
 from dsdproto.wire.messages import SequenceLimits, Step
 
 from .layers import ROW, Layers, LayersStage, stage_info
-from .layers import SLOTS as SLOTS
 from .sequences import SEQUENCES, SequenceLayers
 
 

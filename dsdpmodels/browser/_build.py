@@ -14,6 +14,7 @@ from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.compute import LATEST_PACKING
 from dsdpmodels.files._gguf.blocks import Matrix, floats
 from dsdpmodels.files._shipped_draft import read_shipped
+from dsdpmodels.files._tensors import tensor
 from dsdpmodels.files.hf_files import LlamaConfig, read_config, rope_tables
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import vocabulary_of
@@ -22,7 +23,7 @@ from dsdpmodels.own._loader import open_model
 from dsdpmodels.own.heads import common_ids
 from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.kernels import LAYER_FIELDS
-from dsdpmodels.own.layers import EMBEDDING, FINAL, HEAD, head_of, head_packing, plan_layers, tensor, vectors
+from dsdpmodels.own.layers import EMBEDDING, FINAL, HEAD, head_of, head_packing, plan_layers, vectors
 from dsdpmodels.own.packing import FOUR, Packing
 from dsdpmodels.own.panels import padded
 

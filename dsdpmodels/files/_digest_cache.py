@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.disk import replace_file
-from dsdpmodels.files._text import read
+from dsdpmodels.files._text import read_text
 from dsdpsystem._files import changed
 
 log = logging.getLogger("dsdp.models")
@@ -21,7 +21,7 @@ _unsaved: dict[tuple[Path, str], list[Any]] = {}
 def read_record(path: Path) -> dict[str, Any]:
     """Read a JSON object written by `note`. Return an empty dict if it is missing or invalid."""
     try:
-        value = json.loads(read(path))
+        value = json.loads(read_text(path))
     except (OSError, ValueError, RecursionError):
         return {}
     return value if isinstance(value, dict) else {}

@@ -21,7 +21,6 @@ from ._gguf.conversion_cache import read_record
 from ._hub.cache import parse_name
 from ._model_name import ModelName
 from ._store import own_models, part_path, path_of, recorded_folder
-from ._store import served_name as served_name
 from .models_store import PULLABLE, Q4, ModelError, ModelFiles, home
 from .ollama_models import PREFIX, ollama_file
 

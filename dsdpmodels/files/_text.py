@@ -23,7 +23,7 @@ class TextError(NodeError, ValueError):
     code = "text"
 
 
-def read(path: Path) -> str:
+def read_text(path: Path) -> str:
     """Read a file and :func:`decode` it. Raises :class:`TextError`, OSError."""
     return decode(path.read_bytes(), str(path))
 

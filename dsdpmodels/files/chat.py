@@ -20,13 +20,7 @@ from ._chat.normalize import REASONING_KEYS, Message, Tool, normalize
 from ._chat.probe import Capabilities, probe
 from ._chat.sandbox import Program, Steps
 from ._chat.schemas import adapt_tools
-from ._chat.segments import CLOSE as CLOSE
-from ._chat.segments import INTERNAL as INTERNAL
-from ._chat.segments import OPEN as OPEN
-from ._chat.segments import Markup, Output, escape
-from ._chat.segments import any_token_pattern as any_token_pattern
-from ._chat.segments import fix_surrogates as fix_surrogates
-from ._chat.segments import unescaped as unescaped
+from ._chat.segments import OPEN, Markup, Output, escape, unescaped
 
 CHATML = (
     "{% for message in messages %}<|im_start|>{{ message.role }}\n{{ message.content }}<|im_end|>\n{% endfor %}"

@@ -13,19 +13,21 @@ from typing import Any
 import numpy as np
 
 from dsdpmodels.base import UnsupportedModel, unreadable
+from dsdpmodels.files._gguf.config import DIVISORS, config_of, refusal
+from dsdpmodels.files._gguf.config import why_not_generative as other_purpose
+from dsdpmodels.files._gguf.reader import Tensor, parts_of, read_gguf
+from dsdpmodels.files._gguf.tensor_types import tensor_types
+from dsdpmodels.files._gguf.tokenizer import CONTROL, USER_DEFINED, write_tokenizer
+from dsdpmodels.files.dense import TENSORS, TOP, hf_name
 
 from ._families import ROPE_TENSORS, family_of_gguf
 from ._families import describe as describe_blocks
 from ._generation_config import write_sampling
 from ._gguf.config import unread_keys
 from ._gguf.ollama import translate
-from ._gguf.summary import USUAL_GROWTH, GgufSummary, plan_storage
-from ._gguf_types import tensor_types
+from ._gguf.summary import GgufSummary, plan_storage
 from ._unsupported import unsupported_key
 from .dense import FAMILIES, IN_GGUF
-from .gguf_config import DIVISORS, TENSORS, TOP, config_of, hf_name, other_purpose, refusal
-from .gguf_reader import Tensor, parts_of, read_gguf
-from .gguf_tokenizer import CONTROL, USER_DEFINED, write_tokenizer
 from .safetensors_files import bf16_bits, write_safetensors
 
 __all__ = ["CONTROL", "TENSORS", "TOP", "USER_DEFINED", "GgufFile", "Progress", "convert", "write_safetensors"]
@@ -35,8 +37,6 @@ Progress = Callable[[str, int, int], None]
 
 INTEGERS = ("I8", "I16", "I32", "I64")
 """Types of tensors that count something; matrices and norms are of other types."""
-MOST_GROWTH = USUAL_GROWTH
-"""Unused, and kept for programs that import it."""
 
 
 class GgufFile:

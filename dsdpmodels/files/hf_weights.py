@@ -11,9 +11,9 @@ from pathlib import Path
 import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
+from dsdpmodels.files.dense import TENSORS, TOP
 
 from ._gguf.blocks import row_chunks
-from ._gguf.config import TENSORS, TOP
 from ._gguf.conversion_cache import add_weights, read_metadata
 from ._unsupported import mlx_layout
 from .layer_names import LAYER, llama_name, needs_tensor

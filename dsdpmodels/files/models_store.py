@@ -6,7 +6,6 @@ Pulled models live in the data directory (or $DSDP_HOME) under models/, those of
 from __future__ import annotations
 
 import importlib
-import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from importlib import resources
@@ -16,28 +15,30 @@ from urllib.parse import urlsplit
 
 from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.disk import home
+from dsdpmodels.files._builtin_models import write_rounded
+from dsdpmodels.files._gguf.conversion_cache import FORMAT, build, is_pulled, open_gguf
+from dsdpmodels.files._gguf.conversion_cache import read_metadata as mark_of
+from dsdpmodels.files._gguf.reader import is_gguf
+from dsdpmodels.files._hub.cache import ALIASES as SHORT
+from dsdpmodels.files._hub.cache import Q4, as_requested, model_files, parse_name
 
 from ._embedding import EmbeddingOnly, is_embedding
 from ._families import BLOCK_ARCHITECTURES
 from ._heads import HeadOnly, head_file
 from ._model_name import ModelName
 from ._store import PART_OF, PULLABLE, TEXT_OF, Manifest, Origin, find_part, peer_copy, resolve, resolve_hub
-from .converted import FORMAT, build, is_pulled, mark_of, open_gguf
 from .gguf_files import Progress
-from .gguf_reader import is_gguf
 from .hf_files import own_architecture, read_json, refusal
 from .hf_weights import check_folder, weight_files
-from .hub_cache import Q4, SHORT, as_requested, model_files, parse_name
 from .ollama_models import PREFIX, ollama_file
-from .rounded import write_rounded
 from .scratch import Say, check_space, silent
 
 if TYPE_CHECKING:
-    from .hub import Look
+    from dsdpmodels.files._hub.download import PreDownloadCheck as Look
 
 __all__ = [
     "FORMAT", "PULLABLE", "Q4", "SHIPPED", "ModelError", "ModelFiles", "home", "locate", "locate_text",
-    "progress_style", "pull", "quiet",
+    "pull", "quiet",
 ]  # fmt: skip
 
 
@@ -58,7 +59,7 @@ class ModelFiles:
     refusal: str = field(default="", compare=False)
     """why the own engine cannot compute a model of kind "gguf" or "hf\""""
     device: str = ""
-    """of a target of kind "tm-1": milliseconds that it takes, as `dsdpmodels.pretended` reads them"""
+    """of a target of kind "tm-1": milliseconds that it takes, as `dsdpmodels._testmodel.latency` reads them"""
     architecture: str = field(default="", compare=False)
     """of a model of kind "llama", as config.json names it; empty: nobody has looked"""
 
@@ -98,7 +99,8 @@ def pull(name: str, progress: Progress = quiet, say: Say = silent, look: Look | 
     for package in ("gguf", "tokenizers"):
         importlib.import_module(package)  # what converts the model is missed before the download
     if hub is not None:
-        from .hub import fetch, unseen
+        from dsdpmodels.files._hub.download import accept_all as unseen
+        from dsdpmodels.files._hub.download import fetch
 
         fetch(hub, progress, say, look or unseen)
         return locate_any(name)
@@ -115,7 +117,9 @@ def pull(name: str, progress: Progress = quiet, say: Say = silent, look: Look | 
 def _fetch(name: str, target: Path, progress: Progress, say: Say) -> None:
     from filelock import FileLock
 
-    from .hub import borrowed, part_in, size_there
+    from dsdpmodels.files._hub.download import part_in
+    from dsdpmodels.files._hub.download import partial_size as size_there
+    from dsdpmodels.files._hub.download import temporary_download as borrowed
 
     source = PULLABLE[name]
     downloads = home() / "downloads"
@@ -272,8 +276,9 @@ def locate_text(name: str, progress: Progress = quiet, *, foreign: bool = False)
             raise
     if (some := locate_layers(str(hub))) is not None:
         return some
+    from dsdpmodels.files._hub.download import fetch_text
+
     from . import _peers
-    from .hub import fetch_text
 
     folder = fetch_text(hub, home() / "models", progress, lambda: _peers.fetch_text(str(hub), progress))
     return ModelFiles("hf", str(hub), folder)
@@ -331,11 +336,3 @@ def judged(files: ModelFiles, refused: str = "") -> ModelFiles:
     if why := refused or refusal(files.path):
         return replace(files, refusal=why)
     return replace(files, kind="llama", architecture=own_architecture(files.path))
-
-
-def progress_style(pip: str) -> str:
-    """How this version of pip can tell its progress: to a program ("raw", since 24.1), or not at all.
-
-    Kept for programs written against version 0.1.0, whose models came through pip.
-    """
-    return "raw" if [int(part) for part in re.findall(r"\d+", pip)[:2]] >= [24, 1] else "off"

@@ -12,7 +12,7 @@ import numpy as np
 
 from dsdpmodels.base import UnsupportedModel, unreadable
 from dsdpmodels.disk import from_json
-from dsdpmodels.files._text import read
+from dsdpmodels.files._text import read_text
 
 
 def bf16_bits(array: np.ndarray) -> np.ndarray:
@@ -49,7 +49,7 @@ class Rounded:
 def read_json(path: Path) -> dict[str, Any]:
     """Return the JSON object in `path`. Raises UnsupportedModel if there is none, ModelError if it is unreadable."""
     try:
-        value = from_json(read(path))
+        value = from_json(read_text(path))
     except (OSError, ValueError, MemoryError) as error:
         raise unreadable(path, "readable as JSON", error) from error
     if not isinstance(value, dict):

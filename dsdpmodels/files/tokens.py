@@ -13,6 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from dsdpmodels.base import BackendError, UnsupportedModel
+from dsdpmodels.files._chat.segments import fix_surrogates as whole
+from dsdpmodels.files._tokenizer.control_tokens import ControlTokens
+from dsdpmodels.files._tokenizer.loader import TokenizerFiles, encoded
+from dsdpmodels.files._tokenizer.token_bytes import bytes_of, steps
+from dsdpmodels.files.chat import CHATML, ChatTemplate, mark, to_plain_data
 
 from ._chat.adapt import TAGS
 from ._chat.images import SLOT
@@ -20,11 +25,7 @@ from ._chat.segments import CLOSE, OPEN, Content, Segment, parse
 from ._gguf.config import STOP_EXCEPTIONS
 from ._modelfile import renderer_of
 from ._supplied_templates import supplied_template
-from .chat import CHATML, ChatTemplate, mark, to_plain_data, whole
-from .control_tokens import ControlTokens
 from .models_store import ModelError, ModelFiles
-from .spelling import bytes_of, steps
-from .tokenizer_files import TokenizerFiles, encoded
 
 log = logging.getLogger("dsdp.models")
 

@@ -38,12 +38,10 @@ PATTERN_THRESHOLD = 100
 """Number of strings with a `pattern` or `format` above which they are blamed. Each takes a millisecond."""
 
 
-def trial_compile(kind: int, text: str, source: str = "", limits: Mapping[str, Any] | None = None) -> None:
+def trial_compile(kind: int, text: str) -> None:
     """Test-compile a grammar in a worker process, for a vocabulary of single bytes.
 
     Raises GrammarError for an invalid grammar, and OverBudget for one that takes too much time or memory.
-
-    `source` and `limits` are ignored; programs written for version 0.3.0 pass them.
     """
     open_matcher(_workers(), kind, text.encode(), (BYTE_VOCAB_SIZE - 1,))
 

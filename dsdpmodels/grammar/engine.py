@@ -16,7 +16,6 @@ from dsdpmodels.files.safetensors_files import read_json
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
 
 from ._compile_limits import open_matcher
-from ._matcher import LibraryMatcher as LibraryMatcher
 from ._vocabulary import is_byte_level
 from ._workers import Workers
 from .digits import MAX_DIGITS

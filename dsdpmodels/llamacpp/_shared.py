@@ -11,7 +11,8 @@ import logging
 from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass, replace
 
-from dsdpmodels.base import BackendError, CacheFull, CacheLayout, Counters
+from dsdpmodels.base import BackendError, CacheFull, Counters
+from dsdproto.roles.work import CacheLayout
 
 from ._checkpoints import Checkpoints
 from ._rollback import drop_rejected_drafts

@@ -14,10 +14,11 @@ from typing import TypeVar
 import numpy as np
 
 from dsdpmodels._image_tokens import as_token, check_spans
-from dsdpmodels.base import BackendError, BadRequest, CacheLayout, ContextFull, Counters, TreeRequest, check_tree
+from dsdpmodels.base import BackendError, BadRequest, ContextFull, Counters, TreeRequest, check_tree
 from dsdproto._images import ImageToken
 from dsdproto.policy.batching import PREFILL_CHUNK
 from dsdproto.registry import MAX_IMAGE_ROWS
+from dsdproto.roles.work import CacheLayout
 
 from ._images import ImageMode
 from ._shape import BATCH_ROWS, MAX_LEAVES

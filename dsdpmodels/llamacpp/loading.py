@@ -14,7 +14,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from dsdpmodels import memory
-from dsdpmodels._invariance_probe import Probed
 from dsdpmodels.base import Counters, DraftBackend, NumericProfile, TargetBackend, UnsupportedModel
 from dsdpmodels.compute import NO_KV_CACHE_TYPE, Compute
 from dsdpmodels.cores import usable_processors, usual_threads
@@ -52,8 +51,6 @@ from .target import ChainTarget, LlamaCppTarget
 
 TARGET_ROWS = 32
 """Maximum batch size of a target. On a CPU it must be below 64, where flash attention changes its summation order."""
-DRAFT_ROWS, BULK = OUTPUT_ROWS, BATCH_ROWS
-"""Without batch invariance: the maximum rows with logits in a batch, and the maximum of all rows."""
 TILE_ROWS = 16
 """A multiple of the rows that the fastest CPU kernels compute together. A leftover row takes over twice as long."""
 MIN_ROWS = 2
@@ -337,9 +334,3 @@ def _engine_for(
     common = (sessions, forward, vocab_size, max_context, counters, context.positions)
     engine = ChainEngine(*common, checkpoints, demand.is_target) if model.chains_only else Engine(*common)
     return engine, sessions
-
-
-def find_floor(model: Model, threads: int) -> Probed:
-    """Return the smallest batch size whose logits match those of larger batches, with one thread and with `threads`."""
-    probed = probe(model, threads, TARGET_ROWS)
-    return Probed(probed.floor, probed.answers)

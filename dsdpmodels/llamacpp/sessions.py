@@ -12,8 +12,9 @@ from typing import Generic, Protocol, Self, TypeVar
 
 import numpy as np
 
-from dsdpmodels.base import CacheFull, CacheLayout, Counters
+from dsdpmodels.base import CacheFull, Counters
 from dsdproto.prefix import common_prefix_length
+from dsdproto.roles.work import CacheLayout
 
 from ._checkpoints import Checkpoints
 

@@ -13,7 +13,6 @@ POINTER, INT, UINT, FLOAT, BOOL = ctypes.c_void_p, ctypes.c_int32, ctypes.c_uint
 F16 = 1
 """ggml's type id for float16, as used in `type_k`."""
 FLASH_ATTENTION_AUTO, FLASH_ATTENTION_OFF, FLASH_ATTENTION_ON = -1, 0, 1
-SPLIT_NONE = 0
 _SPARE = ("spare", ctypes.c_byte * 256)  # padding, so that fields added by a newer library do not overrun the struct
 
 

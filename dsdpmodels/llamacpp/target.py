@@ -10,8 +10,9 @@ from contextlib import suppress
 
 import numpy as np
 
-from dsdpmodels.base import MAX_GUESSES, BackendError, BadRequest, Choose, NumericProfile, Rows, TreeRequest
+from dsdpmodels.base import BackendError, BadRequest, Choose, NumericProfile, Rows, TreeRequest
 from dsdpmodels.own._sampler_selection import fastest_sampler
+from dsdproto.registry import MAX_GUESSES
 
 from ._chains import ChainEngine
 from ._heads import HeadedContext

@@ -8,7 +8,8 @@ from typing import Protocol
 
 import numpy as np
 
-from dsdpmodels.base import MAX_GUESSES, Choose
+from dsdpmodels.base import Choose
+from dsdproto.registry import MAX_GUESSES
 
 from .engine import Engine
 

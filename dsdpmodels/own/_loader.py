@@ -5,7 +5,6 @@ Packing converts weights to the format that the matmul kernels read. Large resul
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -16,7 +15,7 @@ import numpy as np
 
 from dsdpmodels import memory
 from dsdpmodels.base import ModelError
-from dsdpmodels.compute import LATEST_PACKING, PACKING, Compute
+from dsdpmodels.compute import LATEST_PACKING, Compute
 from dsdpmodels.files._block_weights import weights_in_folder, weights_in_gguf
 from dsdpmodels.files._digest_cache import DigestEntry
 from dsdpmodels.files._families import DRAFT_HEAD
@@ -25,11 +24,13 @@ from dsdpmodels.files._gguf.blocks import Matrix, floats, read_blocks
 from dsdpmodels.files._gguf.reader import parts_of
 from dsdpmodels.files._gguf.summary import read_summary
 from dsdpmodels.files._rope_settings import pin_longrope
+from dsdpmodels.files._tensors import tensor
 from dsdpmodels.files.hf_files import LlamaConfig, block_family, known_digest, parse_config, read_config, read_json
 from dsdpmodels.files.hf_weights import INDEX, open_weights, weight_files
 from dsdpmodels.files.layer_digests import combine_digests, layer_digests
 from dsdpmodels.files.models_store import Q4, ModelFiles, home
 from dsdpmodels.files.scratch import Say, silent
+from dsdpmodels.own.layers import FINAL, head_of, head_packing, plan_layers, version_in_effect
 
 from ._blocks import HeadPlan, StackModel, packing_for, planned
 from ._stage_memory import (
@@ -45,7 +46,6 @@ from ._stage_memory import (
     size_of,
 )
 from ._weight_cache import CacheEntry, has_legacy_entries
-from .layers import FINAL, head_of, head_packing, plan_layers, tensor, version_in_effect
 from .llama import Llama
 from .packing import SIXTEEN
 
@@ -132,17 +132,6 @@ def _with_draft_head(
     return Opened(c, {name: tensor for name, tensor in tensors.items() if name not in head}, files, part, head)
 
 
-def _packing_version(compute: Compute) -> int:
-    """Return the requested packing version, or else the latest. Raises ModelError."""
-    version = str(compute.packing or os.environ.get(PACKING) or LATEST_PACKING)
-    if version not in ("1", str(LATEST_PACKING)):
-        raise ModelError(
-            f"{PACKING} is {version!r}, which is not a known version of the packed weight format. "
-            f"Set it to 1 or {LATEST_PACKING}, or unset it"
-        )
-    return int(version)
-
-
 def _by_layer(c: LlamaConfig, weights: Mapping[str, Matrix], q4: bool, version: int) -> tuple[list[Matrices], Matrices]:
     """Plan the packed matrices of each layer and of the output head. Reads no data. Raises UnsupportedModel."""
     head = [head_of(c, weights)]
@@ -178,7 +167,9 @@ def build(
     """
     c, q4 = opened.config, files.options == "q4" or files.kind == "draft"
     # The shipped draft model was trained for the rounding of version 1.
-    version = 1 if files.kind == "draft" else version_in_effect(c, opened.weights, q4, _packing_version(compute))
+    version = (
+        1 if files.kind == "draft" else version_in_effect(c, opened.weights, q4, compute.packing or LATEST_PACKING)
+    )
     (layers, head), context = _by_layer(c, opened.weights, q4, version), min(room[1], c.max_positions)
     part = range(c.layers) if opened.part is None else opened.part
     element = kv_element_bytes([*chain(*layers), *head])
@@ -208,7 +199,7 @@ def fitting(files: ModelFiles, first: int, compute: Compute = DEFAULT_COMPUTE) -
     """
     opened = open_model(files, range(first, first + 1))
     c, q4 = opened.config, files.options == "q4"
-    version = version_in_effect(c, opened.weights, q4, _packing_version(compute))
+    version = version_in_effect(c, opened.weights, q4, compute.packing or LATEST_PACKING)
     layers, head = _by_layer(c, opened.weights, q4, version)
     positions = compute.cache_tokens or min(compute.max_context or USEFUL, c.max_positions) + memory.DRAFT_POSITIONS
     positions = places(positions, range(first, c.layers))

@@ -81,7 +81,7 @@ class CacheEntry:
     part: range | None = None
     """The layer range, or None for all. The output head is included if the range starts at layer 0."""
     version: int = 1
-    """The packing version. Each has its own folder, since old receipts and old nodes need the old weights."""
+    """The packing version. Each has its own folder, since a receipt needs the weights that it was made with."""
     compact: bool = False
     """See `GgufSummary.compact`. It depends on the whole file, so the digest of some layers does not imply it."""
 

@@ -6,8 +6,9 @@ from collections.abc import Hashable, Sequence
 
 import numpy as np
 
-from dsdpmodels.base import CacheLayout, Candidates, ExpandRequest, check_tree, path_to
-from dsdpmodels.repeats import Index
+from dsdpmodels._ngram_index import Index
+from dsdpmodels.base import Candidates, ExpandRequest, check_tree, path_to
+from dsdproto.roles.work import CacheLayout
 
 from ._sampler import CompiledSampler, compile_sampler
 from ._selection import compile_top_k

@@ -13,15 +13,12 @@ from typing import Protocol
 import numpy as np
 
 from dsdpmodels.base import Candidates
-from dsdpmodels.files.gguf_blocks import Blocks, Matrix, floats
+from dsdpmodels.files._gguf.blocks import Blocks, Matrix, floats
 
 from ._candidates import CandidateSelector
-from ._selection import top_k
 from .llama import Head
 from .scoring import ComputesLogits
 
-SAMPLED = 16
-"""Unused, and kept for programs that import it."""
 SHORTEST = 4096  # a head over so few ids costs next to nothing
 
 
@@ -64,14 +61,6 @@ def common_ids(size: int) -> np.ndarray:
     which it learnt them, the most common first.
     """
     return np.arange(min(size, max(size // 4, SHORTEST)), dtype=np.int32)
-
-
-def best_ids(row: np.ndarray, count: int) -> np.ndarray:
-    """Return the indices of the `count` largest elements of a float32 row: int32 [count], ascending.
-
-    Unused, and kept for programs that import it.
-    """
-    return top_k(row, count)
 
 
 class ShortHead:

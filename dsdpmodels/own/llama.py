@@ -17,24 +17,23 @@ import numpy as np
 from dsdpmodels._image_tokens import embed_with_images
 from dsdpmodels.compute import LATEST_PACKING, PACKING_CLASS
 from dsdpmodels.cores import usual_threads
-from dsdpmodels.files.gguf_blocks import Matrix, floats
+from dsdpmodels.files._gguf.blocks import Matrix, floats
+from dsdpmodels.files._tensors import tensor
 from dsdpmodels.files.hf_files import LlamaConfig, rope_tables
+from dsdpmodels.own._thread_pool import ThreadPool as Team
+from dsdpmodels.own.layers import EMBEDDING, FINAL, Layers, head_of, head_packing, version_in_effect
 from dsdpmodels.parts._coordinates import Coordinates
 
 from ._layer_caches import KvLayer
 from ._state_layout import StateLayout
 from .jit import Library, aligned
 from .kernels import compile_forward, compile_product
-from .layers import EMBEDDING, FINAL, Layers, head_of, head_packing, tensor, version_in_effect
 from .matrix16 import scratch_bytes
 from .norms import compile_norm
 from .packing import Packing, Place
 from .panels import GROUP, padded
-from .team import Team
 
 MOST_STRETCHES = 32  # of a head that are computed one by one: each takes some microseconds
-WORTH, LOOKS, TRIAL_ROWS, TRIAL_COLUMNS = 1.4, 6, 1024, 1024
-"""Unused, and kept for programs that import them."""
 
 
 class Head:

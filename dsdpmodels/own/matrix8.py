@@ -19,7 +19,7 @@ from dsdpmodels.files._gguf.blocks import Blocks, Matrix
 from ._isa import X86, InstructionSet
 from ._quantization import map_chunks
 from .jit import LANES, Allocate, Emitter, aligned, f32, f32p, i16x8, i32p, i32x8, i64
-from .panels import TILE, Kind, load_sums, padded, product, store_sums
+from .panels import TILE, Kind, load_sums, padded, store_sums
 
 BLOCK = 32  # k per scale
 LARGEST = 32767  # maximum quantized activation: 32 products with 128 stay far below 2^31
@@ -32,15 +32,11 @@ def q8_bytes(n: int, k: int) -> int:
     return padded(n) * k // BLOCK * (BLOCK + 2)
 
 
-def pack_q8(q: np.ndarray, step: np.ndarray, allocate: Allocate = aligned) -> np.ndarray:
-    """Pack weights d * q: q int8 [N, K / 32, 32], d float16 [N, K / 32], to uint32 [padded(N) / 8, K / 32 * 68]."""
-    packed = _allocated(len(step), step.shape[1], allocate)
-    _fill(packed, q, step)
-    return packed
-
-
 def pack_together(weights: Sequence[Matrix], allocate: Allocate = aligned) -> np.ndarray:
-    """Like `pack_q8`, for vertically stacked GGUF tensors. N must be a multiple of 8 for all but the last."""
+    """Pack vertically stacked GGUF tensors [N, K] to uint32 [padded(N) / 8, K / 32 * 68].
+
+    N must be a multiple of 8 for all but the last.
+    """
     packed = _allocated(sum(weight.shape[0] for weight in weights), weights[0].shape[1] // BLOCK, allocate)
 
     def pack_rows(first: int, rows: Matrix) -> None:
@@ -151,8 +147,3 @@ class Bytes(Kind):
 
     def scales(self, e: Emitter, panels: Sequence[ir.Value], depth: ir.Value) -> list[ir.Value]:
         return []
-
-
-def gemm_q8(module: ir.Module, avx2: bool, f16c: bool, avx512: bool = False) -> ir.Function:
-    """Emit the matmul for packed 8-bit weights; see `panels.product`."""
-    return product(module, Bytes(avx2, f16c, avx512))

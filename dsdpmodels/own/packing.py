@@ -10,10 +10,9 @@ from typing import Protocol
 import numpy as np
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files._gguf.blocks import FOUR_BITS, Blocks, Matrix
+from dsdpmodels.files._gguf.blocks import Blocks, Matrix
 from dsdpmodels.files._gguf.k_quants import K_QUANTS
-from dsdpmodels.files._gguf.weight_types import FIVE_BITS, IQ4
-from dsdpmodels.files._tensors import is_matrix as is_matrix
+from dsdpmodels.files._gguf.weight_types import FIVE_BITS, FOUR_BITS, IQ4
 
 from . import _iq4, _mxfp4, matrix8, matrix16, quantised
 from ._planes import PLANES, pack_planes, planes_bytes

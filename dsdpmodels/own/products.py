@@ -104,8 +104,3 @@ class WordSums:
 def has(feature: str, features: str | None) -> bool:
     """Return whether LLVM's feature list `features` (None: this machine's) includes `feature`."""
     return f"+{feature}" in (host_features() if features is None else features).split(",")
-
-
-def has_avx2(features: str | None) -> bool:
-    """Return whether LLVM's feature list `features` (None: this machine's) includes AVX2."""
-    return has("avx2", features)

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from dsdpmodels._invariance_probe import Compute, ComputesChains, Probed, output_digest, probe, probe_chains, sizes
+from dsdpmodels._invariance_probe import Compute, ComputesChains, Probed, output_digest, probe_chains, sizes
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.own._recurrent_cache import CheckpointHints
 
@@ -121,12 +121,6 @@ def continuations(model: PathModel) -> Compute:
     """Return a probe function that computes logits for single tokens after a fixed context."""
     compute = make_chain_probe(model, 1)
     return lambda tokens: compute([[token] for token in tokens])
-
-
-def settle(compute: Compute, vocab_size: int, most: int, cpu: bool) -> tuple[Probed, int]:
-    """Return the probe result and the maximum batch size: `most`, or less if only that keeps padding cheap."""
-    floor, most = _affordable_floor(lambda rows: probe(compute, vocab_size, rows).floor, most, cpu)
-    return Probed(floor, output_digest(compute, vocab_size, most)), most
 
 
 def probe_batch_sizes(model: PathModel, most: int, cpu: bool) -> tuple[Probed, int]:

@@ -14,8 +14,10 @@ Drafts are only hints, so a mismatched token boundary merely wastes a draft. The
 
 from __future__ import annotations
 
+from dsdpmodels.translate._discovery import ServerError
+from dsdpmodels.translate.server import connect
+
 from .draft import TranslatingDraft
 from .local import LocalTranslatingDraft, LocalWriter
-from .server import ServerError, connect
 
 __all__ = ["LocalTranslatingDraft", "LocalWriter", "ServerError", "TranslatingDraft", "connect"]

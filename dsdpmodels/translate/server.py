@@ -7,9 +7,8 @@ import time
 from collections.abc import Hashable
 from typing import Any
 
-from ._discovery import ServerError as ServerError
 from ._discovery import ServerInfo, discover, when_ready
-from ._http import API_KEY_VARIABLE, MAX_RESPONSE_BYTES, REQUEST_ERRORS, REQUEST_TIMEOUT_S, JsonClient, summarize
+from ._http import REQUEST_ERRORS, REQUEST_TIMEOUT_S, JsonClient, summarize
 
 log = logging.getLogger("dsdp.models")
 
@@ -20,11 +19,6 @@ MAX_CONTEXT = 1 << 18
 
 PROBE_TEXT = "One, two, three"
 """A prompt that any model continues."""
-
-# Released names.
-SECONDS = REQUEST_TIMEOUT_S
-MAX_ANSWER = MAX_RESPONSE_BYTES
-KEY = API_KEY_VARIABLE
 
 
 class ServerWriter:

@@ -79,7 +79,3 @@ class SharedPrefixes:
                 break
             cached.update(dict.fromkeys(nodes, STATE_BLOCK * number))
         return cached
-
-
-Fronts = SharedPrefixes
-"""Former name of :class:`SharedPrefixes`."""

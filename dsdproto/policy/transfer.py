@@ -32,6 +32,3 @@ class TransferPolicy:
     def too_slow(self, fetched: int, computed: int, seconds: float) -> bool:
         """Return whether to abort a download that got ``fetched`` positions while prefill got ``computed``."""
         return seconds >= self.patience and fetched < self.slowest * computed
-
-
-Transferring = TransferPolicy  # Its earlier name, here so that type checkers see it.

@@ -42,7 +42,8 @@ from dsdproto.effects import (
 from dsdproto.errors import LocalError, PeerError
 from dsdproto.policy._bounds import GATEWAY_RATIO, within_share
 from dsdproto.registry import DismissReason, ErrorCode, Role, Scope
-from dsdproto.roles.leader.session import Answers, Key, Note, TakeOver
+from dsdproto.roles.leader.session import Key, Note, TakeOver
+from dsdproto.roles.leader.session import TargetInfo as Answers
 from dsdproto.roles.readers import Readers
 from dsdproto.wire.groups import split_group
 from dsdproto.wire.messages import Close, Commit, Dismiss, Enlist, Error, Prepare, Resume, Vote

@@ -22,8 +22,6 @@ MAX_SCALAR_BLOCKS = 12
 
 # The domain word (registry in SPEC S-RNG): two uses of randomness never read the same counter.
 DOMAIN_COUPLED = 1
-DOMAIN_REJECTION_DRAFT = 2
-DOMAIN_REJECTION_ACCEPT = 3
 DOMAIN_TM1_TARGET = 16
 DOMAIN_TM1_DRAFT = 17
 

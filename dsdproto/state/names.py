@@ -69,6 +69,3 @@ def kv_layout(layers: int, heads: int, dim: int, hidden: int, bfloat16: bool = F
     name, element, size = ("kv-2", "bf16le", 2) if bfloat16 else ("kv-1", "f32le", 4)
     text = f"layout={name}\nelement={element}\nlayers={layers}\nheads={heads}\ndim={dim}\nhidden={hidden}\n"
     return text, size * STATE_BLOCK * layers * 2 * heads * dim + 4 * hidden
-
-
-Form = KvFormat  # Its earlier name, here so that type checkers see it.

@@ -427,7 +427,7 @@ class NodeReport:
     previous: DesiredModel | None = sub(15, DesiredModel, default=None)
     """present while ``desired`` is pending: the committed model (clause PL-9)"""
     abandoned: int | None = uint(17, max=U64, default=None)
-    """highest stamp of an abandoned change, or 0; absent: a sender of draft 5 (clause PL-10)"""
+    """highest stamp of an abandoned change, or 0; absent: 0"""
     pool: PoolFit | None = sub(21, PoolFit, default=None)
     """absent: it joins no pool, or does not know yet (clause SQ-9)"""
     pooled: int | None = uint(23, max=1, default=None)

@@ -19,7 +19,7 @@ class Phase(StrEnum):
 
 
 def activity_text(sessions: Iterable[StatusView]) -> str:
-    """Count the leaders' sessions by phase; empty if none is running. Leaders up to 0.9.0 report no phase."""
+    """Count the leaders' sessions by phase; empty if none is running."""
     by_phase: dict[str, list[StatusView]] = {Phase.PREFILL: [], Phase.DECODE: [], Phase.QUEUED: []}
     for session in sessions:
         by_phase.get(session["phase"].text, []).append(session)

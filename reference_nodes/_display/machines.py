@@ -46,7 +46,7 @@ def machines_in(documents: list[StatusView]) -> list[MachineStatus]:
         machine = found[document["node"].text]
         for link in document["links"]:
             if link["node"].text and any(role.text != "client" for role in link["roles"]):
-                other = note(link, _targets(link))
+                other = note(link, [name.text for name in link["targets"]])
                 machine.linked.add(other.node)
                 other.linked.add(machine.node)
     return list(found.values())
@@ -55,11 +55,3 @@ def machines_in(documents: list[StatusView]) -> list[MachineStatus]:
 def offered_models(document: StatusView, role: str) -> list[str]:
     """Return the names of the models that a node offers in a role."""
     return [offer["name"].text for offer in document["models"] if offer["role"].text == role]
-
-
-def _targets(link: StatusView) -> list[str]:
-    """Version 0.3.0 lists a peer's models without their roles; it has one draft model at most, which comes last."""
-    if link["targets"].value is not None:
-        return [name.text for name in link["targets"]]
-    roles, models = {role.text for role in link["roles"]}, [name.text for name in link["models"]]
-    return [] if "verifier" not in roles else models[:-1] if "drafter" in roles else models

@@ -269,7 +269,7 @@ class Overview:
             *_, (second, _), (longest, name) = sorted((x["max_context"].number, name) for name, x in offers.items())
             if second < longest:
                 yield context_limit_text(name, int(second))
-            known = [offer for offer in offers.values() if offer["engine"]]  # Nodes up to 0.9.0 do not name it.
+            known = [offer for offer in offers.values() if offer["engine"]]
             if len(known) > 1 and not is_reproducible([offer["profile"].string for offer in known]):
                 yield engines_text(offer["engine"].text for offer in known)
 

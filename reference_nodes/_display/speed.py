@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from reference_nodes._display.machines import EMPTY_VIEW, MachineStatus
-from reference_nodes._display.speedup import MIN_REPORTED_SPEEDUP, reported_speedup
+from reference_nodes._display.speedup import reported_speedup
 from reference_nodes._display.status_view import StatusView
 
 MAX_MEASUREMENT_AGE_S = 600
@@ -69,8 +69,7 @@ def speed_lines(machines: Sequence[MachineStatus], serving: Sequence[MachineStat
         pace
         for each in documents
         for pace in each["leader"]["paces"]
-        # Leaders up to 0.9.0 name no model.
-        if pace["speedup"].number and pace["model"].text in ("", *targets.get(pace["verifier"].text, ()))
+        if pace["speedup"].number and pace["model"].text in targets.get(pace["verifier"].text, ())
     ]
     defaults = {each["up"]["model"].text for each in documents}
     # The last one counts: that of the default model, and of the leader that has measured it most recently.
@@ -83,8 +82,6 @@ def speed_lines(machines: Sequence[MachineStatus], serving: Sequence[MachineStat
         sentences[machine.node] = [*_own_speed(machine, pace)]
         if pace["added"].value is not None:
             contributions += _measured_contributions(machines, machine, pace["added"])
-        elif pace["speedup"].number and pace["by_drafter"].value is not None:
-            contributions += _contributions(machines, machine, pace["by_drafter"])
     for machine in () if every_pair else machines:
         own = sentences.setdefault(machine.node, [])
         best = max((each for each in contributions if each.node == machine.node), default=None)
@@ -112,24 +109,6 @@ def _measured_contributions(
             speedup = 0.0
             text = f"It is not known yet what drafts from {other.name} add on {verifier.name}."
         yield _Contribution(speedup, other.node, text)
-
-
-def _contributions(
-    machines: Sequence[MachineStatus], verifier: MachineStatus, speedups: StatusView
-) -> Iterator[_Contribution]:
-    """Report the same from the estimates of a 0.5.0 leader."""
-    for other in machines:
-        gain = speedups[other.node].number
-        if other is verifier or "stage" in other.roles or ("drafter" in other.roles and not gain):
-            continue
-        gain /= max(1.0, *(speedups[each.node].number for each in machines if each is not other))
-        if gain >= MIN_REPORTED_SPEEDUP:
-            text = f"{other.name} makes responses on {verifier.name} an estimated {100 * (gain - 1):.0f} % faster."
-            yield _Contribution(gain, other.node, text)
-        else:
-            spare = " It can serve other requests at the same time." if other.runnable_targets else ""
-            text = f"{other.name} does not make responses on {verifier.name} faster.{spare}"
-            yield _Contribution(1.0, other.node, text)
 
 
 def _own_speed(machine: MachineStatus, pace: StatusView) -> Iterator[str]:

@@ -14,7 +14,7 @@ from dsdproto._private_models import is_private_name
 from dsdproto.identity import SHORT_CHARACTERS, node_id_text
 from dsdproto.registry import Role
 from reference_nodes._local.terminal_output import plain
-from reference_nodes.paths import DEFAULT_NAME, name_of_host
+from reference_nodes.paths import DEFAULT_NAME
 
 MAX_NUMBER = 1 << 63
 """Upper bound on accepted numbers. No counter gets this large, and sums of smaller numbers still fit a float."""
@@ -99,7 +99,7 @@ def trusted_fields(document: StatusView) -> StatusView:
         return document
     roles = {role.text for role in document["certified_roles"]}
     keys = [*OWN_FIELDS, *(key for role in roles for key in ROLE_FIELDS.get(role, ()))]
-    name = document["machine_name"].text or _legacy_name(document)
+    name = document["machine_name"].text
     return StatusView({
         **{key: document[key].value for key in keys},
         "machine_name": re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-")[:48],  # Keeps a name from faking a message.
@@ -123,13 +123,7 @@ def names_in(*documents: StatusView) -> dict[str, str]:
     lists = [(*each["leader"]["totals"]["drafters"], *each["departed"], *each["links"]) for each in documents]
     entries = [entry for each in lists for entry in each]
     found = [(entry["node"].text, entry["machine"].text) for entry in entries]
-    found += [(each["node"].text, each["machine_name"].text or _legacy_name(each)) for each in documents]
+    found += [(each["node"].text, each["machine_name"].text) for each in documents]
     names = {node: name for node, name in found if node and name not in ("", DEFAULT_NAME)}
     called = list(names.values())
     return {node: f"{name} ({short(node)})" if called.count(name) > 1 else name for node, name in names.items()}
-
-
-def _legacy_name(document: StatusView) -> str:
-    """Return the name in a version 0.3.0 document, which has an identity name and a host name."""
-    name = document["name"].text
-    return name_of_host(document["machine"].text) if name == DEFAULT_NAME else name

@@ -220,12 +220,11 @@ def _mixed_weights(node: Node) -> Iterable[Notice]:
                 has_sources &= offer.source is not None
         if holders[False]:
             difference = "its weights" if has_sources else "its weights or its engine"
-            upgrade = "" if has_sources else " Nodes up to version 0.8.0 also need the same --engine, or an upgrade."
             yield Notice(
                 "different-weights",
                 f"{model} on {' and '.join(holders[False])} is not used: {difference} differ from those "
                 f"on {' and '.join(holders[True])}, so it would answer differently.",
-                f"Serve the same files on each machine, or rename one model's file or folder.{upgrade}",
+                "Serve the same files on each machine, or rename one model's file or folder.",
             )
 
 

@@ -24,13 +24,12 @@ import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from dsdproto.errors import DsdpError
+from dsdproto.errors import DsdpError, NodeError
 from dsdproto.identity import node_id_of, node_id_text, spki_of
 from dsdproto.registry import Feature
 from dsdproto.wire.messages import Renew, Renewed
 from reference_nodes._local.terminal_output import one_line
 from reference_nodes.addresses import address_text, peer_address
-from reference_nodes.errors import NodeError
 from reference_nodes.joining._recovery import request_certificate
 from reference_nodes.joining.join import JoinError, JoinUnreachable, join
 from reference_nodes.network._browsing import announced_nodes, discovery_interfaces
@@ -52,8 +51,7 @@ from reference_nodes.trust._home import local_identities
 from reference_nodes.trust._limits import certified_roles, fleet_of, parent_node
 from reference_nodes.trust._tokens import TokenExhausted, load_token
 from reference_nodes.trust.certificates import certificate_name, load_public_key, utc_now
-from reference_nodes.trust.members import DENIED, denied
-from reference_nodes.trust.members import barred as barred
+from reference_nodes.trust.members import DENIED, barred, denied
 
 log = logging.getLogger("dsdp.renewal")
 

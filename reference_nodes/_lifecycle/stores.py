@@ -15,12 +15,12 @@ import trio
 from dsdproto._verifiers import Verifiers
 from dsdproto.commit.records import Forgotten, Founded
 from dsdproto.effects import Effect
+from dsdproto.errors import NodeError
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.verifier import Verifier
 from reference_nodes._disk_cache import files
-from reference_nodes.errors import NodeError
 from reference_nodes.paths import CHAT_HISTORY_FILE
 from reference_nodes.running import Node
 from reference_nodes.trust._home import ARCHIVE

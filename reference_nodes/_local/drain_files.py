@@ -53,7 +53,7 @@ def write_report(directory: Path, report: DrainReport) -> None:
 
 
 def read_report(directory: Path, process: int) -> DrainReport | None:
-    """Return the latest report of a process, or None. Versions up to 0.7.0 write none."""
+    """Return the latest report of a process, or None."""
     try:
         return DrainReport(*map(int, json.loads((directory / REPORT).read_bytes())[str(process)]))
     except (OSError, ValueError, KeyError, TypeError, OverflowError):

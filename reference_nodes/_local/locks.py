@@ -9,8 +9,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
 
+from dsdproto.errors import NodeError
 from dsdpsystem._files import inherit_owner, try_lock
-from reference_nodes.errors import NodeError
 
 LOCK_TIMEOUT_S = 2.0
 

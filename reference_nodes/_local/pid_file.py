@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from dsdproto.errors import NodeError
 from dsdpsystem._files import LOCKED_BYTES
-from dsdpsystem._processes import place as place
+from dsdpsystem._processes import place
 from reference_nodes._local import locks
-from reference_nodes.errors import NodeError
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, name_of_host
 
 log = logging.getLogger("dsdp.node")
@@ -74,7 +74,7 @@ def process_of(directory: Path) -> int | None:
         return None
     try:
         where, machine = (directory / NAMESPACE_FILE).read_text("utf-8").splitlines()
-    except (OSError, ValueError):  # earlier versions do not write this file
+    except (OSError, ValueError):  # The node has yet to write it.
         return process
     if where != place():
         error = NodeNotLocal(

@@ -5,11 +5,7 @@ from __future__ import annotations
 import csv
 from collections.abc import Callable, Iterator, Sequence
 
-from dsdpmodels.disk import from_json as from_json
-from dsdpmodels.files._text import ERROR_CONTEXT_CHARS as ERROR_CONTEXT_CHARS
-from dsdpmodels.files._text import TextError as TextError
-from dsdpmodels.files._text import decode as decode
-from dsdpmodels.files._text import read as read
+from dsdpmodels.files._text import TextError
 
 SEPARATORS = ",;\t|"
 TITLE_ROWS = 10

@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
+from reference_nodes._display.progress import say
 from reference_nodes.addresses import DNS_PREFIX, address_text, into_token, peer_address, split_prefix
-from reference_nodes.cli.output import say
 
 if TYPE_CHECKING:
     from reference_nodes.network.interfaces import Interface

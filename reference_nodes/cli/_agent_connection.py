@@ -12,11 +12,11 @@ from urllib.error import HTTPError
 from urllib.parse import urlencode
 from urllib.request import ProxyHandler, Request, build_opener
 
+from dsdproto.errors import NodeError
+from reference_nodes._display.progress import say
 from reference_nodes.cli._agents import Connection
 from reference_nodes.cli._url_files import ADMIN_URL_FILE, read_url
-from reference_nodes.cli.output import say
 from reference_nodes.control._options import read_options
-from reference_nodes.errors import NodeError
 from reference_nodes.http.options import KEY_VARIABLE, find_key
 from reference_nodes.paths import no_node, node_dir
 

@@ -10,13 +10,13 @@ from dataclasses import dataclass
 import trio
 
 from dsdpmodels.files.scratch import size_text
+from dsdproto.errors import NodeError
 from dsdproto.identity import node_id_text
 from dsdproto.registry import MAX_CLEAR_CLIENTS, Role
 from reference_nodes._display.status_view import StatusView, names_in, trusted_fields
 from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes.cli.asking import OwnNode, open_asker
 from reference_nodes.cli.status_command import nodes_found, short
-from reference_nodes.errors import NodeError
 from reference_nodes.network._known_members import known_members
 from reference_nodes.paths import CLIENT_NAME
 from reference_nodes.trust import NodeIdentity
@@ -57,7 +57,7 @@ async def clear_cluster(args: argparse.Namespace, identity: NodeIdentity) -> lis
         # A node that listens nowhere, or behind NAT, is known only from its peers' links.
         for entry in (document, *(link for link in document["links"] if link["roles"].value != ["client"])):
             expected.setdefault(entry["node"].text, "")
-        # One that is off may have joined or served while this machine was away. Up to 0.9.0, there is no `members`.
+        # One that is off may have joined or served while this machine was away.
         for entry in (*trusted_fields(document)["members"], *trusted_fields(document)["departed"]):
             if (node := entry["node"].text) not in revoked:
                 expected[node] = expected.get(node) or entry["machine"].text

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from urllib.request import url2pathname
 
 from dsdpsystem._processes import split
-from reference_nodes.cli.output import say
+from reference_nodes._display.progress import say
 from reference_nodes.text._images import Part, load_image
 
 SUFFIXES = (".png", ".jpg", ".jpeg", ".webp", ".gif", ".bmp", ".avif", ".heic")

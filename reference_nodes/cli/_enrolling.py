@@ -13,17 +13,18 @@ from pathlib import Path
 
 import trio
 
+from dsdpmodels.disk import NoHome
 from dsdproto.identity import JoinToken
+from reference_nodes._display.progress import say
 from reference_nodes._lifecycle.renewal import authority_of, is_invalid, recover
 from reference_nodes._problems import backoff
 from reference_nodes.addresses import address_text
 from reference_nodes.cli.options import home_of
-from reference_nodes.cli.output import say
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.joining.join import JoinBroken, JoinError, JoinUnreachable, join, places_in
 from reference_nodes.network.discovery import MulticastUnavailable
 from reference_nodes.network.interfaces import InterfaceError
-from reference_nodes.paths import CLIENT_NAME, NoHome, asking_name
+from reference_nodes.paths import CLIENT_NAME, asking_name
 from reference_nodes.trust import NodeIdentity, TrustError, load_identity
 
 TEMPORARY_ERRORS = (JoinUnreachable, JoinBroken, InterfaceError, MulticastUnavailable, OSError)

@@ -16,13 +16,14 @@ from dsdpmodels.embedding import is_in_use
 from dsdpmodels.files._names import spellings
 from dsdpmodels.files._store import find, own_models
 from dsdpmodels.files.models_store import Q4
+from dsdproto.errors import NodeError
 from reference_nodes._display.status_view import StatusView, is_engine_entry, names_in, short, trusted_fields
 from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes.cli.network import client_config
-from reference_nodes.cli.options import asking_name, home_of
+from reference_nodes.cli.options import home_of
 from reference_nodes.cli.status_command import _announced
-from reference_nodes.errors import NodeError
 from reference_nodes.node import Node, open_node
+from reference_nodes.paths import asking_name
 from reference_nodes.trust import NodeIdentity, load_identity
 from reference_nodes.trust._home import local_identities
 

@@ -16,10 +16,11 @@ from dsdpmodels.files._store import served_name, stored
 from dsdpmodels.files.models_store import PULLABLE
 from dsdpmodels.files.ollama_models import PREFIX, ollama_file
 from dsdpsystem._processes import quoted
+from reference_nodes._display.progress import say
 from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes.cli.network import client_config
-from reference_nodes.cli.options import UsageError, home_of, was_given
-from reference_nodes.cli.output import say
+from reference_nodes.cli.options import home_of, was_given
+from reference_nodes.errors import UsageError
 from reference_nodes.node import open_node
 from reference_nodes.paths import node_dir, node_names
 from reference_nodes.sessions import NoLeader

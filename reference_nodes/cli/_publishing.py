@@ -57,7 +57,7 @@ class Delivery:
     def text(self) -> str:
         lines = [f"confirmed:   {_names(self.confirmed) or 'no running node'}"]
         if self.unconfirmed:
-            lines.append(f"no response: {_names(self.unconfirmed)}. Version 0.1.0 ignores revocations.")
+            lines.append(f"no response: {_names(self.unconfirmed)}")
         if self.unreached:
             lines.append(f"not reached: {_names(self.unreached)}")
             lines.append("These machines are updated as soon as they connect to a member that has the list.")

@@ -8,9 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from dsdproto.registry import MAX_FOLLOWERS
 from reference_nodes.cli.options import StoreGiven, add_network, add_node, add_sampling, count, sampling_of, seconds
-from reference_nodes.text._voters import GATHER_SECONDS as GATHER_SECONDS
-from reference_nodes.text._voters import VOTERS as VOTERS
-from reference_nodes.text._voters import gather_voters as gather_voters
 
 if TYPE_CHECKING:
     from reference_nodes.text._images import ImageFile

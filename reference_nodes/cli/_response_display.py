@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from reference_nodes._display.overview import share_text
+from reference_nodes._display.progress import say
 from reference_nodes._local.terminal_output import one_line
 from reference_nodes.cli._details import without_clauses
-from reference_nodes.cli.output import Painter, figures, say
-from reference_nodes.text._output_decoder import OutputDecoder, Piece
+from reference_nodes.cli.output import Painter, figures
 
 if TYPE_CHECKING:
     from reference_nodes.node import Node
     from reference_nodes.text._session_stats import Generation, Stall
-    from reference_nodes.text.vocabulary import Vocabulary
 
 STOPPED = "stop_string"
 """Finish reason for a response that ended at a stop string. Other reasons use the protocol's names."""
@@ -42,43 +41,6 @@ def report_cutoff(num_tokens: int, max_tokens: int | None, quiet: bool = False) 
 
 def _tokens(count: int) -> str:
     return "1 token" if count == 1 else f"{count} tokens"
-
-
-class TokenPrinter:
-    """Decodes committed tokens and prints them immediately, unless ``painter`` is None.
-
-    Pass it as ``show`` to :func:`~reference_nodes.text.generation.generate`, or use that function's ``stream`` and
-    ``say`` arguments, which do the same.
-
-    :param stops: strings that end the text.
-    """
-
-    def __init__(self, vocabulary: Vocabulary, painter: Painter | None, stops: Sequence[str] = ()) -> None:
-        self.text = ""
-        self._decoder = OutputDecoder(vocabulary.stream(), stops)
-        self._painter = painter
-
-    def __call__(self, tokens: tuple[int, ...], origins: bytes) -> None:
-        self._out(self._decoder.push(tokens, origins))
-
-    @property
-    def stopped(self) -> bool:
-        """Whether a stop string has ended the text."""
-        return self._decoder.stopped
-
-    @property
-    def tokens(self) -> int:
-        """Number of tokens in the text, up to the end of the stop string."""
-        return self._decoder.tokens
-
-    def finish(self) -> None:
-        """Flush text that was held back because a character was incomplete."""
-        self._out(self._decoder.finish())
-
-    def _out(self, pieces: Sequence[Piece]) -> None:
-        self.text += "".join(text for text, _ in pieces)
-        if self._painter is not None:
-            self._painter.say(pieces)
 
 
 def wire_bytes(node: Node, number: int) -> int:
@@ -153,6 +115,14 @@ def _drafted(done: Generation, painter: Painter, machines: Mapping[int, str]) ->
     return f"{'at least ' if done.stalls else ''}{share_text(sum(shares.values()))} of the text: {', '.join(parts)}"
 
 
+def percent(share: float | None) -> str:
+    return "none" if share is None else f"{100 * share:.0f} %"
+
+
+def shown(value: float | None) -> str:
+    return "-" if value is None else f"{value:.2f}"
+
+
 def legend(done: Generation, painter: Painter) -> str:
     """List how many tokens each source proposed, in that source's color."""
     parts = []
@@ -161,11 +131,3 @@ def legend(done: Generation, painter: Painter) -> str:
         who = "the target itself" if number == 0 else (one_line(entry.model) if entry else f"drafter {number}")
         parts.append(painter.origin(f"{who} {share}", number))
     return ", ".join(parts) or "nobody"
-
-
-def percent(share: float | None) -> str:
-    return "none" if share is None else f"{100 * share:.0f} %"
-
-
-def shown(value: float | None) -> str:
-    return "-" if value is None else f"{value:.2f}"

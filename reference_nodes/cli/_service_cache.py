@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from dsdpmodels.disk import NoHome, home
 from dsdpsystem._files import inherit_owner_recursively
-from reference_nodes.paths import NoHome, home, make_directory, models_dir
+from reference_nodes.paths import make_directory, models_dir
 
 
 @contextmanager

@@ -7,8 +7,10 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from dsdpmodels.compute import Compute
+from dsdpmodels.disk import home
 from dsdpmodels.files.ollama_models import installed
 from dsdpmodels.files.scratch import size_text
+from dsdproto.errors import NodeError
 from reference_nodes._display.status_view import StatusView
 from reference_nodes.cli._preflight import runs_locally
 from reference_nodes.cli.output import table
@@ -17,8 +19,7 @@ from reference_nodes.cli.status_command import nodes_found
 from reference_nodes.control._model_advice import local_hardware, reported_hardware
 from reference_nodes.control._suggestions import DRAFT_HEAD, FEATURES, Hardware, Suggestion, recommended, suggest
 from reference_nodes.draft_models import is_here
-from reference_nodes.errors import NodeError
-from reference_nodes.paths import asking_name, home
+from reference_nodes.paths import asking_name
 from reference_nodes.trust import load_identity
 
 LEGEND = """\

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from dsdproto.errors import NodeError
 from reference_nodes._problems import Problem, backoff
-from reference_nodes.errors import NodeError
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions, HttpSide

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from reference_nodes._local.text_files import read
+from dsdpmodels.files._text import read_text
 from reference_nodes.errors import UsageError
 
 SAMPLE = [{"role": "user", "content": "Hello"}]
@@ -38,7 +38,7 @@ def template_source(args: argparse.Namespace) -> str | None:
     if args.model is None:
         raise UsageError("--chat-template needs --model, the model that it is for")
     if os.path.exists(given):
-        source = read(Path(given))
+        source = read_text(Path(given))
     elif given in FORMATS or given == "chatml":
         source = template_of(given) if given in FORMATS else CHATML
     elif "{{" in given or "{%" in given:

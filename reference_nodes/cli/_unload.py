@@ -10,13 +10,13 @@ import trio
 from dsdpmodels.embedding import find_model, stored_models
 from dsdpmodels.files._model_name import ModelName
 from dsdpmodels.files._names import spellings
+from dsdproto.errors import NodeError
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Hello
+from reference_nodes._display.progress import say
 from reference_nodes._local.terminal_output import plain
 from reference_nodes.cli._loaded import client_of, is_running, names_of
 from reference_nodes.cli.options import home_of
-from reference_nodes.cli.output import say
-from reference_nodes.errors import NodeError
 from reference_nodes.text._on_demand import cluster_models, expiries, unload
 from reference_nodes.text._resolver import resolve
 from reference_nodes.trust._home import local_identities

@@ -19,12 +19,13 @@ from dsdpmodels.files.models_store import PULLABLE, Q4, SHIPPED
 from dsdproto.errors import DsdpError, NodeError
 from dsdproto.identity import JoinToken
 from dsdpsystem._processes import quoted
+from reference_nodes._display.progress import say
 from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes._local.terminal_output import echo
 from reference_nodes.cli._default_options import DEFAULT_OPTIONS
-from reference_nodes.cli.options import UsageError, home_of
-from reference_nodes.cli.output import say
+from reference_nodes.cli.options import home_of
 from reference_nodes.control._options import FILE, change_options, read_options
+from reference_nodes.errors import UsageError
 from reference_nodes.network.interfaces import InterfaceError
 from reference_nodes.paths import DEFAULT_NAME, node_dir
 from reference_nodes.trust import read_identity
@@ -42,7 +43,7 @@ CLUSTER_OPTIONS = ("model", "chat-template", "draft-model", "roles", "peer", "ad
 DISCOVERY_OPTIONS = ("peer", "interface", "no-mdns")
 """Options that a machine may need to find its cluster again. Saved after a join even if the start then fails."""
 RENAMED = {"read-prompts": "assist-prefill"}
-"""Maps old option names to current ones. Files, ``--forget`` and readers of ``--json`` may still use the old."""
+"""The current names of keys that saved files may have."""
 HIDDEN = "(hidden)"
 """Displayed in place of an API key."""
 
@@ -93,7 +94,6 @@ class Options:
         """the saved options that still apply: neither overridden nor dropped"""
         self._check(check)
         shown = self._shown(self._inherited | self._from_command_line)
-        shown |= {old: shown[new] for old, new in RENAMED.items() if new in shown}
         args.kept = {"file": str(self._path), "options": shown}  # the saved options, as `--json` shows them
 
     def choose(self, key: str, value: Any) -> None:
@@ -188,7 +188,6 @@ class Options:
 
     def _to_forget(self, name: str, found: Mapping[str, Any]) -> str:
         key = name if name in found else name.lstrip("-").replace("_", "-")
-        key = RENAMED.get(key, key)
         if key not in found and key not in self._actions:
             raise UsageError(f"--forget {name}: not an option that can be saved; {self._nearest(key)}")
         return key

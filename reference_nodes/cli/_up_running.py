@@ -9,13 +9,14 @@ from pathlib import Path
 
 import trio
 
+from dsdpmodels.disk import from_json
+from dsdproto.errors import NodeError
 from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import NodeReport
+from reference_nodes._display.progress import print_if_quiet, say
 from reference_nodes._display.status_view import StatusView
 from reference_nodes._local.terminal_output import echo, plain
-from reference_nodes._local.text_files import from_json
 from reference_nodes.cli.network import client_config
-from reference_nodes.cli.output import say, say_in_silence
 from reference_nodes.cli.serving import json_line
 from reference_nodes.control._cluster_view import desired_of, machines_of
 from reference_nodes.control._controller import LIMITED_ROLES_ERROR
@@ -26,7 +27,6 @@ from reference_nodes.control._probing import asking_identity
 from reference_nodes.control._saved_state import load_state
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control.placement import Machine, answers
-from reference_nodes.errors import NodeError
 from reference_nodes.node import Node, open_node
 from reference_nodes.runtime._progress import still
 from reference_nodes.trust import read_identity
@@ -89,7 +89,7 @@ async def _request(settings: UpSettings, directory: Path, limited: bool) -> Sour
     (directory / REQUEST_FILE).unlink(missing_ok=True)
     raise NotChanged(
         "the running node did not accept the request to switch models.",
-        "If it is still starting, wait for it. A `dsdp serve` node or an earlier version must be stopped first.",
+        "If it is still starting, wait for it. A `dsdp serve` node must be stopped first.",
     )
 
 
@@ -103,7 +103,7 @@ async def _wait_for(node: Node, node_id: bytes, source: Source) -> None:
     began = last_seen = trio.current_time()
     activity = ""
     # Print a progress line periodically while waiting.
-    with still(f"waiting for {source.name}", lambda text: say_in_silence(f"{text}: {activity}" if activity else text)):
+    with still(f"waiting for {source.name}", lambda text: print_if_quiet(f"{text}: {activity}" if activity else text)):
         while trio.current_time() < last_seen + LINK_TIMEOUT_S:
             await trio.sleep(POLL_INTERVAL_S)
             peers = await node.reports.gather()
@@ -111,7 +111,7 @@ async def _wait_for(node: Node, node_id: bytes, source: Source) -> None:
                 continue
             reasons = [x.reason for x in report.models if x.name == source.name and x.state == ModelState.FAILED]
             if desired.model != source.name or desired.weights not in ("", source.weights):
-                if reasons or trio.current_time() > began + ACCEPT_TIMEOUT_S:  # Version 0.4.0 checks after accepting.
+                if reasons or trio.current_time() > began + ACCEPT_TIMEOUT_S:
                     reason = reasons[0] if reasons else "the node rejected the model; see its terminal"
                     raise NotChanged(
                         f"{StatusView(reason).text.rstrip('.')}.", f"The cluster keeps {plain(desired.model)}."

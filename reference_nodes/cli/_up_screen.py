@@ -9,11 +9,11 @@ import textwrap
 
 from dsdpmodels.engines import OWN
 from dsdpsystem._processes import quoted
+from reference_nodes._display.progress import say
 from reference_nodes._local.terminal_output import echo, one_line
 from reference_nodes.cli._advertise import print_vpn_hint, unused_vpns
 from reference_nodes.cli._context import context_text
 from reference_nodes.cli._engine_report import determinism_warning, loaded_rows
-from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line, json_ready, web_ui_url
 from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._membership import Membership

@@ -16,10 +16,11 @@ import trio
 
 from dsdpmodels._engine_selection import LLAMA_CPP, is_installed
 from dsdpmodels.files._peers import use_peers
-from dsdpmodels.files._store import canonical_name
+from dsdpmodels.files._store import absolute_name, canonical_name
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
+from reference_nodes._display.progress import print_if_quiet, say
 from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes.cli._advertise import advertised
 from reference_nodes.cli._cache_option import cache_settings
@@ -33,23 +34,22 @@ from reference_nodes.cli._up_running import talk_to_node
 from reference_nodes.cli._up_screen import print_ready, print_update
 from reference_nodes.cli._up_siblings import host_id, is_additional, mark
 from reference_nodes.cli._up_tokens import issue_join_tokens, suggest_backup
-from reference_nodes.cli.network import multicast_fault, serving_places
-from reference_nodes.cli.options import UsageError, compute_of, home_of
-from reference_nodes.cli.output import say, say_in_silence
+from reference_nodes.cli.network import serving_places
+from reference_nodes.cli.options import compute_of, home_of
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.cli.serving import serve, web_ui_url
 from reference_nodes.control._addresses import maintain_addresses
 from reference_nodes.control._controller import Controller, with_assignment
 from reference_nodes.control._initial_roles import Preparation, prefetch
-from reference_nodes.control._local_models import absolute_name
 from reference_nodes.control._membership import Membership, enter
 from reference_nodes.control._model_advice import Advice, advise, local_hardware
 from reference_nodes.control._saved_state import SavedState, is_damaged, load_state, save_state
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._sharing import Sharing, save_consent
 from reference_nodes.control._startup import LOAD_ERRORS
-from reference_nodes.errors import first_fault
+from reference_nodes.errors import UsageError, first_fault
 from reference_nodes.http import HttpOptions, HttpSide
+from reference_nodes.network._browsing import multicast_fault
 from reference_nodes.network._known_addresses import local_addresses_and_interfaces
 from reference_nodes.network.interfaces import present_interfaces
 from reference_nodes.node import Node, NodeConfig
@@ -201,7 +201,7 @@ async def _up(
     async def run_node() -> int:
         nonlocal advice, rows
         config = with_assignment(network, assignment)
-        with still("checking the models", say_in_silence):
+        with still("checking the models", print_if_quiet):
             advice = None
             if config.target and not assignment.layers:
                 await measure_hardware()
@@ -224,7 +224,7 @@ async def _up(
         )
 
     try:
-        with still("choosing this machine's roles", say_in_silence):
+        with still("choosing this machine's roles", print_if_quiet):
             network = with_limits(await _network(args, member, settings), args)
             controller = Controller(member.identity, settings, partial(print_update, as_json=args.json))
             preparation = Preparation(settings, member.identity, network.peers, _present(network.interfaces))

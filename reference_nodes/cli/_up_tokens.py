@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 import trio
 
 from dsdproto.identity import JoinToken
+from reference_nodes._display.progress import say
 from reference_nodes._local.terminal_output import echo
 from reference_nodes.cli._up_screen import print_row, stop_hint
-from reference_nodes.cli.output import say
 from reference_nodes.cli.serving import json_line
 
 if TYPE_CHECKING:

@@ -7,10 +7,10 @@ import json
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from dsdproto.errors import NodeError
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_network, add_node, client_name, home_of
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.errors import NodeError
 
 if TYPE_CHECKING:
     from reference_nodes.cli._cache_peers import Outcome

@@ -14,16 +14,17 @@ from typing import TYPE_CHECKING, Any, cast
 from dsdpmodels.files._text import read_lines
 from dsdproto.registry import MAX_RETENTION_S
 from reference_nodes._display.overview import share_text
+from reference_nodes._display.progress import say
 from reference_nodes._local.text_files import typed
 from reference_nodes.cli._chat_input import FENCE, question, starts_literally
-from reference_nodes.cli._chat_input import PROMPT as PROMPT
 from reference_nodes.cli._details import with_details
 from reference_nodes.cli._request_options import add_request_options, images_of, request_of
 from reference_nodes.cli._response_display import report_cutoff
 from reference_nodes.cli.commands import COMMANDS
-from reference_nodes.cli.options import UsageError, add_command, home_of, sampling_of, was_given
-from reference_nodes.cli.output import Painter, WholeAnswer, say
+from reference_nodes.cli.options import add_command, home_of, sampling_of, was_given
+from reference_nodes.cli.output import Painter, WholeAnswer
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
     from reference_nodes.embedded import Answer, Cluster

@@ -9,11 +9,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dsdpmodels.compute import NO_BATCH_INVARIANCE
+from dsdpmodels.disk import from_json
+from dsdpmodels.files._text import read_text
+from reference_nodes._display.progress import Progress, say
 from reference_nodes._local.terminal_output import plain
-from reference_nodes._local.text_files import from_json, read
 from reference_nodes.cli.commands import COMMANDS
-from reference_nodes.cli.options import UsageError, add_command, add_compute, add_json, add_node, compute_of, home_of
-from reference_nodes.cli.output import Progress, say
+from reference_nodes.cli.options import add_command, add_compute, add_json, add_node, compute_of, home_of
+from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
     from reference_nodes.receipts import Difference, Receipt, Signer
@@ -60,7 +62,7 @@ def run(args: argparse.Namespace) -> int:
     if not compute.batch_invariant:
         raise UsageError(f"checking a receipt needs bit-identical output; omit {NO_BATCH_INVARIANCE}")
     try:
-        receipt = Receipt.parse(from_json(read(args.file)))
+        receipt = Receipt.parse(from_json(read_text(args.file)))
     except ValueError as error:
         raise BadReceipt(f"{args.file} is not valid JSON: {error}.") from error
     signers = check_signatures(receipt)

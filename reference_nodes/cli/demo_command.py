@@ -12,12 +12,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from reference_nodes._display.fetching import ensure_model as ensure_model
-from reference_nodes._display.fetching import read_vocabulary
+from reference_nodes._display.fetching import ensure_model, read_vocabulary
+from reference_nodes._display.progress import say
 from reference_nodes.cli._engine_report import engine_rows
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
-    Prompt,
     add_command,
     add_compute,
     add_json,
@@ -25,11 +24,11 @@ from reference_nodes.cli.options import (
     compute_of,
     compute_options,
     count,
-    read_prompts,
     sampling_of,
 )
-from reference_nodes.cli.output import Painter, figures, say
+from reference_nodes.cli.output import Painter, figures
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.text.prompt_files import Prompt, read_prompts
 
 PROMPT = "Write a Python function that checks whether a number is even."
 

@@ -14,18 +14,16 @@ from pathlib import Path
 
 import trio
 
-from dsdproto.errors import PeerError
+from dsdproto.errors import NodeError, PeerError
 from dsdproto.identity import short_node_id
 from dsdproto.registry import VERSION, Role
 from dsdproto.wire.codec import decode_message
 from dsdproto.wire.frames import FrameDecoder
 from dsdproto.wire.messages import Error, Hello
-from dsdpsystem._network import firewall_hint as firewall_hint
-from dsdpsystem._network import permission_hint
+from dsdpsystem._network import firewall_hint, permission_hint
 from reference_nodes.cli._known_nodes import probe_addresses
-from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
-from reference_nodes.network._known_addresses import known_here
+from reference_nodes.network._known_addresses import local_addresses_and_interfaces as known_here
 from reference_nodes.network.connect_errors import ConnectError, explain
 from reference_nodes.network.discovery import (
     Found,

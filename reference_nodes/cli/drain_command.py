@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import time
 from math import inf
 from pathlib import Path
@@ -12,17 +11,15 @@ from typing import Any
 
 import trio
 
+from dsdproto.errors import NodeError
+from reference_nodes._display.progress import say
 from reference_nodes._local.drain_files import read_report, write_request
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_node, count, home_of
-from reference_nodes.cli.output import say
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.errors import NodeError
 
 POLL_INTERVAL_S = 0.1
 MAX_TIMEOUT_S = 86_400
-TAKEN_WITHIN = 1.0
-"""Seconds to wait for the node to pick up the request file, before a signal is sent instead."""
 _EXIT_GRACE_S = 30.0
 """Seconds that a node may take to confirm a request, or to exit after the deadline."""
 _FROZEN = "It may be frozen. To stop it now, kill process {}."
@@ -67,25 +64,14 @@ def run(args: argparse.Namespace) -> int:
 
 
 async def _request_drain(directory: Path, process: int, timeout_s: float) -> None:
-    """Request a drain through a file. Fall back to a signal, which is all that nodes up to version 0.3.0 support.
-
-    The node must never get both, because a second request stops versions up to 0.7.0 immediately.
-    """
-    from reference_nodes._lifecycle.draining import DRAIN
-    from reference_nodes._local.pid_file import REQUEST, process_of, take_request
+    """Request a drain through a file, and wait for the node to take it, unless there is a deadline anyway."""
+    from reference_nodes._local.pid_file import REQUEST, process_of
 
     write_request(directory, timeout_s)
-    if timeout_s < inf:  # A signal has no deadline, and the node may only be busy.
-        return
-    with trio.move_on_after(TAKEN_WITHIN):
-        while (directory / REQUEST).exists():
-            await trio.sleep(POLL_INTERVAL_S)
-    if DRAIN is not None and take_request(directory) and process_of(directory) == process:
-        os.kill(process, DRAIN)
-    elif not (directory / REQUEST).exists():
+    if timeout_s < inf:
         return
     with trio.move_on_after(_EXIT_GRACE_S):
-        while process_of(directory) == process and read_report(directory, process) is None:
+        while (directory / REQUEST).exists() and process_of(directory) == process:
             await trio.sleep(POLL_INTERVAL_S)
         return
     raise _NotResponding(f"the node has not confirmed the request in {_EXIT_GRACE_S:g} s.", _FROZEN.format(process))

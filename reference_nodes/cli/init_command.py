@@ -9,8 +9,8 @@ from typing import Any
 
 from dsdproto.identity import node_id_text
 from reference_nodes.cli.commands import COMMANDS
-from reference_nodes.cli.options import CLIENT_NAME, add_command, add_json, home_of
-from reference_nodes.paths import DEFAULT_NAME, node_dir
+from reference_nodes.cli.options import add_command, add_json, home_of
+from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, node_dir
 
 
 def add(parsers: Any) -> None:

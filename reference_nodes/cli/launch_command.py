@@ -17,13 +17,14 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from dsdpmodels.files._text import read_text
+from dsdproto.errors import NodeError
+from reference_nodes._display.progress import say
 from reference_nodes._local.terminal_output import echo
-from reference_nodes._local.text_files import read
 from reference_nodes.cli._agents import AGENTS, QWEN_SETTINGS_VARIABLE, Connection, Launch
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_node, home_of
-from reference_nodes.cli.output import say, table
-from reference_nodes.errors import NodeError
+from reference_nodes.cli.output import table
 from reference_nodes.paths import replace_file
 
 MIN_CONTEXT_TOKENS = 32768
@@ -123,7 +124,7 @@ def _qwen_system_settings() -> dict[str, Any]:
     folder = QWEN_SYSTEM_FOLDERS.get(sys.platform, "/etc/qwen-code")
     path = Path(os.environ.get(QWEN_SETTINGS_VARIABLE) or Path(folder, "settings.json"))
     try:
-        tokens = JsonLexer().get_tokens(read(path))
+        tokens = JsonLexer().get_tokens(read_text(path))
         return {**json.loads("".join(text for kind, text in tokens if kind not in Comment))}
     except FileNotFoundError:
         return {}

@@ -7,11 +7,11 @@ import json
 from dataclasses import asdict
 from typing import Any
 
+from dsdproto.errors import NodeError
 from reference_nodes.cli._home_option import add_home
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_network, home_of
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.errors import NodeError
 
 
 def add(parsers: Any) -> None:

@@ -15,20 +15,22 @@ from pathlib import Path
 
 import trio
 
+from dsdpmodels._memory_check import DEFAULT
+from dsdpmodels._memory_check import check_memory as check_room
+from dsdpmodels._memory_check import estimate_from_headers as wanted
 from dsdpmodels.compute import Compute
 from dsdpmodels.cores import usual_threads
-from dsdpmodels.room import DEFAULT, check_room, wanted
+from dsdproto.errors import NodeError
 from dsdproto.identity import parse_node_id
 from dsdproto.registry import Role
 from reference_nodes._display.fetching import ensure_model
+from reference_nodes._display.progress import say
 from reference_nodes._display.status_view import StatusView
 from reference_nodes.cli.asking import ask_status
 from reference_nodes.cli.network import LOOPBACK, loopback_fault
-from reference_nodes.cli.options import UsageError
-from reference_nodes.cli.output import say
 from reference_nodes.cli.processes import Child, ChildFailed, Nursery, open_children
 from reference_nodes.draft_models import usual
-from reference_nodes.errors import NodeError
+from reference_nodes.errors import UsageError
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.runtime.offers import Say
 from reference_nodes.trust import NodeIdentity, create_identity, init_cluster

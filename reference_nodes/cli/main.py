@@ -16,12 +16,12 @@ from typing import TextIO
 
 from dsdproto.errors import DsdpError
 from dsdproto.registry import VERSION
+from reference_nodes._local.terminal_output import echo, indented
 from reference_nodes.about import version
 from reference_nodes.cli._details import with_details
 from reference_nodes.cli.commands import COMMANDS, GROUPS, WITHOUT_TLS, module_of
 from reference_nodes.cli.packages import missing_text
 from reference_nodes.errors import UsageError
-from reference_nodes.plain import echo, indented
 
 EXAMPLES = """\
 a cluster of two machines:

@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dsdpmodels.compute import CONTEXT, OWN, Compute
+from reference_nodes._display.progress import say
 from reference_nodes.cli._memory_option import add_max_memory, apply_max_memory
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_compute, add_json, compute_of
-from reference_nodes.cli.output import figures, say, table
+from reference_nodes.cli.output import figures, table
 from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
@@ -200,9 +201,9 @@ def _output_formats(files: ModelFiles) -> dict[str, Any]:
 
 def drafts_for(target: str) -> list[dict[str, Any]]:
     """Return a target's draft models. ``speedup`` is measured on this machine, estimated, or None if unknown."""
+    from dsdpmodels.disk import home
     from reference_nodes.control._saved_state import measured_drafts
     from reference_nodes.draft_models import candidates
-    from reference_nodes.paths import home
 
     known = {draft.name: draft.brought or draft.expected for draft in measured_drafts(home(), target)}
     rows = []

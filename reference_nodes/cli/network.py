@@ -8,11 +8,11 @@ import os
 import trio
 
 from dsdproto.registry import Role
-from reference_nodes.cli.options import UsageError, client_name, home_of
-from reference_nodes.config import asking_config as asking_config
+from reference_nodes.cli.options import client_name, home_of
+from reference_nodes.config import asking_config
 from reference_nodes.control._cache_consent import with_owner_caching
-from reference_nodes.network._browsing import asking_places as asking_places
-from reference_nodes.network._browsing import multicast_fault as multicast_fault
+from reference_nodes.errors import UsageError
+from reference_nodes.network._browsing import discovery_interfaces as asking_places
 from reference_nodes.network.discovery import Found, MulticastUnavailable, announce, browse, open_multicast
 from reference_nodes.network.interfaces import choose_interfaces, comes_late, listen_addresses, present_interfaces
 from reference_nodes.network.txt import Description
@@ -21,12 +21,6 @@ from reference_nodes.trust import NodeIdentity, load_identity
 
 LOOPBACK = "127.0.0.1"
 PROBE_SECONDS = 5.0
-
-
-def serving_place(args: argparse.Namespace) -> tuple[str, tuple[str, ...]]:
-    """(best address to listen on, interfaces to announce on): see :func:`serving_places`."""
-    hosts, interfaces = serving_places(args)
-    return hosts[0], interfaces
 
 
 def serving_places(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str, ...]]:

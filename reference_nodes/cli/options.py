@@ -11,18 +11,23 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dsdpmodels.compute import CONTEXT, ENGINES, KV_CACHE_TYPES, NO_BATCH_INVARIANCE, NO_DRAFT_HEAD, Compute
-from dsdpmodels.disk import as_home
-from dsdpmodels.memory import ROOM
+from dsdpmodels.disk import NoHome, as_home, home
+from dsdpmodels.memory import DRAFT_POSITIONS as ROOM
 from dsdproto.errors import LocalError
 from dsdproto.registry import MAX_RETENTION_S, Role
 from reference_nodes._local.pid_file import name_for_shared_home
 from reference_nodes.addresses import peer_fault
-from reference_nodes.errors import UsageError as UsageError
-from reference_nodes.paths import CLIENT_NAME as CLIENT_NAME
-from reference_nodes.paths import DEFAULT_NAME, NoHome, cluster_dir, default_node, home, host_node, node_dir, node_names
-from reference_nodes.paths import asking_name as asking_name
-from reference_nodes.text.prompt_files import Prompt as Prompt
-from reference_nodes.text.prompt_files import read_prompts as read_prompts
+from reference_nodes.errors import UsageError
+from reference_nodes.paths import (
+    CLIENT_NAME,
+    DEFAULT_NAME,
+    asking_name,
+    cluster_dir,
+    default_node,
+    host_node,
+    node_dir,
+    node_names,
+)
 
 if TYPE_CHECKING:
     from dsdproto.sampling.parameters import SamplingParameters

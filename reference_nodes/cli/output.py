@@ -9,17 +9,11 @@ from contextlib import ExitStack, redirect_stderr
 from types import TracebackType
 from typing import Any, TextIO, cast
 
-from reference_nodes._display.progress import BAR as BAR
-from reference_nodes._display.progress import COLOUR as COLOUR
-from reference_nodes._display.progress import LOG_SECONDS as LOG_SECONDS
-from reference_nodes._display.progress import REDRAW_SECONDS as REDRAW_SECONDS
-from reference_nodes._display.progress import SILENCE_SECONDS as SILENCE_SECONDS
-from reference_nodes._display.progress import Progress as Progress
-from reference_nodes._display.progress import coloured
-from reference_nodes._display.progress import say as say
-from reference_nodes._display.progress import say_in_silence as say_in_silence
-from reference_nodes.cli._screen import Screen, share_output
-from reference_nodes.plain import Styled, one_line, plain
+from reference_nodes._display.progress import (
+    coloured,
+)
+from reference_nodes._local.terminal_output import Styled, one_line, plain
+from reference_nodes.cli._screen import Screen
 
 RESET = "\x1b[0m"
 DIM = "\x1b[2m"
@@ -69,11 +63,6 @@ class Painter:
     def write(self, text: str) -> None:
         self.stream.write(text)
         self.stream.flush()
-
-
-def one_file() -> bool:
-    """Whether stdout and stderr lead to the same file or program, as after ``2>&1``; not so on a terminal."""
-    return not sys.stderr.isatty() and share_output(sys.stdout, sys.stderr)
 
 
 class WholeAnswer:

@@ -18,8 +18,8 @@ from typing import Any
 
 import trio
 
+from dsdproto.errors import NodeError
 from dsdpsystem._processes import NEW_PROCESS_GROUP, ask_to_end
-from reference_nodes.errors import NodeError
 
 READY_SECONDS = 180.0
 STOP_SECONDS = 5.0
@@ -73,8 +73,8 @@ class Child:
             case "serves":
                 self.ready = self.ready | {"models": line["models"]}
 
-    def loads(self, before: str = "") -> bool:
-        """Return whether it is still loading. ``before`` is ignored; callers up to 0.5.0 pass it."""
+    def loads(self) -> bool:
+        """Return whether it is still loading."""
         return self.loading and not self.ended
 
     def fault(self, text: str) -> ChildFailed:
@@ -137,10 +137,6 @@ class Nursery:
             except ChildFailed:
                 if not all(child.ready or child.loads() for child in children):
                     raise
-
-    async def wait_serving(self, child: Child, seconds: float = READY_SECONDS) -> None:
-        """Wait until it has a model that is whole. Raises :class:`ChildFailed`."""
-        await self._wait_until(lambda one: bool(one.ready.get("models")), [child], "lacks some layers", seconds)
 
     async def wait_linked(self, child: Child, others: Sequence[Child], seconds: float = READY_SECONDS) -> None:
         """Wait until ``child`` has a link to each of ``others``. Raises :class:`ChildFailed`."""

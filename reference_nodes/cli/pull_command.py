@@ -7,9 +7,9 @@ import json
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json
-from reference_nodes.cli.output import Progress, say
 
 if TYPE_CHECKING:
     from dsdpmodels.files.models_store import ModelFiles
@@ -42,16 +42,16 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    from dsdpmodels._download import header_check as judge_download
+    from dsdpmodels._engine_selection import checked_engine as served_by
     from dsdpmodels._head_selection import fetch_head
     from dsdpmodels.base import BackendError, ModelError, UnsupportedModel
-    from dsdpmodels.choice import served_by
     from dsdpmodels.compute import Compute
     from dsdpmodels.embedding import EmbeddingModel
     from dsdpmodels.files._classifiers import is_generative_reranker
     from dsdpmodels.files._embedding import MODULES, EmbeddingOnly
     from dsdpmodels.files._heads import HeadOnly
     from dsdpmodels.files.models_store import pull
-    from dsdpmodels.obtaining import judge_download
 
     def judge(files: ModelFiles) -> None:
         try:
@@ -95,12 +95,12 @@ def run(args: argparse.Namespace) -> int:
 
 def _register(model: str) -> ModelFiles | None:
     """Return the user's own model of this path or name, and record where it is; None: it is no such model."""
-    from dsdpmodels.files import served
+    from dsdpmodels._download import can_be_fetched
+    from dsdpmodels.files import _served_names as served
     from dsdpmodels.files._modelfile import read_modelfile
     from dsdpmodels.files._store import register, resolve
     from dsdpmodels.files.models_store import Q4, locate_any
     from dsdpmodels.files.tokens import vocabulary_of
-    from dsdpmodels.obtaining import can_be_fetched
 
     manifest = None if can_be_fetched(model) else resolve(model.removesuffix(Q4))
     if manifest is None:

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from itertools import zip_longest
 from typing import Any
 
+from dsdproto.errors import NodeError
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_node, home_of
-from reference_nodes.errors import NodeError
 from reference_nodes.paths import node_dir
 
 BLOCKS = " ▀▄█"

@@ -13,11 +13,13 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from dsdproto.identity import IdentityError, node_id_text, parse_node_id, short_node_id
+from reference_nodes._display.progress import say
 from reference_nodes.cli._home_option import add_home
 from reference_nodes.cli.commands import COMMANDS
-from reference_nodes.cli.options import UsageError, add_command, add_json, add_network, home_of
-from reference_nodes.cli.output import say, table
+from reference_nodes.cli.options import add_command, add_json, add_network, home_of
+from reference_nodes.cli.output import table
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
     from reference_nodes.cli._publishing import Delivery
@@ -113,11 +115,6 @@ def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[S
         raise UsageError(f"this machine has no record of fleet token {fleet}; if the id is right, add --force")
     _reject_own_identity(args, [fleet_entry(fleet)])
     delivery = run_trio(publish, args, cluster, lambda: revoke_fleet(cluster, fleet, time.time()))
-    if unlisted := set(nodes) - set(read_revoked(cluster.directory).nodes):
-        say(
-            f"note: the revocation list is too long to also name {len(unlisted)} of the fleet's machines, "
-            "so dsdp <= 0.4.0 still accepts them"
-        )
     return _report(args, cluster, f"fleet {fleet}", delivery, {"fleet": fleet, "revoked": [*map(node_id_text, nodes)]})
 
 

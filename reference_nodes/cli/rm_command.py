@@ -5,11 +5,11 @@ from __future__ import annotations
 import argparse
 from typing import Any
 
+from dsdproto.errors import NodeError
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.models_command import remove
 from reference_nodes.cli.options import add_command, add_json, add_network
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.errors import NodeError
 
 
 class ModelInUse(NodeError):

@@ -11,34 +11,20 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from reference_nodes.cli.answer_text import Shower as Shower
-from reference_nodes.cli.answer_text import document as document
-from reference_nodes.cli.answer_text import legend as legend
-from reference_nodes.cli.answer_text import percent as percent
-from reference_nodes.cli.answer_text import shown as shown
-from reference_nodes.cli.answer_text import summary_text as summary_text
-from reference_nodes.cli.answer_text import tell_stall as tell_stall
-from reference_nodes.cli.answer_text import wire_bytes as wire_bytes
+from dsdpmodels.files._text import decode, read_text
+from reference_nodes._display.progress import say
+from reference_nodes._local.text_files import typed
+from reference_nodes.cli._request_options import add_request_options as add_question
+from reference_nodes.cli._request_options import images_of
 from reference_nodes.cli.commands import COMMANDS
-from reference_nodes.cli.options import (
-    Prompt,
-    UsageError,
-    add_command,
-    add_json,
-    read_prompts,
-    sampling_of,
-)
-from reference_nodes.cli.output import Painter, say
-from reference_nodes.cli.question import GATHER_SECONDS as GATHER_SECONDS
-from reference_nodes.cli.question import VOTERS as VOTERS
-from reference_nodes.cli.question import add_question, images_of
-from reference_nodes.cli.question import gather_voters as gather_voters
-from reference_nodes.cli.question import some_text as some_text
+from reference_nodes.cli.options import add_command, add_json, sampling_of
+from reference_nodes.cli.output import Painter
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.textfiles import decode, read, typed
+from reference_nodes.errors import UsageError
+from reference_nodes.text.prompt_files import Prompt, read_prompts
 
 if TYPE_CHECKING:
-    from reference_nodes.text.shapes import Shape
+    from reference_nodes.text._structured_output import OutputGrammar as Shape
 
 STDIN_NOTICE_S = 3.0
 """Seconds after which the command says that it is waiting for standard input."""
@@ -122,10 +108,11 @@ def _check_receipt(args: argparse.Namespace) -> None:
 
 def read_shape(path: Path) -> Shape:
     """JSON that fits the schema in a file. Raises :class:`UsageError`, TextError."""
-    from reference_nodes.text.shapes import json_shape, schema_of
+    from reference_nodes.text._structured_output import json_grammar as json_shape
+    from reference_nodes.text._structured_output import schema_of
 
     try:
-        return json_shape(schema_of(json.loads(read(path))), "--schema")
+        return json_shape(schema_of(json.loads(read_text(path))), "--schema")
     except (ValueError, RecursionError) as error:
         raise UsageError(f"{path} is not a JSON schema: {error}") from error
 

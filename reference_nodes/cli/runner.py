@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import trio
 
-from reference_nodes.errors import first_fault as first_fault
+from reference_nodes.errors import first_fault
 
 T = TypeVar("T")
 

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dsdproto.registry import MAX_GROUP, Role
+from reference_nodes._display.progress import say
+from reference_nodes._local.terminal_output import begin_log, echo
 from reference_nodes.cli._cache_option import add_disk_cache, cache_settings
 from reference_nodes.cli._context import context_text
 from reference_nodes.cli._default_options import add_default_options, defaults_of, given_default_option
@@ -21,7 +23,6 @@ from reference_nodes.cli._memory_option import add_max_memory, apply_max_memory
 from reference_nodes.cli._template_option import add_chat_template, apply_chat_template
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
-    UsageError,
     add_audit,
     add_cache_retention,
     add_command,
@@ -35,13 +36,12 @@ from reference_nodes.cli.options import (
     home_of,
     roles,
 )
-from reference_nodes.cli.output import say
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.cli.serving import json_ready, serve, web_ui_url
-from reference_nodes.plain import begin_log, echo
+from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
-    from reference_nodes.control._draft_results import Found
+    from reference_nodes.control._draft_results import DraftResults as Found
     from reference_nodes.http import HttpOptions, HttpSide
     from reference_nodes.node import Node
     from reference_nodes.trust import NodeIdentity
@@ -346,7 +346,8 @@ def _roles_with(layers: str, model: str | None, roles: tuple[Role, ...] | None) 
 async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: NodeIdentity, restarted: bool) -> int:
     from dsdproto.roles.leader import LeaderConfig
     from reference_nodes.cli._enrolling import fleet_peers, token_in_environment
-    from reference_nodes.cli.network import multicast_fault, serving_places
+    from reference_nodes.cli.network import serving_places
+    from reference_nodes.network._browsing import multicast_fault
     from reference_nodes.node import NodeConfig
 
     token = None if args.identity else token_in_environment()
@@ -411,7 +412,7 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
 
 
 async def _go_on_looking(found: Found, args: argparse.Namespace, node: Node) -> None:
-    from reference_nodes.control._draft_monitor import keep_looking
+    from reference_nodes.control._draft_monitor import monitor_drafters as keep_looking
 
     await keep_looking(node, found, args.draft_model, compute_of(args), say, lambda found, drafts: None)
 

@@ -18,6 +18,7 @@ import trio
 
 from dsdproto.registry import Role
 from dsdpsystem._stdin import stdin_ended
+from reference_nodes._display.progress import say
 from reference_nodes._local.drain_files import DrainReport, requested_timeout, write_report
 from reference_nodes._local.terminal_output import echo
 from reference_nodes._polling import wait_for_file
@@ -25,7 +26,6 @@ from reference_nodes.cli._context import context_of, context_text
 from reference_nodes.cli._engine_report import placement_text
 from reference_nodes.cli._supervisor import NodeCrashed, report_restart, start_http
 from reference_nodes.cli._url_files import stored_admin_url
-from reference_nodes.cli.output import say
 from reference_nodes.cli.processes import LOADING_VARIABLE
 from reference_nodes.errors import first_fault
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 from dsdproto.registry import Role
 from dsdproto.wire.messages import MAX_PROMPT
+from reference_nodes._display.progress import say
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_network, add_node, count, home_of
-from reference_nodes.cli.output import say
 from reference_nodes.cli.runner import run_trio
 
 if TYPE_CHECKING:
@@ -105,8 +105,9 @@ def _offer(args: argparse.Namespace) -> ModelOffer:
 
 
 async def _config(args: argparse.Namespace) -> NodeConfig:
-    from reference_nodes.cli.network import multicast_fault, serving_places
+    from reference_nodes.cli.network import serving_places
     from reference_nodes.config import NodeConfig
+    from reference_nodes.network._browsing import multicast_fault
     from reference_nodes.trust import load_identity
 
     identity = load_identity(home_of(args), args.name)

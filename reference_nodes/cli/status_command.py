@@ -7,16 +7,17 @@ import json
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from dsdproto.errors import NodeError
 from reference_nodes._display.overview import Overview
+from reference_nodes._display.progress import say
 from reference_nodes._display.routes import route_lines, route_text
 from reference_nodes._display.speedup import reported_speedup
 from reference_nodes._display.status_view import StatusView, is_limited, names_in, trusted_fields
 from reference_nodes.cli._details import without_clauses
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_network, add_node, client_name, home_of
-from reference_nodes.cli.output import figures, say
+from reference_nodes.cli.output import figures
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.errors import NodeError
 from reference_nodes.network._happy_eyeballs import first_success
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 async def _status(args: argparse.Namespace) -> int:
-    from dsdpmodels.files.served import has_tokenizer
+    from dsdpmodels.files._served_names import has_tokenizer
     from dsdproto.identity import node_id_text
     from reference_nodes.network._known_members import known_members, newcomers
     from reference_nodes.trust import load_identity
@@ -90,11 +91,6 @@ async def _status(args: argparse.Namespace) -> int:
     else:
         print(f"{_summary(overview, nodes)}\n\ncluster {own['cluster']}; `dsdp status -v` adds node ids and counters")
     return int(not overview.ready if getattr(args, "check", False) else failed)
-
-
-def overview_text(nodes: list[dict[str, Any]]) -> str:
-    """What ``dsdp status`` begins with, from what :func:`nodes_found` gives."""
-    return _summary(Overview(nodes), nodes)
 
 
 def _summary(overview: Overview, nodes: list[dict[str, Any]], verbose: bool = False) -> str:

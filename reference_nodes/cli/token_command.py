@@ -11,12 +11,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dsdproto.registry import Role
+from reference_nodes._display.progress import say
 from reference_nodes.cli._advertise import add_advertise, advertised, print_vpn_hint, unused_vpns
 from reference_nodes.cli._home_option import add_home
 from reference_nodes.cli.commands import COMMANDS
-from reference_nodes.cli.options import UsageError, add_command, add_json, count, home_of
-from reference_nodes.cli.output import say
+from reference_nodes.cli.options import add_command, add_json, count, home_of
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.errors import UsageError
 from reference_nodes.paths import default_node
 
 if TYPE_CHECKING:

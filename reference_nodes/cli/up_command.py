@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from reference_nodes._display.progress import say
 from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.cli._advertise import add_advertise
 from reference_nodes.cli._cache_option import add_disk_cache
@@ -18,7 +19,6 @@ from reference_nodes.cli._memory_option import add_max_memory, apply_max_memory
 from reference_nodes.cli._template_option import add_chat_template, apply_chat_template, template_source
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import (
-    UsageError,
     add_audit,
     add_cache_retention,
     add_command,
@@ -32,9 +32,9 @@ from reference_nodes.cli.options import (
     home_of,
     roles,
 )
-from reference_nodes.cli.output import say
 from reference_nodes.cli.serve_command import add_http, http_options
 from reference_nodes.control._settings import DEFAULT_MODEL
+from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions
@@ -112,7 +112,6 @@ def add(parsers: Any) -> None:
     )
     placement.add_argument(
         "--assist-prefill",
-        "--read-prompts",
         dest="read_prompts",
         action="store_true",
         help="also load some of the model's layers, to speed up the prefill of long prompts; pins this machine's roles",

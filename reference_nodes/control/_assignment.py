@@ -7,22 +7,18 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from dsdproto.registry import Role
-from reference_nodes.control._draft_results import MIN_SPEEDUP as MIN_SPEEDUP
+from reference_nodes.control._draft_results import MIN_SPEEDUP
 from reference_nodes.control._roles import assign_roles
 from reference_nodes.control.placement import Machine, ModelCapacity, Reason, plan
 from reference_nodes.control.placement._machines import PooledSpan
 from reference_nodes.control.placement._speed import MIN_FORWARD_S
-from reference_nodes.draft_models import MAX_DRAFTS as MAX_DRAFTS
-from reference_nodes.draft_models import DraftCost as DraftCost
-from reference_nodes.draft_models import speedup as speedup
+from reference_nodes.draft_models import DraftCost, speedup
 
-FASTER, SLOWEST = 1.3, 4.0
-"""The placement thresholds of versions up to 0.5.0. They have no effect, and remain so that imports keep working."""
 BUSY_THRESHOLD = 0.2
 """Fraction of the verifier used by other sessions above which another verifier helps more than a drafter."""
 
 USER_CHOICE_REASON = "as asked"
-"""The reason recorded for roles that the user chose. Versions up to 0.4.0 compare this text, so it must not change."""
+"""The reason recorded for roles that the user chose. Saved states without ``pinned`` are recognized by this text."""
 FIRST_MACHINE_ROLES = assign_roles([Role.DRAFTER, Role.VERIFIER], first=True, pinned=None)
 """The roles of the machine that creates a cluster."""
 

@@ -169,8 +169,7 @@ def can_get_files(desired: DesiredModel, nodes: Iterable[Peer]) -> bool:
         return True
     for report in (each.report for each in nodes if each.report):
         node = report.node
-        # A draining node shares until it stops, and one of 0.9.0 with pinned roles does not report its files.
-        if report.leaving or (node and node.pinned and node.host is None):
+        if report.leaving:  # A draining node shares until it stops.
             return True
         if node and (node.stored or (node.holds == (0, 0) and node.ready)) and shares(node, desired.model):
             return True

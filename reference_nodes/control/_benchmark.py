@@ -14,21 +14,18 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles, locate_text
 from dsdpmodels.memory import free_bytes
-from dsdproto.wire.messages import Contract
 from reference_nodes.control._assignment import Costs
 from reference_nodes.control._cluster_load import ClusterLoad
 from reference_nodes.draft_models import (
     Candidate,
     DraftCost,
     Forward,
-    SampleResponse,
     Tried,
     forecast,
     size_of,
     size_of_files,
     speedup,
     together,
-    try_all,
 )
 from reference_nodes.draft_models._local_files import canonical_name
 from reference_nodes.draft_models.forecast import estimate_from_size
@@ -46,18 +43,6 @@ DEFAULT_ROW_COST = 0.05
 def seconds_per_token(done: Generation) -> float:
     """Return the mean seconds between tokens, excluding prefill."""
     return (done.last - done.first) / max(len(done.tokens) - 1, 1)
-
-
-def measure(
-    model: str, draft_models: Sequence[str], contract: Contract, done: Generation, compute: Compute, say: Say
-) -> Costs:
-    """Run the benchmarks. Blocks for a few seconds. Needs only the target's tokenizer and configuration.
-
-    :param contract: the sample request, which the cluster ran without drafters.
-    :param done: the cluster's response to it.
-    """
-    results = try_all(draft_models, model, SampleResponse(contract, tuple(done.tokens)), compute, say)
-    return combine_costs(seconds_per_token(done), forward_here(model, compute, say), results, ClusterLoad())
 
 
 def forward_here(model: str, compute: Compute, say: Say) -> Forward:
@@ -88,12 +73,6 @@ def memory_for(model: str, compute: Compute) -> float:
     estimate = replace(estimate_from_size(files, _size(model, files), compute), unloaded=True)
     estimate.choice()  # It refuses a model that no engine runs, even if the size is unknown.
     return estimate.need().system_bytes
-
-
-def seconds_here(model: str, compute: Compute) -> float:
-    """Estimate the seconds per forward pass of a target here, loaded or not. Raises ModelError and BackendError."""
-    files = locate_text(model)
-    return forecast(files, _size(model, files), compute).seconds
 
 
 def cost_curve_here(model: str, compute: Compute) -> tuple[float, ...]:

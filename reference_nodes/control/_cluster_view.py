@@ -41,11 +41,9 @@ def desired_of(report: m.NodeReport) -> DesiredModel | None:
 def register_of(report: m.NodeReport) -> ModelRegister:
     """Return the model choices that a peer knows of: the last served, any pending, and the last abandoned."""
     desired = desired_of(report)
-    if report.abandoned is None:  # Up to 0.5.0, a report does not say whether its model has been served (PL-10).
-        return ModelRegister(pending=desired)
     if report.previous is None:
-        return ModelRegister(desired or UNKNOWN, None, report.abandoned)
-    return ModelRegister(_from_wire(report.previous), desired, report.abandoned)
+        return ModelRegister(desired or UNKNOWN, None, report.abandoned or 0)
+    return ModelRegister(_from_wire(report.previous), desired, report.abandoned or 0)
 
 
 def to_wire(desired: DesiredModel) -> m.DesiredModel:

@@ -5,7 +5,6 @@ The Reconciler is the I/O-free state machine of ``dsdp up`` that decides which m
 
 from __future__ import annotations
 
-import logging
 import re
 import time
 from collections.abc import Awaitable, Callable
@@ -53,13 +52,10 @@ from reference_nodes.control._suggestions import Hardware
 from reference_nodes.control.placement import SETTLE
 from reference_nodes.draft_models import is_here
 from reference_nodes.errors import UsageError
-from reference_nodes.network._legacy_reports import to_facts
 from reference_nodes.network._own_report import head_report
 from reference_nodes.running import Node
 from reference_nodes.status import status_document
 from reference_nodes.trust import NodeIdentity
-
-log = logging.getLogger("dsdp.up")
 
 OBSERVE_INTERVAL_S = 0.5
 """Seconds between polls of the node. Polling is needed because nothing signals that a session has begun or ended."""
@@ -144,7 +140,7 @@ class Controller:
             self._save(self.state.saved)
             async with trio.open_nursery() as self._nursery:
                 self._dispatch(replace(self._observe(), initial=self._initial))
-                node.upkeep, node.reports.polls_legacy = self, True
+                node.upkeep = self
                 for task in (self._scan_disk, self._take_requests, self._retry_saves, self._report):
                     self._nursery.start_soon(task)
                 while True:
@@ -157,8 +153,7 @@ class Controller:
     def document(self) -> dict[str, Any]:
         """Return the ``up`` section of the node's status document."""
         if self._document is None or trio.current_time() >= self._document[1]:
-            assert self._node.placement is not None
-            more = {"doing": next(iter(self.runner.activities.values()), None), "facts": to_facts(self._node.placement)}
+            more: dict[str, Any] = {"doing": next(iter(self.runner.activities.values()), None)}
             if self.hardware and (self.state.saved.keeps or not self.state.saved.pinned):  # It may get a new model.
                 more["hardware"] = asdict(self.hardware)
             self._document = _status.document(self.state, self._name) | more, trio.current_time() + DOCUMENT_TTL_S

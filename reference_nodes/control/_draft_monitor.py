@@ -16,19 +16,15 @@ from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
 from dsdproto._scheduler.planner import Mode
 from dsdproto.effects import LOCAL_NEAR
-from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter
 from dsdproto.roles.leader import Leader
 from reference_nodes._lifecycle.draft_swap import draft_with
-from reference_nodes._local.text_files import from_json
-from reference_nodes.control._cluster_load import DrafterStats, parse_drafter_stats
 from reference_nodes.control._draft_results import Draft, DraftResults
 from reference_nodes.draft_models import Candidate, candidates
 from reference_nodes.draft_models._comparing import remote_planner, speedups
 from reference_nodes.running import Node
 from reference_nodes.runtime.offers import Say, load_drafter
-from reference_nodes.status import status_document
 
 log = logging.getLogger("dsdp.up")
 
@@ -38,10 +34,6 @@ IDLE_POLL_S = 1.0
 """Seconds between checks for whether this machine has become idle."""
 SWITCH_GAIN = 1.1
 """Minimum ratio of another model's speedup to the current model's that justifies a switch."""
-LOOKS, ENOUGH = 2, 64
-"""Unused, and kept for programs that import them."""
-STATUS_TIMEOUT_S = 5.0
-"""Seconds to wait for a leader's status document."""
 
 
 async def monitor_drafters(
@@ -127,26 +119,6 @@ async def _switch_model(node: Node, name: str, target: str, compute: Compute) ->
         return False
     await draft_with(node, loaded)
     return True
-
-
-def gain(told: list[DrafterStats]) -> float | None:
-    """Return the speedup from this machine's drafts as its leaders report it, or None if none has measured it."""
-    if told and all(stats.resting for stats in told):
-        return 1.0  # Every leader has paused this drafter.
-    return max((stats.speedup for stats in told if stats.speedup is not None), default=None)
-
-
-async def fetch_drafter_stats(node: Node) -> list[DrafterStats]:
-    """Return this node's drafting statistics from each leader that it has drafted for, including its own."""
-    documents = [status_document(node)] if Role.LEADER in node.host.machine.roles else []
-    for link in node.links_to(Role.LEADER, engines=True):
-        try:
-            with trio.move_on_after(STATUS_TIMEOUT_S):
-                documents.append(from_json(await link.ask_status()))
-        except (trio.EndOfChannel, ValueError):
-            continue
-    me = node_id_text(node.node_id)
-    return [stats for document in documents if (stats := parse_drafter_stats(document, me)) is not None]
 
 
 def is_verifying(node: Node) -> bool:

@@ -12,7 +12,8 @@ from dsdpmodels.base import ModelError
 from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes._problems import backoff
-from reference_nodes.control._events import ALL, ChooseDrafter, CompareDrafters, EstimateSize, Fetch, LoadDrafter, Steps
+from reference_nodes.control._cluster_view import ALL
+from reference_nodes.control._events import ChooseDrafter, CompareDrafters, EstimateSize, Fetch, LoadDrafter, Steps
 from reference_nodes.control._state import NodeState
 from reference_nodes.control._targets import fits, install
 from reference_nodes.control.placement import Reason

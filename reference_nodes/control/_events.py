@@ -13,7 +13,7 @@ from dsdproto.registry import Role
 from dsdproto.roles._pool_stages import PoolFault
 from dsdproto.wire.messages import HeadReport, Hello, KeepAlive, ModelOffer, NodeReport
 from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._cluster_view import ALL as ALL
+from reference_nodes.control._cluster_view import ALL
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control.placement import Span

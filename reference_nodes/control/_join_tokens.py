@@ -9,10 +9,10 @@ from itertools import count
 
 import trio
 
+from dsdproto.errors import NodeError
 from dsdproto.identity import JoinToken
 from reference_nodes._polling import next_poll
 from reference_nodes._problems import backoff
-from reference_nodes.errors import NodeError
 from reference_nodes.joining._handler import invite
 from reference_nodes.joining.join import Admitted, OfferEnded, offer
 from reference_nodes.network.interfaces import is_loopback

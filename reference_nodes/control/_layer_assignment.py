@@ -5,8 +5,7 @@ The head of the pipeline holds the first layers, and reports which of the later 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
 
 from dsdpmodels._memory_check import DEFAULT, InsufficientMemory
 from dsdpmodels.base import ModelError
@@ -21,24 +20,19 @@ from dsdproto.registry import Role
 from dsdproto.roles.stage import format_layers
 from dsdproto.wire.messages import HeadReport
 from reference_nodes._display.fetching import ensure_layers, ensure_model
-from reference_nodes._display.status_view import StatusView
 from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._local_models import find_on_peers, is_portable_name
-from reference_nodes.network._legacy_reports import from_status
 from reference_nodes.network._peer_reports import Peer
 
-_Report = Peer | Mapping[str, Any]
-"""A linked node, or the status document of a node up to version 0.4.0."""
 
-
-def _head(node: _Report) -> HeadReport | None:
-    report = node.report if isinstance(node, Peer) else from_status(node)
+def _head(node: Peer) -> HeadReport | None:
+    report = node.report
     return report.head if report and report.head and not report.head.last else None  # A pool's is no pipeline's.
 
 
-def _split_model(nodes: Iterable[_Report], *, incomplete: bool) -> str | None:
+def _split_model(nodes: Iterable[Peer], *, incomplete: bool) -> str | None:
     """Return the name of a model that is split across machines. A role-limited node cannot name it (clause PL-3)."""
-    for head in (_head(node) for node in nodes if not (isinstance(node, Peer) and node.limited)):
+    for head in (_head(node) for node in nodes if not node.limited):
         if head and (not incomplete or (not head.complete and gaps(head.own, head.layers, _spans(head.others)))):
             return head.model
     return None
@@ -57,17 +51,14 @@ def _files(model: str | None, name: str, compute: Compute) -> ModelFiles:
     return ensure_layers(model or name, compute=compute)
 
 
-def layers_held(model: str, nodes: Iterable[_Report]) -> list[tuple[int, int]]:
+def layers_held(model: str, nodes: Iterable[Peer]) -> list[tuple[int, int]]:
     """Return the layer ranges of ``model`` that the heads and stages among ``nodes`` hold."""
     found = []
     for node in nodes:
         if (head := _head(node)) and head.model == model:
             found += [(0, head.own), *_spans(head.others)]  # the head's layers, then those of its stages
-        if isinstance(node, Peer):
-            stages = [offer for offer in node.hello.models if offer.role == Role.STAGE and offer.name == model]
-            found += [span for offer in stages for span in _spans(offer.layers or ()) if span[0]]
-        elif (stage := StatusView(node)["stage"])["model"].string == model:
-            found += _spans([int(layer.number) for layer in stage["layers"]])
+        stages = [offer for offer in node.hello.models if offer.role == Role.STAGE and offer.name == model]
+        found += [span for offer in stages for span in _spans(offer.layers or ()) if span[0]]
     return found
 
 
@@ -86,7 +77,7 @@ def choose(total: int, held: list[tuple[int, int]], fit: Callable[[int], int]) -
     return None
 
 
-def layers_here(files: ModelFiles, nodes: Iterable[_Report], compute: Compute = DEFAULT) -> str | None:
+def layers_here(files: ModelFiles, nodes: Iterable[Peer], compute: Compute = DEFAULT) -> str | None:
     """Return the layers to load, as a ``--layers`` value, or None if the whole model fits and is not held elsewhere.
 
     :param compute: sets the context length for which memory is reserved.
@@ -123,7 +114,7 @@ def fetch_model_or_first_layers(model: str, compute: Compute) -> tuple[ModelFile
 
 
 def assign_missing_layers(
-    nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say
+    nodes: Sequence[Peer], model: str | None, compute: Compute, say: Say
 ) -> RoleAssignment | None:
     """Return the role assignment for joining a cluster whose model lacks layers, or None if it lacks none.
 
@@ -150,7 +141,7 @@ def assign_missing_layers(
 
 
 def add_standby_layers(
-    part: RoleAssignment, nodes: Sequence[_Report], model: str | None, compute: Compute, say: Say
+    part: RoleAssignment, nodes: Sequence[Peer], model: str | None, compute: Compute, say: Say
 ) -> RoleAssignment:
     """Add standby layers to a voter-only ``part`` if the cluster's model is split.
 

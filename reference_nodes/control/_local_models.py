@@ -22,12 +22,11 @@ from dsdpmodels.files._hub.download import hub_errors
 from dsdpmodels.files._hub.listing import plan_download
 from dsdpmodels.files._model_name import ModelName
 from dsdpmodels.files._revision import weights_id
-from dsdpmodels.files._store import TEXT_OF
-from dsdpmodels.files._store import absolute_name as absolute_name
+from dsdpmodels.files._store import TEXT_OF, absolute_name
 from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, quiet
 from dsdpmodels.files.models_store import locate_text as locate_tokenizer
 from dsdpmodels.loading import fitting, layers_of, name_of
-from dsdpmodels.memory import capacity as capacity
+from dsdpmodels.memory import capacity
 from dsdproto._weights import DIGESTED_TEXT
 from reference_nodes.control._benchmark import memory_for
 from reference_nodes.control._events import Source

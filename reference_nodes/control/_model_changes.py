@@ -1,4 +1,4 @@
-"""Switch the model that the cluster serves (clauses PL-4 and PL-8 to PL-10). No I/O.
+"""Switch the model that the cluster serves (clauses PL-4, PL-8 and PL-9). No I/O.
 
 Machines replicate the choice in a last-writer-wins register, ordered by timestamp. A user's change is pending until
 the new model is served, and is then committed. If no machine can serve it, it is abandoned and rolled back.
@@ -8,14 +8,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dsdproto.wire.messages import U64
 from reference_nodes.control import _status
 from reference_nodes.control._availability import Cause
-from reference_nodes.control._cluster_view import machines_of, register_of
+from reference_nodes.control._cluster_view import register_of
 from reference_nodes.control._events import ModelRequested
 from reference_nodes.control._model_register import DesiredModel, ModelRegister
 from reference_nodes.control._state import LoadFailure, NodeState
-from reference_nodes.control.placement import AGREE, SETTLE, Machine, ModelCapacity, answers
+from reference_nodes.control.placement import AGREE, SETTLE, ModelCapacity
 
 
 def request(state: NodeState, event: ModelRequested) -> None:
@@ -34,7 +33,6 @@ def request(state: NodeState, event: ModelRequested) -> None:
 def reconcile(state: NodeState) -> None:
     """Merge the peers' registers. Commit a pending change once it is served, or abandon it if it cannot be."""
     _merge_peers(state)
-    _resolve_legacy_peers(state)
     register = state.saved.register
     serving = state.serving()
     state.serving_since = (state.serving_since or state.now) if serving else None
@@ -66,22 +64,6 @@ def _merge_peers(state: NodeState) -> None:
         and not state.assigned_span
     ):
         _update(state, replace(own, committed=DesiredModel(0, min(offers))))
-
-
-def _resolve_legacy_peers(state: NodeState) -> None:
-    """Roll back an abandoned change on peers of version 0.5.0 and earlier.
-
-    They only adopt a higher timestamp, so the previous model is committed again with one.
-    """
-    own = state.saved.register
-    legacy = [register_of(report).desired for report in state.peer_members().values() if report.abandoned is None]
-    stuck = max((each for each in legacy if each > own.desired and 0 < each.stamp <= own.abandoned), default=None)
-    machines, layers = machines_of(Machine(""), 1, state.snapshot.peers, stuck) if stuck else ([], 1)
-    waited = state.lasted("legacy", stuck and all(each.ready for each in machines), AGREE)
-    if stuck and answers(machines, layers):  # Those peers have loaded the whole model after all.
-        _update(state, own.commit(stuck))
-    elif stuck and waited:
-        _update(state, own.commit(replace(own.committed, stamp=min(stuck.stamp + 1, U64))))
 
 
 def _update(state: NodeState, new: ModelRegister) -> None:

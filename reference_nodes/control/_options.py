@@ -12,7 +12,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from reference_nodes._local import locks, text_files
+from dsdpmodels.files._text import read_text
+from reference_nodes._local import locks
 from reference_nodes.errors import UsageError
 from reference_nodes.paths import replace_file
 
@@ -28,7 +29,7 @@ HEADER = """\
 def read_options(directory: Path) -> dict[str, Any]:
     """Return the options stored in an identity directory. Raises UsageError for invalid TOML, and OSError."""
     try:
-        return tomllib.loads(text_files.read(directory / FILE))
+        return tomllib.loads(read_text(directory / FILE))
     except FileNotFoundError:
         return {}
     except (ValueError, RecursionError) as error:
@@ -51,7 +52,7 @@ def change_options(directory: Path, changes: Mapping[str, Any], *, anew: bool = 
     with _locked(directory):
         try:
             before = read_options(directory)
-            text = text_files.read(path) if path.exists() else HEADER
+            text = read_text(path) if path.exists() else HEADER
         except UsageError:
             if not anew:
                 raise

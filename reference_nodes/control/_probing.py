@@ -73,22 +73,8 @@ CLUSTER_FAILURES = (ErrorCode.VERIFIER_LOST, ErrorCode.MODEL_UNAVAILABLE, ErrorC
 """A sample response that ends with one of these, or with a lost link, is no fault of the joining machine."""
 LEADER_SECONDS = 20.0
 """Seconds to wait for a link to a leader."""
-STATUS_SECONDS = 5.0
-"""Unused, and kept for programs that import it."""
 _LISTEN_S = 2.0
 """Seconds to wait for links to the cluster's nodes before collecting their reports."""
-
-
-async def try_out(
-    identity: NodeIdentity,
-    peers: tuple[str, ...],
-    interfaces: tuple[str, ...] | None,
-    model: str | None,
-    draft_model: str | None,
-    compute: Compute,
-) -> RoleAssignment:
-    """Return the role assignment for this machine in its cluster; see :func:`explore`."""
-    return (await explore(identity, peers, interfaces, model, draft_model, compute))[0]
 
 
 async def explore(

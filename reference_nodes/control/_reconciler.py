@@ -13,25 +13,22 @@ from math import inf
 from typing import Any
 
 from dsdpmodels.base import ModelError
-from dsdproto.registry import MAX_NEIGHBOURS, Feature, Role
+from dsdproto.registry import MAX_NEIGHBOURS, Role
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.control import _drafting, _model_changes, _pool_forming, _startup, _status, _targets
 from reference_nodes.control import _events as e
 from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._cluster_view import after_leaving, offered_context
-from reference_nodes.control._events import ALL, Steps
+from reference_nodes.control._cluster_view import ALL, after_leaving, offered_context
+from reference_nodes.control._events import Steps
 from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._state import NodeState
 from reference_nodes.control.placement import GRACE, SETTLE, ModelCapacity, Reason, answers, plan, preferred
 from reference_nodes.control.placement._machines import PooledSpan, verifies
 from reference_nodes.control.placement._pool_costs import pool_candidates
-from reference_nodes.network._peer_reports import Peer
 
 ROLE_LINGER_S = 3.0
 """Seconds that a node keeps a role without a model. It may be about to load one."""
-RELINK_S = 2.0
-"""Seconds that an older peer's last report stays valid after its link goes down, since it relinks to change roles."""
 MEMORY_RECHECK_S = 10.0
 """Seconds between memory probes while the model is unavailable, since other programs may have exited."""
 COMPARE_INTERVAL_S = 30.0
@@ -60,8 +57,6 @@ class Reconciler:
         self.state = NodeState(me, settings, saved)
         self._jobs: dict[str, _Job] = {}
         self.observed: e.Observed | None = None
-        self._members: dict[bytes, tuple[Peer, float]] = {}
-        """older ``dsdp up`` peers, each with the time at which its report expires; infinite while it is linked"""
         self._requested: e.ModelRequested | None = None
         self._published: e.Publish | None = None
         self._fetched: object = None
@@ -82,9 +77,10 @@ class Reconciler:
     @property
     def settled(self) -> bool:
         """Whether no work remains other than recurring measurements."""
-        times = self.state.placement.due, *(until for _, until in self._members.values())
         is_backing_off = self.state.failures or any(not x.is_unsupported for x in self.state.pool_failures.active)
-        return not (self._jobs or self.state.since.keys() - {"compare"} or is_backing_off or min(times) < inf)
+        return not (
+            self._jobs or self.state.since.keys() - {"compare"} or is_backing_off or self.state.placement.due < inf
+        )
 
     def handle(self, event: e.Event, now: float) -> list[e.Action]:
         """Return the actions that follow from an event. Raises a request's error if that prevents startup."""
@@ -120,29 +116,13 @@ class Reconciler:
         state, before, self.observed = self.state, self.observed, seen
         used = [*(before.active if before else ()), *seen.active, *(model.source.name for model in seen.initial)]
         state.last_used |= dict.fromkeys(used, state.now)
+        state.snapshot = replace(seen, peers=tuple(map(after_leaving, seen.peers)))
         if before is None:
-            state.snapshot, state.models = seen, list(seen.initial)
+            state.models = list(seen.initial)
             state.reset()
             state.placement.lost = state.now  # It cannot know yet which machines are about to connect.
             if self._requested is not None:
                 _model_changes.request(state, self._requested)
-
-    def _bridge_relinks(self) -> None:
-        """Update the state's snapshot, keeping older peers whose link dropped less than :data:`RELINK_S` ago."""
-        seen = self.observed
-        assert seen is not None
-        state, linked = self.state, {x.hello.node_id: (x, inf) for x in seen.peers if x.report and x.report.node}
-        relinking = {node: (x, min(until, state.now + RELINK_S)) for node, (x, until) in self._members.items()}
-        relinking = {
-            node: each for node, each in relinking.items() if node not in linked and not state.reached(each[1])
-        }
-        older = {node: each for node, each in linked.items() if Feature.ROLE_CHANGES not in each[0].hello.features}
-        self._members = older | relinking
-        peers = [
-            *(peer for peer in seen.peers if peer.hello.node_id not in relinking),
-            *(x for x, _ in relinking.values()),
-        ]
-        state.snapshot = replace(seen, peers=tuple(map(after_leaving, peers)))
 
     # ------------------------------------------------------------ jobs
 
@@ -179,7 +159,6 @@ class Reconciler:
         # If machines retried a pending model in turns, there would be no moment at which all of them have failed.
         pending = state.model if state.saved.register.revertible and state.failed_loads else None
         state.failures = {k: x for k, x in state.failures.items() if k == pending or not state.reached(x.retry_at)}
-        self._bridge_relinks()
         self._retry_download()
         _model_changes.reconcile(state)
         _targets.update_keep_alive(state)
@@ -428,7 +407,7 @@ class Reconciler:
     def _record_assignment(self) -> None:
         """Save and announce the machine's role assignment once it is stable."""
         state, before, holds = self.state, self.state.part, self.state.assigned_span
-        if state.serving_since is None or state.model is None or any(x < inf for _, x in self._members.values()):
+        if state.serving_since is None or state.model is None:
             return
         due = _drafting.target_needing_drafter(state)
         if (state.needs_drafter and due) or (holds is None and state.me in plan(*state.machines())):

@@ -19,12 +19,13 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files import _served_names
 from dsdpmodels.files.models_store import locate, locate_some
 from dsdpmodels.files.scratch import Say, silent
+from dsdpmodels.memory import capacity
 from dsdpmodels.own._stage_memory import draft_budget
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from dsdproto.wire.messages import PoolFit
 from reference_nodes.control import _events as e
-from reference_nodes.control._cluster_view import id_bytes
+from reference_nodes.control._cluster_view import ALL, id_bytes
 from reference_nodes.control._draft_monitor import _better_drafter
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._drafting import FALLBACK_DRAFTER
@@ -32,7 +33,6 @@ from reference_nodes.control._loaded_models import Loaded, LoadedModels, collect
 from reference_nodes.control._local_models import (
     MODEL_ERRORS,
     bytes_of,
-    capacity,
     find_on_peers,
     is_obtainable,
     is_outdated,
@@ -128,13 +128,11 @@ class Runner:
         """Return what the Reconciler needs to know of a loaded model. Blocks."""
         role, offer = role_of(loaded), loaded.own if isinstance(loaded, LoadedHead) else loaded.offer
         span = (
-            (offer.layers[0], offer.layers[1])
-            if isinstance(loaded, LoadedHead | LoadedStage) and offer.layers
-            else e.ALL
+            (offer.layers[0], offer.layers[1]) if isinstance(loaded, LoadedHead | LoadedStage) and offer.layers else ALL
         )
         span = PooledSpan(span) if is_pooled(loaded) else span
         source = e.Source(location, name_of(loaded), "" if role == Role.DRAFTER else weights_at(location))
-        size = bytes_of(loaded.files, self._compute) if span == e.ALL else 0
+        size = bytes_of(loaded.files, self._compute) if span == ALL else 0
         return e.Model(source, role, span, size, offer.vocabulary_digest)
 
     async def check_up_to_date(self, model: e.Model) -> None:
@@ -200,7 +198,7 @@ class Runner:
             return
         self._announce(request, f"downloading {model}")
         try:
-            if request.span == e.ALL:
+            if request.span == ALL:
                 await in_thread(download, model, progress, self._report)
                 await in_thread(lambda: fetch_head(locate(model), self._compute, progress, self._report, new=True))
             else:
@@ -211,7 +209,7 @@ class Runner:
 
     def _load(self, request: e.Load) -> Loaded:
         loaded: Loaded
-        if request.span == e.ALL:
+        if request.span == ALL:
             loaded = load_verifier(request.location, self._report, compute=self._compute, announce=False)
         else:
             layers, pooled = "{}:{}".format(*request.span), isinstance(request.span, PooledSpan)
@@ -235,7 +233,7 @@ class Runner:
         if not request.download:
             head = bool(request.target.guesses)
             return target, next(filter(is_here, usual(target, apart=request.remote, head=head)), FALLBACK_DRAFTER), None
-        split = request.holds not in (None, e.ALL)
+        split = request.holds not in (None, ALL)
         room = draft_budget() if split else capacity()
         return target, *first_draft(target, room, self._compute, apart=request.remote, split=split)
 

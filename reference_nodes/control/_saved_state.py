@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -15,8 +14,6 @@ from reference_nodes.control._draft_results import Draft, DraftResults
 from reference_nodes.control._model_register import UNKNOWN, DesiredModel, ModelRegister, Rollback
 from reference_nodes.network._known_addresses import known_section
 from reference_nodes.paths import node_dir, replace_file
-
-log = logging.getLogger("dsdp.up")
 
 FILE = "up.json"
 VERSION = 1
@@ -33,13 +30,13 @@ class SavedState:
     found: DraftResults | None = None
     """results for the draft models that were tried; None if the user chose one"""
     wish: DesiredModel | None = None
-    """the cluster's desired model; None if not yet known, or if an earlier version wrote the file"""
+    """the cluster's desired model; None if not yet known, or if the file lacks it"""
     sources: Mapping[str, str] = field(default_factory=dict)
     """the ``--model`` values that the user gave, by served name"""
     keeps: bool = False
     """whether this machine always hosts the model, so that automatic placement never unloads it"""
     asked: Mapping[str, str | None] | None = None
-    """the options of the last start that decide roles and models; None if an earlier version wrote the file"""
+    """the options of the last start that decide roles and models; None if the file lacks them"""
     pinned: bool = False
     """whether the operator chose its roles"""
     rollback: Rollback | None = None
@@ -55,7 +52,7 @@ class SavedState:
 
     @property
     def register(self) -> ModelRegister:
-        """This machine's copy of the replicated model setting, built from the fields that version 0.5.0 reads."""
+        """This machine's copy of the replicated model setting."""
         if self.rollback is None:
             return ModelRegister(self.wish or UNKNOWN, None, self.abandoned)
         return ModelRegister(self.rollback.desired, self.wish, self.abandoned)
@@ -96,7 +93,7 @@ def _read(directory: Path) -> SavedState | None:
             options and dict(options),
             bool(
                 data.get("pinned", assignment and assignment.why == USER_CHOICE_REASON)
-            ),  # Files up to version 0.4.0 mark pinned roles only by this reason text.
+            ),  # A file without `pinned` marks pinned roles only by this reason text.
             rollback and Rollback(_parse_desired(rollback["desired"]), rollback["source"]),
             int(data.get("abandoned", 0)),
             data.get("typed_model"),
@@ -122,16 +119,6 @@ def save_state(directory: Path, memory: SavedState) -> None:
     replace_file(directory / FILE, json.dumps(document, indent=1).encode() + b"\n", 0o600)
 
 
-def save_draft_model(directory: Path, found: DraftResults, drafts: str) -> None:
-    """Save ``drafts`` as the draft model for the next start, leaving the roles unchanged."""
-    state = load_state(directory)
-    if state.part is not None:
-        try:
-            save_state(directory, replace(state, part=replace(state.part, draft_model=drafts), found=found))
-        except OSError as error:  # the running node is not affected
-            log.warning("cannot save the draft model %s for the next start: %s", drafts, error)
-
-
 def measured_drafts(base: Path, target: str) -> list[Draft]:
     """Return the draft models that were measured for a target on this machine, under any of its identities."""
     results = [load_state(path.parent).found for path in sorted(node_dir(base, "x").parent.glob(f"*/{FILE}"))]
@@ -141,7 +128,7 @@ def measured_drafts(base: Path, target: str) -> list[Draft]:
 
 def _parse_assignment(found: dict[str, Any]) -> RoleAssignment:
     roles = tuple(Role[str(name).upper()] for name in found["roles"])
-    layers = found.get("pool_layers") or found.get("layers")  # earlier versions had none
+    layers = found.get("pool_layers") or found.get("layers")
     models, pooled = (found["model"], found["draft_model"]), bool(found.get("pool_layers"))
     return RoleAssignment(roles, *models, str(found["why"]), layers and str(layers), pooled=pooled)
 

@@ -70,7 +70,7 @@ def consent_given(settings: UpSettings, saved: SavedState) -> dict[str, str]:
     # Collect every model that earlier starts were given or assigned.
     known = [*(saved.asked or {}).values(), *saved.sources.values(), saved.typed_model]
     known += [saved.part.model, saved.part.draft_model] if saved.part else []
-    # Earlier releases stored relative paths.
+    # A saved path may be relative.
     names = {Path(each.removesuffix(Q4)).name for each in known if each}
     given = {}
     for use, model in ((TARGET, settings.model), (DRAFT, settings.draft_model)):

@@ -187,7 +187,7 @@ def _initial_register(state: NodeState, source: Source, chosen: bool, unix_time:
         return ModelRegister(local_choice) if dedicated or saved.wish is None else register
     had_weights = old.weights and old.model == source.name and saved.weights in (None, old.weights)
     replaced_in_place = had_weights and source.available and not register.pending and source.weights != old.weights
-    # Up to 0.6.0, a link to a folder was served under the folder's name.
+    # A saved state may name a link to a folder after that folder.
     same_files = source.weights and (saved.sources.get(old.model), old.weights) == (source.location, source.weights)
     if chosen or replaced_in_place or (same_files and old.model != source.name):
         register = register.propose(source.name, source.weights, unix_time)

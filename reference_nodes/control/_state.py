@@ -15,6 +15,7 @@ from reference_nodes._local.terminal_output import clipped
 from reference_nodes.control._assignment import RoleAssignment
 from reference_nodes.control._availability import Availability, Need, can_get_files, who_can_serve, without_downloads
 from reference_nodes.control._cluster_view import (
+    ALL,
     failure_to_wire,
     id_bytes,
     id_text,
@@ -25,7 +26,7 @@ from reference_nodes.control._cluster_view import (
     offered_context,
     to_wire,
 )
-from reference_nodes.control._events import ALL, Action, Model, Notify, Observed, Save, Steps
+from reference_nodes.control._events import Action, Model, Notify, Observed, Save, Steps
 from reference_nodes.control._link_speeds import LinkSpeeds
 from reference_nodes.control._model_register import UNKNOWN
 from reference_nodes.control._pool_failures import PoolFailures
@@ -45,8 +46,10 @@ from reference_nodes.control.placement import (
 from reference_nodes.control.placement._machines import PooledSpan
 from reference_nodes.control.placement._pool_costs import Layout
 from reference_nodes.network._keep_alive import IdleTimers
-from reference_nodes.network._legacy_reports import ACTIVE_S
 from reference_nodes.network._peer_reports import Peer
+
+ACTIVE_S = 10.0
+"""Seconds after its last use for which a model is reported as ACTIVE."""
 
 
 class LoadFailure(NamedTuple):

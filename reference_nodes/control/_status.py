@@ -10,9 +10,8 @@ from typing import Any
 from dsdproto.roles.stage import format_layers
 from reference_nodes._local.terminal_output import plain
 from reference_nodes._problems import Problem
-from reference_nodes.control._cluster_view import brief_id
+from reference_nodes.control._cluster_view import ALL, brief_id
 from reference_nodes.control._drafting import missing_drafter
-from reference_nodes.control._events import ALL
 from reference_nodes.control._pool_status import describe_pool, pool_reason
 from reference_nodes.control._state import NodeState
 from reference_nodes.control._survival import MIN_VOTERS, Names, survival
@@ -28,10 +27,17 @@ def document(state: NodeState, machine_name: Names) -> dict[str, Any]:
     """Return the fields of the status document's section ``up`` that follow from the state."""
     listing = model_listing(state.members().values(), state.offers(), machine_name)
     problem = unavailable_reason(state, machine_name)
-    others = state.peer_members()
+    others, own = state.peer_members(), state.report()
     return listing | {
         "model": state.model,
         "why": state.part.why,
+        "placement": {
+            "layers": own.layers,
+            "holds": own.holds and list(own.holds),
+            "ready": bool(own.ready),
+            "pinned": bool(own.pinned),
+            "probed": own.room is not None,
+        },
         "trouble": problem,
         "failed_change": change if (change := state.failed_change) and change["kept"] == state.model else None,
         "survival": survival(state.saved.wish, state.nodes(), machine_name),

@@ -13,7 +13,8 @@ from dsdpmodels.files.scratch import size_text
 from dsdproto.registry import ModelState, Role
 from reference_nodes._problems import backoff
 from reference_nodes.control import _pool_forming
-from reference_nodes.control._events import ALL, Discard, EstimateSize, Fetch, Load, Model, Steps, Switch
+from reference_nodes.control._cluster_view import ALL
+from reference_nodes.control._events import Discard, EstimateSize, Fetch, Load, Model, Steps, Switch
 from reference_nodes.control._state import NodeState
 from reference_nodes.control.placement import SETTLE
 from reference_nodes.control.placement._machines import PooledSpan

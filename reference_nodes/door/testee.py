@@ -15,6 +15,7 @@ from pathlib import Path
 
 import trio
 
+from dsdproto.errors import NodeError
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from dsdpsystem._stdin import stdin_ended
@@ -22,7 +23,6 @@ from reference_nodes.addresses import peer_fault
 from reference_nodes.client import NoLeader, SessionFailed, open_session
 from reference_nodes.door._weights import share_sample_files
 from reference_nodes.door.verbs import TARGET, contract_of, held, leaders
-from reference_nodes.errors import NodeError
 from reference_nodes.network.link import Link
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import read_identity

@@ -22,6 +22,7 @@ import trio
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import vocabulary_of
+from dsdproto.errors import NodeError
 from dsdproto.identity import guest_id
 from dsdproto.registry import CommitProfile, ErrorCode, Role
 from dsdproto.roles.leader import LeaderConfig
@@ -32,7 +33,6 @@ from reference_nodes.client import NoLeader, Session, SessionFailed, make_contra
 from reference_nodes.door._fetch import fetch_digests
 from reference_nodes.door._member import open_member
 from reference_nodes.door._weights import share_sample_files
-from reference_nodes.errors import NodeError
 from reference_nodes.network.link import Link
 from reference_nodes.network.peers import Redial
 from reference_nodes.node import Node, NodeConfig, open_node

@@ -18,8 +18,8 @@ from dsdproto._scheduler.drafter import DrafterEstimate, Pairing
 from dsdproto._scheduler.estimates import Duration, HitRate
 from dsdproto._scheduler.forward_time import CONTEXT, ForwardTime
 from dsdproto._scheduler.planner import DraftPlanner, find_planner
+from dsdproto._scheduler.tuning import MIN_PASS_S
 from dsdproto.node import NodeMachine
-from dsdproto.policy._draft_speedup import QUICK
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes.paths import replace_file
@@ -58,7 +58,7 @@ async def persist(machine: NodeMachine, directory: Path) -> None:
 
 def _passes(planners: Planners) -> int:
     """Count the timed forward passes, to detect new measurements. Targets too fast to time reliably are ignored."""
-    return sum(each.forward.passes for each in planners.values() if each.forward.single_row >= QUICK)
+    return sum(each.forward.passes for each in planners.values() if each.forward.single_row >= MIN_PASS_S)
 
 
 def _write(path: Path, data: bytes) -> None:
@@ -118,8 +118,8 @@ def _restore(planner: DraftPlanner, stored: dict[str, Any]) -> None:
         times = _numbers([each["step_s"], each["prefill_s"]], 2)
         step, prefill = (Duration(seconds, RESTORED_SAMPLES if seconds else 0) for seconds in times)
         name = bytes.fromhex(each["node"]), str(each["model"])
-        instance = bytes.fromhex(each["instance"]) if "instance" in each else b""  # absent up to 0.9.0
-        # Up to 0.6.0, a drafter was measured separately with each verifier. The longest record counts.
+        instance = bytes.fromhex(each["instance"]) if "instance" in each else b""  # Some files lack it.
+        # Some files measure a drafter separately with each verifier. The longest record counts.
         if name not in planner.drafters or acceptance.trials > planner.drafters[name].acceptance.trials:
             planner.drafters[name] = DrafterEstimate(acceptance, second, step, prefill, instance=instance)
         planner.pairings[name] = Pairing(planner.drafters[name], instance=instance)

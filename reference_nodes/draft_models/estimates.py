@@ -49,16 +49,6 @@ ROWS = {
 """Relative time of a forward pass with 0, 1, 2, ... extra rows, by bits per weight. Used only where the curve
 has not been measured."""
 
-PAIRS = {
-    ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "HuggingFaceTB/SmolLM2-360M-Instruct:q4"): 3.2,
-    ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "smollm2:q4"): 3.0,
-    ("HuggingFaceTB/SmolLM2-1.7B-Instruct", "ngram"): 1.2,
-    ("HuggingFaceTB/SmolLM2-360M-Instruct", "smollm2:q4"): 2.7,
-    ("HuggingFaceTB/SmolLM2-135M-Instruct", "smollm2:q4"): 2.5,
-    ("distilbert/distilgpt2", "smollm2:q4"): 1.2,
-}
-"""Speedups on arithmetic and code, on an AMD EPYC. Version 0.3.0 selected models by them; kept for compatibility."""
-
 
 def acceptance(draft: Size | None, target: Size | None, *, same_words: bool, itself: bool = False) -> float:
     """Estimate the acceptance rate of a draft model's first choice.

@@ -22,8 +22,8 @@ from reference_nodes.receipts import receipt_of
 from reference_nodes.running import Node
 from reference_nodes.text._output_decoder import OutputPart, Piece, pieces_of
 from reference_nodes.text._reasons import explain
-from reference_nodes.text._response import TextDelta, open_answer
-from reference_nodes.text._session_stream import SessionStream
+from reference_nodes.text._response import open_answer
+from reference_nodes.text._session_stream import SessionStream, TextDelta
 from reference_nodes.text.parsing import Call, Kind
 from reference_nodes.text.request import Request
 from reference_nodes.trust import TrustError

@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Any, Literal
 from weakref import WeakSet
 
+from dsdpmodels.disk import home as usual_home
 from dsdproto.registry import MAX_FOLLOWERS
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.parameters import SamplingParameters
@@ -23,7 +24,6 @@ from reference_nodes.embedded.thread import NodeThread
 from reference_nodes.errors import UsageError
 from reference_nodes.node import NodeConfig
 from reference_nodes.paths import asking_name
-from reference_nodes.paths import home as usual_home
 from reference_nodes.text._structured_output import json_grammar, schema_of
 from reference_nodes.text._tool_grammars import ToolSettings
 from reference_nodes.text.request import DRAFTERS, FOLLOWERS, Request, Tool

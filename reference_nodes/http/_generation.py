@@ -41,7 +41,6 @@ from reference_nodes.http.fields import parse_json
 from reference_nodes.http.logprobs import chat_logprobs, completion_logprobs
 from reference_nodes.http.requests import read_chat, read_completion
 from reference_nodes.http.service import Service
-from reference_nodes.http.tools import Call
 from reference_nodes.running import Node
 from reference_nodes.sessions import NoLeader, SessionFailed
 from reference_nodes.text._callers import current_caller
@@ -51,12 +50,12 @@ from reference_nodes.text._images import files_in, images_in
 from reference_nodes.text._model_defaults import given_in, with_model_defaults
 from reference_nodes.text._output_decoder import OutputPart
 from reference_nodes.text._prompt import build_prompt
-from reference_nodes.text._response import Item, PreparedRequest, ResponseStream, TextDelta, open_answer, prepare
-from reference_nodes.text._session_stream import ScoredToken
+from reference_nodes.text._response import PreparedRequest, ResponseStream, open_answer, prepare
+from reference_nodes.text._session_stream import Item, ScoredToken, TextDelta
 from reference_nodes.text._thread_pools import pool_for, run_in_pool
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
-from reference_nodes.text.parsing import THINK, Kind
+from reference_nodes.text.parsing import THINK, Call, Kind
 from reference_nodes.text.request import Request, Unapplied
 from reference_nodes.text.vocabulary import Vocabulary
 

@@ -13,7 +13,8 @@ from reference_nodes.http._openai_responses import event
 from reference_nodes.http.api import TranslatingApi
 from reference_nodes.http.fields import agreed, checked
 from reference_nodes.http.translation import Translation
-from reference_nodes.text._response import ResponseStream, TextDelta
+from reference_nodes.text._response import ResponseStream
+from reference_nodes.text._session_stream import TextDelta
 from reference_nodes.text.request import Infill, Request
 
 DEFAULT_SAMPLING = {"temperature": 0.8, "top_k": 40, "top_p": 0.95, "min_p": 0.05}

@@ -9,9 +9,9 @@ import trio
 from starlette.requests import Request as Http
 from starlette.types import Receive, Scope, Send
 
+from dsdproto.errors import NodeError
 from dsdproto.identity import JoinToken, short_node_id
 from reference_nodes.config import NodeConfig
-from reference_nodes.errors import NodeError
 from reference_nodes.http._asgi import ClientGone, Sender, error_response, read_body, while_connected
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._openai_responses import event

@@ -15,7 +15,7 @@ import trio
 from dsdpmodels import _model_info
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.embedding import EmbeddingModel, stored_models
-from dsdpmodels.files._served_names import served_name
+from dsdpmodels.files._store import served_name
 from dsdpmodels.files.models_store import Q4, locate
 from dsdpmodels.files.models_store import meant as match_model_name
 from reference_nodes.draft_models.sizes import FOUR_BITS, size_of, size_of_files

@@ -165,7 +165,7 @@ def layer_paths(documents: Sequence[StatusView], workload: Workload) -> list[dic
             _Step(*span, node_of(each), ready=True) for each in stages if (span := layer_range(each["stage"]["layers"]))
         ]
         if held:
-            num_layers = max(int(each["up"]["facts"]["layers"].number) for each in stages)
+            num_layers = max(int(each["up"]["placement"]["layers"].number) for each in stages)
             paths.append(_path(model, held, num_layers) | {"verifier": "", "busy": False})
     return paths
 

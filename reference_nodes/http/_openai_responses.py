@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from reference_nodes.http._asgi import compact
-from reference_nodes.http.tools import Call
 from reference_nodes.text._response import ResponseStream
+from reference_nodes.text.parsing import Call
 
 Logprobs = dict[str, Any] | None
 """Logprobs of the tokens in one document; None if not requested."""

@@ -14,27 +14,21 @@ from starlette.types import Receive, Scope, Send
 from dsdpmodels.files._served_names import has_tokenizer
 from dsdproto.identity import short_node_id
 from dsdproto.registry import Role
-from dsdproto.roles.client import Interrupted, Resumed
 from reference_nodes._display.names import peer_status
 from reference_nodes._display.overview import Overview
 from reference_nodes._display.status_view import StatusView, trusted_fields
 from reference_nodes.http._alternates import alternate_apis
 from reference_nodes.http._asgi import Sender, while_connected
 from reference_nodes.http._errors import ApiError
-from reference_nodes.http._generation import with_keepalive
 from reference_nodes.http._member_statuses import MemberStatuses
 from reference_nodes.http._model_download import DownloadEndpoint
-from reference_nodes.http._openai_responses import KEEPALIVE, event
-from reference_nodes.http.chat._response_buffer import figures, with_drafter_ids
+from reference_nodes.http._openai_responses import event
 from reference_nodes.http.service import Service
 from reference_nodes.http.static import page_version
 from reference_nodes.http.view import cluster_view, status_view
 from reference_nodes.network._known_members import newcomers
 from reference_nodes.running import Node
 from reference_nodes.status import status_document
-from reference_nodes.text._response import ResponseStream, TextDelta
-from reference_nodes.text._wait_status import waiting_text
-from reference_nodes.text.request import Request
 
 LOOK_SECONDS = 1.0
 """Seconds between status polls."""
@@ -42,26 +36,6 @@ HEARTBEAT_S = 4.0
 """Seconds after which an unchanged status is sent again, so that the web UI notices a frozen node."""
 STATUS_TIMEOUT_S = 3.0
 """Seconds to wait for a remote leader's status."""
-
-
-async def write_pieces(answer: ResponseStream, request: Request, sender: Sender) -> None:
-    """Stream a response as pairs of text and its drafter's short id (null: the target).
-
-    For applications with their own UI. The built-in web UI uses :class:`~reference_nodes.http.chat.ResponseBuffer`.
-    """
-    await sender.begin_events()
-    async for item in with_keepalive(answer, LOOK_SECONDS):
-        match item:
-            case None:
-                waiting = answer.session.waiting
-                await sender.more(KEEPALIVE if waiting is None else event({"waiting": waiting_text(waiting)}))
-            case TextDelta(pieces) if pieces:
-                await sender.more(event({"pieces": with_drafter_ids(pieces, answer), "tokens": answer.tokens}))
-            case Interrupted(reason):
-                await sender.more(event({"interrupted": reason}))
-            case Resumed():
-                await sender.more(event({"resumed": True}))
-    await sender.end(event({"done": figures(answer)}))
 
 
 class PollingEndpoint:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -11,12 +11,10 @@ from reference_nodes.http._asgi import EVENTS, Sender
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._multiple_choices import MergedResponse
 from reference_nodes.http._openai_responses import KEEPALIVE, StreamState, event
-from reference_nodes.http.tools import Call
 from reference_nodes.http.translation import Translation
 from reference_nodes.text._response import ResponseStream
+from reference_nodes.text.parsing import Call
 from reference_nodes.text.request import Request
-
-Write = Callable[[ResponseStream, Request, Sender], Awaitable[None]]
 
 
 class ErrorFormat:
@@ -80,22 +78,6 @@ class Api(ErrorFormat, ABC):
     def late_headers(self, model: str, headers: Mapping[str, str]) -> bytes:
         """Encode headers that became known after the stream started, in a form that clients skip."""
         return "".join(f": {name}: {value}\n\n" for name, value in headers.items()).encode()
-
-
-class FunctionApi(Api):
-    """Adapter built from a parse function and a write function."""
-
-    def __init__(
-        self, read: Callable[[object], Request], write: Write, several: bool = False, takes_images: bool = False
-    ) -> None:
-        self._read, self._write, self.several = read, write, several
-        self.takes_images = takes_images
-
-    def read(self, document: object) -> Request:
-        return self._read(document)
-
-    async def write(self, answer: ResponseStream, request: Request, sender: Sender) -> None:
-        await self._write(answer, request, sender)
 
 
 class TranslatingApi(Api):

@@ -39,7 +39,6 @@ from reference_nodes.http.guests import GuestManager
 from reference_nodes.http.health import HEALTH_PATHS, Health
 from reference_nodes.http.messages import CountTokensApi, CountTokensEndpoint, Messages
 from reference_nodes.http.ollama import Ollama, OllamaEndpoint, OllamaPrompt, PullEndpoint, model_routes
-from reference_nodes.http.responses import Responses as Responses
 from reference_nodes.http.responses import ResponsesEndpoint
 from reference_nodes.http.service import Service
 from reference_nodes.http.static import page_routes

@@ -21,7 +21,7 @@ from reference_nodes.http._status_stream import leader_status
 from reference_nodes.http.service import Service
 from reference_nodes.network._own_report import head_report
 from reference_nodes.running import Node
-from reference_nodes.text.catalogue import RETRY_AFTER_S
+from reference_nodes.text._resolver import RETRY_AFTER_S
 
 HEALTH_PATHS = ("/health", "/v1/health")
 GOOD_SECONDS = 1.0

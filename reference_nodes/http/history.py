@@ -146,11 +146,6 @@ def _message(fields: Fields, is_last: bool) -> dict[str, Any]:
     return found
 
 
-def text_of(value: object, name: str) -> str:
-    """Return a message's text, joining content parts if it has any. Raises :class:`ApiError`."""
-    return "\n".join(map(str, _read_parts(value, name, "system")))
-
-
 def _read_parts(value: object, name: str, role: str) -> list[Part]:
     if not isinstance(value, list):
         return [checked(value, str, name)]

@@ -16,12 +16,11 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from dsdproto.policy._bounds import forget_departed
 from reference_nodes._display.speedup import reported_speedup
-from reference_nodes._display.status_view import StatusView
-from reference_nodes.http.view import short
+from reference_nodes._display.status_view import StatusView, short
 from reference_nodes.running import Node
 from reference_nodes.status import status_document
+from reference_nodes.text._on_demand import announced_targets
 from reference_nodes.text._response import ResponseStream
-from reference_nodes.text.catalogue import announced_targets
 
 SECONDS = (0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0, 300.0)
 TOKENS = tuple(1 << power for power in range(18))

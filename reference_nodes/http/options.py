@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from reference_nodes._local import text_files
+from dsdpmodels.files._text import TextError, read_text
 from reference_nodes.addresses import HIGHEST_PORT, split_address
 from reference_nodes.config import ConfigError
 from reference_nodes.network.interfaces import choose_interfaces, is_loopback
@@ -109,8 +109,8 @@ def find_key(given: str | None, file: Path | None, environment: Mapping[str, str
         raise ConfigError("there are two API keys: one given directly, one in a file.", "Use only one.")
     if file is not None:
         try:
-            return text_files.read(file).strip()
-        except (OSError, text_files.TextError) as error:
+            return read_text(file).strip()
+        except (OSError, TextError) as error:
             # A TextError quotes the text before the bad byte, which is part of the key.
             why = error if isinstance(error, OSError) else "it is not ASCII text, saved as UTF-8 or UTF-16"
             raise ConfigError(f"cannot read the API key from {file}: {why}.") from None

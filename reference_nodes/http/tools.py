@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from reference_nodes.http._asgi import Verbatim
@@ -12,10 +12,8 @@ from reference_nodes.http._tracking import unwrap
 from reference_nodes.http._unsupported import skip_tool
 from reference_nodes.http.fields import Fields, agreed, replace_surrogates
 from reference_nodes.text._nesting import deeper_than
-from reference_nodes.text._reasoning import split_reasoning
 from reference_nodes.text._tool_grammars import ToolSettings
-from reference_nodes.text.parsing import CALLS, THINK, THOUGHTS, Calls, Reader
-from reference_nodes.text.parsing import Call as Call
+from reference_nodes.text.parsing import Call
 from reference_nodes.text.request import Tool
 
 MAX_ARGUMENT_DEPTH = 64
@@ -109,38 +107,6 @@ def _arguments(text: str) -> object:
 
 
 # ---------------------------------------------------------------- in a response
-
-
-class CallReader:
-    """Incrementally extracts tool calls from an unknown model's output into :attr:`calls`, and returns the rest.
-
-    :param one: accept only the first call.
-    """
-
-    def __init__(self, tools: Sequence[Tool], one: bool = False) -> None:
-        # Some model families use one message format for both calls and reasoning, so they are parsed together.
-        self._reader = Reader([form for form in THOUGHTS if form != THINK], False, CALLS, tools, one=one)
-        self._calls = Calls()
-
-    @property
-    def calls(self) -> list[Call]:
-        """The tool calls parsed so far."""
-        return self._calls.all()
-
-    def sort(self, text: str, last: bool = False) -> tuple[str, str]:
-        """Consume a chunk and return the (reasoning, text) classified so far. ``last`` marks the final chunk."""
-        spans = [*self._reader.push(text), *(self._reader.finish() if last else ())]
-        for span in spans:
-            self._calls.add(span.kind, span.text)
-        return split_reasoning(spans)
-
-    def push(self, text: str) -> str:
-        """Consume a chunk and return the text that is certainly not part of a call; may be empty."""
-        return "".join(self.sort(text))
-
-    def finish(self) -> str:
-        """Return the held-back text that is not part of a call, at the end of the response."""
-        return "".join(self.sort("", last=True))
 
 
 def calls_in(text: str, names: set[str]) -> list[Call]:

@@ -7,8 +7,7 @@ from typing import Any
 
 from reference_nodes._display.overview import JOINING, Overview
 from reference_nodes._display.speedup import reported_speedup
-from reference_nodes._display.status_view import StatusView, is_engine_entry, names_in
-from reference_nodes._display.status_view import short as short
+from reference_nodes._display.status_view import StatusView, is_engine_entry, names_in, short
 from reference_nodes.http._machine_view import Workload, layer_paths, link_text, machine_details
 from reference_nodes.http._machine_view import node_of as _id
 

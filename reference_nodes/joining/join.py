@@ -16,14 +16,13 @@ from pathlib import Path
 import trio
 from cryptography import x509
 
-from dsdproto.errors import PeerError
+from dsdproto.errors import NodeError, PeerError
 from dsdproto.identity import JOIN_CONTEXT, JoinToken, PrivateKey, join_payload, node_id_of, sign, spki_of
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error, Join, Joined
 from dsdpsystem._network import permission_hint
 from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes.addresses import from_token, peer_address
-from reference_nodes.errors import NodeError
 from reference_nodes.joining.join_service import Admitted, JoinDesk, OfferEnded, offer
 from reference_nodes.joining.join_wire import (
     EXCHANGE_SECONDS,

@@ -33,7 +33,8 @@ from reference_nodes.network.connect_errors import Hung, TimedOut, WrongProtocol
 from reference_nodes.paths import BadName, check_name
 from reference_nodes.trust._limits import Roles
 from reference_nodes.trust._store import NodeRevoked
-from reference_nodes.trust._tokens import USED, Enrollment, TokenExhausted, TokenPolicy, new_token
+from reference_nodes.trust._tokens import ALREADY_USED_TEXT as USED
+from reference_nodes.trust._tokens import Enrollment, TokenExhausted, TokenPolicy, new_token
 from reference_nodes.trust.authority import Cluster, issue
 from reference_nodes.trust.certificates import UnsupportedKey, certificate_node_id, load_public_key, utc_now
 from reference_nodes.trust.members import Member, denied, remember

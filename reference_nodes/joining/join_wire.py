@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from dsdproto.errors import PeerError
+from dsdproto.errors import NodeError, PeerError
 from dsdproto.registry import ErrorCode
 from dsdproto.wire.codec import decode_message
 from dsdproto.wire.frames import FrameDecoder
-from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
 from reference_nodes.network.connect_errors import Hung
 

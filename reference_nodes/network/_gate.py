@@ -19,9 +19,9 @@ from typing import TypeVar
 
 import trio
 
+from dsdproto.errors import NodeError
 from dsdproto.registry import ALPN, ALPN_JOIN
 from reference_nodes.addresses import address_text
-from reference_nodes.errors import NodeError
 from reference_nodes.network.connect_errors import AWAY, NotTls, TimedOut, explain
 from reference_nodes.network.tls import CONNECT_SECONDS, websockets
 from reference_nodes.network.transport import CountingStream, peer_name

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import trio
 
-from reference_nodes.errors import NodeError
+from dsdproto.errors import NodeError
 
 ATTEMPT_DELAY_S = 0.25
 

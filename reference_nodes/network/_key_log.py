@@ -10,8 +10,8 @@ import logging
 import os
 from pathlib import Path
 
+from dsdproto.errors import NodeError
 from dsdpsystem._files import open_to_others
-from reference_nodes.errors import NodeError
 
 log = logging.getLogger("dsdp.tls")
 

@@ -13,9 +13,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from reference_nodes._local.text_files import from_json
+from dsdpmodels.disk import from_json
+from dsdproto.errors import NodeError
 from reference_nodes.addresses import peer_address
-from reference_nodes.errors import NodeError
 from reference_nodes.paths import replace_file
 from reference_nodes.trust import NodeIdentity, read_identity
 

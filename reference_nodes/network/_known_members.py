@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import datetime, timedelta
 
+from dsdproto.errors import NodeError
 from dsdproto.identity import node_id_text
-from reference_nodes.errors import NodeError
 from reference_nodes.network._known_addresses import load_all_known
 from reference_nodes.paths import cluster_dir
 from reference_nodes.trust import NodeIdentity, load_cluster

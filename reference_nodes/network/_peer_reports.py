@@ -19,7 +19,6 @@ from dsdproto.identity import node_id_text
 from dsdproto.registry import Feature, ModelState, Role
 from dsdproto.wire.messages import MAX_MODELS, U32, Hello, KeepAlive, LocalModel, NodeReport, PeerReport
 from reference_nodes._polling import next_poll
-from reference_nodes.network import _legacy_reports as _legacy
 from reference_nodes.network.link import Link
 from reference_nodes.network.peers import Peers
 
@@ -52,15 +51,11 @@ class PeerReports:
         self._received: dict[Link, PeerReport] = {}
         self._sent: dict[Link, tuple[PeerReport, float]] = {}
         self._wake, self._arrived = trio.Event(), trio.Event()
-        self._polled: set[Link] = set()
         self._keep_alive: dict[KeepAlive, float] = {}
-        self.polls_legacy = False
-        """whether to keep polling peers of version 0.4.0, which a `dsdp up` node must do"""
 
     def of(self, link: Link) -> PeerReport | None:
         """Return the latest report on a link, or None if one is still expected."""
-        expected = Feature.PLACEMENT in link.features or _legacy.is_legacy_peer(link)
-        return self._received.get(link, None if expected else PeerReport())
+        return self._received.get(link, None if Feature.PLACEMENT in link.features else PeerReport())
 
     def peers(self) -> tuple[Peer, ...]:
         """Return one entry for each link. A machine's commands share one node id, so an id may repeat."""
@@ -73,9 +68,6 @@ class PeerReports:
         """
         links = [link for link in self._links() if not _is_client(link)]
         with trio.move_on_after(GATHER_TIMEOUT_S):
-            async with trio.open_nursery() as nursery:
-                for link in filter(_legacy.is_legacy_peer, () if self.polls_legacy else links):
-                    nursery.start_soon(_legacy.request_report, link, self.take)
             while any(link.up and self.of(link) is None for link in links):
                 await self._arrived.wait()
         while any(trio.current_time() < link.since + FIRST_REPORT_TIMEOUT_S for link in self.awaited_leaders()):
@@ -124,11 +116,6 @@ class PeerReports:
             nursery.start_soon(self._watch_links)
             while True:
                 self._wake, links = trio.Event(), self._links()
-                for link in links:
-                    if self.polls_legacy and link not in self._polled and _legacy.is_legacy_peer(link):
-                        self._polled.add(link)
-                        nursery.start_soon(_legacy.poll, link, self.take)
-                self._polled = {link for link in self._polled if link.up}
                 self._received = {link: report for link, report in self._received.items() if link.up}
                 with trio.move_on_at(self._send([link for link in links if Feature.PLACEMENT in link.features])):
                     await self._wake.wait()

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import trio
 
+from dsdproto.errors import NodeError
 from dsdpsystem._network import permission_hint
-from reference_nodes.errors import NodeError
 
 
 class ConnectError(NodeError):

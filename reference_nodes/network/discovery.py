@@ -41,8 +41,8 @@ try:
 except ModuleNotFoundError:  # a node whose peers are named needs none
     zeroconf = None
 
+from dsdproto.errors import NodeError
 from dsdproto.registry import SERVICE_TYPE, VERSION
-from reference_nodes.errors import NodeError
 from reference_nodes.network._log_once import LogOnce
 from reference_nodes.network.interfaces import Interface
 from reference_nodes.network.txt import Description, TxtError, decode_txt, encode_txt

@@ -16,8 +16,8 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from dsdproto.errors import NodeError
 from dsdpsystem import _adapters, _network
-from reference_nodes.errors import NodeError
 
 if TYPE_CHECKING:
     import ifaddr

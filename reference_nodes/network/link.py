@@ -148,11 +148,9 @@ class Link:
         self._hung_up = trio.Event()
         self._abandoned = False
         self._last_word = False
-        # No more answers come than were asked for: the connection sees to it.
-        self.status_requests = 0
-        """times that the peer was told this node's status"""
         self._num_deferred = 0
         """STATUS_REQUEST messages that are answered once the queue has room"""
+        # No more answers come than were asked for: the connection sees to it.
         self._statuses, self._answers = trio.open_memory_channel[str](math.inf)
 
     # ------------------------------------------------------------ for the core task and status
@@ -424,7 +422,6 @@ class Link:
         answer = None
         while self._num_deferred and self._queue.backlog <= self._max_outbound // 2:
             if answer is None:
-                self.status_requests += 1
                 answer = Status(document=self._document())
             self._num_deferred -= 1
             self.send(0, answer)

@@ -21,15 +21,17 @@ from typing import Any, Protocol
 import trio
 
 from dsdproto.effects import DownCause
+from dsdproto.errors import NodeError
 from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.policy._bounds import forget_departed
 from dsdproto.registry import ALPN_STATE, Role
-from reference_nodes.addresses import EACH, address_text, split_way
-from reference_nodes.errors import NodeError
+from reference_nodes.addresses import DNS_PREFIX as EACH
+from reference_nodes.addresses import address_text
+from reference_nodes.addresses import split_prefix as split_way
 from reference_nodes.network._happy_eyeballs import first_success
 from reference_nodes.network._known_encoders import KnownEncoders
 from reference_nodes.network._link_limits import link_refusal, prune_names
-from reference_nodes.network._log_once import MAX_MESSAGES, LogOnce
+from reference_nodes.network._log_once import LogOnce
 from reference_nodes.network._lookup import follow
 from reference_nodes.network._routes import RouteTable
 from reference_nodes.network.accepting import accept_all
@@ -55,8 +57,6 @@ MAX_DEPARTED = 32
 TWINS = "a second link between the same two nodes"
 PATIENT = 3
 """Attempts in a row after which it is worth a word that nobody answers: nodes of a cluster start in any order."""
-MAX_TOLD = MAX_MESSAGES
-"""Its name up to version 0.4.0."""
 GRACE = 0.5
 """Seconds that the node with the higher id leaves to the other one before it dials a discovered peer itself."""
 
@@ -84,7 +84,7 @@ def useful(mine: Iterable[int], theirs: Iterable[int]) -> bool:
 
 
 class Barred(Protocol):
-    """Who may not have a link (:class:`reference_nodes.revocation.Revocation`)."""
+    """Who may not have a link (:class:`reference_nodes._lifecycle.revocation.Revocation`)."""
 
     def refusal(self, node_id: bytes) -> str:
         """Why not; empty: it may."""

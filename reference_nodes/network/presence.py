@@ -16,8 +16,8 @@ from dataclasses import dataclass, field, replace
 import trio
 
 from dsdproto.effects import DownCause
+from dsdproto.errors import NodeError
 from reference_nodes._polling import next_poll
-from reference_nodes.errors import NodeError
 from reference_nodes.network.discovery import Event, Found, Lost, PeerAddress, announce, browse, open_multicast
 from reference_nodes.network.interfaces import Interface, is_loopback
 from reference_nodes.network.peers import Peers

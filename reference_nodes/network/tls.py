@@ -20,10 +20,11 @@ from types import ModuleType
 import trio
 from cryptography import x509
 
+from dsdproto.errors import NodeError
 from dsdproto.registry import ALPN, ALPN_JOIN
 from dsdpsystem._install import pip_command
-from reference_nodes.addresses import TUNNELS, address_text, split_way
-from reference_nodes.errors import NodeError
+from reference_nodes.addresses import TUNNELS, address_text
+from reference_nodes.addresses import split_prefix as split_way
 from reference_nodes.network._key_log import key_log
 from reference_nodes.network.connect_errors import (
     ConnectError,

@@ -12,11 +12,11 @@ from typing import Any
 import trio
 from cryptography import x509
 
+from dsdproto.errors import NodeError
 from dsdproto.registry import ALPN, ALPN_STATE, ALPN_WEIGHTS, MAX_TEXT, ErrorCode
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error
 from dsdpsystem._network import write_socket
-from reference_nodes.errors import NodeError
 from reference_nodes.network import tls
 from reference_nodes.network.connect_errors import ConnectError, PlainForbidden, explain
 from reference_nodes.trust import NodeIdentity

@@ -11,11 +11,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from dsdproto._images import rows_of, with_rows
-from dsdproto.errors import DsdpError
+from dsdproto.errors import DsdpError, NodeError
 from dsdproto.session import parameters_of
 from dsdproto.wire.codec import decode_payload, encode_payload
 from dsdproto.wire.messages import Contract, End, Image, Sampling, Stretch
-from reference_nodes.errors import NodeError
 from reference_nodes.sessions import Session
 
 FORMAT = 1
@@ -61,7 +60,7 @@ class Receipt:
         contract, seed = asdict(self.contract), self.contract.sampling.seed
         contract |= {name: value.hex() for name in BYTES if (value := contract[name]) is not None}
         contract |= {name: list(contract[name]) for name in LISTS}
-        # A receipt for text has no `images`, so that earlier versions can read it.
+        # A receipt for text has no `images`.
         if images := contract.pop("images"):
             contract["images"] = [
                 {**{name: image[name] for name in IMAGE_SHAPE}, "digest": image["digest"].hex()} for image in images
@@ -72,7 +71,7 @@ class Receipt:
             "profile": self.profile.hex(),
             "profile_text": self.profile_text,
             "contract": contract,
-            # The contract keeps its numeric seed for version 0.3.0 readers.
+            # JSON readers may round the contract's numeric seed.
             **({"seed": str(seed)} if seed > EXACT else {}),
             **({"image_rows": base64.b64encode(rows_of(self.contract)).decode()} if images else {}),
             "tokens": list(self.tokens),

@@ -11,14 +11,13 @@ from dataclasses import dataclass
 
 from dsdpmodels.base import promises_bits
 from dsdproto._images import check_images, with_images
-from dsdproto.errors import PeerError
+from dsdproto.errors import NodeError, PeerError
 from dsdproto.prefix import common_prefix_length
 from dsdproto.registry import Method
 from dsdproto.roles.work import GrammarWork, PrefillItem, ScoreItem, VerifyWork, Walked
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
 from dsdproto.session import check_engine, check_vocabulary, parameters_of
 from dsdproto.wire.parameters import Parameters
-from reference_nodes.errors import NodeError
 from reference_nodes.receipts.document import Receipt
 from reference_nodes.runtime.offers import LoadedTarget
 

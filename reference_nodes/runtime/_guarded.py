@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from dsdpmodels.files._weights_guard import WeightsGuard
-from reference_nodes.runtime._head_executor import HeadExecutor, StageExecutor
-from reference_nodes.runtime._stage_executor import PoolStageExecutor
+from reference_nodes.runtime._head_executor import HeadExecutor
+from reference_nodes.runtime._stage_executor import PoolStageExecutor, StageExecutor
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
 
 

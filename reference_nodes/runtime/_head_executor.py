@@ -14,8 +14,6 @@ from dsdpmodels.parts._pool import PoolVerifier
 from dsdproto.roles.layout import Layout
 from dsdproto.roles.work import GrammarDone, GrammarWork, RowsGiven, RowsWanted, StepsWanted, VerifyDone, VerifyWork
 from dsdproto.sampling.grammar import GrammarEngine
-from reference_nodes.runtime._stage_executor import IDLE_CACHE_SLOTS as IDLE_CACHE_SLOTS
-from reference_nodes.runtime._stage_executor import StageExecutor as StageExecutor
 from reference_nodes.runtime.executors import VerifyExecutor
 
 ABANDONED = "the node stopped before this job received its rows"

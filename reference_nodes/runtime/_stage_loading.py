@@ -26,8 +26,8 @@ from dsdproto.roles.verifier._assistant import Assistant
 from dsdproto.roles.verifier._pipeline import Pipeline, PipelineConfig
 from dsdproto.wire.messages import ModelOffer, SequenceLimits
 from reference_nodes.runtime._guarded import GuardedHead, GuardedPoolStage, GuardedStage
-from reference_nodes.runtime._head_executor import HeadExecutor, StageExecutor
-from reference_nodes.runtime._stage_executor import PoolStageExecutor
+from reference_nodes.runtime._head_executor import HeadExecutor
+from reference_nodes.runtime._stage_executor import PoolStageExecutor, StageExecutor
 from reference_nodes.runtime.offers import INLINE, LoadedTarget, Say, engines_of, offer_of, short
 
 _RANGE = re.compile(r"(\d{0,5}):(\d{0,5})")
@@ -162,7 +162,7 @@ def _stage_offer(files: ModelFiles, info: StageInfo, with_weights_id: bool = Tru
         vocabulary_size=size,
         vocabulary_digest=digest,
         max_context=info.max_context,
-        # The weights ID is not in profile_text, because a version 0.3.0 head compares that string as a whole.
+        # The weights ID is not in profile_text, because a head compares that string as a whole.
         profile=weights_id(files) if with_weights_id else None,
         profile_text=info.text,
         layers=(info.part.start, info.part.stop),

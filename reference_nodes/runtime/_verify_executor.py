@@ -74,7 +74,7 @@ class VerifyExecutor:
         self.grammars = {engine.name: engine for engine in (*grammars, TableEngine(backend.vocab_size))}
         self._samplers = Samplers(backend)
         self._adjusters: dict[Hashable, Adjuster] = {}
-        # A backend that was written for 0.7.0 cannot truncate. It frees those positions with the sequence.
+        # An engine's `rename` need not truncate. It then frees those positions with the sequence.
         rename: Any = getattr(backend, "rename", None)
         self._rename: Any = rename if rename and "length" in inspect.signature(rename).parameters else None
         stage = backend.as_stage() if isinstance(backend, Assists) else None

@@ -19,9 +19,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from dsdproto.errors import NodeError
 from dsdproto.registry import Role
 from dsdproto.roles.work import GrammarWork, LayersWork, RowsGiven, RowsWanted, SeatWork, VacateWork, VerifyWork
-from reference_nodes.errors import NodeError
 from reference_nodes.runtime.executors import Executor
 
 AT_ONCE = 64

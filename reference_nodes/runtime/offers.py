@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
+from dsdpmodels._engine_selection import CPU_DEVICES as PROCESSOR
+from dsdpmodels._engine_selection import choose_for_drafter
 from dsdpmodels.base import DraftBackend, TargetBackend, capacity_of, has_head, image_hidden_of
-from dsdpmodels.choice import PROCESSOR, choose_for_drafter
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._revision import source_id
 from dsdpmodels.files._weights_guard import WeightsGuard
@@ -17,7 +18,7 @@ from dsdpmodels.files.models_store import ModelFiles, locate, locate_text
 from dsdpmodels.files.tokens import speaks_otherwise, vocabulary_of
 from dsdpmodels.grammar import grammar_engine
 from dsdpmodels.loading import load_draft, load_target
-from dsdpmodels.memory import ROOM
+from dsdpmodels.memory import DRAFT_POSITIONS as ROOM
 from dsdproto.registry import MAX_GUESSES, Role
 from dsdproto.sampling.grammar import GrammarEngine
 from dsdproto.wire.messages import ModelOffer
@@ -86,7 +87,7 @@ def offer_of(files: ModelFiles, backend: TargetBackend, grammars: Iterable[str])
         vocabulary_size=size,
         vocabulary_digest=digest,
         max_context=_context(backend),
-        # Without equal bits it claims no profile (clause S-16). The text stays: clients of 0.3.0 look only there.
+        # Without equal bits it claims no profile (clause S-16).
         profile=backend.profile.digest if backend.profile.identical else None,
         profile_text=backend.profile.text,
         grammars="\n".join(grammars),

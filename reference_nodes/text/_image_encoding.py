@@ -14,10 +14,11 @@ from reference_nodes.text._domains import cache_domain, retention_of
 from reference_nodes.text._image_plan import Attachment, apply_plan, attachments_of
 from reference_nodes.text._image_pool import ImagePool
 from reference_nodes.text._images import ImageFile, Part, current_question, files_in, images_in, replace_images
+from reference_nodes.text._on_demand import announced_targets
 from reference_nodes.text._peer_encoders import PeerEncoders, encoding_peers
 from reference_nodes.text._prompt import build_prompt
 from reference_nodes.text._thread_pools import pool_for, run_in_pool, size_of_request
-from reference_nodes.text.catalogue import Target, announced_targets
+from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import TOO_LONG, RequestError
 from reference_nodes.text.request import Request, Unapplied
 

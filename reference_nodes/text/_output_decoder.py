@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from reference_nodes.text.parsing import Calls, Kind, Reader, Span
-from reference_nodes.text.parsing import overlap as overlap
 
 Piece = tuple[str, int]
 """Text, and the number of the drafter that proposed it; 0 is the target."""

@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote, unquote
 
-from reference_nodes.text.keywords import escaped, resolve, schemas_in
+from dsdpmodels.files._json_pointer import resolve
+from reference_nodes.text.keywords import escaped, schemas_in
 
 STANDARD_REF = re.compile(r"#(/(\$defs|definitions)/[^/]*)?")
 

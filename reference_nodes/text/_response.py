@@ -37,22 +37,17 @@ from reference_nodes.text._infill import infill_ends
 from reference_nodes.text._model_defaults import with_model_defaults
 from reference_nodes.text._output_decoder import OutputDecoder, OutputPart, Stream, pieces_of
 from reference_nodes.text._prompt import FittedPrompt, build_prompt, response_reserve
-from reference_nodes.text._prompt import prompt_of as prompt_of
 from reference_nodes.text._prompt_logprobs import PromptScores, score_prompt
 from reference_nodes.text._reasoning import is_thinking
 from reference_nodes.text._reasoning_setting import may_start_reasoning, reasoning_of, unapplied_reasoning
 from reference_nodes.text._reload import reload_model
-from reference_nodes.text._session_stream import Item as Item
-from reference_nodes.text._session_stream import SessionStream
-from reference_nodes.text._session_stream import TextDelta as TextDelta
+from reference_nodes.text._session_stream import Item, SessionStream, TextDelta
 from reference_nodes.text._thread_pools import pool_for, run_in_pool, size_of_request
 from reference_nodes.text._voters import gather_voters
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.constraint import constrains_tool_calls, parameters_of
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.parsing import AnswerMarkup, Call, Reader
-from reference_nodes.text.request import DRAFTERS as DRAFTERS
-from reference_nodes.text.request import FOLLOWERS as FOLLOWERS
 from reference_nodes.text.request import Request, Unapplied
 from reference_nodes.text.vocabulary import Vocabulary
 

@@ -99,10 +99,7 @@ class Generation:
 
     @property
     def bit_identical(self) -> bool:
-        """Whether the stream is guaranteed to be bit-identical to the target's output without drafts.
-
-        Verifiers of version 0.3.0 always claim a profile, and withdraw the guarantee in the profile's text.
-        """
+        """Whether the stream is guaranteed to be bit-identical to the target's output without drafts."""
         return self.claimed and promises_bits(self.profile)
 
     @property

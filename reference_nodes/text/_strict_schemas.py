@@ -11,9 +11,10 @@ from decimal import Decimal
 from itertools import chain
 from typing import Any
 
+from dsdpmodels.files._json_pointer import resolve
 from reference_nodes.text._formats import FORMATS, HOST_LENGTH, PYDANTIC, STANDARD, UUID, ZOD_DURATION
 from reference_nodes.text._patterns import ANY, Unenforceable, literal, translate_pattern
-from reference_nodes.text.keywords import resolve, schemas_in
+from reference_nodes.text.keywords import schemas_in
 from reference_nodes.text.one_of import make_exclusive
 
 NUMBERS = {"minimum": math.inf, "exclusiveMinimum": math.inf, "maximum": -math.inf, "exclusiveMaximum": -math.inf}

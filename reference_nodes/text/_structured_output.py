@@ -20,8 +20,7 @@ from reference_nodes.text._references import hoist_references
 from reference_nodes.text._strict_schemas import make_enforceable
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.keywords import INNER, LISTED, NAMED
-from reference_nodes.text.parsing import THINK, Dialect, regex, thought_grammar
-from reference_nodes.text.parsing import quoted as quoted
+from reference_nodes.text.parsing import THINK, Dialect, quoted, regex, thought_grammar
 
 ESCAPES, CONTROL = r"nrbtf\"", re.compile(r"\\u00[01]|\x7f")
 """Characters allowed after a backslash, unless the schema itself needs more. Otherwise a key could be written as

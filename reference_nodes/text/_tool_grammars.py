@@ -15,7 +15,6 @@ from reference_nodes.text._structured_output import OutputGrammar, json_grammar
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.parsing import BARE, CallFormat, Dialect, bare_json, calls_grammar, hermes
 
-BEGIN, END = "<tool_call>", "</tool_call>"
 ANY_OBJECT = {"type": "object"}
 
 
@@ -53,13 +52,6 @@ class JsonCallStyle:
     @property
     def form(self) -> CallFormat:
         return hermes("\n" if self.lines else "", self.arguments) if self.marked else bare_json(self.arguments)
-
-
-def detect_call_style(template: str) -> JsonCallStyle:
-    """Detect the JSON tool-call format from the literal text of a chat template."""
-    has_tags = BEGIN in template
-    uses_parameters = not has_tags and '"parameters": ' in template  # Llama 3's format
-    return JsonCallStyle(has_tags, f"{BEGIN}\n" in template, "parameters" if uses_parameters else "arguments")
 
 
 def argument_grammars(tools: Sequence[Mapping[str, Any]], wanted: ToolSettings) -> Iterator[OutputGrammar]:

@@ -24,8 +24,8 @@ from dsdproto.wire.messages import ModelOffer
 from reference_nodes._display.overview import tokenizer_advice
 from reference_nodes.errors import UsageError
 from reference_nodes.running import Node
-from reference_nodes.text._on_demand import announced_targets as announced_targets
 from reference_nodes.text._on_demand import (
+    announced_targets,
     cluster_model,
     cluster_models,
     gather_reports,
@@ -33,8 +33,15 @@ from reference_nodes.text._on_demand import (
     wait_for_model,
 )
 from reference_nodes.text._peer_access import download_from_peers
-from reference_nodes.text._resolver import NOT_FOUND, UNAVAILABLE, ClusterModels, Decision, Refuse, Serve, resolve
-from reference_nodes.text._resolver import RETRY_AFTER_S as RETRY_AFTER_S
+from reference_nodes.text._resolver import (
+    NOT_FOUND,
+    UNAVAILABLE,
+    ClusterModels,
+    Decision,
+    Refuse,
+    Serve,
+    resolve,
+)
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary
 
@@ -45,8 +52,6 @@ AGAIN_SECONDS = 60.0
 MAX_IDLE_TOKENIZERS = 8
 """Maximum number of tokenizers that stay loaded for targets that no verifier announces."""
 
-DEFAULT_MODEL_TTL_S = 2.0
-"""Unused, and kept for programs written against 0.8.0."""
 PLACEHOLDER_NAMES = (
     "", "any", "auto", "default", "default-model", "dummy", "dummy-model", "local", "local-model", "model",
     "not-needed", "placeholder", "tgi", "unused",

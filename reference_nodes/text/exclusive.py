@@ -9,7 +9,7 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from itertools import permutations, takewhile
 from typing import Any, TypeAlias
 
-from reference_nodes.text.keywords import resolve
+from dsdpmodels.files._json_pointer import resolve
 
 KINDS = ("null", "boolean", "number", "string", "array", "object")
 NAMES = {type(None): "null", bool: "boolean", int: "number", float: "number", str: "string", list: "array"}

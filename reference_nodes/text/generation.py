@@ -18,12 +18,7 @@ from reference_nodes.client import PATIENCE, Session, end_session, open_session
 from reference_nodes.node import Node
 from reference_nodes.receipts import receipt_of
 from reference_nodes.text._output_decoder import Piece, Stream, pieces_of
-from reference_nodes.text._session_stats import Generation as Generation
-from reference_nodes.text._session_stats import Stall as Stall
-from reference_nodes.text._session_stats import drafter_list as drafter_list
-from reference_nodes.text._session_stats import finish_name as finish_name
-from reference_nodes.text._session_stats import ratio as ratio
-from reference_nodes.text._session_stats import summary as summary
+from reference_nodes.text._session_stats import Generation, Stall
 from reference_nodes.text._session_stream import SessionStream, TextDelta
 from reference_nodes.text.parsing import Kind
 

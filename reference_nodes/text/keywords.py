@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from dsdpmodels.files._json_pointer import resolve as resolve
-
 NAMED = ("properties", "patternProperties", "$defs", "definitions")
 LISTED = ("anyOf", "oneOf", "allOf", "prefixItems", "items")
 INNER = ("items", "additionalItems", "additionalProperties", "not", "if", "then", "else", "contains", "propertyNames")

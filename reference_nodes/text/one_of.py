@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from dsdpmodels.files._json_pointer import resolve
 from reference_nodes.text.exclusive import VALUES_PER_STEP, Exclusion, tag_of
-from reference_nodes.text.keywords import resolve, schemas_in
+from reference_nodes.text.keywords import schemas_in
 
 
 def make_exclusive(asked: dict[str, Any], given: Mapping[str, Any]) -> str:

@@ -9,7 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from reference_nodes._local.text_files import SEPARATORS, TextError, from_json, lines, read, table
+from dsdpmodels.disk import from_json
+from dsdpmodels.files._text import TextError, read_text
+from reference_nodes._local.text_files import SEPARATORS, lines, table
 from reference_nodes.errors import UsageError
 
 FIELDS = ("prompt", "question", "instruction", "text", "query", "input", "content")
@@ -39,7 +41,7 @@ def read_prompts(path: Path, limit: int = 0) -> list[Prompt]:
     Raises :class:`UsageError` naming the line.
     """
     try:
-        text = read(path)
+        text = read_text(path)
     except (OSError, TextError) as error:
         raise UsageError(f"cannot read prompts from {path}: {error}") from error
     found = []

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from reference_nodes.errors import NodeError
+from dsdproto.errors import NodeError
 from reference_nodes.paths import make_directory
 from reference_nodes.trust.identity import NodeIdentity, read_identity
 

@@ -17,11 +17,11 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from dsdpmodels.disk import from_json
 from dsdproto.errors import DsdpError
 from dsdproto.identity import REVOKED_CONTEXT, node_id_text, parse_node_id, revoked_payload, verify
 from dsdproto.registry import NODE_ID_BYTES
 from dsdproto.wire import messages
-from reference_nodes._local.text_files import from_json
 from reference_nodes.paths import replace_file
 from reference_nodes.trust.certificates import TrustError, load_public_key
 

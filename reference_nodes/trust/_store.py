@@ -17,8 +17,8 @@ from weakref import WeakValueDictionary
 
 from cryptography import x509
 
+from dsdpmodels.disk import from_json
 from reference_nodes._local import locks
-from reference_nodes._local.text_files import from_json
 from reference_nodes.paths import cluster_dir, make_directory, replace_file
 from reference_nodes.trust._limits import fleet_of, parent_node
 from reference_nodes.trust._lists import (

@@ -16,9 +16,9 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from dsdproto.errors import NodeError
 from dsdproto.identity import IdentityError, PrivateKey, PublicKey, load_spki, node_id_of, spki_of
 from dsdpsystem._files import open_to_others
-from reference_nodes.errors import NodeError
 
 E = TypeVar("E", bound=x509.ExtensionType)
 

@@ -13,10 +13,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from dsdpmodels.disk import from_json
 from dsdproto.identity import REVOKED_CONTEXT, revoked_payload, sign
 from dsdproto.registry import MAX_REVOKED
 from reference_nodes._local import locks
-from reference_nodes._local.text_files import from_json
 from reference_nodes.paths import replace_file
 from reference_nodes.trust._lists import (
     FILE,
@@ -40,8 +40,6 @@ __all__ = ["FILE", "Revoked", "genuine", "keep_revoked", "read_revoked", "revoke
 
 EPOCH_FILE = "epoch"
 EXPIRY_FILE = "revoked-expiry.json"
-MAX_WITH_FLEET_MACHINES = MAX_REVOKED * 3 // 4
-"""The machines of a revoked fleet are also listed one by one, for older nodes, while the list is shorter than this."""
 
 
 class _Expiry(NamedTuple):
@@ -85,9 +83,6 @@ def revoke_fleet(cluster: Cluster, fleet: str, now: float) -> bool:
         changed = fleet_entry(fleet) not in entries
         expiry = None if token is None else _Expiry(_last_expiry(token, now), fleet)
         entries.setdefault(fleet_entry(fleet), expiry)
-        for machine in () if token is None else token.enrollments(now):  # the machines that enrolled with it
-            if len(entries) < MAX_WITH_FLEET_MACHINES:
-                entries.setdefault(machine.node_id, expiry)
     if token is not None:
         token.void()
     return changed

@@ -18,8 +18,8 @@ from typing import Any
 
 import numpy as np
 
+from dsdpmodels.disk import home
 from reference_nodes.engine import Drafts, Request
-from reference_nodes.paths import home
 from reference_nodes.vllm.options import Options
 
 log = logging.getLogger("vllm.dsdp")

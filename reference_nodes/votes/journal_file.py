@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
+from dsdproto.errors import NodeError
 from dsdproto.identity import node_id_text
-from reference_nodes import locks
-from reference_nodes.errors import NodeError
+from reference_nodes._local import locks
 from reference_nodes.paths import sync_directory
 from reference_nodes.votes.journal_mark import Mark
 from reference_nodes.votes.journal_wal import examine

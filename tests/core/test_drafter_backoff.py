@@ -74,7 +74,7 @@ def test_paused_drafter_resumes_when_the_other_leaves() -> None:
     for _ in range(2):  # The first session may end while the leader is retrying the paused drafter.
         run_session(cluster)
     # Exactly one drafter is in backoff because of its low marginal gain.
-    (paused,) = [link for link, each in leader.links.items() if each.worth and each.worth.resting]
+    (paused,) = [link for link, each in leader.links.items() if each.is_paused]
     names = {link: up.peer.node_id.rstrip(b"\0").decode() for link, up in leader_links(cluster).items()}
     working = next(name for link, name in names.items() if name in ("one", "two") and link != paused)
     cluster.world.crash(working)
@@ -94,4 +94,4 @@ def test_useful_drafter_stays_active() -> None:
     cluster.drafter("one", 0.7, number=1)
     cluster.drafter("two", 0.7, number=2)
     run_session(cluster)
-    assert not any(each.worth.resting for each in leader.links.values() if each.worth)
+    assert not any(each.is_paused for each in leader.links.values())

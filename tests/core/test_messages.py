@@ -85,9 +85,9 @@ def test_missing_unknown_and_misplaced_keys(cls: type) -> None:
         error = caught.value
         assert error.code == ErrorCode.MESSAGE_INVALID and error.message_type == SPECS[cls].type
         assert error.offset is not None
-    grown = cbor.encode(dict(sorted({**item, 33: {1: [b"anything"]}, 65: 0}.items())))
+    grown = cbor.encode(dict(sorted({**item, 63: {1: [b"anything"]}, 65: 0}.items())))
     if SPECS[cls].closed:
-        with pytest.raises(PeerError, match="map key 33 is not allowed in this record") as caught:
+        with pytest.raises(PeerError, match="map key 63 is not allowed in this record") as caught:
             decode_payload(cls, grown)
         assert caught.value.clause == "S-12"
         return

@@ -12,12 +12,13 @@ from hypothesis import strategies as st
 from dsdplab.simulator.world import ALL_FEATURES, SimNode
 from dsdpmodels.tm1 import tm1_target
 from dsdproto.effects import Computed, Received, Refuse
+from dsdproto.prefix import common_prefix_length as common
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.roles.client import Failed, SessionItem, Waiting
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.leader.shared_prefixes import domain_of
 from dsdproto.roles.verifier import Verifier
-from dsdproto.roles.verifier._prefix_cache.entries import RETENTION_S, PrefixCache, common
+from dsdproto.roles.verifier._prefix_cache.entries import RETENTION_S, PrefixCache
 from dsdproto.wire.messages import Assign, Verify
 from reference_nodes.runtime.executors import VerifyExecutor
 from tests.support.simulated_cluster import TARGET, Cluster, contract

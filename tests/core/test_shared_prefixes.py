@@ -15,10 +15,10 @@ from dsdproto.effects import Compute, Computed, LinkUp, Reach, Received, Send
 from dsdproto.policy import shared_prefixes
 from dsdproto.policy.shared_prefixes import RETENTION_S, SharedPrefixes
 from dsdproto.policy.transfer import TransferPolicy
+from dsdproto.prefix import common_prefix_length as common
 from dsdproto.registry import STATE_BLOCK, Role
 from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.roles.verifier._prefix_cache.downloads import Exchange
-from dsdproto.roles.verifier._prefix_cache.entries import common
 from dsdproto.roles.work import VerifyDone
 from dsdproto.session import chain_of
 from dsdproto.state import _receiver

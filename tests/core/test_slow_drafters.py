@@ -102,7 +102,7 @@ def test_redundant_local_drafter_is_paused_unless_faster(remote: Device) -> None
     home = HomeCluster(FAST_LARGE_TARGET, NATIVE, one_core=True).join("near", remote, guest=False)
     home.seconds_per_token(130)
     # The drafters that are in backoff because of their low marginal gain.
-    paused = [link for link, each in home.leader.links.items() if each.worth and each.worth.resting]
+    paused = [link for link, each in home.leader.links.items() if each.is_paused]
     assert paused == [LOCAL_LINK if remote is NATIVE else home.links["near"].ends[1][1]]  # local or remote link
 
 

@@ -153,7 +153,7 @@ async def test_twelve_machines_fit_a_phone_and_a_lost_stage_leaves_a_gap(tmp_pat
 
 
 def test_stages_without_their_verifier_show_the_missing_layers():
-    stage = {"node": "two", "stage": {"model": "org/big", "layers": [0, 22]}, "up": {"facts": {"layers": 30}}}
+    stage = {"node": "two", "stage": {"model": "org/big", "layers": [0, 22]}, "up": {"placement": {"layers": 30}}}
     view = cluster_view(stage, "two")
     (path,) = view["paths"]
     assert view["leader"] is None

@@ -25,7 +25,6 @@ from reference_nodes._local.pid_file import hold_pid_file
 from reference_nodes.cli._up_phone import GUEST_URL_FILE, GuestUrls
 from reference_nodes.cli.main import main
 from reference_nodes.cli.qr_command import BLOCKS, MARGIN
-from reference_nodes.cli.status_command import overview_text
 from reference_nodes.config import ConfigError
 from reference_nodes.http import HttpOptions
 from reference_nodes.http._errors import ApiError
@@ -34,6 +33,7 @@ from reference_nodes.http.guests import _app, _dispatch, _registry
 from reference_nodes.http.options import Invitation
 from reference_nodes.status import status_document
 from tests.http.guest_server import PUBLIC, chat, guest_server
+from tests.nodes.cli.status_text import overview_text
 from tests.support.live_nodes import LiveCluster, ScriptedPeer, VerdictGate, in_trio
 from tests.support.tiny_hf import write_folder, write_tokenizer
 

@@ -21,11 +21,11 @@ from prometheus_client.parser import text_string_to_metric_families
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader, LeaderConfig
 from reference_nodes.cli.main import main
-from reference_nodes.cli.options import Prompt
 from reference_nodes.client import make_contract
 from reference_nodes.config import ConfigError
 from reference_nodes.http import HttpOptions, HttpSide, _asgi, serve_http, server, serving
 from reference_nodes.node import open_node
+from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.http.servers import MESSAGES, STANDALONE_ROLES, client_of, expected_text, first_of, serve_node, start_http
 from tests.nodes.quorum_cluster import open_quorum_cluster

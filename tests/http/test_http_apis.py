@@ -96,7 +96,8 @@ REASONING_TOKENS = ["<think>", "Say ", "rain.", "</think>", "\n\n\n", "It ", "ra
 @in_trio
 async def test_reasoning_is_separate_from_text(testbed: LiveCluster, tmp_path: Path) -> None:
     """Reasoning is sent back with the conversation, for templates that use it."""
-    template = "{% for m in messages %}{{ m.reasoning_content }}</think>{{ m.content }}{% endfor %}{{ '\n' }}"
+    template = "{% for m in messages %}{{ m.reasoning_content }}</think>{{ m.content }}{{ eos_token }}"
+    template += "{% endfor %}{{ '\n' }}"
     model = write_scripted_model(tmp_path / "thinker", REASONING_TOKENS, template)
     fields: Any = {"model": "thinker"}
     async with (

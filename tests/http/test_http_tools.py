@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,8 +14,10 @@ from hypothesis import strategies as st
 
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http.requests import read_chat
-from reference_nodes.http.tools import Call, CallReader
 from reference_nodes.node import open_node
+from reference_nodes.text._reasoning import split_reasoning
+from reference_nodes.text.parsing import CALLS, THINK, THOUGHTS, Call, Calls, Reader
+from reference_nodes.text.request import Tool
 from tests.http.servers import STANDALONE_ROLES, client_of, start_http
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.scripted_model import write_scripted_model
@@ -161,3 +164,35 @@ async def test_a_model_calls_a_tool(tmp_path: Path) -> None:
             first, *rest = (call.function for chunk in chunks for call in chunk.delta.tool_calls or ())
             assert (first.name, "".join(each.arguments for each in rest)) == ("weather", OSLO.arguments)
             assert chunks[-1].finish_reason == "tool_calls"
+
+
+class CallReader:
+    """Incrementally extracts tool calls from an unknown model's output into :attr:`calls`, and returns the rest.
+
+    :param one: accept only the first call.
+    """
+
+    def __init__(self, tools: Sequence[Tool], one: bool = False) -> None:
+        # Some model families use one message format for both calls and reasoning, so they are parsed together.
+        self._reader = Reader([form for form in THOUGHTS if form != THINK], False, CALLS, tools, one=one)
+        self._calls = Calls()
+
+    @property
+    def calls(self) -> list[Call]:
+        """The tool calls parsed so far."""
+        return self._calls.all()
+
+    def sort(self, text: str, last: bool = False) -> tuple[str, str]:
+        """Consume a chunk and return the (reasoning, text) classified so far. ``last`` marks the final chunk."""
+        spans = [*self._reader.push(text), *(self._reader.finish() if last else ())]
+        for span in spans:
+            self._calls.add(span.kind, span.text)
+        return split_reasoning(spans)
+
+    def push(self, text: str) -> str:
+        """Consume a chunk and return the text that is certainly not part of a call; may be empty."""
+        return "".join(self.sort(text))
+
+    def finish(self) -> str:
+        """Return the held-back text that is not part of a call, at the end of the response."""
+        return "".join(self.sort("", last=True))

@@ -20,7 +20,6 @@ from reference_nodes.http._generation import MAX_NAMED
 from reference_nodes.http.messages import Messages
 from reference_nodes.http.requests import read_chat
 from reference_nodes.text._prompt import build_prompt, length_of
-from reference_nodes.text._reasoning import detokenizer_for
 from reference_nodes.text._thread_pools import THREADS, Pool, run_in_pool
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
@@ -114,7 +113,7 @@ def test_leading_space_is_kept_in_continuations_and_grammars(
     model: str, constrained: bool, continues: bool, text: str
 ) -> None:
     vocabulary = Vocabulary(model)
-    stream = detokenizer_for(vocabulary, (), constrained, continues)
+    stream = vocabulary.stream(begin=not (constrained or continues))
     assert "".join(stream.push([token]) for token in vocabulary.encode_more(" the hello")) + stream.finish() == text
 
 

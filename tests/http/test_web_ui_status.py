@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dsdpmodels.base import ModelError
-from reference_nodes.errors import NodeError
+from dsdproto.errors import NodeError
 from reference_nodes.http import _join_tokens, _model_download
 from reference_nodes.joining.join import join
 from tests.http.web_ui import Site, needs_chromium, open_browser

@@ -30,11 +30,11 @@ from dsdplab.simulator.plan.run import run
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_draft, load_target
 from dsdpmodels.tm1 import tm1_target
-from dsdproto.roles.verifier._prefix_cache.entries import common
+from dsdproto.prefix import common_prefix_length as common
 from dsdproto.roles.work import VerifyWork
 from reference_nodes.cli.main import main
-from reference_nodes.cli.options import Prompt
 from reference_nodes.runtime.offers import load_verifier
+from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.live_nodes import TARGET, contract, drafter, target_only
 from tests.support.tiny_llama import SMALL, write_model

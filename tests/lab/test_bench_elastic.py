@@ -11,8 +11,8 @@ import pytest
 from dsdplab.bench._elastic import User, elastic_text, recovery_time, time_per_token
 from dsdplab.bench._private_dns import run_inside
 from dsdplab.bench.failover import Run
+from dsdproto.errors import NodeError
 from reference_nodes.cli.main import main
-from reference_nodes.errors import NodeError
 from tests.support.simulated_cluster import contract
 
 LINUX = pytest.mark.skipif(sys.platform != "linux", reason="namespaces are of Linux")

@@ -14,8 +14,8 @@ from dsdplab.bench.split import Plan, bench_split, split_layers
 from dsdplab.cli.split_command import split_text
 from dsdpmodels.base import BackendError
 from dsdpmodels.files.models_store import locate
-from reference_nodes.cli.options import Prompt
 from reference_nodes.errors import UsageError
+from reference_nodes.text.prompt_files import Prompt
 from tests.lab.scenarios import ticking_clock
 from tests.support.tiny_hf import write_folder
 from tests.support.tiny_llama import SMALL, write_model

@@ -11,9 +11,8 @@ import pytest
 
 from dsdplab.bench import _quality
 from dsdplab.bench._quality import QUANTIZE, compare, quality_text, windows_of
-from dsdpmodels.compute import PACKING
 from reference_nodes.cli.main import main
-from reference_nodes.cli.options import UsageError
+from reference_nodes.errors import UsageError
 from tests.support.tiny_llama import SMALL, write_model
 
 
@@ -43,7 +42,7 @@ def test_fitted_scales_diverge_less_from_one_reference(
     monkeypatch.setattr(_quality, "_load", lambda files, threads: loaded.append(files.options) or load(files, threads))
     command = ["bench", "quality", "-m", str(model), "--text", str(text), "--positions", "600", "--threads", "1"]
     for version in "12":
-        monkeypatch.setenv(PACKING, version)
+        monkeypatch.setattr("dsdpmodels.own._loader.LATEST_PACKING", int(version))
         assert main([*command, "--formats", "q4", "--cache", str(tmp_path / "kl"), "--json"]) == 0
         found.append(json.loads(capsys.readouterr().out))
     old, new = (each["formats"]["q4"] for each in found)

@@ -34,8 +34,9 @@ from dsdproto import _testing
 from dsdproto.roles.drafter import DrafterConfig
 from dsdproto.roles.work import PrefillItem, VerifyWork
 from reference_nodes.cli.main import main
-from reference_nodes.cli.options import Prompt, UsageError, read_prompts
+from reference_nodes.errors import UsageError
 from reference_nodes.text._default_prompts import questions
+from reference_nodes.text.prompt_files import Prompt, read_prompts
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.lab.scenarios import ticking_clock
 from tests.support.live_nodes import TARGET, drafter

@@ -11,7 +11,7 @@ import pytest
 from dsdplab.bench._stage_memory import measure_in_subprocess
 from dsdplab.bench.split import STAGE_OVERHEAD_S, Plan, bench_split, common_layer_ranges, split_layers
 from dsdplab.cli.split_command import split_text
-from reference_nodes.cli.options import Prompt
+from reference_nodes.text.prompt_files import Prompt
 from tests.lab.scenarios import ticking_clock
 from tests.support.live_nodes import TARGET, drafter
 from tests.support.tiny_llama import SMALL, write_model

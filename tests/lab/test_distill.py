@@ -6,6 +6,7 @@ import json
 import random
 import struct
 from dataclasses import replace
+from importlib.resources import files
 from pathlib import Path
 
 import numpy as np
@@ -42,7 +43,6 @@ from dsdpmodels.files.hf_files import from_bf16, read_config, read_weights  # no
 from dsdpmodels.files.models_store import ModelFiles  # noqa: E402
 from dsdpmodels.loading import draft_as_transformers  # noqa: E402
 from dsdpmodels.own.llama import Head, Llama  # noqa: E402
-from dsdpmodels.shipped import draft_dir  # noqa: E402
 
 VOCAB = 96
 
@@ -506,7 +506,7 @@ def test_a_damaged_draft_is_refused(target, tmp_path, fault):
 
 
 def test_the_shipped_draft_matches_its_config():
-    directory = draft_dir()
+    directory = Path(str(files("dsdpmodels.shipped") / "smollm2-135m-draft"))
     file = directory / "model.safetensors"
     assert file.stat().st_size <= 20_000_000
     config = json.loads((directory / "config.json").read_text())
@@ -518,8 +518,3 @@ def test_the_shipped_draft_matches_its_config():
     _, _, shortlist = load_draft(directory)
     assert len(shortlist) == config["dsdp_draft"]["shortlist"]
     assert (directory / "README.md").is_file()
-
-
-def test_unknown_model_lists_alternatives():
-    with pytest.raises(FileNotFoundError, match="smollm2-135m-draft"):
-        draft_dir("no-such-draft")

@@ -9,7 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from dsdplab.simulator._home_network import PASS_S, HomeNetwork, Machine, Request, draw, token_at
 from dsdproto._scheduler.drafter import DrafterEstimate, Pairing
 from dsdproto._scheduler.estimates import Duration, Finding, HitRate, MeasuredGain
 from dsdproto._scheduler.planner import DraftPlanner
@@ -23,6 +22,7 @@ from dsdproto.roles.leader._followers import on_capacity
 from dsdproto.roles.leader._gains import planner_for, speedup_over_local_drafts
 from dsdproto.wire.messages import Capacity
 from reference_nodes._drafter_status import contributions
+from tests.lab.home_network import PASS_S, HomeNetwork, Machine, Request, draw, token_at
 from tests.support.samples import sampled
 
 FIRST = Machine()

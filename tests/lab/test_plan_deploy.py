@@ -10,17 +10,8 @@ from pathlib import Path
 import pytest
 
 from dsdplab.simulator.plan import ScenarioError, parse
-from dsdplab.simulator.plan.deploy import (
-    GOALS,
-    Choice,
-    choices,
-    examples,
-    load_spec,
-    plan,
-    split_layers,
-    table_of,
-    value_of,
-)
+from dsdplab.simulator.plan._deployment_spec import Choice, examples, load_spec
+from dsdplab.simulator.plan.deploy import GOALS, choices, plan, split_layers, table_of, value_of
 from dsdplab.simulator.plan.parts import Constant
 from dsdplab.simulator.plan.start import commands
 from reference_nodes.cli.main import main, make_parser

@@ -11,7 +11,7 @@ import pytest
 from dsdplab.simulator.plan import ScenarioError, cache, load, run
 from dsdplab.simulator.plan.axes import Axis, axis_of, grid
 from dsdplab.simulator.plan.cache import Cache, key_of
-from dsdplab.simulator.plan.results import Point, Results, Run, figure, read_results, rounded, student, table
+from dsdplab.simulator.plan.results import Point, Results, Run, figure, rounded, student, table
 from dsdplab.simulator.plan.sweep import sweep
 from reference_nodes.cli.main import main
 
@@ -184,17 +184,13 @@ def test_unknown_figure_is_refused_with_the_closest() -> None:
         figure(figures, "a")
 
 
-def test_results_survive_the_way_to_disk_and_back(tmp_path: Path) -> None:
+def test_results_are_written_as_json_and_csv(tmp_path: Path) -> None:
     results = make_results()
     results.write(tmp_path / "r.json")
-    assert read_results(tmp_path / "r.json") == results
+    assert json.loads((tmp_path / "r.json").read_text())["format"] == "dsdp-sweep"
     results.write(tmp_path / "r.csv")
     lines = list(csv.DictReader((tmp_path / "r.csv").open()))
     assert lines[1] == {"k": "v", "seed": "2", "digest": "d", "a.b": "4.0", "a.none": ""}
-    for text, complaint in (("{}", "not the result"), ("{", "is not valid JSON"), ('{"format": "dsdp-sweep"}', "None")):
-        (tmp_path / "r.json").write_text(text)
-        with pytest.raises(ScenarioError, match=complaint):
-            read_results(tmp_path / "r.json")
 
 
 # ---------------------------------------------------------------- the command

@@ -18,7 +18,8 @@ import pytest
 from dsdplab.simulator.plan import Report, parse, run
 from dsdplab.simulator.plan.acceptance import process_of
 from dsdplab.simulator.plan.scenario import Iid
-from dsdplab.simulator.plan.theory import (
+from dsdproto.policy.windows import MOST, break_even, optimal_window, tokens_per_round
+from tests.lab.theory import (
     ahead_time_in_blocks,
     ahead_time_per_token,
     capacity_gain,
@@ -27,7 +28,6 @@ from dsdplab.simulator.plan.theory import (
     rounds_needed,
     synchronous_time_per_token,
 )
-from dsdproto.policy.windows import MOST, break_even, optimal_window, tokens_per_round
 from tests.support.samples import sampled
 
 TOLERANCE = 0.02

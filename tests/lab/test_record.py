@@ -18,9 +18,9 @@ from dsdplab.simulator.tables import alone as target_only
 from dsdpmodels.base import BackendError
 from dsdproto.testmodel import TestModel
 from reference_nodes.cli.main import main
-from reference_nodes.cli.options import Prompt
 from reference_nodes.runtime.offers import load_drafter, load_verifier
 from reference_nodes.text._default_prompts import DEFAULT_PROMPTS
+from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 
 TARGET = "tm-1:v=512,s=7"  # The synthetic test model, with a vocabulary of 512 and seed 7.

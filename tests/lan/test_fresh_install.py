@@ -8,8 +8,9 @@ import subprocess
 
 import pytest
 
+from dsdpmodels.disk import home
 from reference_nodes.joining.join import machine_name
-from reference_nodes.paths import home, models_dir
+from reference_nodes.paths import models_dir
 from tests.lan.lan import why_no_namespaces
 from tests.lan.processes import HANG_TIMEOUT_S
 from tests.lan.terminals import Machines

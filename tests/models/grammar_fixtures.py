@@ -15,10 +15,9 @@ from jsonschema_specifications import REGISTRY
 from llguidance import LLTokenizer, TokenizerWrapper
 
 from dsdpmodels.grammar import LibraryEngine, grammar_engine
-from dsdpmodels.grammar._matcher import build
+from dsdpmodels.grammar._matcher import LibraryMatcher, build
 from dsdpmodels.grammar._vocabulary import TokenizerAdapter
 from dsdpmodels.grammar.digits import Digits
-from dsdpmodels.grammar.engine import LibraryMatcher
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
 from reference_nodes.text._structured_output import OutputGrammar

@@ -9,10 +9,11 @@ import numpy as np
 from dsdpmodels.files._gguf.blocks import Blocks
 from dsdpmodels.files._gguf.k_quants import K_QUANTS
 from dsdpmodels.files.safetensors_files import bf16_bits
-from dsdpmodels.own import matrix8, matrix16, quantised
+from dsdpmodels.own import matrix16
 from dsdpmodels.own._planes import PLANES, pack_planes
 from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.packing import MICROSCALED, NONLINEAR
+from tests.models.plain_packing import pack_blocks, pack_q8
 
 ROW_COUNTS = (*range(1, 14), 17, 24, 25, 26, 35, 71)
 """Row counts that cover each tile height with packed and staged weights, several tiles, and more than one chunk."""
@@ -66,8 +67,8 @@ def operands(bits: int | str, seed: int = 0) -> tuple[np.ndarray, np.ndarray]:
     q = rng.integers(low, high + 1, (COLUMNS, depth // 32, 32))
     q[0], q[9] = low, high
     if bits == 4:
-        return x, quantised.pack_blocks(q.astype(np.uint8), *scales, COLUMNS)
-    return x, matrix8.pack_q8(q.astype(np.int8), scales[0])
+        return x, pack_blocks(q.astype(np.uint8), *scales, COLUMNS)
+    return x, pack_q8(q.astype(np.int8), scales[0])
 
 
 def run_gemm(gemm: Callable[..., None], x: np.ndarray, packed: np.ndarray) -> np.ndarray:

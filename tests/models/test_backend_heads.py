@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
-import pytest
 
 from dsdpmodels.base import ExpandRequest
 from dsdpmodels.files.hf_files import bf16_bits, from_bf16
@@ -13,7 +12,7 @@ from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_draft
 from dsdpmodels.own.heads import Met as SeenTokens
 from dsdpmodels.own.heads import ShortHead as ShortlistHead
-from dsdpmodels.own.heads import best_ids, common_ids
+from dsdpmodels.own.heads import common_ids
 from tests.support.tiny_llama import SMALL, write_model
 
 SHORTLIST = np.arange(0, 5000, 2, dtype=np.int32)
@@ -77,34 +76,6 @@ def test_seen_tokens_are_the_newest_distinct_ids() -> None:
 def test_common_ids_are_a_quarter_of_a_large_vocabulary() -> None:
     assert len(common_ids(49152)) == 12288 and len(common_ids(5000)) == 4096
     assert common_ids(512).tolist() == list(range(512))
-
-
-@pytest.mark.parametrize("size", [1, 20, 1024, 1025, 5000, 49152])
-@pytest.mark.parametrize("shape", ["random", "all equal", "ascending", "periodic", "ties"])
-def test_best_ids_are_those_of_a_sort(size: int, shape: str) -> None:
-    rng = np.random.default_rng(size)
-    row = rng.standard_normal(size).astype(np.float32)
-    if shape == "all equal":
-        row[:] = 1
-    elif shape == "ascending":
-        row.sort()
-    elif shape == "periodic":
-        row[::16] += 10
-    elif shape == "ties":
-        row = rng.choice(np.array([-np.inf, -1, -0.0, 0.0, 1e-40, np.inf], np.float32), size)
-    for count in {0, 1, min(size, 30), min(size, 1024), size // 2, size}:
-        ids = best_ids(row, count)
-        assert ids.dtype == np.int32 and len(ids) == count and (np.diff(ids) > 0).all()
-        assert np.array_equal(ids, np.sort(np.argsort(-row, kind="stable")[:count]))
-
-
-def test_best_ids_are_valid_for_any_bits():
-    for seed in range(200):
-        rng = np.random.default_rng(seed)
-        bits = rng.choice([0x7FFF_FFFF, 0xFFFF_FFFF, 0x8000_0000, *rng.integers(1 << 32, size=seed)], 300)
-        count = int(rng.integers(1, 300))
-        ids = best_ids(bits.astype(np.uint32).view(np.float32), count)
-        assert len(set(ids) & set(range(300))) == len(ids) == count, f"seed {seed}"
 
 
 def test_a_draft_model_has_all_ids_unless_it_is_a_copy_of_its_target(tmp_path: Path) -> None:

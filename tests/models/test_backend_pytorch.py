@@ -11,14 +11,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, Gemma3Config
 
-from dsdplab.bench.random_models import (
-    FAMILIES,
-    SHAPE,
-    VOCABULARY,
-    write_folder,
-    write_random_model,
-    write_tokenizer,
-)
+from dsdplab.bench.random_models import FAMILIES, SHAPE, VOCABULARY, write_folder, write_tokenizer
 from dsdpmodels.base import (
     NOT_IDENTICAL,
     ContextFull,
@@ -31,6 +24,7 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelError, ModelFiles
 from dsdpmodels.pytorch import attention, devices, load_draft, load_target
 from tests.models.batch_invariance import check_batch_invariance
+from tests.models.random_folders import write_random_model
 from tests.support.samples import sampled
 
 ONE_THREAD = Compute(threads=1)

@@ -14,7 +14,8 @@ from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
 from dsdpmodels.loading import load_draft, load_target
 from dsdpmodels.own.kernels import Shape, compile_forward, padded
 from dsdpmodels.own.matrix16 import scratch_bytes
-from dsdpmodels.own.quantised import BLOCK, pack_q4
+from dsdpmodels.own.quantised import BLOCK
+from tests.models.plain_packing import pack_q4
 from tests.support.tiny_llama import ODD, SMALL, random_weights, write_model
 
 SHAPE = Shape(1, 64, 2, 1, 32, 96, 1e-5)

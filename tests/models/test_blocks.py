@@ -101,7 +101,7 @@ def test_quantized_files_match_llama_cpp(tiny: TinyFactory, tmp_path: Path, kind
 
 @pytest.mark.slow
 def test_four_bit_weights_match_q4_1_and_are_cached(tiny: TinyFactory, tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setenv("DSDP_PACKING", "1")
+    monkeypatch.setattr("dsdpmodels.own._loader.LATEST_PACKING", 1)
     files, rounded = replace(tiny(MIXTURE).folder, options="q4"), Tiny(MIXTURE, tmp_path, {})
     for name, weight in rounded.model.named_parameters():
         if weight.ndim > 1 and not any(word in name for word in ("embed", "gate.", "conv", "proj_a", "proj_b")):
@@ -117,7 +117,7 @@ def test_fitted_scales_reduce_error_and_are_cached(tiny: TinyFactory, monkeypatc
     new = logits_of(target_of(files))
     monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
     assert np.array_equal(logits_of(target_of(files)), new)
-    monkeypatch.setenv("DSDP_PACKING", "1")
+    monkeypatch.setattr("dsdpmodels.own._loader.LATEST_PACKING", 1)
     assert np.abs(new - tiny(DENSE).logits).mean() < np.abs(logits_of(target_of(files)) - tiny(DENSE).logits).mean()
 
 

@@ -22,9 +22,9 @@ from dsdpmodels.files.tokens import vocabulary
 from dsdpmodels.loading import load_target
 from dsdpmodels.own._isa import with_short_scales
 from dsdpmodels.own.layers import EMBEDDING, HEAD
-from dsdpmodels.own.quantised import pack_blocks
 from reference_nodes.runtime.offers import load_drafter
 from tests.models.javascript import Call, in_firefox, in_jsc, in_node, write_browser_files, write_job
+from tests.models.plain_packing import pack_blocks
 from tests.support import tiny_gguf
 from tests.support.tiny_llama import ODD, random_weights, write_model
 

@@ -5,7 +5,6 @@ import json
 import pytest
 
 from dsdpmodels.base import UnsupportedModel
-from dsdpmodels.files._chat import legacy_rewrites
 from dsdpmodels.files.chat import ChatTemplate
 from tests.support.templates import CALLS, RESTRICTED, TEXT, each, refuse
 
@@ -126,11 +125,3 @@ def test_references_do_not_expand_exponentially():
     levels = {f"d{n}": {"properties": {key: {"$ref": f"#/$defs/d{n + 1}"} for key in "ab"}} for n in range(40)}
     prompt = render_schema({"a": {"$ref": "#/$defs/d0"}}, **{"$defs": levels | {"d40": {"enum": ["leaf"]}}})
     assert "leaf" in prompt and len(prompt) < 20 * len(str(levels))
-
-
-def test_the_released_rewrites_still_work():
-    versions = list(legacy_rewrites.simplified_versions([SYSTEM, USER, USER, tool_calls("f"), tool_result("f")]))
-    roles = ["".join(message["role"][0] for message in version) for version in versions]
-    assert (
-        roles == ["suuat", "suat", "uat", "uau"] and len(versions[0][-1]["tool_call_id"]) == legacy_rewrites.ID_LETTERS
-    )

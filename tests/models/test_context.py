@@ -24,7 +24,7 @@ from reference_nodes.cli._context import context_text
 from reference_nodes.cli._request_options import request_of
 from reference_nodes.cli.main import main, make_parser
 from reference_nodes.runtime.offers import load_drafter, load_verifier
-from reference_nodes.text._response import prompt_of
+from reference_nodes.text._prompt import prompt_of
 from reference_nodes.text.catalogue import Target
 from reference_nodes.text.errors import RequestError
 from reference_nodes.text.vocabulary import Vocabulary

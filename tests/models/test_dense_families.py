@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dsdplab.bench.random_models import VOCABULARY, write_random_model
+from dsdplab.bench.random_models import VOCABULARY
 from dsdpmodels.base import TargetBackend, TreeRequest, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.dense import FAMILIES
@@ -19,6 +19,7 @@ from dsdpmodels.loading import load_target
 from dsdpmodels.own import llama
 from dsdpmodels.own.kernels import compile_forward
 from tests.models.batch_invariance import check_batch_invariance
+from tests.models.random_folders import write_random_model
 from tests.models.reference_logits import transformers_logits
 from tests.support.tiny_gguf import TOKENS as GGUF_TOKENS
 from tests.support.tiny_gguf import family_tensors, write_gguf

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 import trio
 
-from dsdplab.simulator._home_network import PASS_S, HomeNetwork, Machine, Request
 from dsdpmodels.base import Candidates
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_draft
@@ -23,16 +22,17 @@ from dsdproto.policy._draft_context import (
     SINK_TOKENS,
     positions_to_skip,
 )
+from dsdproto.prefix import common_prefix_length as common
 from dsdproto.registry import DEFAULT_RETENTION_S, Role
 from dsdproto.roles._draft_cache import CATCH_UP_TOKENS
 from dsdproto.roles.drafter import CATCH_UP, IDLE_DELAY_S
-from dsdproto.roles.verifier._prefix_cache.entries import common
 from dsdproto.roles.work import DraftWork, ExpandItem
 from dsdproto.sampling import SamplingParameters
 from reference_nodes.client import make_contract, open_session
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.runtime.executors import DraftExecutor
 from reference_nodes.runtime.offers import load_drafter
+from tests.lab.home_network import PASS_S, HomeNetwork, Machine, Request
 from tests.models.cached_models import MODELS, model, tokens
 from tests.support.drafter_driver import DrafterDriver
 from tests.support.live_nodes import in_trio, vocabulary

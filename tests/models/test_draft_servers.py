@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdplab.bench.llama_server import open_llama_server
-from dsdplab.bench.random_models import write_random_model, write_tokenizer
+from dsdplab.bench.random_models import write_tokenizer
 from dsdpmodels.base import BadRequest, ExpandRequest
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import Text, vocabulary
@@ -28,6 +28,7 @@ from reference_nodes.node import open_node
 from reference_nodes.runtime.offers import load_drafter
 from reference_nodes.status import status_document
 from tests.models.completion_server import server
+from tests.models.random_folders import write_random_model
 from tests.support.draft_servers import assert_matches_transformers
 from tests.support.printed_commands import ROOT
 

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from dsdpmodels.files.models_store import locate_text
 from dsdpmodels.grammar import check_grammar, grammar_engine
+from dsdpmodels.grammar._matcher import LibraryMatcher
 from dsdpmodels.grammar.digits import MAX_DIGITS
-from dsdpmodels.grammar.engine import LibraryMatcher
 from dsdproto.registry import MAX_FORCED, MAX_GRAMMAR, GrammarKind
 from dsdproto.sampling.grammar import GrammarError, GrammarStuck
 from reference_nodes.text._structured_output import json_grammar, schema_text

@@ -7,11 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsdpmodels.own import _iq4, _mxfp4, quantised
+from dsdpmodels.own import _iq4, _mxfp4
 from dsdpmodels.own._isa._x86_assembly import REGISTERS, Load, Program
 from dsdpmodels.own._planes import pack_planes
 from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.kernels import compile_product
+from tests.models.plain_packing import pack_blocks
 from tests.models.products import COLUMNS, K_DEPTH, ROW_COUNTS, iq4_weights, k_quant, mxfp4_weights, run_gemm
 
 SEED = 11
@@ -22,7 +23,7 @@ def random_weights(kernel, rng):
     if kernel == 4:
         q = rng.integers(0, 16, (COLUMNS, K_DEPTH // 32, 32), np.uint8)
         scales, offsets = rng.standard_normal((2, *q.shape[:2])).astype(np.float16)
-        return quantised.pack_blocks(q, scales, offsets, COLUMNS), q, [scales], offsets
+        return pack_blocks(q, scales, offsets, COLUMNS), q, [scales], offsets
     if kernel == "4mx":
         weights = mxfp4_weights(rng, COLUMNS, K_DEPTH)
         codes, exponents = weights.mxfp4()

@@ -15,7 +15,7 @@ from huggingface_hub import constants
 from dsdpmodels import llamacpp, memory
 from dsdpmodels._memory_check import InsufficientMemory, check_memory, estimate_from_headers
 from dsdpmodels.files._hub import download as fetching
-from dsdpmodels.files._hub.cache import HubName, cached_names, pick_gguf
+from dsdpmodels.files._hub.cache import HubName, cached_models, pick_gguf
 from dsdpmodels.files.models_store import ModelError, locate
 from reference_nodes.cli.main import main
 from tests.support.families import FAMILIES, UNKNOWN_FAMILY, Family, write_family
@@ -141,7 +141,7 @@ def test_auxiliary_files_are_not_mistaken_for_the_model(hub: Hub, capsys: pytest
         (cached / place).write_text(text)
     with pytest.raises(ModelError, match="run `dsdp pull acme/m:F16`"):
         locate("acme/m:F16")
-    assert support_report(capsys, "acme/m:F16")[0] == 0 and cached_names() == []
+    assert support_report(capsys, "acme/m:F16")[0] == 0 and not cached_models(HubName("acme/m"))
     (file.parent / "a-mmproj.gguf").touch()
     with pytest.raises(ModelError, match=re.escape(f"with 1 .gguf file(s): choose one, such as {file}")):
         locate(str(file.parent))

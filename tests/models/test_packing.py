@@ -14,6 +14,7 @@ from dsdpmodels.files._mmap import map_file, release_pages
 from dsdpmodels.files.safetensors_files import Rounded, bf16_bits, from_bf16
 from dsdpmodels.own import _quantization, matrix16, quantised
 from dsdpmodels.own.pool import Pool
+from tests.models.plain_packing import pack_q4
 
 SHAPES = [(8, 32), (70, 96), (130, 576)]
 
@@ -33,7 +34,7 @@ def weights(shape: tuple[int, int], kind: str) -> tuple[np.ndarray, np.ndarray]:
 def test_four_bits_are_the_nearest_step(shape: tuple[int, int], kind: str) -> None:
     packed_from, exact = weights(shape, kind)
     columns, groups = shape[0], shape[1] // 32
-    packed = quantised.pack_q4(packed_from, quantised.padded(columns))
+    packed = pack_q4(packed_from, quantised.padded(columns))
     scales = packed[:, :, 0].copy().view(np.float16).reshape(-1, groups, 2, 8)
     step, low = (scales[:, :, i].swapaxes(1, 2).reshape(-1, groups)[:columns] for i in (0, 1))
     words = packed[:, :, 1:].transpose(0, 3, 1, 2).reshape(-1, groups, 4)  # per column, with eight k in each word
@@ -81,13 +82,13 @@ def test_non_finite_weights_are_rejected(bad_value: float, kind: str) -> None:
     with pytest.raises(UnsupportedModel, match="damaged"):
         matrix16.pack(given)
     with pytest.raises(UnsupportedModel, match="without :q4"):
-        quantised.pack_q4(given, 128)
+        pack_q4(given, 128)
 
 
 def test_matrices_are_packed_together_as_if_they_were_one(monkeypatch: pytest.MonkeyPatch) -> None:
     rng = np.random.default_rng(4)
     parts = [rng.standard_normal((rows, 64)).astype(np.float32) for rows in (72, 8, 100)]
-    whole = [matrix16.pack(np.concatenate(parts)), quantised.pack_q4(np.concatenate(parts), 192)]
+    whole = [matrix16.pack(np.concatenate(parts)), pack_q4(np.concatenate(parts), 192)]
     monkeypatch.setattr(_quantization, "TOGETHER", 64 * 16)  # a few rows at a time
     assert np.array_equal(whole[0], matrix16.pack_together(parts))
     assert np.array_equal(whole[1], quantised.pack_together(parts, 192))

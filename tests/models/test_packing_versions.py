@@ -10,8 +10,7 @@ import numpy as np
 import pytest
 from gguf import GGMLQuantizationType
 
-from dsdpmodels.base import ModelError
-from dsdpmodels.compute import PACKING, PACKING_CLASS, Compute
+from dsdpmodels.compute import PACKING_CLASS, Compute
 from dsdpmodels.files._gguf.blocks import Blocks
 from dsdpmodels.files.hf_files import parse_config
 from dsdpmodels.files.models_store import locate
@@ -112,10 +111,6 @@ def test_other_files_keep_their_profile(tmp_path: Path, kind: str) -> None:
 def test_an_unknown_version_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match="no packing version 3"):
         Compute(packing=3)
-    monkeypatch.setenv(PACKING, "new")
-    with pytest.raises(ModelError, match="DSDP_PACKING is 'new'"):
-        _loader._packing_version(Compute())
-    assert _loader._packing_version(PACKING_V1) == 1
 
 
 @pytest.mark.slow
@@ -129,6 +124,6 @@ def test_version_1_has_the_bits_and_maps_the_cache_of_0_4_0(tmp_path: Path, monk
     released = old.stdout.decode().split()
     monkeypatch.setattr(_loader, "MIN_CACHED_BYTES", 0)
     assert not set(released) & {rows.digest_of(model, 40) for model in models}
-    monkeypatch.setenv(PACKING, "1")
+    monkeypatch.setattr(_loader, "LATEST_PACKING", 1)
     monkeypatch.setattr(_weight_cache.CacheEntry, "_make", lambda *arguments: pytest.fail("packed again"))
     assert [rows.digest_of(model, 40) for model in models] == released

@@ -18,7 +18,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from dsdplab.bench.random_models import VOCABULARY, write_random_model
+from dsdplab.bench.random_models import VOCABULARY
 from dsdpmodels import _memory_check, memory
 from dsdpmodels._engine_selection import TORCH
 from dsdpmodels.base import ExpandRequest, TreeRequest, UnsupportedModel, state_form
@@ -39,6 +39,7 @@ from dsdpmodels.pytorch import (
 from dsdpmodels.pytorch.check import probe_batch_sizes
 from tests.models.pipelines import LocalPipeline
 from tests.models.popular_folders import HYBRIDS, KINDS, UNSPLITTABLE, config_of, load_reference_model, write
+from tests.models.random_folders import write_random_model
 from tests.models.random_scenarios import prefill_in_chunks, run_scenario
 
 COMPUTE = Compute(threads=1, engine=TORCH, cache_tokens=9000, max_context=600)

@@ -18,7 +18,7 @@ from dsdpmodels.files import models_store
 from dsdpmodels.files._builtin_models import Pullable
 from dsdpmodels.files._hub.cache import HubName
 from dsdpmodels.files.hf_files import from_bf16, read_safetensors
-from dsdpmodels.files.models_store import ModelError, ModelFiles, locate, progress_style, pull
+from dsdpmodels.files.models_store import ModelError, ModelFiles, locate, pull
 from dsdpmodels.files.tokens import Text, vocabulary, vocabulary_of
 from dsdpmodels.loading import load_target
 from tests.support.hub_server import Hub, allow_only, serve_hub
@@ -277,7 +277,3 @@ def test_chat_and_streams(gguf: Path) -> None:
         assert shown + stream.finish() == sample
     cut = text.stream()
     assert cut.push(text.encode("a🚲")[:-1]) + cut.finish() == "a\ufffd"
-
-
-def test_pip_progress_style_by_version() -> None:
-    assert [progress_style(pip) for pip in ("23.2.1", "24.0", "24.1", "24.1b1", "26.3")] == ["off"] * 2 + ["raw"] * 3

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from dsdplab.bench.random_models import write_random_model
 from dsdpmodels._engine_selection import TORCH
 from dsdpmodels.base import BadRequest, TreeRequest, UnsupportedModel, promises_bits
 from dsdpmodels.compute import Compute
@@ -33,6 +32,7 @@ from reference_nodes.runtime._stage_loading import LoadedHead, LoadedStage, load
 from reference_nodes.runtime.executors import VerifyExecutor
 from tests.models.batch_invariance import check_batch_invariance
 from tests.models.pipelines import LocalPipeline
+from tests.models.random_folders import write_random_model
 
 COMPUTE = Compute(threads=1, engine=TORCH, cache_tokens=900, max_context=600)
 GREEDY = Sampling(method=0, temperature=0, top_k=0, top_p=65536, seed=1)

@@ -19,7 +19,7 @@ from huggingface_hub import constants, hf_hub_download
 from dsdpmodels import _model_info
 from dsdpmodels._download import obtain_layers
 from dsdpmodels.base import TreeRequest
-from dsdpmodels.compute import PACKING, Compute
+from dsdpmodels.compute import Compute
 from dsdpmodels.files import models_store
 from dsdpmodels.files._gguf import conversion_cache
 from dsdpmodels.files._revision import weights_id
@@ -59,7 +59,7 @@ def test_partial_download_is_reused_and_extended(hub: Hub) -> None:
 
 
 def test_packed_weights_of_0_3_0_are_mapped(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(PACKING, "1")
+    monkeypatch.setattr("dsdpmodels.own._loader.LATEST_PACKING", 1)
 
     def computed() -> tuple[bytes, bytes]:
         stage = load_stage(obtain_layers("acme/tiny:q4"), range(1, 2), SMALL)

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from dsdplab.bench._published import read_entries
-from dsdplab.bench.random_models import VOCABULARY, random_model, write_folder, write_random_model
+from dsdplab.bench.random_models import VOCABULARY, random_model, write_folder
 from dsdpmodels.base import TreeRequest, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.gguf_files import GgufFile
@@ -18,6 +18,7 @@ from dsdpmodels.llamacpp.library import load_library, pop_errors
 from dsdpmodels.loading import load_target
 from tests.models.block_families import FILES, LONGROPE, TEXT
 from tests.models.popular_gguf import contents_of, derived
+from tests.models.random_folders import write_random_model
 from tests.models.stacks import logits_of, relative_error, target_of
 from tests.support.tiny_gguf import write_contents
 

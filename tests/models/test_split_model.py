@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dsdplab.bench.random_models import write_random_model
 from dsdpmodels.base import BadRequest, ContextFull, ModelError, TreeRequest
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.files.gguf_files import write_safetensors
@@ -23,6 +22,7 @@ from dsdpmodels.parts.split import PartMissing
 from dsdproto.roles.work import RowsGiven, RowsWanted
 from tests.models.batch_invariance import check_batch_invariance
 from tests.models.pipelines import LocalPipeline
+from tests.models.random_folders import write_random_model
 from tests.models.reference_logits import quantised
 from tests.support.tiny_gguf import llama_tensors, write_gguf
 from tests.support.tiny_llama import ODD, SMALL, write_model

@@ -16,7 +16,7 @@ import pytest
 
 from dsdpmodels import _model_info
 from dsdpmodels.base import ExpandRequest, ModelError, TreeRequest
-from dsdpmodels.compute import ONE_THREAD, PACKING
+from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.files import _digest_cache
 from dsdpmodels.files.gguf_files import write_safetensors
 from dsdpmodels.files.hf_files import weights_digest
@@ -24,7 +24,7 @@ from dsdpmodels.files.hf_weights import open_weights
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_draft, load_head, load_stage, load_target
 from dsdpmodels.own import _loader, _weight_cache
-from dsdpmodels.own.quantised import pack_q4
+from tests.models.plain_packing import pack_q4
 from tests.support.tiny_llama import SMALL, random_weights, write_model
 
 PACKED_BYTES = 501_760
@@ -93,7 +93,7 @@ def test_entry_of_an_earlier_version_is_found(
     home: Path, pack_runs: list[Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That version named the entry with a different digest of the same weights."""
-    monkeypatch.setenv(PACKING, "1")
+    monkeypatch.setattr("dsdpmodels.own._loader.LATEST_PACKING", 1)
     path = write_model(tmp_path / "model", SMALL)
     expected = logits(path)
     metadata, digest = json.loads((pack_runs[0] / "dsdp-model.json").read_text()), weights_digest(open_weights(path))
@@ -111,7 +111,7 @@ def test_packing_versions_are_kept_side_by_side(
 ) -> None:
     path, found = write_model(tmp_path / "model", SMALL), []
     for version in "1212":
-        monkeypatch.setenv(PACKING, version)
+        monkeypatch.setattr("dsdpmodels.own._loader.LATEST_PACKING", int(version))
         found.append(logits(path).tobytes())
     assert found[:2] == found[2:] and found[0] != found[1] and len(pack_runs) == 2
     _model_info.remove(f"{path}:q4")

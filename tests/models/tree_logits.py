@@ -7,11 +7,11 @@ from typing import Any
 
 import numpy as np
 
-from dsdplab.bench.random_models import write_random_model
 from dsdpmodels.base import ExpandRequest
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import ModelFiles
 from tests.models.popular_folders import KINDS, write
+from tests.models.random_folders import write_random_model
 
 ONE_THREAD = Compute(threads=1)
 TEXT = np.random.default_rng(1).integers(20, 200, 300).tolist()

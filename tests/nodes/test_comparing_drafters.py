@@ -8,7 +8,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from dsdplab.simulator._home_network import HomeNetwork, Machine, Request
 from dsdproto import _testing
 from dsdproto._scheduler.planner import Mode
 from dsdproto.identity import node_id_text
@@ -23,6 +22,7 @@ from reference_nodes.draft_models._store import encode, load
 from reference_nodes.http.view import cluster_view
 from reference_nodes.status import _verifiers, paces
 from tests.core.phones import LARGE_TARGET, NATIVE, SERVER, HomeCluster
+from tests.lab.home_network import HomeNetwork, Machine, Request
 
 SMALL = Candidate("draft", Size(135_000_000, 135_000_000, 4.5), acceptance=0.74)
 BIG = Candidate("big", Size(360_000_000, 360_000_000, 4.5), acceptance=0.82)

@@ -21,11 +21,12 @@ from dsdpmodels.compute import ONE_THREAD, Compute
 from dsdpmodels.files.models_store import ModelError, locate, locate_text
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdproto.registry import Role
+from dsdproto.wire.messages import LeaderLoad, ModelName
 from reference_nodes.client import open_session
 from reference_nodes.control import _probing
 from reference_nodes.control._assignment import decide
 from reference_nodes.control._benchmark import combine_costs
-from reference_nodes.control._cluster_load import ClusterLoad, cluster_of
+from reference_nodes.control._cluster_load import ClusterLoad, _from_load
 from reference_nodes.control._probing import explore, first_draft
 from reference_nodes.draft_models import _benchmark as trials
 from reference_nodes.draft_models import candidates, forecast, size_of, size_of_files, speedup, survey, usual
@@ -461,14 +462,10 @@ def test_third_machine_takes_the_largest_gain() -> None:
 
 
 def test_leader_measurements_are_validated() -> None:
-    document = {
-        "links": [{"roles": ["drafter", "voter"], "models": ["small"]}, {"roles": ["client"], "models": []}, 5],
-        "leader": {"paces": [{"crowd": 0.4, "forwards_ms": {"1": 100.0, "5": 120.0, "9": 180.0}}, "x"]},
-    }
-    cluster = cluster_of(document, "big")
+    forward_us = (100_000, 0, 0, 0, 120_000, 0, 0, 0, 180_000)
+    cluster = _from_load(LeaderLoad(drafters=(ModelName(name="small"),), crowd=40, forward_us=forward_us), "big")
     assert (cluster.drafting, cluster.crowd) == (("small",), 0.4)
     assert cluster.rows == pytest.approx((1.0, 1.05, 1.1, 1.15, 1.2, 1.35, 1.5, 1.65, 1.8))
-    cold = {"leader": {"paces": [{"forwards_ms": {"1": 37.1, "14": 644.5}}]}}
-    assert cluster_of(cold, "t").rows == (), "the warm-up pass is excluded from the row cost"
-    strange: list[dict[str, Any]] = [{}, {"links": 3, "leader": []}, {"leader": {"paces": [{"forwards_ms": {"a": 1}}]}}]
-    assert all(cluster_of(each, "big") == ClusterLoad() for each in strange)
+    cold = LeaderLoad(crowd=0, forward_us=(37_100, *[0] * 12, 644_500))
+    assert _from_load(cold, "t").rows == (), "the warm-up pass is excluded from the row cost"
+    assert _from_load(None, "big") == ClusterLoad()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -15,8 +14,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes.client import open_session
 from reference_nodes.control import _draft_monitor
-from reference_nodes.control._cluster_load import DrafterStats
-from reference_nodes.control._draft_monitor import fetch_drafter_stats, gain, monitor_drafters
+from reference_nodes.control._draft_monitor import monitor_drafters
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.node import Node, open_node
 from reference_nodes.runtime.executors import DraftExecutor
@@ -99,28 +97,6 @@ async def test_useless_draft_model_is_replaced(testbed: LiveCluster, monkeypatch
         (BAD_DRAFT, 1.0),
         (GOOD_DRAFT, None),
     ]
-
-
-@in_trio
-async def test_remote_leader_is_queried_over_the_existing_link(testbed: LiveCluster) -> None:
-    async with AsyncExitStack() as stack:
-        leader = await stack.enter_async_context(open_node(testbed.config(Role.LEADER, Role.VERIFIER, Role.CLIENT)))
-        VerdictGate(leader)
-        config = testbed.config(Role.DRAFTER, draft=GOOD_DRAFT, host=None, peers=(str(leader.address),))
-        node = await stack.enter_async_context(open_node(config))
-        await leader.wait_for(Role.DRAFTER)
-        await node.wait_for(Role.LEADER)
-        assert await fetch_drafter_stats(node) == []
-        await generate_and_check(leader, 60)
-        (stats,) = await fetch_drafter_stats(node)
-        assert stats.drafted > 20 and not stats.resting
-
-
-def test_leader_measurements_become_a_gain() -> None:
-    # Each entry is (drafted tokens, measured speedup, whether the drafter is paused).
-    assert gain([]) is None and gain([DrafterStats(9, None, False)]) is None
-    assert gain([DrafterStats(9, 2.0, False), DrafterStats(9, None, False)]) == 2.0
-    assert gain([DrafterStats(9, 2.0, True)]) == 1.0  # other drafters provide the gain
 
 
 def test_every_candidate_has_its_turn_and_the_best_stays() -> None:

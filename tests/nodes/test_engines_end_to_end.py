@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from dsdplab.bench.random_models import write_random_model
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
+from tests.models.random_folders import write_random_model
 from tests.support.processes import DSDP
 from tests.support.tiny_gguf import write_gguf
 

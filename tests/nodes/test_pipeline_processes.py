@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from dsdpmodels.files.models_store import locate
-from reference_nodes.cli.processes import Child, Nursery, open_children
+from reference_nodes.cli.processes import READY_SECONDS, Child, Nursery, open_children
 from reference_nodes.trust import create_identity, init_cluster
 from tests.support.tiny_hf import write_folder
 
@@ -84,7 +84,7 @@ async def _run_scenario(children: Nursery, model: str) -> None:
 
     head = await start("head", gateway, "--layers", "0:1", "--roles", "verifier")
     first = await start("first", head, "--layers", "1:")
-    await children.wait_serving(head)
+    await children._wait_until(lambda one: bool(one.ready.get("models")), [head], "lacks some layers", READY_SECONDS)
     text = await ask()
     assert len(text) > 150
     await start("drafter", gateway, "--roles", "drafter", "--draft-model", "ngram")

@@ -179,7 +179,7 @@ def test_a_session_that_ends_midway_leaves_nothing_behind(loaded: LoadedModels) 
 
 def test_kv_state_messages_are_paced(loaded: LoadedModels, monkeypatch: pytest.MonkeyPatch) -> None:
     """A stage paces the messages that carry its KV state: it never sends two at the same instant."""
-    monkeypatch.setattr("dsdproto.roles.stage.MAX_PAYLOAD", 2000)
+    monkeypatch.setattr("dsdproto.roles.stage.FRAGMENT_BYTES", 1000)
     cluster, sent = loaded.machines(), list[tuple[float, str]]()
     send = cluster.world.send
 

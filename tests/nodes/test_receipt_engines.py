@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 import trio
 
-from dsdplab.bench.random_models import write_random_model
 from dsdpmodels.compute import OWN_BUILD, Compute
 from dsdproto.registry import Role
 from dsdpsystem._install import install_command
@@ -16,6 +15,7 @@ from reference_nodes.cli.main import main
 from reference_nodes.node import open_node
 from reference_nodes.receipts import Receipt
 from reference_nodes.receipts._compute import compute_for
+from tests.models.random_folders import write_random_model
 from tests.support.live_nodes import LiveCluster
 from tests.support.tiny_gguf import write_gguf
 

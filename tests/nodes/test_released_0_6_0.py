@@ -19,12 +19,13 @@ from dsdpmodels.files._gguf import conversion_cache
 from dsdpmodels.files._peers import _index
 from dsdpmodels.files._store import Manifest, Origin, State, own_models, resolve, stored
 from dsdproto.registry import Role
-from reference_nodes.cli._line_editor import HISTORY_FILE, _PrivateHistory
+from reference_nodes.cli._line_editor import _PrivateHistory
 from reference_nodes.control._assignment import USER_CHOICE_REASON, RoleAssignment
 from reference_nodes.control._local_models import weights_at
 from reference_nodes.control._model_register import DesiredModel, ModelRegister, Rollback
 from reference_nodes.control._saved_state import SavedState, load_state
 from reference_nodes.control._sharing import DRAFT, TARGET, has_consent
+from reference_nodes.paths import CHAT_HISTORY_FILE
 from tests.support.hub_server import allow_only, serve_hub
 
 SAMPLES = Path(__file__).parents[1] / "released"
@@ -120,5 +121,5 @@ def test_shared_models(root: Path) -> None:
 
 
 def test_chat_history(root: Path) -> None:
-    history = _PrivateHistory(root / "home" / HISTORY_FILE)
+    history = _PrivateHistory(root / "home" / CHAT_HISTORY_FILE)
     assert list(history.load_history_strings()) == ["/clear", "Translate:\n+ grüß dich", "Why is the sky blue?"]

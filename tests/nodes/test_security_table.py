@@ -12,6 +12,7 @@ import trio
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdproto.effects import LinkDown, Received
+from dsdproto.errors import NodeError
 from dsdproto.registry import CommitProfile, ErrorCode, Role
 from dsdproto.roles.leader.config import LeaderConfig
 from dsdproto.session import chain_of
@@ -32,7 +33,6 @@ from dsdproto.wire.messages import (
 )
 from reference_nodes.cli.asking import ask_status, open_asker
 from reference_nodes.client import open_session
-from reference_nodes.errors import NodeError
 from reference_nodes.node import open_node
 from tests.http.guest_server import chat, guest_server
 from tests.nodes.altered_targets import corrupt_verifier
@@ -77,7 +77,8 @@ TESTS_BY_ROW = {
 
 
 def test_every_cell_has_a_test():
-    _, *rows = re.findall(r"^\| (.*?) \|", (TESTS.parent / "SECURITY.md").read_text("utf-8"), re.MULTILINE)
+    threat_model = (TESTS.parent / "SECURITY.md").read_text("utf-8").split("\n## ")[1]
+    _, *rows = re.findall(r"^\| (.*?) \|", threat_model, re.MULTILINE)
     assert rows and [row for row in rows if not row.startswith(tuple(TESTS_BY_ROW))] == []
     for test in " ".join(cell for row in TESTS_BY_ROW.values() for cell in row).split():
         file, _, name = test.rpartition("::")

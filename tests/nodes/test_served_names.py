@@ -21,7 +21,7 @@ from dsdpmodels.files.models_store import meant
 from dsdproto.registry import Role
 from reference_nodes.cli import chat_command
 from reference_nodes.cli.leader import vocabulary_for
-from reference_nodes.cli.options import UsageError
+from reference_nodes.errors import UsageError
 from reference_nodes.http import HttpSide
 from reference_nodes.node import Node
 from reference_nodes.text import catalogue

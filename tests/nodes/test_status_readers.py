@@ -24,6 +24,7 @@ from reference_nodes.http._status_stream import leader_status
 from reference_nodes.http.view import cluster_view
 from reference_nodes.text._reasons import explain
 from reference_nodes.text.errors import RequestError
+from tests.nodes.cli.status_text import overview_text
 from tests.support.live_nodes import TARGET
 
 LEADER_STATUS, DRAFTER_STATUS = json.loads(
@@ -112,7 +113,7 @@ def check_printable(text):
 
 def check_pure_readers(document, certified=None):
     nodes = [received(document, certified), DRAFTER_STATUS]
-    check_printable(status_command.overview_text(nodes) + status_command._text(nodes[0]))
+    check_printable(overview_text(nodes) + status_command._text(nodes[0]))
     check_printable(json.dumps(cluster_view(nodes[0], ""), allow_nan=False, ensure_ascii=False))
     members = [trusted_fields(StatusView(nodes[0]))]
     check_printable(json.dumps(cluster_view(nodes[1], "", members), allow_nan=False, ensure_ascii=False))

@@ -12,9 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import reference_nodes
+from reference_nodes._display.progress import say
 from reference_nodes._local.terminal_output import Lines, echo, plain
 from reference_nodes.cli._up_screen import print_row
-from reference_nodes.cli.output import Painter, figures, say, table
+from reference_nodes.cli.output import Painter, figures, table
 from reference_nodes.cli.serving import _link_line
 
 CONTROL_SEQUENCES = "a\x1b]0;title\x07b\x9b2Jc"

@@ -13,8 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdplab.simulator.plan.workload import read_trace
-from dsdpmodels.files._text import read_lines
-from reference_nodes._local.text_files import TextError, decode, from_json, lines, typed
+from dsdpmodels.disk import from_json
+from dsdpmodels.files._text import TextError, decode, read_lines
+from reference_nodes._local.text_files import lines, typed
 from reference_nodes.config import ConfigError
 from reference_nodes.errors import UsageError
 from reference_nodes.http import find_key

@@ -28,7 +28,7 @@ def plugins() -> None:
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    from dsdplab.bench.random_models import write_random_model
+    from tests.models.random_folders import write_random_model
 
     return write_random_model("llama", tmp_path_factory.mktemp("model") / "tiny")
 

@@ -90,7 +90,7 @@ def check_level(python: str, own_name: str, level: int, folder: Path, patience: 
     adapter = f"{own_name} -m conformance.examples.python --nodes reference_nodes.door"
     args = [word for case in CASES_BY_LEVEL[level] for word in ("--case", case)]
     args += [
-        "--rung",
+        "--level",
         str(level),
         "--seed",
         "1",

@@ -5,8 +5,6 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-import subprocess
-import sys
 import tomllib
 from importlib import import_module
 from pathlib import Path
@@ -14,7 +12,6 @@ from pathlib import Path
 import pytest
 
 import dsdp
-from dsdproto.old_paths import MOVED, OLD_NAMES
 
 ROOT = Path(__file__).parents[2]
 ROW = re.compile(r"^\| `([\w.]+)` \| (.*) \|$", re.M)
@@ -68,17 +65,3 @@ def test_options_take_public_types() -> None:
             used = [getattr(inspect.getmodule(value), name, None) for name in names]
             internal = [each for each in used if isinstance(each, type) and "._" in each.__module__]
             assert all(each in public for each in internal), value
-
-
-@pytest.mark.slow
-def test_old_names_of_public_types_pass_mypy(tmp_path) -> None:
-    lines = []
-    for module, name in sorted(PUBLIC_NAMES):
-        home = getattr(import_module(module), name).__module__
-        old_names = [old for old, new in OLD_NAMES.get(home, {}).items() if new == name] or [name]
-        for path in [old for old, new in MOVED.items() if new == home] or [home] * (old_names != [name]):
-            lines += [f"import {path}, {module}", f"x{len(lines)}: type[{module}.{name}] = {path}.{old_names[0]}"]
-    assert len(lines) >= 6
-    lines += ["from dsdproto.policy.transfer import Transferring", "from dsdproto.state.names import Form"]
-    options = ["--config-file=", "--strict", "--follow-imports=silent", f"--cache-dir={tmp_path}"]
-    subprocess.run([sys.executable, "-m", "mypy", *options, "-c", "\n".join(lines)], cwd=ROOT, check=True)

@@ -22,12 +22,10 @@ from reference_nodes._lifecycle.draining import LEAVE_SECONDS
 from reference_nodes.cli.main import EXAMPLES, make_parser
 from tests.project import generated_tables
 from tests.support.manual import section
-from tests.support.releases import released_files
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = ("README.md", "docs/*/*.md", "dsdplab/*/*.md", "dsdpmodels/files/_families/README.md")
 GUIDES = tuple(page for pattern in PAGES for page in sorted(ROOT.glob(pattern)))
-MOVED_PAGES = sorted(ROOT.glob("docs/*.md"))
 OTHER_PAGES = [ROOT / name for name in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")]
 MAX_NARRATIVE_WORDS = 14_000
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.M | re.S)
@@ -107,21 +105,13 @@ def anchors(page: Path) -> set[str]:
     return anchors_in(page.read_text("utf-8"))
 
 
-@pytest.mark.parametrize("guide", sorted({*GUIDES, *MOVED_PAGES, *OTHER_PAGES}), ids=page_id)
+@pytest.mark.parametrize("guide", sorted({*GUIDES, *OTHER_PAGES}), ids=page_id)
 def test_guide_links_resolve(guide: Path) -> None:
     for target in re.findall(r"\]\(([^) ]+)\)", BLOCK.sub("", guide.read_text("utf-8"))):
         name, _, anchor = target.partition("#")
         page = guide.parent / name if name else guide
         assert "://" in target or page.exists(), target
         assert not anchor or page.suffix != ".md" or anchor in anchors(page), target
-        assert page.resolve() not in MOVED_PAGES, f"{target} has moved"
-
-
-def test_links_to_the_last_flat_manual_still_work() -> None:
-    pages = released_files("0.9.0", "docs", ".md")
-    assert len(pages) > 20
-    for name, text in pages.items():
-        assert anchors_in(text) <= anchors(ROOT / name), name
 
 
 def test_start_guides_and_concepts_stay_short() -> None:

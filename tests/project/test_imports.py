@@ -16,9 +16,7 @@ from pathlib import Path
 import pytest
 
 from conformance.case import CASE_MODULES
-from dsdproto import old_paths
 from tests.project.packages import CORE, LAB, MODELS, NODES, ROOT, SUITE, SYSTEM
-from tests.support.aliases import MOVED, OLD_NAMES
 
 CORE_DEPENDENCIES = {"cbor2", "cryptography", "numpy", "dsdproto"}
 # Modules with I/O or nondeterminism: sockets, clocks, threads, processes, files, randomness and logging.
@@ -45,7 +43,7 @@ WIRE_LAYERS = (
 """Within the package, each layer imports only itself and lower layers."""
 
 ORDER = """
-dsdproto.old_paths dsdproto.registry dsdproto._durations
+dsdproto.registry dsdproto._durations
 dsdproto.errors
 dsdproto.prefix dsdproto.wire
 dsdproto.channels dsdproto.effects dsdproto.grease dsdproto.identity dsdproto.phases dsdproto.sampling
@@ -55,11 +53,10 @@ dsdproto.connection dsdproto._testing dsdproto.session dsdproto.testmodel dsdpro
 dsdproto.commit dsdproto.node dsdproto.state dsdproto.trie
 dsdproto.policy
 dsdproto._scheduler
-dsdproto.policy._draft_speedup dsdproto.policy._drafter_backoff
 dsdproto.roles
 dsdproto._verifiers dsdproto.invariants
 
-conformance._moved dsdplab._moved dsdpmodels._moved dsdpsystem
+dsdpsystem
 
 dsdpmodels.disk dsdpmodels._cgroups dsdpmodels.shipped
 dsdpmodels.base dsdpmodels.compute dsdpmodels.cores dsdpmodels.memory dsdpmodels._ngram_index
@@ -68,9 +65,9 @@ dsdpmodels._image_tokens
 dsdpmodels.own
 dsdpmodels
 
-reference_nodes.control.placement reference_nodes._local.terminal_output reference_nodes.up
+reference_nodes.control.placement reference_nodes._local.terminal_output
 reference_nodes._lifecycle reference_nodes._local
-reference_nodes._moved reference_nodes.about reference_nodes.addresses reference_nodes.errors
+reference_nodes.about reference_nodes.addresses reference_nodes.errors
 reference_nodes._drafter_status reference_nodes._polling reference_nodes._problems reference_nodes._local.locks
 reference_nodes.paths reference_nodes._local.text_files
 reference_nodes._local.pid_file
@@ -389,8 +386,8 @@ def package_of(path: Path) -> str:
 
 
 def known_to(path: Path) -> list[tuple[int, str]]:
-    """Return (line, name) of each import, with old paths resolved so that an alias cannot hide a dependency."""
-    return [(line, old_paths.current_path(name)) for line, name in _scan(path)[1]]
+    """Return (line, name) of each import, including those for type checkers."""
+    return _scan(path)[1]
 
 
 def order_faults(module: str, known: Iterable[tuple[int, str]]) -> list[str]:
@@ -506,20 +503,6 @@ def test_the_kit_has_one_name_for_each_thing() -> None:
 def test_cycle_is_reported_without_its_dependents() -> None:
     graph = {"a": {"b"}, "b": {"c"}, "c": {"b", "d"}, "d": set(), "e": {"a"}}
     assert modules_in_cycles(graph) == ["b imports c", "c imports b"]
-
-
-def test_sources_use_the_present_paths() -> None:
-    """Old paths exist only for backward compatibility, and for the files in .ci/untyped."""
-    exempt = {ROOT / name for name in (ROOT / ".ci" / "untyped").read_text("utf-8").split()}
-    renamed = {f"{module}.{old}": new for module, names in OLD_NAMES.items() for old, new in names.items()}
-    old = [
-        f"{path.relative_to(ROOT)}, line {line}: {name} is {now} now"
-        for path in (*CORE, *MODELS, *NODES, *LAB, *SUITE, *(ROOT / "tests").rglob("*.py"))
-        if path not in exempt
-        for line, name in _scan(path)[1]
-        if (now := old_paths.present(name, MOVED) or renamed.get(name))
-    ]
-    assert old == []
 
 
 def test_roles_do_not_know_the_wire() -> None:

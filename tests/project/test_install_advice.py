@@ -49,7 +49,7 @@ def plain_install(system: str, machine: str) -> set[str]:
 
 def test_base_dependencies_and_released_extras() -> None:
     assert {"trio", "zeroconf", "tokenizers", "huggingface_hub", "starlette"} <= plain_install("linux", "x86_64")
-    released = "nodes models http gguf torch vllm suite bench plots parquet test-core test programs"
+    released = "models gguf torch bench plots parquet test-core test programs"
     assert set(released.split()) <= set(EXTRAS)
     assert all(f"`{extra}`" in (ROOT / "docs/reference/installation.md").read_text("utf-8") for extra in EXTRAS)
 

@@ -12,7 +12,7 @@ from importlib.util import find_spec
 
 import pytest
 
-from reference_nodes._local.text_files import TextError, decode
+from dsdpmodels.files._text import TextError, decode
 from reference_nodes.cli.main import make_parser
 from tests.project.command_runners import (
     RUN_BY,

@@ -1,7 +1,6 @@
 """The kit of the live cases: what its mocks may judge, its refusal tables, and the released names of its modules."""
 
 import ast
-import importlib
 import re
 from pathlib import Path
 
@@ -13,7 +12,6 @@ from conformance.case import CASES, load
 from conformance.live._kit.refusals import Refusal, refusals
 from conformance.live._kit.register import Recovery
 from dsdproto.registry import ErrorCode, Role
-from tests.support.releases import unpack
 
 SUITE = Path(conformance.__file__).parent
 # For each mock, the clauses that it may cite, as (comparisons with TM-1's answer, comparisons with the case's script).
@@ -82,25 +80,3 @@ def test_each_row_of_a_refusal_table_is_a_case(monkeypatch):
 def test_a_refusal_reports_the_line_of_its_row():
     path, line = load()["verifier/verify-round-zero"].source.split(":")
     assert 'Refusal("round-zero"' in (SUITE.parent / path).read_text("utf-8").splitlines()[int(line) - 1]
-
-
-def test_released_functions_and_classes_keep_their_import_paths(tmp_path):
-    root = unpack("0.9.0", tmp_path)
-    paths = [path.relative_to(root) for name in ("live", "chaos") for path in root.glob(f"conformance/{name}/**/*.py")]
-    public = [path for path in paths if "/_" not in path.as_posix()]
-    assert len(public) > 70
-    missing = []
-    for path in public:
-        module = importlib.import_module(".".join(path.with_suffix("").parts))
-        names = [getattr(node, "name", "_") for node in ast.parse((root / path).read_text("utf-8")).body]
-        missing += [f"{path}: {name}" for name in names if not name.startswith("_") and not hasattr(module, name)]
-    assert missing == []
-
-
-def test_released_functions_still_register_cases(monkeypatch):
-    old = importlib.import_module("conformance.live.cases_leader_verifiers")
-    monkeypatch.setattr(CASES, "_cases", {})
-    old.leader_case("x", "A title", "L-4")(old.verifier_lost)
-    old.lying_verifier("x", "A title", "V-6", lambda *_: None, old.VERDICT, more=("S-9",), logprobs=2)
-    assert [each.id for each in CASES] == ["leader/x", "leader/verdict-x", "leader/verdict-x-after-reassignment"]
-    assert CASES["leader/verdict-x"].clauses == ("V-6", "S-9", "L-4", "L-9", "S-17")

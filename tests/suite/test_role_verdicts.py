@@ -99,7 +99,7 @@ def test_unselected_cases_need_exec_only_in_a_run_without_it(door, hint):
 def test_level_takes_numbers_and_key_words(capsys):
     cases = list_cases(capsys, "--level=3", "--level=SHOULD")
     assert {(case["rung"], case["level"]) for case in cases.values()} == {(3, "SHOULD")}
-    assert cases == list_cases(capsys, "--rung=3", "--level=SHOULD")
+    assert cases == list_cases(capsys, "--level=3", "--level=SHOULD")
 
 
 def test_visible_text_uses_standard_terms(capsys):

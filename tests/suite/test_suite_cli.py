@@ -79,8 +79,8 @@ def test_a_run_writes_every_report(
     assert made.run.seed == 7
     assert made.run.command.startswith("dsdp-conformance run --exec ./testee --seed 7")
     assert files["html"].read_text("utf-8").startswith("<!doctype html>")
-    badges = sorted((tmp_path / "badges").glob("rung-*"))
-    assert [path.name for path in badges] == [f"rung-{level}.svg" for level in (1, 2, 3, 4)]
+    badges = sorted((tmp_path / "badges").glob("level-*"))
+    assert [path.name for path in badges] == [f"level-{level}.svg" for level in (1, 2, 3, 4)]
     assert "DSDP static vectors: failed" in badges[0].read_text("utf-8")
     assert "DSDP core (verifier): failed" in (tmp_path / "badges" / "core.svg").read_text("utf-8")
     assert ElementTree.parse(files["junit"]).getroot().tag == "testsuites"
@@ -135,7 +135,7 @@ def test_expected_failures_do_not_fail_the_run(fake_adapter: FakeAdapter, tmp_pa
 
 def test_a_role_has_a_badge_of_its_own(fake_adapter: FakeAdapter, tmp_path: Path) -> None:
     path = tmp_path / "report.json"
-    cli.main(["run", "--dial", "x:1", "--role", "voter", "--rung", "4", "--quiet", "--json", str(path)])
+    cli.main(["run", "--dial", "x:1", "--role", "voter", "--level", "4", "--quiet", "--json", str(path)])
     badges = Report.load(path).badges
     assert [(badge.title, badge.total, badge.available) for badge in badges[2:]] == [
         ("live peer (voter)", 0, 0),
@@ -174,7 +174,7 @@ def test_a_dialed_node_is_asked_live_cases_only(fake_adapter: FakeAdapter, capsy
         (["--case", "verfy"], "no case matches 'verfy'"),
         (["--section", "99"], "section '99' of SPEC.md has no clauses"),
         (["--clause", "V-999"], "no clause 'V-999'"),
-        (["--case", "verify", "--rung", "1"], "no case is left"),
+        (["--case", "verify", "--level", "1"], "no case is left"),
         (["--expect", "none.toml"], "No such file"),
         (["--json", "/no/such/place.json"], "No such file"),
     ],
@@ -194,7 +194,7 @@ def test_usage_errors_are_reported(
         ["run", "--exec", "x", "--patience", "0"],
         ["run", "--exec", "x", "--jobs", "0"],
         ["run", "--exec", "x", "--seed", "-1"],
-        ["run", "--exec", "x", "--rung", "5"],
+        ["run", "--exec", "x", "--level", "5"],
         ["run", "--exec", "x", "--role", "leaders"],
         [],
     ],
@@ -230,7 +230,7 @@ def test_the_command_runs_as_a_module() -> None:
 
 
 def test_list_shows_cases(fake_adapter: FakeAdapter, capsys: pytest.CaptureFixture[str]) -> None:
-    assert cli.main(["list", "--rung", "3"]) == 0
+    assert cli.main(["list", "--level", "3"]) == 0
     output = capsys.readouterr().out
     assert "level 3: live peer (2 cases)" in output
     assert "verify/truncated" in output

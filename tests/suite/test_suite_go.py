@@ -46,7 +46,7 @@ def example_command(tmp_path_factory: pytest.TempPathFactory) -> str:
 @needs_go
 def test_static_vectors_and_transcripts(example_command: str, tmp_path: Path) -> None:
     """Conformance levels 1 and 2 pass, except for two extensions that the example lacks."""
-    verdicts = run_suite([example_command], tmp_path / "report.json", "--rung", "1", "--rung", "2")
+    verdicts = run_suite([example_command], tmp_path / "report.json", "--level", "1", "--level", "2")
     assert passed_except(verdicts, "parameters", "guests"), verdicts
 
 
@@ -82,7 +82,7 @@ def test_level_3(part: slice, example_command: str, tmp_path: Path) -> None:
     roles = [word for role in Role if role is not Role.STAGE for word in ("--role", role.name.lower())]
     live_cases = [case for case in load() if case.rung is SuiteLevel.LIVE and case.role is not Role.STAGE]
     named = [word for case in live_cases[part] for word in ("--case", case.id)]
-    found = run_suite([example_command], tmp_path / "report.json", "--rung", "3", *named, *roles)["3"]
+    found = run_suite([example_command], tmp_path / "report.json", "--level", "3", *named, *roles)["3"]
     assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED"}, found
     cases = json.loads((tmp_path / "report.json").read_text())["cases"]
     skipped = {case["id"]: case["reason"] for case in cases if case["verdict"] == "SKIP"}

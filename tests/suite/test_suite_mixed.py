@@ -54,7 +54,7 @@ def test_nodes_are_assigned_by_role() -> None:
 
 
 def test_other_levels_need_one_implementation(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["run", "--exec", "a", "--exec", "b", "--rung", "1"]) == 2
+    assert main(["run", "--exec", "a", "--exec", "b", "--level", "1"]) == 2
     assert "several --exec form a mixed cluster, which needs --level 4" in capsys.readouterr().err
 
 
@@ -102,7 +102,7 @@ def available(tmp_path: Path) -> list[str]:
 
 
 def check_mixed_cluster(commands: list[str], report: Path) -> None:
-    found = run_suite(commands, report, "--rung", "4", "--case", "chaos", "--case", "lives")["4"]
+    found = run_suite(commands, report, "--level", "4", "--case", "chaos", "--case", "lives")["4"]
     assert set(found) == {"PASS"} and found["PASS"] >= 34, (commands, found)
 
 

@@ -20,7 +20,7 @@ EXAMPLE_COMMAND = f"node '{EXAMPLE / 'testee.mjs'}'"
 @needs_node
 def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
     """Conformance levels 1 and 2 pass, except for an extension that the example lacks."""
-    verdicts = run_suite([EXAMPLE_COMMAND], tmp_path / "report.json", "--rung", "1", "--rung", "2")
+    verdicts = run_suite([EXAMPLE_COMMAND], tmp_path / "report.json", "--level", "1", "--level", "2")
     assert passed_except(verdicts, "guests"), verdicts
 
 
@@ -29,7 +29,7 @@ def test_static_vectors_and_transcripts(tmp_path: Path) -> None:
 def test_level_3(part: slice, tmp_path: Path) -> None:
     cases = all_cases()[part]
     named = [word for case in cases for word in ("--case", case.id)]
-    found = run_suite([EXAMPLE_COMMAND], tmp_path / "report.json", "--rung", "3", *named)["3"]
+    found = run_suite([EXAMPLE_COMMAND], tmp_path / "report.json", "--level", "3", *named)["3"]
     assert found.total() == len(cases)
     assert set(found) <= {"PASS", "SKIP", "UNSUPPORTED", "WARN"} and found["SKIP"] <= 2, found
     lacks = ("roles", "websocket", "guests")

@@ -66,7 +66,7 @@ class ControllerStub:
     def document(self) -> dict[str, Any]:
         text = "An answer outlives any one machine." if self.safe else "No other machine has the model."
         return {
-            "model": self.model, "why": "", "doing": self.doing, "trouble": self.trouble, "facts": {},
+            "model": self.model, "why": "", "doing": self.doing, "trouble": self.trouble, "placement": {},
             "survival": {"safe": self.safe, "text": text}, "loadable": list(self.loadable),
             "elsewhere": [{"node": name, "machine": name, "api": api} for name, api in self.apis.items()],
         }  # fmt: skip

@@ -13,7 +13,7 @@ from dsdplab.simulator.world import SimNode, World
 from dsdpmodels._testmodel.pipeline import Tm1Head
 from dsdpmodels.tm1 import tm1_draft, tm1_target
 from dsdproto import _testing
-from dsdproto.invariants import check_node, check_records, check_stream
+from dsdproto.invariants import check_node
 from dsdproto.node import NodeMachine
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.roles._pipeline_stages import Group, GroupConfig
@@ -45,6 +45,7 @@ from dsdproto.wire.messages import Contract, Hello, ModelOffer
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.runtime._head_executor import HeadExecutor
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
+from tests.support.stream_invariants import check_records, check_stream
 
 VOCABULARY = 512
 VOCABULARY_DIGEST = bytes(range(32))

@@ -17,7 +17,7 @@ from cryptography import x509
 
 from conformance.examples.python.links import Link, Tls, cluster_of, context, node_id_of
 from conformance.examples.python.models import draft, offer, verify
-from conformance.examples.python.parameters import opened
+from conformance.examples.python.parameters import compile_grammar as opened
 from conformance.examples.python.receipts import Notary
 from conformance.examples.python.sessions import Sessions
 from conformance.examples.python.store import Store

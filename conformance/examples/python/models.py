@@ -6,7 +6,7 @@ from hashlib import sha256
 from typing import Any
 
 from dsdproto.registry import Role
-from dsdproto.roles.judging import judged
+from dsdproto.roles._tree_verification import judged
 from dsdproto.roles.work import Child, DraftDone, DraftWork, VerifyDone, VerifyWork
 from dsdproto.sampling import CoupledSampler, SamplingParameters
 from dsdproto.sampling.adjust import Adjuster

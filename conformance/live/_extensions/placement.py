@@ -109,6 +109,20 @@ async def largest_report(t: LiveHarness) -> None:
     node_report = replace(BASE_REPORT, pool=pool, pooled=1, host=bytes(16), max_context=m.U32)
     head = m.HeadReport(model=name, layers=1, own=MAX_LAYERS, complete=1, last=1)
     await peer.send(m.PeerReport(node=node_report, head=head))
+    # Fields added in draft 11.
+    link = m.LinkReport(node_id=bytes(32), rtt_us=m.U32, receive_kbps=m.U32)
+    failure = m.PoolFailure(
+        node_id=bytes(32), first=MAX_LAYERS, end=MAX_LAYERS, reason="\n" * MAX_REASON, unsupported=1
+    )
+    node_report = replace(
+        BASE_REPORT,
+        pool=replace(pool, row_bytes=m.U32),
+        links=(link,) * MAX_NEIGHBOURS,
+        pool_failures=(failure,) * m.MAX_MODELS,
+        prepared=(MAX_LAYERS, 1),
+        models=(replace(failed, failed_on=bytes(32)),),
+    )
+    await peer.send(m.PeerReport(node=node_report))
     await _alive(peer, "PL-1")
 
 

@@ -44,8 +44,6 @@ class MockVerifier(Mock):
     """whether it says, as a follower, that its target would have said another token (clause V-21)"""
     forces: int = 0
     """so many more tokens of the stream it says in each VERDICT, as if a grammar left no other (clause V-22)"""
-    strict: bool = True
-    """Ignored, and kept for released callers: the referee checks clause V-3."""
     take: Callable[[Assign], Awaitable[Any]] | None = None
     """Called with each ASSIGN before it is answered; what it returns is sent in place of ASSIGNED, if anything."""
     assigns: list[Assign] = field(default_factory=list)

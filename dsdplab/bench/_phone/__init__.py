@@ -30,9 +30,10 @@ from dsdpmodels.browser import Image, image_of
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.files.models_store import Q4, locate
 from dsdproto.wire.messages import Contract
-from reference_nodes.cli.options import Prompt, UsageError
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.errors import UsageError
 from reference_nodes.runtime.offers import load_drafter
+from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 
 LIVE_TOKENS, TEMPERATURE, SEED = 32, 0.7, 1

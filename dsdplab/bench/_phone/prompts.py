@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reference_nodes.cli.options import Prompt
+from reference_nodes.text.prompt_files import Prompt
 
 EVERYDAY = (
     Prompt("Explain why we have seasons.", kind="explain"),

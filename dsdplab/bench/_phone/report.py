@@ -17,8 +17,8 @@ from dsdplab.bench.spread import by_class, spread_text
 from dsdplab.bench.spread import spread as quartiles
 from dsdpmodels.browser import Image
 from dsdproto.wire.messages import Contract
-from reference_nodes.cli.options import UsageError
 from reference_nodes.cli.output import table
+from reference_nodes.errors import UsageError
 from reference_nodes.text._session_stats import Generation
 
 SIMULATED = (

@@ -13,7 +13,7 @@ from dsdproto.roles._pool_stages import PoolFault
 from dsdproto.wire.messages import HeadReport, ModelName, ModelOffer, NodeReport, PeerReport, PoolFit
 from reference_nodes.control import _events as e
 from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._cluster_view import id_text
+from reference_nodes.control._cluster_view import ALL, id_text
 from reference_nodes.control._reconciler import Reconciler
 from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
@@ -90,7 +90,7 @@ class PoolMember:
             self._handle(self._finish(next(iter(self._requests))), now)
         assignment = self.state.initial_assignment
         self._roles = frozenset({Role.CLIENT, *assignment.roles})
-        self._set_span((assignment.span or e.ALL) if {Role.VERIFIER, Role.STAGE} & self._roles else None)
+        self._set_span((assignment.span or ALL) if {Role.VERIFIER, Role.STAGE} & self._roles else None)
         self.running, self.leaving = True, False
         self._handle(replace(self._observe(()), initial=(_model(self.span),) if self.span else ()), now)
 
@@ -204,7 +204,7 @@ class PoolMember:
         return LinkSpeed((self.link.rtt_s + peer.link.rtt_s) * noise, rate / noise)
 
     def _set_span(self, span: Span | None) -> None:
-        self.span, self.is_offered, self.sessions = span, span == e.ALL, 0
+        self.span, self.is_offered, self.sessions = span, span == ALL, 0
         self.head = self.pool_fault = self.awaited_stage = None
         if isinstance(span, PooledSpan) and span[1] == LAYERS:
             self.head = HeadReport(model=MODEL, layers=LAYERS, own=LAYERS - span[0], complete=0, last=1)

@@ -14,7 +14,7 @@ from dsdplab.simulator.cluster import MODEL, node_id
 from dsdplab.simulator.violation import Violation
 from dsdproto.roles._pool_stages import PoolFault
 from reference_nodes.control import _status
-from reference_nodes.control._events import ALL
+from reference_nodes.control._cluster_view import ALL
 from reference_nodes.control._pool_failures import BACKOFF_S
 from reference_nodes.control._pool_forming import TRIAL_TIMEOUT_S
 from reference_nodes.control.placement import GRACE, plan

@@ -22,7 +22,7 @@ from dsdproto.testmodel import LAYERS
 from dsdproto.wire.messages import NodeReport, PeerReport
 from reference_nodes.control import _events as e
 from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._cluster_view import id_text
+from reference_nodes.control._cluster_view import ALL, id_text
 from reference_nodes.control._draft_results import DraftResults
 from reference_nodes.control._reconciler import Reconciler
 from reference_nodes.control._roles import HOLDING
@@ -178,7 +178,7 @@ class Computer:
         site.lan.take_roles(self.name, self.loaded_layers, self._drafts)
         site.update_reachability()
         models = (
-            [_target(e.ALL if self.loaded_layers == ALL_LAYERS else self.loaded_layers)] if self.loaded_layers else []
+            [_target(ALL if self.loaded_layers == ALL_LAYERS else self.loaded_layers)] if self.loaded_layers else []
         )
         self._handle(replace(self._observe(), initial=(*models, *[_DRAFT_MODEL] * self._drafts)), starting=True)
 
@@ -263,7 +263,7 @@ class Computer:
         before, failed = self.reported, bool(state.failures)
         actions = self.reconciler.handle(event, site.now)
         self.reported = replace(
-            state.machine(), id=self.name, holds=ALL_LAYERS if state.assigned_span == e.ALL else state.assigned_span
+            state.machine(), id=self.name, holds=ALL_LAYERS if state.assigned_span == ALL else state.assigned_span
         )
         if state.model not in (None, MODEL):
             raise Violation(
@@ -348,7 +348,7 @@ class Computer:
             case e.ForecastSpeed():
                 return self._forecast()
             case e.Fetch(_, span):
-                self._stored = self._stored or span == e.ALL
+                self._stored = self._stored or span == ALL
             case e.EstimateSize():
                 return 0, 0, 0
             case e.Load(_, _, span):
@@ -377,7 +377,7 @@ class Computer:
             if model is not None and model.role == Role.DRAFTER:
                 self._drafts = added
             elif model is not None:
-                self.loaded_layers = None if not added else ALL_LAYERS if model.span == e.ALL else model.span
+                self.loaded_layers = None if not added else ALL_LAYERS if model.span == ALL else model.span
         self.site.lan.take_roles(self.name, self.loaded_layers, self._drafts)
         self.site.observer.took_roles(self, before)
         return True

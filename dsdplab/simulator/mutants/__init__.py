@@ -2,7 +2,6 @@
 
 from dsdplab.simulator.mutants import _guests, _model_changes, _placement, commit, following, parts, state
 from dsdplab.simulator.mutants._injection import MUTANTS, Mutant, Patch, mutant, planted
-from dsdplab.simulator.mutants.commit import *  # noqa: F403  version 0.1.0 had them here
 
 __all__ = [
     "MUTANTS",

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from dsdplab.simulator.mutants.planting import mutant
+from dsdplab.simulator.mutants._injection import mutant
 from dsdproto.commit import ballot as ballot_module
 from dsdproto.commit.ballot import Ballot
 from dsdproto.commit.ledger import Ledger

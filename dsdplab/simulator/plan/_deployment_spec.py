@@ -10,7 +10,7 @@ from typing import Any, Literal
 from dsdplab.simulator.plan.loader import FILES
 from dsdplab.simulator.plan.parts import Acceptance, Affine, Device, Link, Table, Workload
 from dsdplab.simulator.plan.schema import Amount, Number, Period, ScenarioError, nearest, read
-from reference_nodes._local import text_files
+from dsdpmodels.files._text import TextError, read_text
 
 EXAMPLES_DIR = Path(__file__).parent / "machines"
 MAX_TARGETS = 4
@@ -91,9 +91,9 @@ def load_spec(name: str) -> DeploymentSpec:
         text = f"no such file; the built-in examples are {', '.join(known)}{nearest(name, list(known))}"
         raise ScenarioError("", text, name)
     try:
-        spec = read(DeploymentSpec, _beside(tomllib.loads(text_files.read(path)), path.parent))
+        spec = read(DeploymentSpec, _beside(tomllib.loads(read_text(path)), path.parent))
         _check(spec)
-    except (tomllib.TOMLDecodeError, text_files.TextError) as error:
+    except (tomllib.TOMLDecodeError, TextError) as error:
         raise ScenarioError("", f"is not valid TOML: {error}", str(path)) from None
     except ScenarioError as error:
         raise ScenarioError(error.path, error.text, str(path)) from None

@@ -16,7 +16,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from dsdplab.simulator.plan.devices import DeviceModel, device_model
+from dsdplab.simulator.plan._device_model import DeviceModel
+from dsdplab.simulator.plan.devices import device_model
 from dsdplab.simulator.plan.fleet import Fleet
 from dsdplab.simulator.plan.measure import Verified
 from dsdplab.simulator.plan.scenario import Live, Scenario

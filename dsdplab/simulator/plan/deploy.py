@@ -16,11 +16,7 @@ from operator import add
 from statistics import fmean
 from typing import Any
 
-from dsdplab.simulator.plan._deployment_spec import Choice as Choice
-from dsdplab.simulator.plan._deployment_spec import DeploymentSpec as DeploymentSpec
-from dsdplab.simulator.plan._deployment_spec import examples as examples
-from dsdplab.simulator.plan._deployment_spec import load_spec as load_spec
-from dsdplab.simulator.plan._deployment_spec import unused_inputs
+from dsdplab.simulator.plan._deployment_spec import Choice, DeploymentSpec, unused_inputs
 from dsdplab.simulator.plan._overload import DRAIN_S, IDLE_S, run_checking_load
 from dsdplab.simulator.plan._stages import stage_link
 from dsdplab.simulator.plan.loader import parse

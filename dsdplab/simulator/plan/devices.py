@@ -7,7 +7,7 @@ from dataclasses import replace
 from math import exp
 from pathlib import Path
 
-from dsdplab.simulator.plan._device_model import DeviceModel as DeviceModel
+from dsdplab.simulator.plan._device_model import DeviceModel
 from dsdplab.simulator.plan._stages import StagedDevice
 from dsdplab.simulator.plan.luck import normal
 from dsdplab.simulator.plan.scenario import Affine, Catalog, Device, Stages, Table

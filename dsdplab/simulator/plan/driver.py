@@ -212,8 +212,8 @@ class Drive:
         if self.fleet.scenario.routing.kind in ("random", "round-robin"):
             return _NOTHING
         queue = forward = 0.0
-        costs = self.fleet.world.nodes[name].machine.roles[Role.LEADER].costs
-        for cost in costs.values():
+        links = self.fleet.world.nodes[name].machine.roles[Role.LEADER].links
+        for cost in (each.cost for each in links.values() if each.cost is not None):
             queue, forward = cost.queue, cost.forward
             break
         return Candidate(desk.open[name], queue, forward, self._round_trip(desk.node.name, name))

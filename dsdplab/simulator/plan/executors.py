@@ -7,15 +7,16 @@ from collections.abc import Callable, Hashable
 from dataclasses import replace
 from hashlib import sha256
 
+from dsdplab.simulator.plan._device_model import DeviceModel
 from dsdplab.simulator.plan._shared_prefill import SharedPrefill
-from dsdplab.simulator.plan.devices import DeviceModel
-from dsdplab.simulator.plan.forwards import Drafting, Verifying
+from dsdplab.simulator.plan.forwards import DraftTimer as Drafting
+from dsdplab.simulator.plan.forwards import VerifyTimer as Verifying
 from dsdplab.simulator.plan.measure import Meter
 from dsdplab.simulator.plan.memory import KvMemory
 from dsdplab.simulator.plan.oracle import DraftOracle, walk
 from dsdplab.simulator.plan.world import Execute
+from dsdproto.prefix import common_prefix_length as common
 from dsdproto.registry import STATE_BLOCK
-from dsdproto.roles.verifier.cache import common
 from dsdproto.roles.work import DraftDone, DraftWork, VerifyDone, VerifyWork, Walked
 
 BLOCK = bytes(STATE_BLOCK)

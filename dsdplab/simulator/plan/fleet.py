@@ -11,11 +11,14 @@ from typing import TYPE_CHECKING, Any
 from dsdplab.simulator.cluster import LIMITS, node_id
 from dsdplab.simulator.network import Conditions
 from dsdplab.simulator.plan import _round_balancing
+from dsdplab.simulator.plan._device_model import DeviceModel
 from dsdplab.simulator.plan._disk_cache import SimulatedDisk
 from dsdplab.simulator.plan._shared_prefill import SharedPrefill
 from dsdplab.simulator.plan.acceptance import process_of
-from dsdplab.simulator.plan.contracts import Contracts, Planned, asked_of
-from dsdplab.simulator.plan.devices import DeviceModel, device_model
+from dsdplab.simulator.plan.contracts import Contracts
+from dsdplab.simulator.plan.contracts import SyntheticContracts as Planned
+from dsdplab.simulator.plan.contracts import text_contracts as asked_of
+from dsdplab.simulator.plan.devices import device_model
 from dsdplab.simulator.plan.executors import DraftExecutor, VerifyExecutor, counted
 from dsdplab.simulator.plan.luck import stream
 from dsdplab.simulator.plan.measure import Meter
@@ -26,7 +29,7 @@ from dsdplab.simulator.plan.schema import ScenarioError
 from dsdplab.simulator.plan.shelf import LedgerShelf
 from dsdplab.simulator.plan.world import Execute, PlanNode, PlanWorld
 from dsdpmodels.base import capacity_of
-from dsdproto.madeup import hello
+from dsdproto._testing import hello
 from dsdproto.node import NodeMachine
 from dsdproto.registry import MAX_GUESSES, Feature, Role
 from dsdproto.roles.client import Clients

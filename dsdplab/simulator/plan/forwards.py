@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from dsdplab.simulator.plan.devices import DeviceModel
+from dsdplab.simulator.plan._device_model import DeviceModel
 from dsdplab.simulator.plan.measure import Meter
 
 

@@ -12,7 +12,7 @@ from dsdplab.simulator.plan._defaults import with_baseline_defaults
 from dsdplab.simulator.plan.checks import check
 from dsdplab.simulator.plan.scenario import Closed, Poisson, Scenario
 from dsdplab.simulator.plan.schema import ScenarioError, nearest, read
-from reference_nodes import textfiles
+from dsdpmodels.files._text import TextError, read_text
 
 GALLERY = Path(__file__).parent / "gallery"
 FILES = ("file", "profile")
@@ -46,8 +46,8 @@ def load(source: str | Path, settings: Iterable[str] = ()) -> Scenario:
     """
     path = find(str(source))
     try:
-        table = tomllib.loads(textfiles.read(path))
-    except (tomllib.TOMLDecodeError, textfiles.TextError, RecursionError) as error:
+        table = tomllib.loads(read_text(path))
+    except (tomllib.TOMLDecodeError, TextError, RecursionError) as error:
         raise ScenarioError("", f"is not valid TOML: {error}", str(path)) from None
     try:
         return parse(table, settings, folder=str(path.parent), name=path.stem)

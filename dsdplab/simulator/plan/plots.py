@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from dsdplab.simulator.plan._labels import KEYS
+from dsdplab.simulator.plan._labels import metric_label as in_words
 from dsdplab.simulator.plan.results import Point, Results, numbers, scale_of
 from dsdplab.simulator.plan.schema import ScenarioError
 from dsdplab.simulator.plan.style import COLOURS, MOST_LINES, add_legend, from_zero, look, new_figure
-from dsdplab.simulator.plan.words import KEYS, in_words
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -21,9 +21,9 @@ from dsdplab.simulator.plan.scenario import (
     Threshold,
     Window,
 )
+from dsdproto.policy import _followers as follow
+from dsdproto.policy import _migration as place
 from dsdproto.policy import batching, routing, windows
-from dsdproto.policy import following as follow
-from dsdproto.policy import placement as place
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.roles.drafter import LOOKAHEAD, MAX_WIDTH, DrafterConfig
 from dsdproto.roles.leader import LeaderConfig
@@ -82,9 +82,9 @@ def batcher(given: Batching) -> Callable[[int], batching.Batching]:
     return kinds[given.kind]
 
 
-def following(given: Following) -> follow.Following:
+def following(given: Following) -> follow.FollowerPolicy:
     """When leaders have a session followed, and by whom."""
-    return follow.Following(given.least_seconds, given.most_busy)
+    return follow.FollowerPolicy(given.least_seconds, given.most_busy)
 
 
 def placement(given: Placement) -> place.Placement | None:

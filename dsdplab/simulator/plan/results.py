@@ -14,7 +14,6 @@ from typing import Any, Self, TextIO
 from dsdplab.simulator.plan.axes import Axis
 from dsdplab.simulator.plan.rows import cell
 from dsdplab.simulator.plan.schema import ScenarioError, nearest
-from reference_nodes import textfiles
 
 FORMAT = "dsdp-sweep"
 VERSION = 1
@@ -133,17 +132,6 @@ class Results:
         for point, run, figures in flat:
             row = [*(point.at[key] for key in keys), run.seed, run.digest]
             writer.writerow(map(cell, [*row, *map(figures.get, names)]))
-
-
-def read_results(path: Path) -> Results:
-    """Raises ScenarioError for a file that is no result of a sweep."""
-    try:
-        body = textfiles.from_json(textfiles.read(path))
-    except OSError as error:
-        raise ScenarioError("", f"cannot be read: {error.strerror or error}", str(path)) from None
-    except ValueError as error:
-        raise ScenarioError("", f"is not valid JSON: {error}", str(path)) from None
-    return Results.from_json(body, str(path))
 
 
 # ---------------------------------------------------------------- figures

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from dsdplab.simulator.plan._join_metrics import Newcomers, capacity_of
 from dsdplab.simulator.plan.checks import check
 from dsdplab.simulator.plan.costs import costs_of
 from dsdplab.simulator.plan.driver import Drive, row_of
@@ -16,10 +17,9 @@ from dsdplab.simulator.plan.faults import Faults
 from dsdplab.simulator.plan.fleet import Fleet, Followed
 from dsdplab.simulator.plan.measure import Meter
 from dsdplab.simulator.plan.membership import Membership
-from dsdplab.simulator.plan.newcomers import Newcomers, capacity_of
 from dsdplab.simulator.plan.report import Report, cost_of, figures_of, ratio, speedup_of
 from dsdplab.simulator.plan.rounds import Cluster, Interferes, why_not
-from dsdplab.simulator.plan.rounds.asking import Clients
+from dsdplab.simulator.plan.rounds._clients import Clients
 from dsdplab.simulator.plan.row import Row
 from dsdplab.simulator.plan.sampler import Sampler
 from dsdplab.simulator.plan.scenario import Scenario, Static, slots_of
@@ -198,8 +198,3 @@ def _begin_counting(meter: Meter, world: PlanWorld, followed: Callable[[], Follo
     meter.begin(world.now)
     meter.window.followed = followed()
     world.begin_counting()
-
-
-def begin_counting(fleet: Fleet, sampler: Sampler | None) -> None:
-    """The warm-up of a run by messages is over."""
-    _begin_counting(fleet.meter, fleet.world, fleet.followed, sampler)

@@ -14,8 +14,9 @@ from dsdplab.simulator.plan.plots_runs import LATENCIES, curve_of, curves_of, me
 from dsdplab.simulator.plan.report import Report
 from dsdplab.simulator.plan.results import Point, Results
 from dsdplab.simulator.plan.schema import ScenarioError
+from dsdpmodels.disk import from_json
+from dsdpmodels.files._text import TextError, read_text
 from dsdpsystem._install import install_command
-from reference_nodes import textfiles
 
 Curves = dict[str, list[tuple[float, float]]]
 
@@ -44,7 +45,7 @@ def read_source(path: Path, where: Sequence[str] = ()) -> Source:
     if path.suffix in (".csv", ".parquet"):
         return Source(curves={path.stem: _rows(path)})
     try:
-        body = textfiles.from_json(textfiles.read(path))
+        body = from_json(read_text(path))
     except OSError as error:
         raise ScenarioError("", f"cannot be read: {error.strerror or error}", str(path)) from None
     except ValueError as error:
@@ -162,8 +163,8 @@ def _rows(path: Path) -> Curves:
 
 def _csv(path: Path) -> dict[str, Sequence[Any]]:
     try:
-        head, *lines = list(csv.reader(io.StringIO(textfiles.read(path), newline=""))) or [[]]
-    except (OSError, textfiles.TextError) as error:
+        head, *lines = list(csv.reader(io.StringIO(read_text(path), newline=""))) or [[]]
+    except (OSError, TextError) as error:
         raise ScenarioError("", f"cannot be read: {error}", str(path)) from None
     if not {"status", "ttft", "tpot", "e2e"} <= set(head):
         text = "has no columns status, ttft, tpot and e2e; write it with `dsdp sim run FILE --rows X.csv`"

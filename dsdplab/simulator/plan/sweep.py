@@ -25,7 +25,7 @@ from dsdplab.simulator.plan.results import Point, Results, Run, figure
 from dsdplab.simulator.plan.run import run
 from dsdplab.simulator.plan.scenario import Scenario
 from dsdplab.simulator.plan.schema import ScenarioError
-from dsdplab.simulator.pool import side_by_side
+from dsdplab.simulator.pool import process_pool as side_by_side
 
 Progress = Callable[[int, int, int], None]
 """``(runs done, runs in all, of the done ones out of the cache)``"""

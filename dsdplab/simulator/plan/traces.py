@@ -15,6 +15,8 @@ from typing import Any, TypeVar
 
 from dsdplab.simulator.plan._columns import DATE_FORMAT_HINT, BadCell, counts, times
 from dsdplab.simulator.plan.schema import ScenarioError
+from dsdpmodels.disk import from_json
+from dsdpmodels.files._text import TextError, read_text
 from reference_nodes._local import text_files
 
 FIELDS = ("arrival_ms", "prompt_tokens", "target_tokens")
@@ -63,12 +65,12 @@ class TraceLine:
 def read_trace(path: Path) -> tuple[TraceLine, ...]:
     """Return a trace's requests, sorted by time. Raises ScenarioError with the file and line."""
     try:
-        text = text_files.read(path)
+        text = read_text(path)
         is_json = text.lstrip().startswith("{")
         table = (
             None if is_json else text_files.table(text, "its table", lambda names: len(KNOWN_COLUMNS & set(names)) > 1)
         )
-    except (OSError, text_files.TextError) as error:
+    except (OSError, TextError) as error:
         raise ScenarioError("workload.file", f"cannot be read: {error}", str(path)) from None
     separator, rows = table or (",", list(_objects(text, path)))
     names = rows[0][1] if rows else {}
@@ -97,7 +99,7 @@ def _objects(text: str, path: Path) -> Iterator[Row]:
         if not line.strip():
             continue
         try:
-            item = text_files.from_json(line)
+            item = from_json(line)
         except ValueError as error:
             what = error if "{" in line else "it is neither a JSON object nor a header row"
             raise ScenarioError(f"line {number}", f"{what}; {_wanted(FORMATS[0])}", str(path)) from None

@@ -15,7 +15,7 @@ from typing import Any
 
 from dsdplab.simulator.host import SimNode
 from dsdplab.simulator.network import Conditions, Dialing, FaultyWorld, Line, Road
-from dsdplab.simulator.plan.lanes import retransmit_of, transit
+from dsdplab.simulator.plan._transit import retransmit_of, transit
 from dsdplab.simulator.plan.luck import stream
 from dsdplab.simulator.plan.scenario import Link
 from dsdplab.simulator.plan.sizes import SIZES, size_of

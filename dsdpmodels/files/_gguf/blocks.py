@@ -23,7 +23,6 @@ from dsdpmodels.files.safetensors_files import Rounded, from_bf16
 
 from .k_quants import K_QUANTS, unpack_iq4_nl, unpack_iq4_xs, unpack_q5
 from .weight_types import FIVE_BITS, FLOATS
-from .weight_types import FOUR_BITS as FOUR_BITS
 
 if TYPE_CHECKING:
     from .reader import Tensor

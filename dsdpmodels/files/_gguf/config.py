@@ -14,10 +14,7 @@ from dsdpmodels.files import _families
 from dsdpmodels.files._families import GgufContents, family_of_gguf, sizes_from_gguf
 from dsdpmodels.files._heads import gguf_head_kind, not_a_model
 from dsdpmodels.files._settings import MALFORMED, Settings
-from dsdpmodels.files.dense import FAMILIES, IN_GGUF
-from dsdpmodels.files.dense import TENSORS as TENSORS
-from dsdpmodels.files.dense import TOP as TOP
-from dsdpmodels.files.dense import hf_name as hf_name
+from dsdpmodels.files.dense import FAMILIES, IN_GGUF, hf_name
 
 DIVISORS = "rope_freqs.weight"
 """Tensor by which llama.cpp divides the RoPE frequencies. GGUF files express Llama 3's RoPE scaling this way."""

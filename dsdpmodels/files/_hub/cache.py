@@ -263,13 +263,3 @@ def repositories() -> list[HubName]:
 def _repository_at(folder: Path) -> HubName | None:
     name = parse_name(folder.name.removeprefix("models--").replace("--", "/", 1))
     return name if name and cache_folder(name).absolute() == folder.absolute() else None
-
-
-def cached_names() -> list[HubName]:
-    """Return the cached text generation models, sorted by name. Each .gguf file is listed separately."""
-    return [
-        HubName(name.repository, file)
-        for name in repositories()
-        for file, path in cached_models(name).items()
-        if is_generative(path)
-    ]

@@ -43,10 +43,7 @@ from .cache import (
     snapshots_with,
 )
 from .client import Remote, has_digest, reason, without_secrets
-from .client import file_metadata as file_metadata
-from .listing import TEXT_FILES as TEXT_FILES
 from .listing import Listing, plan_download
-from .listing import files_of as files_of
 
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 HEADS = (8 << 20, 32 << 20, 128 << 20)

@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 from dsdpmodels.base import UnsupportedModel
 from dsdpmodels.files._chat_formats import select_templates
 from dsdpmodels.files._digest_cache import read_record
-from dsdpmodels.files._text import read
+from dsdpmodels.files._text import read_text
 from dsdpmodels.files._unsupported import text_fields
 from dsdpmodels.files.safetensors_files import read_json
 
@@ -132,7 +132,7 @@ class TokenizerFiles:
         """Separate .jinja files take precedence over the configuration."""
         more = sorted((self.directory / TEMPLATES).glob("[!.]*.jinja"))
         files = {"default": self.directory / "chat_template.jinja", **{path.stem: path for path in more}}
-        if found := {name: read(path) for name, path in files.items() if path.is_file()}:
+        if found := {name: read_text(path) for name, path in files.items() if path.is_file()}:
             return found
         given = self.config.get("chat_template") or self.optional("chat_template.json").get("chat_template")
         if isinstance(given, list):
@@ -147,7 +147,7 @@ class TokenizerFiles:
         from tokenizers import AddedToken, Tokenizer
 
         try:
-            tokenizer = Tokenizer.from_str(read(self.path))
+            tokenizer = Tokenizer.from_str(read_text(self.path))
         except Exception as error:  # the library raises bare Exception
             raise UnsupportedModel(f"{self.path}: not a readable tokenizer: {error}") from error
         tokenizer.no_truncation()

@@ -16,9 +16,10 @@ from pathlib import Path
 
 import numpy as np
 
-from dsdpmodels.base import MAX_GUESSES, BackendError, Choose
+from dsdpmodels.base import BackendError, Choose
 from dsdpmodels.llamacpp.model import Context, Model, SavedSequence
 from dsdpmodels.llamacpp.structs import BOOL, FLOAT, INT, POINTER
+from dsdproto.registry import MAX_GUESSES
 
 KEEP_HIDDEN_SYMBOL, GET_HIDDEN_SYMBOL = (
     "_Z26llama_set_embeddings_nextnP13llama_contextbb",

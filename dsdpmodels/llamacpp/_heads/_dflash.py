@@ -9,9 +9,10 @@ from typing import Any
 
 import numpy as np
 
-from dsdpmodels.base import MAX_GUESSES, BackendError, Choose
+from dsdpmodels.base import BackendError, Choose
 from dsdpmodels.llamacpp.model import NO_TOKEN, Context, Row, SavedSequence
 from dsdpmodels.llamacpp.structs import BOOL, FLOAT, INT, POINTER, UINT
+from dsdproto.registry import MAX_GUESSES
 
 from ._base import ROWS, HeadedContext, SavedWithHead
 

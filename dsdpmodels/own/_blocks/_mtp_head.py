@@ -11,9 +11,9 @@ from collections.abc import Hashable, Iterator, Sequence
 
 import numpy as np
 
-from dsdpmodels.base import MAX_GUESSES
 from dsdpmodels.own._recurrent_cache import Route
 from dsdpmodels.own.engine import Engine
+from dsdproto.registry import MAX_GUESSES
 
 from ._draft_head import DraftHead
 from ._forward import Forward

@@ -128,7 +128,7 @@ class WasmMicrokernel(Microkernel):
 
 
 def with_short_scales(panels: np.ndarray) -> np.ndarray:
-    """Convert the scales of `quantised.pack_q4` in place for these kernels, since WebAssembly has no float16.
+    """Convert the scales of `quantised.pack_together` in place for these kernels, since WebAssembly has no float16.
 
     A column's scale d and offset m share a word. Its low half is m as bfloat16, and the high half is chosen so that the
     whole word, read as float32, is closest to d. This adds about a tenth of the four-bit quantization error.

@@ -24,7 +24,6 @@ and mark a session that can continue with ``leader.mark_due``.
 ``_autoscaling``      how many verifiers and drafters the load needs, for autoscaling
 ``ending``            ending a session and releasing its workers
 ``audits``            a second verifier checks a sample of the responses; ``_audit_queue`` holds the results
-``old_names``         compatibility with earlier attribute names; ``old_calls`` does the same for signatures
 ===================== ==========================================================================================
 """
 

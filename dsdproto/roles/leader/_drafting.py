@@ -17,7 +17,6 @@ from dsdproto._scheduler.planner import BASELINE, DraftPlanner, Mode, Option
 from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
 from dsdproto.effects import Key
 from dsdproto.policy._draft_context import tokens_to_prefill
-from dsdproto.policy._drafter_backoff import MarginalGain
 from dsdproto.policy.lag import GIVE_UP as MAX_MISSED_ROUNDS
 from dsdproto.policy.windows import Adaptive
 from dsdproto.registry import Role
@@ -148,7 +147,7 @@ def record_contributions(leader: LeaderState, session: Session, seat: VerifierHa
             if _contender(session, drafter) is Contender.REMOTE:
                 drafter.costs.step.age(tuning.PRIOR_STEP * forward_s)
         if session.guest_seat is None:
-            leader.links[drafter.key[0]].worth = MarginalGain(resting=drafter.rests)
+            leader.links[drafter.key[0]].is_paused = drafter.rests
 
 
 # ---------------------------------------------------------------- deciding

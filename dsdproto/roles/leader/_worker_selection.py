@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from dsdproto._durations import wire_ms
 from dsdproto._images import check_images
-from dsdproto._replicas import replica_ids, shared_profile_text, weight_ids, weights_of
+from dsdproto._replicas import replica_ids, shared_profile_text, weight_ids
 from dsdproto.effects import LOCAL_NEAR as LOCAL_LINK
 from dsdproto.errors import PeerError
 from dsdproto.policy.routing import Candidate, ShortestQueue
@@ -147,11 +147,6 @@ def _verifier_offers(leader: LeaderState) -> list[tuple[Peer, ModelOffer]]:
 def replicas_in_use(leader: LeaderState) -> dict[tuple[str, bytes], frozenset[str]]:
     """Return the ids of the weights that serve new sessions, by model name and vocabulary digest."""
     return {model: replica_ids(offers[0], offers) for model, offers in _ranked_offers(leader).items()}
-
-
-def weights_in_use(leader: LeaderState) -> dict[tuple[str, bytes], str]:
-    """Like :func:`replicas_in_use`, with only the first verifier's id. For callers of earlier versions."""
-    return {model: weights_of(offers[0]) for model, offers in _ranked_offers(leader).items()}
 
 
 def _ranked_offers(leader: LeaderState) -> dict[tuple[str, bytes], list[ModelOffer]]:

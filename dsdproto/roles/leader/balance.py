@@ -18,12 +18,6 @@ from dsdproto.roles.leader import _failover, _followers, _scheduling
 from dsdproto.roles.leader.session import Session, VerifierHandle
 from dsdproto.roles.leader.state import LeaderState
 
-# Aliases from earlier releases.
-LOOK_EVERY = tuning.MIGRATION_INTERVAL_S
-MIGRATION_TIMEOUT_S = tuning.MIGRATION_TIMEOUT_S
-MIN_LEFT = tuning.EXPECTED_TOKENS // 2
-WHOLE = _followers.FULL_UTILIZATION
-
 
 def rebalance(leader: LeaderState, now: float, *, if_overdue: bool = False) -> None:
     """Start a migration if one is worthwhile. Checks at most once a second, and migrates one session at a time.
@@ -32,7 +26,7 @@ def rebalance(leader: LeaderState, now: float, *, if_overdue: bool = False) -> N
     """
     balance, placement = leader.balance, leader.config.placement
     overdue = if_overdue and any(_is_overdue(each) for each in leader.sessions.values())
-    if placement is None or (now < balance.looked + LOOK_EVERY and not overdue):
+    if placement is None or (now < balance.looked + tuning.MIGRATION_INTERVAL_S and not overdue):
         return
     if sum([peer.load is not None for peer in leader.verifiers.values()]) < 2:
         return
@@ -41,7 +35,7 @@ def rebalance(leader: LeaderState, now: float, *, if_overdue: bool = False) -> N
     for session in leader.sessions.values():
         if session.moves_to is not None:
             draining = session.verifier is not None and _failover.is_draining(leader, session.verifier.key[0])
-            if now > balance.began + max(MIGRATION_TIMEOUT_S, 2.0 * balance.prefill_s) and not draining:
+            if now > balance.began + max(tuning.MIGRATION_TIMEOUT_S, 2.0 * balance.prefill_s) and not draining:
                 _cancel_migration(leader, session, now)
             elif _is_overdue(session):
                 complete_migration(leader, session, now)
@@ -50,7 +44,7 @@ def rebalance(leader: LeaderState, now: float, *, if_overdue: bool = False) -> N
         if session.verifier is not None and session.verifier.ready and session.opened and session.finish is None:
             by_link.setdefault(session.verifier.key[0], []).append(session)
     # Tolerate gaps: a migration briefly makes the loads look equal, because its destination is busy with the prefill.
-    gap_s = max(placement.patience, LOOK_EVERY)
+    gap_s = max(placement.patience, tuning.MIGRATION_INTERVAL_S)
     # By link, the first and the latest time at which its verifier was found too slow.
     balance.uneven = {link: seen for link, seen in balance.uneven.items() if link in by_link and now <= seen[1] + gap_s}
     for link, sessions in by_link.items():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
 from dataclasses import dataclass, field
 from math import inf
 
@@ -11,7 +10,6 @@ from dsdproto._scheduler.draft_head import DraftHeadStats
 from dsdproto._scheduler.estimates import Ratio
 from dsdproto.effects import LOCAL_NEAR, LinkUp
 from dsdproto.policy._draft_speedup import Pace
-from dsdproto.policy._drafter_backoff import MarginalGain
 from dsdproto.policy.cost import CostModel
 from dsdproto.registry import Role
 from dsdproto.roles.leader.session import Session
@@ -30,7 +28,7 @@ class Peer:
     """whether drafts speed up its verifier (clause L-19), from the latest session with only the cluster's drafters"""
     load: Capacity | None = None
     """the load that its verifier last reported (clause C-15)"""
-    worth: MarginalGain | None = None
+    is_paused: bool | None = None
     """whether its drafter is paused (clause L-21), from the latest session with only the cluster's drafters"""
     drafts_with: str | None = None
     """its drafter's model, if that differs from the one in its HELLO (clause D-20)"""
@@ -40,15 +38,10 @@ class Peer:
     """the target that ``cost`` and ``pace`` refer to"""
     others: dict[str, tuple[CostModel | None, Pace | None]] = field(default_factory=dict)
     """``cost`` and ``pace`` of its other targets, by name"""
-    teams: dict[Hashable, object] = field(default_factory=dict)
-    sharing: object = None
-    """both unused, and kept for programs written against 0.4.0: see ``Leader.planners``"""
     heads: dict[str, DraftHeadStats] = field(default_factory=dict)
     """statistics of its draft head, by target"""
     foreign_sessions: int = 0
     """sessions of other leaders at its verifier, as of its last CAPACITY"""
-    foreign_since: float = -inf
-    """unused, and kept for programs written against 0.6.0"""
     draft_failed: bool = False
     """its latest draft channel ended with ERROR, from either side"""
     probed_s: float = inf

@@ -65,10 +65,9 @@ from dsdproto.roles.leader import (
     workers,
 )
 from dsdproto.roles.leader.links import Peer
-from dsdproto.roles.leader.old_names import OldNames
 from dsdproto.roles.leader.rounds import Outcome, advance_for, ask, plan_round, record_of, take_proposal, take_verdict
 from dsdproto.roles.leader.session import DrafterHandle, InFlight, Session, TakeOver, VerifierHandle
-from dsdproto.roles.leader.state import ChannelOwner, unexpected
+from dsdproto.roles.leader.state import ChannelOwner, LeaderState, unexpected
 from dsdproto.wire.messages import (
     Assigned,
     Attached,
@@ -91,10 +90,8 @@ _SCHEDULE = ("schedule", b"")
 
 
 @dataclass(slots=True)
-class Leader(OldNames):
+class Leader(LeaderState):
     """``handle(event, now) -> effects`` for the leader role of one node.
-
-    Its fields come from ``LeaderState``, by way of ``OldNames``, which adds the attribute names of earlier releases.
 
     :param open_channel: returns a new channel number on a link (``NodeMachine.channel``).
     """
@@ -372,11 +369,6 @@ class Leader(OldNames):
         due, self.due = self.due, {}
         for session in due.values():
             self._next_round(session, now)
-
-    def next_round(self, session: Session, now: float, effects: list[Effect]) -> None:
-        """Start the next round and append its effects to ``effects``. Kept for programs that predate :attr:`out`."""
-        self._next_round(session, now)
-        effects += self.taken()
 
     def _next_round(self, session: Session, now: float) -> None:
         """Send the next VERIFY, if the session is ready for it."""

@@ -18,7 +18,7 @@ from dsdproto.policy.lag import LagEstimator
 from dsdproto.policy.windows import Adaptive, WindowPolicy
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import Feature, Finish
-from dsdproto.trie import DraftTrie, Source, Subtree, Waste
+from dsdproto.trie import DraftTrie, Subtree, Waste
 from dsdproto.wire.messages import Assigned, Block, Contract, DrafterEntry, Stats, Stretch
 
 MAX_DRAFTER_NUMBER = 255
@@ -121,8 +121,6 @@ class DraftingState:
     lookup: Lookup | None = None
     lookup_number: int = 0
     """drafter number of the n-gram lookup"""
-    planned: bool = False
-    """unused, and kept for programs written against 0.6.0"""
 
     @property
     def mode(self) -> Mode | None:
@@ -190,16 +188,6 @@ class DrafterHandle:
         """Whether the drafter is paused, that is, its last flow-control credit was 0."""
         return self.last_sent[0] == 0
 
-    @property
-    def told(self) -> tuple[int, int]:
-        """The earlier name of :attr:`last_sent`."""
-        return self.last_sent
-
-    @property
-    def untold(self) -> tuple[int, tuple[int, ...]]:
-        """The earlier name of :attr:`unsent`."""
-        return self.unsent
-
 
 @dataclass(frozen=True, slots=True)
 class HeadDraft:
@@ -207,8 +195,6 @@ class HeadDraft:
 
     token: int
     score: int
-    sources: list[Source] = field(default_factory=list)
-    """unused; accepted for programs written against 0.8.0"""
 
 
 @dataclass(slots=True)

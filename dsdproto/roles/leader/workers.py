@@ -15,11 +15,15 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import DetachReason, DismissReason, ErrorCode, Feature, Role, Scope
 from dsdproto.roles.leader import _failover, _local_drafts, ending, shared_prefixes
 from dsdproto.roles.leader._context_limits import is_outgrowing
-from dsdproto.roles.leader._drafting import all_paused as all_paused
-from dsdproto.roles.leader._drafting import limits, pause_contending, plan, restore_lag
-from dsdproto.roles.leader._drafting import record_contributions as record_contributions
-from dsdproto.roles.leader._gains import compare as compare  # Version 0.3.0 had all "as" names here.
-from dsdproto.roles.leader._gains import planner_for
+from dsdproto.roles.leader._drafting import (
+    limits,
+    pause_contending,
+    plan,
+    restore_lag,
+)
+from dsdproto.roles.leader._gains import (
+    planner_for,
+)
 from dsdproto.roles.leader._worker_selection import (
     assign_for,
     bind_target,
@@ -30,10 +34,8 @@ from dsdproto.roles.leader._worker_selection import (
     sources_of,
     supports_contract,
 )
-from dsdproto.roles.leader.rounds import COMPARISON_RATIO as COMPARISON_RATIO
 from dsdproto.roles.leader.rounds import Outcome, advance_for
-from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER as MAX_DRAFTER_NUMBER
-from dsdproto.roles.leader.session import DrafterHandle, Session, TargetInfo, VerifierHandle
+from dsdproto.roles.leader.session import MAX_DRAFTER_NUMBER, DrafterHandle, Session, TargetInfo, VerifierHandle
 from dsdproto.roles.leader.shared_prefixes import drafter_domain
 from dsdproto.roles.leader.state import ChannelOwner, LeaderState
 from dsdproto.wire.groups import join_group
@@ -320,7 +322,7 @@ def attached(leader: LeaderState, session: Session, seat: DrafterHandle, model: 
         return
     link = seat.key[0]
     seat.entry = session.entries[seat.entry.number] = replace(seat.entry, model=model)
-    leader.links[link].drafts_with, leader.links[link].worth = model, None
+    leader.links[link].drafts_with, leader.links[link].is_paused = model, None
     restore_lag(leader, session, seat)
 
 

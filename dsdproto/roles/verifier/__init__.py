@@ -23,8 +23,9 @@ not depend on the verifier, and can be read on their own.
 =================== ===============================================================================================
 """
 
+from dsdproto.roles.verifier._prefix_cache.tiers import FORGET
 from dsdproto.roles.verifier.config import VerifierConfig, VerifierCounters
 from dsdproto.roles.verifier.machine import Verifier
-from dsdproto.roles.verifier.state import BEGIN, FORGET
+from dsdproto.roles.verifier.state import BEGIN
 
 __all__ = ["BEGIN", "FORGET", "Verifier", "VerifierConfig", "VerifierCounters"]

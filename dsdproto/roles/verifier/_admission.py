@@ -168,7 +168,3 @@ class AdmissionQueue(Generic[S]):
         place = self.admission.place(guest)
         guest.told = (now, place, guest.progress)
         effects.append(Send(*guest.key, Progress(place=place, computed=guest.progress)))
-
-
-Lobby = AdmissionQueue  # its earlier name
-Guest = WaitingSession  # its earlier name

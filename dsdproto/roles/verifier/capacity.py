@@ -92,6 +92,3 @@ def _differ(one: Capacity, other: Capacity) -> bool:
     """Return whether the difference between two reports is worth sending."""
     utilization_changed = abs((one.busy or 0) - (other.busy or 0)) >= MIN_UTILIZATION_CHANGE * FULL_UTILIZATION
     return utilization_changed or (one.sessions, one.room) != (other.sessions, other.room)
-
-
-Herald = CapacityAnnouncer  # its earlier name

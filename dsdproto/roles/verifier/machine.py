@@ -40,11 +40,9 @@ from dsdproto.effects import Computed, Effect, Event, Key, LinkDown, LinkUp, Rec
 from dsdproto.errors import PeerError
 from dsdproto.registry import ErrorCode, Scope
 from dsdproto.roles.verifier import jobs, leaving, requests, results
-from dsdproto.roles.verifier._admission import PREFILL_DONE, AdmissionQueue
+from dsdproto.roles.verifier._admission import PREFILL_DONE
 from dsdproto.roles.verifier._pipeline_run import PIPELINE
-from dsdproto.roles.verifier.capacity import CapacityAnnouncer
 from dsdproto.roles.verifier.grammars import GRAMMAR
-from dsdproto.roles.verifier.session import Session
 from dsdproto.roles.verifier.state import BEGIN, VerifierState
 from dsdproto.wire.messages import Assign, Capacity, Error, Follow, Followed, Release, Verify
 
@@ -52,16 +50,6 @@ from dsdproto.wire.messages import Assign, Capacity, Error, Follow, Followed, Re
 @dataclass(slots=True)
 class Verifier(VerifierState):
     """``handle(event, now) -> effects`` for the verifier role of one node."""
-
-    @property
-    def lobby(self) -> AdmissionQueue[Session]:
-        """The earlier name of :attr:`queue`."""
-        return self.queue
-
-    @property
-    def herald(self) -> CapacityAnnouncer:
-        """The earlier name of :attr:`announcer`."""
-        return self.announcer
 
     def handle(self, event: Event, now: float) -> list[Effect]:
         """Process one event and return its effects. ``now`` is in seconds. A peer's misbehavior never raises."""

@@ -145,11 +145,6 @@ class Session:
         return self.continuation[self.grown : self.grown + count - 1]
 
     @property
-    def front(self) -> tuple[Key, int] | None:
-        """The earlier name of :attr:`shared`."""
-        return self.shared
-
-    @property
     def scope(self) -> bytes:
         """The salt of its KV block hashes: its cache isolation domain, or else its own digest (clause ST-14)."""
         return self.domain or self.chain.digest_at(0)

@@ -16,7 +16,6 @@ from dsdproto.roles.verifier._assistant import Assistant
 from dsdproto.roles.verifier._pipeline import Pipeline
 from dsdproto.roles.verifier._prefix_cache.downloads import Exchange
 from dsdproto.roles.verifier._prefix_cache.memory import PrefixReuse
-from dsdproto.roles.verifier._prefix_cache.tiers import FORGET as FORGET
 from dsdproto.roles.verifier._prefix_cache.tiers import Tiers
 from dsdproto.roles.verifier._probes import Probe
 from dsdproto.roles.verifier.capacity import CapacityAnnouncer

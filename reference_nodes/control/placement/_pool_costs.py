@@ -46,7 +46,7 @@ class PoolCosts:
         self._machines = {each.id: each for each in machines}
         self.fits = {name: fit for name, each in self._machines.items() if (fit := pool_fit(each, layers))}
         """what each machine could contribute; those that join no pool are absent"""
-        # A member of 0.10.0 ignores links, and the others must reach its plan.
+        # A member without `row_bytes` ignores links, and the others must reach its plan (clause PL-16).
         sizes = [fit.row_bytes or 0 for fit in self.fits.values()]
         self._row_bytes = max(sizes) if sizes and all(sizes) else 0
 

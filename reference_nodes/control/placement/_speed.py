@@ -46,8 +46,8 @@ class Speed:
     seconds: float | None = None
     _slowdown: float | None = None
 
-    def measured(self, seconds: float, now: float = 0.0) -> None:
-        """Record a measurement or a forecast. ``now`` is ignored, and exists for callers of earlier versions."""
+    def measured(self, seconds: float) -> None:
+        """Record a measurement or a forecast."""
         seconds = max(seconds, MIN_FORWARD_S)
         if self.seconds is None or max(seconds / self.seconds, self.seconds / seconds) > MIN_REPORTED_CHANGE:
             self.seconds = seconds

@@ -7,7 +7,7 @@ import re
 from starlette.requests import Request as Http
 from starlette.responses import Response
 
-from reference_nodes._local.text_files import TextError, decode
+from dsdpmodels.files._text import TextError, decode
 from reference_nodes.http._asgi import ClientGone, compact, read_body
 from reference_nodes.http._errors import ApiError
 

@@ -20,8 +20,9 @@ from typing import TYPE_CHECKING, Any
 from markdown_it.token import Token
 
 from reference_nodes.http.chat._measure import estimate_json_bytes, loses_text, text_fragments
+from reference_nodes.http.chat._reader import reader
 from reference_nodes.http.chat.formulas import UNFINISHED
-from reference_nodes.http.chat.trees import Source, Tree, reader, trees
+from reference_nodes.http.chat.trees import Source, Tree, trees
 
 if TYPE_CHECKING:
     from reference_nodes.http.chat._parser_process import ParserProcess
@@ -41,8 +42,6 @@ THROTTLE_LENGTH = 4000
 """Characters after which a block that cannot be split is no longer reparsed for every word."""
 REPARSE_GROWTH_DIVISOR = 16
 """Such a block is reparsed once it has grown by its length divided by this."""
-SLOW_LENGTH = 3000
-"""Characters beyond which parsing is too slow to run on the event loop."""
 SLOW_SECONDS = 0.1
 """After a parse this slow, even a short text must grow that much first, because other responses have to wait."""
 MAX_CHARACTERS = 1 << 18
@@ -139,10 +138,6 @@ class IncrementalMarkdown:
         number = len(self.units)
         self.units.append((number - len(self._unread) + 1, ["p"], ["span", [at, text]]))
         return number
-
-    def takes_long(self, text: str) -> bool:
-        """Return whether :meth:`push` with this text is slow enough to need a thread."""
-        return len(self._tail.text) + len(text) > SLOW_LENGTH
 
     def finish(self) -> int | None:
         """Reparse the complete text, unless it is too long. The return value is as for :meth:`push`."""

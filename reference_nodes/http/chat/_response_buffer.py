@@ -22,7 +22,8 @@ from reference_nodes.http._generation import with_keepalive
 from reference_nodes.http.chat._incremental_markdown import IncrementalMarkdown, Unit, units_of
 from reference_nodes.http.chat._parser_process import STREAM_PARSER
 from reference_nodes.text._output_decoder import pieces_of
-from reference_nodes.text._response import ResponseStream, TextDelta
+from reference_nodes.text._response import ResponseStream
+from reference_nodes.text._session_stream import TextDelta
 from reference_nodes.text._wait_status import waiting_text
 from reference_nodes.text.parsing import Kind
 

@@ -10,11 +10,8 @@ import trio
 
 from reference_nodes.http._errors import ApiError
 from reference_nodes.http._generation import catch_api_error
-from reference_nodes.http.chat._context_usage import fit
 from reference_nodes.http.chat._response_buffer import ResponseBuffer
 from reference_nodes.running import Node
-from reference_nodes.text.catalogue import Target
-from reference_nodes.text.request import Request
 
 log = logging.getLogger("dsdp.http")
 
@@ -123,10 +120,3 @@ async def _run(buffer: ResponseBuffer, work: Callable[[], Awaitable[None]]) -> N
     except Exception:
         log.exception("internal error while generating a response")
         buffer.end(ApiError(500, "Internal server error. See the server log.", code="internal"))
-
-
-async def continuation_request(target: Target, request: Request, text: str) -> Request:
-    """Return a request that continues a response beginning with ``text``. Raises RequestError."""
-    if not text:
-        return request
-    return (await fit(target, request, text))[0]

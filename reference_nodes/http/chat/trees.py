@@ -15,7 +15,6 @@ from typing import Any
 from markdown_it.token import Token
 
 from reference_nodes.http.chat._highlighting import highlight
-from reference_nodes.http.chat._reader import reader as reader
 from reference_nodes.http.chat.formulas import BLOCK, INLINE, formula
 
 Tree = str | list[Any]

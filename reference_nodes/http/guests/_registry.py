@@ -13,8 +13,9 @@ from pathlib import Path
 
 import trio
 
+from dsdpmodels.disk import from_json
+from dsdpmodels.files._text import read_text
 from dsdproto.identity import guest_id
-from reference_nodes._local.text_files import from_json, read
 from reference_nodes.config import ConfigError
 from reference_nodes.http._errors import ApiError, invalid
 from reference_nodes.network._guests import MAX_GUESTS
@@ -123,7 +124,7 @@ def _visible(name: str) -> str:
 
 def _read(path: Path) -> list[Guest]:
     try:
-        listed = from_json(read(path))["guests"]
+        listed = from_json(read_text(path))["guests"]
         return [Guest(bytes.fromhex(each["id"]), str(each["name"]), int(each["since"])) for each in listed]
     except FileNotFoundError:
         return []

@@ -8,8 +8,9 @@ from typing import Any
 
 from reference_nodes.http._openai_responses import StreamState, event
 from reference_nodes.http.api import ResponseEncoder
-from reference_nodes.http.tools import Call, verbatim
+from reference_nodes.http.tools import verbatim
 from reference_nodes.text._response import ResponseStream
+from reference_nodes.text.parsing import Call
 
 # Anthropic's schema requires these fields, even where they are null.
 NOT_STOPPED = dict.fromkeys(("stop_reason", "stop_sequence", "stop_details", "container"))

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from dsdpmodels.files._names import LATEST as LATEST
 from reference_nodes.http._errors import invalid
 from reference_nodes.http.fields import Fields, agreed
 from reference_nodes.http.logprobs import read_logprobs

@@ -10,8 +10,9 @@ from typing import Any
 from reference_nodes.http._asgi import compact
 from reference_nodes.http.api import ResponseEncoder
 from reference_nodes.http.logprobs import chat_logprobs
-from reference_nodes.http.tools import Call, verbatim
+from reference_nodes.http.tools import verbatim
 from reference_nodes.text._response import ResponseStream
+from reference_nodes.text.parsing import Call
 
 
 def line(document: dict[str, Any]) -> bytes:

@@ -87,11 +87,6 @@ def model_routes(service: Service) -> list[Route]:
     ]
 
 
-async def listed_name(service: Service, name: str | None) -> str | None:
-    """Return the name under which a model is listed. Kept for programs written against 0.8.0."""
-    return await service.catalogue.served_name(name)
-
-
 def _abilities(service: Service, target: Target) -> list[str]:
     vocabulary = target.vocabulary
     able = {

@@ -12,8 +12,9 @@ from reference_nodes.http._openai_responses import StreamState, event
 from reference_nodes.http.api import ResponseEncoder
 from reference_nodes.http.logprobs import chat_logprobs
 from reference_nodes.http.responses._echo import echoed_fields
-from reference_nodes.http.tools import Call, arguments_of, verbatim
+from reference_nodes.http.tools import arguments_of, verbatim
 from reference_nodes.text._response import ResponseStream
+from reference_nodes.text.parsing import Call
 
 LARGE_FIELDS = ("instructions", "metadata", "text", "tools")
 """Echoed fields for which keep-alive events have the defaults."""

@@ -12,10 +12,11 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
+from dsdpmodels.files._json_pointer import resolve
 from reference_nodes.text._formats import NON_JSON_FORMATS
 from reference_nodes.text._patterns import Unenforceable, to_full_match
 from reference_nodes.text.errors import RequestError
-from reference_nodes.text.keywords import resolve, schemas_in
+from reference_nodes.text.keywords import schemas_in
 
 from ._formats import PYTHON, CallFormat
 from ._rules import ANY, Rules, either, regex

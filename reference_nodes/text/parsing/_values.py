@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from reference_nodes.text.keywords import resolve
+from dsdpmodels.files._json_pointer import resolve
 
 from ._cursor import SPACE, Cursor, ParseStep, Sink
 from ._formats import JSON, PYTHON, Notation

@@ -15,7 +15,7 @@ import trio
 
 import dsdp
 from dsdpmodels import _engine_selection
-from dsdpmodels.compute import NO_GPU, PACKING, PACKING_CLASS
+from dsdpmodels.compute import NO_GPU, PACKING_CLASS
 from dsdproto.registry import Role
 from reference_nodes.cli.main import main
 from reference_nodes.client import open_session
@@ -150,7 +150,7 @@ def test_the_receipt_chooses_the_packing_version(model: str, tmp_path: Path, mon
 
     trio.run(collect_receipts)
     assert PACKING_CLASS in file.read_text("utf-8")
-    monkeypatch.setenv(PACKING, "1")
+    monkeypatch.setattr("dsdpmodels.own._loader.LATEST_PACKING", 1)
     assert main(["check", str(file), "--model", f"{model}:q4", "--home", str(tmp_path)]) == 0
 
 

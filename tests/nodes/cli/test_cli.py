@@ -17,17 +17,18 @@ import trio
 from dsdproto.registry import Finish, Role
 from dsdproto.wire.messages import DrafterEntry, Stats
 from dsdpsystem._install import install_command
-from reference_nodes._display.progress import say
+from reference_nodes._display.progress import Progress, print_if_quiet, say
 from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.cli import local, options
 from reference_nodes.cli.local import Wire, cores_each, draft_names, members_for, usual_drafters
 from reference_nodes.cli.main import COMMANDS, main, make_parser, show_anything
-from reference_nodes.cli.options import Prompt, UsageError, read_prompts, sampling_of
-from reference_nodes.cli.output import RESET, Painter, Progress, colours_wanted, figures, say_in_silence, table
+from reference_nodes.cli.options import sampling_of
+from reference_nodes.cli.output import RESET, Painter, colours_wanted, figures, table
 from reference_nodes.cli.packages import missing_text
 from reference_nodes.cli.processes import tail
-from reference_nodes.cli.run_command import Shower
+from reference_nodes.errors import UsageError
 from reference_nodes.text._session_stats import Generation, drafter_list, summary
+from reference_nodes.text.prompt_files import Prompt, read_prompts
 from reference_nodes.text.vocabulary import Vocabulary
 
 TEST_MODEL = "tm-1:v=512,s=7"
@@ -388,10 +389,7 @@ def test_text_is_coloured_by_who_proposed_it(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.delenv("NO_COLOR", raising=False)
     monkeypatch.setenv("FORCE_COLOR", "1")
     out = io.StringIO()
-    shower = Shower(Vocabulary(TEST_MODEL), Painter(out))
-    shower((11, 12, 13), bytes([0, 1, 2]))
-    shower.finish()
-    assert shower.text == "11 12 13"
+    Painter(out).say([("11", 0), (" 12", 1), (" 13", 2)])
     plain, first, second = out.getvalue().split(" 1")
     assert plain == "11\x1b[32m"
     assert first == f"2{RESET}\x1b[36m"
@@ -458,8 +456,8 @@ def test_periodic_logs_do_not_interrupt_a_progress_bar(
     for seconds in (1, 9, 11):
         progress("downloading", 1, 2)
         now[0] += seconds
-        say_in_silence(f"{seconds} s")
-    say_in_silence("and again")
+        print_if_quiet(f"{seconds} s")
+    print_if_quiet("and again")
     assert capsys.readouterr().err == "11 s\n"
 
 

@@ -25,7 +25,6 @@ from reference_nodes.cli._details import with_details
 from reference_nodes.cli._response_display import document, summary_text
 from reference_nodes.cli.main import main
 from reference_nodes.cli.output import Painter
-from reference_nodes.cli.status_command import overview_text
 from reference_nodes.client import open_session
 from reference_nodes.control.placement import GRACE, ModelCapacity
 from reference_nodes.network._known_addresses import KnownAddresses, save_known
@@ -36,6 +35,7 @@ from reference_nodes.trust import create_identity
 from reference_nodes.trust.certificates import utc_now
 from reference_nodes.trust.members import Member, remember
 from reference_nodes.trust.revoked import revoke
+from tests.nodes.cli.status_text import overview_text
 from tests.nodes.control.up_cluster import Swarm, in_swarm
 from tests.support.live_nodes import (
     PROMPT,

@@ -15,9 +15,10 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.frames import encode_frame
 from dsdproto.wire.messages import Error, Hello
+from dsdpsystem._network import firewall_hint
 from reference_nodes import trust
 from reference_nodes.cli import diagnose as doctor
-from reference_nodes.cli.diagnose import Severity, check_interfaces, check_multicast, diagnose, firewall_hint, probe
+from reference_nodes.cli.diagnose import Severity, check_interfaces, check_multicast, diagnose, probe
 from reference_nodes.network import tls
 from reference_nodes.network.discovery import announce, open_multicast
 from reference_nodes.network.interfaces import Interface, choose_interfaces

@@ -18,8 +18,8 @@ from dsdpmodels.embedding import find_model, stored_models
 from dsdpmodels.files import ollama_models
 from dsdpmodels.files._hub.cache import ALIASES
 from dsdpmodels.files._model_name import ModelName
-from dsdpmodels.files._served_names import alias, remember, served_name
-from dsdpmodels.files._store import canonical_name
+from dsdpmodels.files._served_names import alias, remember
+from dsdpmodels.files._store import canonical_name, served_name
 from dsdpmodels.files.models_store import Q4, locate, meant
 from dsdpmodels.files.tokens import vocabulary_of
 from dsdpmodels.loading import load_target

@@ -125,18 +125,16 @@ def test_explicit_default_overrides_saved_option(machine: Machine) -> None:
     assert machine.saved_options() == {"audit": 0.0} and "now saved     --audit 0.0\n" in machine.output
 
 
-def test_the_former_name_of_assist_prefill_works_everywhere(machine: Machine) -> None:
-    assert machine.up("--read-prompts").read_prompts and machine.saved_options() == {"assist-prefill": True}
+def test_a_saved_read_prompts_key_means_assist_prefill(machine: Machine) -> None:
     for argv, after in (
         ([], {"read-prompts": True}),
         (["--assist-prefill"], {"assist-prefill": True}),
         (["--forget", "assist-prefill"], {}),
-        (["--forget", "read-prompts"], {}),
     ):
         machine.file.write_text("read-prompts = true\n")
         args = machine.up(*argv)
         assert machine.saved_options() == after and args.read_prompts == bool(after)
-        assert args.kept["options"] == ({"assist-prefill": True, "read-prompts": True} if after else {})
+        assert args.kept["options"] == ({"assist-prefill": True} if after else {})
 
 
 def test_a_key_is_never_shown(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ import trio
 
 from dsdproto.effects import Computed
 from dsdproto.registry import ErrorCode, Role
-from reference_nodes.client import MAX_RECONNECTS
+from reference_nodes._recovery import MAX_RECONNECTS
 from reference_nodes.control.placement import AGREE, GRACE, ModelCapacity
 from reference_nodes.http.requests import read_completion
 from reference_nodes.network import tls
@@ -17,7 +17,8 @@ from reference_nodes.network.tls_stream import TlsStream
 from reference_nodes.node import open_node
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.text._reload import find_leader
-from reference_nodes.text._response import TextDelta, open_answer
+from reference_nodes.text._response import open_answer
+from reference_nodes.text._session_stream import TextDelta
 from reference_nodes.text.catalogue import Catalogue
 from tests.nodes.control.up_cluster import CLOCK_STEP_S, in_swarm, slow_down
 from tests.support.live_nodes import TARGET, reset, target_only

@@ -87,11 +87,12 @@ def settled_status(first, num_nodes, is_pooled):
         is_agreed = all(each == claims[0] for each in claims) and len(sections[0]["elsewhere"]) == num_nodes - 1
         # The model is so small that every node without pinned roles loads it.
         is_final = all(
-            each["facts"]["fixed"] or (each["facts"]["holds"] and each["facts"]["ready"]) for each in sections
+            each["placement"]["pinned"] or (each["placement"]["holds"] and each["placement"]["ready"])
+            for each in sections
         )
         if is_pooled:
             is_final = all(each["pool"] and each["pool"]["ready"] for each in sections)
-        is_idle = not any(each["doing"] or each["facts"]["room"] is None for each in sections)
+        is_idle = not any(each["doing"] or not each["placement"]["probed"] for each in sections)
         return is_agreed and is_final and is_idle and (claims[0] or sections[0]["trouble"]) and sections[0]
 
     return until(settled)

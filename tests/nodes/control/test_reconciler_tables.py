@@ -15,7 +15,7 @@ from dsdproto.wire import messages as m
 from reference_nodes.control import _events as e
 from reference_nodes.control import _status
 from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, RoleAssignment
-from reference_nodes.control._cluster_view import id_text, to_wire
+from reference_nodes.control._cluster_view import ALL, id_text, to_wire
 from reference_nodes.control._model_register import DesiredModel, ModelRegister
 from reference_nodes.control._reconciler import Reconciler
 from reference_nodes.control._roles import assign_roles
@@ -37,7 +37,7 @@ VOTER_STATE = SavedState(RoleAssignment((Role.VOTER,), None, None, ""), asked={}
 HANGS = object()  # Marks a request that never completes.
 
 
-def model(name, role=Role.VERIFIER, span=e.ALL):
+def model(name, role=Role.VERIFIER, span=ALL):
     return e.Model(e.Source(name, name), role, span, vocabulary=_offer(role, name, 0).vocabulary_digest)
 
 
@@ -56,7 +56,7 @@ def make_peer(desired, previous=None, abandoned=0, *, serves=False, loads=False)
         desired=to_wire(desired),
         previous=previous and to_wire(previous),
         abandoned=abandoned,
-        holds=e.ALL if serves or loads else None,
+        holds=ALL if serves or loads else None,
         ready=int(not loads),
         room=m.MemoryFit(whole=0, head=0, stage=0),
         **dict.fromkeys(("follows", "layers", "keeps"), 1),

@@ -12,9 +12,8 @@ import trio
 
 from dsdpmodels.base import ModelError
 from dsdpmodels.compute import Compute
-from dsdproto.registry import CommitProfile, Feature, Role
+from dsdproto.registry import CommitProfile, Role
 from dsdproto.wire import messages
-from reference_nodes import assembly
 from reference_nodes.client import open_session
 from reference_nodes.control import _controller, _runner, _targets
 from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, USER_CHOICE_REASON
@@ -27,9 +26,9 @@ from reference_nodes.control._runner import Runner
 from reference_nodes.control._saved_state import load_state
 from reference_nodes.control.placement import AGREE, GRACE, SETTLE, ModelCapacity
 from reference_nodes.network import _keep_alive
-from reference_nodes.network._legacy_reports import to_facts
 from reference_nodes.node import NodeConfig, open_node
-from reference_nodes.text.catalogue import Catalogue, announced_targets
+from reference_nodes.text._on_demand import announced_targets
+from reference_nodes.text.catalogue import Catalogue
 from reference_nodes.text.errors import RequestError
 from reference_nodes.trust import renew_identity
 from reference_nodes.trust.authority import issue
@@ -405,9 +404,8 @@ async def test_leader_role_stays_while_it_is_in_use(swarm: Swarm) -> None:
     assert await one.models.change(roles=roles)
 
 
-@pytest.mark.parametrize("released", [False, True], ids=["report", "status"])
 @pytest.mark.parametrize("limited", [False, True], ids=["member", "limited"])
-def test_only_a_member_with_all_roles_changes_the_model(tmp_path, monkeypatch, limited: bool, released: bool) -> None:
+def test_only_a_member_with_all_roles_changes_the_model(tmp_path, monkeypatch, limited: bool) -> None:
     @in_swarm
     async def run(swarm: Swarm) -> None:
         one, testbed = await swarm.up(), swarm.testbed
@@ -416,12 +414,9 @@ def test_only_a_member_with_all_roles_changes_the_model(tmp_path, monkeypatch, l
             spki = spki_of(identity.key.public_key())
             identity = renew_identity(identity, issue(testbed.cluster, spki, "low", roles=frozenset({Role.DRAFTER})))
         claim = replace(one.node.placement, desired=messages.DesiredModel(stamp=1 << 40, name=SECOND_MODEL), holds=None)
-        if released:
-            features = assembly.features_of
-            monkeypatch.setattr(assembly, "features_of", lambda *x: tuple(set(features(*x)) - {Feature.PLACEMENT}))
         config = NodeConfig((Role.DRAFTER,), identity, draft="ngram", draft_for=TARGET, peers=(one.node.address,))
         async with open_node(config) as other:
-            other.placement, other.upkeep = claim, Mock(document=lambda: {"facts": to_facts(claim)})
+            other.placement = claim
             await trio.sleep(AGREE)
             assert [bool(peer.report) for peer in one.state.snapshot.peers] == [True]
             assert one.state.model == (TARGET if limited else SECOND_MODEL)
@@ -442,14 +437,14 @@ async def test_a_better_draft_model_takes_over_and_is_saved(swarm: Swarm, monkey
 
 
 @in_swarm
-async def test_idle_machines_send_no_reports_and_ask_for_no_status(swarm: Swarm) -> None:
+async def test_idle_machines_send_no_reports(swarm: Swarm) -> None:
     members = [await swarm.up(why=USER_CHOICE_REASON) for _ in range(3)]
     await trio.sleep(SETTLE)
     links = [link for member in members for link in member.node.links_to()]
     before = [member.node.peers.wire_bytes()[1] for member in members]
     await trio.sleep(20)
     sent = [member.node.peers.wire_bytes()[1] - count for member, count in zip(members, before, strict=True)]
-    assert len(links) == 6 and not any(link.status_requests for link in links)
+    assert len(links) == 6
     assert max(sent) / 2 / 20 < 300, "bytes per second on one link"
 
 

@@ -9,6 +9,7 @@ from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from reference_nodes.config import NodeConfig
 from reference_nodes.control import _events as e
+from reference_nodes.control._cluster_view import ALL
 from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._sharing import Sharing, consent_given, save_consent
@@ -51,7 +52,7 @@ def test_only_a_new_choice_is_consent(tmp_path, options, configured, agreed):
 
 def make_weights_lookup(directory, settings, location, *roles):
     state = NodeState("me", settings, SavedState())
-    state.models = [e.Model(e.Source(location, "my"), role, e.ALL, 0, b"") for role in roles]
+    state.models = [e.Model(e.Source(location, "my"), role, ALL, 0, b"") for role in roles]
     node = SimpleNamespace(weights=WeightsServer())
     Sharing(directory, ()).attach(node, state)
     return node.weights.lookup

@@ -10,9 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdproto.registry import Role
-from reference_nodes.control._assignment import MAX_DRAFTS, Costs, DraftCost, RoleAssignment, decide, speedup
+from reference_nodes.control._assignment import Costs, RoleAssignment, decide
 from reference_nodes.control._draft_results import DraftResults
-from reference_nodes.control._saved_state import FILE, SavedState, load_state, save_draft_model, save_state
+from reference_nodes.control._saved_state import FILE, SavedState, load_state, save_state
+from reference_nodes.draft_models import MAX_DRAFTS, DraftCost, speedup
 
 # DraftCost(acceptance rate, seconds per draft token).
 NGRAM, SMALL = DraftCost(0.1, 1e-5), DraftCost(0.84, 0.005)
@@ -68,8 +69,6 @@ def test_measurements_are_saved(tmp_path: Path) -> None:
     state = SavedState(assignment, ("10.0.0.1:7171",), found)
     save_state(tmp_path, state)
     assert load_state(tmp_path) == state
-    save_draft_model(tmp_path, found, "ngram")
-    assert load_state(tmp_path) == replace(state, part=replace(assignment, draft_model="ngram"))
     for damaged in ("", "[]", '{"v": 9}', '{"v": 1, "part": {"roles": ["king"]}, "peers": []}'):
         (tmp_path / FILE).write_text(damaged)
         assert load_state(tmp_path) == SavedState()

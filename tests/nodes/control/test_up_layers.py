@@ -14,7 +14,7 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import fitting, name_of
 from dsdproto.registry import Role
-from dsdproto.wire.messages import HeadReport, PeerReport
+from dsdproto.wire.messages import HeadReport, ModelOffer, PeerReport
 from reference_nodes.cli.main import make_parser
 from reference_nodes.cli.options import home_of
 from reference_nodes.control import _initial_roles
@@ -34,10 +34,19 @@ from reference_nodes.control._settings import UpSettings
 from reference_nodes.network._peer_reports import Peer
 from tests.support.live_nodes import TARGET, in_trio
 from tests.support.tiny_llama import SMALL, free_memory, write_model
-from tests.support.wire_samples import HELLO
+from tests.support.wire_samples import HELLO, sample
+
 
 # The status of a pipeline head that holds layers 0 to 5 of the 16-layer test model.
-HEAD_STATUS = {"group": {"model": "tm-1:v=512,s=7", "here": [0, 6]}}
+def head_peer(model, own, layers=16, others=(), complete=0):
+    return Peer(
+        HELLO, PeerReport(head=HeadReport(model=model, layers=layers, own=own, complete=complete, others=others))
+    )
+
+
+def stage_peer(model, layers):
+    offer = replace(sample(ModelOffer), role=int(Role.STAGE), name=model, layers=layers)
+    return Peer(replace(HELLO, models=(offer,)), PeerReport())
 
 
 @pytest.mark.parametrize(
@@ -57,13 +66,12 @@ def test_missing_layers_come_first_then_a_spare(
 
 
 def test_reports_apply_only_to_their_model() -> None:
-    files = locate("tm-1:v=512,s=7")
-    other = {"stage": {"model": "tm-1:v=4096,s=0", "layers": [6, 9]}}
+    model = "tm-1:v=512,s=7"
+    files, head = locate(model), head_peer(model, 6)
     assert layers_here(files, []) is None
-    assert layers_here(files, [HEAD_STATUS, other, {"error": {}}]) == "6:16"
-    assert layers_here(files, [HEAD_STATUS, {"stage": {"model": "tm-1:v=512,s=7", "layers": [6, 9]}}]) == "9:16"
-    report = {"group": HEAD_STATUS["group"] | {"elsewhere": [[6, 8], [8, 11]]}}
-    assert layers_here(files, [report]) == "11:16", "a head also reports the layers of its stages"
+    assert layers_here(files, [head, stage_peer("tm-1:v=4096,s=0", (6, 9)), Peer(HELLO, None)]) == "6:16"
+    assert layers_here(files, [head, stage_peer(model, (6, 9))]) == "9:16"
+    assert layers_here(files, [head_peer(model, 6, others=(6, 8, 8, 11))]) == "11:16", "a head reports its stages"
 
 
 def test_layers_fit_as_far_as_memory_goes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,7 +140,7 @@ def test_a_peer_cannot_make_a_newcomer_load_a_path_or_a_limited_peers_model(smal
     assert assign_missing_layers(head(TARGET, False), None, Compute(), print).layers == "8:16"
     assert assign_missing_layers(head(TARGET, True), None, Compute(), print) is None
     assert assign_missing_layers(head(small_memory, False), None, Compute(), print).roles == (Role.VOTER,)
-    assert assign_missing_layers([{"group": "second floor"}], None, Compute(), print) is None
+    assert assign_missing_layers([Peer(HELLO, None)], None, Compute(), print) is None
 
 
 @in_trio
@@ -149,14 +157,14 @@ async def test_read_prompts_overrides_a_trial_that_chose_verifying(tmp_path, mon
 
 
 def test_idle_machine_holds_spare_layers(small_memory: str) -> None:
-    nodes = [{"group": {"model": name_of(locate(small_memory)), "here": [0, 2], "elsewhere": [[2, 4]], "missing": ""}}]
+    nodes = [head_peer(name_of(locate(small_memory)), 2, 4, (2, 4), complete=1)]
     idle = RoleAssignment((Role.VOTER,), None, None, "no draft model runs here: it keeps votes")
     assignment = add_standby_layers(idle, nodes, small_memory, Compute(), print)
     assert (assignment.roles, assignment.layers, assignment.model) == ((Role.VOTER, Role.STAGE), "2:4", small_memory)
     assert assignment.why.startswith(idle.why) and "holds layers 2 to 3 of the 4 of" in assignment.why
     busy = replace(idle, roles=(Role.DRAFTER, Role.VOTER))
     assert add_standby_layers(busy, nodes, small_memory, Compute(), print) == busy
-    assert add_standby_layers(idle, [{"verifier": {}}], small_memory, Compute(), print) == idle
+    assert add_standby_layers(idle, [Peer(HELLO, None)], small_memory, Compute(), print) == idle
 
 
 def test_a_model_that_fits_nowhere_is_refused_with_the_reason(

@@ -15,7 +15,6 @@ import pytest
 
 from reference_nodes.cli.asking import StatusFailed
 from reference_nodes.config import parse_address
-from reference_nodes.control._model_request import write_request
 from reference_nodes.control._saved_state import load_state
 from reference_nodes.paths import node_dir
 from reference_nodes.trust import load_identity
@@ -70,22 +69,6 @@ def test_home_of_a_release_opens(version: str, tmp_path: Path) -> None:
         assert load_identity(one.home).node_id == node_id
     finally:
         one.stop()
-
-
-def test_model_changes_with_a_member_of_0_5_0(machine, tmp_path: Path) -> None:
-    new = machine("--model", TARGET, "--draft-model", "ngram").start()
-    old = machine().start(unpack("0.5.0", tmp_path / "released"))
-
-    def agree_on(model: str) -> bool:
-        return all(each.status()["up"]["model"] == model for each in (new, old))
-
-    until(lambda: agree_on(TARGET))
-    for requester, model in ((old, "tm-1:v=512,s=2"), (new, "tm-1:v=512,s=3")):
-        assert requester.up("--model", model)[0] == 0
-        until(partial(agree_on, model))
-    write_request(node_dir(new.home), "smollm2")  # The hub is offline.
-    until(lambda: agree_on("smollm2"))
-    until(lambda: agree_on(model) and old.answer())
 
 
 FAIL_ONCE = """
@@ -163,12 +146,8 @@ def test_repeated_join_command_needs_no_first_machine(machine, tmp_path: Path) -
         two.stop()
 
 
-OLDEST, *BETWEEN, LATEST = list(RELEASES)[list(RELEASES).index("0.4.0") :]
-
-
-@pytest.mark.parametrize("version", sampled([OLDEST, *BETWEEN, LATEST], OLDEST, LATEST))
-def test_rolling_upgrade_keeps_serving(machine, version: str, tmp_path: Path) -> None:
-    released = unpack(version, tmp_path / "released")
+def test_rolling_upgrade_keeps_serving(machine, tmp_path: Path) -> None:
+    released = unpack("0.10.0", tmp_path / "released")
     machines = [machine("--model", TARGET, "--draft-model", "ngram"), machine(), machine(), machine()]
     for each in machines:
         each.start(released)
@@ -189,7 +168,7 @@ def test_rolling_upgrade_keeps_serving(machine, version: str, tmp_path: Path) ->
     first, second = machines[0], next(each for each in machines if not holds_model(each))
     upgrade(first)
     upgrade(second)
-    # Upgraded machines load the model, and an old one that stood in for them takes a while to unload it.
+    # Upgraded machines load the model, and one that stood in for them takes a while to unload it.
     left = until(lambda: [each for each in machines if not holds_model(each)])
     lost = [each for each in machines if each not in left]
     for each in lost:
@@ -221,7 +200,7 @@ def test_many_machines_settle_and_are_quiet(machine, count) -> None:
             up = each.status()["up"]
         except StatusFailed:  # While thirty processes link and load on a few cores, one can miss the deadline.
             return False
-        return len(up["elsewhere"]) == count - 1 and up["facts"]["holds"] and up["survival"]["safe"]
+        return len(up["elsewhere"]) == count - 1 and up["placement"]["holds"] and up["survival"]["safe"]
 
     until(lambda: all(map(has_settled, machines)), 240)
     time.sleep(40)  # Longer than any machine waits before it acts on a plan.

@@ -29,7 +29,7 @@ from reference_nodes.cli import status_command
 from reference_nodes.cli._known_nodes import probe_addresses
 from reference_nodes.cli._up_tokens import issue_join_tokens
 from reference_nodes.cli.diagnose import Severity, diagnose
-from reference_nodes.cli.network import asking_config
+from reference_nodes.config import asking_config
 from reference_nodes.control import _join_tokens
 from reference_nodes.control._addresses import MAX_ADDRESSES, MAX_NODES, _AddressBook, listens, maintain_addresses
 from reference_nodes.control._membership import Membership

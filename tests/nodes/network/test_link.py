@@ -20,7 +20,7 @@ from dsdproto.effects import Event, LinkDown, LinkUp, Received
 from dsdproto.errors import PeerError
 from dsdproto.registry import GREASE_TYPES, ErrorCode, Role
 from dsdproto.wire.codec import encode_message
-from dsdproto.wire.frames import encode_frame
+from dsdproto.wire.frames import MAX_LENGTH, FrameCount, FrameDecoder, encode_frame
 from dsdproto.wire.messages import (
     Assigned,
     Attach,
@@ -34,7 +34,6 @@ from dsdproto.wire.messages import (
     StatusRequest,
 )
 from reference_nodes.network.link import Link, LinkOptions
-from reference_nodes.network.meter import FrameMeter
 from reference_nodes.network.transport import Opened, WireCount
 from reference_nodes.status import MAX_DOCUMENT
 from tests.support.live_nodes import contract
@@ -395,3 +394,18 @@ def test_the_meter_follows_frames_split_anywhere() -> None:
         types = [code for at in range(0, len(data), size) for code in meter.feed(data[at : at + size])]
         assert types == [0x06, 0x32, 0x0A, 0x42] and meter.bytes == len(data)
         assert meter.messages == {0x06: 1, 0x32: 1, 0x0A: 1, 0x42: 1}
+
+
+class FrameMeter(FrameCount):
+    """Counts the frames of a byte stream that no connection reads."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._decoder = FrameDecoder(MAX_LENGTH)
+
+    def feed(self, data: bytes) -> list[int]:
+        """Take bytes in pieces of any size; returns the types of the frames that ended in this piece."""
+        types = [frame.type for frame in self._decoder.feed(data)]
+        self.bytes += len(data)
+        self.messages.update(types)
+        return types

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from trio.testing import MockClock
 from zeroconf import DNSCache, DNSText, RecordUpdate
 
+from dsdproto.errors import NodeError
 from dsdproto.registry import Role
 from reference_nodes.cli.status_command import _ask
-from reference_nodes.errors import NodeError
 from reference_nodes.network._happy_eyeballs import ATTEMPT_DELAY_S, first_success
 from reference_nodes.network._mdns_cache import MAX_OVERSIZED_RECORDS, OversizedRecords
 from reference_nodes.network.discovery import open_multicast

@@ -19,6 +19,7 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_draft
 from dsdproto._scheduler.tuning import MAX_DRAFTERS
 from dsdproto.effects import Compute, Computed, Send, SetTimer, TimerFired
+from dsdproto.errors import NodeError
 from dsdproto.policy._bounds import MAX_DEPARTED, forget_departed
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
@@ -28,7 +29,6 @@ from dsdproto.wire.messages import ModelOffer
 from reference_nodes.cli.asking import ask_status, open_asker
 from reference_nodes.client import open_session
 from reference_nodes.draft_models import _store
-from reference_nodes.errors import NodeError
 from reference_nodes.http.metrics import Metrics
 from reference_nodes.network import _link_limits
 from reference_nodes.network._status_size import fit

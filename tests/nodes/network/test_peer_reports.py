@@ -1,37 +1,24 @@
-"""State reports between nodes: which roles may send each field, and conversion from the STATUS of version 0.4.0."""
+"""State reports between nodes: which roles may send each field."""
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
-from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 import trio
-from hypothesis import given
-from hypothesis import strategies as st
 from trio.testing import MockClock
 
 from dsdproto._placement import authorized
-from dsdproto.registry import Feature, ModelState, Role
+from dsdproto.registry import Feature, Role
 from dsdproto.wire import messages as m
-from dsdproto.wire.schema import validate
-from reference_nodes.control._cluster_load import cluster_of
 from reference_nodes.control._cluster_view import machines_of
 from reference_nodes.control._model_register import DesiredModel
-from reference_nodes.control.placement import Machine, ModelCapacity, plan
-from reference_nodes.network._legacy_reports import from_status, to_facts
+from reference_nodes.control.placement import Machine, ModelCapacity
 from reference_nodes.network._peer_reports import Peer, PeerReports
 from tests.support.wire_samples import HELLO, sample
 
-STATUS_V04 = json.loads((Path(__file__).parents[2] / "released" / "status-0.4.0.json").read_text())
 DESIRED = DesiredModel(3, "m")  # version 3 of the cluster's model setting, which selects the model "m"
-JSON = st.recursive(
-    st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=3) | st.just("x" * 300),
-    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from(["stamp", "model", "whole"]), inner),
-    max_leaves=4,
-)
 
 
 def test_each_field_needs_its_role() -> None:
@@ -45,30 +32,6 @@ def test_each_field_needs_its_role() -> None:
         expected = replace(expected, keep_alive=full.keep_alive if role is Role.CLIENT else (), leaving=full.leaving)
         assert authorized(full, {role}) == expected
     assert authorized(replace(full, voter_stopped=1), {Role.VOTER}).voter_stopped == 1
-
-
-def test_legacy_status_round_trips() -> None:
-    report, facts = from_status(STATUS_V04), STATUS_V04["up"]["facts"]
-    # The node has loaded the whole model, which is encoded as the layer range (0, 0).
-    assert report.node.holds == (0, 0) and report.addresses.own == STATUS_V04["address"]
-    assert {ModelState(model.state) for model in report.node.models} == {ModelState.ACTIVE, ModelState.STORED}
-    assert to_facts(report.node) == facts | {"idle": dict.fromkeys(facts["idle"], 0.0)}
-
-
-@given(
-    st.sampled_from([(key,) for key in STATUS_V04] + [("up", "facts", key) for key in STATUS_V04["up"]["facts"]]), JSON
-)
-def test_malformed_status_does_not_break_placement(path: tuple[str, ...], value: object) -> None:
-    document = section = json.loads(json.dumps(STATUS_V04))
-    for key in path[:-1]:
-        section = section[key]
-    section[path[-1]] = value
-    for each in (document, value):
-        validate(report := from_status(each))
-        cluster_of(each, "m")
-        desired = DesiredModel(1, STATUS_V04["up"]["model"])
-        # Layer placement must still include this machine, which permanently hosts the whole model.
-        assert "me" in plan(*machines_of(Machine("me", (0, 0), keeps=True), 1, [Peer(HELLO, report)], desired))
 
 
 def test_a_limited_node_cannot_change_the_number_of_layers() -> None:

@@ -15,7 +15,7 @@ import trio.testing
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from reference_nodes.errors import NodeError
+from dsdproto.errors import NodeError
 from reference_nodes.network._gate import FAILURE_LIMIT, GLOBAL_FAILURE_LIMIT, Arrival, Gate
 
 TLS_CLIENT_HELLO = b"\x16\x03\x01\x00\x07\x06dsdp/1"

@@ -8,6 +8,7 @@ from dsdpmodels.files import _peers
 from dsdpmodels.files._gguf.conversion_cache import open_gguf
 from dsdproto.registry import Role
 from reference_nodes.control import _events as e
+from reference_nodes.control._cluster_view import ALL
 from reference_nodes.control._saved_state import SavedState
 from reference_nodes.control._settings import UpSettings
 from reference_nodes.control._sharing import Sharing
@@ -73,5 +74,5 @@ def run(tmp_path, monkeypatch):
 def share_as_up(cluster, name, path, tmp_path):
     """Share a model as `dsdp up` does."""
     state = NodeState("me", UpSettings(str(path), share_weights="on"), SavedState())
-    state.models = [e.Model(e.Source(str(path), name), Role.VERIFIER, e.ALL, 0, b"")]
+    state.models = [e.Model(e.Source(str(path), name), Role.VERIFIER, ALL, 0, b"")]
     Sharing(tmp_path, ()).attach(cluster.share(name, path), state)

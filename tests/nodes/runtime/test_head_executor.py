@@ -26,7 +26,8 @@ from dsdproto.roles.work import (
     VerifyWork,
 )
 from dsdproto.wire.messages import Sampling
-from reference_nodes.runtime._head_executor import HeadExecutor, StageExecutor
+from reference_nodes.runtime._head_executor import HeadExecutor
+from reference_nodes.runtime._stage_executor import StageExecutor
 from reference_nodes.runtime.executors import VerifyExecutor
 from tests.support.tiny_llama import SMALL, write_model
 

@@ -12,7 +12,6 @@ from pydantic import BaseModel
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError
 from reference_nodes.errors import UsageError
-from reference_nodes.text._reasoning import ReasoningParser, SkipReasoningStream
 from reference_nodes.text._structured_output import (
     OutputGrammar,
     choice_grammar,
@@ -25,7 +24,6 @@ from reference_nodes.text._structured_output import (
 from reference_nodes.text._tool_grammars import (
     JsonCallStyle,
     ToolSettings,
-    detect_call_style,
     tool_call_grammar,
     with_tools_in_prompt,
 )
@@ -107,16 +105,6 @@ def test_bare_calls(grammars: GrammarFixture) -> None:
     ]  # fmt: skip
 
 
-def test_call_format_comes_from_the_template() -> None:
-    """Detect whether calls have tags, whether those are on their own lines, and the key of the arguments."""
-    assert detect_call_style("<tool_call>\n{") == JsonCallStyle(True, True)
-    assert detect_call_style("[<tool_call>]") == JsonCallStyle(True, False)
-    assert detect_call_style('{"name": function name, "parameters": dictionary}') == JsonCallStyle(
-        False, False, "parameters"
-    )
-    assert detect_call_style("") == JsonCallStyle(False)
-
-
 def test_tools_fall_back_to_prompt_text() -> None:
     (system, user) = with_tools_in_prompt([{"role": "user", "content": "Hi"}], TOOLS)
     assert system["role"] == "system" and '"name": "weather"' in system["content"] and user["content"] == "Hi"
@@ -149,41 +137,6 @@ class CharacterStream:
 
     def finish(self) -> str:
         return ""
-
-
-@pytest.mark.parametrize(
-    ("output", "in_reasoning", "shown"),
-    [
-        ("<think>a {</think>\n\n{}\n", False, "{}\n"),
-        ("a</think>{}", True, "{}"),
-        ("<thin>", False, "<thin>"),
-        ("<th", False, "<th"),
-        ("<think>cut", False, ""),
-    ],
-)
-def test_reasoning_is_excluded_from_the_response(output: str, in_reasoning: bool, shown: str) -> None:
-    stream = SkipReasoningStream(CharacterStream(), in_reasoning)
-    assert "".join([*(stream.push([ord(letter)]) for letter in output), stream.finish()]) == shown
-
-
-@pytest.mark.parametrize(
-    ("output", "in_reasoning", "reasoning", "rest"),
-    [
-        ("<think>\nhm\n</think>\n\nYes.\n\nNo.", False, "hm\n", "Yes.\n\nNo."),
-        ("\n<think></think>Yes.", False, "", "Yes."),
-        ("hm</thi</think> Yes.", True, "hm</thi", " Yes."),
-        ("hm</think", True, "hm</think", ""),
-        ("Yes. <think>", False, "", "Yes. <think>"),
-        ("<thi", False, "", "<thi"),
-        ("\nYes.", False, "", "\nYes."),
-        ("", False, "", ""),
-    ],
-)
-def test_reasoning_is_separated_from_text(output: str, in_reasoning: bool, reasoning: str, rest: str) -> None:
-    for chunks in ([output], list(output)):
-        reader = ReasoningParser(in_reasoning)
-        found = [*map(reader.push, chunks), reader.finish()]
-        assert ("".join(first for first, _ in found), "".join(last for _, last in found)) == (reasoning, rest)
 
 
 def test_model_schemas_drop_annotations_and_forbid_extra_properties() -> None:

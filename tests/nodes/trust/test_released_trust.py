@@ -8,21 +8,16 @@ from __future__ import annotations
 
 import json
 import subprocess
-import time
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import pytest
-import trio
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from dsdproto.identity import JoinToken
 from dsdproto.registry import Role
 from reference_nodes.cli.asking import ask_status
-from reference_nodes.cli.main import main
-from reference_nodes.errors import NodeError
 from reference_nodes.joining.join import join
 from reference_nodes.node import open_node
 from reference_nodes.trust import cluster_id_of, load_cluster, load_identity
@@ -33,10 +28,8 @@ from reference_nodes.trust.certificates import certificate_node_id, key_file
 from reference_nodes.trust.members import denied, members
 from reference_nodes.trust.revoked import revoke
 from tests.support.live_nodes import LiveCluster, in_trio
-from tests.support.membership import fleet_machine, join_machine, new_fleet
 from tests.support.processes import DSDP, spawn
 from tests.support.releases import RELEASES, unpack
-from tests.support.waiting import until
 
 SAMPLES = json.loads((Path(__file__).parents[2] / "released/trust.json").read_text("utf-8"))
 """By release: an already used join token, and the files of :func:`create_released_homes` that hold no private key."""
@@ -103,46 +96,6 @@ async def test_old_data_directory_works_and_can_be_restored(version, tmp_path):
             for number, node in enumerate((first, second) if fleet else ()):
                 token = replace(JoinToken.parse(fleet), addresses=(node.address,))
                 assert (await join(token, tmp_path / f"pod{number}")).in_fleet
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("version", ["0.1.0", "0.2.0", "0.3.0", "0.4.0"])
-@in_trio
-async def test_fleet_revocation_on_an_old_node(version, tmp_path, capsys):
-    """Revoke a multi-use token, and with it all machines that joined with it.
-
-    An old node rejects only the machines that are listed individually, but relays the whole revocation to new nodes.
-    Release 0.1.0 rejects none.
-    """
-    back_up(LiveCluster.create(tmp_path / "lost").cluster, tmp_path / "backup")
-    testbed = LiveCluster(
-        tmp_path / "first", restore(tmp_path / "backup", tmp_path / "first")
-    )  # A restored CA's revocation lists have epoch entries.
-    fleet = new_fleet(testbed.cluster)[1]
-    unlisted = fleet_machine(fleet, tmp_path / "unlisted")
-    fleet.enrollments(time.time() + 1000)  # Listing the machines after their expiry deletes their records.
-    listed = fleet_machine(fleet, tmp_path / "listed")
-    new = join_machine(testbed.cluster, tmp_path / "new")[1]
-    join_machine(testbed.cluster, tmp_path / "old")
-    serve = [*DSDP, "serve", "--roles", "leader", "--no-mdns", "--host", "127.0.0.1", "--json", "--until-eof"]
-    start = partial(subprocess.Popen, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-    with start([*serve, "--home", str(tmp_path / "old")], cwd=unpack(version, tmp_path / "source")) as old:
-        address = f"127.0.0.1:{json.loads(old.stdout.readline())['port']}"
-        args = ["revoke", "--fleet", fleet.id, "--peer", address, "--home", str(testbed.home), "--json"]
-        code, report = await trio.to_thread.run_sync(main, args), json.loads(capsys.readouterr().out)
-        if version == "0.1.0":
-            assert (code, [each["name"] for each in report["unconfirmed"]]) == (1, ["old"])
-            assert await ask_status(address, listed)
-            return
-        assert (code, [each["name"] for each in report["confirmed"]]) == (0, ["old"])
-        stores = listed.trust_store, unlisted.trust_store
-        for store in stores:
-            store.add = lambda edition: None  # Keep these clients from acting on their own revocation.
-        assert await ask_status(address, unlisted)
-        with pytest.raises(NodeError):
-            await ask_status(address, listed)
-        async with open_node(testbed.config(Role.CLIENT, identity=new, host=None, peers=(address,))):
-            await until(lambda: new.trust_store.is_revoked(unlisted.certificate))
 
 
 def revoked_names(store):

@@ -13,6 +13,7 @@ import trio
 
 from dsdp import connect
 from dsdproto.connection import Connection, Side
+from dsdproto.errors import NodeError
 from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.registry import ALPN, ALPN_STATE, Role
 from reference_nodes._lifecycle import revocation
@@ -21,7 +22,6 @@ from reference_nodes.cli._up_tokens import suggest_backup
 from reference_nodes.cli.asking import Asker, ask_status
 from reference_nodes.cli.diagnose import check_identity, probe
 from reference_nodes.cli.main import main as dsdp
-from reference_nodes.errors import NodeError
 from reference_nodes.joining.join import join, offer
 from reference_nodes.network import tls
 from reference_nodes.network._known_addresses import KnownAddresses, save_known

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from dsdpmodels import disk
 from dsdpmodels.files import models_store
 from dsdproto.identity import parse_node_id, spki_of
 from reference_nodes import paths, trust
@@ -258,12 +259,12 @@ def test_damaged_files_are_named(cluster, tmp_path, file):
 
 def test_home_follows_the_environment_variable(tmp_path, monkeypatch):
     monkeypatch.setenv("DSDP_HOME", str(tmp_path / "x"))
-    assert paths.home() == tmp_path / "x"
+    assert disk.home() == tmp_path / "x"
     monkeypatch.setenv("DSDP_HOME", "~/x")
     monkeypatch.setenv("HOME", str(tmp_path))
-    assert paths.home() == models_store.home() == tmp_path / "x"
+    assert disk.home() == models_store.home() == tmp_path / "x"
     monkeypatch.delenv("DSDP_HOME")
-    assert paths.home().name == "dsdp"
+    assert disk.home().name == "dsdp"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the system knows each user's home")
@@ -276,8 +277,8 @@ def test_missing_home_error_names_the_variable(monkeypatch):
     monkeypatch.setattr(pwd, "getpwuid", nobody)
     for variable in ("HOME", "DSDP_HOME", "XDG_DATA_HOME"):
         monkeypatch.delenv(variable, raising=False)
-    with pytest.raises(paths.NoHome, match="Set DSDP_HOME"):
-        paths.home()
+    with pytest.raises(disk.NoHome, match="Set DSDP_HOME"):
+        disk.home()
 
 
 def test_home_must_be_a_directory(tmp_path, monkeypatch, capsys):

@@ -17,7 +17,7 @@ from dsdplab.simulator.plan.paper.setting import (
 )
 from dsdplab.simulator.plan.report import Report
 from dsdplab.simulator.plan.run import run
-from dsdplab.simulator.pool import side_by_side
+from dsdplab.simulator.pool import process_pool as side_by_side
 
 Progress = Callable[[int, int, str], None]
 """``(cells done, cells in all, the one that ended)``"""

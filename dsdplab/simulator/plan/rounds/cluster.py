@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import cast
 
 from dsdplab.simulator.network import Conditions
+from dsdplab.simulator.plan._device_model import DeviceModel
 from dsdplab.simulator.plan.acceptance import Process, process_of, scores_of
 from dsdplab.simulator.plan.checks import is_live
-from dsdplab.simulator.plan.devices import DeviceModel, device_model
+from dsdplab.simulator.plan.devices import device_model
 from dsdplab.simulator.plan.driver import Desk
 from dsdplab.simulator.plan.forwards import DraftTimer, VerifyTimer
 from dsdplab.simulator.plan.luck import stream

@@ -25,14 +25,10 @@ from dsdproto.effects import CloseLink, Key, LinkUp, Reach, Received, Refuse, Se
 from dsdproto.errors import PeerError
 from dsdproto.prefix import PrefixChain
 from dsdproto.registry import MAX_BLOCKS, NODE_ID_BYTES, STATE_BLOCK, Feature
-from dsdproto.roles.verifier._prefix_cache.uploads import BUDGET_TIMER as BUDGET_TIMER
-from dsdproto.roles.verifier._prefix_cache.uploads import MAX_BUDGET_S as MAX_BUDGET_S
-from dsdproto.roles.verifier._prefix_cache.uploads import MIN_BUDGET_S as MIN_BUDGET_S
-from dsdproto.roles.verifier._prefix_cache.uploads import SENT_TIMER as SENT_TIMER
-from dsdproto.roles.verifier._prefix_cache.uploads import TIME_DIVISOR as TIME_DIVISOR
-from dsdproto.roles.verifier._prefix_cache.uploads import TIMEOUT_TIMER as TIMEOUT_TIMER
-from dsdproto.roles.verifier._prefix_cache.uploads import Prefix, Uploads
-from dsdproto.roles.verifier._prefix_cache.uploads import StateCounters as StateCounters
+from dsdproto.roles.verifier._prefix_cache.uploads import (
+    Prefix,
+    Uploads,
+)
 from dsdproto.state._disk import checkpoint_order
 from dsdproto.state._receiver import FetchState, KvReceiver
 from dsdproto.state._sender import IDLE_TIMEOUT_S

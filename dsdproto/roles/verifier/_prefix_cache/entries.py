@@ -214,7 +214,3 @@ class PrefixCache:
         while len(self.kept) > MAX_PREFIXES or (self.kept and positions is not None and self.positions > positions):
             evicted.append(self.evict(len(self.kept) > MAX_PREFIXES))
         return evicted
-
-
-common = common_prefix_length  # its earlier name
-Shelf = PrefixCache  # its earlier name

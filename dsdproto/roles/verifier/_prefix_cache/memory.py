@@ -45,11 +45,6 @@ class PrefixReuse:
     """sequences to truncate to the length that is accounted for. That needs no job of its own, since only a job can
     use the memory"""
 
-    @property
-    def shelf(self) -> PrefixCache:
-        """The earlier name of :attr:`cache`."""
-        return self.cache
-
     def go_on(self, session: Session, beside: Iterable[Session] | None) -> None:
         """Start a session from the best matching prefix, either cached or of a running session (clause V-20).
 
@@ -166,8 +161,6 @@ class PrefixReuse:
             if session.shared is not None:
                 waiting.add(session.key)
         return waiting
-
-    fronts = shared_prefixes  # its earlier name
 
     def keep(self, session: Session, name: bytes, now: float, seconds: float, shares: bool = False) -> bool:
         """Cache a session's computed prefix under the domain ``name``, and return whether it was worth caching. For

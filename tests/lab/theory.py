@@ -1,9 +1,4 @@
-"""What theory says of speculative decoding at a distance, to hold the simulator against.
-
-Acceptance is independent and identical at each position, times are constants, nobody queues. Tokens per round, best
-window and break-even round trip are policies as well and stand in :mod:`dsdproto.policy.windows`. Seconds and tokens
-throughout; ``acceptance`` is the chance that the drafter's first choice is the target's token.
-"""
+"""Closed forms for speculative decoding at a distance, which the simulator must agree with."""
 
 from __future__ import annotations
 
@@ -77,15 +72,6 @@ def capacity_gain(size: int, draft: float, verify: float) -> float:
     return 1.0 + size * draft / verify
 
 
-@dataclass(frozen=True, slots=True)
-class Course:
-    """What an answer takes for one given course of luck."""
-
-    rounds: int
-    seconds: float
-    """from the first round's beginning to the answer's end"""
-
-
 def draft_ahead_course(
     hit: Callable[[int], bool], tokens: int, size: int, round_trip: float, draft: float, verify: float
 ) -> Course:
@@ -112,10 +98,6 @@ def draft_ahead_course(
     return Course(rounds, now)
 
 
-def _whole_steps(seconds: float, step: float) -> float:
-    return ceil(seconds / step - 1e-9) * step
-
-
 def rounds_needed(hit: Callable[[int], bool], tokens: int, size: int) -> int:
     """Rounds until an answer of ``tokens`` is complete, for one given course of luck.
 
@@ -130,3 +112,16 @@ def rounds_needed(hit: Callable[[int], bool], tokens: int, size: int) -> int:
         position += min(accepted + 1, tokens - position)
         rounds += 1
     return rounds
+
+
+@dataclass(frozen=True, slots=True)
+class Course:
+    """What an answer takes for one given course of luck."""
+
+    rounds: int
+    seconds: float
+    """from the first round's beginning to the answer's end"""
+
+
+def _whole_steps(seconds: float, step: float) -> float:
+    return ceil(seconds / step - 1e-9) * step
