@@ -55,11 +55,11 @@ from dsdproto.state.names import KvFormat
 from dsdproto.wire.messages import Hello, Limits, ModelOffer
 from reference_nodes.about import agent
 from reference_nodes.config import ConfigError, NodeConfig
-from reference_nodes.runtime._progress import still
-from reference_nodes.runtime._stage_loading import LoadedHead, LoadedStage, assistant_of, pipeline_of
-from reference_nodes.runtime._stage_loading import load_layer_range as load_some
-from reference_nodes.runtime._stage_loading import parse_layer_range as part_of
 from reference_nodes.runtime.offers import LoadedTarget, Say, load_drafter, load_verifier
+from reference_nodes.runtime.progress import still
+from reference_nodes.runtime.stage_loading import LoadedHead, LoadedStage, assistant_of, pipeline_of
+from reference_nodes.runtime.stage_loading import load_layer_range as load_some
+from reference_nodes.runtime.stage_loading import parse_layer_range as part_of
 from reference_nodes.sessions import SessionBook
 from reference_nodes.votes import open_votes
 from reference_nodes.votes.journal_sqlite import SqliteJournal

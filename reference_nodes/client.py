@@ -47,8 +47,8 @@ from dsdproto.sampling import SamplingParameters
 from dsdproto.session import is_scoring
 from dsdproto.wire.messages import Contract, Image, Sampling
 from dsdproto.wire.parameters import Parameters, encode_parameters
-from reference_nodes._recovery import Loader
-from reference_nodes._retry import RetryLoop
+from reference_nodes.recovery.loop import Loader
+from reference_nodes.recovery.session import RetryLoop
 from reference_nodes.running import Node
 from reference_nodes.sessions import Item, NoLeader, Session, SessionBook, SessionFailed
 

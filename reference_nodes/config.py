@@ -13,11 +13,11 @@ from dsdproto.errors import NodeError
 from dsdproto.registry import MAX_RETENTION_S, Role
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.voter import VoterConfig
-from reference_nodes._disk_cache.settings import DAILY_WRITE_BYTES
 from reference_nodes.addresses import peer_address
-from reference_nodes.network._browsing import discovery_interfaces as asking_places
-from reference_nodes.network._browsing import multicast_fault
-from reference_nodes.network._known_addresses import local_addresses_and_interfaces as known_here
+from reference_nodes.disk_cache.settings import DAILY_WRITE_BYTES
+from reference_nodes.network.browsing import discovery_interfaces as asking_places
+from reference_nodes.network.browsing import multicast_fault
+from reference_nodes.network.known_addresses import local_addresses_and_interfaces as known_here
 from reference_nodes.network.peers import Redial
 from reference_nodes.trust import NodeIdentity, load_identity
 

@@ -31,31 +31,26 @@ from dsdproto.identity import node_id_text
 from dsdproto.registry import ALPN_WEIGHTS, Role
 from dsdproto.roles._external_verifier import ExternalVerifier as EngineSeats
 from dsdproto.wire.messages import Clear, Endpoint, Hello, PeerReport
-from reference_nodes._disk_cache.files import FOLDER
-from reference_nodes._disk_cache.store import DiskStore
-from reference_nodes._lifecycle.cache_clearing import CacheClearing
-from reference_nodes._lifecycle.draining import SIGNALS
-from reference_nodes._lifecycle.draining import wait_for_shutdown as farewell
-from reference_nodes._lifecycle.notices import log_notices as tell
-from reference_nodes._lifecycle.renewal import Renewal, authority_of
-from reference_nodes._lifecycle.renewal import rejoin_if_overdue as rejoined
-from reference_nodes._lifecycle.revocation import Revocation
-from reference_nodes._lifecycle.revocation import trust_message_handler as beside
-from reference_nodes._lifecycle.route_selection import RouteSelector
-from reference_nodes._lifecycle.voter_supervisor import VOTER_STOPPED, VoterSupervisor
-from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.assembly import hello_of, load_models, machine_of, sink_of
 from reference_nodes.config import ConfigError, NodeConfig, config_of, parse_address
+from reference_nodes.disk_cache.files import FOLDER
+from reference_nodes.disk_cache.store import DiskStore
 from reference_nodes.errors import leaves
-from reference_nodes.joining._handler import JoinHandler
-from reference_nodes.network._gate import Arrival, Gate
-from reference_nodes.network._guests import GuestLinks
-from reference_nodes.network._key_log import key_log
-from reference_nodes.network._link_limits import has_all_roles
-from reference_nodes.network._own_report import own_report
-from reference_nodes.network._peer_reports import PeerReports
-from reference_nodes.network._routes import own_endpoints
+from reference_nodes.joining.handler import JoinHandler
+from reference_nodes.lifecycle.cache_clearing import CacheClearing
+from reference_nodes.lifecycle.draining import SIGNALS
+from reference_nodes.lifecycle.draining import wait_for_shutdown as farewell
+from reference_nodes.lifecycle.notices import log_notices as tell
+from reference_nodes.lifecycle.renewal import Renewal, authority_of
+from reference_nodes.lifecycle.renewal import rejoin_if_overdue as rejoined
+from reference_nodes.lifecycle.revocation import Revocation
+from reference_nodes.lifecycle.revocation import trust_message_handler as beside
+from reference_nodes.lifecycle.route_selection import RouteSelector
+from reference_nodes.lifecycle.voter_supervisor import VOTER_STOPPED, VoterSupervisor
+from reference_nodes.local.terminal_output import begin_log
 from reference_nodes.network.connect_errors import NoGuest
+from reference_nodes.network.gate import Arrival, Gate
+from reference_nodes.network.guests import GuestLinks
 from reference_nodes.network.interfaces import (
     choose_interfaces,
     is_loopback,
@@ -63,24 +58,29 @@ from reference_nodes.network.interfaces import (
     listen_addresses,
     present_interfaces,
 )
+from reference_nodes.network.key_log import key_log
 from reference_nodes.network.link import Link, LinkOptions
+from reference_nodes.network.link_limits import has_all_roles
+from reference_nodes.network.own_report import own_report
+from reference_nodes.network.peer_reports import PeerReports
 from reference_nodes.network.peers import MAX_HANDSHAKES, Accept, Peers
 from reference_nodes.network.presence import ListenAddresses as Places
 from reference_nodes.network.presence import Presence
+from reference_nodes.network.routes import own_endpoints
 from reference_nodes.network.state_links import StateLinks
 from reference_nodes.network.transport import Opened, PlainTransport, TlsTransport
 from reference_nodes.network.txt import Description
 from reference_nodes.running import Node
-from reference_nodes.runtime._stage_loading import LoadedHead
 from reference_nodes.runtime.descriptors import raise_limit
 from reference_nodes.runtime.host import Host, HostFailed
 from reference_nodes.runtime.job_trace import JobTrace
 from reference_nodes.runtime.offers import Say
+from reference_nodes.runtime.stage_loading import LoadedHead
 from reference_nodes.sessions import SessionBook
 from reference_nodes.status import status_text
 from reference_nodes.trust import NodeIdentity
-from reference_nodes.trust._limits import check_roles
-from reference_nodes.trust._receipt_signer import NodeNotary
+from reference_nodes.trust.limits import check_roles
+from reference_nodes.trust.receipt_signer import NodeNotary
 
 log = logging.getLogger("dsdp.node")
 

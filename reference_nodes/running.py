@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from math import inf
 from typing import Any, Protocol
 from weakref import WeakSet
@@ -14,25 +15,27 @@ from weakref import WeakSet
 import trio
 
 from dsdproto._private_models import is_engine
-from dsdproto._replicas import replica_ids, weights_in_text
 from dsdproto._verifiers import Verifiers
+from dsdproto.identity import node_id_text
 from dsdproto.node import LOCAL_NEAR
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.client import Started
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.signing import Notary
 from dsdproto.roles.verifier import Verifier
-from dsdproto.wire.messages import Hello, ModelOffer, NodeReport
-from reference_nodes._drafter_status import UsesDraftServer
-from reference_nodes._problems import Problem, disk_is_full
-from reference_nodes._requests import AcceptedRequests
+from dsdproto.wire.messages import Hello, ModelOffer, NodeReport, PeerReport
+from reference_nodes.active_requests import AcceptedRequests
+from reference_nodes.cluster.availability import Need, stream_need, who_can_serve
+from reference_nodes.cluster.peer import Peer
 from reference_nodes.config import NodeConfig
-from reference_nodes.network._guests import GuestLinks
-from reference_nodes.network._peer_reports import PeerReports
-from reference_nodes.network._weights.server import WeightsServer
+from reference_nodes.drafter_status import UsesDraftServer
+from reference_nodes.network.guests import GuestLinks
 from reference_nodes.network.link import Link
+from reference_nodes.network.peer_reports import PeerReports
 from reference_nodes.network.peers import Peers
 from reference_nodes.network.presence import Presence
+from reference_nodes.network.weights.server import WeightsServer
+from reference_nodes.problems import Problem, disk_is_full
 from reference_nodes.runtime.host import Host
 from reference_nodes.sessions import NoLeader, SessionBook
 from reference_nodes.votes.journal_sqlite import SqliteJournal
@@ -250,25 +253,18 @@ class Node:
         :param any_leader: also return those that offer no such target. They may have verifiers that only they see.
         :param voting: as for :meth:`leader_link`.
         """
-
-        def targets_of(hello: Hello) -> list[ModelOffer]:
-            return [offer for offer in hello.models if offer.role == Role.VERIFIER and model in ("", offer.name)]
-
-        def has_target(hello: Hello) -> bool:
-            offers = targets_of(hello)
-            if started is None:
-                return bool(offers)
-            if any(started.profile):
-                return any(offer.profile == started.profile for offer in offers)
-            weights = weights_in_text(started.profile_text)
-            return bool(weights) and any(weights in replica_ids(offer, known) for offer in offers)
-
+        nodes = [Peer(hello, PeerReport()) for hello in self._verifier_hellos()]
+        need, running, matching = stream_need(started, known), set[str](), set[str]()
+        for name in [model] if model else self.targets():
+            running |= who_can_serve(Need(name), nodes).verifiers.keys()
+            matching |= who_can_serve(replace(need, model=name), nodes).verifiers.keys()
         roles = _leader_roles(voting)
         leaders = {LOCAL_NEAR: self.hello} if roles <= set(self.hello.roles) else {}
         leaders |= {x.number: x.peer for x in self.nearest(*roles) if x.peer and set(features) <= set(x.features)}
-        ranks = {link: (hello.node_id == lost, has_target(hello)) for link, hello in leaders.items()}
-        verifiers = [hello for hello in self._verifier_hellos() if targets_of(hello)]
-        can_delegate = bool(verifiers) and all(map(has_target, verifiers))
+        ranks = {
+            link: (hello.node_id == lost, node_id_text(hello.node_id) in matching) for link, hello in leaders.items()
+        }
+        can_delegate = bool(running) and running == matching
         usable = [link for link in ranks if any_leader or can_delegate or any(ranks[link])]
         return sorted(usable, key=ranks.__getitem__, reverse=True)
 

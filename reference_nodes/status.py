@@ -27,15 +27,15 @@ from dsdproto.roles.leader.session import Session as LeaderSession
 from dsdproto.roles.leader.totals import Totals
 from dsdproto.roles.stage import Stage
 from dsdproto.roles.voter import Seat, Voter
-from reference_nodes._display.activity import Phase
-from reference_nodes._display.names import machine_name
-from reference_nodes._display.survival import engine_name
-from reference_nodes._drafter_status import REASONS, contributions, speedups_by_node, unused_drafters
-from reference_nodes._host_info import host_document
-from reference_nodes._lifecycle.notices import notices
-from reference_nodes.network._known_members import known_members
-from reference_nodes.network._status_size import fit, keep_entries
+from reference_nodes.cluster.survival_text import engine_name
+from reference_nodes.display.activity import Phase
+from reference_nodes.display.names import machine_name
+from reference_nodes.drafter_status import REASONS, contributions, speedups_by_node, unused_drafters
+from reference_nodes.host_info import host_document
+from reference_nodes.lifecycle.notices import notices
+from reference_nodes.network.known_members import known_members
 from reference_nodes.network.link import Link
+from reference_nodes.network.status_size import fit, keep_entries
 from reference_nodes.running import Node
 from reference_nodes.runtime.executors import HasBackend
 

@@ -8,7 +8,7 @@ from conformance.mutants._linking import ACCEPTS, CONNECTION, DIALS, GATE, LINK,
 from conformance.mutants.kinds import Mutant
 from conformance.mutants.patching import Patch
 
-LIMITS, WEBSOCKET = "reference_nodes.trust._limits", "reference_nodes.network._websocket"
+LIMITS, WEBSOCKET = "reference_nodes.trust.limits", "reference_nodes.network.websocket"
 # Source fragments that the mutants replace.
 UNCERTIFIED_ROLE = "role in KNOWN_ROLES and role not in (self._certified or ())"
 CLAIMED_ROLES = "(*peer.roles, *(offer.role for offer in peer.models))"

@@ -21,7 +21,7 @@ VERIFY_CHECKS, RESULTS, ROUNDS = (
     "dsdproto.roles.leader.rounds",
 )
 EXECUTORS, OFFERS, NUMBERS = (
-    "reference_nodes.runtime._execution",
+    "reference_nodes.runtime.execution",
     "reference_nodes.runtime.offers",
     "conformance.examples.python.numbers",
 )

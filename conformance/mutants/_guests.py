@@ -9,7 +9,7 @@ from conformance.mutants._linking import CONNECTION, GATE, before, unless
 from conformance.mutants.kinds import STARTED, Mutant
 from conformance.mutants.patching import Patch
 
-GUESTS, WEBSOCKET = "reference_nodes.network._guests", "reference_nodes.network._websocket"
+GUESTS, WEBSOCKET = "reference_nodes.network.guests", "reference_nodes.network.websocket"
 WORKERS = "dsdproto.roles.leader.workers"
 # Source fragments that the mutants replace.
 NOT_INVITED = "neighbour.up.guest and neighbour.node_id != session.guest"

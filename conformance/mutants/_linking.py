@@ -7,7 +7,7 @@ from conformance.mutants.patching import Patch
 
 CONNECTION, CHANNELS, VERSIONS = "dsdproto.connection", "dsdproto.channels", "dsdproto.versions"
 TLS, TRANSPORT = "reference_nodes.network.tls", "reference_nodes.network.transport"
-GATE = "reference_nodes.network._gate"
+GATE = "reference_nodes.network.gate"
 LINK, PEERS = "reference_nodes.network.link", "reference_nodes.network.peers"
 DIALS, ACCEPTS = "self.side is Side.DIALER", "self.side is Side.ACCEPTOR"
 """Source expressions that test which side of the connection the node is."""

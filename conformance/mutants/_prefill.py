@@ -18,6 +18,6 @@ MUTANTS: tuple[Mutant, ...] = (
     _stage("stage-keeps-its-state", "sends no state", "PF-1", Patch(STAGE, "bool(rows.state) and", "False and")),
     _stage("stage-state-unasked", "sends state for each ROWS", "PF-1", Patch(STAGE, "bool(rows.state) and", "")),
     _stage("stage-state-behind-the-answer", "sends PASSED first", "PF-1", Patch(STAGE, "[*kept, *_passed(batch, result.rows, took)]", "[*_passed(batch, result.rows, took), *kept]")),
-    _stage("stage-state-by-place", "orders its state by place", "PF-2", Patch("reference_nodes.runtime._stage_executor", "self.backend.state(work.slots)", "self.backend.state(sorted(work.slots))")),
+    _stage("stage-state-by-place", "orders its state by place", "PF-2", Patch("reference_nodes.runtime.stage_executor", "self.backend.state(work.slots)", "self.backend.state(sorted(work.slots))")),
     Mutant("stage-restores-by-place", "stores restored state in the order of its places", "PF-7", "stage", ("stage/restores-state",), (Patch("dsdpmodels._testmodel.layers", "self._layers.restore(slots, state)", "self._layers.restore(sorted(slots), state)"),)),
 )  # fmt: skip

@@ -19,7 +19,7 @@ TIERS = "dsdproto.roles.verifier._prefix_cache.tiers"
 LEADER, ROUNDS, WORKERS = (f"dsdproto.roles.leader.{name}" for name in ("machine", "rounds", "workers"))
 SELECTION, DOMAINS = "dsdproto.roles.leader._worker_selection", "dsdproto.roles.leader.shared_prefixes"
 VERDICT, SESSION, WALK = "dsdproto.roles.verdict_check", "dsdproto.session", "dsdproto.sampling.walk"
-CHANNELS, EXECUTORS = "dsdproto.channels", "reference_nodes.runtime._verify_executor"
+CHANNELS, EXECUTORS = "dsdproto.channels", "reference_nodes.runtime.verify_executor"
 
 # Source fragments that the mutants replace.
 PREFIX_MISMATCH = "(verify.position, verify.base) != (session.chain.position, session.chain.short)"
@@ -147,7 +147,7 @@ MUTANTS: tuple[Mutant, ...] = (
     # V-10.1: sampling along the draft tree to find the accepted path
     mutant("noise-from-the-assign", "draws the noise of a session that it took over as if nothing were committed", "V-10", "verifier/ends-every-way", "dsdproto.roles._tree_verification",
            "sampler, len(item.prefix),", "sampler, len(item.prefix) - _LATE.setdefault(item.session, len(item.prefix) - item.prompt),", Patch("dsdproto.roles._tree_verification", "def judged(", "_LATE = {}\ndef judged(")),
-    mutant("walks-without-top-k", "ignores top_k of the session", "V-10", "verifier/one-prompt-twice", "reference_nodes.runtime._execution", "sampling.temperature, sampling.top_k,", "sampling.temperature, 0,"),
+    mutant("walks-without-top-k", "ignores top_k of the session", "V-10", "verifier/one-prompt-twice", "reference_nodes.runtime.execution", "sampling.temperature, sampling.top_k,", "sampling.temperature, 0,"),
     mutant("walks-a-chain", "walks a tree as if it were a chain", "V-10", "verifier/tree", VERIFIER_SESSION, "parents_of(tokens, request.parents or None)", "parents_of(tokens, None)"),
     # V-10.2
     mutant("length-from-the-base", "lets each walk have max_tokens tokens", "V-10", "verifier/ends-every-way", VERIFIER_SESSION, LIMIT, "limit=min(contract.max_tokens, max_context - position)"),

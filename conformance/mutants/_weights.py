@@ -5,7 +5,7 @@ from __future__ import annotations
 from conformance.mutants.kinds import CHAOS, Mutant
 from conformance.mutants.patching import Patch
 
-SERVER = "reference_nodes.network._weights.server"
+SERVER = "reference_nodes.network.weights.server"
 SOURCES = "dsdpmodels.files._peers._sources"
 
 
@@ -17,7 +17,7 @@ def _mutant(name: str, fault: str, clause: str, case: str, patch: Patch) -> Muta
 MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "any-channel", "accepts requests on any channel", "WT-1", "connection",
-        Patch("reference_nodes.network._weights._stream", "frame.channel != 0 or ", ""),
+        Patch("reference_nodes.network.weights.stream", "frame.channel != 0 or ", ""),
     ),
     _mutant(
         "any-model", "sends a manifest for a model that it does not serve", "WT-2", "unshared",
@@ -46,10 +46,10 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "member-drains-silently", "does not report DRAINING", "PL-11", CHAOS, ("member/draining",),
-        (Patch("reference_nodes.control._targets", "state.draining = model.source.name", "state.draining = None"),),
+        (Patch("reference_nodes.control.targets", "state.draining = model.source.name", "state.draining = None"),),
     ),
     Mutant(
         "member-unloads-early", "treats every keep-alive as 0", "PL-12", CHAOS, ("member/keep-alive",),
-        (Patch("reference_nodes.network._keep_alive", "request.name, request.seconds", "request.name, 0"),),
+        (Patch("reference_nodes.network.keep_alive", "request.name, request.seconds", "request.name, 0"),),
     ),
 )  # fmt: skip

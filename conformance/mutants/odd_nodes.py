@@ -33,7 +33,7 @@ LEAST_PAYLOAD = Patch(ASSEMBLY, "max_payload=MAX_PAYLOAD,", "max_payload=1 << 16
 
 ODD = (
     Odd("verifier-slow", "takes its time for every answer", ("V-7", "H-4"), "verifier",
-        (Patch("reference_nodes.runtime._verify_executor", '        """Never raises for what one item asks for; see :class:`VerifyDone`."""\n',
+        (Patch("reference_nodes.runtime.verify_executor", '        """Never raises for what one item asks for; see :class:`VerifyDone`."""\n',
                "        time.sleep(0.01)\n"),)),
     Odd("verifier-guessing", "has a draft head", ("GS-2",), "verifier", (WITH_HEAD,), cases=("verifier/guesses",)),
     Odd("verifier-byte-by-byte", "puts every byte into a TLS record of its own", ("F-4",), "verifier", (BYTE_BY_BYTE,)),
@@ -52,7 +52,7 @@ ODD = (
     Odd("drafter-other-order", "sends a message for each node with children, its second choice first", ("D-3", "D-10"), "drafter",
         (ONE_BY_ONE, Patch(DRAFT_TREE, "groups.setdefault(top, (parent, []))[1].append(node)", "groups.setdefault(top, (parent, []))[1].insert(0, node)"))),
     Odd("drafter-by-its-own-rule", "drafts what it likes, not by the coupled rule", ("D-11",), "drafter",
-        (Patch("reference_nodes.runtime._draft_executor", '        """Never raises for what one item asks for; see :class:`DraftDone`."""\n',
+        (Patch("reference_nodes.runtime.draft_executor", '        """Never raises for what one item asks for; see :class:`DraftDone`."""\n',
                "        import dataclasses\n        work = dataclasses.replace(work, expand=tuple(dataclasses.replace(item, sampling=dataclasses.replace(item.sampling, seed=1)) for item in work.expand))\n"),)),
     Odd("drafter-silent", "takes every session and drafts nothing", ("D-11",), "drafter",
         (Patch(DRAFTER, "        if not waiting:\n            return\n", "        return\n"),)),

@@ -95,7 +95,7 @@ SURVIVORS = (
     Survivor(
         "any-number-of-guests", "accepts connections from any number of guests", "G-5",
         "Each leader chooses its limit, and the suite connects only 64 guests. It does test that guests cannot crowd out cluster members.",
-        LEADER, _patch("reference_nodes.network._guests", "len(self.links) < MAX_GUESTS", "True"), (VOTER,),
+        LEADER, _patch("reference_nodes.network.guests", "len(self.links) < MAX_GUESTS", "True"), (VOTER,),
     ),
     Survivor(
         "boasts", "gives all of its drafts the best score", "D-5",

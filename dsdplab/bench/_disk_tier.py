@@ -25,10 +25,10 @@ from dsdplab.bench._scaling import split_cores
 from dsdplab.bench._scaling_conditions import ETHERNET, PROBE_S, URL, WARM_UP_PROMPT, speedup_of
 from dsdplab.bench._up_cluster import DSDP, Started, cores, start_machine, wait_for_event
 from dsdplab.bench.http_client import ChatConnection, TimedResponse
-from reference_nodes._disk_cache.files import FOLDER
-from reference_nodes._display.progress import say
 from reference_nodes.cli.output import table
-from reference_nodes.control._probing import first_draft
+from reference_nodes.control.probing import first_draft
+from reference_nodes.disk_cache.files import FOLDER
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
 
 TASK = "Describe in detail when an object is finalized."

@@ -20,13 +20,13 @@ from dsdplab.bench.llama_server import open_llama_server
 from dsdpmodels.compute import ONE_THREAD, Compute
 from dsdpmodels.loading import load_target
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.fetching import ensure_model
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.output import table
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.errors import UsageError
 from reference_nodes.runtime.executors import DraftExecutor, choices_at
 from reference_nodes.runtime.offers import load_drafter
-from reference_nodes.text._session_stats import Generation, ratio, summary
+from reference_nodes.text.models.fetching import ensure_model
+from reference_nodes.text.response.session_stats import Generation, ratio, summary
 from reference_nodes.text.vocabulary import Vocabulary
 
 SERVER_CONTEXT = 2048

@@ -29,10 +29,10 @@ from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
 from dsdproto.roles.client import Committed
 from dsdproto.sampling import SamplingParameters
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.progress import say
 from reference_nodes.cli.asking import ask_status
 from reference_nodes.cli.output import figures, table
 from reference_nodes.client import SessionFailed, end_session, make_contract, open_session
+from reference_nodes.display.progress import say
 from reference_nodes.node import Node
 
 TEST_MODEL_OPTIONS = "v=4096,s=7"

@@ -22,11 +22,11 @@ from dsdplab.bench.spread import spread as quartiles
 from dsdplab.bench.spread import spread_text
 from dsdplab.profile.measure import machine
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.fetching import ensure_model
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.local import LocalCluster
 from reference_nodes.cli.output import table
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.errors import UsageError
+from reference_nodes.text.models.fetching import ensure_model
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 

@@ -19,7 +19,7 @@ from dsdpmodels.base import Guesses, ModelError, TargetBackend, TreeRequest
 from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
-from reference_nodes._display.progress import say
+from reference_nodes.display.progress import say
 
 TARGET = Header.published("gemma-4-e4b")
 ASSISTANT = Header.published("gemma-4-e4b-assistant", "heads.jsonl")

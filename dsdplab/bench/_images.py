@@ -29,10 +29,10 @@ from dsdpmodels.files.dense import MULTIMODAL
 from dsdpmodels.files.hf_files import read_config, read_json, read_weights
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import Text
-from reference_nodes._display.progress import say
 from reference_nodes.cli.network import LOOPBACK
 from reference_nodes.cli.output import table
 from reference_nodes.cli.processes import ChildFailed, tail
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
 
 QUESTION = "Describe this image in detail."

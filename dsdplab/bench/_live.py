@@ -24,16 +24,16 @@ from dsdplab.profile.measure import machine
 from dsdproto._scheduler.tuning import IDLE_DELAY_S
 from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.overview import Overview
-from reference_nodes._display.progress import Progress, say
-from reference_nodes._local.terminal_output import plain
 from reference_nodes.about import agent
 from reference_nodes.cli.leader import Leader, leader_status
 from reference_nodes.cli.output import table
+from reference_nodes.display.overview import Overview
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.errors import UsageError
+from reference_nodes.local.terminal_output import plain
 from reference_nodes.node import Node
-from reference_nodes.text._session_stats import Generation, drafter_list
-from reference_nodes.text.generation import generate
+from reference_nodes.text.response.generation import generate
+from reference_nodes.text.response.session_stats import Generation, drafter_list
 
 SETTLE_S = 60.0
 """Seconds to wait after joining: both machines benchmark themselves twice, and the second loads the target."""

@@ -23,11 +23,11 @@ from dsdplab.simulator.plan.compare._layouts import Planner
 from dsdplab.simulator.plan.compare._prediction import predict
 from dsdplab.simulator.plan.hardware._catalog import DEFAULT_CPU
 from dsdplab.simulator.plan.hardware._model_costs import model_costs
-from reference_nodes._display.progress import say
 from reference_nodes.cli.local import LocalCluster, Member, open_local
 from reference_nodes.cli.output import table
 from reference_nodes.client import make_contract
-from reference_nodes.text.generation import generate
+from reference_nodes.display.progress import say
+from reference_nodes.text.response.generation import generate
 from reference_nodes.text.vocabulary import Vocabulary
 
 LAYOUTS = ("one machine", "two copies", "split")

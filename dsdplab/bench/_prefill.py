@@ -40,10 +40,10 @@ from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Assign, Verify
 from reference_nodes.cli.output import table
-from reference_nodes.control._prefill_assist import choose_assist_layers
+from reference_nodes.control.prefill_assist import choose_assist_layers
 from reference_nodes.errors import UsageError
-from reference_nodes.runtime._stage_loading import LoadedStage, load_layer_range, pipeline_of
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
+from reference_nodes.runtime.stage_loading import LoadedStage, load_layer_range, pipeline_of
 from reference_nodes.text.vocabulary import Vocabulary
 
 VERIFIER, LEADER = "verifier", "leader"

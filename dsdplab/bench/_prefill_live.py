@@ -22,11 +22,11 @@ from dsdplab.bench._scaling_conditions import ETHERNET
 from dsdplab.bench._temporary_home import temporary_home
 from dsdplab.bench._up_cluster import DSDP, open_client, start_machine, wait_for_event
 from dsdproto import _testing
-from reference_nodes._display.fetching import ensure_model
-from reference_nodes._display.progress import say
 from reference_nodes.cli.output import table
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
+from reference_nodes.text.models.fetching import ensure_model
 from reference_nodes.text.vocabulary import Vocabulary
 
 RANDOM_MODELS: dict[str, Callable[[Path], Path]] = {

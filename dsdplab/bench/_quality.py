@@ -27,8 +27,8 @@ from dsdpmodels.loading import load_target
 from dsdpmodels.own._loader import open_model
 from dsdpmodels.own._stage_memory import size_of
 from dsdpmodels.own.layers import plan
-from reference_nodes._display.progress import Progress
 from reference_nodes.cli.output import table
+from reference_nodes.display.progress import Progress
 from reference_nodes.errors import UsageError
 
 BUILT_IN = "q4"

@@ -15,7 +15,7 @@ from dsdproto.session import chain_of
 from dsdproto.wire.messages import Stretch
 from reference_nodes.receipts import BadReceipt, CannotCheck, Receipt, check_signatures, replay
 from reference_nodes.runtime.offers import LoadedTarget
-from reference_nodes.trust._receipt_signer import NodeNotary
+from reference_nodes.trust.receipt_signer import NodeNotary
 
 CHANGES = ("token", "token, signed anew", "seed", "parameter")
 

@@ -22,16 +22,16 @@ from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
 from dsdproto.roles.client import Waiting
 from dsdproto.wire.messages import Contract
 from dsdpsystem._processes import kill_all
-from reference_nodes._display.progress import say
-from reference_nodes._local.terminal_output import plain
 from reference_nodes.about import agent
 from reference_nodes.cli.leader import leader_status
 from reference_nodes.cli.output import table
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
+from reference_nodes.local.terminal_output import plain
 from reference_nodes.node import Node
-from reference_nodes.text._session_stats import Generation
-from reference_nodes.text.generation import WaitCallback, generate
 from reference_nodes.text.request import FOLLOWERS
+from reference_nodes.text.response.generation import WaitCallback, generate
+from reference_nodes.text.response.session_stats import Generation
 
 USERS = 4
 REPEATS = 3

@@ -25,10 +25,10 @@ from dsdplab.bench._scaling import POLL_S, USERS, split_cores
 from dsdplab.bench._up_cluster import DSDP, Started, start_machine, wait_for_event
 from dsdplab.bench.http_client import ChatConnection
 from dsdpmodels.files.models_store import locate_text
-from reference_nodes._display.fetching import ensure_model
-from reference_nodes._display.progress import say
 from reference_nodes.cli.output import table
-from reference_nodes.control._probing import first_draft
+from reference_nodes.control.probing import first_draft
+from reference_nodes.display.progress import say
+from reference_nodes.text.models.fetching import ensure_model
 from reference_nodes.text.prompt_files import Prompt
 
 Chat = list[dict[str, str]]

@@ -22,8 +22,8 @@ import trio
 from dsdplab.bench._agent_chat import Chat, first_turn, tool_turns
 from dsdplab.bench._machine_load import sample_load
 from dsdplab.bench.http_client import ChatConnection, NoAnswer, TimedResponse
-from reference_nodes._display.progress import say
 from reference_nodes.cli.output import table
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
 
 SETTLE_S = 1.5

@@ -16,7 +16,7 @@ from dsdplab.bench.llama_server import open_llama_server
 from dsdplab.bench.spread import spread as quartiles
 from dsdpmodels.base import BackendError
 from dsdpmodels.files.models_store import ModelFiles
-from reference_nodes.text._session_stats import ratio
+from reference_nodes.text.response.session_stats import ratio
 
 CONTEXT = 2048
 

@@ -11,11 +11,11 @@ from typing import Any
 from dsdproto.sampling import SamplingParameters
 from dsdproto.wire.messages import Contract
 from reference_nodes.client import make_contract
-from reference_nodes.http.requests import read_chat
-from reference_nodes.http.tools import calls_in
-from reference_nodes.text._prompt import prompt_of
-from reference_nodes.text.catalogue import UNKNOWN_CONTEXT, Target
-from reference_nodes.text.constraint import parameters_of
+from reference_nodes.http.completion.request import read_chat
+from reference_nodes.http.parsers.tools import calls_in
+from reference_nodes.text.models.catalogue import UNKNOWN_CONTEXT, Target
+from reference_nodes.text.prompt.build import prompt_of
+from reference_nodes.text.prompt.constraint import parameters_of
 from reference_nodes.text.vocabulary import Vocabulary
 
 FILE = Path(__file__).with_name("structured.json")

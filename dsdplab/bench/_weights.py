@@ -22,14 +22,14 @@ from dsdpmodels.files._store import remove
 from dsdpmodels.files.models_store import quiet
 from dsdpmodels.files.scratch import silent
 from dsdproto.registry import Role
-from reference_nodes._display.fetching import ensure_model
-from reference_nodes._display.progress import say
 from reference_nodes.client import make_contract
-from reference_nodes.control._benchmark import seconds_per_token
-from reference_nodes.network._weights.client import find_sources
-from reference_nodes.network._weights.server import SharedModel
+from reference_nodes.control.benchmark import seconds_per_token
+from reference_nodes.display.progress import say
+from reference_nodes.network.weights.client import find_sources
+from reference_nodes.network.weights.server import SharedModel
 from reference_nodes.node import Node, NodeConfig, open_node
-from reference_nodes.text.generation import generate
+from reference_nodes.text.models.fetching import ensure_model
+from reference_nodes.text.response.generation import generate
 from reference_nodes.trust import create_identity, init_cluster, read_identity
 
 NAME = "benchmark-model"

@@ -10,14 +10,14 @@ from pathlib import Path
 from dsdproto.roles.client import NOBODY
 from dsdproto.sampling import SamplingParameters
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.progress import say
 from reference_nodes.cli.local import LocalCluster, Member, check_models, members_for, open_local
 from reference_nodes.cli.processes import Child
 from reference_nodes.client import make_contract
-from reference_nodes.text._session_stats import Generation
-from reference_nodes.text.generation import TokenCallback as Show
-from reference_nodes.text.generation import generate
+from reference_nodes.display.progress import say
 from reference_nodes.text.prompt_files import Prompt
+from reference_nodes.text.response.generation import TokenCallback as Show
+from reference_nodes.text.response.generation import generate
+from reference_nodes.text.response.session_stats import Generation
 from reference_nodes.text.vocabulary import Vocabulary
 
 

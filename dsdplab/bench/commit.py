@@ -16,12 +16,12 @@ from dsdplab.bench.spread import spread, spread_text
 from dsdplab.bench.voters import VOTERS, VoterCluster, open_voters
 from dsdproto.roles.client import NOBODY
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.local import draft_names
 from reference_nodes.cli.output import figures
-from reference_nodes.text._session_stats import Generation
-from reference_nodes.text.generation import generate
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.text.prompt_files import Prompt
+from reference_nodes.text.response.generation import generate
+from reference_nodes.text.response.session_stats import Generation
 from reference_nodes.text.vocabulary import Vocabulary
 
 WARM_UP_TOKENS = 8

@@ -32,10 +32,10 @@ from dsdplab.profile.measure import machine
 from dsdpmodels.cores import physical_cores
 from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.files.tokens import vocabulary_of
-from reference_nodes._display.fetching import ensure_model
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.output import table
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.errors import UsageError
+from reference_nodes.text.models.fetching import ensure_model
 
 ROWS = (1, 4, 8, 16)
 """Numbers of new tokens (rows) per forward pass to time."""

@@ -28,11 +28,11 @@ from dsdpmodels.loading import load_target
 from dsdproto.registry import CommitProfile
 from dsdproto.roles.client import Committed, Interrupted, Resumed
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.local import draft_names
 from reference_nodes.cli.output import figures
 from reference_nodes.cli.processes import Child
 from reference_nodes.client import SessionFailed, open_session
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 

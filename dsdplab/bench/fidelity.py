@@ -39,11 +39,11 @@ from dsdplab.profile.steps import DraftStepper, VerifyStepper, sampling_of
 from dsdpmodels.compute import ONE_THREAD
 from dsdproto.roles.client import NOBODY
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.output import table
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.runtime.offers import LoadedDraft, LoadedTarget, load_drafter, load_verifier
-from reference_nodes.text.generation import generate
 from reference_nodes.text.prompt_files import Prompt
+from reference_nodes.text.response.generation import generate
 from reference_nodes.text.vocabulary import Vocabulary
 
 LIVE_FILE = "fidelity-live.json"

@@ -27,8 +27,8 @@ from dsdproto.roles.client import Client, Clients
 from dsdproto.roles.leader import Leader, LeaderConfig
 from dsdproto.roles.work import ScoreItem, VerifyDone, VerifyWork, Walked
 from dsdproto.wire.messages import Contract
-from reference_nodes.engine._shared_drafts import MAX_CHAIN_TOKENS
 from reference_nodes.engine.process import leader_config
+from reference_nodes.engine.shared_drafts import MAX_CHAIN_TOKENS
 
 NODE = "target-0"
 MAX_DRAFTED_REQUESTS = 32

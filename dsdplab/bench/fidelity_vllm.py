@@ -40,9 +40,9 @@ from dsdplab.profile.record import write_records
 from dsdplab.profile.steps import DraftStepper, sampling_of
 from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.files.models_store import locate
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.network import LOOPBACK
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.runtime.offers import load_drafter
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary

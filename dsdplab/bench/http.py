@@ -27,13 +27,13 @@ from dsdplab.bench.llamacpp import missing
 from dsdplab.bench.spread import spread as quartiles
 from dsdplab.bench.spread import spread_text
 from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
-from reference_nodes._display.progress import say
 from reference_nodes.cli.local import LocalCluster, check_models, draft_names, members_for, open_local
 from reference_nodes.cli.output import table
 from reference_nodes.client import make_contract
+from reference_nodes.display.progress import say
 from reference_nodes.http import HttpOptions, serve_http
-from reference_nodes.text.generation import generate
 from reference_nodes.text.prompt_files import Prompt
+from reference_nodes.text.response.generation import generate
 from reference_nodes.text.vocabulary import Vocabulary
 
 DSDP_SERVER, LLAMA_SERVER = "DSDP", "llama-server"

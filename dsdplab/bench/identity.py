@@ -20,12 +20,12 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.local import LocalCluster, Member, draft_names
 from reference_nodes.cli.options import compute_of, compute_options
 from reference_nodes.cli.output import table
-from reference_nodes.text._session_stats import Generation, ratio, summary
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.text.prompt_files import Prompt
+from reference_nodes.text.response.session_stats import Generation, ratio, summary
 from reference_nodes.text.vocabulary import Vocabulary
 
 TEMPERATURES = (0.0, 0.8)

@@ -25,9 +25,9 @@ from dsdproto.registry import Role
 from dsdproto.roles.client import NOBODY, Committed
 from dsdproto.roles.verifier import Verifier
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.output import figures
 from reference_nodes.client import make_contract, open_session
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.node import Node, NodeConfig, open_node
 
 CACHED_SESSIONS = 8

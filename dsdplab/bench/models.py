@@ -21,8 +21,8 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.cores import usual_threads
 from dsdpmodels.files.models_store import ModelError, ModelFiles, locate
 from dsdpmodels.loading import load_target
-from reference_nodes._display.fetching import ensure_model
-from reference_nodes._display.progress import Progress
+from reference_nodes.display.progress import Progress
+from reference_nodes.text.models.fetching import ensure_model
 
 TRAINED_MODEL = "smollm2"
 """The only model here with trained weights. The others are small random models, one per family."""

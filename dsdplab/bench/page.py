@@ -20,13 +20,13 @@ from starlette.types import Receive, Scope, Send
 
 from dsdplab.bench.chromium import Browser, require_chromium
 from dsdplab.bench.spread import spread, spread_text
-from reference_nodes._display.progress import say
 from reference_nodes.cli.output import table
-from reference_nodes.http._asgi import Sender
-from reference_nodes.http.chat import ResponseBuffer, markdown, tell
-from reference_nodes.http.options import LOOPBACK
-from reference_nodes.http.server import open_listeners, serve_app
-from reference_nodes.http.static import page_routes
+from reference_nodes.display.progress import say
+from reference_nodes.http.base.asgi import Sender
+from reference_nodes.http.base.options import LOOPBACK
+from reference_nodes.http.transport.server import open_listeners, serve_app
+from reference_nodes.http.webui.chat import ResponseBuffer, markdown, tell
+from reference_nodes.http.webui.static import page_routes
 
 WORD_INTERVAL_S = 0.01
 """Seconds between two words."""

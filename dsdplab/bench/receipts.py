@@ -30,17 +30,17 @@ from dsdplab.bench.structured import BASELINE_SESSION, CHAIN_LEADER, KILL_AT, SE
 from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
 from dsdproto.roles.work import VerifyWork
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.local import LocalCluster, Member, draft_names
 from reference_nodes.cli.output import table
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.receipts import Receipt, check_signatures, replay
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
-from reference_nodes.text._default_prompts import questions
-from reference_nodes.text._session_stats import ratio
-from reference_nodes.text.generation import generate
+from reference_nodes.text.default_prompts import questions
+from reference_nodes.text.response.generation import generate
+from reference_nodes.text.response.session_stats import ratio
 from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import create_identity, init_cluster
-from reference_nodes.trust._receipt_signer import NodeNotary
+from reference_nodes.trust.receipt_signer import NodeNotary
 
 CONDITIONS = ("chains", "trees", "verifier killed")
 """The conditions under which responses are generated: draft chains, draft trees, and a verifier failing mid-stream."""

@@ -24,11 +24,11 @@ from dsdpmodels.cores import usual_threads
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.local import LocalCluster, draft_names
 from reference_nodes.cli.output import table
-from reference_nodes.text._session_stats import Generation, ratio, summary
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.text.prompt_files import Prompt
+from reference_nodes.text.response.session_stats import Generation, ratio, summary
 from reference_nodes.text.vocabulary import Vocabulary
 
 ALONE = "target alone"

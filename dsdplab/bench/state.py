@@ -28,9 +28,9 @@ from dsdpmodels.files.models_store import ModelError
 from dsdproto._testing import node_id
 from dsdproto.registry import STATE_BLOCK
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.progress import Progress
 from reference_nodes.assembly import form_of as kv_format_of
 from reference_nodes.cli.output import table
+from reference_nodes.display.progress import Progress
 from reference_nodes.runtime.offers import load_verifier
 from reference_nodes.text.vocabulary import Vocabulary
 

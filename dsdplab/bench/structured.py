@@ -30,14 +30,14 @@ from dsdpmodels.compute import Compute
 from dsdproto.roles.work import GrammarWork, ScoreItem, VerifyWork
 from dsdproto.session import parameters_of
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.local import LocalCluster, Member, draft_names
 from reference_nodes.cli.output import table
 from reference_nodes.cli.processes import Child
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.errors import UsageError
 from reference_nodes.runtime.executors import VerifyExecutor
 from reference_nodes.runtime.offers import load_verifier
-from reference_nodes.text._session_stats import Generation, ratio
+from reference_nodes.text.response.session_stats import Generation, ratio
 from reference_nodes.text.vocabulary import Vocabulary
 
 TEMPERATURES = (0.0, 0.8)

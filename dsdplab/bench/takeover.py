@@ -33,12 +33,12 @@ from dsdproto.identity import parse_node_id
 from dsdproto.roles.client import NOBODY as NO_PREFIX_SHARING
 from dsdproto.roles.client import Committed
 from dsdproto.wire.messages import Contract
-from reference_nodes._display.progress import Progress
-from reference_nodes._lifecycle.draining import DRAIN
 from reference_nodes.cli.output import table
 from reference_nodes.cli.processes import Child
 from reference_nodes.client import Session, SessionFailed, end_session, make_contract, open_session
-from reference_nodes.text._default_prompts import QUESTIONS
+from reference_nodes.display.progress import Progress
+from reference_nodes.lifecycle.draining import DRAIN
+from reference_nodes.text.default_prompts import QUESTIONS
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 

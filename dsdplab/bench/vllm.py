@@ -26,12 +26,12 @@ from dsdplab.bench.spread import spread_text
 from dsdplab.bench.vllm_engine import Engine, dsdp_arguments, vllm_version
 from dsdplab.bench.vllm_steps import bench_steps
 from dsdpmodels.files.models_store import locate
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.local import draft_names
 from reference_nodes.cli.output import table
 from reference_nodes.cli.processes import ONE_THREAD
-from reference_nodes.text._session_stats import ratio
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.text.prompt_files import Prompt
+from reference_nodes.text.response.session_stats import ratio
 from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import create_identity, init_cluster
 

@@ -32,8 +32,8 @@ from dsdproto.prefix import SHORT_SIZE
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Advance, Block, Propose
 from dsdpsystem._install import install_command
-from reference_nodes._display.progress import say
 from reference_nodes.cli.output import table
+from reference_nodes.display.progress import say
 from reference_nodes.network import tls
 from reference_nodes.trust import NodeIdentity, create_identity, init_cluster
 

@@ -39,7 +39,7 @@ def add(kinds: Any) -> None:
 def run(args: argparse.Namespace) -> int:
     from dsdplab.bench._images import bench_images, images_text
     from dsdpmodels.files.models_store import locate
-    from reference_nodes._display.fetching import ensure_model
+    from reference_nodes.text.models.fetching import ensure_model
 
     program = args.llama_server
     if program and not shutil.which(program):

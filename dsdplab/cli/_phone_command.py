@@ -8,8 +8,8 @@ from typing import Any
 
 from dsdplab.cli._report import print_report
 from dsdplab.cli.fidelity_command import delays
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.options import add_command, add_json, count
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.text.prompt_files import read_prompts
 
 RTTS = (5.0, 40.0, 100.0)
@@ -59,7 +59,7 @@ def run(args: argparse.Namespace) -> int:
     from dsdplab.bench._phone.prompts import EVERYDAY
     from dsdplab.bench._phone.report import faults, phone_text
     from dsdplab.bench.chromium import require_chromium
-    from reference_nodes._display.fetching import ensure_model
+    from reference_nodes.text.models.fetching import ensure_model
 
     chromium = require_chromium()
     prompts = read_prompts(args.prompts, args.max_prompts) if args.prompts else EVERYDAY[: args.max_prompts or None]

@@ -6,9 +6,9 @@ import argparse
 from typing import Any
 
 from dsdplab.cli._report import print_report
-from reference_nodes._display.progress import Progress
 from reference_nodes.cli.options import add_command, add_json, count
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.display.progress import Progress
 
 
 def add(kinds: Any) -> None:
@@ -36,8 +36,8 @@ def add(kinds: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdplab.bench._predictions import bench_predictions, predictions_text, write_profile
-    from reference_nodes._display.fetching import ensure_model
     from reference_nodes.cli.demo_command import log_directory
+    from reference_nodes.text.models.fetching import ensure_model
 
     ensure_model(args.model)
     with log_directory(None) as logs:

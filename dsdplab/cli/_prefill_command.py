@@ -6,8 +6,8 @@ import argparse
 from typing import Any
 
 from dsdplab.cli._report import print_report
-from reference_nodes._display.progress import say
 from reference_nodes.cli.options import add_command, add_json, count
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
 
 
@@ -44,7 +44,7 @@ def add(kinds: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdplab.bench._prefill import bench_prefill, prefill_text
-    from reference_nodes._display.fetching import ensure_model
+    from reference_nodes.text.models.fetching import ensure_model
 
     if args.live:
         return _run_live(args)

@@ -32,10 +32,10 @@ from dsdplab.cli import (
 )
 from dsdplab.cli._report import print_report
 from dsdplab.cli.speed_command import PROMPTS, TOKENS
-from reference_nodes._display.progress import Progress
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_compute, add_json, add_settings, count, counts, seconds
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.display.progress import Progress
 from reference_nodes.text.prompt_files import read_prompts
 
 SCENARIOS = ("lan-laptops", "edge-cloud", "datacentre", "flaky-home")
@@ -272,8 +272,8 @@ def _add_simulator(kinds: Any) -> None:
 
 def _identity(args: argparse.Namespace) -> int:
     from dsdplab.bench.identity import bench_identity, identity_text
-    from reference_nodes._display.fetching import ensure_model
     from reference_nodes.cli.demo_command import log_directory
+    from reference_nodes.text.models.fetching import ensure_model
 
     prompts = speed_command.load_prompts(args, PROMPTS)
     ensure_model(args.model)
@@ -293,7 +293,7 @@ def _wire(args: argparse.Namespace) -> int:
 
 def _load(args: argparse.Namespace) -> int:
     from dsdplab.bench.load import bench_load, load_text
-    from reference_nodes._display.fetching import ensure_model
+    from reference_nodes.text.models.fetching import ensure_model
 
     ensure_model(args.model)
     report = run_trio(bench_load, args)
@@ -304,8 +304,8 @@ def _load(args: argparse.Namespace) -> int:
 def _failover(args: argparse.Namespace) -> int:
     from dsdplab.bench.failover import PROMPTS as USUAL
     from dsdplab.bench.failover import bench_failover, failover_text
-    from reference_nodes._display.fetching import ensure_model
     from reference_nodes.cli.demo_command import log_directory
+    from reference_nodes.text.models.fetching import ensure_model
 
     prompts = read_prompts(args.prompts) if args.prompts else list(USUAL)
     ensure_model(args.model)
@@ -318,8 +318,8 @@ def _failover(args: argparse.Namespace) -> int:
 def _commit(args: argparse.Namespace) -> int:
     from dsdplab.bench.commit import bench_commit, commit_text
     from dsdplab.bench.failover import PROMPTS as USUAL
-    from reference_nodes._display.fetching import ensure_model
     from reference_nodes.cli.demo_command import log_directory
+    from reference_nodes.text.models.fetching import ensure_model
 
     prompts = read_prompts(args.prompts) if args.prompts else list(USUAL)
     ensure_model(args.model)

@@ -11,7 +11,7 @@ from dsdplab.cli._report import print_report
 from reference_nodes.cli.options import add_command, add_json, count
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.errors import UsageError
-from reference_nodes.text._default_prompts import DEFAULT_PROMPTS as USUAL
+from reference_nodes.text.default_prompts import DEFAULT_PROMPTS as USUAL
 from reference_nodes.text.prompt_files import read_prompts
 
 RTT = (0.0, 10.0, 40.0, 80.0)
@@ -93,8 +93,8 @@ def run(args: argparse.Namespace) -> int:
         if args.temperature:
             raise UsageError("--temperature: vLLM is only compared at temperature 0; omit this option")
     from dsdplab.bench.fidelity import bench_fidelity, fidelity_text
-    from reference_nodes._display.fetching import ensure_model
     from reference_nodes.cli.demo_command import log_directory
+    from reference_nodes.text.models.fetching import ensure_model
 
     prompts = read_prompts(args.prompts, args.max_prompts) if args.prompts else list(USUAL)
     if args.max_prompts:

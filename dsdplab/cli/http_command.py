@@ -83,8 +83,8 @@ def add(kinds: Any) -> None:
 def run(args: argparse.Namespace) -> int:
     from dsdplab.bench.failover import PROMPTS as USUAL
     from dsdplab.bench.http import bench_http, http_text
-    from reference_nodes._display.fetching import ensure_model
     from reference_nodes.cli.demo_command import log_directory
+    from reference_nodes.text.models.fetching import ensure_model
 
     prompts = read_prompts(args.prompts) if args.prompts else list(USUAL)
     if args.servers:
@@ -102,8 +102,8 @@ def run(args: argparse.Namespace) -> int:
 
 def _disk_tier(args: argparse.Namespace) -> int:
     from dsdplab.bench._disk_tier import bench_disk_tier, disk_tier_text
-    from reference_nodes._display.fetching import ensure_model
     from reference_nodes.cli.demo_command import log_directory
+    from reference_nodes.text.models.fetching import ensure_model
 
     _refuse(args, [*LOCAL_OPTIONS[1:], "prompts"], "the agent workload; omit it")
     ensure_model(args.model)

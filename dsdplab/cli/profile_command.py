@@ -9,10 +9,10 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, count
 from reference_nodes.cli.output import table
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ def run(args: argparse.Namespace) -> int:
     from dsdplab.profile.measure import Sampler, measure
     from dsdplab.profile.overhead import node_costs
     from dsdproto.errors import LocalError
-    from reference_nodes._display.fetching import ensure_model
+    from reference_nodes.text.models.fetching import ensure_model
 
     grid = grid_of(args)
     if not args.out.absolute().parent.is_dir():

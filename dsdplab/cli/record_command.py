@@ -7,12 +7,12 @@ import json
 from pathlib import Path
 from typing import Any
 
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_compute, add_json, compute_of, count
 from reference_nodes.cli.output import figures
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.errors import UsageError
-from reference_nodes.text._default_prompts import DEFAULT_PROMPTS as USUAL
+from reference_nodes.text.default_prompts import DEFAULT_PROMPTS as USUAL
 from reference_nodes.text.prompt_files import read_prompts
 
 WIDTH = 3
@@ -63,8 +63,8 @@ def run(args: argparse.Namespace) -> int:
     from dsdplab.bench.cluster import contracts
     from dsdplab.profile.record import record_stream, summary, write_records
     from dsdproto.errors import LocalError
-    from reference_nodes._display.fetching import ensure_model
     from reference_nodes.runtime.offers import load_drafter, load_verifier
+    from reference_nodes.text.models.fetching import ensure_model
     from reference_nodes.text.vocabulary import Vocabulary
 
     prompts = read_prompts(args.prompts, args.max_prompts) if args.prompts else list(USUAL)

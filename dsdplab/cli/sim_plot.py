@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 from dsdplab.cli.sim_plan import TimeProgress
 from dsdplab.simulator.plan.schema import ScenarioError
-from reference_nodes._display.progress import say
 from reference_nodes.cli.options import add_command, add_json, add_settings, count
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:

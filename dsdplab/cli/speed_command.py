@@ -14,7 +14,7 @@ from dsdplab.cli.fidelity_command import delays
 from reference_nodes.cli.options import add_command, add_json, add_network, add_node, count
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.errors import UsageError
-from reference_nodes.text._default_prompts import questions
+from reference_nodes.text.default_prompts import questions
 from reference_nodes.text.prompt_files import Prompt, read_prompts
 
 MODEL = "smollm2"
@@ -172,7 +172,7 @@ def mix(args: argparse.Namespace, limit: int) -> list[Prompt]:
     """Return those of the mix's first ``limit`` prompts (0 for all) that fit the context. Raises UsageError."""
     from dsdplab.bench._mix import HELD_OUT, TUNING
     from dsdpmodels.files._context import max_context_of
-    from reference_nodes._display.progress import say
+    from reference_nodes.display.progress import say
     from reference_nodes.text.vocabulary import Vocabulary
 
     vocabulary, prompts = Vocabulary(args.model), (TUNING if args.tuning else HELD_OUT).prompts()[: limit or None]
@@ -192,7 +192,7 @@ def load_prompts(args: argparse.Namespace, usual: int) -> list[Prompt]:
 
 
 def run(args: argparse.Namespace) -> int:
-    from reference_nodes._display.fetching import ensure_model
+    from reference_nodes.text.models.fetching import ensure_model
 
     _check_mode(args)
     if not args.apart:
@@ -251,8 +251,8 @@ def _scaling(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     from dsdplab.bench._scaling import bench_scaling, describe, scaling_text
     from dsdplab.bench._scaling_conditions import bench_condition, conditions_text, prepare
     from dsdplab.bench.cluster import contracts
-    from reference_nodes._display.progress import say
     from reference_nodes.cli.demo_command import log_directory
+    from reference_nodes.display.progress import say
     from reference_nodes.text.vocabulary import Vocabulary
 
     names = list(dict.fromkeys(args.conditions or _CONDITIONS))
@@ -322,8 +322,8 @@ def _simulate_machines(args: argparse.Namespace, prompts: list[Prompt]) -> int:
     from dsdplab.bench._separate_machines_report import apart_text, mismatch_warning
     from dsdplab.bench._simulated_cluster import NodeOverhead
     from dsdplab.profile.overhead import middle, pair_costs
-    from reference_nodes._display.progress import Progress, say
     from reference_nodes.cli.local import check_models, draft_names
+    from reference_nodes.display.progress import Progress, say
     from reference_nodes.draft_models import usual
 
     drafters = usual(args.model, apart=True)[:1] if args.drafters is None else draft_names(args.drafters, args.model)

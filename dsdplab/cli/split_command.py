@@ -10,10 +10,10 @@ from dsdplab.bench.spread import spread_text
 from dsdplab.cli._arguments import rate
 from dsdplab.cli._report import print_report
 from dsdplab.cli.fidelity_command import delays
-from reference_nodes._display.progress import Progress
 from reference_nodes.cli.options import add_command, add_json, count, counts
 from reference_nodes.cli.output import table
-from reference_nodes.text._default_prompts import questions
+from reference_nodes.display.progress import Progress
+from reference_nodes.text.default_prompts import questions
 
 LLAMACPP_REPORT_KEYS = ("llamacpp_tokens_per_s", "alone_over_llamacpp", "over_llamacpp")
 

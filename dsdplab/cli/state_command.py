@@ -41,7 +41,7 @@ def _rates(text: str) -> list[float]:
 
 def run(args: argparse.Namespace) -> int:
     from dsdplab.bench.state import bench_state, state_text
-    from reference_nodes._display.fetching import ensure_model
+    from reference_nodes.text.models.fetching import ensure_model
 
     ensure_model(args.model)
     report = bench_state(args)

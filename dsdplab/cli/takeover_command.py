@@ -75,8 +75,8 @@ def _follower_counts(text: str) -> tuple[int, ...]:
 
 def run(args: argparse.Namespace) -> int:
     from dsdplab.bench.takeover import bench_takeover, takeover_text
-    from reference_nodes._display.fetching import ensure_model
     from reference_nodes.cli.demo_command import log_directory
+    from reference_nodes.text.models.fetching import ensure_model
 
     ensure_model(args.model)
     with log_directory(None) as logs:

@@ -62,8 +62,8 @@ def run(args: argparse.Namespace) -> int:
 
     need_vllm("dsdp bench vllm")
     from dsdplab.bench.vllm import bench_vllm, vllm_text
-    from reference_nodes._display.fetching import ensure_model
     from reference_nodes.cli.demo_command import log_directory
+    from reference_nodes.text.models.fetching import ensure_model
 
     prompts = speed_command.load_prompts(args, PROMPTS)
     ensure_model(args.model)

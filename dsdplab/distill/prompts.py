@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from dsdpmodels.files._text import read_text
-from reference_nodes._local.text_files import lines
+from reference_nodes.local.text_files import lines
 
 from .chat import SYSTEMS
 from .library_stubs import stdlib_stubs

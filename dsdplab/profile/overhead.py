@@ -31,8 +31,8 @@ from dsdproto.roles.client import NOBODY
 from dsdproto.wire.messages import Contract
 from reference_nodes.client import make_contract
 from reference_nodes.runtime.job_trace import Job, read_jobs
-from reference_nodes.text.generation import generate
 from reference_nodes.text.prompt_files import Prompt
+from reference_nodes.text.response.generation import generate
 from reference_nodes.text.vocabulary import Vocabulary
 
 TEXT = Prompt("one two three four, one two three four, one two three four, one two")

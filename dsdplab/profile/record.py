@@ -26,7 +26,7 @@ from dsdpmodels.files._text import TextError, read_text
 from dsdproto.errors import DsdpError
 from dsdproto.roles.work import DraftWork, ScoreItem, VerifyWork
 from dsdproto.wire.messages import Contract
-from reference_nodes._local import text_files as textfiles
+from reference_nodes.local import text_files as textfiles
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor, choices_at
 
 VERSION = 1

@@ -15,13 +15,13 @@ from dsdproto.effects import LinkDown, LinkUp, Received
 from dsdproto.errors import NodeError
 from dsdproto.registry import MAX_PAYLOAD, VERSION, Feature
 from dsdproto.wire.messages import Clear, Cleared, Hello, Limits, Revoked, Status, StatusRequest
-from reference_nodes._display.status_view import attributed
 from reference_nodes.about import agent
+from reference_nodes.cluster.status_view import attributed
 from reference_nodes.network import tls
 from reference_nodes.node import parse_address
 from reference_nodes.trust import NodeIdentity
-from reference_nodes.trust._limits import certified_roles
-from reference_nodes.trust._lists import from_message
+from reference_nodes.trust.limits import certified_roles
+from reference_nodes.trust.lists import from_message
 
 SECONDS = 10.0
 HEARTBEAT_MS = 5000

@@ -7,8 +7,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from reference_nodes.cli._home_option import add_home
 from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.home_option import add_home
 from reference_nodes.cli.options import add_command, add_json, home_of
 
 
@@ -33,7 +33,7 @@ def add(parsers: Any) -> None:
 def run(args: argparse.Namespace) -> int:
     from reference_nodes.paths import cluster_dir
     from reference_nodes.trust import load_cluster
-    from reference_nodes.trust._backup import back_up
+    from reference_nodes.trust.backup import back_up
 
     cluster = load_cluster(cluster_dir(home_of(args)))
     back_up(cluster, args.file)

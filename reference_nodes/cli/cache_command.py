@@ -13,7 +13,7 @@ from reference_nodes.cli.options import add_command, add_json, add_network, add_
 from reference_nodes.cli.runner import run_trio
 
 if TYPE_CHECKING:
-    from reference_nodes.cli._cache_peers import Outcome
+    from reference_nodes.cli.cache_peers import Outcome
 
 
 def add(parsers: Any) -> None:
@@ -36,9 +36,9 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdpmodels.files.scratch import size_text
-    from reference_nodes._disk_cache import files
-    from reference_nodes._lifecycle.stores import clear_files
-    from reference_nodes.cli._cache_peers import local_failures
+    from reference_nodes.cli.cache_peers import local_failures
+    from reference_nodes.disk_cache import files
+    from reference_nodes.lifecycle.stores import clear_files
 
     home = home_of(args)
     folder = home / files.FOLDER
@@ -68,7 +68,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 async def _clear_cluster(args: argparse.Namespace) -> list[Outcome]:
-    from reference_nodes.cli._cache_peers import Outcome, clear_cluster
+    from reference_nodes.cli.cache_peers import Outcome, clear_cluster
     from reference_nodes.trust import NoIdentity, load_identity
 
     try:

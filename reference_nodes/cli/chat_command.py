@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Any, cast
 
 from dsdpmodels.files._text import read_lines
 from dsdproto.registry import MAX_RETENTION_S
-from reference_nodes._display.overview import share_text
-from reference_nodes._display.progress import say
-from reference_nodes._local.text_files import typed
-from reference_nodes.cli._chat_input import FENCE, question, starts_literally
-from reference_nodes.cli._details import with_details
-from reference_nodes.cli._request_options import add_request_options, images_of, request_of
-from reference_nodes.cli._response_display import report_cutoff
+from reference_nodes.cli.chat_input import FENCE, question, starts_literally
 from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.details import with_details
 from reference_nodes.cli.options import add_command, home_of, sampling_of, was_given
 from reference_nodes.cli.output import Painter, WholeAnswer
+from reference_nodes.cli.request_options import add_request_options, images_of, request_of
+from reference_nodes.cli.response_display import report_cutoff
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.display.overview import share_text
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
+from reference_nodes.local.text_files import typed
 
 if TYPE_CHECKING:
     from reference_nodes.embedded import Answer, Cluster
@@ -65,7 +65,7 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from reference_nodes.cli._preflight import reject_model_as_prompt, require_running_node
+    from reference_nodes.cli.preflight import reject_model_as_prompt, require_running_node
     from reference_nodes.embedded import connect
 
     sampling_of(args)  # Reject invalid options before connecting.
@@ -97,7 +97,7 @@ def _reader(args: argparse.Namespace) -> Callable[[str], str]:
         return _piped()
     if not sys.stdout.isatty():
         return input
-    from reference_nodes.cli._line_editor import line_editor
+    from reference_nodes.cli.line_editor import line_editor
 
     return line_editor(home_of(args))
 
@@ -167,8 +167,8 @@ class Chat:
         return True
 
     def _send(self, text: str) -> None:
-        from reference_nodes.cli._dropped_images import with_dropped_images
-        from reference_nodes.text._images import content_of
+        from reference_nodes.cli.dropped_images import with_dropped_images
+        from reference_nodes.text.image_input import content_of
 
         try:
             parts = with_dropped_images(text, self._image_detail, sys.stdin.isatty(), "/image FILE")
@@ -183,8 +183,8 @@ class Chat:
         self._ask([*self.messages, {"role": "user", "content": content}])
 
     def _attach(self, text: str) -> None:
-        from reference_nodes.cli._dropped_images import split_paths
-        from reference_nodes.text._images import load_image
+        from reference_nodes.cli.dropped_images import split_paths
+        from reference_nodes.text.image_input import load_image
 
         paths, message = split_paths(text)
         try:
@@ -243,8 +243,8 @@ class Chat:
 
     def _ask(self, messages: Sequence[dict[str, Any]], again: bool = False) -> None:
         from dsdproto.errors import DsdpError
-        from reference_nodes.text._output_decoder import pieces_of
         from reference_nodes.text.parsing import Kind
+        from reference_nodes.text.parsing.output_decoder import pieces_of
 
         request = self._request(messages)
         width = shutil.get_terminal_size().columns if sys.stdout.isatty() else 0

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 from dsdpmodels.compute import NO_BATCH_INVARIANCE
 from dsdpmodels.disk import from_json
 from dsdpmodels.files._text import read_text
-from reference_nodes._display.progress import Progress, say
-from reference_nodes._local.terminal_output import plain
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_compute, add_json, add_node, compute_of, home_of
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.errors import UsageError
+from reference_nodes.local.terminal_output import plain
 
 if TYPE_CHECKING:
     from reference_nodes.receipts import Difference, Receipt, Signer
@@ -52,11 +52,11 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from reference_nodes._display.fetching import ensure_model, read_vocabulary
-    from reference_nodes.cli._receipt_report import content_lines, content_of, same_text
+    from reference_nodes.cli.receipt_report import content_lines, content_of, same_text
     from reference_nodes.receipts import BadReceipt, Receipt, check_profile, check_signatures, forced_tokens
-    from reference_nodes.receipts._compute import compute_for
+    from reference_nodes.receipts.compute import compute_for
     from reference_nodes.runtime.offers import load_verifier
+    from reference_nodes.text.models.fetching import ensure_model, read_vocabulary
 
     compute = replace(compute_of(args), draft_head=False)
     if not compute.batch_invariant:
@@ -123,7 +123,7 @@ def _print_signers(receipt: Receipt, signers: list[Signer], own: bool | None) ->
 
 
 def _difference_text(receipt: Receipt, model: str, found: Difference, vocabulary: Vocabulary) -> str:
-    from reference_nodes.cli._receipt_report import token_text
+    from reference_nodes.cli.receipt_report import token_text
 
     unit = "bits" if receipt.contract.sampling.temperature else "of a logit"
     answered, own = (repr(token_text(vocabulary, token)) for token in (found.answered, found.own))

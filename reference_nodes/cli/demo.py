@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any
 from dsdpmodels.base import NOT_IDENTICAL
 from dsdproto.identity import parse_node_id, short_node_id
 from dsdproto.roles.client import NOBODY
-from reference_nodes._display.progress import say
-from reference_nodes.cli._response_display import legend, percent, shown, wire_bytes
 from reference_nodes.cli.options import sampling_of
 from reference_nodes.cli.output import Painter, WholeAnswer, figures
+from reference_nodes.cli.response_display import legend, percent, shown, wire_bytes
 from reference_nodes.client import make_contract
-from reference_nodes.text._session_stats import Generation, drafter_list, ratio, summary
-from reference_nodes.text.generation import generate
+from reference_nodes.display.progress import say
 from reference_nodes.text.prompt_files import Prompt
+from reference_nodes.text.response.generation import generate
+from reference_nodes.text.response.session_stats import Generation, drafter_list, ratio, summary
 
 if TYPE_CHECKING:
     from dsdproto.wire.messages import Contract

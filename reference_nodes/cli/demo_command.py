@@ -12,10 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from reference_nodes._display.fetching import ensure_model, read_vocabulary
-from reference_nodes._display.progress import say
-from reference_nodes.cli._engine_report import engine_rows
 from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.engine_report import engine_rows
 from reference_nodes.cli.options import (
     add_command,
     add_compute,
@@ -28,6 +26,8 @@ from reference_nodes.cli.options import (
 )
 from reference_nodes.cli.output import Painter, figures
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.display.progress import say
+from reference_nodes.text.models.fetching import ensure_model, read_vocabulary
 from reference_nodes.text.prompt_files import Prompt, read_prompts
 
 PROMPT = "Write a Python function that checks whether a number is even."
@@ -83,7 +83,7 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from reference_nodes.cli.local import check_models, draft_names
-    from reference_nodes.control._probing import first_draft
+    from reference_nodes.control.probing import first_draft
 
     sampling_of(args)
     compute = compute_of(args)

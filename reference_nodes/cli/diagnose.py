@@ -21,9 +21,8 @@ from dsdproto.wire.codec import decode_message
 from dsdproto.wire.frames import FrameDecoder
 from dsdproto.wire.messages import Error, Hello
 from dsdpsystem._network import firewall_hint, permission_hint
-from reference_nodes.cli._known_nodes import probe_addresses
+from reference_nodes.cli.known_nodes import probe_addresses
 from reference_nodes.network import tls
-from reference_nodes.network._known_addresses import local_addresses_and_interfaces as known_here
 from reference_nodes.network.connect_errors import ConnectError, explain
 from reference_nodes.network.discovery import (
     Found,
@@ -42,6 +41,7 @@ from reference_nodes.network.interfaces import (
     is_loopback,
     list_interfaces,
 )
+from reference_nodes.network.known_addresses import local_addresses_and_interfaces as known_here
 from reference_nodes.network.txt import Description
 from reference_nodes.trust import NodeIdentity, TrustError, load_identity
 from reference_nodes.trust.identity import how_to_renew

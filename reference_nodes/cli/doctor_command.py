@@ -9,15 +9,15 @@ import re
 from typing import TYPE_CHECKING, Any
 
 from dsdproto.errors import NodeError
-from reference_nodes._display.progress import say
-from reference_nodes._display.status_view import StatusView, names_in, short, trusted_fields
-from reference_nodes._local.terminal_output import one_line
-from reference_nodes.cli._details import with_details
-from reference_nodes.cli._engine_report import gpu_findings
 from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.details import with_details
+from reference_nodes.cli.engine_report import gpu_findings
 from reference_nodes.cli.options import add_command, add_json, add_node, address, home_of, seconds
 from reference_nodes.cli.output import Painter
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.cluster.status_view import StatusView, names_in, short, trusted_fields
+from reference_nodes.display.progress import say
+from reference_nodes.local.terminal_output import one_line
 from reference_nodes.paths import CLIENT_NAME, node_dir
 
 if TYPE_CHECKING:

@@ -12,11 +12,11 @@ from typing import Any
 import trio
 
 from dsdproto.errors import NodeError
-from reference_nodes._display.progress import say
-from reference_nodes._local.drain_files import read_report, write_request
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_node, count, home_of
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.display.progress import say
+from reference_nodes.local.drain_files import read_report, write_request
 
 POLL_INTERVAL_S = 0.1
 MAX_TIMEOUT_S = 86_400
@@ -65,7 +65,7 @@ def run(args: argparse.Namespace) -> int:
 
 async def _request_drain(directory: Path, process: int, timeout_s: float) -> None:
     """Request a drain through a file, and wait for the node to take it, unless there is a deadline anyway."""
-    from reference_nodes._local.pid_file import REQUEST, process_of
+    from reference_nodes.local.pid_file import REQUEST, process_of
 
     write_request(directory, timeout_s)
     if timeout_s < inf:
@@ -78,7 +78,7 @@ async def _request_drain(directory: Path, process: int, timeout_s: float) -> Non
 
 
 async def _drain(args: argparse.Namespace) -> int:
-    from reference_nodes._local.pid_file import process_of
+    from reference_nodes.local.pid_file import process_of
     from reference_nodes.paths import no_node
     from reference_nodes.trust import load_identity
 

@@ -35,9 +35,9 @@ def run(args: argparse.Namespace) -> int:
 
 async def _join(args: argparse.Namespace) -> int:
     from dsdproto.identity import node_id_text
-    from reference_nodes.cli._enrolling import token_in_environment
+    from reference_nodes.cli.enrolling import token_in_environment
     from reference_nodes.joining.join import join
-    from reference_nodes.trust._limits import roles_text
+    from reference_nodes.trust.limits import roles_text
 
     if (token := args.token or token_in_environment()) is None:
         args.parser.error("the following arguments are required: TOKEN")

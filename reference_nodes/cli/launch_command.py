@@ -19,12 +19,12 @@ from urllib.parse import urlsplit
 
 from dsdpmodels.files._text import read_text
 from dsdproto.errors import NodeError
-from reference_nodes._display.progress import say
-from reference_nodes._local.terminal_output import echo
-from reference_nodes.cli._agents import AGENTS, QWEN_SETTINGS_VARIABLE, Connection, Launch
+from reference_nodes.cli.agents import AGENTS, QWEN_SETTINGS_VARIABLE, Connection, Launch
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_node, home_of
 from reference_nodes.cli.output import table
+from reference_nodes.display.progress import say
+from reference_nodes.local.terminal_output import echo
 from reference_nodes.paths import replace_file
 
 MIN_CONTEXT_TOKENS = 32768
@@ -50,7 +50,7 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from reference_nodes.cli._agent_connection import NO_KEY, connect
+    from reference_nodes.cli.agent_connection import NO_KEY, connect
 
     if args.agent is None:
         _list_agents()
@@ -90,7 +90,7 @@ def _list_agents() -> None:
 def start_agent(agent: str, executable: str, node: Connection, arguments: Sequence[str]) -> int:
     """Run one of `AGENTS` until it exits, and return its exit status."""
     from dsdpmodels.files.scratch import scratch
-    from reference_nodes.http.options import KEY_VARIABLE
+    from reference_nodes.http.base.options import KEY_VARIABLE
 
     inherited = {name: value for name, value in os.environ.items() if name != KEY_VARIABLE}
     with scratch(node.directory) as folder:  # It also removes the folders of runs that were killed.

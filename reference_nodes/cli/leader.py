@@ -23,40 +23,40 @@ from dsdpmodels.files.models_store import Q4, ModelError, meant
 from dsdproto._private_models import public_targets
 from dsdproto.registry import ErrorCode, Role
 from dsdpsystem._processes import quoted
-from reference_nodes._display.fetching import read_vocabulary
-from reference_nodes._display.names import drafter_names, peer_status
-from reference_nodes._display.overview import tokenizer_advice
-from reference_nodes._display.progress import say
-from reference_nodes._display.speedup import reported_speedup
-from reference_nodes._display.status_view import StatusView
-from reference_nodes._local.terminal_output import Styled, echo
-from reference_nodes.cli._dropped_images import with_dropped_images
-from reference_nodes.cli._request_options import request_of
-from reference_nodes.cli._response_display import document, report_cutoff, report_stall, summary_text, wire_bytes
+from reference_nodes.cli.dropped_images import with_dropped_images
 from reference_nodes.cli.network import client_config
 from reference_nodes.cli.options import client_name
 from reference_nodes.cli.output import Painter, WholeAnswer
+from reference_nodes.cli.request_options import request_of
+from reference_nodes.cli.response_display import document, report_cutoff, report_stall, summary_text, wire_bytes
 from reference_nodes.client import Started, make_contract, open_session
+from reference_nodes.cluster.diagnosis import tokenizer_advice
+from reference_nodes.cluster.status_view import StatusView
+from reference_nodes.display.names import drafter_names, peer_status
+from reference_nodes.display.progress import say
+from reference_nodes.display.speedup import reported_speedup
 from reference_nodes.errors import UsageError
+from reference_nodes.local.terminal_output import Styled, echo
 from reference_nodes.node import open_node
 from reference_nodes.paths import CLIENT_NAME
+from reference_nodes.request_error import RequestError
 from reference_nodes.sessions import SessionFailed
-from reference_nodes.text._image_encoding import IMAGE_ERRORS, encode_images
-from reference_nodes.text._images import ImageFile, content_of
-from reference_nodes.text._model_defaults import with_model_defaults
-from reference_nodes.text._on_demand import chosen_model, cluster_models, wait_for_model
-from reference_nodes.text._peer_access import download_from_peers
-from reference_nodes.text._prompt import prompt_of
-from reference_nodes.text._reasons import explain
-from reference_nodes.text._reload import find_leader
-from reference_nodes.text._resolver import Refuse
-from reference_nodes.text._response import open_answer
-from reference_nodes.text._voters import gather_voters
-from reference_nodes.text._wait_status import WaitingLine
-from reference_nodes.text.catalogue import UNKNOWN_CONTEXT, Target, engine_of
-from reference_nodes.text.errors import RequestError
-from reference_nodes.text.generation import read_all
+from reference_nodes.text.image_input import ImageFile, content_of
+from reference_nodes.text.images.encoding import IMAGE_ERRORS, encode_images
+from reference_nodes.text.models.catalogue import UNKNOWN_CONTEXT, Target, engine_of
+from reference_nodes.text.models.fetching import read_vocabulary
+from reference_nodes.text.models.on_demand import chosen_model, cluster_models, wait_for_model
+from reference_nodes.text.models.peer_access import download_from_peers
+from reference_nodes.text.models.reload import find_leader
+from reference_nodes.text.models.resolver import Refuse
+from reference_nodes.text.prompt.build import prompt_of
+from reference_nodes.text.prompt.model_defaults import with_model_defaults
 from reference_nodes.text.prompt_files import Prompt
+from reference_nodes.text.response.generation import read_all
+from reference_nodes.text.response.reasons import explain
+from reference_nodes.text.response.stream import open_answer
+from reference_nodes.text.response.voters import gather_voters
+from reference_nodes.text.response.wait_status import WaitingLine
 
 if TYPE_CHECKING:
     from reference_nodes.network.link import Link

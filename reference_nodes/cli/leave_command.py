@@ -8,8 +8,8 @@ from dataclasses import asdict
 from typing import Any
 
 from dsdproto.errors import NodeError
-from reference_nodes.cli._home_option import add_home
 from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.home_option import add_home
 from reference_nodes.cli.options import add_command, add_json, add_network, home_of
 from reference_nodes.cli.runner import run_trio
 
@@ -35,12 +35,12 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdproto.identity import node_id_text
-    from reference_nodes._lifecycle.stores import clear_files
-    from reference_nodes._local.pid_file import process_of
-    from reference_nodes.cli._cache_peers import clear_before_leaving, local_failures
+    from reference_nodes.cli.cache_peers import clear_before_leaving, local_failures
+    from reference_nodes.lifecycle.stores import clear_files
+    from reference_nodes.local.pid_file import process_of
     from reference_nodes.paths import CLIENT_NAME, cluster_dir
     from reference_nodes.trust import NoIdentity, TrustError, load_cluster
-    from reference_nodes.trust._home import archive, identity_directories, local_identities
+    from reference_nodes.trust.home import archive, identity_directories, local_identities
     from reference_nodes.trust.members import founded_alone
 
     home = home_of(args)

@@ -23,16 +23,16 @@ from dsdpmodels.cores import usual_threads
 from dsdproto.errors import NodeError
 from dsdproto.identity import parse_node_id
 from dsdproto.registry import Role
-from reference_nodes._display.fetching import ensure_model
-from reference_nodes._display.progress import say
-from reference_nodes._display.status_view import StatusView
 from reference_nodes.cli.asking import ask_status
 from reference_nodes.cli.network import LOOPBACK, loopback_fault
 from reference_nodes.cli.processes import Child, ChildFailed, Nursery, open_children
+from reference_nodes.cluster.status_view import StatusView
+from reference_nodes.display.progress import say
 from reference_nodes.draft_models import usual
 from reference_nodes.errors import UsageError
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.runtime.offers import Say
+from reference_nodes.text.models.fetching import ensure_model
 from reference_nodes.trust import NodeIdentity, create_identity, init_cluster
 
 CLIENT = "client"

@@ -16,12 +16,12 @@ from typing import TextIO
 
 from dsdproto.errors import DsdpError
 from dsdproto.registry import VERSION
-from reference_nodes._local.terminal_output import echo, indented
 from reference_nodes.about import version
-from reference_nodes.cli._details import with_details
 from reference_nodes.cli.commands import COMMANDS, GROUPS, WITHOUT_TLS, module_of
+from reference_nodes.cli.details import with_details
 from reference_nodes.cli.packages import missing_text
 from reference_nodes.errors import UsageError
+from reference_nodes.local.terminal_output import echo, indented
 
 EXAMPLES = """\
 a cluster of two machines:
@@ -109,7 +109,7 @@ def _run(words: list[str]) -> int:
             # The command's own usage: that of `dsdp` would not help.
             args.parser.error(f"unrecognized arguments: {' '.join(unknown)}")
         if args.command not in WITHOUT_TLS:
-            from reference_nodes.network._key_log import key_log  # here, for the reason given in show_anything
+            from reference_nodes.network.key_log import key_log
 
             key_log()
         return _dispatch(args)
@@ -137,13 +137,13 @@ def _run(words: list[str]) -> int:
 
 def _dispatch(args: argparse.Namespace) -> int:
     """Run the command with the node and the model cache of its data directory."""
-    from reference_nodes.cli._service_cache import service_cache
     from reference_nodes.cli.options import resolve_name
+    from reference_nodes.cli.service_cache import service_cache
 
     resolve_name(args)
     with service_cache():
         if "peer" in args and "name" in args and args.command != "up":  # `up` first reads its saved options.
-            from reference_nodes.cli._enrolling import recover_identities
+            from reference_nodes.cli.enrolling import recover_identities
 
             recover_identities(args, wait=args.command == "serve" and not args.until_eof)
         if args.command not in ("run", "chat", "launch"):  # These name a model of the cluster, not of this machine.

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dsdpmodels.compute import CONTEXT, OWN, Compute
-from reference_nodes._display.progress import say
-from reference_nodes.cli._memory_option import add_max_memory, apply_max_memory
 from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.memory_option import add_max_memory, apply_max_memory
 from reference_nodes.cli.options import add_command, add_compute, add_json, compute_of
 from reference_nodes.cli.output import figures, table
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ def run(args: argparse.Namespace) -> int:
         else:
             print("no models yet" + ("" if suggests else "; `dsdp models` suggests some"))
         if suggests:
-            from reference_nodes.cli._suggested_models import print_suggestions
+            from reference_nodes.cli.suggested_models import print_suggestions
 
             print_suggestions([model.name for model in models], compute_of(args))
     else:
@@ -106,8 +106,8 @@ def remove(model: str, as_json: bool) -> None:
     from dsdpmodels import _model_info
     from dsdpmodels.disk import home
     from dsdpmodels.files._names import spellings
-    from reference_nodes._disk_cache.files import clear
-    from reference_nodes.cli._loaded import names_of
+    from reference_nodes.cli.loaded import names_of
+    from reference_nodes.disk_cache.files import clear
 
     names = names_of(model)
     gone = _model_info.remove(model)
@@ -123,7 +123,7 @@ def remove(model: str, as_json: bool) -> None:
 
 def _remove_with_warning(args: argparse.Namespace) -> None:
     """Released scripts rely on ``--remove`` deleting a model in use, so only ``dsdp rm`` refuses."""
-    from reference_nodes.cli._loaded import removal_risk
+    from reference_nodes.cli.loaded import removal_risk
     from reference_nodes.cli.runner import run_trio
 
     known_addresses = argparse.Namespace(home=None, peer=[], interface=[], no_mdns=True)
@@ -202,7 +202,7 @@ def _output_formats(files: ModelFiles) -> dict[str, Any]:
 def drafts_for(target: str) -> list[dict[str, Any]]:
     """Return a target's draft models. ``speedup`` is measured on this machine, estimated, or None if unknown."""
     from dsdpmodels.disk import home
-    from reference_nodes.control._saved_state import measured_drafts
+    from reference_nodes.control.saved_state import measured_drafts
     from reference_nodes.draft_models import candidates
 
     known = {draft.name: draft.brought or draft.expected for draft in measured_drafts(home(), target)}

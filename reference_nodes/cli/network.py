@@ -10,9 +10,9 @@ import trio
 from dsdproto.registry import Role
 from reference_nodes.cli.options import client_name, home_of
 from reference_nodes.config import asking_config
-from reference_nodes.control._cache_consent import with_owner_caching
+from reference_nodes.control.cache_consent import with_owner_caching
 from reference_nodes.errors import UsageError
-from reference_nodes.network._browsing import discovery_interfaces as asking_places
+from reference_nodes.network.browsing import discovery_interfaces as asking_places
 from reference_nodes.network.discovery import Found, MulticastUnavailable, announce, browse, open_multicast
 from reference_nodes.network.interfaces import choose_interfaces, comes_late, listen_addresses, present_interfaces
 from reference_nodes.network.txt import Description

@@ -15,9 +15,9 @@ from dsdpmodels.disk import NoHome, as_home, home
 from dsdpmodels.memory import DRAFT_POSITIONS as ROOM
 from dsdproto.errors import LocalError
 from dsdproto.registry import MAX_RETENTION_S, Role
-from reference_nodes._local.pid_file import name_for_shared_home
 from reference_nodes.addresses import peer_fault
 from reference_nodes.errors import UsageError
+from reference_nodes.local.pid_file import name_for_shared_home
 from reference_nodes.paths import (
     CLIENT_NAME,
     DEFAULT_NAME,

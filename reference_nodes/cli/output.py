@@ -9,11 +9,9 @@ from contextlib import ExitStack, redirect_stderr
 from types import TracebackType
 from typing import Any, TextIO, cast
 
-from reference_nodes._display.progress import (
-    coloured,
-)
-from reference_nodes._local.terminal_output import Styled, one_line, plain
-from reference_nodes.cli._screen import Screen
+from reference_nodes.cli.screen import Screen
+from reference_nodes.display.progress import coloured
+from reference_nodes.local.terminal_output import Styled, one_line, plain
 
 RESET = "\x1b[0m"
 DIM = "\x1b[2m"
@@ -76,7 +74,7 @@ class WholeAnswer:
     def __init__(self, painter: Painter | None = None, width: int = 0) -> None:
         self._wrapper = None
         if width:
-            from reference_nodes.cli._word_wrap import WordWrapper  # Other commands start faster without it.
+            from reference_nodes.cli.word_wrap import WordWrapper
 
             self._wrapper = WordWrapper(width)
         self._painter = painter or Painter()

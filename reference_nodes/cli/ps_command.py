@@ -6,12 +6,12 @@ import argparse
 import json
 from typing import Any
 
-from reference_nodes._display.progress import say
-from reference_nodes._display.status_view import StatusView
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_network, add_node, client_name, home_of
 from reference_nodes.cli.output import table
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.cluster.status_view import StatusView
+from reference_nodes.display.progress import say
 
 UNLIMITED_CONTEXT = 1 << 31
 """Drafters without a limit, such as ngram, report at least this many tokens."""
@@ -34,7 +34,7 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdproto.errors import NodeError
-    from reference_nodes.cli._loaded import loaded_models
+    from reference_nodes.cli.loaded import loaded_models
     from reference_nodes.cli.status_command import nodes_found
     from reference_nodes.trust import load_identity
 

@@ -7,9 +7,9 @@ import json
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from reference_nodes._display.progress import Progress, say
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json
+from reference_nodes.display.progress import Progress, say
 
 if TYPE_CHECKING:
     from dsdpmodels.files.models_store import ModelFiles

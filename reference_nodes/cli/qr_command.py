@@ -39,7 +39,7 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from reference_nodes.cli._up_phone import read_guest_url
+    from reference_nodes.cli.up_phone import read_guest_url
 
     url = read_guest_url(node_dir(home_of(args), args.name))
     if url is None:

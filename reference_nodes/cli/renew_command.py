@@ -36,7 +36,7 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdproto.identity import node_id_text, parse_node_id
-    from reference_nodes._lifecycle.renewal import deny, identities, renew_here
+    from reference_nodes.lifecycle.renewal import deny, identities, renew_here
     from reference_nodes.paths import cluster_dir
     from reference_nodes.trust import load_cluster, load_identity
 

@@ -8,8 +8,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from reference_nodes.cli._home_option import add_home
 from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.home_option import add_home
 from reference_nodes.cli.options import add_command, add_json, add_network, home_of
 from reference_nodes.cli.runner import run_trio
 
@@ -31,9 +31,9 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from reference_nodes.cli._publishing import publish
     from reference_nodes.cli.network import looking_places
-    from reference_nodes.trust._backup import restore
+    from reference_nodes.cli.publishing import publish
+    from reference_nodes.trust.backup import restore
     from reference_nodes.trust.revoked import revoke_nodes
 
     looking_places(args)  # Reject a wrong --interface before anything changes.

@@ -13,19 +13,19 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from dsdproto.identity import IdentityError, node_id_text, parse_node_id, short_node_id
-from reference_nodes._display.progress import say
-from reference_nodes.cli._home_option import add_home
 from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.home_option import add_home
 from reference_nodes.cli.options import add_command, add_json, add_network, home_of
 from reference_nodes.cli.output import table
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
-    from reference_nodes.cli._publishing import Delivery
+    from reference_nodes.cli.publishing import Delivery
     from reference_nodes.trust import Cluster
-    from reference_nodes.trust._tokens import StoredToken
     from reference_nodes.trust.members import Member
+    from reference_nodes.trust.tokens import StoredToken
 
 MIN_ID_PREFIX_CHARS = 6
 """Minimum length of a node ID prefix."""
@@ -66,12 +66,12 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from reference_nodes.cli._publishing import known_machines, publish
+    from reference_nodes.cli.publishing import known_machines, publish
     from reference_nodes.paths import cluster_dir
     from reference_nodes.trust import load_cluster
-    from reference_nodes.trust._lists import fleet_entry
-    from reference_nodes.trust._tokens import fleet_tokens
+    from reference_nodes.trust.lists import fleet_entry
     from reference_nodes.trust.revoked import revoke_nodes
+    from reference_nodes.trust.tokens import fleet_tokens
 
     cluster = load_cluster(cluster_dir(home_of(args)))
     if args.fleet is not None:
@@ -96,8 +96,8 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _revoke_fleet(args: argparse.Namespace, cluster: Cluster, fleets: Sequence[StoredToken]) -> int:
-    from reference_nodes.cli._publishing import publish
-    from reference_nodes.trust._lists import fleet_entry
+    from reference_nodes.cli.publishing import publish
+    from reference_nodes.trust.lists import fleet_entry
     from reference_nodes.trust.revoked import read_revoked, revoke_fleet
 
     if args.node is not None or args.undo:
@@ -173,8 +173,8 @@ def find(text: str, joined: Sequence[Member]) -> list[bytes]:
 
 
 def _reject_own_identity(args: argparse.Namespace, entries: Sequence[bytes]) -> None:
-    from reference_nodes.trust._home import local_identities
-    from reference_nodes.trust._store import entries_for
+    from reference_nodes.trust.home import local_identities
+    from reference_nodes.trust.store import entries_for
 
     for identity in local_identities(home_of(args)):
         if entries_for(identity.certificate).intersection(entries):

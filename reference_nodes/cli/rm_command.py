@@ -39,7 +39,7 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     from dsdpmodels.files._store import canonical_name
-    from reference_nodes.cli._loaded import removal_risk
+    from reference_nodes.cli.loaded import removal_risk
 
     models = list(map(canonical_name, args.models))
     if not args.force and (risk := run_trio(removal_risk, args, models)):

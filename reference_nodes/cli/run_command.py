@@ -12,19 +12,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dsdpmodels.files._text import decode, read_text
-from reference_nodes._display.progress import say
-from reference_nodes._local.text_files import typed
-from reference_nodes.cli._request_options import add_request_options as add_question
-from reference_nodes.cli._request_options import images_of
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, sampling_of
 from reference_nodes.cli.output import Painter
+from reference_nodes.cli.request_options import add_request_options as add_question
+from reference_nodes.cli.request_options import images_of
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
+from reference_nodes.local.text_files import typed
 from reference_nodes.text.prompt_files import Prompt, read_prompts
 
 if TYPE_CHECKING:
-    from reference_nodes.text._structured_output import OutputGrammar as Shape
+    from reference_nodes.text.grammar.structured_output import OutputGrammar as Shape
 
 STDIN_NOTICE_S = 3.0
 """Seconds after which the command says that it is waiting for standard input."""
@@ -77,7 +77,7 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from reference_nodes.cli._preflight import reject_model_as_prompt
+    from reference_nodes.cli.preflight import reject_model_as_prompt
 
     reject_model_as_prompt(args, args.prompt)
     if args.prompt is None and args.prompts is None and sys.stdin.isatty():
@@ -108,8 +108,8 @@ def _check_receipt(args: argparse.Namespace) -> None:
 
 def read_shape(path: Path) -> Shape:
     """JSON that fits the schema in a file. Raises :class:`UsageError`, TextError."""
-    from reference_nodes.text._structured_output import json_grammar as json_shape
-    from reference_nodes.text._structured_output import schema_of
+    from reference_nodes.text.grammar.structured_output import json_grammar as json_shape
+    from reference_nodes.text.grammar.structured_output import schema_of
 
     try:
         return json_shape(schema_of(json.loads(read_text(path))), "--schema")
@@ -153,8 +153,8 @@ def _with(prompt: Prompt, system: str | None, raw: bool) -> Prompt:
 
 
 async def _run(args: argparse.Namespace, prompts: list[Prompt]) -> int:
-    from reference_nodes.cli._preflight import require_running_node
     from reference_nodes.cli.leader import open_leader
+    from reference_nodes.cli.preflight import require_running_node
 
     await require_running_node(args)
     async with open_leader(args) as leader:

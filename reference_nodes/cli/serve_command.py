@@ -12,16 +12,13 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dsdproto.registry import MAX_GROUP, Role
-from reference_nodes._display.progress import say
-from reference_nodes._local.terminal_output import begin_log, echo
-from reference_nodes.cli._cache_option import add_disk_cache, cache_settings
-from reference_nodes.cli._context import context_text
-from reference_nodes.cli._default_options import add_default_options, defaults_of, given_default_option
-from reference_nodes.cli._engine_report import loaded_rows
-from reference_nodes.cli._limit_options import add_draft_limits, add_logging, add_session_limits, with_limits
-from reference_nodes.cli._memory_option import add_max_memory, apply_max_memory
-from reference_nodes.cli._template_option import add_chat_template, apply_chat_template
+from reference_nodes.cli.cache_option import add_disk_cache, cache_settings
 from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.context import context_text
+from reference_nodes.cli.default_options import add_default_options, defaults_of, given_default_option
+from reference_nodes.cli.engine_report import loaded_rows
+from reference_nodes.cli.limit_options import add_draft_limits, add_logging, add_session_limits, with_limits
+from reference_nodes.cli.memory_option import add_max_memory, apply_max_memory
 from reference_nodes.cli.options import (
     add_audit,
     add_cache_retention,
@@ -38,10 +35,13 @@ from reference_nodes.cli.options import (
 )
 from reference_nodes.cli.runner import run_trio
 from reference_nodes.cli.serving import json_ready, serve, web_ui_url
+from reference_nodes.cli.template_option import add_chat_template, apply_chat_template
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
+from reference_nodes.local.terminal_output import begin_log, echo
 
 if TYPE_CHECKING:
-    from reference_nodes.control._draft_results import DraftResults as Found
+    from reference_nodes.control.draft_results import DraftResults as Found
     from reference_nodes.http import HttpOptions, HttpSide
     from reference_nodes.node import Node
     from reference_nodes.trust import NodeIdentity
@@ -246,9 +246,9 @@ def odd(text: str) -> int:
 
 def run(args: argparse.Namespace) -> int:
     begin_log(args.log.upper(), "%(asctime)s %(levelname)s %(name)s: %(message)s")
-    from reference_nodes._display.fetching import ensure_models
-    from reference_nodes.cli._head_option import with_draft_head
-    from reference_nodes.cli._supervisor import supervise
+    from reference_nodes.cli.head_option import with_draft_head
+    from reference_nodes.cli.supervisor import supervise
+    from reference_nodes.text.models.fetching import ensure_models
 
     apply_max_memory(args)
     identity, args.pooled = None, _is_pooled(args)
@@ -277,7 +277,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _identity(args: argparse.Namespace) -> NodeIdentity:
-    from reference_nodes.cli._enrolling import enrol, token_in_environment
+    from reference_nodes.cli.enrolling import enrol, token_in_environment
     from reference_nodes.trust import load_identity, read_identity
 
     if not args.identity and (token := token_in_environment()):
@@ -287,10 +287,10 @@ def _identity(args: argparse.Namespace) -> NodeIdentity:
 
 def _missing_layers(args: argparse.Namespace, identity: NodeIdentity) -> str | None:
     """Those that no machine of the cluster has, as many as fit here; None: all of them."""
-    from reference_nodes._display.fetching import ensure_layers
     from reference_nodes.cli.network import looking_places
-    from reference_nodes.control._layer_assignment import layers_here
-    from reference_nodes.control._probing import _peers_in_reach
+    from reference_nodes.control.layer_assignment import layers_here
+    from reference_nodes.control.probing import _peers_in_reach
+    from reference_nodes.text.models.fetching import ensure_layers
 
     if args.model is None:
         raise UsageError("--layers requires --model, for example: --model smollm2-1.7b --layers auto")
@@ -306,7 +306,7 @@ def _is_pooled(args: argparse.Namespace) -> bool:
     if args.layers is None or args.model is None or args.model.startswith("tm-1"):
         return False
     from dsdpmodels._pooling import splits_as_pool
-    from reference_nodes._display.fetching import ensure_layers
+    from reference_nodes.text.models.fetching import ensure_layers
 
     compute = compute_of(args)
     pooled = splits_as_pool(ensure_layers(args.model, None, compute, pooled=compute.engine == "llama.cpp"), compute)
@@ -318,7 +318,7 @@ def _is_pooled(args: argparse.Namespace) -> bool:
 def _pool_roles(args: argparse.Namespace) -> tuple[Role, ...]:
     """Return the roles for a part of a pool, whose last layers verify. Raises :class:`UsageError` and ModelError."""
     from dsdpmodels.files.models_store import locate_some
-    from reference_nodes.runtime._stage_loading import num_layers, parse_layer_range
+    from reference_nodes.runtime.stage_loading import num_layers, parse_layer_range
 
     files = locate_some(args.model)
     if parse_layer_range(files, args.layers, pooled=True).stop == num_layers(files, pooled=True):
@@ -345,9 +345,9 @@ def _roles_with(layers: str, model: str | None, roles: tuple[Role, ...] | None) 
 
 async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: NodeIdentity, restarted: bool) -> int:
     from dsdproto.roles.leader import LeaderConfig
-    from reference_nodes.cli._enrolling import fleet_peers, token_in_environment
+    from reference_nodes.cli.enrolling import fleet_peers, token_in_environment
     from reference_nodes.cli.network import serving_places
-    from reference_nodes.network._browsing import multicast_fault
+    from reference_nodes.network.browsing import multicast_fault
     from reference_nodes.node import NodeConfig
 
     token = None if args.identity else token_in_environment()
@@ -362,7 +362,7 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
     places = None if args.no_mdns or fault else interfaces
     found = None
     if Role.DRAFTER in args.roles and args.draft_model is None:
-        from reference_nodes.control._probing import drafts_for, first_draft
+        from reference_nodes.control.probing import drafts_for, first_draft
 
         if Role.VERIFIER in args.roles:
             first = partial(first_draft, args.model, compute=compute_of(args))
@@ -412,7 +412,7 @@ async def _serve(args: argparse.Namespace, http: HttpOptions | None, identity: N
 
 
 async def _go_on_looking(found: Found, args: argparse.Namespace, node: Node) -> None:
-    from reference_nodes.control._draft_monitor import monitor_drafters as keep_looking
+    from reference_nodes.control.draft_monitor import monitor_drafters as keep_looking
 
     await keep_looking(node, found, args.draft_model, compute_of(args), say, lambda found, drafts: None)
 

@@ -18,16 +18,16 @@ import trio
 
 from dsdproto.registry import Role
 from dsdpsystem._stdin import stdin_ended
-from reference_nodes._display.progress import say
-from reference_nodes._local.drain_files import DrainReport, requested_timeout, write_report
-from reference_nodes._local.terminal_output import echo
-from reference_nodes._polling import wait_for_file
-from reference_nodes.cli._context import context_of, context_text
-from reference_nodes.cli._engine_report import placement_text
-from reference_nodes.cli._supervisor import NodeCrashed, report_restart, start_http
-from reference_nodes.cli._url_files import stored_admin_url
+from reference_nodes.cli.context import context_of, context_text
+from reference_nodes.cli.engine_report import placement_text
 from reference_nodes.cli.processes import LOADING_VARIABLE
+from reference_nodes.cli.supervisor import NodeCrashed, report_restart, start_http
+from reference_nodes.cli.url_files import stored_admin_url
+from reference_nodes.display.progress import say
 from reference_nodes.errors import first_fault
+from reference_nodes.local.drain_files import DrainReport, requested_timeout, write_report
+from reference_nodes.local.terminal_output import echo
+from reference_nodes.polling import wait_for_file
 
 if TYPE_CHECKING:
     from dsdproto.roles._external_verifier import ExternalVerifier
@@ -86,7 +86,7 @@ async def serve(
 ) -> int:
     """Run a node until SIGINT, SIGTERM, `dsdp drain` or, with ``until_eof``, the end of stdin. Return the exit code.
 
-    Sessions that other nodes can take over are handed off first (:mod:`reference_nodes._lifecycle.draining`).
+    Sessions that other nodes can take over are handed off first (:mod:`reference_nodes.lifecycle.draining`).
 
     :param ready: called once the node is listening.
     :param command: the subcommand's name, for messages.
@@ -101,10 +101,10 @@ async def serve(
     """
     from dsdpmodels._engine_selection import is_installed
     from dsdpmodels.engines import LLAMA_CPP, TORCH
-    from reference_nodes._lifecycle.draining import SIGNALS, wait_for_shutdown
-    from reference_nodes._local.pid_file import hold_pid_file
-    from reference_nodes.draft_models._store import persist
-    from reference_nodes.joining._node_addresses import save_addresses
+    from reference_nodes.draft_models.store import persist
+    from reference_nodes.joining.node_addresses import save_addresses
+    from reference_nodes.lifecycle.draining import SIGNALS, wait_for_shutdown
+    from reference_nodes.local.pid_file import hold_pid_file
     from reference_nodes.node import open_node
     from reference_nodes.runtime.descriptors import raise_limit
     from reference_nodes.runtime.host import HostFailed
@@ -167,7 +167,7 @@ async def serve(
                 async with open_node(config, report_progress, seats=seats) as node:
                     running.append(node)
                     if config.encodes_images:
-                        from reference_nodes.text._encoding_service import serve_encoding
+                        from reference_nodes.text.images.service import serve_encoding
 
                         serve_encoding(node)
                     if identity is not None:
@@ -210,8 +210,8 @@ async def _pass_on_signals(signals: AsyncIterator[int], send_signal: trio.Memory
 
 async def _pass_on_requests(directory: Path, send_signal: trio.MemorySendChannel[int]) -> None:
     """Poll for `dsdp drain` requests and forward them like signals. The earliest deadline acts like Ctrl-C."""
-    from reference_nodes._lifecycle.draining import REQUESTED
-    from reference_nodes._local.pid_file import REQUEST, REQUEST_EVERY, take_request
+    from reference_nodes.lifecycle.draining import REQUESTED
+    from reference_nodes.local.pid_file import REQUEST, REQUEST_EVERY, take_request
 
     deadline = inf
     while trio.current_time() < deadline:
@@ -235,7 +235,7 @@ async def _report_links(node: Node, as_json: bool, clients: bool, http: bool) ->
 
     With ``http``, also print the context length of each newly linked target, because API clients depend on it.
     """
-    from reference_nodes._display.names import learn_name, machine_name
+    from reference_nodes.display.names import learn_name, machine_name
 
     known: dict[int, tuple[Link, str]] = {}
     models, context, placement = node.hello.models, context_of(node), placement_text(node)

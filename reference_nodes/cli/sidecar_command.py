@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from dsdproto.registry import Role
 from dsdproto.wire.messages import MAX_PROMPT
-from reference_nodes._display.progress import say
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_network, add_node, count, home_of
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.display.progress import say
 
 if TYPE_CHECKING:
     from dsdproto.wire.messages import ModelOffer
@@ -62,11 +62,11 @@ def run(args: argparse.Namespace) -> int:
 async def _serve(args: argparse.Namespace) -> int:
     from dsdproto.roles._external_verifier import ExternalVerifier
     from reference_nodes.cli.serving import json_ready, serve
-    from reference_nodes.engine._sidecar import Sidecar, sidecar_leader_config
-    from reference_nodes.engine._sidecar_http import serve_sidecar
+    from reference_nodes.engine.sidecar import Sidecar, sidecar_leader_config
+    from reference_nodes.engine.sidecar_http import serve_sidecar
     from reference_nodes.http import HttpOptions, find_key, parse_place
-    from reference_nodes.http.access import Access
-    from reference_nodes.http.server import open_listeners
+    from reference_nodes.http.base.access import Access
+    from reference_nodes.http.transport.server import open_listeners
 
     host, port = parse_place(args.http)
     http = HttpOptions(port, host, api_key=find_key(args.api_key, args.api_key_file, os.environ))
@@ -107,7 +107,7 @@ def _offer(args: argparse.Namespace) -> ModelOffer:
 async def _config(args: argparse.Namespace) -> NodeConfig:
     from reference_nodes.cli.network import serving_places
     from reference_nodes.config import NodeConfig
-    from reference_nodes.network._browsing import multicast_fault
+    from reference_nodes.network.browsing import multicast_fault
     from reference_nodes.trust import load_identity
 
     identity = load_identity(home_of(args), args.name)

@@ -8,17 +8,17 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from dsdproto.errors import NodeError
-from reference_nodes._display.overview import Overview
-from reference_nodes._display.progress import say
-from reference_nodes._display.routes import route_lines, route_text
-from reference_nodes._display.speedup import reported_speedup
-from reference_nodes._display.status_view import StatusView, is_limited, names_in, trusted_fields
-from reference_nodes.cli._details import without_clauses
 from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.details import without_clauses
 from reference_nodes.cli.options import add_command, add_json, add_network, add_node, client_name, home_of
 from reference_nodes.cli.output import figures
 from reference_nodes.cli.runner import run_trio
-from reference_nodes.network._happy_eyeballs import first_success
+from reference_nodes.cluster.status_view import StatusView, is_limited, names_in, trusted_fields
+from reference_nodes.display.overview import Overview
+from reference_nodes.display.progress import say
+from reference_nodes.display.routes import route_lines, route_text
+from reference_nodes.display.speedup import reported_speedup
+from reference_nodes.network.happy_eyeballs import first_success
 
 if TYPE_CHECKING:
     from reference_nodes.trust import NodeIdentity
@@ -65,7 +65,7 @@ def run(args: argparse.Namespace) -> int:
 async def _status(args: argparse.Namespace) -> int:
     from dsdpmodels.files._served_names import has_tokenizer
     from dsdproto.identity import node_id_text
-    from reference_nodes.network._known_members import known_members, newcomers
+    from reference_nodes.network.known_members import known_members, newcomers
     from reference_nodes.trust import load_identity
 
     identity = load_identity(home_of(args), client_name(args))
@@ -105,7 +105,7 @@ async def nodes_found(args: argparse.Namespace, identity: NodeIdentity) -> list[
     """Status documents of the nodes given with ``--peer``, or of those that announce themselves or that this machine's
     node knows. One that was given or is announced, and does not answer, has an ``error``.
     """
-    from reference_nodes.cli._known_nodes import with_known
+    from reference_nodes.cli.known_nodes import with_known
 
     async def asked() -> list[dict[str, Any]]:
         nodes = [(peer,) for peer in args.peer] or ([] if args.no_mdns else await _announced(args, identity))
@@ -118,7 +118,7 @@ async def nodes_found(args: argparse.Namespace, identity: NodeIdentity) -> list[
 async def _announced(args: argparse.Namespace, identity: NodeIdentity) -> list[tuple[str, ...]]:
     """Addresses of the nodes of our cluster that announce themselves now."""
     from reference_nodes.cli.network import looking_places
-    from reference_nodes.network._browsing import announced_nodes
+    from reference_nodes.network.browsing import announced_nodes
     from reference_nodes.network.discovery import MulticastUnavailable
 
     try:

@@ -30,7 +30,7 @@ def add(parsers: Any) -> None:
 
 def run(args: argparse.Namespace) -> int:
     if args.model is not None:
-        from reference_nodes.cli._unload import unload_model
+        from reference_nodes.cli.unload import unload_model
 
         if run_trio(unload_model, args):
             return 0

@@ -11,12 +11,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dsdproto.registry import Role
-from reference_nodes._display.progress import say
-from reference_nodes.cli._advertise import add_advertise, advertised, print_vpn_hint, unused_vpns
-from reference_nodes.cli._home_option import add_home
+from reference_nodes.cli.advertise import add_advertise, advertised, print_vpn_hint, unused_vpns
 from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.home_option import add_home
 from reference_nodes.cli.options import add_command, add_json, count, home_of
 from reference_nodes.cli.runner import run_trio
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
 from reference_nodes.paths import default_node
 
@@ -116,9 +116,9 @@ def _node_here(args: argparse.Namespace) -> tuple[tuple[str, ...], tuple[str, ..
     """Addresses of the node of ``dsdp up`` on this machine: (those to advertise, its own). Either may be empty."""
     from reference_nodes.cli.up_command import PORT
     from reference_nodes.config import parse_address
-    from reference_nodes.control._options import read_options
-    from reference_nodes.network._known_addresses import load_known, texts
+    from reference_nodes.control.options import read_options
     from reference_nodes.network.interfaces import is_loopback
+    from reference_nodes.network.known_addresses import load_known, texts
     from reference_nodes.paths import node_dir
 
     directory = node_dir(home_of(args), default_node(home_of(args)))
@@ -134,7 +134,7 @@ def _fleet(args: argparse.Namespace, cluster: Cluster) -> int:
     from reference_nodes.cli.up_command import PORT
     from reference_nodes.joining.join_service import MAX_ADDRESSES
     from reference_nodes.network.interfaces import choose_interfaces, listen_addresses
-    from reference_nodes.trust._tokens import FLEET_LIFETIME, TokenPolicy, new_token, store_token
+    from reference_nodes.trust.tokens import FLEET_LIFETIME, TokenPolicy, new_token, store_token
 
     outside, own = _node_here(args)
     addresses = outside or (own or advertised(listen_addresses(choose_interfaces()), PORT))[:MAX_ADDRESSES]
@@ -153,7 +153,7 @@ def _fleet(args: argparse.Namespace, cluster: Cluster) -> int:
 
 
 async def _offer(args: argparse.Namespace, cluster: Cluster) -> int:
-    from reference_nodes.joining._handler import invite
+    from reference_nodes.joining.handler import invite
     from reference_nodes.joining.join import offer
     from reference_nodes.network.interfaces import choose_interfaces
 

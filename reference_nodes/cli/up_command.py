@@ -9,15 +9,12 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from reference_nodes._display.progress import say
-from reference_nodes._local.terminal_output import begin_log
-from reference_nodes.cli._advertise import add_advertise
-from reference_nodes.cli._cache_option import add_disk_cache
-from reference_nodes.cli._default_options import given_default_option
-from reference_nodes.cli._limit_options import add_draft_limits, add_logging, add_session_limits
-from reference_nodes.cli._memory_option import add_max_memory, apply_max_memory
-from reference_nodes.cli._template_option import add_chat_template, apply_chat_template, template_source
+from reference_nodes.cli.advertise import add_advertise
+from reference_nodes.cli.cache_option import add_disk_cache
 from reference_nodes.cli.commands import COMMANDS
+from reference_nodes.cli.default_options import given_default_option
+from reference_nodes.cli.limit_options import add_draft_limits, add_logging, add_session_limits
+from reference_nodes.cli.memory_option import add_max_memory, apply_max_memory
 from reference_nodes.cli.options import (
     add_audit,
     add_cache_retention,
@@ -33,8 +30,11 @@ from reference_nodes.cli.options import (
     roles,
 )
 from reference_nodes.cli.serve_command import add_http, http_options
-from reference_nodes.control._settings import DEFAULT_MODEL
+from reference_nodes.cli.template_option import add_chat_template, apply_chat_template, template_source
+from reference_nodes.control.settings import DEFAULT_MODEL
+from reference_nodes.display.progress import say
 from reference_nodes.errors import UsageError
+from reference_nodes.local.terminal_output import begin_log
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions
@@ -145,10 +145,10 @@ def add(parsers: Any) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from reference_nodes.cli._enrolling import recover_identities, token_in_environment, valid_identity
-    from reference_nodes.cli._up_options import Options
-    from reference_nodes.cli._up_siblings import free_ports
-    from reference_nodes.network._known_addresses import load_known
+    from reference_nodes.cli.enrolling import recover_identities, token_in_environment, valid_identity
+    from reference_nodes.cli.up_options import Options
+    from reference_nodes.cli.up_siblings import free_ports
+    from reference_nodes.network.known_addresses import load_known
     from reference_nodes.paths import node_dir
 
     # $DSDP_TOKEN is present at every start, so ignore it once the machine has joined.
@@ -179,10 +179,10 @@ def run(args: argparse.Namespace) -> int:
 
 def start(args: argparse.Namespace, http: HttpOptions | None, took: Callable[[], None]) -> int:
     """Serve until stopped, and return the exit code. The import is deferred to keep ``--help`` quick."""
-    from reference_nodes.cli import _up_start
+    from reference_nodes.cli import up_start
 
     apply_max_memory(args)
-    return _up_start.start(args, http, took)
+    return up_start.start(args, http, took)
 
 
 def _check(args: argparse.Namespace) -> None:
@@ -212,7 +212,7 @@ def _check(args: argparse.Namespace) -> None:
 
 def _warn_unused_key(args: argparse.Namespace) -> None:
     """Warn if a saved API key overrides the environment's, since the user would assume the old key is invalid."""
-    from reference_nodes.http.options import KEY_VARIABLE
+    from reference_nodes.http.base.options import KEY_VARIABLE
 
     for name in ("api_key", "api_key_file"):
         if KEY_VARIABLE in os.environ and getattr(args, name) is not None and name not in args.typed:
@@ -225,7 +225,7 @@ def _http(args: argparse.Namespace) -> HttpOptions | None:
     from importlib.util import find_spec
 
     from reference_nodes.cli.packages import missing_text
-    from reference_nodes.control._membership import PAGE_OFFSET
+    from reference_nodes.control.membership import PAGE_OFFSET
 
     if args.no_http:
         return None

@@ -7,10 +7,10 @@ import json
 from typing import Any
 
 from dsdproto.errors import NodeError
-from reference_nodes._local.terminal_output import one_line
-from reference_nodes.cli._url_files import ADMIN_URL_FILE, read_url
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.options import add_command, add_json, add_node, home_of
+from reference_nodes.cli.url_files import ADMIN_URL_FILE, read_url
+from reference_nodes.local.terminal_output import one_line
 from reference_nodes.paths import no_node, node_dir
 
 

@@ -21,8 +21,8 @@ from dsdproto.registry import Role
 from dsdpsystem._stdin import stdin_ended
 from reference_nodes.addresses import peer_fault
 from reference_nodes.client import NoLeader, SessionFailed, open_session
-from reference_nodes.door._weights import share_sample_files
 from reference_nodes.door.verbs import TARGET, contract_of, held, leaders
+from reference_nodes.door.weights import share_sample_files
 from reference_nodes.network.link import Link
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import read_identity

@@ -30,9 +30,9 @@ from dsdproto.sampling import SamplingParameters
 from dsdproto.wire.messages import Contract
 from reference_nodes.about import version
 from reference_nodes.client import NoLeader, Session, SessionFailed, make_contract, open_session
-from reference_nodes.door._fetch import fetch_digests
-from reference_nodes.door._member import open_member
-from reference_nodes.door._weights import share_sample_files
+from reference_nodes.door.fetch import fetch_digests
+from reference_nodes.door.member import open_member
+from reference_nodes.door.weights import share_sample_files
 from reference_nodes.network.link import Link
 from reference_nodes.network.peers import Redial
 from reference_nodes.node import Node, NodeConfig, open_node

@@ -11,7 +11,9 @@ from dataclasses import dataclass, replace
 
 from dsdpmodels.files.models_store import Q4, locate
 from dsdpmodels.files.models_store import meant as match_model_name
-from reference_nodes.draft_models._local_files import (
+from reference_nodes.draft_models.estimates import MEASURED_ACCEPTANCE, acceptance, estimate
+from reference_nodes.draft_models.families import LARGER_FALLBACK, family_of
+from reference_nodes.draft_models.local_files import (
     canonical_name,
     embedding_rows,
     is_here,
@@ -20,10 +22,8 @@ from reference_nodes.draft_models._local_files import (
     models_sharing_vocabulary,
     text_of,
 )
-from reference_nodes.draft_models._vocabularies import Match, compare, fetch_tokenizer
-from reference_nodes.draft_models.estimates import MEASURED_ACCEPTANCE, acceptance, estimate
-from reference_nodes.draft_models.families import LARGER_FALLBACK, family_of
 from reference_nodes.draft_models.sizes import FOUR_BITS, FP16_BITS, Size, size_of
+from reference_nodes.draft_models.vocabularies import Match, compare, fetch_tokenizer
 
 FALLBACK_MODEL = f"smollm2{Q4}"
 """Fallback draft model for any target with a tokenizer. If the vocabularies differ, its tokens are mapped."""

@@ -24,8 +24,8 @@ from dsdpmodels.engines import LoadRequest, engine_for
 from dsdpmodels.files._gguf.conversion_cache import read_metadata
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.loading import load_target
-from reference_nodes.draft_models._local_files import judged
 from reference_nodes.draft_models.gains import MAX_DRAFTS
+from reference_nodes.draft_models.local_files import judged
 from reference_nodes.draft_models.sizes import FOUR_BITS, FP16_BITS, Size
 
 ROWS = (2, 4, MAX_DRAFTS)

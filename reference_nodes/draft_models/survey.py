@@ -9,7 +9,7 @@ from collections.abc import Callable, Container, Sequence
 
 from dsdpmodels.base import BackendError, ModelError
 from dsdpmodels.compute import Compute
-from reference_nodes.draft_models._benchmark import SampleResponse, Tried, acceptance_rate, try_draft
+from reference_nodes.draft_models.benchmark import SampleResponse, Tried, acceptance_rate, try_draft
 from reference_nodes.draft_models.candidates import (
     NGRAM_DRAFTERS,
     Candidate,

@@ -2,6 +2,8 @@
 
 A client node runs in a background thread. Its output arrives through a queue (``Mailbox``) that synchronous code,
 asyncio and Trio can all read.
+
+May import ``control`` and what that imports.
 """
 
 from reference_nodes.embedded.answer import Answer, Usage

@@ -14,18 +14,18 @@ from typing import Any
 
 import trio
 
-from reference_nodes._display.names import drafter_names
+from reference_nodes.display.names import drafter_names
 from reference_nodes.embedded.mailbox import Mailbox, in_thread
 from reference_nodes.embedded.thread import NodeThread
 from reference_nodes.errors import UsageError
 from reference_nodes.receipts import receipt_of
 from reference_nodes.running import Node
-from reference_nodes.text._output_decoder import OutputPart, Piece, pieces_of
-from reference_nodes.text._reasons import explain
-from reference_nodes.text._response import open_answer
-from reference_nodes.text._session_stream import SessionStream, TextDelta
 from reference_nodes.text.parsing import Call, Kind
+from reference_nodes.text.parsing.output_decoder import OutputPart, Piece, pieces_of
 from reference_nodes.text.request import Request
+from reference_nodes.text.response.reasons import explain
+from reference_nodes.text.response.session_stream import SessionStream, TextDelta
+from reference_nodes.text.response.stream import open_answer
 from reference_nodes.trust import TrustError
 
 

@@ -14,18 +14,18 @@ from dsdpmodels.disk import home as usual_home
 from dsdproto.registry import MAX_FOLLOWERS
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.sampling.parameters import SamplingParameters
-from reference_nodes._lifecycle.renewal import is_invalid, recover
 from reference_nodes.config import asking_config
-from reference_nodes.control._cache_consent import with_owner_caching
-from reference_nodes.embedded._messages import ImageSource, with_images
+from reference_nodes.control.cache_consent import with_owner_caching
 from reference_nodes.embedded.answer import Answer
 from reference_nodes.embedded.mailbox import in_thread
+from reference_nodes.embedded.messages import ImageSource, with_images
 from reference_nodes.embedded.thread import NodeThread
 from reference_nodes.errors import UsageError
+from reference_nodes.lifecycle.renewal import is_invalid, recover
 from reference_nodes.node import NodeConfig
 from reference_nodes.paths import asking_name
-from reference_nodes.text._structured_output import json_grammar, schema_of
-from reference_nodes.text._tool_grammars import ToolSettings
+from reference_nodes.text.grammar.structured_output import json_grammar, schema_of
+from reference_nodes.text.grammar.tools import ToolSettings
 from reference_nodes.text.request import DRAFTERS, FOLLOWERS, Request, Tool
 from reference_nodes.trust import load_identity
 

@@ -10,7 +10,9 @@ The engine holds a :class:`Drafts`. Each step sends the sampled tokens, reads th
 returns within microseconds, whatever the cluster does. If the subprocess is slow, full or dead, there are no drafts and
 the engine decodes normally.
 
-Engines in other languages get the same drafts over HTTP, from ``dsdp sidecar`` (``_sidecar``).
+Engines in other languages get the same drafts over HTTP, from ``dsdp sidecar`` (``sidecar``).
+
+May import ``http.parsers``, ``http.transport`` and what those import.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ from typing import Any
 
 import numpy as np
 
-from reference_nodes.engine._shared_drafts import BASE, SERIAL, DraftTable, drafts_in
+from reference_nodes.engine.shared_drafts import BASE, SERIAL, DraftTable, drafts_in
 
 log = logging.getLogger("dsdp.engine")
 
@@ -126,7 +126,7 @@ class Drafts:
         self._post(SAMPLED, np.concatenate(([len(slots)], slots, self._serials[slots], counts, tokens)).tobytes())
 
     def chains(self, slots: np.ndarray) -> np.ndarray:
-        """Return the published rows for :func:`reference_nodes.engine._shared_drafts.drafts_in`. Safe to call from any
+        """Return the published rows for :func:`reference_nodes.engine.shared_drafts.drafts_in`. Safe to call from any
         thread.
 
         A negative slot has no tokens.

@@ -36,13 +36,13 @@ from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.session import chain_of
 from dsdproto.wire.messages import Contract, ModelOffer
 from dsdpsystem._stdin import open_stdin
-from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.client import make_contract
 from reference_nodes.config import config_of
-from reference_nodes.engine._request import EngineRequest, reopen_one
-from reference_nodes.engine._sessions import best_chain
-from reference_nodes.engine._shared_drafts import MAX_CHAIN_TOKENS, DraftTable
 from reference_nodes.engine.drafts import BEGIN, END, HEADER_BYTES, REFUSED, SAMPLED
+from reference_nodes.engine.request import EngineRequest, reopen_one
+from reference_nodes.engine.sessions import best_chain
+from reference_nodes.engine.shared_drafts import MAX_CHAIN_TOKENS, DraftTable
+from reference_nodes.local.terminal_output import begin_log
 from reference_nodes.node import open_node
 from reference_nodes.running import Node
 

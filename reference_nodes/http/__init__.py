@@ -9,6 +9,9 @@
         print(server.page)    # http://127.0.0.1:7180/#key=..., the web UI with its admin key
 
 The server stops with the node. Beyond loopback, :class:`HttpOptions` requires an API key (see :func:`find_key`).
+
+May import ``http.apis.anthropic``, ``http.apis.ollama``, ``http.apis.openai_responses``, ``http.webui.guests`` and what
+those import.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ import trio
 
 from dsdpsystem._install import install_command
 from reference_nodes.config import ConfigError
-from reference_nodes.http.options import HttpOptions, find_key, parse_place
+from reference_nodes.http.base.options import HttpOptions, find_key, parse_place
 from reference_nodes.running import Node
 
 __all__ = ["HttpOptions", "HttpSide", "find_key", "parse_place", "serve_http"]

@@ -19,32 +19,32 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from dsdpmodels.base import UnsupportedModel
-from reference_nodes.http._alternates import LinkHeaderMiddleware
-from reference_nodes.http._asgi import error_response
-from reference_nodes.http._cors import AllowedOriginsMiddleware
-from reference_nodes.http._embeddings import embedding_routes
-from reference_nodes.http._errors import ApiError, from_request_error
-from reference_nodes.http._generation import GenerationEndpoint, OpenAIApi
-from reference_nodes.http._ignored_header import IgnoredFieldsMiddleware
-from reference_nodes.http._join_tokens import JoinTokenEndpoint
-from reference_nodes.http._listing import ListedModel, all_models, describe_model
-from reference_nodes.http._llama_server import llama_server_routes
-from reference_nodes.http._model_download import DownloadEndpoint
-from reference_nodes.http._model_selection import list_models, set_default_model
-from reference_nodes.http._status_stream import StatusEndpoint
-from reference_nodes.http.access import origin_not_allowed
-from reference_nodes.http.api import Api
-from reference_nodes.http.chat import chat_routes
-from reference_nodes.http.guests import GuestManager
+from reference_nodes.http.apis.anthropic import CountTokensApi, CountTokensEndpoint, Messages
+from reference_nodes.http.apis.embeddings import embedding_routes
+from reference_nodes.http.apis.llama_server import llama_server_routes
+from reference_nodes.http.apis.model_download import DownloadEndpoint
+from reference_nodes.http.apis.ollama import Ollama, OllamaEndpoint, OllamaPrompt, PullEndpoint, model_routes
+from reference_nodes.http.apis.openai_responses import ResponsesEndpoint
+from reference_nodes.http.base.access import origin_not_allowed
+from reference_nodes.http.base.alternates import LinkHeaderMiddleware
+from reference_nodes.http.base.asgi import error_response
+from reference_nodes.http.base.errors import ApiError, from_request_error
+from reference_nodes.http.base.listing import ListedModel, all_models, describe_model
+from reference_nodes.http.base.service import Service
+from reference_nodes.http.completion.adapter import Api
+from reference_nodes.http.completion.endpoint import GenerationEndpoint, OpenAIApi
+from reference_nodes.http.completion.ignored_header import IgnoredFieldsMiddleware
+from reference_nodes.http.cors import AllowedOriginsMiddleware
 from reference_nodes.http.health import HEALTH_PATHS, Health
-from reference_nodes.http.messages import CountTokensApi, CountTokensEndpoint, Messages
-from reference_nodes.http.ollama import Ollama, OllamaEndpoint, OllamaPrompt, PullEndpoint, model_routes
-from reference_nodes.http.responses import ResponsesEndpoint
-from reference_nodes.http.service import Service
-from reference_nodes.http.static import page_routes
-from reference_nodes.text._image_encoding import reads_images
-from reference_nodes.text.catalogue import Target
-from reference_nodes.text.errors import RequestError
+from reference_nodes.http.webui.chat import chat_routes
+from reference_nodes.http.webui.guests import GuestManager
+from reference_nodes.http.webui.join_tokens import JoinTokenEndpoint
+from reference_nodes.http.webui.model_selection import list_models, set_default_model
+from reference_nodes.http.webui.static import page_routes
+from reference_nodes.http.webui.status_stream import StatusEndpoint
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.images.encoding import reads_images
+from reference_nodes.text.models.catalogue import Target
 
 UNVERSIONED_PATHS = ("/chat/completions", "/completions", "/responses", "/embeddings", "/models")
 """Paths that clients request when their base URL lacks the ``/v1`` suffix."""

@@ -13,15 +13,15 @@ from starlette.types import Receive, Scope, Send
 from dsdproto._private_models import public_targets
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
-from reference_nodes._display.status_view import StatusView, is_engine_entry
-from reference_nodes._lifecycle.draining import is_leaving
-from reference_nodes.http._alternates import for_client
-from reference_nodes.http._listing import is_loaded
-from reference_nodes.http._status_stream import leader_status
-from reference_nodes.http.service import Service
-from reference_nodes.network._own_report import head_report
+from reference_nodes.cluster.status_view import StatusView, is_engine_entry
+from reference_nodes.http.base.alternates import for_client
+from reference_nodes.http.base.listing import is_loaded
+from reference_nodes.http.base.service import Service
+from reference_nodes.http.webui.status_stream import leader_status
+from reference_nodes.lifecycle.draining import is_leaving
+from reference_nodes.network.own_report import head_report
 from reference_nodes.running import Node
-from reference_nodes.text._resolver import RETRY_AFTER_S
+from reference_nodes.text.models.resolver import RETRY_AFTER_S
 
 HEALTH_PATHS = ("/health", "/v1/health")
 GOOD_SECONDS = 1.0

@@ -11,22 +11,22 @@ from starlette.datastructures import Headers
 from starlette.types import Scope
 
 from dsdproto.registry import Role
+from reference_nodes.callers.caller import OWNER, Caller
 from reference_nodes.config import ConfigError
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.access import Access
 from reference_nodes.http.app import make_app
-from reference_nodes.http.guests import GuestManager
+from reference_nodes.http.base.access import Access
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.base.metrics import Metrics
+from reference_nodes.http.base.options import EVERYWHERE, LOOPBACK, HttpOptions, usual_addresses
+from reference_nodes.http.base.service import Service
 from reference_nodes.http.health import HEALTH_PATHS
-from reference_nodes.http.metrics import Metrics
-from reference_nodes.http.options import EVERYWHERE, LOOPBACK, HttpOptions, usual_addresses
-from reference_nodes.http.server import open_listeners, serve_app
-from reference_nodes.http.service import Service
+from reference_nodes.http.transport.server import open_listeners, serve_app
+from reference_nodes.http.webui.guests import GuestManager
 from reference_nodes.network.interfaces import InterfaceError
 from reference_nodes.running import Node
-from reference_nodes.text._callers import OWNER, Caller
-from reference_nodes.text._domains import api_key_secret
-from reference_nodes.text._encoding_service import serve_encoding
-from reference_nodes.text.catalogue import Catalogue
+from reference_nodes.text.images.service import serve_encoding
+from reference_nodes.text.models.catalogue import Catalogue
+from reference_nodes.text.prompt.domains import api_key_secret
 
 
 async def serve(node: Node, options: HttpOptions, ready: Callable[[str], None]) -> None:

@@ -21,7 +21,6 @@ from dsdproto.identity import JOIN_CONTEXT, JoinToken, PrivateKey, join_payload,
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error, Join, Joined
 from dsdpsystem._network import permission_hint
-from reference_nodes._local.pid_file import NodeNotLocal, process_of
 from reference_nodes.addresses import from_token, peer_address
 from reference_nodes.joining.join_service import Admitted, JoinDesk, OfferEnded, offer
 from reference_nodes.joining.join_wire import (
@@ -33,11 +32,12 @@ from reference_nodes.joining.join_wire import (
     TokenExpired,
     receive_message,
 )
+from reference_nodes.local.pid_file import NodeNotLocal, process_of
 from reference_nodes.network import tls
-from reference_nodes.network._happy_eyeballs import first_success
-from reference_nodes.network._known_addresses import save_joined
-from reference_nodes.network._routes import dialable
 from reference_nodes.network.connect_errors import explain
+from reference_nodes.network.happy_eyeballs import first_success
+from reference_nodes.network.known_addresses import save_joined
+from reference_nodes.network.routes import dialable
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, AlreadyThere, name_of_host, node_dir, node_names
 from reference_nodes.trust import (
     NodeIdentity,
@@ -48,9 +48,9 @@ from reference_nodes.trust import (
     renew_identity,
     save_identity,
 )
-from reference_nodes.trust._limits import certified_roles
 from reference_nodes.trust.authority import CLOCK_SLACK
 from reference_nodes.trust.certificates import Expired, UnsupportedKey, certificate_name, certificate_node_id
+from reference_nodes.trust.limits import certified_roles
 
 __all__ = [
     "Admitted",

@@ -24,20 +24,20 @@ from dsdproto.registry import ALPN_JOIN, ErrorCode
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Error, Join, Joined
 from reference_nodes.addresses import into_token
-from reference_nodes.joining._node_addresses import addresses_for
 from reference_nodes.joining.join_wire import EXCHANGE_SECONDS, JoinError, JoinRefused, receive_message
+from reference_nodes.joining.node_addresses import addresses_for
 from reference_nodes.network import tls
-from reference_nodes.network._gate import Arrival, Gate
 from reference_nodes.network.accepting import accept_all
 from reference_nodes.network.connect_errors import Hung, TimedOut, WrongProtocol, explain
+from reference_nodes.network.gate import Arrival, Gate
 from reference_nodes.paths import BadName, check_name
-from reference_nodes.trust._limits import Roles
-from reference_nodes.trust._store import NodeRevoked
-from reference_nodes.trust._tokens import ALREADY_USED_TEXT as USED
-from reference_nodes.trust._tokens import Enrollment, TokenExhausted, TokenPolicy, new_token
 from reference_nodes.trust.authority import Cluster, issue
 from reference_nodes.trust.certificates import UnsupportedKey, certificate_node_id, load_public_key, utc_now
+from reference_nodes.trust.limits import Roles
 from reference_nodes.trust.members import Member, denied, remember
+from reference_nodes.trust.store import NodeRevoked
+from reference_nodes.trust.tokens import ALREADY_USED_TEXT as USED
+from reference_nodes.trust.tokens import Enrollment, TokenExhausted, TokenPolicy, new_token
 
 log = logging.getLogger("dsdp.join")
 

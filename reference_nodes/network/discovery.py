@@ -37,14 +37,14 @@ try:
     import zeroconf
     from zeroconf import ServiceBrowser, ServiceInfo, ServiceStateChange, Zeroconf
 
-    from reference_nodes.network._mdns_cache import OversizedRecords
+    from reference_nodes.network.mdns_cache import OversizedRecords
 except ModuleNotFoundError:  # a node whose peers are named needs none
     zeroconf = None
 
 from dsdproto.errors import NodeError
 from dsdproto.registry import SERVICE_TYPE, VERSION
-from reference_nodes.network._log_once import LogOnce
 from reference_nodes.network.interfaces import Interface
+from reference_nodes.network.log_once import LogOnce
 from reference_nodes.network.txt import Description, TxtError, decode_txt, encode_txt
 
 log = logging.getLogger("dsdp.discovery")

@@ -31,12 +31,12 @@ from dsdproto.connection import MAX_BACKLOG, Connection, Side
 from dsdproto.effects import DownCause, Event, LinkDown, LinkUp, Received, TimerFired
 from dsdproto.errors import PeerError
 from dsdproto.wire.messages import Capacity, Hello, Status, StatusRequest
-from reference_nodes.network._routes import Route
 from reference_nodes.network.interfaces import is_loopback
 from reference_nodes.network.meter import Traffic
+from reference_nodes.network.routes import Route
 from reference_nodes.network.transport import Opened
 from reference_nodes.runtime.host import Host
-from reference_nodes.trust._limits import certified_roles
+from reference_nodes.trust.limits import certified_roles
 
 log = logging.getLogger("dsdp.link")
 
@@ -106,7 +106,7 @@ class Link:
         self.listens: tuple[str, ...] = ()
         """HOST:PORT at which the peer takes links, where somebody has found that out"""
         self.route = Route()
-        """set by :mod:`reference_nodes._lifecycle.route_selection`"""
+        """set by :mod:`reference_nodes.lifecycle.route_selection`"""
         self.up = False
         """the machines know of it"""
         self.lived = False

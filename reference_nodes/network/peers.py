@@ -28,17 +28,17 @@ from dsdproto.registry import ALPN_STATE, Role
 from reference_nodes.addresses import DNS_PREFIX as EACH
 from reference_nodes.addresses import address_text
 from reference_nodes.addresses import split_prefix as split_way
-from reference_nodes.network._happy_eyeballs import first_success
-from reference_nodes.network._known_encoders import KnownEncoders
-from reference_nodes.network._link_limits import link_refusal, prune_names
-from reference_nodes.network._log_once import LogOnce
-from reference_nodes.network._lookup import follow
-from reference_nodes.network._routes import RouteTable
 from reference_nodes.network.accepting import accept_all
 from reference_nodes.network.connect_errors import AWAY, WrongNode, explain
 from reference_nodes.network.discovery import Event as DiscoveryEvent
 from reference_nodes.network.discovery import Found, Lost, PeerAddress
+from reference_nodes.network.happy_eyeballs import first_success
+from reference_nodes.network.known_encoders import KnownEncoders
 from reference_nodes.network.link import Link
+from reference_nodes.network.link_limits import link_refusal, prune_names
+from reference_nodes.network.log_once import LogOnce
+from reference_nodes.network.lookup import follow
+from reference_nodes.network.routes import RouteTable
 from reference_nodes.network.transport import Opened, peer_name
 
 log = logging.getLogger("dsdp.peers")
@@ -52,7 +52,7 @@ PARTNERS = (
     (Role.VERIFIER, Role.STAGE),
 )
 MAX_HANDSHAKES = 64
-"""Accepted connections that have not said who they are yet (:mod:`reference_nodes.network._gate`)."""
+"""Accepted connections that have not said who they are yet (:mod:`reference_nodes.network.gate`)."""
 MAX_DEPARTED = 32
 TWINS = "a second link between the same two nodes"
 PATIENT = 3
@@ -84,7 +84,7 @@ def useful(mine: Iterable[int], theirs: Iterable[int]) -> bool:
 
 
 class Barred(Protocol):
-    """Who may not have a link (:class:`reference_nodes._lifecycle.revocation.Revocation`)."""
+    """Who may not have a link (:class:`reference_nodes.lifecycle.revocation.Revocation`)."""
 
     def refusal(self, node_id: bytes) -> str:
         """Why not; empty: it may."""
@@ -157,7 +157,7 @@ class Peers:
         self.links: dict[int, Link] = {}
         """by number, from the end of the HELLO exchange to the end of the link"""
         self.names: dict[bytes, str] = {}
-        """by node id, of all but mere clients that have had a link; read by :mod:`reference_nodes._display.names`"""
+        """by node id, of all but mere clients that have had a link; read by :mod:`reference_nodes.display.names`"""
         self.encoders = KnownEncoders()
         self.departed: dict[bytes, tuple[float, tuple[str, ...]]] = {}
         """by node id, when its last link ended and which targets it offered then; the latest, without mere clients"""

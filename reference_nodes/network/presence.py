@@ -17,11 +17,11 @@ import trio
 
 from dsdproto.effects import DownCause
 from dsdproto.errors import NodeError
-from reference_nodes._polling import next_poll
 from reference_nodes.network.discovery import Event, Found, Lost, PeerAddress, announce, browse, open_multicast
 from reference_nodes.network.interfaces import Interface, is_loopback
 from reference_nodes.network.peers import Peers
 from reference_nodes.network.txt import Description
+from reference_nodes.polling import next_poll
 
 log = logging.getLogger("dsdp.presence")
 

@@ -12,7 +12,7 @@ import trio
 from dsdproto.effects import Unreached
 from dsdproto.errors import NodeError
 from dsdproto.identity import node_id_text
-from reference_nodes.network._happy_eyeballs import first_success
+from reference_nodes.network.happy_eyeballs import first_success
 from reference_nodes.network.peers import Dial, Peers, dial_node
 from reference_nodes.network.transport import Opened
 

@@ -25,7 +25,6 @@ from dsdproto.registry import ALPN, ALPN_JOIN
 from dsdpsystem._install import pip_command
 from reference_nodes.addresses import TUNNELS, address_text
 from reference_nodes.addresses import split_prefix as split_way
-from reference_nodes.network._key_log import key_log
 from reference_nodes.network.connect_errors import (
     ConnectError,
     NoTunnel,
@@ -36,6 +35,7 @@ from reference_nodes.network.connect_errors import (
     WrongProtocol,
     explain,
 )
+from reference_nodes.network.key_log import key_log
 from reference_nodes.network.tls_stream import TlsStream
 from reference_nodes.trust import NodeIdentity
 from reference_nodes.trust.authority import Cluster
@@ -252,7 +252,7 @@ def websockets() -> ModuleType:
     Raises :class:`NoTunnel`.
     """
     try:
-        return import_module("reference_nodes.network._websocket")
+        return import_module("reference_nodes.network.websocket")
     except ImportError as fault:
         raise NoTunnel(f"WebSockets need {fault.name}.", f"Install it: {pip_command(str(fault.name))}") from fault
 

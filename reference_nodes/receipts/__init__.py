@@ -1,4 +1,7 @@
-"""Receipts: signed responses that anyone can verify. Covers the file format, signature checks and replay."""
+"""Receipts: signed responses that anyone can verify. Covers the file format, signature checks and replay.
+
+May import ``runtime``, ``sessions``, ``trust`` and what those import.
+"""
 
 from reference_nodes.receipts.document import BadReceipt, NoReceipt, Receipt, receipt_of
 from reference_nodes.receipts.replay import CannotCheck, Difference, check_profile, forced_tokens, replay

@@ -18,8 +18,8 @@ from dsdproto.identity import RECEIPT_CONTEXT, load_spki, node_id_of, spki_of, s
 from dsdproto.registry import Role
 from dsdproto.session import chain_of, finish_at
 from reference_nodes.receipts.document import BadReceipt, Receipt
-from reference_nodes.trust._limits import certified_roles
 from reference_nodes.trust.certificates import check_node_certificate
+from reference_nodes.trust.limits import certified_roles
 
 NO_LIMIT = 1 << 62
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import Any, Protocol, runtime_checkable
 
 from dsdpmodels.base import DraftBackend, TargetBackend
-from reference_nodes.runtime._draft_executor import DraftExecutor, choices_at
-from reference_nodes.runtime._execution import Samplers
-from reference_nodes.runtime._stage_executor import StageExecutor
-from reference_nodes.runtime._verify_executor import VerifyExecutor
+from reference_nodes.runtime.draft_executor import DraftExecutor, choices_at
+from reference_nodes.runtime.execution import Samplers
+from reference_nodes.runtime.stage_executor import StageExecutor
+from reference_nodes.runtime.verify_executor import VerifyExecutor
 
 __all__ = ["DraftExecutor", "Executor", "HasBackend", "Samplers", "StageExecutor", "VerifyExecutor", "choices_at"]
 

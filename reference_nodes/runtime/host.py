@@ -47,11 +47,11 @@ from dsdproto.errors import DsdpError, PeerError
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
 from dsdproto.state._disk import DiskWork
-from reference_nodes._disk_cache.store import DiskStore
-from reference_nodes.runtime._job_runner import JobRunner, run_job
-from reference_nodes.runtime._journal_writer import JournalWriter
+from reference_nodes.disk_cache.store import DiskStore
 from reference_nodes.runtime.actor import BURST, MAILBOX, Actor
 from reference_nodes.runtime.executors import Executor
+from reference_nodes.runtime.job_runner import JobRunner, run_job
+from reference_nodes.runtime.journal_writer import JournalWriter
 from reference_nodes.votes.journal import Journal, MemoryJournal
 
 log = logging.getLogger("dsdp.host")

@@ -22,8 +22,8 @@ from dsdpmodels.memory import DRAFT_POSITIONS as ROOM
 from dsdproto.registry import MAX_GUESSES, Role
 from dsdproto.sampling.grammar import GrammarEngine
 from dsdproto.wire.messages import ModelOffer
-from reference_nodes.runtime._guarded import GuardedDrafter, GuardedVerifier
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
+from reference_nodes.runtime.guarded import GuardedDrafter, GuardedVerifier
 
 DEFAULT = Compute()
 MAX_NAME_BYTES = 128

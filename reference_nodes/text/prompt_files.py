@@ -11,8 +11,8 @@ from typing import Any
 
 from dsdpmodels.disk import from_json
 from dsdpmodels.files._text import TextError, read_text
-from reference_nodes._local.text_files import SEPARATORS, lines, table
 from reference_nodes.errors import UsageError
+from reference_nodes.local.text_files import SEPARATORS, lines, table
 
 FIELDS = ("prompt", "question", "instruction", "text", "query", "input", "content")
 """Field names that may hold the prompt. ``prompt`` always wins; without it, exactly one of the others must be set."""

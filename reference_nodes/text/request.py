@@ -9,9 +9,9 @@ from typing import Any, Literal
 from dsdproto.sampling.parameters import SamplingParameters
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.client import LEADER_WAIT, PATIENCE
-from reference_nodes.text._prompt_logprobs import PromptScores
-from reference_nodes.text._structured_output import OutputGrammar
-from reference_nodes.text._tool_grammars import ToolSettings
+from reference_nodes.text.grammar.structured_output import OutputGrammar
+from reference_nodes.text.grammar.tools import ToolSettings
+from reference_nodes.text.prompt_logprobs import PromptScores
 
 DRAFTERS = 8
 FOLLOWERS = 1

@@ -14,10 +14,10 @@ from dsdpmodels.files.models_store import ModelError, ModelFiles, Progress, loca
 from dsdpmodels.files.tokens import Text, TooLong, text_of, vocabulary_of
 from dsdproto.testmodel import EOS, TestModel
 from reference_nodes.errors import UsageError
-from reference_nodes.text._output_decoder import Stream
-from reference_nodes.text._reasoning_probe import ReasoningSupport
 from reference_nodes.text.parsing import Dialect, dialect_of
+from reference_nodes.text.parsing.output_decoder import Stream
 from reference_nodes.text.prompt_files import Prompt
+from reference_nodes.text.reasoning_probe import ReasoningSupport
 
 
 def dialect_in(text: Text) -> Dialect:

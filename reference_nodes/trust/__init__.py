@@ -1,4 +1,7 @@
-"""Node identity and trust: keys, certificates and the cluster's certificate authority (CA, or "authority")."""
+"""Node identity and trust: keys, certificates and the cluster's certificate authority (CA, or "authority").
+
+May import ``local`` and what that imports.
+"""
 
 from reference_nodes.trust.authority import Cluster, init_cluster, issue, load_cluster
 from reference_nodes.trust.certificates import (

@@ -21,8 +21,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from dsdproto.identity import node_id_of, node_id_text
 from dsdproto.registry import Role
 from reference_nodes.paths import AlreadyThere, check_name, publish_directory, replace_file
-from reference_nodes.trust._limits import CLIENT_URI, RECOVERABLE_URI, limit_names
-from reference_nodes.trust._store import REJOIN_ADVICE, TrustStore, open_store
 from reference_nodes.trust.certificates import (
     BadIdentity,
     NoCluster,
@@ -39,6 +37,8 @@ from reference_nodes.trust.certificates import (
     load_public_key,
     utc_now,
 )
+from reference_nodes.trust.limits import CLIENT_URI, RECOVERABLE_URI, limit_names
+from reference_nodes.trust.store import REJOIN_ADVICE, TrustStore, open_store
 
 LIFETIME = timedelta(days=3650)
 NODE_LIFETIME = timedelta(days=365)

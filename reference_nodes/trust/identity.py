@@ -28,8 +28,6 @@ from reference_nodes.paths import (
     publish_directory,
     replace_file,
 )
-from reference_nodes.trust._limits import Roles, certified_roles, fleet_of
-from reference_nodes.trust._store import REJOIN_ADVICE, TrustStore, open_store
 from reference_nodes.trust.authority import BEGIN_ANEW, CLOCK_SLACK, Cluster, init_cluster, issue, load_cluster
 from reference_nodes.trust.certificates import (
     BadIdentity,
@@ -49,7 +47,9 @@ from reference_nodes.trust.certificates import (
     load_key,
     utc_now,
 )
+from reference_nodes.trust.limits import Roles, certified_roles, fleet_of
 from reference_nodes.trust.members import begin_list
+from reference_nodes.trust.store import REJOIN_ADVICE, TrustStore, open_store
 
 __all__ = [
     "BadIdentity",

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from dsdproto.identity import IdentityError, node_id_text, parse_node_id
 from dsdpsystem._files import inherit_owner
-from reference_nodes._local import locks
+from reference_nodes.local import locks
 from reference_nodes.paths import replace_file
-from reference_nodes.trust._tokens import fleet_tokens
 from reference_nodes.trust.authority import Cluster
 from reference_nodes.trust.certificates import TrustError
+from reference_nodes.trust.tokens import fleet_tokens
 
 log = logging.getLogger("dsdp.join")
 

@@ -16,9 +16,11 @@ from typing import NamedTuple
 from dsdpmodels.disk import from_json
 from dsdproto.identity import REVOKED_CONTEXT, revoked_payload, sign
 from dsdproto.registry import MAX_REVOKED
-from reference_nodes._local import locks
+from reference_nodes.local import locks
 from reference_nodes.paths import replace_file
-from reference_nodes.trust._lists import (
+from reference_nodes.trust.authority import NODE_LIFETIME, RECOVERY_PERIOD, Cluster, last_expiry
+from reference_nodes.trust.certificates import TrustError
+from reference_nodes.trust.lists import (
     FILE,
     FIRST_EPOCH,
     Revoked,
@@ -31,10 +33,8 @@ from reference_nodes.trust._lists import (
     revoked_entries,
     version_vector,
 )
-from reference_nodes.trust._tokens import RETENTION_S, StoredToken, fleet_tokens, load_token
-from reference_nodes.trust.authority import NODE_LIFETIME, RECOVERY_PERIOD, Cluster, last_expiry
-from reference_nodes.trust.certificates import TrustError
 from reference_nodes.trust.members import members
+from reference_nodes.trust.tokens import RETENTION_S, StoredToken, fleet_tokens, load_token
 
 __all__ = ["FILE", "Revoked", "genuine", "keep_revoked", "read_revoked", "revoke"]
 

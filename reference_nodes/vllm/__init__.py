@@ -13,8 +13,10 @@ module             purpose                                    where it is loaded
 ``custom_class``   the same for vLLM 0.32 and 0.33            worker
 ``drafting``       the node behind both, and its thread       worker
 ``requests``       converts vLLM requests for the protocol    worker
-``_sampling``      the coupled rule in torch integers         worker
+``sampling``       the coupled rule in torch integers         worker
 =================  =========================================  ==========================
+
+May import ``engine`` and what that imports.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from reference_nodes.vllm.options import max_drafters_of
 if TYPE_CHECKING:
     import torch
 
-    from reference_nodes.vllm._sampling import BatchSampler
+    from reference_nodes.vllm.sampling import BatchSampler
 
 
 class CoupledRule(LogitsProcessor):  # type: ignore[misc]
@@ -27,7 +27,7 @@ class CoupledRule(LogitsProcessor):  # type: ignore[misc]
     def __init__(self, vllm_config: Any, req_states: Any) -> None:
         import torch
 
-        from reference_nodes.vllm._sampling import BatchSampler
+        from reference_nodes.vllm.sampling import BatchSampler
 
         self._sampler: BatchSampler = BatchSampler(req_states.vocab_size, req_states.device)
         self._host_params = torch.zeros((req_states.max_num_reqs, 5), dtype=torch.int64)

@@ -89,7 +89,7 @@ class Drafting:
                 self._jobs.put(partial(self._end, request))
 
     def chains(self, requests: Sequence[str]) -> np.ndarray | None:
-        """Return rows for :func:`reference_nodes.engine._shared_drafts.drafts_in`, or None if no request has drafts."""
+        """Return rows for :func:`reference_nodes.engine.shared_drafts.drafts_in`, or None if no request has drafts."""
         drafts = self.drafts
         return None if drafts is None or not self._slots else drafts.chains(self._slots_of(requests))
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 import numpy as np
 from numba import njit
 
-from reference_nodes.engine._shared_drafts import BASE, COUNT, MAX_CHAIN_TOKENS, SERIAL, TOKENS
 from reference_nodes.engine.drafts import HISTORY
+from reference_nodes.engine.shared_drafts import BASE, COUNT, MAX_CHAIN_TOKENS, SERIAL, TOKENS
 
 
 @njit(cache=True)  # type: ignore[untyped-decorator, unused-ignore]
@@ -26,7 +26,7 @@ def match(
 ) -> int:
     """Write one output row for each of the R requests that has drafts, and return the number of rows written.
 
-    This is the batched form of :func:`reference_nodes.engine._shared_drafts.drafts_in`.
+    This is the batched form of :func:`reference_nodes.engine.shared_drafts.drafts_in`.
 
     :param board: int32 [session slots, TOKENS + MAX_CHAIN_TOKENS], the shared table of draft chains.
     :param serials: int64 [session slots], the serial number of the session that owns each slot.

@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from vllm.v1.worker.gpu.spec_decode.speculator import BaseSpeculator
 
-from reference_nodes.engine._shared_drafts import BASE, COUNT, MAX_CHAIN_TOKENS, TOKENS
 from reference_nodes.engine.drafts import HISTORY
+from reference_nodes.engine.shared_drafts import BASE, COUNT, MAX_CHAIN_TOKENS, TOKENS
 from reference_nodes.vllm.drafting import Drafting, StepOutput, drafting_for
 from reference_nodes.vllm.options import options_of
 from reference_nodes.vllm.requests import SLOT_SEEDS, engine_of, request_of, seed_of
@@ -158,7 +158,7 @@ def _step_output(requests: Sequence[str], step: torch.Tensor, ready: Any) -> Ste
 def drafts_on_device(
     chains: torch.Tensor, ends: torch.Tensor, history: torch.Tensor, fillers: torch.Tensor, window: torch.Tensor
 ) -> torch.Tensor:
-    """Like :func:`reference_nodes.engine._shared_drafts.drafts_in`, but on the device. All tensors are int64.
+    """Like :func:`reference_nodes.engine.shared_drafts.drafts_in`, but on the device. All tensors are int64.
 
     :param chains: each request's draft chain: the position of its first token (BASE), its COUNT and its TOKENS.
     :param ends: the current length of each sequence.

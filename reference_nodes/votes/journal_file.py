@@ -15,7 +15,7 @@ from typing import IO
 
 from dsdproto.errors import NodeError
 from dsdproto.identity import node_id_text
-from reference_nodes._local import locks
+from reference_nodes.local import locks
 from reference_nodes.paths import sync_directory
 from reference_nodes.votes.journal_mark import Mark
 from reference_nodes.votes.journal_wal import examine

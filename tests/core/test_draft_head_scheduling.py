@@ -21,7 +21,7 @@ from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.roles.work import ScoreItem, VerifyWork, Walked
 from dsdproto.wire.messages import Contract
 from dsdproto.wire.parameters import Parameters
-from reference_nodes._drafter_status import contributions
+from reference_nodes.drafter_status import contributions
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
 from tests.support.simulated_cluster import TARGET, Cluster, contract, hello, offer
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-from reference_nodes.cli._agents import Connection
+from reference_nodes.cli.agents import Connection
 from reference_nodes.cli.launch_command import start_agent
 
 NODE, OTHER = "http://127.0.0.1:7180", "http://127.0.0.1:7181"

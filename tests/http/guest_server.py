@@ -20,8 +20,8 @@ from dsdproto.registry import GUEST_PROTOCOL, Role
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.config import NodeConfig
 from reference_nodes.http import HttpOptions, HttpSide, serve_http
-from reference_nodes.network._websocket import WebSocketStream
 from reference_nodes.network.transport import Opened, WireCount
+from reference_nodes.network.websocket import WebSocketStream
 from reference_nodes.node import Node, open_node
 from tests.support.live_nodes import ScriptedPeer, vocabulary
 

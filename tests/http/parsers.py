@@ -8,11 +8,11 @@ from openai.types.chat.completion_create_params import CompletionCreateParamsBas
 from openai.types.completion_create_params import CompletionCreateParamsBase
 from openai.types.responses.response_create_params import ResponseCreateParamsBase
 
-from reference_nodes.http._infill import Completion, Infilling
+from reference_nodes.http.apis.anthropic import Messages
+from reference_nodes.http.apis.infill import Completion, Infilling
+from reference_nodes.http.apis.ollama import Ollama, OllamaPrompt
+from reference_nodes.http.apis.openai_responses import Responses
 from reference_nodes.http.app import CHAT, COMPLETION
-from reference_nodes.http.messages import Messages
-from reference_nodes.http.ollama import Ollama, OllamaPrompt
-from reference_nodes.http.responses import Responses
 from reference_nodes.text.request import Request
 from tests.http.bodies import USER
 

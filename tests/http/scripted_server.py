@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from reference_nodes.http import HttpSide
-from reference_nodes.text._infill import FAMILIES
+from reference_nodes.text.prompt.infill import FAMILIES
 from tests.support.http_node import http_server, write_tool_model
 
 TEMPLATE = (

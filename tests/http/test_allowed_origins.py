@@ -9,8 +9,8 @@ from reference_nodes.cli.main import make_parser
 from reference_nodes.cli.serve_command import http_options
 from reference_nodes.config import ConfigError
 from reference_nodes.http import HttpOptions
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.access import Access
+from reference_nodes.http.base.access import Access
+from reference_nodes.http.base.errors import ApiError
 from tests.support.http_node import http_server
 
 ALLOWED = ("http://localhost:*", "app://*", "https://Chat.example/")

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.chat._attachments import text_of_file
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.webui.chat.attachments import text_of_file
 
 TEXT = "Grüße,\t世界 😀\n\x1b[31mred\x1b[0m\f\n"
 

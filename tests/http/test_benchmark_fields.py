@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reference_nodes.http._multiple_choices import MAX_PROMPTS
-from reference_nodes.text._output_decoder import StopCutter
+from reference_nodes.http.completion.multiple_choices import MAX_PROMPTS
+from reference_nodes.text.parsing.output_decoder import StopCutter
 from tests.http.plain_requests import CHAT, HELLO, events
 from tests.support.http_node import http_server
 from tests.support.scripted_model import EOS_TOKEN, write_scripted_model

@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import httpx
 
 from dsdproto.registry import Role
+from reference_nodes.callers.caller import Caller, current_caller
 from reference_nodes.http import HttpOptions, serve_http
-from reference_nodes.http.requests import read_completion
+from reference_nodes.http.completion.request import read_completion
 from reference_nodes.node import open_node
-from reference_nodes.text._callers import Caller, current_caller
-from reference_nodes.text._domains import api_key_secret, session_domain
+from reference_nodes.text.prompt.domains import api_key_secret, session_domain
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 
 BODY = {"prompt": [10 + at % 40 for at in range(100)], "max_tokens": 1}

@@ -11,11 +11,13 @@ import trio
 
 from dsdpmodels import _model_info
 from dsdproto.registry import Role
-from reference_nodes._lifecycle.draining import leave
-from reference_nodes.control._suggestions import MODELS
-from reference_nodes.http import _generation, _model_selection, serving
+from reference_nodes.control.suggestions import MODELS
+from reference_nodes.http import serving
+from reference_nodes.http.completion import endpoint
+from reference_nodes.http.webui import model_selection
+from reference_nodes.lifecycle.draining import leave
 from reference_nodes.node import open_node
-from reference_nodes.text.catalogue import Catalogue, Target
+from reference_nodes.text.models.catalogue import Catalogue, Target
 from tests.http.plain_requests import CHAT, HELLO, ask, serve_node
 from tests.support.http_node import ControllerStub
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
@@ -87,13 +89,13 @@ async def test_models_are_listed_and_looked_at_without_being_loaded(
 async def test_waiting_for_a_model_is_nonblocking_and_cancellable(
     testbed: LiveCluster, load_events: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_generation, "HUGE_BYTES", 0)
+    monkeypatch.setattr(endpoint, "HUGE_BYTES", 0)
     async with serve_node(testbed) as (node, server):
         node.upkeep = ControllerStub(TARGET, [UNLOADED_MODEL])
         body = json.dumps({"model": UNLOADED_MODEL, "messages": [HELLO]}).encode()
         streams = []
         with trio.fail_after(60):
-            for _ in range(_generation.HUGE_AT_ONCE + 1):
+            for _ in range(endpoint.HUGE_AT_ONCE + 1):
                 streams.append(await trio.open_tcp_stream("127.0.0.1", int(server.address.rpartition(":")[2])))
                 head = f"POST {CHAT} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
                 await streams[-1].send_all(head.encode() + body)
@@ -129,8 +131,8 @@ async def test_suggestions_use_the_memory_of_peers(testbed: LiveCluster, tmp_pat
     hardware = {"memory_bytes": 0.6 * largest.memory_bytes, "bytes_per_s": 10 * largest.token_bytes}
     monkeypatch.setattr(ControllerStub, "document", lambda self: document(self) | {"hardware": hardware})
     monkeypatch.setattr(_model_info, "stored", list)
-    monkeypatch.setattr(_model_selection, "STATUS_TIMEOUT_S", 60)
-    monkeypatch.setattr(_model_selection, "installed", lambda known: {"ollama:a": 5})
+    monkeypatch.setattr(model_selection, "STATUS_TIMEOUT_S", 60)
+    monkeypatch.setattr(model_selection, "installed", lambda known: {"ollama:a": 5})
     async with (
         serve_node(testbed) as (node, server),
         open_node(testbed.config(Role.VOTER, peers=(node.address,), store=tmp_path / "votes.db")) as peer,

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reference_nodes.http._asgi import Verbatim, compact
-from reference_nodes.http.fields import parse_json
-from reference_nodes.http.requests import MAX_STOPS
+from reference_nodes.http.base.asgi import Verbatim, compact
+from reference_nodes.http.completion.request import MAX_STOPS
+from reference_nodes.http.parsers.fields import parse_json
 from tests.support.families import DONE, FAMILIES, serve_scripted_model
 
 CHAT = "/v1/chat/completions"

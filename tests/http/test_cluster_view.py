@@ -6,8 +6,8 @@ import trio
 from dsdplab.bench.chromium import Browser, find_chromium
 from dsdproto.registry import Role
 from dsdpsystem import _gpus
-from reference_nodes._display.status_view import StatusView
-from reference_nodes.http.view import cluster_view
+from reference_nodes.cluster.status_view import StatusView
+from reference_nodes.http.webui.cluster_summary import cluster_view
 from reference_nodes.node import open_node
 from tests.http.servers import start_http
 from tests.http.web_ui import open_browser

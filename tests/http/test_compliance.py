@@ -8,9 +8,9 @@ from importlib import resources
 import httpx
 import pytest
 
-from reference_nodes.http._openai_responses import StreamState
-from reference_nodes.http.messages._response import keepalive_without_block
-from reference_nodes.http.responses._response import ResponseWriter
+from reference_nodes.http.apis.anthropic.response import keepalive_without_block
+from reference_nodes.http.apis.openai_responses.response import ResponseWriter
+from reference_nodes.http.completion.chunks import StreamState
 from tests.support.families import DONE, FAMILIES, serve_scripted_model
 from tests.support.http_node import http_server, write_tool_model
 

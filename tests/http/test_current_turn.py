@@ -5,7 +5,7 @@ from math import inf
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reference_nodes.text._truncation import truncate
+from reference_nodes.text.prompt.truncation import truncate
 
 CONTEXT_TOKENS = 400
 PROMPT_BUDGET = 300

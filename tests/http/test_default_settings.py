@@ -12,9 +12,9 @@ from dsdpmodels.files._generation_config import SETTINGS
 from dsdproto.errors import DsdpError
 from reference_nodes.cli.main import make_parser
 from reference_nodes.cli.serve_command import http_options
-from reference_nodes.text import _response
-from reference_nodes.text._model_defaults import given_in, with_model_defaults
-from reference_nodes.text._reasoning_setting import ReasoningSetting, reasoning_of
+from reference_nodes.text.prompt.model_defaults import given_in, with_model_defaults
+from reference_nodes.text.prompt.reasoning_setting import ReasoningSetting, reasoning_of
+from reference_nodes.text.response import stream
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.http.bodies import USER
 from tests.http.parsers import parse_request
@@ -51,13 +51,13 @@ def model(tmp_path_factory):
 
 def test_every_api_gets_the_defaults(model, tmp_path, monkeypatch):
     contracts = []
-    original = _response.open_session
+    original = stream.open_session
 
     def open_session(node, contract, **options):
         contracts.append((replace(contract.sampling, seed=0), contract.parameters))
         return original(node, contract, **options)
 
-    monkeypatch.setattr(_response, "open_session", open_session)
+    monkeypatch.setattr(stream, "open_session", open_session)
     expected = RECOMMENDED | {"repeat_penalty": 1.25, "top_k": 3}
     with (
         http_server(tmp_path, model, defaults=defaults_of("--default-sampling", "top-k=3")) as server,

@@ -12,8 +12,8 @@ from dsdpmodels.base import ModelError, UnsupportedModel
 from dsdpmodels.compute import Compute
 from dsdpmodels.embedding import EmbeddingModel, Embeddings
 from dsdpmodels.embedding._limits import Limits
-from reference_nodes.http import _embedding_pool
-from reference_nodes.http._embedding_pool import TURN_TEXTS, EmbeddingPool
+from reference_nodes.http.base import embedding_pool
+from reference_nodes.http.base.embedding_pool import TURN_TEXTS, EmbeddingPool
 from tests.support.live_nodes import in_trio
 
 A, B, BROKEN = (EmbeddingModel(name, Path(name), 0, 0) for name in "abc")
@@ -46,8 +46,8 @@ def fake(monkeypatch):
 
     FakeProcess.log = []
     FakeProcess.loads = []
-    monkeypatch.setattr(_embedding_pool, "EncoderProcess", FakeProcess)
-    monkeypatch.setattr(_embedding_pool, "MAX_LOADED", 1)
+    monkeypatch.setattr(embedding_pool, "EncoderProcess", FakeProcess)
+    monkeypatch.setattr(embedding_pool, "MAX_LOADED", 1)
     monkeypatch.setattr(EmbeddingModel, "check_engine", lambda self: None)
     yield FakeProcess
     FakeProcess.may_reply.set()
@@ -96,8 +96,8 @@ async def test_failed_load_is_reported_and_retried(fake):
 
 @in_trio
 async def test_admission_reserves_memory_for_the_full_context(fake, monkeypatch):
-    monkeypatch.setattr(_embedding_pool, "MAX_LOADED", 2)
-    monkeypatch.setattr(_embedding_pool.memory, "free_bytes", lambda: 4 << 30)
+    monkeypatch.setattr(embedding_pool, "MAX_LOADED", 2)
+    monkeypatch.setattr(embedding_pool.memory, "free_bytes", lambda: 4 << 30)
     first, second, huge = (EmbeddingModel(str(n), A.path, 0, 0, Limits(working_bytes=n << 30)) for n in (2, 3, 4))
     fake.may_reply.set()
     async with trio.open_nursery() as workers:

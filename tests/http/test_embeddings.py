@@ -15,15 +15,15 @@ from dsdpmodels.embedding import _models
 from dsdpmodels.embedding._base import MAX_TEXT_BYTES
 from dsdproto.registry import Role
 from dsdpsystem._install import install_command
-from reference_nodes.cli._loaded import loaded_models
+from reference_nodes.cli.loaded import loaded_models
 from reference_nodes.cli.main import main, make_parser
 from reference_nodes.cli.serve_command import http_options
 from reference_nodes.http import HttpOptions, serve_http
-from reference_nodes.http._embeddings import MAX_TEXTS, Endpoint, parse_request
-from reference_nodes.http._errors import ApiError
+from reference_nodes.http.apis.embeddings import MAX_TEXTS, Endpoint, parse_request
+from reference_nodes.http.base.errors import ApiError
 from reference_nodes.node import open_node
 from reference_nodes.status import status_document
-from reference_nodes.text._on_demand import unload
+from reference_nodes.text.models.on_demand import unload
 from tests.support.embedding_models import write_modules
 from tests.support.http_node import JSON, http_server
 from tests.support.live_nodes import LiveCluster, in_trio

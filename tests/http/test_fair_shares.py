@@ -14,13 +14,14 @@ from starlette.responses import Response
 from trio.testing import MockClock, memory_stream_pair, wait_all_tasks_blocked
 
 from dsdproto.registry import Role
-from reference_nodes.http import _body_budget, server
-from reference_nodes.http._asgi import MAX_BODY, read_body, while_connected
-from reference_nodes.http._body_budget import BUDGET_BYTES, SCOPE_KEY, SMALL_BODY, Reservation
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.chat import _parser_process
-from reference_nodes.http.connection import MAX_AHEAD, Connection
-from reference_nodes.text._callers import OWNER, Caller, FairThreads, current_caller
+from reference_nodes.callers.caller import OWNER, Caller, FairThreads, current_caller
+from reference_nodes.http.base import body_budget
+from reference_nodes.http.base.asgi import MAX_BODY, read_body, while_connected
+from reference_nodes.http.base.body_budget import BUDGET_BYTES, SCOPE_KEY, SMALL_BODY, Reservation
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.transport import server
+from reference_nodes.http.transport.connection import MAX_AHEAD, Connection
+from reference_nodes.http.webui.chat import parser_process
 from tests.http.guest_server import guest_server
 from tests.support.live_nodes import LiveCluster, in_trio
 
@@ -82,7 +83,7 @@ async def test_anonymous_caller_evicts_only_its_own_requests(config):
 
 @in_trio
 async def test_both_ports_share_the_body_budget_and_return_it(config, monkeypatch):
-    monkeypatch.setattr(_body_budget, "WAIT_TIMEOUT_S", 0)
+    monkeypatch.setattr(body_budget, "WAIT_TIMEOUT_S", 0)
     monkeypatch.setattr(server, "MAX_CONNECTIONS", 64)
     async with guest_server(config) as site:
 
@@ -92,7 +93,7 @@ async def test_both_ports_share_the_body_budget_and_return_it(config, monkeypatc
         guest, api = await site.key(), site.http.address
         assert (await (await site.owner()).post("/dsdp/text", content=b"a" * 2 * SMALL_BODY)).is_success
         assert [await post(api) for _ in range(14)] == [100] * 13 + [503]
-        assert _body_budget._budget.get().held == {Caller("client", "127.0.0.1"): 13 * MAX_BODY}
+        assert body_budget._budget.get().held == {Caller("client", "127.0.0.1"): 13 * MAX_BODY}
         assert await post(api, length=1 << 20) == await post(api, site.http.page_key) == 100
         assert [await post(site.node.address, guest) for _ in range(2)] == [100, 503]
 
@@ -124,7 +125,7 @@ def test_bodies_stay_within_the_budget_and_all_get_their_turn(bursts):
 @pytest.mark.parametrize("length", [[], [(b"content-length", b"1")]])
 @in_trio
 async def test_chunked_body_counts_against_the_budget(monkeypatch, length):
-    monkeypatch.setattr(_body_budget, "WAIT_TIMEOUT_S", 0)
+    monkeypatch.setattr(body_budget, "WAIT_TIMEOUT_S", 0)
     monkeypatch.setitem(BUDGET_BYTES, "client", MAX_BODY)
 
     async def receive():
@@ -175,7 +176,7 @@ async def test_a_guests_markdown_does_not_delay_the_owners(config, monkeypatch):
             release.wait()
         return b"[]"
 
-    monkeypatch.setattr(_parser_process.ParserProcess, "call", call)
+    monkeypatch.setattr(parser_process.ParserProcess, "call", call)
     async with guest_server(config) as site, trio.open_nursery() as nursery:
         guest, owner = await site.client(await site.key()), await site.owner()
         nursery.start_soon(partial(guest.post, "/dsdp/markdown", json={"texts": ["slow"]}))

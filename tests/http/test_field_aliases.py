@@ -2,9 +2,9 @@
 
 import pytest
 
-from reference_nodes.http._errors import ApiError
-from reference_nodes.text._field_aliases import FIELD_ALIASES, NUMERIC_ALIASES
-from reference_nodes.text._model_defaults import given_in
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.text.field_aliases import FIELD_ALIASES, NUMERIC_ALIASES
+from reference_nodes.text.prompt.model_defaults import given_in
 from tests.http.parsers import APIS, parse_request
 
 VALUES = {"max_tokens": 7, "min_tokens": 7, "top_k": 7, "seed": 7, "stop": ["a"], "ignore_eos": True}

@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 import pytest
 
-from reference_nodes.http._errors import ApiError
+from reference_nodes.http.base.errors import ApiError
 from reference_nodes.text.request import Request
 from tests.http.bodies import BODIES, CALL, USER, JsonPath, replace_at, walk_json
 from tests.http.client_types import variants

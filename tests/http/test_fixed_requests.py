@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.access import Access, key_of
-from reference_nodes.text._resolver import ClusterModels
-from reference_nodes.text.catalogue import Catalogue
+from reference_nodes.http.base.access import Access, key_of
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.text.models.catalogue import Catalogue
+from reference_nodes.text.models.resolver import ClusterModels
 from tests.http.plain_requests import CHAT, HELLO
 from tests.support.http_node import http_server
 
@@ -50,7 +50,9 @@ def basic(login, **headers):
     return {"authorization": f"Basic {base64.b64encode(login.encode()).decode()}", "host": "node:7180", **headers}
 
 
-@pytest.mark.parametrize("headers", [basic("user:k"), basic(":k"), basic("k:"), basic("a:k", origin="http://node:7180")])
+@pytest.mark.parametrize(
+    "headers", [basic("user:k"), basic(":k"), basic("k:"), basic("a:k", origin="http://node:7180")]
+)
 def test_key_as_basic_credentials(headers):
     Access("k").check(headers)
     assert key_of(headers) == "k"

@@ -17,18 +17,18 @@ import httpx
 import pytest
 
 from reference_nodes.http import HttpSide
-from reference_nodes.http._asgi import MAX_BODY
-from reference_nodes.http._errors import ApiError, from_request_error
-from reference_nodes.http.api import Api
+from reference_nodes.http.apis.anthropic import CountTokensApi, Messages
+from reference_nodes.http.apis.ollama import Ollama, OllamaPrompt
+from reference_nodes.http.apis.openai_responses import Responses
 from reference_nodes.http.app import CHAT, COMPLETION, make_app
-from reference_nodes.http.fields import read_json
-from reference_nodes.http.messages import CountTokensApi, Messages
-from reference_nodes.http.ollama import Ollama, OllamaPrompt
-from reference_nodes.http.responses import Responses
-from reference_nodes.text._prompt import length_of, prompt_of
-from reference_nodes.text.catalogue import Target
-from reference_nodes.text.constraint import parameters_of
-from reference_nodes.text.errors import RequestError
+from reference_nodes.http.base.asgi import MAX_BODY
+from reference_nodes.http.base.errors import ApiError, from_request_error
+from reference_nodes.http.completion.adapter import Api
+from reference_nodes.http.parsers.fields import read_json
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.models.catalogue import Target
+from reference_nodes.text.prompt.build import length_of, prompt_of
+from reference_nodes.text.prompt.constraint import parameters_of
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.http.bodies import BODIES, JsonPath, replace_at, walk_json
 from tests.http.scripted_server import model as model

@@ -15,10 +15,11 @@ import trio
 
 from dsdplab.bench.chromium import Browser, find_chromium
 from dsdproto.registry import Role
-from reference_nodes.http import HttpOptions, HttpSide, serve_http, static
-from reference_nodes.http.guests import _management
-from reference_nodes.http.guests._models import GuestModels
-from reference_nodes.http.guests._registry import GuestRegistry
+from reference_nodes.http import HttpOptions, HttpSide, serve_http
+from reference_nodes.http.webui import static
+from reference_nodes.http.webui.guests import management
+from reference_nodes.http.webui.guests.models import GuestModels
+from reference_nodes.http.webui.guests.registry import GuestRegistry
 from reference_nodes.node import Node, open_node
 from tests.lan.programs import needs
 from tests.support.guest_page import READY_TO_DRAFT, BrowserUser, write_model
@@ -301,7 +302,7 @@ async def test_a_code_expires_and_needs_the_key(
 ) -> None:
     async with visit(tmp_path, chromium, tiny=False) as site:
         await site.read_qr_code()
-        monkeypatch.setattr(_management, "VALID_SECONDS", 0)
+        monkeypatch.setattr(management, "VALID_SECONDS", 0)
         await site.person.click("Close")
         await site.person.click("Add a phone")
         await site.person.sees("This QR code has expired")

@@ -21,16 +21,17 @@ from dsdproto.identity import guest_id
 from dsdproto.registry import GUEST_PROTOCOL, Role
 from dsdproto.roles.leader.totals import Share
 from dsdproto.wire.messages import Attach, Status, StatusRequest
-from reference_nodes._local.pid_file import hold_pid_file
-from reference_nodes.cli._up_phone import GUEST_URL_FILE, GuestUrls
 from reference_nodes.cli.main import main
 from reference_nodes.cli.qr_command import BLOCKS, MARGIN
+from reference_nodes.cli.up_phone import GUEST_URL_FILE, GuestUrls
 from reference_nodes.config import ConfigError
 from reference_nodes.http import HttpOptions
-from reference_nodes.http._errors import ApiError
 from reference_nodes.http.app import make_app
-from reference_nodes.http.guests import _app, _dispatch, _registry
-from reference_nodes.http.options import Invitation
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.base.options import Invitation
+from reference_nodes.http.webui.guests import app, dispatch
+from reference_nodes.http.webui.guests import registry as _registry
+from reference_nodes.local.pid_file import hold_pid_file
 from reference_nodes.status import status_document
 from tests.http.guest_server import PUBLIC, chat, guest_server
 from tests.nodes.cli.status_text import overview_text
@@ -303,7 +304,7 @@ async def test_status_names_a_guest_that_has_drafted(testbed: LiveCluster) -> No
 
 @in_trio
 async def test_a_guest_has_limits_of_its_own(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_app, "GUEST_MAX_CONTEXT", 16)
+    monkeypatch.setattr(app, "GUEST_MAX_CONTEXT", 16)
     async with guest_server(testbed.config(*ROLES)) as site:
         phone, other = await site.client(await site.key()), await site.client(await site.key())
         assert (await chat(phone, "x", max_tokens=999))["done"]["usage"]["total_tokens"] == 16
@@ -314,7 +315,7 @@ async def test_a_guest_has_limits_of_its_own(testbed: LiveCluster, monkeypatch: 
         first, second = await chat(phone, "x"), await chat(phone, "y")
         assert [(await phone.get(f"/dsdp/chat/{each['answer']}")).status_code for each in (first, second)] == [404, 200]
 
-        for _ in range(_dispatch.MAX_GUEST_REQUESTS):
+        for _ in range(dispatch.MAX_GUEST_REQUESTS):
             assert (await site.stack.enter_async_context(phone.stream("POST", "/dsdp/cluster"))).is_success
         refused = await phone.get("/dsdp/cluster")
         assert code_of(refused) == (429, "too_many_requests") and refused.headers["Retry-After"] == "1"
@@ -325,7 +326,7 @@ async def test_a_guest_has_limits_of_its_own(testbed: LiveCluster, monkeypatch: 
 async def test_the_draft_model_is_served_where_there_is_one(
     testbed: LiveCluster, model: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reference_nodes.http._status_stream.LOOK_SECONDS", 0.02)
+    monkeypatch.setattr("reference_nodes.http.webui.status_stream.LOOK_SECONDS", 0.02)
     async with guest_server(testbed.config(*ROLES)) as site:
         seen = await watch(await site.client(await site.key()), lambda event: event["guest"]["why"])
         assert seen["guest"]["draft"] is None and "small enough" in seen["guest"]["why"]

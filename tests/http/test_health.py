@@ -5,7 +5,7 @@ import trio
 
 from dsdproto.registry import Role
 from reference_nodes.http import health
-from reference_nodes.network._own_report import head_report
+from reference_nodes.network.own_report import head_report
 from tests.http.plain_requests import CHAT, HELLO, ask
 from tests.http.servers import STANDALONE_ROLES, start_http
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, in_trio

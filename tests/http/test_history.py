@@ -8,9 +8,9 @@ from contextlib import closing
 import pytest
 import trio
 
-from reference_nodes.http._asgi import MAX_BODY
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http._spooled_body import SpooledBody
+from reference_nodes.http.base.asgi import MAX_BODY
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.base.spooled_body import SpooledBody
 from tests.http.parsers import parse_request
 
 CHAT_APIS = {"chat": "messages", "responses": "input", "messages": "messages", "ollama": "messages"}

@@ -23,7 +23,9 @@ from dsdproto.roles.leader import Leader, LeaderConfig
 from reference_nodes.cli.main import main
 from reference_nodes.client import make_contract
 from reference_nodes.config import ConfigError
-from reference_nodes.http import HttpOptions, HttpSide, _asgi, serve_http, server, serving
+from reference_nodes.http import HttpOptions, HttpSide, serve_http, serving
+from reference_nodes.http.base import asgi
+from reference_nodes.http.transport import server
 from reference_nodes.node import open_node
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
@@ -361,7 +363,7 @@ HEAD = b"POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100
 
 @in_trio
 async def test_stalled_client_blocks_no_others(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_asgi, "BODY_SECONDS", 0.2)
+    monkeypatch.setattr(asgi, "BODY_SECONDS", 0.2)
     async with serve_node(testbed) as (_, http), await dial(http) as stalled, client_of(http) as client:
         await stalled.send_all(HEAD)
         assert (await client.completions.create(model=TARGET, prompt="x", max_tokens=3)).usage is not None
@@ -401,7 +403,7 @@ async def test_a_client_that_reads_nothing_does_not_keep_the_node_from_ending(
 
 @in_trio
 async def test_a_body_has_a_limit(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_asgi, "MAX_BODY", 1000)
+    monkeypatch.setattr(asgi, "MAX_BODY", 1000)
     async with serve_node(testbed) as (_, http):
         for length in (b"Content-Length: 1001", b"Transfer-Encoding: chunked", b"Content-Length: " + b"9" * 19):
             stream = await dial(http)

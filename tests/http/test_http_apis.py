@@ -13,9 +13,9 @@ import pytest
 import trio
 
 from dsdproto.registry import Role
-from reference_nodes.http.messages import Messages
-from reference_nodes.http.ollama import Ollama
-from reference_nodes.http.responses import Responses
+from reference_nodes.http.apis.anthropic import Messages
+from reference_nodes.http.apis.ollama import Ollama
+from reference_nodes.http.apis.openai_responses import Responses
 from reference_nodes.node import open_node
 from tests.http.plain_requests import ask
 from tests.http.servers import STANDALONE_ROLES, expected_text, start_http

@@ -12,9 +12,9 @@ import pytest
 
 from dsdplab.bench.chromium import Browser, find_chromium
 from reference_nodes.http import HttpSide
-from reference_nodes.http.chat._incremental_markdown import units_of
-from reference_nodes.http.requests import read_chat
-from reference_nodes.text._reasoning_setting import reasoning_of
+from reference_nodes.http.completion.request import read_chat
+from reference_nodes.http.webui.chat.incremental_markdown import units_of
+from reference_nodes.text.prompt.reasoning_setting import reasoning_of
 from tests.http.chat_page import RESPONSE_DONE_JS, ask, texts
 from tests.http.chat_page import chromium as chromium
 from tests.http.chat_page import page as page

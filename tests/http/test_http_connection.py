@@ -12,9 +12,9 @@ import trio
 import trio.testing
 from starlette.types import Message, Receive, Scope, Send
 
-from reference_nodes.http._asgi import Sender, while_connected
-from reference_nodes.http.connection import Connection
-from reference_nodes.http.server import SendTimeoutStream
+from reference_nodes.http.base.asgi import Sender, while_connected
+from reference_nodes.http.transport.connection import Connection
+from reference_nodes.http.transport.server import SendTimeoutStream
 
 POST = b"POST /v1/x%20y?z=1 HTTP/1.1\r\nHost: h\r\nContent-Length: 2\r\n\r\nhi"
 GET = b"GET /v1 HTTP/1.1\r\nHost: h\r\n\r\n"

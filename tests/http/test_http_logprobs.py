@@ -14,9 +14,9 @@ import pytest
 
 from dsdpmodels.base import TreeRequest
 from dsdpmodels.loading import load_target
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.requests import read_chat, read_completion
-from reference_nodes.text._output_decoder import OutputDecoder
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.completion.request import read_chat, read_completion
+from reference_nodes.text.parsing.output_decoder import OutputDecoder
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.http_node import http_server
 from tests.support.tiny_hf import write_folder

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from reference_nodes.http.chat._incremental_markdown import SPLIT_LENGTH, IncrementalMarkdown, Unit, units_of
+from reference_nodes.http.webui.chat.incremental_markdown import SPLIT_LENGTH, IncrementalMarkdown, Unit, units_of
 
 TEXT = """# A *title* here
 

@@ -12,8 +12,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from reference_nodes.http import HttpSide
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.messages import Messages
+from reference_nodes.http.apis.anthropic import Messages
+from reference_nodes.http.base.errors import ApiError
 from tests.support.http_node import CONTEXT_LENGTH, JSON, PIECES, http_server, write_tool_model
 
 HELLO: Any = {"role": "user", "content": "hello"}
@@ -156,7 +156,7 @@ def test_a_conversation_of_claude_code() -> None:
             {"type": "tool_use", "id": "2", "name": "weather", "input": {}},
         ]},
         {"role": "user", "content": [
-            {"type": "tool_result", "tool_use_id": "1", 
+            {"type": "tool_result", "tool_use_id": "1",
              "content": [{"type": "text", "text": "rain"}, {"type": "image"}]},
             {"type": "tool_result", "tool_use_id": "2", "is_error": True, **cached},
             {"type": "text", "text": "d"},

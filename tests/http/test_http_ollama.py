@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 from dsdproto.sampling import SamplingParameters
 from reference_nodes.http import HttpSide
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.ollama import Ollama, OllamaPrompt
+from reference_nodes.http.apis.ollama import Ollama, OllamaPrompt
+from reference_nodes.http.base.errors import ApiError
 from tests.support.http_node import CONTEXT_LENGTH, JSON, PIECES, http_server, write_tool_model
 
 HELLO = {"role": "user", "content": "hello"}

@@ -19,7 +19,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.client import Waiting
 from dsdproto.wire.messages import Propose
 from reference_nodes.http import HttpOptions, serve_http
-from reference_nodes.http import _status_stream as live_side
+from reference_nodes.http.webui import status_stream as live_side
 from reference_nodes.joining.join import join
 from reference_nodes.node import open_node
 from tests.http.servers import STANDALONE_ROLES, expected_text, first_of, serve_node, start_http

@@ -11,7 +11,7 @@ import trio
 
 from dsdproto.registry import Role
 from reference_nodes.http import health
-from reference_nodes.http.requests import read_chat
+from reference_nodes.http.completion.request import read_chat
 from reference_nodes.node import Node, open_node
 from tests.http.plain_requests import CHAT, HELLO, ask, serve_node
 from tests.http.servers import start_http

@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from dsdproto.sampling import SamplingParameters
 from reference_nodes.config import ConfigError
 from reference_nodes.http import HttpOptions, find_key, parse_place
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.access import Access
-from reference_nodes.http.fields import read_json
-from reference_nodes.http.requests import LABELS, NO_OP_VALUES, read_chat, read_completion
-from reference_nodes.http.view import cluster_view
-from reference_nodes.text._output_decoder import StopCutter
+from reference_nodes.http.base.access import Access
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.completion.request import LABELS, NO_OP_VALUES, read_chat, read_completion
+from reference_nodes.http.parsers.fields import read_json
+from reference_nodes.http.webui.cluster_summary import cluster_view
+from reference_nodes.text.parsing.output_decoder import StopCutter
 
 HELLO = {"role": "user", "content": "hello"}
 

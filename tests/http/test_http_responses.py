@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from openai.types.responses.response_create_params import ResponseCreateParamsBase
 
 from reference_nodes.http import HttpSide
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.responses import Responses
+from reference_nodes.http.apis.openai_responses import Responses
+from reference_nodes.http.base.errors import ApiError
 from tests.support.http_node import CONTEXT_LENGTH, JSON, PIECES, http_server, write_tool_model
 
 CITY = {"type": "object", "properties": {"city": {"type": "string"}}}

@@ -19,10 +19,10 @@ import dsdp
 from dsdproto.registry import Role
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.parameters import Parameters
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.requests import read_chat
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.completion.request import read_chat
 from reference_nodes.node import open_node
-from reference_nodes.text._structured_output import json_grammar
+from reference_nodes.text.grammar.structured_output import json_grammar
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary

@@ -12,11 +12,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.requests import read_chat
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.completion.request import read_chat
 from reference_nodes.node import open_node
-from reference_nodes.text._reasoning import split_reasoning
 from reference_nodes.text.parsing import CALLS, THINK, THOUGHTS, Call, Calls, Reader
+from reference_nodes.text.prompt.reasoning import split_reasoning
 from reference_nodes.text.request import Tool
 from tests.http.servers import STANDALONE_ROLES, client_of, start_http
 from tests.support.live_nodes import LiveCluster, in_trio

@@ -22,14 +22,15 @@ import dsdp
 from dsdplab.bench.chromium import find_chromium
 from dsdpmodels._vision import ImageSupport
 from reference_nodes.cli.main import main
-from reference_nodes.http import _generation
-from reference_nodes.http._asgi import MAX_BODY
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http._generation import HUGE_AT_ONCE, HUGE_BYTES
-from reference_nodes.http.requests import read_chat
+from reference_nodes.http.base.asgi import MAX_BODY
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.completion import endpoint
+from reference_nodes.http.completion.endpoint import HUGE_AT_ONCE, HUGE_BYTES
+from reference_nodes.http.completion.request import read_chat
 from reference_nodes.paths import CLIENT_NAME
-from reference_nodes.text import _image_encoding, _response
-from reference_nodes.text._images import decode_inline, files_in
+from reference_nodes.text.image_input import decode_inline, files_in
+from reference_nodes.text.images import encoding
+from reference_nodes.text.response import stream
 from reference_nodes.trust import create_identity
 from tests.http.chat_page import ask, chromium, page, texts  # noqa: F401
 from tests.nodes.cli.chat_commands import dsdp as command
@@ -102,13 +103,13 @@ def http(server):
 def contracts(monkeypatch):
     """The contracts of all sessions that the test opens."""
     opened = []
-    original = _response.open_session
+    original = stream.open_session
 
     def open_session(node, contract, **options):
         opened.append(contract)
         return original(node, contract, **options)
 
-    monkeypatch.setattr(_response, "open_session", open_session)
+    monkeypatch.setattr(stream, "open_session", open_session)
     return opened
 
 
@@ -255,7 +256,7 @@ def test_encoder_failure_fails_only_the_current_question(http, encoder, contract
 
 
 def test_stream_that_cannot_report_a_lost_image_fails_once(server, encoder, monkeypatch):
-    monkeypatch.setattr(_generation, "ENCODING_KEEPALIVE_S", 0.01)
+    monkeypatch.setattr(endpoint, "ENCODING_KEEPALIVE_S", 0.01)
     fields = {"model": "tiny", "messages": [image_message(CRASHING), ANSWER, user()], "max_tokens": 2, "stream": True}
     fields["extra_body"] = {"cache_salt": "late failure"}
     encoder.unblocked.clear()
@@ -306,7 +307,7 @@ def test_streams_start_while_images_are_encoded(server, encoder, monkeypatch):
         encoder.unblocked.clear()
         return [image_message(DAMAGED), ANSWER, image_message(data)]
 
-    monkeypatch.setattr(_generation, "ENCODING_KEEPALIVE_S", 0.01)
+    monkeypatch.setattr(endpoint, "ENCODING_KEEPALIVE_S", 0.01)
     with openai.OpenAI(base_url=f"{server.address}/v1", api_key="none") as client:
         chunks = client.chat.completions.create(model="tiny", messages=history(b"1"), max_tokens=2, n=2, stream=True)
         assert ignored_in(chunks.response) == ["messages[0]:image_url"]
@@ -364,7 +365,7 @@ def test_text_only_model_encodes_nothing(tmp_path, encoder):
 
 @pytest.mark.parametrize("state", ["ready", "missing_extra"])
 def test_vision_capability_needs_an_encoder(http, monkeypatch, state):
-    monkeypatch.setattr(_image_encoding, "image_support", lambda _: ImageSupport(state))
+    monkeypatch.setattr(encoding, "image_support", lambda _: ImageSupport(state))
     listed = "vision" in http.post("/api/show", json={}).json()["capabilities"]
     assert listed == http.get("/props").json()["modalities"]["vision"] == (state == "ready")
     assert http.get("/dsdp/features").json().items() >= {"reasoning": True, "images": listed}.items()
@@ -418,7 +419,7 @@ def test_only_images_may_exceed_the_body_limit(http):
 
 def test_text_requests_do_not_wait_for_the_encoder(http, encoder, monkeypatch):
     arrived = threading.Semaphore(0)
-    monkeypatch.setattr(_image_encoding, "cache_domain", lambda *_: arrived.release())
+    monkeypatch.setattr(encoding, "cache_domain", lambda *_: arrived.release())
     encoder.unblocked.clear()
     with ThreadPoolExecutor(HUGE_AT_ONCE) as threads:
         waiting = [
@@ -554,6 +555,6 @@ def test_web_ui_sends_stores_and_exports_images(page, server, encoder, contracts
     page.js("document.getElementById('image_detail').value = 'high'")
     send("Closer.")
     assert has_images(contracts[-1], *small[:2], scaled, detail="high")
-    monkeypatch.setattr(_image_encoding, "_verifiers_refuse", lambda *_: True)
+    monkeypatch.setattr(encoding, "_verifiers_refuse", lambda *_: True)
     send("Without them.")
     assert not contracts[-1].images and any("does not see image 3" in note for note in texts(page, ".note"))

@@ -12,9 +12,9 @@ import ollama
 import openai
 import pytest
 
-from reference_nodes.http._llama_server import MAX_TOKENS
-from reference_nodes.text._infill import FAMILIES, infill_prompt
-from reference_nodes.text.errors import RequestError
+from reference_nodes.http.apis.llama_server import MAX_TOKENS
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.prompt.infill import FAMILIES, infill_prompt
 from reference_nodes.text.request import Infill
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.families import Family, ScriptedModel, serve_scripted_model, write_family

@@ -14,10 +14,10 @@ import trio
 import trio.testing
 from openai.lib.streaming.chat import ChatCompletionStreamState
 
-from reference_nodes.http import _generation
-from reference_nodes.http._keepalive import KeepAliveSender
-from reference_nodes.text._session_stream import SessionStream
-from reference_nodes.text.catalogue import Catalogue
+from reference_nodes.http.completion import endpoint
+from reference_nodes.http.completion.keepalive import KeepAliveSender
+from reference_nodes.text.models.catalogue import Catalogue
+from reference_nodes.text.response.session_stream import SessionStream
 from tests.http.official_clients import clients_of
 from tests.support.families import DONE, FAMILIES
 from tests.support.random_responses import QUESTION
@@ -55,7 +55,7 @@ def delay(monkeypatch):
                     await written.park()
             return await original(*arguments, **keywords)
 
-        monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.001)
+        monkeypatch.setattr(endpoint, "QUIET_SECONDS", 0.001)
         monkeypatch.setattr(KeepAliveSender, "_write", write_and_wake)
         monkeypatch.setattr(*WAITS[wait], delayed)
         return awaited
@@ -207,7 +207,7 @@ def test_headers_that_are_known_late_are_sent_in_the_stream(clients, delay):
 
 def test_unstreamed_responses_get_no_keepalives(clients, monkeypatch):
     clients.model.set_response(f"</think>Yes.{DONE}")
-    monkeypatch.setattr(_generation, "QUIET_SECONDS", 0)
+    monkeypatch.setattr(endpoint, "QUIET_SECONDS", 0)
     assert clients.post("/api/chat", {"messages": [QUESTION]})["message"]["content"] == "Yes."
     assert clients.post("/v1/messages/count_tokens", {"messages": [QUESTION]}, stream=True)["input_tokens"]
 
@@ -224,7 +224,7 @@ def test_timer_follows_what_was_sent_and_writes_never_overlap():
         return "default"
 
     async def respond():
-        sender = KeepAliveSender(send, _generation.OpenAIApi(chat=True), model_name)
+        sender = KeepAliveSender(send, endpoint.OpenAIApi(chat=True), model_name)
         async with sender.running():
             sender.keep_alive(15, None)
             await trio.sleep_until(31.5)

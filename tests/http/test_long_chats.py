@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from dsdproto.registry import Role
 from dsdproto.roles.verifier._prefix_cache.entries import PrefixCache
 from reference_nodes.client import open_session
-from reference_nodes.http._retention import parse_retention
+from reference_nodes.http.parsers.retention import parse_retention
 from reference_nodes.node import open_node
-from reference_nodes.text._truncation import truncate
+from reference_nodes.text.prompt.truncation import truncate
 from tests.support.http_node import CONTEXT_LENGTH, JSON, http_server, write_tool_model
 from tests.support.live_nodes import LiveCluster, contract, in_trio
 

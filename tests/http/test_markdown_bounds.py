@@ -19,8 +19,8 @@ import trio.testing
 from starlette.requests import Request as Http
 
 from reference_nodes.http import HttpSide
-from reference_nodes.http.chat import _incremental_markdown, _parser_process, api
-from reference_nodes.http.chat._incremental_markdown import IncrementalMarkdown, as_json
+from reference_nodes.http.webui.chat import api, incremental_markdown, parser_process
+from reference_nodes.http.webui.chat.incremental_markdown import IncrementalMarkdown, as_json
 from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_model
 from tests.support.live_nodes import in_trio
 
@@ -74,7 +74,7 @@ def test_steps_and_bytes_grow_with_the_text(name: str) -> None:
     written: list[bytes] = []
     small_calls, large_calls = (count_calls(lambda text=text: written.append(as_json(text))) for text in (small, large))
     assert large_calls <= 15 * small_calls + 10 * len(large)
-    assert len(written[1]) <= _incremental_markdown.MIN_BYTES + _incremental_markdown.CHARACTER_BYTES * len(large)
+    assert len(written[1]) <= incremental_markdown.MIN_BYTES + incremental_markdown.CHARACTER_BYTES * len(large)
 
 
 def test_large_input_is_not_reparsed_per_chunk() -> None:
@@ -102,15 +102,15 @@ def test_time_and_memory_grow_with_the_text(name: str) -> None:
 
 
 def test_endless_parse_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
-    parser = _parser_process.ParserProcess()
+    parser = parser_process.ParserProcess()
     first = parser.call(0, os.getpid)
     assert first == parser.call(0, os.getpid) != os.getpid()
     with monkeypatch.context() as patch:
-        patch.setattr(_parser_process, "MIN_CPU_S", 0.1)
+        patch.setattr(parser_process, "MIN_CPU_S", 0.1)
         assert parser.call(0, re.findall, "(a+)+b", "a" * 100) is None
     assert parser.call(0, os.getpid) not in (None, first)
     with monkeypatch.context() as patch:  # syntax highlighting is dropped first
-        patch.setattr(_parser_process, "MIN_CPU_S", 0.9)
+        patch.setattr(parser_process, "MIN_CPU_S", 0.9)
         assert b'["code","def\\n"]' in parser.call(0, as_json, "```python\ndef\n")
     if sys.platform == "linux":
         assert parser.call(0, eval, "len(bytearray(1 << 29))") is None
@@ -118,7 +118,7 @@ def test_endless_parse_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_parse_timeout_falls_back_to_plain_text() -> None:
-    class Slow(_parser_process.ParserProcess):
+    class Slow(parser_process.ParserProcess):
         num_calls = 0
 
         def call(self, characters: int, function: Callable[..., Any], *arguments: Any) -> Any:
@@ -151,7 +151,7 @@ async def test_nothing_is_begun_for_a_client_that_has_gone(monkeypatch: pytest.M
 
         await api.markdown(Http({"type": "http", "headers": []}, receive))
 
-    monkeypatch.setattr(_parser_process.HISTORY_PARSER, "call", call)
+    monkeypatch.setattr(parser_process.HISTORY_PARSER, "call", call)
     async with trio.open_nursery() as nursery:
         for _ in range(50):
             nursery.start_soon(ask)
@@ -188,7 +188,7 @@ def read_response(link: HTTPConnection) -> tuple[int, str]:
 
 
 def test_texts_beyond_the_bounds_are_plain(server: HttpSide) -> None:
-    long = "*a* " * (_incremental_markdown.MAX_CHARACTERS // 4 + 1)
+    long = "*a* " * (incremental_markdown.MAX_CHARACTERS // 4 + 1)
     texts = [PATHOLOGICAL["stars around a word"](6000), long, "*b*", *[long] * 3, "*c*"]
     status, reply = read_response(send(server, "/dsdp/markdown", {"texts": texts}))
     plain = [units == [[0, None, ["p", [0, text.strip()]]]] for text, units in zip(texts, json.loads(reply)["texts"])]
@@ -199,7 +199,7 @@ def test_texts_beyond_the_bounds_are_plain(server: HttpSide) -> None:
 
 def test_live_response_is_not_blocked_by_stored_texts(server: HttpSide, monkeypatch: pytest.MonkeyPatch) -> None:
     go, arrived, texts = threading.Event(), threading.Semaphore(0), api._texts
-    monkeypatch.setattr(_parser_process.HISTORY_PARSER, "call", lambda *_: go.wait() and b"[]")
+    monkeypatch.setattr(parser_process.HISTORY_PARSER, "call", lambda *_: go.wait() and b"[]")
     monkeypatch.setattr(api, "_texts", lambda body: arrived.release() or texts(body))
     links = [send(server, "/dsdp/markdown", {"texts": ["a"]}) for _ in range(api.MAX_CONCURRENT)]
     try:

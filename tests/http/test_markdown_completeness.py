@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from reference_nodes.http.chat._incremental_markdown import (
+from reference_nodes.http.webui.chat.incremental_markdown import (
     SPLIT_LENGTH,
     THROTTLE_LENGTH,
     IncrementalMarkdown,

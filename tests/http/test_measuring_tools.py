@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 
 from dsdpmodels.files.models_store import locate
-from reference_nodes.text._node_defaults import NodeDefaults
+from reference_nodes.text.prompt.node_defaults import NodeDefaults
 from tests.support.http_node import http_server
 from tests.support.printed_commands import ROOT
 

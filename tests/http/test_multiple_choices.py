@@ -8,8 +8,8 @@ from typing import Any
 import openai
 import pytest
 
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.requests import read_chat
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.completion.request import read_chat
 from tests.http.servers import MESSAGES, client_of, expected_text, serve_node
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 

@@ -10,7 +10,7 @@ from dsdproto.registry import Role
 from dsdproto.roles.work import VerifyDone
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
-from reference_nodes.runtime import _job_runner
+from reference_nodes.runtime import job_runner
 from reference_nodes.runtime.host import Host
 from tests.support import mock_encoder
 from tests.support.line_counts import LineCounts, assert_no_growth
@@ -36,7 +36,7 @@ class RoundCounter:
         self._window = range(start, start + COUNTED_TOKENS)
         self._num_tokens = 0
         handle = Host._handle
-        run_job = _job_runner.run_job
+        run_job = job_runner.run_job
         previous = sys.gettrace()
 
         def counted_handle(host, event, now):
@@ -50,7 +50,7 @@ class RoundCounter:
                 return run_job(*args)
 
         patch.setattr(Host, "_handle", counted_handle)
-        patch.setattr(_job_runner, "run_job", counted_job)
+        patch.setattr(job_runner, "run_job", counted_job)
 
     @property
     def _is_counting(self):

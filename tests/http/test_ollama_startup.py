@@ -9,8 +9,8 @@ import ollama
 import pytest
 
 from dsdpmodels.base import ModelError
-from reference_nodes.http import _model_download
-from reference_nodes.http.ollama.models import _template
+from reference_nodes.http.apis import model_download
+from reference_nodes.http.apis.ollama.models import _template
 from tests.http.scripted_server import model as model
 from tests.http.scripted_server import server as server
 
@@ -18,7 +18,7 @@ from tests.http.scripted_server import server as server
 @pytest.fixture
 def pulled(monkeypatch):
     names = []
-    monkeypatch.setattr(_model_download, "pull", lambda name, *_: names.append(name))
+    monkeypatch.setattr(model_download, "pull", lambda name, *_: names.append(name))
     return names
 
 
@@ -66,7 +66,7 @@ def test_download_reports_progress_and_errors(admin, monkeypatch):
         seen.wait(30)
         raise ModelError("the disk is full")
 
-    monkeypatch.setattr(_model_download, "pull", pull)
+    monkeypatch.setattr(model_download, "pull", pull)
     events = admin.pull("org/other", stream=True)
     assert ollama.ProgressResponse(status="downloading", completed=1, total=4) in events
     seen.set()

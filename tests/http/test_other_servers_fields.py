@@ -11,8 +11,8 @@ from dataclasses import replace
 import httpx
 import pytest
 
-from reference_nodes.http._embeddings import Endpoint, parse_request
-from reference_nodes.http._errors import ApiError
+from reference_nodes.http.apis.embeddings import Endpoint, parse_request
+from reference_nodes.http.base.errors import ApiError
 from tests.http.parsers import APIS
 from tests.http.plain_requests import events
 from tests.support.families import DONE, FAMILIES, serve_scripted_model

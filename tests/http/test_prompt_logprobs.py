@@ -16,11 +16,12 @@ from dsdproto.roles.client import Started
 from dsdproto.session import parameters_of
 from dsdproto.wire.parameters import Parameters
 from reference_nodes.client import make_contract
-from reference_nodes.http import _echo
+from reference_nodes.http.completion import echo
 from reference_nodes.node import open_node
 from reference_nodes.runtime.executors import VerifyExecutor
 from reference_nodes.sessions import continuation_contract
-from reference_nodes.text import _prompt_logprobs, _response
+from reference_nodes.text import prompt_logprobs
+from reference_nodes.text.response import stream
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.http.plain_requests import ask, events
 from tests.http.servers import STANDALONE_ROLES, start_http
@@ -115,7 +116,7 @@ def test_each_position_is_computed_once_and_few_rows_at_a_time(client, monkeypat
 
 def test_a_long_prompt_takes_several_sessions(client, monkeypatch):
     whole = complete(client, prompt=PROMPT)["choices"]
-    monkeypatch.setattr(_prompt_logprobs, "MAX_CONTINUATION", 40)
+    monkeypatch.setattr(prompt_logprobs, "MAX_CONTINUATION", 40)
     assert complete(client, prompt=PROMPT)["choices"] == whole
 
 
@@ -165,9 +166,9 @@ def test_a_lost_session_continues_with_the_rest_of_its_text():
 
 def test_each_prompt_is_scored_once_for_all_choices(client, monkeypatch):
     scored = []
-    score = _response.score_prompt
+    score = stream.score_prompt
     monkeypatch.setattr(
-        _response, "score_prompt", lambda contract, opener: scored.append(contract.prompt) or score(contract, opener)
+        stream, "score_prompt", lambda contract, opener: scored.append(contract.prompt) or score(contract, opener)
     )
     prompts = [PROMPT, PROMPT[::-1]]
     choices = complete(client, prompt=prompts, n=8)["choices"]
@@ -178,13 +179,13 @@ def test_each_prompt_is_scored_once_for_all_choices(client, monkeypatch):
 
 
 def test_too_many_prompt_logprobs_are_rejected_before_any_is_computed(client, monkeypatch):
-    monkeypatch.setattr(_response, "score_prompt", None)
+    monkeypatch.setattr(stream, "score_prompt", None)
     response = client.post(PATH, json=HARNESS | {"prompt": [PROMPT] * 400, "logprobs": 20})
     assert (response.status_code, response.json()["error"]["param"]) == (400, "logprobs")
 
 
 def test_a_stream_counts_only_the_prompts_that_run_at_once(client, monkeypatch):
-    monkeypatch.setattr(_echo, "MAX_ECHO_ENTRIES", 8 * 3 * 4)
+    monkeypatch.setattr(echo, "MAX_ECHO_ENTRIES", 8 * 3 * 4)
     body = HARNESS | {"prompt": [[5, 6, 7]] * 9}
     assert client.post(PATH, json=body).status_code == 400
     assert {chunk["choices"][0]["index"] for chunk in events(client.post(PATH, json=body | {"stream": True}))} == {

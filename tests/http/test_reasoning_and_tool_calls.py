@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from reference_nodes.http import _generation
+from reference_nodes.http.completion import endpoint
 from tests.http.official_clients import Clients, Parsed, by_chat, by_messages, by_ollama, by_responses, clients_of
 from tests.support.families import DONE, FAMILIES, UNKNOWN_FAMILY
 from tests.support.random_responses import QUESTION, sample
@@ -153,7 +153,7 @@ def test_a_malformed_call_is_text_in_every_stream(qwen: Clients) -> None:
 
 def test_stream_sends_keepalives_while_a_call_is_buffered(qwen: Clients, monkeypatch: pytest.MonkeyPatch) -> None:
     # Longer than one token takes, and much shorter than the whole response.
-    monkeypatch.setattr(_generation, "QUIET_SECONDS", 0.002)
+    monkeypatch.setattr(endpoint, "QUIET_SECONDS", 0.002)
     qwen.model.set_response(f"Hm.</think>{CALL.replace('time', 'time ' * 100)}{DONE}")
     messages = [line["message"] for line in qwen.events("/api/chat", CHAT)]
     last_reasoning = max(number for number, each in enumerate(messages) if "thinking" in each)

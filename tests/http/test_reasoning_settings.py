@@ -12,15 +12,15 @@ import httpx
 import pytest
 
 from dsdpmodels.files._hub.cache import HubName, snapshot
-from reference_nodes.http._reasoning import BUDGETS, SWITCHES
+from reference_nodes.http.apis.anthropic import Messages
+from reference_nodes.http.apis.ollama import Ollama
+from reference_nodes.http.apis.openai_responses import Responses
 from reference_nodes.http.app import CHAT
-from reference_nodes.http.messages import Messages
-from reference_nodes.http.ollama import Ollama
-from reference_nodes.http.responses import Responses
-from reference_nodes.text._prompt import prompt_of
-from reference_nodes.text._reasoning import is_thinking
-from reference_nodes.text._reasoning_setting import ReasoningSetting, reasoning_of, unapplied_reasoning
-from reference_nodes.text.catalogue import Target
+from reference_nodes.http.parsers.reasoning import BUDGETS, SWITCHES
+from reference_nodes.text.models.catalogue import Target
+from reference_nodes.text.prompt.build import prompt_of
+from reference_nodes.text.prompt.reasoning import is_thinking
+from reference_nodes.text.prompt.reasoning_setting import ReasoningSetting, reasoning_of, unapplied_reasoning
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.families import DONE, FAMILIES, serve_scripted_model, write_family
 from tests.support.http_node import http_server

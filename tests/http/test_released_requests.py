@@ -9,9 +9,9 @@ import sys
 import pytest
 
 from dsdproto.errors import DsdpError
-from reference_nodes.http._reasoning import BUDGETS, SWITCHES
-from reference_nodes.http._unsupported import CONTENT
-from reference_nodes.http._unsupported_fields import EQUIVALENTS, HINTS, LABELS, NO_OP_VALUES, SERVER_FEATURES
+from reference_nodes.http.parsers.reasoning import BUDGETS, SWITCHES
+from reference_nodes.http.parsers.unsupported import CONTENT
+from reference_nodes.http.parsers.unsupported_fields import EQUIVALENTS, HINTS, LABELS, NO_OP_VALUES, SERVER_FEATURES
 from tests.http.bodies import BODIES, FUNCTION, USER, replace_at, walk_json
 from tests.http.client_types import variants
 from tests.http.parsers import APIS
@@ -20,7 +20,7 @@ from tests.support.releases import unpack
 ACCEPTED_BY_RELEASE = """
 import json, sys
 from dsdproto.errors import DsdpError
-from reference_nodes.http._infill import Completion, Infilling
+from reference_nodes.http.apis.infill import Completion, Infilling
 from reference_nodes.http.app import CHAT, COMPLETION, Messages, Ollama, OllamaPrompt, Responses
 
 APIS = dict(chat=CHAT, completions=COMPLETION, responses=Responses, messages=Messages, ollama=Ollama,

@@ -16,13 +16,13 @@ import trio.testing
 
 from dsdpmodels.grammar._workers import WorkerMatcher
 from reference_nodes.http import HttpSide, app
-from reference_nodes.http._generation import MAX_NAMED
-from reference_nodes.http.messages import Messages
-from reference_nodes.http.requests import read_chat
-from reference_nodes.text._prompt import build_prompt, length_of
-from reference_nodes.text._thread_pools import THREADS, Pool, run_in_pool
-from reference_nodes.text.catalogue import Target
-from reference_nodes.text.errors import RequestError
+from reference_nodes.http.apis.anthropic import Messages
+from reference_nodes.http.completion.endpoint import MAX_NAMED
+from reference_nodes.http.completion.request import read_chat
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.models.catalogue import Target
+from reference_nodes.text.prompt.build import build_prompt, length_of
+from reference_nodes.text.thread_pools import THREADS, Pool, run_in_pool
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.http_node import CONTEXT_LENGTH, http_server, write_tool_model
 

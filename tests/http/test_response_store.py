@@ -12,9 +12,9 @@ import pytest
 import trio
 import trio.testing
 
-from reference_nodes.http._errors import ApiError
-from reference_nodes.http.chat._response_buffer import ResponseBuffer
-from reference_nodes.http.chat._response_store import MAX_RESPONSES, UNREAD_SECONDS, ResponseStore
+from reference_nodes.http.base.errors import ApiError
+from reference_nodes.http.webui.chat.response_buffer import ResponseBuffer
+from reference_nodes.http.webui.chat.response_store import MAX_RESPONSES, UNREAD_SECONDS, ResponseStore
 from tests.support.live_nodes import in_trio
 
 

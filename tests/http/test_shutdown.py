@@ -11,10 +11,10 @@ import pytest
 import trio
 
 from dsdproto.registry import Role
-from reference_nodes._lifecycle.draining import leave, unfinished_work
 from reference_nodes.cli.main import main
 from reference_nodes.http import HttpOptions, serve_http
-from reference_nodes.http._generation import OpenAIWriter
+from reference_nodes.http.completion.endpoint import OpenAIWriter
+from reference_nodes.lifecycle.draining import leave, unfinished_work
 from reference_nodes.node import open_node
 from tests.lan.terminals import Terminal
 from tests.support.families import DONE, FAMILIES, ScriptedModel
@@ -154,12 +154,12 @@ def test_command_fails_if_a_request_is_lost(tmp_path, monkeypatch, how):
 
 @pytest.mark.parametrize("command", ["drain --timeout 0", "stop"])
 def test_deadline_holds_if_the_node_never_exits(tmp_path, monkeypatch, capsys, command):
-    monkeypatch.setattr("reference_nodes._lifecycle.draining.DRAIN", None)
+    monkeypatch.setattr("reference_nodes.lifecycle.draining.DRAIN", None)
     monkeypatch.setattr("reference_nodes.cli.drain_command.TAKEN_WITHIN", 0)
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     assert main(["init"]) == 0
     capsys.readouterr()
-    monkeypatch.setattr("reference_nodes._local.pid_file.process_of", lambda directory: os.getpid())
+    monkeypatch.setattr("reference_nodes.local.pid_file.process_of", lambda directory: os.getpid())
     monkeypatch.setattr("reference_nodes.cli.drain_command._EXIT_GRACE_S", 0)
     assert main([*command.split(), "--json"]) == 1
     assert json.loads(capsys.readouterr().out)["error"]["code"] == "not-responding"

@@ -7,7 +7,7 @@ import pytest
 import trio
 import trio.testing
 
-from reference_nodes.http.server import SEND_CHUNK_BYTES, SEND_SECONDS, SendTimeoutStream
+from reference_nodes.http.transport.server import SEND_CHUNK_BYTES, SEND_SECONDS, SendTimeoutStream
 
 SEED = 5
 

@@ -7,8 +7,8 @@ from contextlib import closing
 
 import pytest
 
-from reference_nodes.http import _spooled_body
-from reference_nodes.http._spooled_body import SpooledBody, claim_image
+from reference_nodes.http.base import spooled_body
+from reference_nodes.http.base.spooled_body import SpooledBody, claim_image
 
 
 def parse(text):
@@ -17,11 +17,11 @@ def parse(text):
 
 @pytest.mark.trio
 async def test_random_bodies(monkeypatch):
-    monkeypatch.setattr(_spooled_body, "MAX_BODY_IN_MEMORY", 5000)
+    monkeypatch.setattr(spooled_body, "MAX_BODY_IN_MEMORY", 5000)
     for seed in range(200):
         print("seed", seed)
         rng = random.Random(seed)
-        monkeypatch.setattr(_spooled_body, "BLOCK_BYTES", rng.randint(1, 900))
+        monkeypatch.setattr(spooled_body, "BLOCK_BYTES", rng.randint(1, 900))
         words = ['"', "\\", "A" * 300, "日" * 99, " ", "data:,", "." * 700]
         items = [("".join(rng.choices(words, k=4)), rng.randbytes(rng.randint(200, 900))) for _ in range(4)]
         encode = rng.choice([base64.b64encode, base64.encodebytes, base64.urlsafe_b64encode])

@@ -11,14 +11,14 @@ import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reference_nodes.http._asgi import compact
-from reference_nodes.http.responses import _endpoint
-from reference_nodes.http.responses._chunks import CHUNK_BYTES, ChunkPool
-from reference_nodes.http.responses._response import ResponseWriter
-from reference_nodes.http.responses._store import SWEEP_INTERVAL_S, Entry, ItemStore, Key
+from reference_nodes.callers.caller import Caller
+from reference_nodes.http.apis.openai_responses import endpoint
+from reference_nodes.http.apis.openai_responses.chunks import CHUNK_BYTES, ChunkPool
+from reference_nodes.http.apis.openai_responses.response import ResponseWriter
+from reference_nodes.http.apis.openai_responses.store import SWEEP_INTERVAL_S, Entry, ItemStore, Key
+from reference_nodes.http.base.asgi import compact
 from reference_nodes.node import open_node
-from reference_nodes.text import _response
-from reference_nodes.text._callers import Caller
+from reference_nodes.text.response import stream as _response
 from tests.http.official_clients import clients_of
 from tests.http.plain_requests import ask
 from tests.http.servers import STANDALONE_ROLES, start_http
@@ -110,8 +110,8 @@ def test_errors_keep_the_indices_of_the_request(clients):
 
 
 def test_size_limits(clients, monkeypatch):
-    monkeypatch.setattr(_endpoint, "MAX_STORED_BODY", 8)
-    monkeypatch.setattr(_endpoint, "MAX_BODY_IN_MEMORY", 10_000)
+    monkeypatch.setattr(endpoint, "MAX_STORED_BODY", 8)
+    monkeypatch.setattr(endpoint, "MAX_BODY_IN_MEMORY", 10_000)
     response = clients.post(PATH, {"input": "Hello"})
     assert error_codes(clients, response) == [None, NOT_FOUND[1]]
     assert clients.http.post(PATH, json={"input": [reference(response["output"][0])] * 20}).status_code == 413

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reference_nodes.text._truncation import truncate, truncate_infill
+from reference_nodes.text.prompt.truncation import truncate, truncate_infill
 from reference_nodes.text.request import Infill
 from tests.http.plain_requests import events
 from tests.support.families import DONE, FAMILIES, serve_scripted_model

@@ -6,9 +6,9 @@ import pytest
 
 from dsdpmodels.grammar import check_grammar
 from dsdproto.sampling.grammar import GrammarError
-from reference_nodes.text._formats import STANDARD
-from reference_nodes.text._structured_output import json_grammar
-from reference_nodes.text.errors import RequestError
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.grammar.structured_output import json_grammar
+from reference_nodes.text.schema.formats import STANDARD
 from tests.http.official_clients import clients_of
 from tests.support.families import FAMILIES
 from tests.support.random_responses import QUESTION

@@ -8,7 +8,8 @@ import trio
 
 from dsdpmodels.base import ModelError
 from dsdproto.errors import NodeError
-from reference_nodes.http import _join_tokens, _model_download
+from reference_nodes.http.apis import model_download
+from reference_nodes.http.webui import join_tokens
 from reference_nodes.joining.join import join
 from tests.http.web_ui import Site, needs_chromium, open_browser
 from tests.http.web_ui import site as site
@@ -59,7 +60,7 @@ def download(monkeypatch):
         fail.wait()
         raise ModelError("the hub returned 503.")
 
-    monkeypatch.setattr(_model_download, "pull", pull)
+    monkeypatch.setattr(model_download, "pull", pull)
     yield fail
     fail.set()
 
@@ -104,7 +105,7 @@ def test_a_machine_that_has_joined_gets_a_card_and_its_long_name_fits(site, tab,
 
 @pytest.mark.parametrize("size", [(1280, 800), (360, 640)])
 def test_a_download_shows_on_its_card_and_its_error_stays(tab, download, monkeypatch, size):
-    monkeypatch.setattr(_model_download, "STALL_S", 0, raising=False)
+    monkeypatch.setattr(model_download, "STALL_S", 0, raising=False)
     tab.browser.size(*size)
     open_models(tab)
     tab.fill("#fetch-name", "acme/big")
@@ -150,7 +151,7 @@ def test_a_default_that_is_not_running_does_not_load_on_demand(site, tab):
 
 
 def test_a_join_command_is_withdrawn_when_it_expires(site, tab, monkeypatch):
-    monkeypatch.setattr(_join_tokens, "VALID_SECONDS", 3)
+    monkeypatch.setattr(join_tokens, "VALID_SECONDS", 3)
     join_command(tab)
     tab.until("command.hidden")
     monkeypatch.undo()

@@ -35,7 +35,7 @@ from dsdproto.roles.drafter import DrafterConfig
 from dsdproto.roles.work import PrefillItem, VerifyWork
 from reference_nodes.cli.main import main
 from reference_nodes.errors import UsageError
-from reference_nodes.text._default_prompts import questions
+from reference_nodes.text.default_prompts import questions
 from reference_nodes.text.prompt_files import Prompt, read_prompts
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.lab.scenarios import ticking_clock
@@ -187,7 +187,7 @@ def test_questions_ship_with_their_classes_and_licence() -> None:
     assert len(prompts) == 24 and [prompt.kind for prompt in prompts[:4]] == ["gsm8k", "humaneval"] * 2
     assert len({prompt.text for prompt in prompts}) == 24
     assert [prompt.text for prompt in questions(3)] == [prompt.text for prompt in prompts[:3]]
-    notice = resources.files("reference_nodes").joinpath("questions", "README.md").read_text("utf-8")
+    notice = resources.files("reference_nodes").joinpath("prompts", "README.md").read_text("utf-8")
     assert "Copyright (c) 2021 OpenAI" in notice and "Permission is hereby granted" in notice
 
 

@@ -10,7 +10,7 @@ from dsdplab.bench._structured_baseline import LlamaBaseline
 from dsdplab.bench._structured_requests import Question, questions
 from dsdplab.bench.structured import BaselineResponse, ModeResult
 from dsdproto.wire.parameters import decode_parameters
-from reference_nodes.text._session_stats import Generation
+from reference_nodes.text.response.session_stats import Generation
 from reference_nodes.text.vocabulary import Vocabulary
 
 

@@ -21,7 +21,7 @@ from dsdproto.roles.leader._context_limits import is_outgrowing, reachable_posit
 from dsdproto.roles.leader._followers import on_capacity
 from dsdproto.roles.leader._gains import planner_for, speedup_over_local_drafts
 from dsdproto.wire.messages import Capacity
-from reference_nodes._drafter_status import contributions
+from reference_nodes.drafter_status import contributions
 from tests.lab.home_network import PASS_S, HomeNetwork, Machine, Request, draw, token_at
 from tests.support.samples import sampled
 

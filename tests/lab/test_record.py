@@ -19,7 +19,7 @@ from dsdpmodels.base import BackendError
 from dsdproto.testmodel import TestModel
 from reference_nodes.cli.main import main
 from reference_nodes.runtime.offers import load_drafter, load_verifier
-from reference_nodes.text._default_prompts import DEFAULT_PROMPTS
+from reference_nodes.text.default_prompts import DEFAULT_PROMPTS
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 

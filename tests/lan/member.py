@@ -29,7 +29,7 @@ from dsdproto.policy.batching import PREFILL_CHUNK
 from dsdproto.registry import Role
 from dsdproto.roles.work import VerifyDone, VerifyWork
 from dsdproto.testmodel import TestModel
-from reference_nodes._lifecycle.draining import leave
+from reference_nodes.lifecycle.draining import leave
 from reference_nodes.node import Node, config_of, open_node
 from reference_nodes.runtime.executors import Executor, VerifyExecutor
 from tests.lan.probe import commands, emit

@@ -17,7 +17,7 @@ from dsdpmodels.compute import ONE_THREAD
 from dsdpmodels.files._hub.cache import HubName, snapshot
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
-from reference_nodes._display.progress import Progress
+from reference_nodes.display.progress import Progress
 from reference_nodes.runtime.offers import load_drafter
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.lan.terminals import Terminal

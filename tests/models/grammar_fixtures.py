@@ -20,7 +20,7 @@ from dsdpmodels.grammar._vocabulary import TokenizerAdapter
 from dsdpmodels.grammar.digits import Digits
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError, GrammarMatcher
-from reference_nodes.text._structured_output import OutputGrammar
+from reference_nodes.text.grammar.structured_output import OutputGrammar
 from tests.support.tiny_hf import write_tokenizer
 
 STOP_TOKEN = 2

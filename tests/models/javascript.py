@@ -28,7 +28,7 @@ OFFLINE = {"network.dns.disabled": True, "network.captive-portal-service.enabled
 def write_browser_files(folder: Path, image: Image) -> list[Call]:
     """Write the files that a browser would download. Return the calls that load all chunks, in reverse order."""
     folder.mkdir(exist_ok=True)
-    shutil.copy(str(resources.files("reference_nodes.http") / "page" / "draft-engine.js"), folder)
+    shutil.copy(str(resources.files("reference_nodes.http.webui") / "page" / "draft-engine.js"), folder)
     shutil.copy(Path(__file__).with_name("engine_calls.js"), folder)
     (folder / "package.json").write_text('{"type": "module"}')
     for kind in KINDS:

@@ -19,7 +19,7 @@ from dsdpmodels.own import _loader
 from dsdpmodels.own.jit import aligned
 from dsdpmodels.own.kernels import compile_product
 from dsdpmodels.own.packing import compact_packing
-from reference_nodes.receipts._compute import compute_for
+from reference_nodes.receipts.compute import compute_for
 from tests.models.block_families import FILES
 from tests.models.popular_gguf import LAYOUTS, contents_of, popular_gguf
 from tests.models.products import run_gemm

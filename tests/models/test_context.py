@@ -20,13 +20,13 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.files import rope
 from dsdpmodels.files._context import context_advice, max_context_of
 from dsdpmodels.files.models_store import locate
-from reference_nodes.cli._context import context_text
-from reference_nodes.cli._request_options import request_of
+from reference_nodes.cli.context import context_text
 from reference_nodes.cli.main import main, make_parser
+from reference_nodes.cli.request_options import request_of
+from reference_nodes.request_error import RequestError
 from reference_nodes.runtime.offers import load_drafter, load_verifier
-from reference_nodes.text._prompt import prompt_of
-from reference_nodes.text.catalogue import Target
-from reference_nodes.text.errors import RequestError
+from reference_nodes.text.models.catalogue import Target
+from reference_nodes.text.prompt.build import prompt_of
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.processes import spawn
 from tests.support.tiny_gguf import write_gguf

@@ -23,7 +23,7 @@ from dsdpmodels.translate.server import RETRY_DELAY_S
 from dsdproto.registry import Role
 from reference_nodes.cli.main import main
 from reference_nodes.config import NodeConfig
-from reference_nodes.draft_models._local_files import is_here
+from reference_nodes.draft_models.local_files import is_here
 from reference_nodes.node import open_node
 from reference_nodes.runtime.offers import load_drafter
 from reference_nodes.status import status_document

@@ -19,7 +19,7 @@ from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.llamacpp import library
 from dsdpsystem import _gpus
 from dsdpsystem._gpus import Gpu, found_gpus
-from reference_nodes.cli._engine_report import engine_rows, gpu_findings
+from reference_nodes.cli.engine_report import engine_rows, gpu_findings
 from reference_nodes.cli.models_command import describe_model, text_of
 from tests.support.tiny_hf import write_folder
 

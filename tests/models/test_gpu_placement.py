@@ -32,8 +32,8 @@ from dsdpmodels.files.models_store import ModelFiles, locate
 from dsdpmodels.llamacpp.exported import gguf_of
 from dsdpmodels.loading import load_stage, load_target
 from dsdproto.registry import Role
-from reference_nodes.cli._engine_report import determinism_warning
-from reference_nodes.control import _benchmark
+from reference_nodes.cli.engine_report import determinism_warning
+from reference_nodes.control import benchmark
 from reference_nodes.draft_models.sizes import Size
 from tests.models.popular_gguf import LAYOUTS, popular_gguf
 from tests.support.tiny_gguf import write_gguf
@@ -222,20 +222,20 @@ def test_joining_machine_is_rated_by_its_gpu(remote: ModelFiles, gpu: Any, monke
     """The cluster's model is a GGUF file on the hub, whose size is known only from its name."""
     forecast, timed, messages = import_module("reference_nodes.draft_models.forecast"), [], list[str]()
     write_metadata(remote.directory, {"text_of": "acme/Big-8B-GGUF"})
-    monkeypatch.setattr(_benchmark, "locate_text", lambda name: ModelFiles("hf", name, remote.path))
-    monkeypatch.setattr(_benchmark, "size_of", lambda name: Size(8 * GB, 8 * GB, 8.5))
-    monkeypatch.setattr(_benchmark, "free_bytes", lambda: 2 * GB)
+    monkeypatch.setattr(benchmark, "locate_text", lambda name: ModelFiles("hf", name, remote.path))
+    monkeypatch.setattr(benchmark, "size_of", lambda name: Size(8 * GB, 8 * GB, 8.5))
+    monkeypatch.setattr(benchmark, "free_bytes", lambda: 2 * GB)
     monkeypatch.setattr(forecast, "write_dummy", lambda *_: 8 * GB)
     monkeypatch.setattr(forecast, "dummy_for", lambda *_: None)
     monkeypatch.setattr(forecast, "_load_dummy", lambda files, compute: timed.append(compute.engine) or compute.device)
     monkeypatch.setattr(forecast, "_seconds", lambda device, drafts: 0.1 if device == "cpu" else 0.01)
-    whole = _benchmark.forward_here("m", AUTO, messages.append).seconds
+    whole = benchmark.forward_here("m", AUTO, messages.append).seconds
     assert timed == [LLAMA_CPP] and messages[-1].endswith("100% of the model on G")
     gpu.free = 9 * GB
-    assert _benchmark.forward_here("m", AUTO, messages.append).seconds == pytest.approx(whole * (0.87 + 1.3), rel=0.03)
+    assert benchmark.forward_here("m", AUTO, messages.append).seconds == pytest.approx(whole * (0.87 + 1.3), rel=0.03)
     gpu.shared = True
-    assert _benchmark.forward_here("m", AUTO, messages.append).seconds == math.inf and "2.0 GB are free" in messages[-1]
-    assert _benchmark.forward_here("m", Compute(device="cpu"), messages.append).seconds == math.inf
+    assert benchmark.forward_here("m", AUTO, messages.append).seconds == math.inf and "2.0 GB are free" in messages[-1]
+    assert benchmark.forward_here("m", Compute(device="cpu"), messages.append).seconds == math.inf
 
 
 @pytest.mark.parametrize(

@@ -19,8 +19,8 @@ from dsdpmodels.grammar._matcher import LibraryMatcher
 from dsdpmodels.grammar.digits import MAX_DIGITS
 from dsdproto.registry import MAX_FORCED, MAX_GRAMMAR, GrammarKind
 from dsdproto.sampling.grammar import GrammarError, GrammarStuck
-from reference_nodes.text._structured_output import json_grammar, schema_text
-from reference_nodes.text.errors import RequestError
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.grammar.structured_output import json_grammar, schema_text
 from tests.models.grammar_fixtures import FIXED_WHITESPACE, STOP_TOKEN, GrammarFixture, accepts, matches_schema
 from tests.models.grammar_fixtures import grammars as grammars
 from tests.support.tiny_hf import tokenizer_json, write_tokenizer

@@ -20,7 +20,7 @@ from dsdpmodels.files._store import remove, stored
 from dsdpmodels.files.models_store import ModelFiles, locate, quiet
 from dsdpmodels.files.ollama_models import MEDIA_TYPE
 from dsdpmodels.files.safetensors_files import write_safetensors
-from reference_nodes.cli._head_option import with_draft_head
+from reference_nodes.cli.head_option import with_draft_head
 from reference_nodes.cli.main import main, make_parser
 from reference_nodes.cli.models_command import _about, text_of
 from reference_nodes.cli.options import compute_of

@@ -27,7 +27,7 @@ from dsdpmodels.files.models_store import ModelError, locate, locate_text, pull
 from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.files.tokens import Text, vocabulary_of
 from dsdpmodels.loading import load_target
-from reference_nodes._display.fetching import ensure_model
+from reference_nodes.text.models.fetching import ensure_model
 from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.processes import DSDP
 from tests.support.tiny_gguf import llama_tensors, write_gguf

@@ -25,7 +25,7 @@ from dsdpmodels.files.hf_weights import INDEX, open_weights
 from dsdpmodels.files.models_store import ModelFiles, locate, locate_some, locate_text, pull
 from dsdpmodels.files.safetensors_files import read_tensors
 from dsdpmodels.loading import load_head, load_stage
-from reference_nodes.control._layer_assignment import fetch_model_or_first_layers
+from reference_nodes.control.layer_assignment import fetch_model_or_first_layers
 from tests.models.popular_gguf import popular_gguf
 from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.tiny_gguf import write_gguf

@@ -78,10 +78,10 @@ def test_profile_states_whether_bits_are_identical() -> None:
 
 
 def test_missing_guarantee_is_described() -> None:
-    from reference_nodes.cli._response_display import document, summary_text
     from reference_nodes.cli.output import Painter
+    from reference_nodes.cli.response_display import document, summary_text
     from reference_nodes.cli.status_command import _model
-    from reference_nodes.text._session_stats import Generation
+    from reference_nodes.text.response.session_stats import Generation
 
     for identical in (True, False):
         done = Generation(profile=NumericProfile("00", "f32", "k", identical=identical).text)

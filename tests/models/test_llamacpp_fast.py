@@ -19,10 +19,10 @@ from dsdpmodels.files.models_store import locate
 from dsdpmodels.llamacpp import _invariance_cost, _probe, library, loading, open_target
 from dsdpmodels.llamacpp.model import Context, Row
 from dsdpmodels.loading import NO_EFFECT, load_target
-from reference_nodes.cli._engine_report import determinism_warning
-from reference_nodes.cli._up_options import Options
+from reference_nodes.cli.engine_report import determinism_warning
 from reference_nodes.cli.main import main, make_parser
 from reference_nodes.cli.options import add_compute, compute_of, compute_options
+from reference_nodes.cli.up_options import Options
 from reference_nodes.runtime.offers import load_verifier
 from tests.models.popular_gguf import popular_gguf
 from tests.support.tiny_gguf import write_gguf

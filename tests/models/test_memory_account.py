@@ -24,7 +24,7 @@ from dsdpmodels.llamacpp._placement import Weights
 from dsdpmodels.llamacpp.devices import choose_gpus
 from dsdpmodels.llamacpp.library import load_library
 from dsdpsystem import _memory
-from reference_nodes.control._local_models import room_for
+from reference_nodes.control.local_models import room_for
 from tests.models.popular_gguf import popular_gguf
 from tests.models.sparse_gguf import sparse_gguf
 from tests.support.mock_gpu import GIB, INTEGRATED, METAL, MIB, MockGpu, install

@@ -37,7 +37,7 @@ from dsdpsystem import _memory
 from reference_nodes.assembly import load_models
 from reference_nodes.cli.main import main
 from reference_nodes.config import NodeConfig
-from reference_nodes.control._benchmark import forward_here
+from reference_nodes.control.benchmark import forward_here
 from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder

@@ -22,7 +22,7 @@ from dsdproto._sequences import SequenceTable, num_rows, runs_of
 from dsdproto.roles._pool_stages import PoolGroup
 from dsdproto.roles.work import PrefillItem, VerifyWork
 from dsdproto.wire.messages import ImagePart, SequenceLimits, Step
-from reference_nodes.runtime._verify_executor import VerifyExecutor
+from reference_nodes.runtime.verify_executor import VerifyExecutor
 from tests.models import head_models
 from tests.models.architectures import tiny_gguf
 from tests.models.pools import DEEP, deep_gguf, open_part, open_pool, write_shards

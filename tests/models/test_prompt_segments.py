@@ -9,11 +9,11 @@ import pytest
 
 from dsdpmodels.files._chat_formats import FORMATS, template_of
 from dsdpmodels.files.tokens import Text
-from reference_nodes.http._llama_server import _detokenize
-from reference_nodes.http.fields import Fields
-from reference_nodes.http.requests import read_chat
-from reference_nodes.text._prompt import prompt_of
-from reference_nodes.text.catalogue import Target
+from reference_nodes.http.apis.llama_server import _detokenize
+from reference_nodes.http.completion.request import read_chat
+from reference_nodes.http.parsers.fields import Fields
+from reference_nodes.text.models.catalogue import Target
+from reference_nodes.text.prompt.build import prompt_of
 from reference_nodes.text.request import Infill, ResponsePrefix
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.models.tokenizer_files import CONTENTS, NEXT_ID, hf_tokenizer

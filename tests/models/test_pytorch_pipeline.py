@@ -28,8 +28,8 @@ from dsdproto.roles.work import (
     VerifyWork,
 )
 from dsdproto.wire.messages import Sampling
-from reference_nodes.runtime._stage_loading import LoadedHead, LoadedStage, load_layer_range
 from reference_nodes.runtime.executors import VerifyExecutor
+from reference_nodes.runtime.stage_loading import LoadedHead, LoadedStage, load_layer_range
 from tests.models.batch_invariance import check_batch_invariance
 from tests.models.pipelines import LocalPipeline
 from tests.models.random_folders import write_random_model

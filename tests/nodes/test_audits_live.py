@@ -10,13 +10,13 @@ import pytest
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from dsdproto.roles.leader import LeaderConfig
-from reference_nodes._display.names import machine_name
-from reference_nodes._lifecycle.notices import notices
 from reference_nodes.cli.main import main
 from reference_nodes.cli.options import share
 from reference_nodes.cli.status_command import _text
 from reference_nodes.client import open_session
-from reference_nodes.http.metrics import Metrics
+from reference_nodes.display.names import machine_name
+from reference_nodes.http.base.metrics import Metrics
+from reference_nodes.lifecycle.notices import notices
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from tests.nodes.altered_targets import corrupt_verifier

@@ -13,13 +13,13 @@ from dsdproto._scheduler.planner import Mode
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import LOOKAHEAD
-from reference_nodes._display.overview import Overview
-from reference_nodes._drafter_status import REASONS
 from reference_nodes.cli import leader as cli_leader
+from reference_nodes.display.overview import Overview
 from reference_nodes.draft_models import Candidate, Size
-from reference_nodes.draft_models._comparing import remote_planner, speedups
-from reference_nodes.draft_models._store import encode, load
-from reference_nodes.http.view import cluster_view
+from reference_nodes.draft_models.comparing import remote_planner, speedups
+from reference_nodes.draft_models.store import encode, load
+from reference_nodes.drafter_status import REASONS
+from reference_nodes.http.webui.cluster_summary import cluster_view
 from reference_nodes.status import _verifiers, paces
 from tests.core.phones import LARGE_TARGET, NATIVE, SERVER, HomeCluster
 from tests.lab.home_network import HomeNetwork, Machine, Request

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from dsdproto.state._disk import DiskWork, Item, Read, Renew, Supersede, Use, Write
 from dsdproto.state.names import KvFormat
-from reference_nodes._disk_cache import files, store
-from reference_nodes._disk_cache.settings import parse_size
-from reference_nodes._disk_cache.usage import ANY_CLIENT, HALF_LIFE_S, USAGE_BYTES, Usage
+from reference_nodes.disk_cache import files, store
+from reference_nodes.disk_cache.settings import parse_size
+from reference_nodes.disk_cache.usage import ANY_CLIENT, HALF_LIFE_S, USAGE_BYTES, Usage
 
 FORM = KvFormat(bytes(32), "layout=test\n", 72)
 FILE_BYTES = 100 + USAGE_BYTES

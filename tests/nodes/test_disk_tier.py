@@ -14,8 +14,8 @@ from dsdproto.roles.verifier._prefix_cache.disk import LATE_S
 from dsdproto.state._disk import DiskWork, Item, Write
 from dsdproto.state.names import block_names
 from dsdproto.wire.messages import Error, Release
-from reference_nodes._disk_cache import files
-from reference_nodes._disk_cache.usage import HALF_LIFE_S
+from reference_nodes.disk_cache import files
+from reference_nodes.disk_cache.usage import HALF_LIFE_S
 from tests.support.cache_tiers import DOMAIN, Machine, Network
 
 PROMPT = [at * 7 % 61 for at in range(1300)]

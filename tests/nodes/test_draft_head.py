@@ -10,15 +10,15 @@ from dsdplab.bench._random_families import Widths, write_qwen
 from dsdpmodels.compute import Compute
 from dsdproto.registry import Role
 from dsdproto.sampling import SamplingParameters
-from reference_nodes._display.overview import Overview
 from reference_nodes.client import make_contract
-from reference_nodes.control._assignment import gains_of
-from reference_nodes.control._benchmark import combine_costs
-from reference_nodes.control._cluster_load import ClusterLoad
+from reference_nodes.control.assignment import gains_of
+from reference_nodes.control.benchmark import combine_costs
+from reference_nodes.control.cluster_load import ClusterLoad
+from reference_nodes.display.overview import Overview
 from reference_nodes.draft_models import Forward, Tried, usual
 from reference_nodes.node import open_node
 from reference_nodes.status import status_document
-from reference_nodes.text.generation import generate
+from reference_nodes.text.response.generation import generate
 from tests.support.live_nodes import LiveCluster, in_trio, vocabulary
 
 TINY = Widths(4, 256, 2, 1, 1, 2, 256, 1024)

@@ -23,19 +23,19 @@ from dsdpmodels.files.tokens import vocabulary_of
 from dsdproto.registry import Role
 from dsdproto.wire.messages import LeaderLoad, ModelName
 from reference_nodes.client import open_session
-from reference_nodes.control import _probing
-from reference_nodes.control._assignment import decide
-from reference_nodes.control._benchmark import combine_costs
-from reference_nodes.control._cluster_load import ClusterLoad, _from_load
-from reference_nodes.control._probing import explore, first_draft
-from reference_nodes.draft_models import _benchmark as trials
+from reference_nodes.control import probing
+from reference_nodes.control.assignment import decide
+from reference_nodes.control.benchmark import combine_costs
+from reference_nodes.control.cluster_load import ClusterLoad, _from_load
+from reference_nodes.control.probing import explore, first_draft
+from reference_nodes.draft_models import benchmark as trials
 from reference_nodes.draft_models import candidates, forecast, size_of, size_of_files, speedup, survey, usual
 from reference_nodes.draft_models import families as table
-from reference_nodes.draft_models._benchmark import SampleResponse, Tried
-from reference_nodes.draft_models._local_files import canonical_name
+from reference_nodes.draft_models.benchmark import SampleResponse, Tried
 from reference_nodes.draft_models.estimates import MEASURED_ACCEPTANCE
 from reference_nodes.draft_models.families import Family, Member, family_of
 from reference_nodes.draft_models.gains import MAX_DRAFTS, DraftCost
+from reference_nodes.draft_models.local_files import canonical_name
 from reference_nodes.draft_models.sizes import size_of_config
 from reference_nodes.draft_models.survey import worth_fetching
 from reference_nodes.node import open_node
@@ -417,8 +417,8 @@ def test_granite_is_drafted_by_its_small_mixture(monkeypatch, target, local):
     ids=["cheap rows", "one cheap row", "a stall"],
 )
 def test_a_large_target_ranks_drafters_by_the_measured_curve(monkeypatch, rows, expected):
-    monkeypatch.setattr(_probing, "cost_curve_here", lambda *_: rows)
-    monkeypatch.setattr(_probing, "ensure_model", lambda *_, **__: locate("ngram"))
+    monkeypatch.setattr(probing, "cost_curve_here", lambda *_: rows)
+    monkeypatch.setattr(probing, "ensure_model", lambda *_, **__: locate("ngram"))
     assert first_draft("acme/Unknown-70B:q4", room=10**10)[0] == expected
 
 

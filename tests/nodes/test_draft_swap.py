@@ -13,9 +13,9 @@ from dsdproto.node import LOCAL_NEAR as LOCAL_LINK
 from dsdproto.registry import Role
 from dsdproto.roles.leader import Leader
 from reference_nodes.client import open_session
-from reference_nodes.control import _draft_monitor
-from reference_nodes.control._draft_monitor import monitor_drafters
-from reference_nodes.control._draft_results import DraftResults
+from reference_nodes.control import draft_monitor
+from reference_nodes.control.draft_monitor import monitor_drafters
+from reference_nodes.control.draft_results import DraftResults
 from reference_nodes.node import Node, open_node
 from reference_nodes.runtime.executors import DraftExecutor
 from tests.nodes.altered_targets import add_contended_target, seconds_per_token
@@ -67,8 +67,8 @@ async def generate_and_check(node: Node, tokens: int) -> set[str]:
 @in_trio
 async def test_useless_draft_model_is_replaced(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """On a machine with all roles, the cost model predicts a higher speedup from another draft model."""
-    monkeypatch.setattr(_draft_monitor, "LOOK_SECONDS", 0.01)
-    monkeypatch.setattr(_draft_monitor, "_speedups", lambda *_: {BAD_DRAFT: 1.0, GOOD_DRAFT: 1.5})  # Too fast to time.
+    monkeypatch.setattr(draft_monitor, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(draft_monitor, "_speedups", lambda *_: {BAD_DRAFT: 1.0, GOOD_DRAFT: 1.5})  # Too fast to time.
     output: list[str] = []
     saved: list[tuple[DraftResults, str]] = []
     changed = trio.Event()

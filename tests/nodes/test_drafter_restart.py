@@ -10,8 +10,8 @@ from dsdproto._scheduler.estimates import Duration, HitRate
 from dsdproto.node import NodeMachine
 from dsdproto.registry import Role
 from dsdproto.roles.drafter import Drafter, DrafterConfig
-from reference_nodes._drafter_status import unused_drafters
-from reference_nodes.draft_models._store import encode, load
+from reference_nodes.draft_models.store import encode, load
+from reference_nodes.drafter_status import unused_drafters
 from tests.support import simulated_cluster as sim
 
 TOKENS = 48

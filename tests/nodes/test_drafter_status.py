@@ -3,7 +3,7 @@
 import pytest
 
 from dsdproto.registry import Role
-from reference_nodes._drafter_status import unused_drafters
+from reference_nodes.drafter_status import unused_drafters
 from tests.support.simulated_cluster import Cluster, contract
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from reference_nodes.draft_models._store import encode, load
+from reference_nodes.draft_models.store import encode, load
 from tests.core.phones import LARGE_TARGET, NATIVE, HomeCluster
 
 

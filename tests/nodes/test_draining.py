@@ -16,7 +16,9 @@ import trio
 
 from dsdproto.registry import ErrorCode, Role
 from dsdproto.roles.client import Committed, Completed
-from reference_nodes._lifecycle.draining import (
+from reference_nodes.cli.main import main
+from reference_nodes.client import Session, SessionFailed, end_session, open_session
+from reference_nodes.lifecycle.draining import (
     DRAIN,
     REQUESTED,
     count_led_sessions,
@@ -25,10 +27,8 @@ from reference_nodes._lifecycle.draining import (
     replaceable,
     wait_for_shutdown,
 )
-from reference_nodes._local import locks
-from reference_nodes._local.pid_file import NAMESPACE_FILE, NodeNotLocal, hold_pid_file, process_of
-from reference_nodes.cli.main import main
-from reference_nodes.client import Session, SessionFailed, end_session, open_session
+from reference_nodes.local import locks
+from reference_nodes.local.pid_file import NAMESPACE_FILE, NodeNotLocal, hold_pid_file, process_of
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, target_only

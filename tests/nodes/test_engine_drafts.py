@@ -20,8 +20,8 @@ from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.parameters import encode_parameters
 from reference_nodes.config import NodeConfig
 from reference_nodes.engine import Drafts, Request
-from reference_nodes.engine._shared_drafts import MAX_CHAIN_TOKENS, DraftTable, drafts_in
 from reference_nodes.engine.drafts import HISTORY
+from reference_nodes.engine.shared_drafts import MAX_CHAIN_TOKENS, DraftTable, drafts_in
 from reference_nodes.node import open_node
 from tests.support.live_nodes import contract, drafter, in_trio, vocabulary
 from tests.support.simulated_cluster import target_only

@@ -25,10 +25,10 @@ from dsdproto.roles.verifier._assistant import IDLE_TIMEOUT_S, Assistant
 from dsdproto.roles.work import LayersWork, SeatWork, VerifyWork
 from dsdproto.wire.messages import Assign
 from reference_nodes.node import open_node
-from reference_nodes.runtime._stage_loading import assistant_of, pipeline_of
 from reference_nodes.runtime.executors import DraftExecutor
 from reference_nodes.runtime.offers import load_verifier
-from reference_nodes.text.generation import generate
+from reference_nodes.runtime.stage_loading import assistant_of, pipeline_of
+from reference_nodes.text.response.generation import generate
 from tests.models.state_models import model_files  # noqa: F401
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.prefill import layer_rows, wait_for_helpers

@@ -7,8 +7,8 @@ from math import inf
 import pytest
 
 from dsdproto.wire.messages import Image
-from reference_nodes.text._image_budget import Candidate, fit_images
-from reference_nodes.text._images import PromptImage, fit_contract, num_image_tokens
+from reference_nodes.text.image_input import PromptImage, fit_contract, num_image_tokens
+from reference_nodes.text.images.budget import Candidate, fit_images
 
 
 def image(num_tiles, hidden):

@@ -8,11 +8,11 @@ from trio.testing import wait_all_tasks_blocked, wait_all_threads_completed
 
 from dsdpmodels._vision import ImageError
 from dsdpmodels.compute import Compute
-from reference_nodes.text import _image_pool
-from reference_nodes.text._callers import Caller, current_caller
-from reference_nodes.text._image_pool import IDLE_CLOSE_S, MAX_QUEUED, ImagePool
-from reference_nodes.text._images import ImageFile
-from reference_nodes.text.errors import RequestError
+from reference_nodes.callers.caller import Caller, current_caller
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.image_input import ImageFile
+from reference_nodes.text.images import pool as _image_pool
+from reference_nodes.text.images.pool import IDLE_CLOSE_S, MAX_QUEUED, ImagePool
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.mock_encoder import DAMAGED, MockEncoder, encode_image
 

@@ -10,11 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dsdproto._images import make_image
-from reference_nodes.http.requests import read_chat
-from reference_nodes.text._images import PromptImage, content_of
-from reference_nodes.text._prompt import build_prompt
-from reference_nodes.text.catalogue import Target
-from reference_nodes.text.errors import TOO_LONG, RequestError
+from reference_nodes.http.completion.request import read_chat
+from reference_nodes.request_error import TOO_LONG, RequestError
+from reference_nodes.text.image_input import PromptImage, content_of
+from reference_nodes.text.models.catalogue import Target
+from reference_nodes.text.prompt.build import build_prompt
 from reference_nodes.text.request import ResponsePrefix
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.mock_encoder import FRAME, NUM_ROWS, PARTS, PLACEHOLDER, TEMPLATE, encode_image, write_vision_model

@@ -20,8 +20,8 @@ from dsdproto.errors import LocalError
 from dsdproto.roles.voter import Voter, VoterConfig
 from dsdproto.session import chain_of
 from dsdproto.wire.schema import bstr, record
-from reference_nodes._local import locks
 from reference_nodes.client import make_contract
+from reference_nodes.local import locks
 from reference_nodes.votes import compacted, open_votes
 from reference_nodes.votes.journal_file import (
     JournalBusy,

@@ -14,8 +14,8 @@ from dsdproto.registry import STATE_BLOCK, Role
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.verifier import Verifier
 from dsdproto.roles.verifier._prefix_cache.downloads import Exchange
-from reference_nodes._lifecycle.draining import count_verified_sessions, leave
 from reference_nodes.client import end_session, open_session
+from reference_nodes.lifecycle.draining import count_verified_sessions, leave
 from reference_nodes.node import Node, open_node
 from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, target_only
 

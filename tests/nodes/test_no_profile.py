@@ -19,7 +19,7 @@ from reference_nodes.cli.main import main
 from reference_nodes.node import open_node
 from reference_nodes.runtime import offers
 from reference_nodes.status import status_document
-from reference_nodes.text._session_stats import Generation
+from reference_nodes.text.response.session_stats import Generation
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 from tests.support.processes import DSDP
 from tests.support.releases import unpack

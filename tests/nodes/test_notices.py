@@ -12,8 +12,8 @@ import pytest
 import trio
 
 from dsdproto.registry import Role
-from reference_nodes._lifecycle.notices import notices
 from reference_nodes.config import ConfigError, NodeConfig
+from reference_nodes.lifecycle.notices import notices
 from reference_nodes.network.discovery import Found
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
@@ -82,7 +82,7 @@ async def test_copied_identity_is_reported(testbed: LiveCluster, monkeypatch: py
             while len(leader.links_to(Role.DRAFTER)) < 2:
                 await leader.peers.wait_for_change()
             assert not notices(leader), "a brief duplicate may be a restart"
-            monkeypatch.setattr("reference_nodes._lifecycle.notices.DOUBLE_SECONDS", 0.0)
+            monkeypatch.setattr("reference_nodes.lifecycle.notices.DOUBLE_SECONDS", 0.0)
             (notice,) = notices(leader)
             assert notice.code == "one-identity-twice" and notice.text.count("127.0.0.1") == 2
 

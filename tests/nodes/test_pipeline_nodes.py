@@ -14,9 +14,9 @@ from dsdpmodels.compute import Compute
 from dsdproto.registry import Role
 from dsdproto.roles import head as heads
 from dsdproto.roles.client import Committed
-from reference_nodes._lifecycle.notices import notices
 from reference_nodes.cli.status_command import _text
 from reference_nodes.client import open_session
+from reference_nodes.lifecycle.notices import notices
 from reference_nodes.node import Node, NodeConfig
 from reference_nodes.status import status_document
 from tests.support.live_nodes import TARGET, BackgroundNode, LiveCluster, contract, drafter, in_trio, target_only

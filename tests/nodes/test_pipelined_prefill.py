@@ -26,13 +26,13 @@ from dsdproto.policy._layer_split import LayerRange
 from dsdproto.registry import Role
 from dsdproto.roles.work import LayersWork
 from dsdproto.wire.messages import Kept, Release
-from reference_nodes.control import _prefill_assist
-from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._prefill_assist import choose_assist_layers
+from reference_nodes.control import prefill_assist
+from reference_nodes.control.assignment import RoleAssignment
+from reference_nodes.control.prefill_assist import choose_assist_layers
 from reference_nodes.node import open_node
-from reference_nodes.runtime._stage_loading import LoadedStage, load_layer_range
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
-from reference_nodes.text.generation import generate
+from reference_nodes.runtime.stage_loading import LoadedStage, load_layer_range
+from reference_nodes.text.response.generation import generate
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.prefill import layer_rows, wait_for_helpers
 from tests.support.tiny_llama import SMALL, write_model
@@ -257,18 +257,18 @@ def test_benchmark_covers_single_shared_and_interrupted_prefill(loaded: LoadedMo
 
 def test_machine_with_spare_memory_reports_the_download(loaded: LoadedModels, monkeypatch: pytest.MonkeyPatch) -> None:
     drafter = RoleAssignment((Role.DRAFTER,), loaded.name, "ngram", "")
-    assert not _prefill_assist.prefill_hint(drafter, []), "a small model needs no help with prefill"
-    monkeypatch.setattr(_prefill_assist, "MIN_PARAMETERS", 0)
-    assert not _prefill_assist.prefill_hint(drafter, []), "no option is needed if the model is local and fits"
-    size = _prefill_assist.size_of(loaded.name)
+    assert not prefill_assist.prefill_hint(drafter, []), "a small model needs no help with prefill"
+    monkeypatch.setattr(prefill_assist, "MIN_PARAMETERS", 0)
+    assert not prefill_assist.prefill_hint(drafter, []), "no option is needed if the model is local and fits"
+    size = prefill_assist.size_of(loaded.name)
     monkeypatch.setattr(
-        _prefill_assist.memory,
+        prefill_assist.memory,
         "free_bytes",
-        lambda: _prefill_assist.MEMORY_MARGIN * size.parameters * size.bits / 8 - 1,
+        lambda: prefill_assist.MEMORY_MARGIN * size.parameters * size.bits / 8 - 1,
     )
-    assert _prefill_assist.prefill_hint(drafter, []).endswith(
+    assert prefill_assist.prefill_hint(drafter, []).endswith(
         "loads layers 1 to 2 of the model for that, and downloads nothing"
     )
-    assert not _prefill_assist.prefill_hint(replace(drafter, roles=(Role.VERIFIER,)), [])
-    monkeypatch.setattr(_prefill_assist.memory, "free_bytes", lambda: 1000)
-    assert not _prefill_assist.prefill_hint(drafter, [])
+    assert not prefill_assist.prefill_hint(replace(drafter, roles=(Role.VERIFIER,)), [])
+    monkeypatch.setattr(prefill_assist.memory, "free_bytes", lambda: 1000)
+    assert not prefill_assist.prefill_hint(drafter, [])

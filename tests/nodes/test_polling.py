@@ -7,7 +7,7 @@ import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reference_nodes._polling import next_poll, wait_for_file
+from reference_nodes.polling import next_poll, wait_for_file
 
 
 @given(st.floats(0, 1e8), st.sampled_from([0.001, 0.02, 0.1, 0.25, 2.0, 30.0]))

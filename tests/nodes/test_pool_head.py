@@ -19,7 +19,7 @@ from dsdproto.roles.verifier import VerifierConfig
 from dsdproto.roles.work import RowsGiven, StepsWanted, VerifyDone, Walked
 from dsdproto.testmodel import LAYERS
 from dsdproto.wire.messages import Operation, SequenceLimits, Step
-from reference_nodes.runtime._stage_executor import PoolStageExecutor
+from reference_nodes.runtime.stage_executor import PoolStageExecutor
 from tests.support.pool import link_up, offer_of
 
 FIRST, VOCABULARY, HOUR_S = 12, 4096, 3600

@@ -9,15 +9,15 @@ import trio
 from dsdproto._private_models import is_engine
 from dsdproto.registry import Role
 from dsdproto.roles._external_verifier import ExternalVerifier
-from reference_nodes._display.overview import Overview
 from reference_nodes.cli.main import main
+from reference_nodes.display.overview import Overview
 from reference_nodes.engine.process import offer_of
 from reference_nodes.http.health import has_verifier
 from reference_nodes.node import open_node
 from reference_nodes.sessions import NoLeader, SessionFailed
 from reference_nodes.status import status_document
-from reference_nodes.text.catalogue import Catalogue
-from reference_nodes.text.generation import generate
+from reference_nodes.text.models.catalogue import Catalogue
+from reference_nodes.text.response.generation import generate
 from reference_nodes.trust import create_identity
 from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, vocabulary
 

@@ -15,10 +15,10 @@ from dsdproto.roles.client import Committed, Interrupted, Resumed, Started
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.roles.voter import Voter, VoterConfig
 from dsdproto.wire.messages import Open
-from reference_nodes._retry import RetryLoop
 from reference_nodes.cli.main import main
 from reference_nodes.client import NoLeader, SessionFailed, open_session
 from reference_nodes.node import ConfigError, Node, NodeConfig, open_node
+from reference_nodes.recovery.session import RetryLoop
 from reference_nodes.status import status_document
 from reference_nodes.votes import FILE
 from reference_nodes.votes.journal_file import JournalBusy

@@ -14,7 +14,7 @@ from dsdpsystem._install import install_command
 from reference_nodes.cli.main import main
 from reference_nodes.node import open_node
 from reference_nodes.receipts import Receipt
-from reference_nodes.receipts._compute import compute_for
+from reference_nodes.receipts.compute import compute_for
 from tests.models.random_folders import write_random_model
 from tests.support.live_nodes import LiveCluster
 from tests.support.tiny_gguf import write_gguf

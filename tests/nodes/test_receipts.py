@@ -29,7 +29,7 @@ from reference_nodes.receipts import BadReceipt, CannotCheck, Receipt, check_sig
 from reference_nodes.runtime.offers import LoadedTarget, load_verifier
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.trust import cluster_id_of
-from reference_nodes.trust._receipt_signer import NodeNotary
+from reference_nodes.trust.receipt_signer import NodeNotary
 from tests.core.contracts import CYCLIC_GRAMMAR, constrained, contract_with, image, sent_messages, with_pictures
 from tests.support.live_nodes import TARGET as LIVE
 from tests.support.live_nodes import LiveCluster, in_trio

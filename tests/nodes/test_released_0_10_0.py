@@ -11,9 +11,9 @@ from dsdpmodels._pooling import estimate_pool, load_pool_layers
 from dsdpmodels.compute import Compute
 from dsdpmodels.files._hub.partial_download import sparse_bytes
 from dsdproto.registry import Role
-from reference_nodes.control._options import read_options
-from reference_nodes.control._saved_state import load_state
-from reference_nodes.network._known_addresses import JOINED_FILE, local_addresses_and_interfaces
+from reference_nodes.control.options import read_options
+from reference_nodes.control.saved_state import load_state
+from reference_nodes.network.known_addresses import JOINED_FILE, local_addresses_and_interfaces
 from reference_nodes.trust.identity import begin
 from tests.support.hub_server import allow_only, serve_hub
 from tests.support.tiny_gguf import write_gguf

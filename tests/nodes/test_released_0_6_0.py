@@ -19,12 +19,12 @@ from dsdpmodels.files._gguf import conversion_cache
 from dsdpmodels.files._peers import _index
 from dsdpmodels.files._store import Manifest, Origin, State, own_models, resolve, stored
 from dsdproto.registry import Role
-from reference_nodes.cli._line_editor import _PrivateHistory
-from reference_nodes.control._assignment import USER_CHOICE_REASON, RoleAssignment
-from reference_nodes.control._local_models import weights_at
-from reference_nodes.control._model_register import DesiredModel, ModelRegister, Rollback
-from reference_nodes.control._saved_state import SavedState, load_state
-from reference_nodes.control._sharing import DRAFT, TARGET, has_consent
+from reference_nodes.cli.line_editor import _PrivateHistory
+from reference_nodes.cluster.model_register import DesiredModel, ModelRegister, Rollback
+from reference_nodes.control.assignment import USER_CHOICE_REASON, RoleAssignment
+from reference_nodes.control.local_models import weights_at
+from reference_nodes.control.saved_state import SavedState, load_state
+from reference_nodes.control.sharing import DRAFT, TARGET, has_consent
 from reference_nodes.paths import CHAT_HISTORY_FILE
 from tests.support.hub_server import allow_only, serve_hub
 

@@ -13,13 +13,13 @@ from dsdpmodels.files._gguf.summary import GgufSummary, read_summary
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
 from dsdproto.state._disk import DiskWork, Get, Item
-from reference_nodes._disk_cache import files
-from reference_nodes._disk_cache.settings import parse_size
-from reference_nodes._disk_cache.usage import USAGE_BYTES
-from reference_nodes._local.drain_files import DrainReport, read_report, requested_timeout
-from reference_nodes.control._draft_results import Draft, DraftResults
-from reference_nodes.control._options import read_options
-from reference_nodes.control._saved_state import load_state
+from reference_nodes.control.draft_results import Draft, DraftResults
+from reference_nodes.control.options import read_options
+from reference_nodes.control.saved_state import load_state
+from reference_nodes.disk_cache import files
+from reference_nodes.disk_cache.settings import parse_size
+from reference_nodes.disk_cache.usage import USAGE_BYTES
+from reference_nodes.local.drain_files import DrainReport, read_report, requested_timeout
 from tests.support.cache_tiers import EPOCH, Machine, Network
 from tests.support.libraries import build, needs_toolchains
 

@@ -15,9 +15,9 @@ from dsdpmodels.files._heads import HeadKind
 from dsdpmodels.files._store import remove
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.loading import load_target
-from reference_nodes._disk_cache.files import read_cost, read_usage
-from reference_nodes._disk_cache.usage import Usage, client_bits
-from reference_nodes.joining._node_addresses import addresses_for
+from reference_nodes.disk_cache.files import read_cost, read_usage
+from reference_nodes.disk_cache.usage import Usage, client_bits
+from reference_nodes.joining.node_addresses import addresses_for
 from reference_nodes.trust.identity import begin
 from tests.models.disks import use_disk
 from tests.models.shared_context import open_shared

@@ -15,7 +15,7 @@ import trio
 from dsdplab.bench.delay import SlowRelay
 from dsdproto.registry import CommitProfile, Role
 from reference_nodes.node import open_node
-from reference_nodes.text.generation import generate
+from reference_nodes.text.response.generation import generate
 from tests.support.live_nodes import TARGET, LiveCluster, contract, drafter, target_only
 from tests.support.processes import DSDP, read_event, spawn
 from tests.support.releases import unpack

@@ -15,15 +15,15 @@ import trio
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.wire.codec import encode_payload
 from reference_nodes.cli.main import main
-from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._draft_results import Draft, DraftResults
-from reference_nodes.control._model_register import DesiredModel
-from reference_nodes.control._options import read_options
-from reference_nodes.control._saved_state import FILE, load_state
-from reference_nodes.http.guests._registry import GuestRegistry
+from reference_nodes.cluster.model_register import DesiredModel
+from reference_nodes.control.assignment import RoleAssignment
+from reference_nodes.control.draft_results import Draft, DraftResults
+from reference_nodes.control.options import read_options
+from reference_nodes.control.saved_state import FILE, load_state
+from reference_nodes.http.webui.guests.registry import GuestRegistry
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.receipts import Receipt
-from reference_nodes.text.generation import generate
+from reference_nodes.text.response.generation import generate
 from reference_nodes.trust import load_cluster, load_identity
 from tests.support.live_nodes import HANG_TIMEOUT_S, TARGET, LiveCluster, contract, in_trio, target_only
 from tests.support.processes import DSDP

@@ -11,13 +11,13 @@ import trio
 
 import dsdp
 from dsdproto.registry import Role
-from reference_nodes._lifecycle.notices import notices
 from reference_nodes.cli import leader as asked_leader
 from reference_nodes.cli.main import main
 from reference_nodes.client import make_contract, open_session
+from reference_nodes.lifecycle.notices import notices
 from reference_nodes.node import open_node
-from reference_nodes.text.catalogue import Catalogue
-from reference_nodes.text.errors import RequestError
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.models.catalogue import Catalogue
 from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import create_identity
 from tests.support.http_node import ControllerStub

@@ -17,7 +17,7 @@ from dsdpmodels._download import obtain_layers
 from dsdpmodels.compute import Compute
 from dsdproto.roles.layout import fits
 from dsdproto.wire.messages import ModelOffer
-from reference_nodes.runtime._stage_loading import LoadedHead, load_layer_range, parse_layer_range
+from reference_nodes.runtime.stage_loading import LoadedHead, load_layer_range, parse_layer_range
 from tests.support import simulated_cluster
 from tests.support.hub_server import Hub, allow_only, serve_hub
 from tests.support.live_nodes import LiveCluster

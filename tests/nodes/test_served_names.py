@@ -24,7 +24,7 @@ from reference_nodes.cli.leader import vocabulary_for
 from reference_nodes.errors import UsageError
 from reference_nodes.http import HttpSide
 from reference_nodes.node import Node
-from reference_nodes.text import catalogue
+from reference_nodes.text.models import catalogue
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.http.servers import client_of, start_http
 from tests.support.hub_server import Hub, allow_only, serve_hub

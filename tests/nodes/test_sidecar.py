@@ -21,10 +21,10 @@ from dsdproto.roles._external_verifier import ExternalVerifier
 from dsdproto.roles.drafter import Drafter
 from reference_nodes.cli.main import main
 from reference_nodes.config import NodeConfig
-from reference_nodes.engine._sidecar import Sidecar, sidecar_leader_config
-from reference_nodes.engine._sidecar_http import MAX_WAIT_MS, handle, serve_sidecar
 from reference_nodes.engine.process import offer_of
-from reference_nodes.http.access import Access
+from reference_nodes.engine.sidecar import Sidecar, sidecar_leader_config
+from reference_nodes.engine.sidecar_http import MAX_WAIT_MS, handle, serve_sidecar
+from reference_nodes.http.base.access import Access
 from reference_nodes.node import open_node
 from tests.support.live_nodes import TARGET, contract, drafter, in_trio, vocabulary
 from tests.support.manual import DOCS, section
@@ -72,7 +72,7 @@ async def open_with_drafter(**options):
 @pytest.fixture
 def step(monkeypatch):
     """Return a function that gives each update's error code or drafts. By default, waiting in vain hangs the test."""
-    monkeypatch.setattr("reference_nodes.engine._sidecar_http.MAX_WAIT_MS", FOREVER_MS)
+    monkeypatch.setattr("reference_nodes.engine.sidecar_http.MAX_WAIT_MS", FOREVER_MS)
 
     async def step(http, *updates, wait_ms=FOREVER_MS):
         requests = [dict(zip(("id", "position", "tokens"), update)) for update in updates]
@@ -195,7 +195,7 @@ async def test_padded_id_costs_only_its_own_step(step):
 
 @in_trio
 async def test_refused_request_gets_drafts_once_the_drafter_is_free(step, monkeypatch):
-    monkeypatch.setattr("reference_nodes.engine._request.FIRST_RETRY_S", 0)
+    monkeypatch.setattr("reference_nodes.engine.request.FIRST_RETRY_S", 0)
     async with open_with_drafter(max_drafted=1) as (http, _):
         first = await begin(http)
         refused = await begin(http, max_tokens=3)

@@ -13,9 +13,9 @@ from dsdproto.roles.drafter import LOOKAHEAD, MAX_WIDTH
 from dsdproto.roles.leader import Leader
 from dsdproto.roles.work import Child, DraftDone
 from dsdproto.trie import DraftTrie
-from reference_nodes.engine._request import MAX_RETRY_S, EngineRequest, reopen_one
-from reference_nodes.engine._sessions import best_chain
-from reference_nodes.engine._sidecar import sidecar_leader_config
+from reference_nodes.engine.request import MAX_RETRY_S, EngineRequest, reopen_one
+from reference_nodes.engine.sessions import best_chain
+from reference_nodes.engine.sidecar import sidecar_leader_config
 from tests.support.simulated_cluster import DRAFT_STEP_S, Cluster, contract, hello, offer
 
 PASS_S = 0.5

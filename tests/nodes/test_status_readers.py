@@ -16,14 +16,14 @@ from hypothesis import strategies as st
 
 from dsdproto.identity import node_id_text
 from dsdproto.registry import Role
-from reference_nodes._display.names import learn_name
-from reference_nodes._display.overview import Overview
-from reference_nodes._display.status_view import StatusView, attributed, trusted_fields
-from reference_nodes.cli import _known_nodes, diagnose, doctor_command, leader, local, status_command
-from reference_nodes.http._status_stream import leader_status
-from reference_nodes.http.view import cluster_view
-from reference_nodes.text._reasons import explain
-from reference_nodes.text.errors import RequestError
+from reference_nodes.cli import diagnose, doctor_command, known_nodes, leader, local, status_command
+from reference_nodes.cluster.status_view import StatusView, attributed, trusted_fields
+from reference_nodes.display.names import learn_name
+from reference_nodes.display.overview import Overview
+from reference_nodes.http.webui.cluster_summary import cluster_view
+from reference_nodes.http.webui.status_stream import leader_status
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.response.reasons import explain
 from tests.nodes.cli.status_text import overview_text
 from tests.support.live_nodes import TARGET
 
@@ -141,13 +141,13 @@ async def check_network_readers(document, certified):
         patch("reference_nodes.cli.asking.ask_status", at_address),
         patch("reference_nodes.trust.load_identity"),
         patch.multiple(
-            _known_nodes, ask_status=at_address, local_addresses_and_interfaces=lambda identity: (["here:1"], ())
+            known_nodes, ask_status=at_address, local_addresses_and_interfaces=lambda identity: (["here:1"], ())
         ),
         patch.object(local, "ask_status", at_address),
     ):
         await leader.report_skipped_drafters(link)
         findings = await doctor_command._notices(argparse.Namespace(home=Path("none"), name="a"), "here", 1, [])
-        assert all(each["node"] == node_id_text(SENDER) for each in await _known_nodes.with_known(None, nobody, 1))
+        assert all(each["node"] == node_id_text(SENDER) for each in await known_nodes.with_known(None, nobody, 1))
         await local.LocalCluster.wire(Mock())
     assert all(each.severity is diagnose.Severity.WARNING for each in findings)
     output += [text for each in findings for text in (each.text, each.advice)]

@@ -7,12 +7,12 @@ import pytest
 from dsdplab.simulator.cluster import _hello, _offer
 from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import LocalModel, MemoryFit, NodeReport, PeerReport
-from reference_nodes._display.overview import Overview
-from reference_nodes.control._availability import Cause, Need, who_can_serve
-from reference_nodes.control._cluster_view import id_text, to_wire
-from reference_nodes.control._model_register import DesiredModel
-from reference_nodes.control._survival import survival
-from reference_nodes.network._peer_reports import Peer
+from reference_nodes.cluster.availability import Cause, Need, who_can_serve
+from reference_nodes.cluster.model_register import DesiredModel
+from reference_nodes.cluster.peer import Peer
+from reference_nodes.cluster.survival import survival
+from reference_nodes.cluster.view import id_text, to_wire
+from reference_nodes.display.overview import Overview
 
 HUB_MODEL = DesiredModel(5, "m")
 OWN_MODEL = DesiredModel(5, "m", "ab" * 32)

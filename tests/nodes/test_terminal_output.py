@@ -12,11 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import reference_nodes
-from reference_nodes._display.progress import say
-from reference_nodes._local.terminal_output import Lines, echo, plain
-from reference_nodes.cli._up_screen import print_row
 from reference_nodes.cli.output import Painter, figures, table
 from reference_nodes.cli.serving import _link_line
+from reference_nodes.cli.up_screen import print_row
+from reference_nodes.display.progress import say
+from reference_nodes.local.terminal_output import Lines, echo, plain
 
 CONTROL_SEQUENCES = "a\x1b]0;title\x07b\x9b2Jc"
 ESCAPED = "a␛]0;title␇b\\x9b2Jc"

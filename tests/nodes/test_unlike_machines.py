@@ -11,8 +11,8 @@ from dsdpmodels.files._revision import source_id
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.llamacpp.library import select_tiled_matmul
 from dsdproto.registry import Role
-from reference_nodes._lifecycle.notices import notices
 from reference_nodes.client import make_contract, open_session
+from reference_nodes.lifecycle.notices import notices
 from reference_nodes.node import open_node
 from tests.models.popular_gguf import popular_gguf
 from tests.support.live_nodes import BackgroundNode, LiveCluster, VerdictGate, in_trio, reset, vocabulary

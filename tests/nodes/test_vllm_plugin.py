@@ -20,10 +20,9 @@ from dsdproto.registry import GrammarKind, Role
 from dsdproto.sampling import CoupledSampler, SamplingParameters
 from reference_nodes.config import NodeConfig
 from reference_nodes.engine import Request
-from reference_nodes.engine._shared_drafts import BASE, COUNT, MAX_CHAIN_TOKENS, SERIAL, TOKENS, drafts_in
 from reference_nodes.engine.drafts import HISTORY, REFUSED
+from reference_nodes.engine.shared_drafts import BASE, COUNT, MAX_CHAIN_TOKENS, SERIAL, TOKENS, drafts_in
 from reference_nodes.node import open_node
-from reference_nodes.vllm._sampling import BatchSampler
 from reference_nodes.vllm.drafting import (
     MAX_LAG_TOKENS,
     MAX_RESTART_DELAY_S,
@@ -34,6 +33,7 @@ from reference_nodes.vllm.drafting import (
 )
 from reference_nodes.vllm.options import Options, options_of
 from reference_nodes.vllm.requests import engine_of, request_of, seed_of
+from reference_nodes.vllm.sampling import BatchSampler
 from tests.support.live_nodes import contract, drafter, in_trio, target_only, vocabulary
 from tests.support.vllm_stubs import (
     ENGINE,

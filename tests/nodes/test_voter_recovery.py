@@ -8,11 +8,11 @@ import trio
 
 from dsdproto.registry import CommitProfile
 from reference_nodes import running
-from reference_nodes._lifecycle import voter_supervisor
-from reference_nodes._lifecycle.notices import notices
 from reference_nodes.client import open_session
-from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, USER_CHOICE_REASON
-from reference_nodes.http.metrics import Metrics
+from reference_nodes.control.assignment import FIRST_MACHINE_ROLES, USER_CHOICE_REASON
+from reference_nodes.http.base.metrics import Metrics
+from reference_nodes.lifecycle import voter_supervisor
+from reference_nodes.lifecycle.notices import notices
 from reference_nodes.sessions import SessionFailed
 from reference_nodes.votes.journal_file import JournalError
 from tests.nodes.control.up_cluster import Swarm, in_swarm

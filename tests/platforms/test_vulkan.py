@@ -20,7 +20,7 @@ from dsdpmodels.compute import NO_GPU, OWN_BUILD, Compute
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.llamacpp import _fit, _memory_plan, library, open_target
 from dsdpmodels.llamacpp.exported import export_for_other_programs
-from reference_nodes.control._benchmark import forward_here
+from reference_nodes.control.benchmark import forward_here
 from tests.models.popular_gguf import popular_gguf
 from tests.models.shared_context import RandomSessions, open_shared
 from tests.platforms.locations import PLATFORMS

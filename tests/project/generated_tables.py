@@ -4,7 +4,7 @@ import re
 
 from dsdpmodels._vision import _config as vision
 from dsdpmodels.files import _families, dense
-from reference_nodes.cli._agents import AGENTS
+from reference_nodes.cli.agents import AGENTS
 from reference_nodes.cli.commands import COMMANDS
 from tests.support.manual import DOCS
 

@@ -18,8 +18,8 @@ import pytest
 
 from dsdproto.sampling import CoupledSampler, SamplingParameters
 from dsdproto.testmodel import TestModel, context_of
-from reference_nodes._lifecycle.draining import LEAVE_SECONDS
 from reference_nodes.cli.main import EXAMPLES, make_parser
+from reference_nodes.lifecycle.draining import LEAVE_SECONDS
 from tests.project import generated_tables
 from tests.support.manual import section
 

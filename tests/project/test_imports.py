@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import cache
 from pathlib import Path
@@ -65,40 +66,34 @@ dsdpmodels._image_tokens
 dsdpmodels.own
 dsdpmodels
 
-reference_nodes.control.placement reference_nodes._local.terminal_output
-reference_nodes._lifecycle reference_nodes._local
-reference_nodes.about reference_nodes.addresses reference_nodes.errors
-reference_nodes._drafter_status reference_nodes._polling reference_nodes._problems reference_nodes._local.locks
-reference_nodes.paths reference_nodes._local.text_files
-reference_nodes._local.pid_file
-reference_nodes._local.drain_files reference_nodes._requests reference_nodes._host_info
-reference_nodes._disk_cache reference_nodes._display reference_nodes.trust reference_nodes.votes
+reference_nodes.about reference_nodes.active_requests reference_nodes.addresses reference_nodes.callers
+    reference_nodes.cluster.placement reference_nodes.disk_cache reference_nodes.drafter_status reference_nodes.errors
+    reference_nodes.host_info reference_nodes.paths reference_nodes.polling reference_nodes.problems
+    reference_nodes.request_error reference_nodes.sessions reference_nodes.text.schema
+reference_nodes.local reference_nodes.text.parsing
+reference_nodes.cluster reference_nodes.text.grammar reference_nodes.trust reference_nodes.votes
 reference_nodes.runtime
-reference_nodes.draft_models
-reference_nodes.network reference_nodes.sessions
-reference_nodes.control._model_register
-reference_nodes.control._cluster_view
-reference_nodes.control._availability
-reference_nodes.config reference_nodes.joining reference_nodes.receipts
+reference_nodes.draft_models reference_nodes.network reference_nodes.receipts
+reference_nodes.config reference_nodes.joining reference_nodes.network.weights
 reference_nodes.assembly reference_nodes.running
-reference_nodes._display.names reference_nodes._lifecycle.stores
-reference_nodes._lifecycle.draining reference_nodes._lifecycle.notices reference_nodes._lifecycle.draft_swap
-    reference_nodes._lifecycle.renewal reference_nodes._lifecycle.cache_clearing
-    reference_nodes._lifecycle.revocation reference_nodes._lifecycle.voter_supervisor
-    reference_nodes._lifecycle.route_selection
-reference_nodes.resume reference_nodes.status
-reference_nodes._neighbours reference_nodes._recovery
-reference_nodes._retry
-reference_nodes.client reference_nodes.node
-reference_nodes.text
-reference_nodes._display.fetching
-reference_nodes.control
+reference_nodes.display reference_nodes.resume
+reference_nodes.lifecycle reference_nodes.recovery
+reference_nodes.client reference_nodes.status
+reference_nodes.node reference_nodes.text
+reference_nodes.text.models
+reference_nodes.text.prompt
+reference_nodes.text.images
+reference_nodes.text.response
+reference_nodes.control reference_nodes.http.base
+reference_nodes.door reference_nodes.embedded reference_nodes.http.parsers reference_nodes.http.transport
+reference_nodes.engine reference_nodes.http.completion
+reference_nodes.http.apis reference_nodes.http.apis.anthropic reference_nodes.http.apis.openai_responses
+    reference_nodes.http.webui.chat reference_nodes.vllm
+reference_nodes.http.apis.ollama reference_nodes.http.webui
+reference_nodes.http.webui.guests
 reference_nodes.http
-reference_nodes.door
-reference_nodes.engine
-reference_nodes.embedded reference_nodes.vllm
-reference_nodes.cli._details reference_nodes.cli._screen reference_nodes.cli._word_wrap
-    reference_nodes.cli._service_cache reference_nodes.cli._url_files
+reference_nodes.cli.details reference_nodes.cli.screen reference_nodes.cli.word_wrap
+    reference_nodes.cli.service_cache reference_nodes.cli.url_files
 reference_nodes.cli.commands reference_nodes.cli.packages reference_nodes.cli.runner
 reference_nodes.cli.options reference_nodes.cli.output reference_nodes.cli.processes
 reference_nodes.cli.asking reference_nodes.cli.network
@@ -424,7 +419,7 @@ def test_imports_follow_the_layer_order(paths: list[Path]) -> None:
         ("reference_nodes.runtime.host", "if TYPE_CHECKING:\n    from reference_nodes import network"),
         ("reference_nodes.runtime.host", "from ..network import link"),
         ("reference_nodes.trust.identity", "from reference_nodes import votes"),
-        ("reference_nodes.control._benchmark", "def f():\n    from dsdplab.profile.record import record_stream"),
+        ("reference_nodes.control.benchmark", "def f():\n    from dsdplab.profile.record import record_stream"),
         ("dsdplab.bench.delay", "from dsdplab.bench import speed"),
         ("reference_nodes.cellar", "import sys"),
     ],
@@ -473,6 +468,43 @@ def test_no_import_cycles(paths: list[Path]) -> None:
         )
         == []
     )
+
+
+def node_package_graph() -> dict[str, set[str]]:
+    """Return the imports between the packages of ``reference_nodes``. Each top-level module counts as a package."""
+    units = {module_of(path): package_of(path) for path in NODES if package_of(path).startswith("reference_nodes")}
+    units = {module: module if package == "reference_nodes" else package for module, package in units.items()}
+    graph: dict[str, set[str]] = {unit: set() for unit in units.values()}
+    for module, used in import_graph(NODES).items():
+        if module in units:
+            graph[units[module]] |= {units[each] for each in used if each in units} - {units[module]}
+    return graph
+
+
+def test_no_packages_of_the_nodes_import_each_other() -> None:
+    assert modules_in_cycles(node_package_graph()) == []
+
+
+def test_packages_import_only_what_their_docstrings_allow() -> None:
+    graph = node_package_graph()
+    for path in NODES:
+        if (
+            path.name != "__init__.py"
+            or not module_of(path).startswith("reference_nodes.")
+            or path.parent.name == "cli"
+        ):
+            continue
+        _, found, sentence = ast.get_docstring(parse(path)).rpartition("May import")
+        allowed = {f"reference_nodes.{name}" for name in re.findall(r"``([\w.]+)``", sentence)} & graph.keys()
+        while more := set().union(*map(graph.get, allowed)) - allowed:
+            allowed |= more
+        assert found and graph[module_of(path)] <= allowed, path
+
+
+@pytest.mark.parametrize("package", ["http", "text"])
+def test_no_folder_has_more_than_twenty_modules(package: str) -> None:
+    sizes = Counter(path.parent for path in (ROOT / "reference_nodes" / package).rglob("*.py"))
+    assert max(sizes.values()) <= 20, sizes.most_common(1)
 
 
 def test_live_cases_import_only_the_kit_and_nothing_imports_cases() -> None:

@@ -22,9 +22,9 @@ from dsdpmodels import cores, memory
 from dsdpmodels.files.scratch import clean, scratch
 from dsdproto.errors import LocalError
 from dsdpsystem import _files, _network, _processes, _windows
-from reference_nodes._local.pid_file import ask_to_drain, hold_pid_file, process_of, take_request
 from reference_nodes.cli import drain_command
 from reference_nodes.cli.main import main
+from reference_nodes.local.pid_file import ask_to_drain, hold_pid_file, process_of, take_request
 from reference_nodes.network.interfaces import list_interfaces
 from reference_nodes.paths import publish_directory, replace_file, sync_directory
 from tests.support.processes import DSDP, spawn
@@ -133,9 +133,7 @@ def test_a_file_is_extended_with_zeros(tmp_path: Path) -> None:
 def test_a_process_is_killed_with_its_children() -> None:
     child = "import time; print(flush=True); time.sleep(3600)"
     parent = f"import subprocess, sys; subprocess.run([sys.executable, '-S', '-c', {child!r}], stdout=sys.stdout)"
-    with spawn(
-        [sys.executable, "-S", "-c", parent], stdout=subprocess.PIPE, **_processes.NEW_PROCESS_GROUP
-    ) as process:
+    with spawn([sys.executable, "-S", "-c", parent], stdout=subprocess.PIPE, **_processes.NEW_PROCESS_GROUP) as process:
         assert process.stdout is not None and process.stdout.readline()
         _processes.kill_all(process.pid)
         process.communicate(timeout=TIMEOUT_S)  # EOF comes only after every process with the pipe has exited.

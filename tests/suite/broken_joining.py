@@ -17,12 +17,12 @@ from dsdproto.errors import PeerError
 from dsdproto.registry import ALPN_JOIN, TUNNEL_PROTOCOL
 from dsdproto.wire.codec import encode_message
 from dsdproto.wire.messages import Join, Ping
-from reference_nodes._lifecycle import renewal
 from reference_nodes.cli.main import main
-from reference_nodes.joining import _handler, _recovery, join, join_service, join_wire
+from reference_nodes.joining import handler, join, join_service, join_wire, recovery
 from reference_nodes.joining.join_service import JoinDesk as TokenValidator
-from reference_nodes.network import _gate, _websocket, tls
-from reference_nodes.trust import _tokens, authority
+from reference_nodes.lifecycle import renewal
+from reference_nodes.network import gate, tls, websocket
+from reference_nodes.trust import authority, tokens
 
 FAULTS: dict[str, Callable[[], Any]] = {}
 
@@ -63,7 +63,7 @@ def counts_strangers() -> None:
 @fault
 def gives_the_client_all_roles() -> None:
     welcome = join_service.welcome
-    join_service.welcome = lambda *args: welcome(*args[:-1], _tokens.TokenPolicy())
+    join_service.welcome = lambda *args: welcome(*args[:-1], tokens.TokenPolicy())
 
 
 @fault
@@ -145,26 +145,26 @@ def prints_no_token() -> None:
 
 @fault
 def takes_a_machine_too_many() -> None:
-    has_capacity = _tokens.StoredToken._has_capacity
-    _tokens.StoredToken._has_capacity = lambda self, key, limit, now: has_capacity(self, key, limit + 1, now)
+    has_capacity = tokens.StoredToken._has_capacity
+    tokens.StoredToken._has_capacity = lambda self, key, limit, now: has_capacity(self, key, limit + 1, now)
 
 
 @fault
 def counts_a_key_again() -> None:
     """Count a rejoining machine twice toward the token's machine limit."""
-    _tokens.StoredToken._enrollment_path = lambda self, node: self.directory / f"{x509.random_serial_number()}.seat"
+    tokens.StoredToken._enrollment_path = lambda self, node: self.directory / f"{x509.random_serial_number()}.seat"
 
 
 @fault
 def closes_a_fleet_to_guesses() -> None:
     """Invalidate a fleet token after wrong secrets, as if it were single-use."""
-    count = _handler.JoinHandler._count_wrong
-    _handler.JoinHandler._count_wrong = lambda self, token: count(self, replace(token, terms=_tokens.TokenPolicy()))
+    count = handler.JoinHandler._count_wrong
+    handler.JoinHandler._count_wrong = lambda self, token: count(self, replace(token, terms=tokens.TokenPolicy()))
 
 
 @fault
 def names_no_fleet() -> None:
-    override_arguments(_tokens, "issue", fleet=None)
+    override_arguments(tokens, "issue", fleet=None)
 
 
 @fault
@@ -175,14 +175,14 @@ def gives_a_fleet_clients() -> None:
 @fault
 def takes_all_for_newcomers() -> None:
     """Treat every TLS connection as a join request."""
-    _gate._offers = lambda record, protocol: protocol == ALPN_JOIN
+    gate._offers = lambda record, protocol: protocol == ALPN_JOIN
 
 
 def override_renewal(**arguments: Any) -> None:
     reissue = renewal._reissue
 
     def patched(*args: Any) -> Any:
-        override_arguments(_tokens, "issue", **arguments)
+        override_arguments(tokens, "issue", **arguments)
         return reissue(*args)
 
     renewal._reissue = patched
@@ -205,17 +205,17 @@ def renews_for_long() -> None:
 
 @fault
 def renews_fleets_without_a_secret() -> None:
-    _recovery.fleet_of = lambda certificate: None
+    recovery.fleet_of = lambda certificate: None
 
 
 @fault
 def renews_for_any_key() -> None:
-    _recovery._check_renewable = lambda cluster, old, public_key: None
+    recovery._check_renewable = lambda cluster, old, public_key: None
 
 
 @fault
 def renewal_drops_roles() -> None:
-    override_arguments(_recovery, "issue", roles=None)
+    override_arguments(recovery, "issue", roles=None)
 
 
 def fleet(home: str, port: str) -> int:
@@ -237,18 +237,18 @@ def tries_one_address() -> None:
 
 @fault
 def asks_at_another_path() -> None:
-    _websocket.TUNNEL_PATH = "/dsdp"
+    websocket.TUNNEL_PATH = "/dsdp"
 
 
 @fault
 def takes_any_websocket() -> None:
-    next_event = _websocket.WebSocketStream.next_event
+    next_event = websocket.WebSocketStream.next_event
 
     async def with_expected_subprotocol(self: Any) -> Any:
         event = await next_event(self)
         return replace(event, subprotocol=TUNNEL_PROTOCOL) if isinstance(event, AcceptConnection) else event
 
-    _websocket.WebSocketStream.next_event = with_expected_subprotocol  # type: ignore[method-assign]
+    websocket.WebSocketStream.next_event = with_expected_subprotocol  # type: ignore[method-assign]
 
 
 @fault

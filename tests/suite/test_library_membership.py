@@ -10,8 +10,8 @@ from itertools import count
 import httpx
 import pytest
 
-from reference_nodes.trust._home import local_identities
 from reference_nodes.trust.certificates import utc_now
+from reference_nodes.trust.home import local_identities
 from tests.support.faketime import needs_faketime, use_faketime
 from tests.support.libraries import LANGUAGES, TOKEN, build, needs_toolchains, program_source, start_cluster
 from tests.support.libraries import start as start

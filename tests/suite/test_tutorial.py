@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 
 from dsdpmodels.files.models_store import home
-from reference_nodes._drafter_status import REASONS
+from reference_nodes.drafter_status import REASONS
 from tests.support.ports import free_ports
 from tests.support.printed_commands import BLOCK, ROOT
 from tests.support.processes import DSDP, spawn

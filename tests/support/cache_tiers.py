@@ -15,8 +15,8 @@ from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.state._disk import DiskWork
 from dsdproto.state.names import KvFormat
 from dsdproto.wire.messages import Assign, Assigned, Release, Verdict, Verify
-from reference_nodes._disk_cache.files import FOLDER, read_usage
-from reference_nodes._disk_cache.store import DiskStore
+from reference_nodes.disk_cache.files import FOLDER, read_usage
+from reference_nodes.disk_cache.store import DiskStore
 from reference_nodes.runtime.executors import VerifyExecutor
 from tests.support.simulated_cluster import contract, hello, offer
 

@@ -13,7 +13,7 @@ from dsdproto.wire.messages import Join
 from reference_nodes.joining.join import JoinDesk as TokenValidator
 from reference_nodes.joining.join import _proof
 from reference_nodes.trust import new_key, save_identity
-from reference_nodes.trust._tokens import TokenPolicy, new_token, store_token
+from reference_nodes.trust.tokens import TokenPolicy, new_token, store_token
 
 
 def join_request(token, key=None, client_key=None, name="pod"):

@@ -47,7 +47,7 @@ class MockEncoder:
         self.started = threading.Semaphore(0)
         self.unblocked = threading.Event()
         self.unblocked.set()
-        monkeypatch.setattr("reference_nodes.text._image_pool.open_encoder", lambda *_: self)
+        monkeypatch.setattr("reference_nodes.text.images.pool.open_encoder", lambda *_: self)
 
     def encode(self, data: bytes, detail: str = "auto") -> EncodedImage:
         self.files.append(data)

@@ -10,7 +10,7 @@ from dsdproto.roles._pool_stages import PoolGroup
 from dsdproto.roles.stage import Stage
 from dsdproto.wire.codec import decode_payload, encode_payload
 from dsdproto.wire.messages import Error, Hello, Limits, ModelOffer, Step
-from reference_nodes.runtime._stage_executor import PoolStageExecutor
+from reference_nodes.runtime.stage_executor import PoolStageExecutor
 
 FEATURES = frozenset({Feature.LAYERS, Feature.SEQUENCES})
 

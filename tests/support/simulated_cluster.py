@@ -43,8 +43,8 @@ from dsdproto.testmodel import LAYERS, TestModel, advance, context_of
 from dsdproto.wire.logprobs import Logprob
 from dsdproto.wire.messages import Contract, Hello, ModelOffer
 from dsdproto.wire.parameters import Parameters
-from reference_nodes.runtime._head_executor import HeadExecutor
 from reference_nodes.runtime.executors import DraftExecutor, VerifyExecutor
+from reference_nodes.runtime.head_executor import HeadExecutor
 from tests.support.stream_invariants import check_records, check_stream
 
 VOCABULARY = 512

@@ -2,7 +2,7 @@
 
 import json
 
-from reference_nodes._display.overview import Overview
+from reference_nodes.display.overview import Overview
 
 
 def summary_without_timing(output):

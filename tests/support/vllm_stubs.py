@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 import torch
 
-from reference_nodes.engine._shared_drafts import BASE, COUNT
+from reference_nodes.engine.shared_drafts import BASE, COUNT
 from tests.support.live_nodes import vocabulary
 
 ENGINE = "0123456789abcdef"

@@ -22,7 +22,7 @@ from dsdproto.wire.messages import Contract
 from reference_nodes.client import open_session
 from reference_nodes.node import NodeConfig, open_node
 from reference_nodes.runtime.offers import LoadedTarget
-from reference_nodes.text._session_stats import Generation
+from reference_nodes.text.response.session_stats import Generation
 from reference_nodes.trust import create_identity, init_cluster
 
 LEADER = LeaderConfig(never_slower=False, window_policy=partial(Sized, size=4, patience=0.5))

@@ -19,7 +19,7 @@ from dsdpmodels.browser import Image
 from dsdproto.wire.messages import Contract
 from reference_nodes.cli.output import table
 from reference_nodes.errors import UsageError
-from reference_nodes.text._session_stats import Generation
+from reference_nodes.text.response.session_stats import Generation
 
 SIMULATED = (
     "Speedups are simulated. The state machines of real nodes run on a simulated clock, which advances by the measured "

@@ -18,8 +18,8 @@ from dsdpmodels.browser import KINDS, Image
 from dsdproto.identity import guest_id
 from dsdproto.registry import GUEST_PROTOCOL
 from reference_nodes.addresses import TUNNEL_PATH
-from reference_nodes.http.options import LOOPBACK
-from reference_nodes.http.static import page_files
+from reference_nodes.http.base.options import LOOPBACK
+from reference_nodes.http.webui.static import page_files
 
 CANDIDATES = 8
 """The number of top candidates that a greedy drafter's scores depend on."""

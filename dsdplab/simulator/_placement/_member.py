@@ -10,16 +10,16 @@ from dsdplab.simulator.cluster import _hello, _offer, node_id
 from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from dsdproto.wire.messages import NodeReport, PeerReport
-from reference_nodes.control import _events as e
-from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, RoleAssignment
-from reference_nodes.control._cluster_view import id_text
-from reference_nodes.control._reconciler import Reconciler
-from reference_nodes.control._saved_state import SavedState
-from reference_nodes.control._settings import UpSettings
-from reference_nodes.control._state import NodeState
-from reference_nodes.control._state_writer import StateWriter
-from reference_nodes.control.placement import ModelCapacity
-from reference_nodes.network._peer_reports import Peer
+from reference_nodes.cluster.peer import Peer
+from reference_nodes.cluster.placement import ModelCapacity
+from reference_nodes.cluster.view import id_text
+from reference_nodes.control import events as e
+from reference_nodes.control.assignment import FIRST_MACHINE_ROLES, RoleAssignment
+from reference_nodes.control.reconciler import Reconciler
+from reference_nodes.control.saved_state import SavedState
+from reference_nodes.control.settings import UpSettings
+from reference_nodes.control.state import NodeState
+from reference_nodes.control.state_writer import StateWriter
 from reference_nodes.sessions import NoLeader
 
 BROKEN = "broken"

@@ -10,10 +10,10 @@ from collections.abc import Callable
 
 from dsdplab.simulator._placement._member import BROKEN, Member
 from dsdplab.simulator.violation import Violation
-from reference_nodes.control import _status
-from reference_nodes.control._events import ModelRequested, Source
-from reference_nodes.control._model_register import RECOVERED_STAMP, DesiredModel
-from reference_nodes.control._settings import DEFAULT_MODEL
+from reference_nodes.cluster.model_register import RECOVERED_STAMP, DesiredModel
+from reference_nodes.control import status
+from reference_nodes.control.events import ModelRequested, Source
+from reference_nodes.control.settings import DEFAULT_MODEL
 
 START_TIME = 1.8e9  # Unix time
 NIGHT_S = 8 * 3600.0
@@ -219,4 +219,4 @@ def _fault(member: Member, expected: str) -> str | None:
         return "cannot serve it"
     if member.unsaved:
         return "has not saved it"
-    return next((f"reports {code}" for code, problem in _status.problems(state).items() if problem), None)
+    return next((f"reports {code}" for code, problem in status.problems(state).items() if problem), None)

@@ -11,16 +11,16 @@ from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from dsdproto.roles._pool_stages import PoolFault
 from dsdproto.wire.messages import HeadReport, ModelName, ModelOffer, NodeReport, PeerReport, PoolFit
-from reference_nodes.control import _events as e
-from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._cluster_view import ALL, id_text
-from reference_nodes.control._reconciler import Reconciler
-from reference_nodes.control._saved_state import SavedState
-from reference_nodes.control._settings import UpSettings
-from reference_nodes.control._state import NodeState
-from reference_nodes.control.placement import ModelCapacity, Span
-from reference_nodes.control.placement._machines import LinkSpeed, PooledSpan
-from reference_nodes.network._peer_reports import Peer
+from reference_nodes.cluster.peer import Peer
+from reference_nodes.cluster.placement import ModelCapacity, Span
+from reference_nodes.cluster.placement.machines import LinkSpeed, PooledSpan
+from reference_nodes.cluster.view import ALL, id_text
+from reference_nodes.control import events as e
+from reference_nodes.control.assignment import RoleAssignment
+from reference_nodes.control.reconciler import Reconciler
+from reference_nodes.control.saved_state import SavedState
+from reference_nodes.control.settings import UpSettings
+from reference_nodes.control.state import NodeState
 
 LAYERS, ROW_BYTES, CONTEXT = 12, 16384, 8192
 GPU_US, CPU_US = 2000, 10_000

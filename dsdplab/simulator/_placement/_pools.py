@@ -13,12 +13,12 @@ from dsdplab.simulator._placement._pool_member import LAYERS, MAX_LOAD_S, Fault,
 from dsdplab.simulator.cluster import MODEL, node_id
 from dsdplab.simulator.violation import Violation
 from dsdproto.roles._pool_stages import PoolFault
-from reference_nodes.control import _status
-from reference_nodes.control._cluster_view import ALL
-from reference_nodes.control._pool_failures import BACKOFF_S
-from reference_nodes.control._pool_forming import TRIAL_TIMEOUT_S
-from reference_nodes.control.placement import GRACE, plan
-from reference_nodes.control.placement._machines import LinkSpeed, PooledSpan, pool_chain
+from reference_nodes.cluster.placement import GRACE, plan
+from reference_nodes.cluster.placement.machines import LinkSpeed, PooledSpan, pool_chain
+from reference_nodes.cluster.view import ALL
+from reference_nodes.control import status
+from reference_nodes.control.pool_failures import BACKOFF_S
+from reference_nodes.control.pool_forming import TRIAL_TIMEOUT_S
 
 ETHERNET, SLOW_LINK = LinkSpeed(0.0002, 1e9 / 8), LinkSpeed(0.02, 5e6 / 8)
 RESPONSE_S, RESTART_S = 3, 10
@@ -167,7 +167,7 @@ class PoolScenario:
         return any(each.running and each.head and each.head.complete for each in self.members)
 
     def _blames(self, observer: PoolMember, faulty: PoolMember) -> bool:
-        pool = _status.pool_status(observer.state, str) if observer.running else None
+        pool = status.pool_status(observer.state, str) if observer.running else None
         return pool is not None and [each["node"] for each in pool["failures"]] == [faulty.id]
 
     def _check_pause(self, limit_s: float) -> None:
@@ -185,7 +185,7 @@ class PoolScenario:
         if any(each != plans[0] for each in plans):
             raise Violation("flap", f"the machines have different plans: {plans}")
         for each in self.members:
-            pool = _status.pool_status(each.state, str)
+            pool = status.pool_status(each.state, str)
             if each.running and bool(pool and pool["ready"]) != self._is_pooled():
                 raise Violation("status", f"{each.name} says: {pool and pool['text']}")
 

@@ -20,18 +20,18 @@ from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from dsdproto.testmodel import LAYERS
 from dsdproto.wire.messages import NodeReport, PeerReport
-from reference_nodes.control import _events as e
-from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._cluster_view import ALL, id_text
-from reference_nodes.control._draft_results import DraftResults
-from reference_nodes.control._reconciler import Reconciler
-from reference_nodes.control._roles import HOLDING
-from reference_nodes.control._saved_state import SavedState
-from reference_nodes.control._settings import UpSettings
-from reference_nodes.control._state import NodeState
-from reference_nodes.control.placement import Machine, ModelCapacity, Span
-from reference_nodes.network._own_report import head_report
-from reference_nodes.network._peer_reports import Peer
+from reference_nodes.cluster.peer import Peer
+from reference_nodes.cluster.placement import Machine, ModelCapacity, Span
+from reference_nodes.cluster.view import ALL, id_text
+from reference_nodes.control import events as e
+from reference_nodes.control.assignment import RoleAssignment
+from reference_nodes.control.draft_results import DraftResults
+from reference_nodes.control.reconciler import Reconciler
+from reference_nodes.control.roles import HOLDING
+from reference_nodes.control.saved_state import SavedState
+from reference_nodes.control.settings import UpSettings
+from reference_nodes.control.state import NodeState
+from reference_nodes.network.own_report import head_report
 
 OBSERVE_S = 0.5
 """Maximum delay before a machine notices a change in its own node or a peer's report."""

@@ -13,7 +13,7 @@ from dsdproto._placement import authorized
 from dsdproto.registry import MAX_LAYERS, ModelState, Role
 from dsdproto.testmodel import LAYERS
 from dsdproto.wire import messages as m
-from reference_nodes.network._peer_reports import Peer
+from reference_nodes.cluster.peer import Peer
 
 ROLES = ((Role.DRAFTER,), (Role.CLIENT,), (Role.CLIENT, Role.DRAFTER), (Role.LEADER, Role.DRAFTER))
 """Excludes verifiers, stages and voters, whose reports legitimately affect placement."""

@@ -32,7 +32,7 @@ from dsdproto.roles.verifier import Verifier, VerifierConfig
 from dsdproto.roles.voter import Voter, VoterConfig
 from dsdproto.roles.work import VerifyWork
 from dsdproto.testmodel import LAYERS, TestModel
-from reference_nodes.control.placement import Span
+from reference_nodes.cluster.placement import Span
 
 ALL_LAYERS = (0, LAYERS)
 PEER_TIMEOUT_S = 4.0

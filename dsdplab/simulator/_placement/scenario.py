@@ -32,7 +32,7 @@ from dsdplab.simulator.violation import Violation
 from dsdproto.policy._layer_split import gaps
 from dsdproto.roles._pipeline_stages import COOLDOWN_S
 from dsdproto.testmodel import LAYERS
-from reference_nodes.control.placement import AGREE, GRACE, Machine, ModelCapacity, Span, copies, survival
+from reference_nodes.cluster.placement import AGREE, GRACE, Machine, ModelCapacity, Span, copies, survival
 
 PROPAGATION_S, RETRY_INTERVAL_S = 4 * OBSERVE_S, 1.0
 """Seconds for a report and its replies to propagate, and seconds between client retries."""

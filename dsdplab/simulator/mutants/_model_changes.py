@@ -14,18 +14,18 @@ from dataclasses import replace
 from typing import Any
 
 from dsdplab.simulator.mutants._injection import mutant
-from reference_nodes.control import _events as e
-from reference_nodes.control import _startup
-from reference_nodes.control._model_register import ModelRegister
-from reference_nodes.control._reconciler import Reconciler
-from reference_nodes.control._saved_state import SavedState
-from reference_nodes.control._state import NodeState
-from reference_nodes.control._state_writer import StateWriter
+from reference_nodes.cluster.model_register import ModelRegister
+from reference_nodes.control import events as e
+from reference_nodes.control import startup
+from reference_nodes.control.reconciler import Reconciler
+from reference_nodes.control.saved_state import SavedState
+from reference_nodes.control.state import NodeState
+from reference_nodes.control.state_writer import StateWriter
 
 Function = Callable[..., Any]
 
 
-@mutant("PL-8", (_startup, "_initial_register"), machines=True)
+@mutant("PL-8", (startup, "_initial_register"), machines=True)
 def default_creates_a_version(original: Function) -> Function:
     """A first machine without saved state takes its model for a user's choice."""
     # With no desired model saved, the startup model gets a current timestamp and overrides the user's real choice.

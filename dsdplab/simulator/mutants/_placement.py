@@ -11,37 +11,37 @@ from dataclasses import replace
 from typing import Any
 
 from dsdplab.simulator.mutants._injection import mutant
-from reference_nodes.control.placement import Change, Machine, ModelCapacity, PlacementController, Speed, _plan
+from reference_nodes.cluster.placement import Change, Machine, ModelCapacity, PlacementController, Speed, plan
 
 RULE = "healing"
 """The label for violations of self-healing. It replaces a clause id, since the protocol does not specify placement."""
 
 
-@mutant(RULE, (_plan, "fill"), machines=True)
+@mutant(RULE, (plan, "fill"), machines=True)
 def lost_layers_are_not_taken(original: Callable[..., Any]) -> Callable[..., None]:
     """The layers of a lost machine are reassigned only to a machine with memory for the whole model."""
     return lambda *_: None
 
 
-@mutant(RULE, (_plan, "_room"), machines=True)
+@mutant(RULE, (plan, "_room"), machines=True)
 def everybody_has_room(original: Callable[[Machine], ModelCapacity]) -> Callable[[Machine], ModelCapacity]:
     """Every machine is assumed to have memory for the whole model."""
     return lambda machine: replace(original(machine), whole=True)
 
 
-@mutant(RULE, (_plan, "MIN_QUORUM_MACHINES"), machines=True)
+@mutant(RULE, (plan, "MIN_QUORUM_MACHINES"), machines=True)
 def nobody_stands_by(original: int) -> int:
     """A cluster of three machines keeps only one copy of the model, and so has no standby."""
     return original + 1
 
 
-@mutant(RULE, (_plan, "answers"), machines=True)
+@mutant(RULE, (plan, "answers"), machines=True)
 def any_machine_may_die(original: Callable[..., bool]) -> Callable[..., bool]:
     """A response is assumed to survive the loss of the only machine that has the model."""
     return lambda *_: True  # Any set of machines appears to have all layers loaded.
 
 
-@mutant(RULE, (_plan, "_assign_for_speed"), machines=True)
+@mutant(RULE, (plan, "_assign_for_speed"), machines=True)
 def plan_forgets_who_has_the_model(original: Callable[..., Any]) -> Callable[..., Any]:
     """Copies are assigned to the highest-ranked machines, ignoring which have already loaded the model."""
 

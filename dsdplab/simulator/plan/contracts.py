@@ -94,7 +94,7 @@ STRIDE = 17
 def text_contracts(scenario: Scenario, target: Live) -> TextContracts:
     """Return the contracts for a scenario with live devices. Raises ScenarioError for an unusable prompt file."""
     from reference_nodes.errors import UsageError
-    from reference_nodes.text._default_prompts import questions
+    from reference_nodes.text.default_prompts import questions
     from reference_nodes.text.prompt_files import Prompt, read_prompts
     from reference_nodes.text.vocabulary import Vocabulary
 

@@ -91,7 +91,7 @@ def split_layers(wishes: DeploymentSpec) -> tuple[tuple[str, int, int], ...]:
     Returns (node, first layer, end layer exclusive) for each pipeline stage.
     Each machine gets the layers that ``dsdp up`` would choose if the machines were started in this order.
     """
-    from reference_nodes.control._layer_assignment import choose
+    from reference_nodes.control.layer_assignment import choose
 
     layer_gb = wishes.model.memory / wishes.model.layers
     nodes = [

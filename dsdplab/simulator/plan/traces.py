@@ -17,7 +17,7 @@ from dsdplab.simulator.plan._columns import DATE_FORMAT_HINT, BadCell, counts, t
 from dsdplab.simulator.plan.schema import ScenarioError
 from dsdpmodels.disk import from_json
 from dsdpmodels.files._text import TextError, read_text
-from reference_nodes._local import text_files
+from reference_nodes.local import text_files
 
 FIELDS = ("arrival_ms", "prompt_tokens", "target_tokens")
 """The fields of each line in DSDP's format."""

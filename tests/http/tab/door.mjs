@@ -2,7 +2,7 @@
 //   dsdp-conformance run --exec 'node tests/http/tab/door.mjs' --role drafter --case 'drafter/*'
 
 import { createInterface } from "node:readline";
-import { Code, Refusal } from "../../../reference_nodes/http/page/draft-refusal.js";
+import { Code, Refusal } from "../../../reference_nodes/http/webui/page/draft-refusal.js";
 import { startNode } from "./live.mjs";
 import { NoAnswer, Unsupported, decoders, encodeMessage, forJson, functions } from "./static.mjs";
 

@@ -4,7 +4,7 @@
 import { X509Certificate, createHash } from "node:crypto";
 import { once } from "node:events";
 import tls from "node:tls";
-import { DraftNode } from "../../../reference_nodes/http/page/draft-link.js";
+import { DraftNode } from "../../../reference_nodes/http/webui/page/draft-link.js";
 import { TM1 } from "./tm1.mjs";
 
 const ALPN = "dsdp/1";

@@ -2,7 +2,7 @@
 // takes. The answer is a line with the time, and all that the node has done since the last one.
 
 import { createInterface } from "node:readline";
-import { DraftNode } from "../../../reference_nodes/http/page/draft-link.js";
+import { DraftNode } from "../../../reference_nodes/http/webui/page/draft-link.js";
 import { TM1 } from "./tm1.mjs";
 
 let [now, events, calls] = [0, [], []];

@@ -1,14 +1,14 @@
 // The suite's static questions, put to the page's own modules. This file only turns JSON into their values and back.
 
-import { Acceptance } from "../../../reference_nodes/http/page/draft-acceptance.js";
-import { equal } from "../../../reference_nodes/http/page/draft-bytes.js";
-import { decode, decodeMap, encode } from "../../../reference_nodes/http/page/draft-cbor.js";
-import { extend, sha256 } from "../../../reference_nodes/http/page/draft-digest.js";
-import { FrameReader, encodeFrame } from "../../../reference_nodes/http/page/draft-frames.js";
-import { Contract, MAX_NODES, MESSAGES, NAME_OF_TYPE, SHORT_DIGEST_BYTES } from "../../../reference_nodes/http/page/draft-messages.js";
-import { gumbel, log2, philox, weight, wordOf } from "../../../reference_nodes/http/page/draft-noise.js";
-import { adjusted, costOf, scored } from "../../../reference_nodes/http/page/draft-sampling.js";
-import { Session } from "../../../reference_nodes/http/page/draft-session.js";
+import { Acceptance } from "../../../reference_nodes/http/webui/page/draft-acceptance.js";
+import { equal } from "../../../reference_nodes/http/webui/page/draft-bytes.js";
+import { decode, decodeMap, encode } from "../../../reference_nodes/http/webui/page/draft-cbor.js";
+import { extend, sha256 } from "../../../reference_nodes/http/webui/page/draft-digest.js";
+import { FrameReader, encodeFrame } from "../../../reference_nodes/http/webui/page/draft-frames.js";
+import { Contract, MAX_NODES, MESSAGES, NAME_OF_TYPE, SHORT_DIGEST_BYTES } from "../../../reference_nodes/http/webui/page/draft-messages.js";
+import { gumbel, log2, philox, weight, wordOf } from "../../../reference_nodes/http/webui/page/draft-noise.js";
+import { adjusted, costOf, scored } from "../../../reference_nodes/http/webui/page/draft-sampling.js";
+import { Session } from "../../../reference_nodes/http/webui/page/draft-session.js";
 
 export class Unsupported extends Error {}
 export class NoAnswer extends Error {}

@@ -2,7 +2,7 @@
 // and unlike one it throws where they do not hold that text.
 
 import { createHash } from "node:crypto";
-import { wordOf } from "../../../reference_nodes/http/page/draft-noise.js";
+import { wordOf } from "../../../reference_nodes/http/webui/page/draft-noise.js";
 
 const EMPTY = 0x243f6a8885a308d3n;
 const [TARGET_ROWS, DRAFTER_ROWS] = [16, 17];

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from reference_nodes._display.overview import Overview
 from reference_nodes.cli.status_command import _summary
+from reference_nodes.display.overview import Overview
 
 
 def overview_text(nodes: list[dict[str, Any]]) -> str:

@@ -17,8 +17,6 @@ import trio
 from dsdproto.registry import Finish, Role
 from dsdproto.wire.messages import DrafterEntry, Stats
 from dsdpsystem._install import install_command
-from reference_nodes._display.progress import Progress, print_if_quiet, say
-from reference_nodes._local.terminal_output import begin_log
 from reference_nodes.cli import local, options
 from reference_nodes.cli.local import Wire, cores_each, draft_names, members_for, usual_drafters
 from reference_nodes.cli.main import COMMANDS, main, make_parser, show_anything
@@ -26,9 +24,11 @@ from reference_nodes.cli.options import sampling_of
 from reference_nodes.cli.output import RESET, Painter, colours_wanted, figures, table
 from reference_nodes.cli.packages import missing_text
 from reference_nodes.cli.processes import tail
+from reference_nodes.display.progress import Progress, print_if_quiet, say
 from reference_nodes.errors import UsageError
-from reference_nodes.text._session_stats import Generation, drafter_list, summary
+from reference_nodes.local.terminal_output import begin_log
 from reference_nodes.text.prompt_files import Prompt, read_prompts
+from reference_nodes.text.response.session_stats import Generation, drafter_list, summary
 from reference_nodes.text.vocabulary import Vocabulary
 
 TEST_MODEL = "tm-1:v=512,s=7"
@@ -436,7 +436,7 @@ def test_messages_and_logs_start_below_a_progress_bar(monkeypatch):
 
 def test_long_stage_logs_periodic_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [1000.0]
-    monkeypatch.setattr("reference_nodes._display.progress.time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr("reference_nodes.display.progress.time", SimpleNamespace(monotonic=lambda: now[0]))
     log = io.StringIO()
     progress = Progress(stream=log)
     for step in range(41):
@@ -451,7 +451,7 @@ def test_periodic_logs_do_not_interrupt_a_progress_bar(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     now = [1000.0]
-    monkeypatch.setattr("reference_nodes._display.progress.time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr("reference_nodes.display.progress.time", SimpleNamespace(monotonic=lambda: now[0]))
     progress = Progress(stream=io.StringIO())
     for seconds in (1, 9, 11):
         progress("downloading", 1, 2)

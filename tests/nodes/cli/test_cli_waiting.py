@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 from dsdproto.roles.client import Waiting
-from reference_nodes.text._wait_status import CLEAR, WaitingLine
+from reference_nodes.text.response.wait_status import CLEAR, WaitingLine
 
 
 class Terminal(io.StringIO):
@@ -48,7 +48,7 @@ SCRIPT = """
 import logging
 from dsdproto.roles.client import Waiting
 from reference_nodes.cli.output import WholeAnswer, say
-from reference_nodes.text._wait_status import WaitingLine
+from reference_nodes.text.response.wait_status import WaitingLine
 
 line = WaitingLine()
 line(Waiting(2, 0, 0))

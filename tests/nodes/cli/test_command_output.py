@@ -18,19 +18,19 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.roles.client import Interrupted
 from dsdproto.roles.leader import LeaderConfig
 from dsdproto.wire.messages import DrafterEntry
-from reference_nodes._display.overview import JOINING, Overview
-from reference_nodes._display.status_view import StatusView, names_in
 from reference_nodes.cli import chat_command
-from reference_nodes.cli._details import with_details
-from reference_nodes.cli._response_display import document, summary_text
+from reference_nodes.cli.details import with_details
 from reference_nodes.cli.main import main
 from reference_nodes.cli.output import Painter
+from reference_nodes.cli.response_display import document, summary_text
 from reference_nodes.client import open_session
-from reference_nodes.control.placement import GRACE, ModelCapacity
-from reference_nodes.network._known_addresses import KnownAddresses, save_known
+from reference_nodes.cluster.placement import GRACE, ModelCapacity
+from reference_nodes.cluster.status_view import StatusView, names_in
+from reference_nodes.display.overview import JOINING, Overview
+from reference_nodes.network.known_addresses import KnownAddresses, save_known
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
-from reference_nodes.text._session_stats import Generation, Stall
+from reference_nodes.text.response.session_stats import Generation, Stall
 from reference_nodes.trust import create_identity
 from reference_nodes.trust.certificates import utc_now
 from reference_nodes.trust.members import Member, remember

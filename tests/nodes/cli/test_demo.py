@@ -21,7 +21,7 @@ from reference_nodes.cli.local import Member, members_for, open_local
 from reference_nodes.cli.main import main
 from reference_nodes.cli.network import loopback_fault
 from reference_nodes.cli.processes import ChildFailed
-from reference_nodes.text.generation import generate
+from reference_nodes.text.response.generation import generate
 from tests.support.live_nodes import TARGET, contract, drafter, target_only
 from tests.support.processes import DSDP, spawn
 
@@ -110,7 +110,7 @@ def test_the_demo_finds_its_nodes_and_gives_the_same_text(dsdp: Start) -> None:
 @pytest.mark.parametrize(("promised", "status"), [(True, 1), (False, 0)])
 def test_different_text_is_an_error_only_if_identical_text_is_promised(monkeypatch, capsys, promised, status):
     monkeypatch.setattr("reference_nodes.cli.demo.Measured.identical", False)
-    monkeypatch.setattr("reference_nodes.text._session_stats.Generation.bit_identical", promised)
+    monkeypatch.setattr("reference_nodes.text.response.session_stats.Generation.bit_identical", promised)
     assert main(["demo", "--model", TARGET, "--max-tokens", "8", "--repeat", "1", "--no-mdns", "--json"]) == status
     assert json.loads(capsys.readouterr().out)["identical"] is False
 

@@ -10,23 +10,23 @@ from dsdproto.identity import node_id_text
 from dsdproto.registry import Feature, Role
 from dsdproto.roles.verifier._prefix_cache import saving
 from reference_nodes import assembly
-from reference_nodes._disk_cache import files, store
-from reference_nodes._display.overview import _disk_cache
-from reference_nodes._display.status_view import StatusView
-from reference_nodes.cli import _cache_peers, cache_command, leave_command
-from reference_nodes.cli._cache_option import cache_settings
-from reference_nodes.cli._engine_report import loaded_rows
+from reference_nodes.cli import cache_command, cache_peers, leave_command
 from reference_nodes.cli.asking import open_asker
+from reference_nodes.cli.cache_option import cache_settings
+from reference_nodes.cli.engine_report import loaded_rows
 from reference_nodes.cli.main import main, make_parser
-from reference_nodes.control._cache_consent import with_owner_caching
-from reference_nodes.http.requests import read_chat
-from reference_nodes.network._known_addresses import KnownAddresses, save_known
+from reference_nodes.cluster.status_view import StatusView
+from reference_nodes.control.cache_consent import with_owner_caching
+from reference_nodes.disk_cache import files, store
+from reference_nodes.display.overview import _disk_cache
+from reference_nodes.http.completion.request import read_chat
+from reference_nodes.network.known_addresses import KnownAddresses, save_known
 from reference_nodes.node import open_node
 from reference_nodes.status import status_document
-from reference_nodes.text._branches import branch_points
-from reference_nodes.text._prompt import prompt_of
-from reference_nodes.text._response import open_answer
-from reference_nodes.text.catalogue import Target
+from reference_nodes.text.models.catalogue import Target
+from reference_nodes.text.prompt.branches import branch_points
+from reference_nodes.text.prompt.build import prompt_of
+from reference_nodes.text.response.stream import open_answer
 from reference_nodes.text.vocabulary import Vocabulary
 from reference_nodes.trust import TrustError
 from reference_nodes.trust.authority import issue
@@ -165,7 +165,7 @@ async def test_clear_names_older_and_stopped_machines(testbed, capsys, monkeypat
     async with open_node(testbed.config(Role.VERIFIER)) as node:
         status, machine = await clear(testbed, f"127.0.0.1:{node.port}", capsys)
     assert (status, machine["machine"]) == (1, "node1") and "version" in machine["error"]
-    monkeypatch.setattr(_cache_peers, "known_members", lambda _: {"its id": "desktop"})
+    monkeypatch.setattr(cache_peers, "known_members", lambda _: {"its id": "desktop"})
     args = make_parser(["cache"]).parse_args(["cache", "clear", "--no-mdns", "--home", str(testbed.home / "laptop")])
     assert await trio.to_thread.run_sync(cache_command.run, args) == 1
     assert "not cleared on desktop" in capsys.readouterr().out

@@ -2,8 +2,8 @@
 
 import shlex
 
-from reference_nodes.cli._dropped_images import find_images, with_dropped_images
-from reference_nodes.text._images import content_of, replace_images
+from reference_nodes.cli.dropped_images import find_images, with_dropped_images
+from reference_nodes.text.image_input import content_of, replace_images
 
 
 def test_spellings_of_a_dropped_path(tmp_path):

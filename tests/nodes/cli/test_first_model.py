@@ -11,7 +11,7 @@ import pytest
 
 from dsdplab.bench.chromium import Browser, find_chromium
 from dsdpmodels.files._model_name import ModelName
-from reference_nodes.control._suggestions import MODELS, TOOLS
+from reference_nodes.control.suggestions import MODELS, TOOLS
 from tests.lan.terminals import Terminal
 from tests.support.guest_page import BrowserUser
 from tests.support.hub_server import Answer, serve_hub

@@ -10,12 +10,12 @@ import sys
 
 import pytest
 
-from reference_nodes._local.pid_file import hold_pid_file
-from reference_nodes.cli._agents import AGENTS, Connection
-from reference_nodes.cli._url_files import stored_admin_url
+from reference_nodes.cli.agents import AGENTS, Connection
 from reference_nodes.cli.main import main
-from reference_nodes.control._options import FILE
-from reference_nodes.http import _generation
+from reference_nodes.cli.url_files import stored_admin_url
+from reference_nodes.control.options import FILE
+from reference_nodes.http.completion import endpoint
+from reference_nodes.local.pid_file import hold_pid_file
 from reference_nodes.paths import node_dir
 from tests.support.http_node import run_http_node, write_tool_model
 
@@ -180,7 +180,7 @@ def test_errors_name_the_remedy(tmp_path, capfd, monkeypatch):
     assert "@qwen-code/qwen-code" in error_of("qwen")
     assert "dsdp up" in error_of("claude", "--name", "other")
     assert "parrot" in error_of("claude", "--model", "absent")
-    monkeypatch.setattr(_generation, "QUIET_SECONDS", 0)  # The error then follows keep-alives.
+    monkeypatch.setattr(endpoint, "QUIET_SECONDS", 0)  # The error then follows keep-alives.
     assert "parrot" in error_of("claude", "--model", "absent")
     monkeypatch.delenv("DSDP_API_KEY")
     assert "DSDP_API_KEY" in error_of("claude")

@@ -10,8 +10,8 @@ import trio
 
 from dsdproto.identity import short_node_id
 from dsdproto.registry import Role
-from reference_nodes._display.names import learn_name, machine_name
 from reference_nodes.config import NodeConfig
+from reference_nodes.display.names import learn_name, machine_name
 from reference_nodes.node import Node, open_node
 from reference_nodes.status import status_document
 from reference_nodes.trust import create_identity
@@ -61,7 +61,7 @@ async def test_duplicate_names_are_disambiguated(testbed: LiveCluster) -> None:
 @in_trio
 async def test_the_first_machine_is_asked_for_its_name(testbed: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "kitchen.local")
-    monkeypatch.setattr("reference_nodes._display.names.STATUS_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("reference_nodes.display.names.STATUS_TIMEOUT_S", 60.0)
     async with (
         open_node(named_config(testbed, "default", Role.LEADER)) as leader,
         open_node(named_config(testbed, "two", Role.VERIFIER, leader)) as other,

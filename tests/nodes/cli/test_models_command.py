@@ -11,8 +11,8 @@ import pytest
 from dsdpmodels.files.models_store import ModelError, locate, locate_text
 from dsdpmodels.files.tokens import Text, vocabulary_of
 from reference_nodes.cli.main import main
-from reference_nodes.control._draft_results import DraftResults
-from reference_nodes.control._saved_state import SavedState, save_state
+from reference_nodes.control.draft_results import DraftResults
+from reference_nodes.control.saved_state import SavedState, save_state
 from tests.support.hub_server import allow_only, serve_hub
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder, write_tokenizer

@@ -14,11 +14,11 @@ from dsdpmodels.files.models_store import locate
 from dsdproto.commit.records import Forgotten, Founded
 from dsdproto.registry import Role
 from dsdproto.wire.codec import encode_payload
-from reference_nodes._local.pid_file import hold_pid_file
 from reference_nodes.cli.main import main
 from reference_nodes.http import HttpOptions, serve_http
+from reference_nodes.local.pid_file import hold_pid_file
 from reference_nodes.node import open_node
-from reference_nodes.text._image_encoding import image_pool
+from reference_nodes.text.images.encoding import image_pool
 from reference_nodes.trust import begin
 from reference_nodes.votes.store import open_votes
 from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio

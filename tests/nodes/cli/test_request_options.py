@@ -21,7 +21,8 @@ from dsdproto.wire.messages import Open, Sampling
 from reference_nodes.cli.main import main, make_parser
 from reference_nodes.client import make_contract
 from reference_nodes.node import open_node
-from reference_nodes.text import _response, _voters
+from reference_nodes.text.response import stream
+from reference_nodes.text.response import voters as _voters
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio, target_only, vocabulary
 
@@ -78,10 +79,10 @@ Serve = Callable[..., Any]
 def open_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Serve:
     """A context manager factory that runs a cluster, and records the requests at its leaders and the client."""
     testbed, opens, sessions = LiveCluster.create(tmp_path), list[Open](), list[dict[str, Any]]()
-    leader_open, client_open = opening.open_session, _response.open_session
+    leader_open, client_open = opening.open_session, stream.open_session
     monkeypatch.setattr(opening, "open_session", lambda *all: (opens.append(all[2]), leader_open(*all))[1])
     monkeypatch.setattr(
-        _response, "open_session", lambda *all, **more: (sessions.append(more), client_open(*all, **more))[1]
+        stream, "open_session", lambda *all, **more: (sessions.append(more), client_open(*all, **more))[1]
     )
     monkeypatch.setattr(sys, "stdin", sys.stdin)
 

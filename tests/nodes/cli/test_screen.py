@@ -16,11 +16,11 @@ from pathlib import Path
 import pytest
 
 from dsdproto.roles.client import Waiting
-from reference_nodes._display.progress import say
-from reference_nodes.cli._response_display import report_stall
 from reference_nodes.cli.output import WholeAnswer
-from reference_nodes.text._session_stats import Stall
-from reference_nodes.text._wait_status import WaitingLine
+from reference_nodes.cli.response_display import report_stall
+from reference_nodes.display.progress import say
+from reference_nodes.text.response.session_stats import Stall
+from reference_nodes.text.response.wait_status import WaitingLine
 from tests.nodes.cli.chat_commands import ROWS, open_terminal
 from tests.support.processes import spawn
 

@@ -12,10 +12,10 @@ import pytest
 import trio
 
 from dsdproto.registry import Role
-from reference_nodes.cli._service_cache import service_cache
 from reference_nodes.cli.main import main, make_parser
 from reference_nodes.cli.options import resolve_name
 from reference_nodes.cli.serve_command import tell_ready
+from reference_nodes.cli.service_cache import service_cache
 from reference_nodes.cli.serving import serve
 from reference_nodes.http import HttpOptions
 from reference_nodes.node import NodeConfig

@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reference_nodes.cli import run_command
-from reference_nodes.cli._word_wrap import WordWrapper
 from reference_nodes.cli.main import main
-from reference_nodes.network._known_addresses import KnownAddresses, save_known
+from reference_nodes.cli.word_wrap import WordWrapper
+from reference_nodes.network.known_addresses import KnownAddresses, save_known
 from tests.nodes.cli.chat_commands import MAX_TOKENS, dsdp, expected_text, open_terminal
 from tests.nodes.cli.chat_commands import address as address
 from tests.support.live_nodes import LiveCluster

@@ -18,13 +18,13 @@ from dsdpmodels.base import ModelError
 from dsdproto.errors import NodeError
 from dsdproto.registry import Role
 from reference_nodes import trust
-from reference_nodes._local.pid_file import hold_pid_file
 from reference_nodes.cli import up_command
-from reference_nodes.cli._up_options import savable_options
 from reference_nodes.cli.main import main, make_parser
-from reference_nodes.control._membership import enter
-from reference_nodes.control._options import FILE, change_options
+from reference_nodes.cli.up_options import savable_options
+from reference_nodes.control.membership import enter
+from reference_nodes.control.options import FILE, change_options
 from reference_nodes.errors import UsageError
+from reference_nodes.local.pid_file import hold_pid_file
 from reference_nodes.paths import cluster_dir, node_dir
 from tests.nodes.trust.join_offers import open_join_offer
 from tests.support.live_nodes import in_trio

@@ -5,15 +5,15 @@ import socket
 import pytest
 
 from dsdproto.registry import Role
-from reference_nodes._local.pid_file import NAMESPACE_FILE, NodeNotLocal, hold_pid_file
-from reference_nodes.cli import _up_start, up_command
-from reference_nodes.cli._limit_options import with_limits
-from reference_nodes.cli._up_siblings import mark
+from reference_nodes.cli import up_command, up_start
+from reference_nodes.cli.limit_options import with_limits
 from reference_nodes.cli.main import make_parser
 from reference_nodes.cli.options import resolve_name
+from reference_nodes.cli.up_siblings import mark
 from reference_nodes.config import NodeConfig
-from reference_nodes.control._options import change_options, read_options
+from reference_nodes.control.options import change_options, read_options
 from reference_nodes.joining.join import join
+from reference_nodes.local.pid_file import NAMESPACE_FILE, NodeNotLocal, hold_pid_file
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, AlreadyThere, default_node, node_dir
 from reference_nodes.trust import begin, create_identity, load_identity
 from tests.nodes.trust.join_offers import open_join_offer
@@ -85,7 +85,7 @@ async def test_join_from_a_shared_home_is_refused_before_the_token_is_used(clust
 def test_up_in_a_shared_home_names_the_node_after_its_host(cluster, tmp_path, monkeypatch):
     move_to_another_host(tmp_path, monkeypatch)
     with pytest.raises(NodeNotLocal, match="join token"):
-        _up_start._is_running(node_dir(tmp_path))
+        up_start._is_running(node_dir(tmp_path))
     args = parse("up", "TOKEN")
     assert args.name == "two"
     create_identity(cluster, tmp_path, args.name)
@@ -97,8 +97,8 @@ def test_up_in_a_shared_home_names_the_node_after_its_host(cluster, tmp_path, mo
 
 @pytest.mark.parametrize(("words", "first"), [((), False), (("--model", "tm-1:s=2"), True)])
 def test_second_node_follows_the_cluster_unless_it_gets_its_own_model(cluster, monkeypatch, words, first):
-    assert _up_start.settings_of(started_with(monkeypatch, "--name", "second", *words)).first == first
-    assert _up_start.settings_of(started_with(monkeypatch)).first
+    assert up_start.settings_of(started_with(monkeypatch, "--name", "second", *words)).first == first
+    assert up_start.settings_of(started_with(monkeypatch)).first
 
 
 def test_second_node_gets_and_saves_other_ports(cluster, tmp_path, monkeypatch):

@@ -7,7 +7,7 @@ import pytest
 
 from dsdpmodels._vision import ImageError
 from reference_nodes.cli.main import main
-from reference_nodes.runtime import _job_runner
+from reference_nodes.runtime import job_runner
 from tests.support.mock_encoder import MockEncoder
 
 
@@ -20,8 +20,8 @@ if __name__ == "__main__":
     patch = pytest.MonkeyPatch()
     MockEncoder(patch)
     if not has_encoder:
-        patch.setattr("reference_nodes.text._image_pool.open_encoder", no_encoder)
+        patch.setattr("reference_nodes.text.images.pool.open_encoder", no_encoder)
     patch.setattr("dsdpmodels._engine_selection.is_installed", lambda name: has_encoder or name == "own")
-    run_job = _job_runner.run_job
-    patch.setattr(_job_runner, "run_job", lambda *args: time.sleep(0.03) or run_job(*args))
+    run_job = job_runner.run_job
+    patch.setattr(job_runner, "run_job", lambda *args: time.sleep(0.03) or run_job(*args))
     sys.exit(main())

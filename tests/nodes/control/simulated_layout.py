@@ -22,14 +22,16 @@ from dsdpmodels.files.models_store import locate
 from dsdproto.registry import Role
 from reference_nodes import assembly
 from reference_nodes.cli.main import make_parser
-from reference_nodes.control import _controller, _initial_roles, _probing, _runner
-from reference_nodes.control._addresses import maintain_addresses
-from reference_nodes.control._assignment import Costs
-from reference_nodes.control._controller import Controller, with_assignment
-from reference_nodes.control._events import Source
-from reference_nodes.control._initial_roles import Preparation
-from reference_nodes.control._settings import UpSettings
-from reference_nodes.control.placement import ModelCapacity
+from reference_nodes.cluster.placement import ModelCapacity
+from reference_nodes.control import controller as _controller
+from reference_nodes.control import initial_roles, probing
+from reference_nodes.control import runner as _runner
+from reference_nodes.control.addresses import maintain_addresses
+from reference_nodes.control.assignment import Costs
+from reference_nodes.control.controller import Controller, with_assignment
+from reference_nodes.control.events import Source
+from reference_nodes.control.initial_roles import Preparation
+from reference_nodes.control.settings import UpSettings
 from reference_nodes.draft_models import DraftCost, Forward
 from reference_nodes.network import tls
 from reference_nodes.network.tls_stream import TlsStream
@@ -207,13 +209,13 @@ class SimulatedLayout:
         patch(tls, "_reach", reach_on_a_shared_network)
         patch(TlsStream, "receive_some", receive_unless_silent)
         patch(_runner.Runner, "forward_times", forward_times)
-        patch(_probing, "combine_costs", lambda there, here, *_: Costs(0.1, here.seconds, 0.1, DRAFT_COSTS))
-        patch(_probing, "survey", lambda *_, **__: [])
-        patch(_initial_roles, "source_at", lambda location: Source(location, location, self._weights))
-        patch(_initial_roles, "ensure_model", self._download)
-        patch(_initial_roles, "fetch_model_or_layers", self._fetch_what_fits)
-        patch(_initial_roles, "assign_missing_layers", lambda *_: None)  # Placement assigns them instead.
-        patch(_initial_roles, "add_standby_layers", lambda assignment, *_: assignment)
+        patch(probing, "combine_costs", lambda there, here, *_: Costs(0.1, here.seconds, 0.1, DRAFT_COSTS))
+        patch(probing, "survey", lambda *_, **__: [])
+        patch(initial_roles, "source_at", lambda location: Source(location, location, self._weights))
+        patch(initial_roles, "ensure_model", self._download)
+        patch(initial_roles, "fetch_model_or_layers", self._fetch_what_fits)
+        patch(initial_roles, "assign_missing_layers", lambda *_: None)  # Placement assigns them instead.
+        patch(initial_roles, "add_standby_layers", lambda assignment, *_: assignment)
         patch(_runner, "weights_at", lambda location: self._weights)
         patch(_runner, "room_for", self._room_for)
         patch(_runner, "is_obtainable", self._is_obtainable)
@@ -221,8 +223,8 @@ class SimulatedLayout:
         patch(_controller, "may_share", lambda *_: True)
         patch(_controller, "on_disk", lambda: {TARGET: TARGET} if self._is_here(TARGET) else {})
         for modules, name, mock in (
-            ((_initial_roles, _probing), "forward_here", self._forward),
-            ((_initial_roles, _runner), "find_on_peers", self._find),
+            ((initial_roles, probing), "forward_here", self._forward),
+            ((initial_roles, _runner), "find_on_peers", self._find),
             ((_controller, _runner), "is_here", self._is_here),
             ((assembly, _runner), "load_verifier", self._load),
         ):

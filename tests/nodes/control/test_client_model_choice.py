@@ -9,13 +9,13 @@ import trio
 
 from dsdproto.registry import ErrorCode, Role
 from reference_nodes.cli.leader import _with_model
-from reference_nodes.control._probing import _leader_and_model
-from reference_nodes.control.placement import AGREE, ModelCapacity
+from reference_nodes.cluster.placement import AGREE, ModelCapacity
+from reference_nodes.control.probing import _leader_and_model
 from reference_nodes.node import open_node
+from reference_nodes.request_error import RequestError
 from reference_nodes.sessions import SessionFailed
-from reference_nodes.text._on_demand import chosen_model
-from reference_nodes.text.catalogue import Catalogue
-from reference_nodes.text.errors import RequestError
+from reference_nodes.text.models.catalogue import Catalogue
+from reference_nodes.text.models.on_demand import chosen_model
 from tests.nodes.control.up_cluster import in_swarm
 from tests.support.live_nodes import TARGET
 

@@ -9,17 +9,17 @@ import trio
 
 from dsdproto.effects import Computed
 from dsdproto.registry import ErrorCode, Role
-from reference_nodes._recovery import MAX_RECONNECTS
-from reference_nodes.control.placement import AGREE, GRACE, ModelCapacity
-from reference_nodes.http.requests import read_completion
+from reference_nodes.cluster.placement import AGREE, GRACE, ModelCapacity
+from reference_nodes.http.completion.request import read_completion
 from reference_nodes.network import tls
 from reference_nodes.network.tls_stream import TlsStream
 from reference_nodes.node import open_node
+from reference_nodes.recovery.loop import MAX_RECONNECTS
 from reference_nodes.sessions import SessionFailed
-from reference_nodes.text._reload import find_leader
-from reference_nodes.text._response import open_answer
-from reference_nodes.text._session_stream import TextDelta
-from reference_nodes.text.catalogue import Catalogue
+from reference_nodes.text.models.catalogue import Catalogue
+from reference_nodes.text.models.reload import find_leader
+from reference_nodes.text.response.session_stream import TextDelta
+from reference_nodes.text.response.stream import open_answer
 from tests.nodes.control.up_cluster import CLOCK_STEP_S, in_swarm, slow_down
 from tests.support.live_nodes import TARGET, reset, target_only
 
@@ -76,8 +76,8 @@ async def longest_stall(node, model=TARGET, fault=lambda: None):
 @pytest.mark.parametrize("when", ["during", "just before", "earlier"])
 @pytest.mark.parametrize("replacement", ["standby", "download", "second model"])
 def test_request_survives_a_sleeping_machine(run, asleep, monkeypatch, replacement, when, asker):
-    monkeypatch.setattr("reference_nodes.control._runner.is_here", lambda _: replacement != "download")
-    monkeypatch.setattr("reference_nodes.control._runner.Runner._fetch", lambda *_: trio.sleep(0))
+    monkeypatch.setattr("reference_nodes.control.runner.is_here", lambda _: replacement != "download")
+    monkeypatch.setattr("reference_nodes.control.runner.Runner._fetch", lambda *_: trio.sleep(0))
     model = SECOND_MODEL if replacement == "second model" else TARGET
 
     async def scenario(swarm):
@@ -105,7 +105,7 @@ def test_request_survives_a_sleeping_machine(run, asleep, monkeypatch, replaceme
 
 @pytest.mark.slow
 def test_response_waits_for_lost_layers_to_load(run, asleep, monkeypatch):
-    monkeypatch.setattr("reference_nodes.control._runner.Runner._fetch", lambda *_: trio.sleep(60))
+    monkeypatch.setattr("reference_nodes.control.runner.Runner._fetch", lambda *_: trio.sleep(60))
 
     async def scenario(swarm):
         room = ModelCapacity(head=8, stage=8)
@@ -121,8 +121,8 @@ def test_response_waits_for_lost_layers_to_load(run, asleep, monkeypatch):
 
 @pytest.mark.slow
 def test_new_client_gets_a_leader_and_survives_its_shutdown(run, asleep, monkeypatch):
-    monkeypatch.setattr("reference_nodes.control._runner.is_here", lambda _: False)
-    monkeypatch.setattr("reference_nodes.control._runner.Runner._fetch", lambda *_: trio.sleep(0))
+    monkeypatch.setattr("reference_nodes.control.runner.is_here", lambda _: False)
+    monkeypatch.setattr("reference_nodes.control.runner.Runner._fetch", lambda *_: trio.sleep(0))
 
     async def scenario(swarm):
         one, two = await swarm.up(), await swarm.up()

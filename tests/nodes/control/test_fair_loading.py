@@ -6,11 +6,11 @@ from math import inf
 import pytest
 import trio
 
-from reference_nodes.control import _targets
-from reference_nodes.control.placement import ModelCapacity
-from reference_nodes.network import _keep_alive
-from reference_nodes.text._on_demand import expiries, not_draining, unload
-from reference_nodes.text.catalogue import Catalogue
+from reference_nodes.cluster.placement import ModelCapacity
+from reference_nodes.control import targets
+from reference_nodes.network import keep_alive
+from reference_nodes.text.models.catalogue import Catalogue
+from reference_nodes.text.models.on_demand import expiries, not_draining, unload
 from tests.nodes.control.up_cluster import in_swarm
 from tests.support.live_nodes import TARGET
 
@@ -22,7 +22,7 @@ SOURCES = {name: name for name in (TARGET, SECOND_MODEL, THIRD_MODEL)}
 
 @in_swarm
 async def test_busy_models_take_turns_in_one_slot(swarm, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(_targets, "MAX_TARGETS", 1)
+    monkeypatch.setattr(targets, "MAX_TARGETS", 1)
     one = await swarm.up(sources=SOURCES)
     catalogue = Catalogue(one.node)
     turns = []
@@ -46,7 +46,7 @@ async def test_busy_models_take_turns_in_one_slot(swarm, monkeypatch: pytest.Mon
 
 @in_swarm
 async def test_abandoned_request_evicts_nothing(swarm, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(_targets, "MAX_TARGETS", 1)
+    monkeypatch.setattr(targets, "MAX_TARGETS", 1)
     one = await swarm.up(sources=SOURCES)
     verifier = one.models.verifiers[TARGET]
     await trio.sleep(1)
@@ -55,15 +55,15 @@ async def test_abandoned_request_evicts_nothing(swarm, monkeypatch: pytest.Monke
         nursery.start_soon(Catalogue(one.node).find, SECOND_MODEL)
         await swarm.until(lambda: one.state.loading, 2)
         nursery.cancel_scope.cancel()
-    await trio.sleep(3 * _targets.EVICTION_DELAY_S)
+    await trio.sleep(3 * targets.EVICTION_DELAY_S)
     assert one.models.verifiers[TARGET] is verifier
     assert not_draining(one.node, one.serves) == {TARGET}
 
 
 @in_swarm
 async def test_keep_alive_reaches_the_machine_with_the_model(swarm, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(_targets, "IDLE_UNLOAD_S", 10.0)
-    monkeypatch.setattr(_keep_alive, "IDLE_UNLOAD_S", 10.0)
+    monkeypatch.setattr(targets, "IDLE_UNLOAD_S", 10.0)
+    monkeypatch.setattr(keep_alive, "IDLE_UNLOAD_S", 10.0)
     one = await swarm.up(sources=SOURCES)
     two = await swarm.up(room=ModelCapacity())  # It has no memory for the default model.
     await trio.sleep(3)

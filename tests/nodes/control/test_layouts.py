@@ -8,15 +8,15 @@ import pytest
 import trio
 
 from dsdproto.identity import node_id_text
-from reference_nodes._display.overview import Overview
-from reference_nodes.control._availability import Cause
-from reference_nodes.control.placement import AGREE, GRACE
-from reference_nodes.http.requests import read_completion
+from reference_nodes.cluster.availability import Cause
+from reference_nodes.cluster.placement import AGREE, GRACE
+from reference_nodes.display.overview import Overview
+from reference_nodes.http.completion.request import read_completion
+from reference_nodes.request_error import RequestError
 from reference_nodes.sessions import NoLeader, SessionFailed
 from reference_nodes.status import status_document
-from reference_nodes.text._response import open_answer
-from reference_nodes.text.catalogue import Catalogue
-from reference_nodes.text.errors import RequestError
+from reference_nodes.text.models.catalogue import Catalogue
+from reference_nodes.text.response.stream import open_answer
 from tests.nodes.control.layouts import LONG_CONTEXT, SHORT_CONTEXT, Layout, NodeSpec, commands_in, draw_layout
 from tests.nodes.control.simulated_layout import TOKENS_OF, SimulatedLayout, current
 from tests.nodes.control.up_cluster import in_swarm, slow_down

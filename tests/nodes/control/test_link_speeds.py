@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdproto.registry import Role
-from reference_nodes.control._cluster_view import id_text, links_from_wire, links_to_wire
-from reference_nodes.control._link_speeds import CONFIRM_INTERVAL_S, INTERVAL_S, WINDOW, LinkSpeeds
-from reference_nodes.control.placement._machines import LinkSpeed
-from reference_nodes.network import _link_probe
+from reference_nodes.cluster.placement.machines import LinkSpeed
+from reference_nodes.cluster.view import id_text, links_from_wire, links_to_wire
+from reference_nodes.control.link_speeds import CONFIRM_INTERVAL_S, INTERVAL_S, WINDOW, LinkSpeeds
+from reference_nodes.network.weights import link_probe
 from reference_nodes.node import open_node
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.members import restricted_identity
@@ -57,7 +57,7 @@ async def test_a_node_that_shares_nothing_answers_the_probes_of_full_members(tmp
     identity = restricted_identity(cluster, Role.DRAFTER) if is_restricted else cluster.identity()
     async with open_node(cluster.config(Role.CLIENT)) as node:
         link = SimpleNamespace(address="127.0.0.1:1", dialer=False, listens=(f"127.0.0.1:{node.port}",), distance=99.0)
-        rtt_s, rate = await _link_probe.probe_link(link, identity)
+        rtt_s, rate = await link_probe.probe_link(link, identity)
     assert (rtt_s == link.distance, rate is None) == (is_restricted, is_restricted)
 
 
@@ -70,7 +70,7 @@ async def test_the_probe_finds_the_speed_of_a_simulated_link_within_two_seconds(
         times.append(rtt_s + 8 * size / mbps / 1e6)
         return times[-1]
 
-    monkeypatch.setattr(_link_probe, "_download", download)
-    found_rtt_s, rate = await _link_probe._measure(None)
+    monkeypatch.setattr(link_probe, "_download", download)
+    found_rtt_s, rate = await link_probe._measure(None)
     assert (found_rtt_s, 8e-6 * rate) == pytest.approx((rtt_s, mbps), rel=0.01)
     assert sum(times) < 2

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reference_nodes.control._model_register import ERA, DesiredModel, ModelRegister, next_stamp
-from reference_nodes.control._saved_state import SavedState, load_state, save_state
+from reference_nodes.cluster.model_register import ERA, DesiredModel, ModelRegister, next_stamp
+from reference_nodes.control.saved_state import SavedState, load_state, save_state
 
 NOW = 1_800_000_000
 versions = st.builds(DesiredModel, st.integers(1, 5), st.sampled_from("ab"))

@@ -10,7 +10,7 @@ from math import inf
 import pytest
 
 from dsdplab.simulator._placement import can_hold
-from reference_nodes.control.placement import (
+from reference_nodes.cluster.placement import (
     AGREE,
     GRACE,
     SETTLE,

@@ -13,14 +13,14 @@ from dsdpmodels.base import ModelError
 from dsdproto.effects import Compute
 from dsdproto.registry import Feature, Role
 from reference_nodes import assembly
-from reference_nodes._lifecycle import draining
 from reference_nodes.client import open_session
-from reference_nodes.control import _controller, _probing, _runner
-from reference_nodes.control._draft_results import DraftResults
-from reference_nodes.control._saved_state import load_state
-from reference_nodes.control.placement import AGREE, GRACE, ModelCapacity
-from reference_nodes.text import _on_demand
-from reference_nodes.text.catalogue import Catalogue
+from reference_nodes.cluster.placement import AGREE, GRACE, ModelCapacity
+from reference_nodes.control import controller, probing, runner
+from reference_nodes.control.draft_results import DraftResults
+from reference_nodes.control.saved_state import load_state
+from reference_nodes.lifecycle import draining
+from reference_nodes.text.models import on_demand
+from reference_nodes.text.models.catalogue import Catalogue
 from tests.nodes.control.up_cluster import in_swarm
 from tests.support.live_nodes import TARGET, contract, drafter, target_only
 
@@ -60,7 +60,7 @@ async def test_second_model_loads_during_a_response(swarm):
         await trio.sleep(1)
         for member in (laptop, desktop):
             await swarm.check_generation(member, SECOND_MODEL)
-    assert await _on_demand.unload(laptop.node, SECOND_MODEL)
+    assert await on_demand.unload(laptop.node, SECOND_MODEL)
     await swarm.until(lambda: not desktop.node.links_to(Role.LEADER), 20)
     await swarm.check_generation(laptop)
     assert laptop.node.links_to() == links
@@ -145,13 +145,13 @@ async def test_new_node_waits_for_a_peers_model(swarm):
 
 @in_swarm
 async def test_load_survives_its_clients_timeout(swarm, monkeypatch: pytest.MonkeyPatch):
-    stage = _runner.Runner._stage
+    stage = runner.Runner._stage
 
     async def stage_slowly(*arguments):
         await trio.sleep(10)
         return await stage(*arguments)
 
-    monkeypatch.setattr(_runner.Runner, "_stage", stage_slowly)
+    monkeypatch.setattr(runner.Runner, "_stage", stage_slowly)
     one = await swarm.up(sources=SOURCES)
     with trio.move_on_after(5):
         await Catalogue(one.node).find(SECOND_MODEL)
@@ -162,8 +162,8 @@ async def test_load_survives_its_clients_timeout(swarm, monkeypatch: pytest.Monk
 @in_swarm
 async def test_private_model_is_listed_only_where_it_works(swarm, monkeypatch: pytest.MonkeyPatch):
     may_share = Mock(return_value=False)
-    monkeypatch.setattr(_controller, "may_share", may_share)
-    monkeypatch.setattr(_on_demand, "has_tokenizer", lambda name: False)
+    monkeypatch.setattr(controller, "may_share", may_share)
+    monkeypatch.setattr(on_demand, "has_tokenizer", lambda name: False)
     members = [await swarm.up(sources=SOURCES), await swarm.up()]
     for may_share.return_value, elsewhere in ((False, []), (True, [SECOND_MODEL])):
         await trio.sleep(AGREE)
@@ -171,7 +171,7 @@ async def test_private_model_is_listed_only_where_it_works(swarm, monkeypatch: p
 
 
 def test_failed_drafter_download_is_remembered(monkeypatch):
-    ensure_model = _probing.ensure_model
+    ensure_model = probing.ensure_model
 
     def offline(name, **options):
         if name != "ngram":
@@ -180,18 +180,18 @@ def test_failed_drafter_download_is_remembered(monkeypatch):
 
     names = ["org/draft", "ngram"]
     found = [SimpleNamespace(name=name, shared=1.5, size=None) for name in names]
-    monkeypatch.setattr(_probing, "candidates", lambda *_, **__: found)
-    monkeypatch.setattr(_probing, "usual", lambda *_, without, **__: [x for x in names if x not in without])
-    monkeypatch.setattr(_probing, "ensure_model", offline)
-    chosen, results = _probing.first_draft(TARGET)
+    monkeypatch.setattr(probing, "candidates", lambda *_, **__: found)
+    monkeypatch.setattr(probing, "usual", lambda *_, without, **__: [x for x in names if x not in without])
+    monkeypatch.setattr(probing, "ensure_model", offline)
+    chosen, results = probing.first_draft(TARGET)
     assert (chosen, results.missing) == ("ngram", "org/draft")
 
 
 @in_swarm
 async def test_failed_drafter_download_is_retried_and_shown(swarm, monkeypatch: pytest.MonkeyPatch):
     results = DraftResults.of(TARGET, [("ngram", 1.1)], tried=False)
-    monkeypatch.setattr(_runner.Runner, "_fetch", AsyncMock(side_effect=[ModelError("the hub is unreachable"), None]))
-    monkeypatch.setattr(_runner, "first_draft", lambda *_, **__: (drafter(1), results))
+    monkeypatch.setattr(runner.Runner, "_fetch", AsyncMock(side_effect=[ModelError("the hub is unreachable"), None]))
+    monkeypatch.setattr(runner, "first_draft", lambda *_, **__: (drafter(1), results))
     one = await swarm.up(found=replace(results, missing=drafter(1)))
     await swarm.until(lambda: "drafter-not-downloaded" in one.node.problems, 5)
     await swarm.until(lambda: load_state(one.identity.directory).part.draft_model == drafter(1), 40)

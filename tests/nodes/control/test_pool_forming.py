@@ -5,11 +5,11 @@ import pytest
 from dsdplab.simulator._placement._pool_member import Fault
 from dsdplab.simulator._placement._pools import VERIFIER_FAULTS, PoolScenario
 from dsdplab.simulator.violation import Violation
-from reference_nodes.control import _pool_forming, _status
-from reference_nodes.control._pool_failures import PoolFailures
-from reference_nodes.control.placement import _controller
-from reference_nodes.control.placement._machines import LayerFailure, PooledSpan
-from reference_nodes.control.placement._pool_costs import PoolCosts
+from reference_nodes.cluster.placement import controller
+from reference_nodes.cluster.placement.machines import LayerFailure, PooledSpan
+from reference_nodes.cluster.placement.pool_costs import PoolCosts
+from reference_nodes.control import pool_forming, status
+from reference_nodes.control.pool_failures import PoolFailures
 
 
 def scenario(seed=0):
@@ -34,11 +34,11 @@ def test_without_a_fallback_requests_get_the_machine_and_the_reason(fault):
     second.fault = fault
     run.wait(40)
     names = {first.id: "one", second.id: "two"}.get
-    assert " could not be loaded on two: " in _status.unavailable_reason(first.state, names)
-    assert _status.problems(second.state)["pool-failed"] and not _status.problems(first.state)["pool-failed"]
+    assert " could not be loaded on two: " in status.unavailable_reason(first.state, names)
+    assert status.problems(second.state)["pool-failed"] and not status.problems(first.state)["pool-failed"]
     second.fault = None
     run.wait(90)
-    assert first.head.complete and not _status.problems(second.state)["pool-failed"]
+    assert first.head.complete and not status.problems(second.state)["pool-failed"]
 
 
 def test_the_backoff_doubles_up_to_an_hour():
@@ -54,9 +54,9 @@ def test_the_backoff_doubles_up_to_an_hour():
 @pytest.mark.parametrize(
     ("target", "name", "value", "script", "check"),
     [
-        (_controller, "_waits_for_pool", lambda *_: False, Fault.LOAD_ERROR, "takes-away"),
-        (_pool_forming, "_check_trial", lambda *_: None, Fault.REFUSES, "answers"),
-        (_pool_forming, "_note_lost_members", lambda *_: None, Fault.ABORTS, "spins"),
+        (controller, "_waits_for_pool", lambda *_: False, Fault.LOAD_ERROR, "takes-away"),
+        (pool_forming, "_check_trial", lambda *_: None, Fault.REFUSES, "answers"),
+        (pool_forming, "_note_lost_members", lambda *_: None, Fault.ABORTS, "spins"),
         (PoolCosts, "hop", lambda *_: None, PoolScenario.run_slow_link, "links"),
     ],
 )

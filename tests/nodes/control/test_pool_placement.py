@@ -15,10 +15,10 @@ from dsdpmodels.compute import Compute
 from dsdpmodels.llamacpp._memory_plan import Demand, gguf_size
 from dsdpmodels.llamacpp._placement import Weights
 from dsdproto.wire.messages import PoolFit
-from reference_nodes.control._pool_status import describe_pool
-from reference_nodes.control.placement import Machine, ModelCapacity, PlacementController, Reason, answers, plan
-from reference_nodes.control.placement._machines import LayerFailure, LinkSpeed, PooledSpan
-from reference_nodes.control.placement._plan import pool_of
+from reference_nodes.cluster.placement import Machine, ModelCapacity, PlacementController, Reason, answers, plan
+from reference_nodes.cluster.placement.machines import LayerFailure, LinkSpeed, PooledSpan
+from reference_nodes.cluster.placement.plan import pool_of
+from reference_nodes.control.pool_status import describe_pool
 
 GIB = 1 << 30
 RTX_3060, RTX_3090 = (MachineMemory(60 * GIB, usable_gpu_bytes(int(free * GIB))) for free in (11.6, 23.3))

@@ -13,15 +13,15 @@ from dsdproto.wire import messages as m
 from dsdproto.wire.codec import decode_message, encode_message
 from dsdproto.wire.frames import FrameDecoder
 from dsdproto.wire.schema import validate
-from reference_nodes.control import _events as e
-from reference_nodes.control import _status
-from reference_nodes.control._assignment import RoleAssignment
-from reference_nodes.control._cluster_view import id_text
-from reference_nodes.control._model_register import DesiredModel
-from reference_nodes.control._reconciler import Reconciler
-from reference_nodes.control._saved_state import SavedState
-from reference_nodes.control._settings import UpSettings
-from reference_nodes.network._peer_reports import Peer
+from reference_nodes.cluster.model_register import DesiredModel
+from reference_nodes.cluster.peer import Peer
+from reference_nodes.cluster.view import id_text
+from reference_nodes.control import events as e
+from reference_nodes.control import status
+from reference_nodes.control.assignment import RoleAssignment
+from reference_nodes.control.reconciler import Reconciler
+from reference_nodes.control.saved_state import SavedState
+from reference_nodes.control.settings import UpSettings
 from tests.support.wire_samples import HELLO, instances
 
 LOCAL_HELLO = replace(HELLO, node_id=b"o" * 32, roles=(int(Role.CLIENT), int(Role.VOTER)))
@@ -42,7 +42,7 @@ def actions_for(peers: list[Peer]) -> list[e.Action]:
     actions = reconciler.handle(e.Observed(LOCAL_HELLO), 0.0)
     for minute, peer in enumerate(peers, 1):
         actions += reconciler.handle(e.Observed(LOCAL_HELLO, (peer,)), 60.0 * minute)
-        _status.document(reconciler.state, str)
+        status.document(reconciler.state, str)
     return actions
 
 

@@ -12,17 +12,17 @@ from dsdplab.simulator.cluster import _hello, _offer
 from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
 from dsdproto.wire import messages as m
-from reference_nodes.control import _events as e
-from reference_nodes.control import _status
-from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, RoleAssignment
-from reference_nodes.control._cluster_view import ALL, id_text, to_wire
-from reference_nodes.control._model_register import DesiredModel, ModelRegister
-from reference_nodes.control._reconciler import Reconciler
-from reference_nodes.control._roles import assign_roles
-from reference_nodes.control._saved_state import SavedState
-from reference_nodes.control._settings import UpSettings
-from reference_nodes.control.placement import ModelCapacity
-from reference_nodes.network._peer_reports import Peer
+from reference_nodes.cluster.model_register import DesiredModel, ModelRegister
+from reference_nodes.cluster.peer import Peer
+from reference_nodes.cluster.placement import ModelCapacity
+from reference_nodes.cluster.view import ALL, id_text, to_wire
+from reference_nodes.control import events as e
+from reference_nodes.control import status
+from reference_nodes.control.assignment import FIRST_MACHINE_ROLES, RoleAssignment
+from reference_nodes.control.reconciler import Reconciler
+from reference_nodes.control.roles import assign_roles
+from reference_nodes.control.saved_state import SavedState
+from reference_nodes.control.settings import UpSettings
 from reference_nodes.sessions import NoLeader
 
 UNIX_TIME = 1000
@@ -99,7 +99,7 @@ class Driver:
         return [now for now, action in self.log if isinstance(action, kind)]
 
     def problems(self):
-        return [code for code, problem in _status.problems(self.state).items() if problem]
+        return [code for code, problem in status.problems(self.state).items() if problem]
 
     def _result(self, request):
         match request:

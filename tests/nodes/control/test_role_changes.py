@@ -15,21 +15,21 @@ from dsdpmodels.compute import Compute
 from dsdproto.registry import CommitProfile, Role
 from dsdproto.wire import messages
 from reference_nodes.client import open_session
-from reference_nodes.control import _controller, _runner, _targets
-from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, USER_CHOICE_REASON
-from reference_nodes.control._availability import Cause
-from reference_nodes.control._draft_results import DraftResults
-from reference_nodes.control._local_models import identify
-from reference_nodes.control._model_request import write_request
-from reference_nodes.control._options import read_options
-from reference_nodes.control._runner import Runner
-from reference_nodes.control._saved_state import load_state
-from reference_nodes.control.placement import AGREE, GRACE, SETTLE, ModelCapacity
-from reference_nodes.network import _keep_alive
+from reference_nodes.cluster.availability import Cause
+from reference_nodes.cluster.placement import AGREE, GRACE, SETTLE, ModelCapacity
+from reference_nodes.control import controller, runner, targets
+from reference_nodes.control.assignment import FIRST_MACHINE_ROLES, USER_CHOICE_REASON
+from reference_nodes.control.draft_results import DraftResults
+from reference_nodes.control.local_models import identify
+from reference_nodes.control.model_request import write_request
+from reference_nodes.control.options import read_options
+from reference_nodes.control.runner import Runner
+from reference_nodes.control.saved_state import load_state
+from reference_nodes.network import keep_alive
 from reference_nodes.node import NodeConfig, open_node
-from reference_nodes.text._on_demand import announced_targets
-from reference_nodes.text.catalogue import Catalogue
-from reference_nodes.text.errors import RequestError
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.models.catalogue import Catalogue
+from reference_nodes.text.models.on_demand import announced_targets
 from reference_nodes.trust import renew_identity
 from reference_nodes.trust.authority import issue
 from reference_nodes.trust.certificates import spki_of
@@ -261,7 +261,7 @@ async def test_a_machine_with_a_short_context_does_not_limit_requests(swarm):
 @in_swarm
 async def test_a_failed_download_is_retried_when_its_source_returns(swarm, monkeypatch: pytest.MonkeyPatch):
     fetch = AsyncMock(side_effect=ModelError("no machine shares it"))
-    monkeypatch.setattr(_runner.Runner, "_fetch", fetch)
+    monkeypatch.setattr(runner.Runner, "_fetch", fetch)
     one, two = await swarm.up(), await swarm.up()
     await swarm.kill(one)
     await swarm.until(lambda: two.state.failures, RECOVERY_S)
@@ -273,8 +273,8 @@ async def test_a_failed_download_is_retried_when_its_source_returns(swarm, monke
 
 @in_swarm
 async def test_request_loads_a_local_model_temporarily(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_targets, "IDLE_UNLOAD_S", 30.0)
-    monkeypatch.setattr(_keep_alive, "IDLE_UNLOAD_S", 30.0)
+    monkeypatch.setattr(targets, "IDLE_UNLOAD_S", 30.0)
+    monkeypatch.setattr(keep_alive, "IDLE_UNLOAD_S", 30.0)
     one, two = await swarm.up(), await swarm.up(room=ModelCapacity(), sources={SECOND_MODEL: SECOND_MODEL})
     async with open_node(
         swarm.testbed.config(Role.CLIENT, host=None, peers=(one.node.address, two.node.address))
@@ -309,8 +309,8 @@ async def test_a_client_does_not_wait_for_a_model_that_a_plain_verifier_serves(s
 @in_swarm
 async def test_idle_model_is_evicted(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = {"s=7": 40, "s=3": 30, "s=4": 30, "s=5": 101}
-    monkeypatch.setattr(_runner, "bytes_of", lambda files, compute: sizes.get(files.options[-3:], 0))
-    monkeypatch.setattr(_runner, "capacity", lambda: 100)
+    monkeypatch.setattr(runner, "bytes_of", lambda files, compute: sizes.get(files.options[-3:], 0))
+    monkeypatch.setattr(runner, "capacity", lambda: 100)
     large = "tm-1:v=512,s=5"
     one = await swarm.up(sources={name: name for name in (TARGET, SECOND_MODEL, THIRD_MODEL, large)})
     catalogue = Catalogue(one.node)
@@ -339,7 +339,7 @@ async def test_unavailable_model_changes_nothing(swarm: Swarm, monkeypatch: pyte
         with pytest.raises(ModelError):
             await one.controller.wish(model)
     assert one.state.model == TARGET
-    monkeypatch.setattr(_runner, "load_verifier", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(runner, "load_verifier", lambda *_, **__: 1 / 0)
     await trio.sleep(1)
     with pytest.raises(RequestError, match="cannot be loaded: ZeroDivisionError"):
         await Catalogue(one.node).find(SECOND_MODEL)
@@ -352,7 +352,7 @@ async def test_a_change_that_fails_to_load_is_undone_on_all_machines(
 ) -> None:
     one, two = await swarm.up(), await swarm.up(room=ModelCapacity())
     await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
-    monkeypatch.setattr(_runner, "load_verifier", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(runner, "load_verifier", lambda *_, **__: 1 / 0)
     await two.controller.wish(SECOND_MODEL)
     await swarm.until(lambda: one.state.model == SECOND_MODEL, 5)
     await swarm.kill(two)
@@ -369,7 +369,7 @@ async def test_failed_save_is_reported_and_retried(swarm: Swarm, monkeypatch: py
     one = await swarm.up()
     one.state.saved = replace(one.state.saved, asked={"model": TARGET})
     with monkeypatch.context() as disk:
-        disk.setattr(_controller, "change_options", Mock(side_effect=OSError(28, "No space left on device")))
+        disk.setattr(controller, "change_options", Mock(side_effect=OSError(28, "No space left on device")))
         await one.controller.wish(SECOND_MODEL)
         await trio.sleep(AGREE)
         assert list(one.node.problems) == ["state-not-saved"]
@@ -383,7 +383,7 @@ async def test_outage_of_the_default_model_is_retryable(swarm: Swarm, monkeypatc
     one, two = await swarm.up(), await swarm.up()
     await swarm.until(lambda: two.state.saved.wish == one.state.saved.wish, 5)
     with monkeypatch.context() as hub:
-        hub.setattr(_runner, "load_verifier", Mock(side_effect=ModelError("the hub is unreachable")))
+        hub.setattr(runner, "load_verifier", Mock(side_effect=ModelError("the hub is unreachable")))
         await swarm.kill(one)
         await swarm.until(lambda: "model-not-loaded" in two.node.problems, RECOVERY_S)
         for name in (TARGET, None):
@@ -429,7 +429,7 @@ async def test_a_better_draft_model_takes_over_and_is_saved(swarm: Swarm, monkey
     async def compare(node, found, current):
         return found, None if current == DRAFT else DRAFT, "swapped"
 
-    monkeypatch.setattr(_runner, "_better_drafter", compare)
+    monkeypatch.setattr(runner, "_better_drafter", compare)
     one = await swarm.up(found=DraftResults.of(TARGET, [("ngram", 1.1), (DRAFT, 1.5)], tried=True))
     await swarm.until(lambda: "swapped" in one.messages, 40)
     await swarm.check_generation(one)

@@ -7,16 +7,16 @@ import pytest
 
 from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
+from reference_nodes.cluster.view import ALL
 from reference_nodes.config import NodeConfig
-from reference_nodes.control import _events as e
-from reference_nodes.control._cluster_view import ALL
-from reference_nodes.control._saved_state import SavedState
-from reference_nodes.control._settings import UpSettings
-from reference_nodes.control._sharing import Sharing, consent_given, save_consent
-from reference_nodes.control._state import NodeState
-from reference_nodes.http.guests._models import _best, _may_offer
-from reference_nodes.network._weights.server import WeightsServer
-from reference_nodes.text.catalogue import Target
+from reference_nodes.control import events as e
+from reference_nodes.control.saved_state import SavedState
+from reference_nodes.control.settings import UpSettings
+from reference_nodes.control.sharing import Sharing, consent_given, save_consent
+from reference_nodes.control.state import NodeState
+from reference_nodes.http.webui.guests.models import _best, _may_offer
+from reference_nodes.network.weights.server import WeightsServer
+from reference_nodes.text.models.catalogue import Target
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.tiny_gguf import write_gguf
 
@@ -86,7 +86,7 @@ def test_guests_get_a_private_model_only_if_it_was_named_as_draft_model(tmp_path
 
 
 def test_guests_get_no_draft_model_if_sharing_is_off(gguf, monkeypatch):
-    monkeypatch.setattr("reference_nodes.http.guests._models.image_of", lambda name, target: name)
+    monkeypatch.setattr("reference_nodes.http.webui.guests.models.image_of", lambda name, target: name)
     target = Target("my", Vocabulary(gguf), 64, True)
     assert _best(target, NodeConfig(draft=gguf)).image == gguf
     assert _best(target, NodeConfig(draft=gguf, shares_weights=False)).image is None

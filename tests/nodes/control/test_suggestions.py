@@ -23,10 +23,10 @@ from dsdpmodels.files._model_name import ModelName
 from dsdpmodels.files.models_store import ModelFiles, judged
 from dsdpmodels.llamacpp._memory_plan import Demand, gguf_size
 from dsdpmodels.llamacpp._placement import Weights
-from reference_nodes._display.status_view import StatusView
-from reference_nodes.cli import _suggested_models
-from reference_nodes.control import _model_advice
-from reference_nodes.control._suggestions import (
+from reference_nodes.cli import suggested_models
+from reference_nodes.cluster.status_view import StatusView
+from reference_nodes.control import model_advice
+from reference_nodes.control.suggestions import (
     DRAFT_HEAD,
     IMAGES,
     MIN_TOKENS_PER_S,
@@ -131,7 +131,7 @@ def test_only_valid_reports_of_unrestricted_nodes_count():
     reports = [good, None, "text", *(good | {"bytes_per_s": each} for each in (0, -1, math.nan, "fast"))]
     documents = [{"node": str(number), "up": {"hardware": each}} for number, each in enumerate(reports)]
     documents += [documents[0], documents[0] | {"node": "limited", "certified_roles": ["verifier"]}, {}]
-    assert _model_advice.reported_hardware(map(StatusView, documents)) == [Hardware(**good)]
+    assert model_advice.reported_hardware(map(StatusView, documents)) == [Hardware(**good)]
 
 
 @pytest.mark.parametrize(
@@ -147,9 +147,9 @@ def test_only_valid_reports_of_unrestricted_nodes_count():
 def test_a_gpu_counts_if_it_would_be_used(monkeypatch, name, kind, device, system, expected):
     pytest.importorskip("xllamacpp")
     install(monkeypatch, MockGpu(8 * GIB, name, kind=kind))
-    monkeypatch.setattr(_model_advice, "BANDWIDTH_PROBE_VALUES", 1 << 16)
+    monkeypatch.setattr(model_advice, "BANDWIDTH_PROBE_VALUES", 1 << 16)
     monkeypatch.setattr(memory, "capacity", lambda: system * GIB)
-    assert _model_advice.local_hardware(Compute(device=device)).gpu_bytes == expected * GIB
+    assert model_advice.local_hardware(Compute(device=device)).gpu_bytes == expected * GIB
 
 
 def test_a_model_that_llama_cpp_cannot_run_is_never_offered_for_the_gpu():
@@ -160,9 +160,9 @@ def test_a_model_that_llama_cpp_cannot_run_is_never_offered_for_the_gpu():
 
 def test_the_table_fits_a_terminal(monkeypatch, capsys, tmp_path):
     monkeypatch.setenv("OLLAMA_MODELS", str(tmp_path))
-    monkeypatch.setattr(_suggested_models, "_cluster_hardware", lambda: [Hardware(4 * GB, 20 * GB, 2 * GB)] * 2)
-    monkeypatch.setattr(_suggested_models, "is_here", "smollm2-1.7b:q4".__eq__)
-    _suggested_models.print_suggestions([], Compute())
+    monkeypatch.setattr(suggested_models, "_cluster_hardware", lambda: [Hardware(4 * GB, 20 * GB, 2 * GB)] * 2)
+    monkeypatch.setattr(suggested_models, "is_here", "smollm2-1.7b:q4".__eq__)
+    suggested_models.print_suggestions([], Compute())
     lines = capsys.readouterr().out.splitlines()
     assert max(map(len, lines)) <= 80
     assert {

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdproto.registry import Role
-from reference_nodes.control._assignment import Costs, RoleAssignment, decide
-from reference_nodes.control._draft_results import DraftResults
-from reference_nodes.control._saved_state import FILE, SavedState, load_state, save_state
+from reference_nodes.control.assignment import Costs, RoleAssignment, decide
+from reference_nodes.control.draft_results import DraftResults
+from reference_nodes.control.saved_state import FILE, SavedState, load_state, save_state
 from reference_nodes.draft_models import MAX_DRAFTS, DraftCost, speedup
 
 # DraftCost(acceptance rate, seconds per draft token).

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dsdpmodels._memory_check import KNOWN
-from reference_nodes.control._model_advice import better_than
+from reference_nodes.control.model_advice import better_than
 
 
 def test_a_better_model_is_recommended_where_it_fits_and_is_quick_enough() -> None:

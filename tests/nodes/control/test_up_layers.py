@@ -17,21 +17,21 @@ from dsdproto.registry import Role
 from dsdproto.wire.messages import HeadReport, ModelOffer, PeerReport
 from reference_nodes.cli.main import make_parser
 from reference_nodes.cli.options import home_of
-from reference_nodes.control import _initial_roles
-from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, RoleAssignment
-from reference_nodes.control._events import ChooseRoles
-from reference_nodes.control._initial_roles import Preparation
-from reference_nodes.control._layer_assignment import (
+from reference_nodes.cluster.peer import Peer
+from reference_nodes.control import initial_roles
+from reference_nodes.control.assignment import FIRST_MACHINE_ROLES, RoleAssignment
+from reference_nodes.control.events import ChooseRoles
+from reference_nodes.control.initial_roles import Preparation
+from reference_nodes.control.layer_assignment import (
     add_standby_layers,
     assign_missing_layers,
     choose,
     fetch_model_or_first_layers,
     layers_here,
 )
-from reference_nodes.control._membership import enter
-from reference_nodes.control._saved_state import SavedState, load_state, save_state
-from reference_nodes.control._settings import UpSettings
-from reference_nodes.network._peer_reports import Peer
+from reference_nodes.control.membership import enter
+from reference_nodes.control.saved_state import SavedState, load_state, save_state
+from reference_nodes.control.settings import UpSettings
 from tests.support.live_nodes import TARGET, in_trio
 from tests.support.tiny_llama import SMALL, free_memory, write_model
 from tests.support.wire_samples import HELLO, sample
@@ -126,7 +126,7 @@ async def test_next_machine_takes_missing_layers(small_memory: str, monkeypatch:
         assert peers == ("10.0.0.1:7171",)
         return [head]
 
-    monkeypatch.setattr(_initial_roles, "_peers_in_reach", peers_in_reach)
+    monkeypatch.setattr(initial_roles, "_peers_in_reach", peers_in_reach)
     assignment, _ = await Preparation(UpSettings(small_memory), membership.identity, ("10.0.0.1:7171",), None).run(
         ChooseRoles("")
     )
@@ -148,9 +148,9 @@ async def test_read_prompts_overrides_a_trial_that_chose_verifying(tmp_path, mon
     async def explore(*_):
         return RoleAssignment((Role.VERIFIER, Role.VOTER), TARGET, None, "it is as fast"), None
 
-    monkeypatch.setattr(_initial_roles, "explore", explore)
-    monkeypatch.setattr("reference_nodes.control._probing._LISTEN_S", 0)
-    monkeypatch.setattr("reference_nodes.control._prefill_assist._unsupported_reason", lambda files: "")
+    monkeypatch.setattr(initial_roles, "explore", explore)
+    monkeypatch.setattr("reference_nodes.control.probing._LISTEN_S", 0)
+    monkeypatch.setattr("reference_nodes.control.prefill_assist._unsupported_reason", lambda files: "")
     identity = (await enter(tmp_path, "default", None)).identity
     assignment, _ = await Preparation(UpSettings(read_prompts=True), identity, (), None).run(ChooseRoles(""))
     assert (assignment.roles, assignment.layers) == ((Role.VOTER, Role.STAGE), "8:16")

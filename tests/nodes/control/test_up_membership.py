@@ -10,13 +10,13 @@ import trio
 
 from dsdproto.identity import JoinToken
 from reference_nodes import trust
-from reference_nodes._local.pid_file import hold_pid_file
 from reference_nodes.cli.main import main
-from reference_nodes.control._cluster_switch import KEPT
-from reference_nodes.control._membership import enter
+from reference_nodes.control.cluster_switch import KEPT
+from reference_nodes.control.membership import enter
 from reference_nodes.joining.join import JoinError
+from reference_nodes.local.pid_file import hold_pid_file
 from reference_nodes.paths import CLIENT_NAME, DEFAULT_NAME, AlreadyThere, cluster_dir
-from reference_nodes.runtime._progress import still
+from reference_nodes.runtime.progress import still
 from reference_nodes.trust.members import FILE, Member, members, remember
 from tests.nodes.trust.join_offers import open_join_offer
 from tests.support.live_nodes import TARGET, in_trio

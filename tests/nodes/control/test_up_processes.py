@@ -15,7 +15,7 @@ import pytest
 
 from reference_nodes.cli.asking import StatusFailed
 from reference_nodes.config import parse_address
-from reference_nodes.control._saved_state import load_state
+from reference_nodes.control.saved_state import load_state
 from reference_nodes.paths import node_dir
 from reference_nodes.trust import load_identity
 from tests.nodes.control.up_processes import Machine, until

@@ -13,17 +13,17 @@ import pytest
 from dsdpmodels import disk
 from dsdpmodels.base import ModelError
 from dsdproto.registry import Role
-from reference_nodes.cli._up_options import Options
-from reference_nodes.cli._up_start import settings_of
 from reference_nodes.cli.main import make_parser
-from reference_nodes.control import _initial_roles
-from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, RoleAssignment
-from reference_nodes.control._controller import Controller
-from reference_nodes.control._initial_roles import Preparation
-from reference_nodes.control._membership import enter
-from reference_nodes.control._options import change_options
-from reference_nodes.control._saved_state import FILE, SavedState, load_state, save_state
-from reference_nodes.control._settings import UpSettings
+from reference_nodes.cli.up_options import Options
+from reference_nodes.cli.up_start import settings_of
+from reference_nodes.control import initial_roles
+from reference_nodes.control.assignment import FIRST_MACHINE_ROLES, RoleAssignment
+from reference_nodes.control.controller import Controller
+from reference_nodes.control.initial_roles import Preparation
+from reference_nodes.control.membership import enter
+from reference_nodes.control.options import change_options
+from reference_nodes.control.saved_state import FILE, SavedState, load_state, save_state
+from reference_nodes.control.settings import UpSettings
 from reference_nodes.node import open_node
 from reference_nodes.paths import node_dir
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
@@ -77,9 +77,9 @@ async def test_a_full_disk_allows_a_restart(tmp_path, monkeypatch, capsys) -> No
 @in_trio
 async def test_joining_machine_that_cannot_download_only_votes(tmp_path, monkeypatch) -> None:
     verifier = RoleAssignment((Role.VERIFIER, Role.VOTER), TARGET, None, "it is faster")
-    monkeypatch.setattr(_initial_roles, "_peers_in_reach", AsyncMock(return_value=[]))
-    monkeypatch.setattr(_initial_roles, "explore", AsyncMock(return_value=(verifier, None)))
-    monkeypatch.setattr(_initial_roles, "ensure_model", Mock(side_effect=ModelError("the hub is unreachable")))
+    monkeypatch.setattr(initial_roles, "_peers_in_reach", AsyncMock(return_value=[]))
+    monkeypatch.setattr(initial_roles, "explore", AsyncMock(return_value=(verifier, None)))
+    monkeypatch.setattr(initial_roles, "ensure_model", Mock(side_effect=ModelError("the hub is unreachable")))
     saved, _ = await start(tmp_path, "--draft-model", "ngram", joined=True)
     assert saved.part.roles == (Role.VOTER,)
 

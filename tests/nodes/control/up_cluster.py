@@ -18,14 +18,15 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from dsdpmodels.compute import Compute
 from dsdproto.registry import CommitProfile, Role
 from reference_nodes.client import make_contract, open_session
-from reference_nodes.control import _initial_roles, _runner
-from reference_nodes.control._assignment import FIRST_MACHINE_ROLES, USER_CHOICE_REASON, RoleAssignment
-from reference_nodes.control._controller import Controller, with_assignment
-from reference_nodes.control._initial_roles import Preparation
-from reference_nodes.control._model_register import DesiredModel
-from reference_nodes.control._saved_state import SavedState, save_state
-from reference_nodes.control._settings import UpSettings
-from reference_nodes.control.placement import ModelCapacity
+from reference_nodes.cluster.model_register import DesiredModel
+from reference_nodes.cluster.placement import ModelCapacity
+from reference_nodes.control import initial_roles
+from reference_nodes.control import runner as _runner
+from reference_nodes.control.assignment import FIRST_MACHINE_ROLES, USER_CHOICE_REASON, RoleAssignment
+from reference_nodes.control.controller import Controller, with_assignment
+from reference_nodes.control.initial_roles import Preparation
+from reference_nodes.control.saved_state import SavedState, save_state
+from reference_nodes.control.settings import UpSettings
 from reference_nodes.draft_models import Forward
 from reference_nodes.node import Node, NodeConfig, open_node
 from reference_nodes.trust import NodeIdentity
@@ -90,7 +91,7 @@ class Swarm:
         self.running: list[Member] = []
         monkeypatch.setattr(_runner, "room_for", self._capacity)
         self.num_benchmarks = 0
-        monkeypatch.setattr(_initial_roles, "forward_here", self._benchmark)
+        monkeypatch.setattr(initial_roles, "forward_here", self._benchmark)
         monkeypatch.setattr(_runner.Runner, "forward_times", lambda runner: self._forward_times(runner))
 
     def _member_for(self, compute: Compute) -> Member:
@@ -211,8 +212,8 @@ def in_swarm(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         clock = MockClock()
         monkeypatch.setenv("DSDP_HOME", str(tmp_path))
-        monkeypatch.setattr("reference_nodes.control._controller.on_disk", dict)
-        monkeypatch.setattr("reference_nodes.control._runner.collect", lambda: None)  # It would walk all of pytest.
+        monkeypatch.setattr("reference_nodes.control.controller.on_disk", dict)
+        monkeypatch.setattr("reference_nodes.control.runner.collect", lambda: None)  # It would walk all of pytest.
         more = {"monkeypatch": monkeypatch} if "monkeypatch" in test.__annotations__ else {}
 
         async def main() -> None:

@@ -12,9 +12,9 @@ from zeroconf import DNSIncoming, DNSOutgoing, DNSText, ServiceInfo
 
 from dsdproto.registry import SERVICE_TYPE, Role
 from reference_nodes.network import discovery
-from reference_nodes.network._mdns_cache import MAX_OVERSIZED_RECORDS
 from reference_nodes.network.discovery import Found, Ignored, Lost, announce, browse, open_multicast, service_name
 from reference_nodes.network.interfaces import choose_interfaces
+from reference_nodes.network.mdns_cache import MAX_OVERSIZED_RECORDS
 from reference_nodes.network.txt import Description, encode_txt
 
 LOOPBACK = choose_interfaces(["127.0.0.1"])

@@ -20,7 +20,7 @@ from reference_nodes.assembly import load_models
 from reference_nodes.cli.main import main
 from reference_nodes.joining.join import join, offer
 from reference_nodes.network import tls
-from reference_nodes.network._key_log import VARIABLE, KeyLogError
+from reference_nodes.network.key_log import VARIABLE, KeyLogError
 from reference_nodes.network.transport import TlsTransport
 from reference_nodes.node import open_node
 from reference_nodes.status import status_document

@@ -26,17 +26,17 @@ from dsdproto.registry import Role
 from dsdproto.wire.messages import Addresses, Neighbour, PeerReport
 from reference_nodes.addresses import peer_address
 from reference_nodes.cli import status_command
-from reference_nodes.cli._known_nodes import probe_addresses
-from reference_nodes.cli._up_tokens import issue_join_tokens
 from reference_nodes.cli.diagnose import Severity, diagnose
+from reference_nodes.cli.known_nodes import probe_addresses
+from reference_nodes.cli.up_tokens import issue_join_tokens
 from reference_nodes.config import asking_config
-from reference_nodes.control import _join_tokens
-from reference_nodes.control._addresses import MAX_ADDRESSES, MAX_NODES, _AddressBook, listens, maintain_addresses
-from reference_nodes.control._membership import Membership
-from reference_nodes.control._saved_state import load_state, save_state
-from reference_nodes.http._join_tokens import reachable
+from reference_nodes.control import join_tokens
+from reference_nodes.control.addresses import MAX_ADDRESSES, MAX_NODES, _AddressBook, listens, maintain_addresses
+from reference_nodes.control.membership import Membership
+from reference_nodes.control.saved_state import load_state, save_state
+from reference_nodes.http.webui.join_tokens import reachable
 from reference_nodes.joining.join import join
-from reference_nodes.network._known_addresses import (
+from reference_nodes.network.known_addresses import (
     KnownAddresses,
     load_known,
     local_addresses_and_interfaces,
@@ -206,8 +206,8 @@ async def test_a_new_address_gives_a_new_token(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     testbed, outputs = LiveCluster.create(tmp_path), []
-    monkeypatch.setattr(_join_tokens, "LOOK_EVERY", 0.001)
-    monkeypatch.setattr(_join_tokens, "is_loopback", "127.0.0.1".__eq__)
+    monkeypatch.setattr(join_tokens, "LOOK_EVERY", 0.001)
+    monkeypatch.setattr(join_tokens, "is_loopback", "127.0.0.1".__eq__)
     presence = SimpleNamespace(hosts=("127.0.0.2", "127.0.0.1"), port=-1)  # the join service then binds port 0
 
     async def token() -> JoinToken:

@@ -15,10 +15,10 @@ from dsdproto.registry import ErrorCode, Role
 from dsdproto.sampling.adjust import parameters_from_floats
 from dsdproto.wire.messages import Contract
 from dsdproto.wire.parameters import Parameters, encode_parameters
-from reference_nodes._recovery import MAX_RECONNECTS
 from reference_nodes.client import Committed, Interrupted, Resumed, SessionFailed, Started, end_session, open_session
 from reference_nodes.node import Node, open_node
 from reference_nodes.receipts import check_signatures, receipt_of
+from reference_nodes.recovery.loop import MAX_RECONNECTS
 from reference_nodes.sessions import continuation_contract
 from tests.support import simulated_cluster
 from tests.support.live_nodes import (

@@ -2,7 +2,7 @@
 
 import logging
 
-from reference_nodes.network._log_once import MAX_MESSAGES, WINDOW_S, LogOnce
+from reference_nodes.network.log_once import MAX_MESSAGES, WINDOW_S, LogOnce
 from reference_nodes.network.peers import Peers
 
 

@@ -15,10 +15,10 @@ from zeroconf import DNSCache, DNSText, RecordUpdate
 from dsdproto.errors import NodeError
 from dsdproto.registry import Role
 from reference_nodes.cli.status_command import _ask
-from reference_nodes.network._happy_eyeballs import ATTEMPT_DELAY_S, first_success
-from reference_nodes.network._mdns_cache import MAX_OVERSIZED_RECORDS, OversizedRecords
 from reference_nodes.network.discovery import open_multicast
+from reference_nodes.network.happy_eyeballs import ATTEMPT_DELAY_S, first_success
 from reference_nodes.network.interfaces import choose_interfaces, list_interfaces, listen_addresses
+from reference_nodes.network.mdns_cache import MAX_OVERSIZED_RECORDS, OversizedRecords
 from reference_nodes.node import open_node
 from tests.support.live_nodes import LiveCluster, in_trio
 

@@ -28,14 +28,14 @@ from dsdproto.roles.leader.totals import Share
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.cli.asking import ask_status, open_asker
 from reference_nodes.client import open_session
-from reference_nodes.draft_models import _store
-from reference_nodes.http.metrics import Metrics
-from reference_nodes.network import _link_limits
-from reference_nodes.network._status_size import fit
+from reference_nodes.draft_models import store
+from reference_nodes.http.base.metrics import Metrics
+from reference_nodes.network import link_limits
+from reference_nodes.network.status_size import fit
 from reference_nodes.node import open_node
 from reference_nodes.runtime.executors import DraftExecutor
 from reference_nodes.sessions import SessionFailed
-from reference_nodes.text.catalogue import Catalogue
+from reference_nodes.text.models.catalogue import Catalogue
 from reference_nodes.trust import create_identity
 from tests.http.guest_server import guest_server
 from tests.support.http_node import JSON
@@ -76,7 +76,7 @@ async def test_a_drafter_gets_few_links(testbed):
     async with open_node(testbed.config(*ROLES)) as node, AsyncExitStack() as stack:
         assert (
             await open_links_until_refused(stack, node, restricted_identity(testbed, Role.DRAFTER))
-            == _link_limits.MAX_WORKER_LINKS
+            == link_limits.MAX_WORKER_LINKS
         )
         for link in node.links_to():
             link._connection.rtt = 0.001
@@ -85,12 +85,12 @@ async def test_a_drafter_gets_few_links(testbed):
 
 @in_trio
 async def test_a_full_node_serves_probes_guests_and_its_owner(testbed, monkeypatch):
-    monkeypatch.setattr(_link_limits, "RESERVED_LINKS", 1)
+    monkeypatch.setattr(link_limits, "RESERVED_LINKS", 1)
     async with guest_server(testbed.config(*ROLES)) as home:
         home.node.peers._max_links = 8
         open_links = partial(open_links_until_refused, home.stack, home.node)
         with monkeypatch.context() as remote:
-            remote.setattr(_link_limits, "_is_local", lambda *_: False)
+            remote.setattr(link_limits, "_is_local", lambda *_: False)
             assert [await open_links(restricted_identity(testbed, Role.CLIENT)) for _ in range(5)] == [4, 2, 1, 1, 0]
             assert [await open_links(testbed.identity()) for _ in range(2)] == [1, 0]
         assert (await (await home.client()).get("/dsdp/alive")).status_code == 200
@@ -149,7 +149,7 @@ async def test_leader_forgets_departed_peers_and_always_serves_status(testbed):
         while leader.sessions or len(node.peers._open) > 1:
             await trio.lowlevel.checkpoint()
         tables = (leader.totals.drafters, leader.audits.verifiers, node.peers.names)
-        assert [len(table) - 1 for table in tables] == [MAX_DEPARTED, MAX_DEPARTED, _link_limits.MAX_DEPARTED_NAMES]
+        assert [len(table) - 1 for table in tables] == [MAX_DEPARTED, MAX_DEPARTED, link_limits.MAX_DEPARTED_NAMES]
         assert all(linked.node_id in table for table in tables)
 
 
@@ -248,5 +248,5 @@ async def test_leader_does_not_grow_after_500_drafters(testbed, monkeypatch, tot
                 sizes.append((len(json.dumps(status)), len(metrics.text), psutil.Process(leader.pid).memory_info().rss))
     print(f"{drafted} drafted; bytes of status, metrics and memory: {sizes}")
     assert drafted > total / 2
-    assert [len(each.drafters) for each in _store.load(identity.directory / _store.FILE).values()] == [MAX_DRAFTERS]
+    assert [len(each.drafters) for each in store.load(identity.directory / store.FILE).values()] == [MAX_DRAFTERS]
     assert all(after <= 1.1 * before for before, after in zip(*sizes)), sizes

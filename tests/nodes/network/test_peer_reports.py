@@ -12,10 +12,11 @@ from trio.testing import MockClock
 from dsdproto._placement import authorized
 from dsdproto.registry import Feature, Role
 from dsdproto.wire import messages as m
-from reference_nodes.control._cluster_view import machines_of
-from reference_nodes.control._model_register import DesiredModel
-from reference_nodes.control.placement import Machine, ModelCapacity
-from reference_nodes.network._peer_reports import Peer, PeerReports
+from reference_nodes.cluster.model_register import DesiredModel
+from reference_nodes.cluster.peer import Peer
+from reference_nodes.cluster.placement import Machine, ModelCapacity
+from reference_nodes.cluster.view import machines_of
+from reference_nodes.network.peer_reports import PeerReports
 from tests.support.wire_samples import HELLO, sample
 
 DESIRED = DesiredModel(3, "m")  # version 3 of the cluster's model setting, which selects the model "m"

@@ -9,9 +9,9 @@ import pytest
 import trio
 from starlette.responses import Response
 
-from reference_nodes.http.server import open_listeners, serve_app
-from reference_nodes.network._websocket import _proxy_for
+from reference_nodes.http.transport.server import open_listeners, serve_app
 from reference_nodes.network.connect_errors import NoTunnel
+from reference_nodes.network.websocket import _proxy_for
 from tests.support.live_nodes import in_trio
 
 

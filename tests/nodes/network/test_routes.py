@@ -10,14 +10,14 @@ from trio.testing import MockClock
 from dsdproto.registry import MAX_ENDPOINTS, Medium, MessageType
 from dsdproto.wire.messages import Addresses, Endpoint, PeerReport
 from dsdpsystem import _adapters
-from reference_nodes._display.routes import route_lines
-from reference_nodes._display.status_view import StatusView
-from reference_nodes._lifecycle.route_selection import RouteSelector
-from reference_nodes.control._addresses import listens
-from reference_nodes.network import _routes
-from reference_nodes.network._routes import Route, RouteTable, own_endpoints
+from reference_nodes.cluster.status_view import StatusView
+from reference_nodes.control.addresses import listens
+from reference_nodes.display.routes import route_lines
+from reference_nodes.lifecycle.route_selection import RouteSelector
+from reference_nodes.network import routes
 from reference_nodes.network.interfaces import _TUNNEL, Interface
 from reference_nodes.network.meter import Traffic
+from reference_nodes.network.routes import Route, RouteTable, own_endpoints
 
 INTERFACES = [
     Interface("tailscale0", 1, ("100.64.0.1",), (), _TUNNEL),
@@ -35,8 +35,8 @@ def network(monkeypatch, tmp_path):
     (tmp_path / "enp1s0/speed").write_text("2500\n")
     monkeypatch.setattr(_adapters, "SYSFS", tmp_path)
     monkeypatch.setattr(_adapters, "sys", SimpleNamespace(platform="linux"))
-    monkeypatch.setattr(_routes, "list_interfaces", lambda: INTERFACES)
-    monkeypatch.setattr(_routes, "_source_address", lambda host: host[:-1] + "1")
+    monkeypatch.setattr(routes, "list_interfaces", lambda: INTERFACES)
+    monkeypatch.setattr(routes, "_source_address", lambda host: host[:-1] + "1")
     own_endpoints.cache_clear()
     yield
     own_endpoints.cache_clear()

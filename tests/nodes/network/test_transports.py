@@ -20,11 +20,11 @@ from wsproto import ConnectionType, WSConnection, events
 from dsdplab.bench.delay import SlowRelay
 from dsdproto.registry import Role
 from reference_nodes.addresses import address_text, from_token, into_token, peer_address
-from reference_nodes.cli._advertise import add_advertise, advertised
-from reference_nodes.network import _lookup, _websocket, tls
+from reference_nodes.cli.advertise import add_advertise, advertised
+from reference_nodes.network import lookup, tls, websocket
 from reference_nodes.network.connect_errors import NoTunnel
 from reference_nodes.node import open_node
-from reference_nodes.text.generation import generate
+from reference_nodes.text.response.generation import generate
 from tests.support.live_nodes import LiveCluster, contract, in_trio, target_only
 
 
@@ -139,7 +139,7 @@ async def test_websocket_reassembles_fragments_and_ends_at_a_text_frame(seed: in
     rng, (near, far) = random.Random(seed), trio.testing.memory_stream_pair()
     client, data = WSConnection(ConnectionType.CLIENT), rng.randbytes(200_000)
     request = events.Request("a", "/dsdp/link", [], [(b"X-Forwarded-For", b"1.1.1.1, 2.2.2.2")], ["x", "dsdp.tls.1"])
-    stream, visitor = await _websocket.accept(far, client.send(request), "test")
+    stream, visitor = await websocket.accept(far, client.send(request), "test")
     client.receive_data(await near.receive_some())
     assert isinstance(next(client.events()), events.AcceptConnection) and visitor == "2.2.2.2"
     cuts = [0, *sorted(rng.choices(range(len(data)), k=9)), len(data)]
@@ -166,8 +166,8 @@ async def test_each_address_of_a_name_gets_a_link_as_the_name_changes(
             raise socket.gaierror(socket.EAI_NONAME, "not known")
         return list(records)
 
-    monkeypatch.setattr(_lookup, "addresses_of", resolve)
-    monkeypatch.setattr(_lookup, "LOOKUP_INTERVAL_S", 0.01)
+    monkeypatch.setattr(lookup, "addresses_of", resolve)
+    monkeypatch.setattr(lookup, "LOOKUP_INTERVAL_S", 0.01)
     async with (
         open_node(testbed.config(Role.LEADER, peers=("dns:pods:1",))) as leader,
         open_node(testbed.config(Role.VERIFIER)) as one,

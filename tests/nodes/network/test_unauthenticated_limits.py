@@ -16,7 +16,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from dsdproto.errors import NodeError
-from reference_nodes.network._gate import FAILURE_LIMIT, GLOBAL_FAILURE_LIMIT, Arrival, Gate
+from reference_nodes.network.gate import FAILURE_LIMIT, GLOBAL_FAILURE_LIMIT, Arrival, Gate
 
 TLS_CLIENT_HELLO = b"\x16\x03\x01\x00\x07\x06dsdp/1"
 WEBSOCKET_UPGRADE = (

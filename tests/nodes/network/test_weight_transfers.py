@@ -22,9 +22,10 @@ from dsdpmodels.files._store import State, part_path, remove, stored
 from dsdpmodels.files.models_store import locate, locate_text
 from dsdproto.registry import CHUNK_BYTES, Role
 from dsdproto.wire.messages import Error, Manifest, ManifestEntry, ManifestRequest, Range, RangeRequest
-from reference_nodes.control._local_models import find_on_peers, weights_at
-from reference_nodes.network._weights import _stream, client, server
-from reference_nodes.network._weights.client import find_sources
+from reference_nodes.control.local_models import find_on_peers, weights_at
+from reference_nodes.network.weights import client, server
+from reference_nodes.network.weights import stream as _stream
+from reference_nodes.network.weights.client import find_sources
 from reference_nodes.paths import DEFAULT_NAME
 from reference_nodes.trust.revoked import revoke
 from tests.nodes.network.weight_cluster import run as run
@@ -65,7 +66,7 @@ def sent(monkeypatch):
 
     monkeypatch.setattr(server, "_read", logged)
     # With pipelining, a reset could discard chunks that were sent before the fault.
-    monkeypatch.setattr("reference_nodes.network._weights.client.WINDOW", 1)
+    monkeypatch.setattr("reference_nodes.network.weights.client.WINDOW", 1)
     return log
 
 

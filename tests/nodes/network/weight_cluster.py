@@ -7,14 +7,14 @@ from huggingface_hub import constants
 from dsdpmodels.files import _peers
 from dsdpmodels.files._gguf.conversion_cache import open_gguf
 from dsdproto.registry import Role
-from reference_nodes.control import _events as e
-from reference_nodes.control._cluster_view import ALL
-from reference_nodes.control._saved_state import SavedState
-from reference_nodes.control._settings import UpSettings
-from reference_nodes.control._sharing import Sharing
-from reference_nodes.control._state import NodeState
-from reference_nodes.network._weights import server
-from reference_nodes.network._weights.client import find_sources
+from reference_nodes.cluster.view import ALL
+from reference_nodes.control import events as e
+from reference_nodes.control.saved_state import SavedState
+from reference_nodes.control.settings import UpSettings
+from reference_nodes.control.sharing import Sharing
+from reference_nodes.control.state import NodeState
+from reference_nodes.network.weights import server
+from reference_nodes.network.weights.client import find_sources
 from reference_nodes.node import open_node
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.members import restricted_identity

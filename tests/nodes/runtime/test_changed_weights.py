@@ -10,9 +10,9 @@ from dsdpmodels.files._hub.cache import HubName, cache_folder, point_to
 from dsdpmodels.files._weights_guard import WeightsChanged, WeightsGuard
 from dsdpmodels.files.models_store import locate
 from dsdproto.roles.work import DraftWork, PrefillItem, VacateWork, VerifyWork
-from reference_nodes.control._model_request import REQUEST_FILE, take_refusal, write_request
-from reference_nodes.runtime._stage_loading import load_layer_range
+from reference_nodes.control.model_request import REQUEST_FILE, take_refusal, write_request
 from reference_nodes.runtime.offers import load_drafter, load_verifier
+from reference_nodes.runtime.stage_loading import load_layer_range
 from tests.nodes.control.up_cluster import in_swarm
 from tests.support.tiny_gguf import write_gguf
 from tests.support.tiny_hf import write_folder

@@ -16,7 +16,7 @@ import trio.testing
 from dsdproto.commit.records import Forgotten, Founded
 from dsdproto.registry import Role
 from dsdproto.wire.groups import join_group
-from reference_nodes._lifecycle.revocation import Revocation
+from reference_nodes.lifecycle.revocation import Revocation
 from reference_nodes.network.accepting import accept_all
 from reference_nodes.runtime.descriptors import raise_limit
 from reference_nodes.trust import create_identity, init_cluster

@@ -26,9 +26,9 @@ from dsdproto.roles.work import (
     VerifyWork,
 )
 from dsdproto.wire.messages import Sampling
-from reference_nodes.runtime._head_executor import HeadExecutor
-from reference_nodes.runtime._stage_executor import StageExecutor
 from reference_nodes.runtime.executors import VerifyExecutor
+from reference_nodes.runtime.head_executor import HeadExecutor
+from reference_nodes.runtime.stage_executor import StageExecutor
 from tests.support.tiny_llama import SMALL, write_model
 
 SAMPLING = Sampling(method=0, temperature=52429, top_k=40, top_p=62259, seed=42)

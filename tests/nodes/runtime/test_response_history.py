@@ -26,7 +26,7 @@ from dsdproto.wire.messages import Advance, Attach, Detach, Propose
 from reference_nodes.cli.main import main
 from reference_nodes.http import HttpOptions, serve_http
 from reference_nodes.node import open_node
-from reference_nodes.runtime._history_bias import BEGIN, MAX_MATCH_TOKENS, HistoryBias
+from reference_nodes.runtime.history_bias import BEGIN, MAX_MATCH_TOKENS, HistoryBias
 from reference_nodes.runtime.offers import load_drafter
 from tests.support.live_nodes import TARGET, LiveCluster, drafter, in_trio
 

@@ -14,12 +14,12 @@ from dsdpmodels.files._tokenizer.loader import TokenizerFiles
 from dsdpmodels.grammar._matcher import LibraryMatcher, build
 from dsdpmodels.grammar._vocabulary import TokenizerAdapter
 from dsdproto.sampling.grammar import GrammarError
-from reference_nodes.text._output_decoder import OutputDecoder, pieces_of
-from reference_nodes.text._response import reader_for
-from reference_nodes.text.catalogue import Target
-from reference_nodes.text.constraint import parameters_of
+from reference_nodes.text.models.catalogue import Target
 from reference_nodes.text.parsing import Kind
+from reference_nodes.text.parsing.output_decoder import OutputDecoder, pieces_of
+from reference_nodes.text.prompt.constraint import parameters_of
 from reference_nodes.text.request import Request
+from reference_nodes.text.response.stream import reader_for
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.families import DONE, Family, RandomTokenizer, write_family
 

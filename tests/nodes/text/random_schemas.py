@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from reference_nodes.text._strict_schemas import COUNTS
+from reference_nodes.text.schema.strict import COUNTS
 
 JSON_TYPES = ("null", "boolean", "integer", "number", "string", "array", "object")
 VALUES = (None, True, 0, 1, -7, 2.5, "", "a", "ab", "a;b|c", "-", "é", "a..b", " ", [], [1], ["a", "a"], {}, {"k": "a"},

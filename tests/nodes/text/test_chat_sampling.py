@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from dsdpmodels.files.models_store import locate
-from reference_nodes.text._chat_sampling import FALLBACK, ChatSampling, chat_sampling
+from reference_nodes.text.prompt.chat_sampling import FALLBACK, ChatSampling, chat_sampling
 from tests.support.http_node import http_server
 from tests.support.tiny_gguf import write_gguf
 

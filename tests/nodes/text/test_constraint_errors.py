@@ -2,8 +2,8 @@
 
 import pytest
 
-from reference_nodes.text._structured_output import json_grammar
-from reference_nodes.text.constraint import _compiles_if_lenient
+from reference_nodes.text.grammar.structured_output import json_grammar
+from reference_nodes.text.prompt.constraint import _compiles_if_lenient
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from itertools import count
 import pytest
 
 from dsdpmodels.files.chat import ChatTemplate
-from reference_nodes.text._reasoning import split_reasoning
 from reference_nodes.text.parsing import Calls, Reader, dialect_of
+from reference_nodes.text.prompt.reasoning import split_reasoning
 from tests.support.families import DONE, FAMILIES
 from tests.support.random_responses import QUESTION
 

@@ -12,8 +12,8 @@ from llguidance import LLMatcher, LLTokenizer
 
 from dsdpmodels.grammar._matcher import build
 from dsdproto.registry import GrammarKind
-from reference_nodes.text._gbnf import GbnfError
-from reference_nodes.text._lark import as_lark
+from reference_nodes.text.grammar.gbnf import GbnfError
+from reference_nodes.text.grammar.lark import as_lark
 from tests.support.llama_tokens import LlamaTokens
 from tests.support.tiny_gguf import write_gguf
 

@@ -11,9 +11,9 @@ import pytest
 from dsdproto.registry import Finish, Role
 from dsdproto.roles.client import Committed, Completed, Interrupted, Resumed, Started
 from reference_nodes.node import Node, open_node
-from reference_nodes.text._output_decoder import Piece
-from reference_nodes.text._session_stats import Generation
-from reference_nodes.text.generation import generate
+from reference_nodes.text.parsing.output_decoder import Piece
+from reference_nodes.text.response.generation import generate
+from reference_nodes.text.response.session_stats import Generation
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.live_nodes import TARGET, LiveCluster, contract, in_trio, target_only
 

@@ -14,12 +14,12 @@ from dsdpmodels.files._chat_formats import template_of
 from dsdpmodels.files._modelfile import read_modelfile, shared_modelfile
 from dsdpmodels.files.models_store import locate, quiet
 from dsdpmodels.files.ollama_models import MEDIA_TYPE
-from reference_nodes.http.requests import read_chat
-from reference_nodes.text._model_defaults import given_in, with_model_defaults
-from reference_nodes.text._node_defaults import NodeDefaults
-from reference_nodes.text._prompt import prompt_of
-from reference_nodes.text.catalogue import Target
-from reference_nodes.text.errors import RequestError
+from reference_nodes.http.completion.request import read_chat
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.models.catalogue import Target
+from reference_nodes.text.prompt.build import prompt_of
+from reference_nodes.text.prompt.model_defaults import given_in, with_model_defaults
+from reference_nodes.text.prompt.node_defaults import NodeDefaults
 from reference_nodes.text.prompt_files import Prompt
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.models.popular_gguf import LAYOUTS, contents_of

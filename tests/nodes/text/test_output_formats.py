@@ -13,8 +13,8 @@ import pytest
 from jsonschema import Draft202012Validator
 
 from dsdproto.sampling.grammar import GrammarStuck
-from reference_nodes.http.requests import read_chat
-from reference_nodes.text.errors import RequestError
+from reference_nodes.http.completion.request import read_chat
+from reference_nodes.request_error import RequestError
 from reference_nodes.text.parsing import CALLS
 from reference_nodes.text.request import Request
 from reference_nodes.text.vocabulary import Vocabulary

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reference_nodes.text._reasoning import split_reasoning
-from reference_nodes.text.parsing import CALLS, THOUGHTS, Call, Calls, Kind, Reader, _cursor
+from reference_nodes.text.parsing import CALLS, THOUGHTS, Call, Calls, Kind, Reader, cursor
+from reference_nodes.text.prompt.reasoning import split_reasoning
 
 PROPERTIES = {
     "s": {"type": "string"}, "n": {"type": "integer"}, "list": {"type": "array"}, "any": {},
@@ -219,13 +219,13 @@ def test_parsing_is_independent_of_chunking(examples: int) -> None:
 @pytest.mark.parametrize("before", ["", xml(s="a")[:40], "<|tool_call_start|>[f(s='"])
 def test_work_is_linear(monkeypatch: pytest.MonkeyPatch, before: str, unit: str) -> None:
     """A client can use a grammar to force any output cheaply."""
-    passed, real = [0], _cursor.Cursor._pass
+    passed, real = [0], cursor.Cursor._pass
 
-    def counting(self: _cursor.Cursor, end: int, sink: Any) -> None:
+    def counting(self: cursor.Cursor, end: int, sink: Any) -> None:
         passed[0] += 1 + end - self.at
         real(self, end, sink)
 
-    monkeypatch.setattr(_cursor.Cursor, "_pass", counting)
+    monkeypatch.setattr(cursor.Cursor, "_pass", counting)
     parse(before, *[unit] * 20)
     short, passed[0] = passed[0], 0
     parse(before, *[unit] * 200)

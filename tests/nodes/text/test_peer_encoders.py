@@ -19,17 +19,17 @@ from dsdproto.registry import CHUNK_BYTES, Role
 from dsdproto.wire.codec import decode_payload, encode_payload
 from dsdproto.wire.messages import Contract, Encoded, Image
 from reference_nodes.client import make_contract
-from reference_nodes.control._addresses import _AddressBook
+from reference_nodes.control.addresses import _AddressBook
 from reference_nodes.http import HttpOptions, serve_http
-from reference_nodes.network import _known_encoders
-from reference_nodes.network._known_addresses import load_known
+from reference_nodes.network import known_encoders
+from reference_nodes.network.known_addresses import load_known
 from reference_nodes.node import open_node
-from reference_nodes.text import _image_encoding, _image_pool, _peer_encoders
-from reference_nodes.text._encoding_messages import check_rows, check_tiles
-from reference_nodes.text._encoding_service import serve_encoding
-from reference_nodes.text._image_encoding import image_pool
-from reference_nodes.text._peer_encoders import PeerEncoders
-from reference_nodes.text.errors import RequestError
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.images import encoding, peer_encoders, pool
+from reference_nodes.text.images.encoding import image_pool
+from reference_nodes.text.images.messages import check_rows, check_tiles
+from reference_nodes.text.images.peer_encoders import PeerEncoders
+from reference_nodes.text.images.service import serve_encoding
 from reference_nodes.text.vocabulary import Vocabulary
 from tests.support.live_nodes import LiveCluster, in_trio, reset
 from tests.support.members import restricted_identity
@@ -55,9 +55,9 @@ def encoder(monkeypatch):
             raise ImageError("install the extra", "missing_extra")
         return mock
 
-    monkeypatch.setattr(_image_pool, "open_encoder", open_encoder)
-    monkeypatch.setattr(_image_encoding, "image_support", lambda _: ImageSupport("missing_extra", "install it"))
-    monkeypatch.setattr(_image_encoding, "has_tower", lambda _: True)
+    monkeypatch.setattr(pool, "open_encoder", open_encoder)
+    monkeypatch.setattr(encoding, "image_support", lambda _: ImageSupport("missing_extra", "install it"))
+    monkeypatch.setattr(encoding, "has_tower", lambda _: True)
     return mock
 
 
@@ -155,7 +155,7 @@ def disconnect(node):
 
 @in_trio
 async def test_follow_up_is_never_blind_while_the_encoder_is_away(tmp_path, encoder, monkeypatch):
-    monkeypatch.setattr(_peer_encoders, "RELINK_TIMEOUT_S", 0)
+    monkeypatch.setattr(peer_encoders, "RELINK_TIMEOUT_S", 0)
     chat = [*TOOL_RESULT, {"role": "assistant", "content": "A circle."}, {"role": "user", "content": "Which color?"}]
     async with open_cluster(tmp_path) as (start, _):
         desktop = await start(Role.VOTER, encodes=True)
@@ -171,7 +171,7 @@ async def test_follow_up_is_never_blind_while_the_encoder_is_away(tmp_path, enco
 
 @in_trio
 async def test_restarted_node_remembers_a_sleeping_encoder_for_a_week(tmp_path, encoder, monkeypatch):
-    monkeypatch.setattr(_known_encoders, "today", lambda: 100)
+    monkeypatch.setattr(known_encoders, "today", lambda: 100)
     chat = [*TOOL_RESULT, {"role": "assistant", "content": "A circle."}, {"role": "user", "content": "Which color?"}]
     async with open_cluster(tmp_path / "before") as (start, _):
         await start(Role.VOTER, encodes=True)
@@ -180,7 +180,7 @@ async def test_restarted_node_remembers_a_sleeping_encoder_for_a_week(tmp_path, 
         laptop = await start(Role.CLIENT, Role.LEADER, Role.VERIFIER)
         _AddressBook(laptop, tmp_path, load_known(tmp_path)).update()
         for day, status in (100, 503), (107, 503), (108, 200):
-            monkeypatch.setattr(_known_encoders, "today", lambda day=day: day)
+            monkeypatch.setattr(known_encoders, "today", lambda day=day: day)
             assert (await post(laptop, chat)).status_code == status
 
 
@@ -196,7 +196,7 @@ async def test_next_encoder_takes_over_when_the_link_ends(tmp_path, encoder):
         await start(Role.VOTER, encodes=True)
         first.weights.encode = freeze
         peers = PeerEncoders(await start(Role.CLIENT))
-        with patch("reference_nodes.network._weights._stream.STALL_TIMEOUT_S", inf):
+        with patch("reference_nodes.network.weights.stream.STALL_TIMEOUT_S", inf):
             assert (await peers.request(vocabulary, FILE, "low")).tiles == encode_image(FILE, "low").images
 
 

@@ -13,16 +13,16 @@ import trio
 from dsdproto.registry import Finish, Role
 from dsdproto.roles.client import Client, Committed, Completed, Interrupted, Started
 from reference_nodes.client import make_contract
-from reference_nodes.http.requests import read_chat
+from reference_nodes.http.completion.request import read_chat
 from reference_nodes.node import open_node
+from reference_nodes.request_error import RequestError
 from reference_nodes.sessions import Restarted, Session
-from reference_nodes.text._budget import ReasoningBudget
-from reference_nodes.text._budget_session import MAX_CLOSINGS, BudgetSession
-from reference_nodes.text._output_decoder import OutputDecoder
-from reference_nodes.text._response import ResponseStream, open_answer, reader_for
-from reference_nodes.text.catalogue import Target, engine_of
-from reference_nodes.text.errors import RequestError
-from reference_nodes.text.generation import read_all
+from reference_nodes.text.models.catalogue import Target, engine_of
+from reference_nodes.text.parsing.output_decoder import OutputDecoder
+from reference_nodes.text.response.budget import ReasoningBudget
+from reference_nodes.text.response.budget_session import MAX_CLOSINGS, BudgetSession
+from reference_nodes.text.response.generation import read_all
+from reference_nodes.text.response.stream import ResponseStream, open_answer, reader_for
 from tests.support.families import DONE, FAMILIES, ScriptedModel
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.random_responses import QUESTION, Sample
@@ -167,7 +167,7 @@ async def test_either_session_of_an_unstreamed_response_may_start_over(tmp_path,
         items += [Committed(0, tuple(vocabulary.encode_more(text)), None), Completed(Finish.LENGTH, None)]
         for item in started, *items:
             sessions[number].push(item)
-    monkeypatch.setattr("reference_nodes.text._chained_session.end_session", lambda *_: trio.sleep(0))
+    monkeypatch.setattr("reference_nodes.text.response.chained_session.end_session", lambda *_: trio.sleep(0))
     budget = ReasoningBudget(request, vocabulary, partial(reader_for, request, vocabulary, prompt))
     async with trio.open_nursery() as nursery:
         node = SimpleNamespace(nursery=nursery)

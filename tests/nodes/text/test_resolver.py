@@ -7,7 +7,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dsdpmodels.files._model_name import ModelName
-from reference_nodes.text._resolver import NOT_FOUND, UNAVAILABLE, ClusterModels, Load, Refuse, Serve, Wait, resolve
+from reference_nodes.text.models.resolver import (
+    NOT_FOUND,
+    UNAVAILABLE,
+    ClusterModels,
+    Load,
+    Refuse,
+    Serve,
+    Wait,
+    resolve,
+)
 
 SPELLINGS = {
     "smollm2": ["SmolLM2", "smollm2:latest"],

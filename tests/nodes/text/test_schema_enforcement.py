@@ -18,10 +18,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dsdproto.sampling.grammar import GrammarError
-from reference_nodes.text._formats import ZOD_DURATION
-from reference_nodes.text._patterns import Unenforceable, translate_pattern
-from reference_nodes.text._structured_output import schema_text
-from reference_nodes.text.errors import RequestError
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.grammar.structured_output import schema_text
+from reference_nodes.text.schema.formats import ZOD_DURATION
+from reference_nodes.text.schema.patterns import Unenforceable, translate_pattern
 from tests.models.grammar_fixtures import GrammarFixture, accepts, grammars, matches_schema
 from tests.nodes.text.random_schemas import (
     VALUES,

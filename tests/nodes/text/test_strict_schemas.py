@@ -9,10 +9,10 @@ import pytest
 from jsonschema import Draft202012Validator
 from pydantic import BaseModel, Field, TypeAdapter
 
-from reference_nodes.text._structured_output import json_grammar
-from reference_nodes.text.errors import RequestError
-from reference_nodes.text.exclusive import Exclusion
-from reference_nodes.text.keywords import schemas_in
+from reference_nodes.request_error import RequestError
+from reference_nodes.text.grammar.structured_output import json_grammar
+from reference_nodes.text.schema.exclusive import Exclusion
+from reference_nodes.text.schema.keywords import schemas_in
 from tests.models.grammar_fixtures import GrammarFixture, accepted_texts, grammars
 
 __all__ = ["grammars"]  # The fixture for a grammar engine with a tiny vocabulary.

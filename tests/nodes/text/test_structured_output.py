@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from dsdproto.registry import GrammarKind
 from dsdproto.sampling.grammar import GrammarError
 from reference_nodes.errors import UsageError
-from reference_nodes.text._structured_output import (
+from reference_nodes.text.grammar.structured_output import (
     OutputGrammar,
     choice_grammar,
     json_grammar,
@@ -21,12 +21,7 @@ from reference_nodes.text._structured_output import (
     schema_text,
     with_reasoning_prefix,
 )
-from reference_nodes.text._tool_grammars import (
-    JsonCallStyle,
-    ToolSettings,
-    tool_call_grammar,
-    with_tools_in_prompt,
-)
+from reference_nodes.text.grammar.tools import JsonCallStyle, ToolSettings, tool_call_grammar, with_tools_in_prompt
 from tests.models.grammar_fixtures import GrammarFixture, accepted_texts, grammars
 
 __all__ = ["grammars"]  # The fixture for a grammar engine with a tiny vocabulary.

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reference_nodes.http.requests import read_chat
+from reference_nodes.http.completion.request import read_chat
 from reference_nodes.text.parsing import HERMES, Kind, Reader
 from tests.nodes.text.family_model import Model
 from tests.support.families import FAMILIES

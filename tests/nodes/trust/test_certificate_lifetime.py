@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import pytest
 
-from reference_nodes.trust._home import local_identities
 from reference_nodes.trust.certificates import utc_now
+from reference_nodes.trust.home import local_identities
 from tests.nodes.control.up_processes import machine as machine
 from tests.nodes.control.up_processes import until
 from tests.support.faketime import needs_faketime, use_faketime

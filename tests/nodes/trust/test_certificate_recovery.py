@@ -13,17 +13,17 @@ from hypothesis import strategies as st
 from dsdproto.errors import PeerError
 from dsdproto.identity import node_id_text, spki_of
 from dsdproto.registry import Role
-from reference_nodes._lifecycle import renewal
 from reference_nodes.cli.main import main
-from reference_nodes.joining import _recovery
-from reference_nodes.joining._recovery import answer_recovery, recovery_request
+from reference_nodes.joining import recovery
 from reference_nodes.joining.join import JoinBroken, JoinRefused, JoinUnreachable
-from reference_nodes.network._known_members import known_members
+from reference_nodes.joining.recovery import answer_recovery, recovery_request
+from reference_nodes.lifecycle import renewal
+from reference_nodes.network.known_members import known_members
 from reference_nodes.node import open_node
 from reference_nodes.trust import authority, issue, read_identity, renew_identity
-from reference_nodes.trust._backup import back_up, restore
-from reference_nodes.trust._limits import certified_roles, parent_node
+from reference_nodes.trust.backup import back_up, restore
 from reference_nodes.trust.certificates import certificate_name, utc_now
+from reference_nodes.trust.limits import certified_roles, parent_node
 from reference_nodes.trust.revoked import revoke, revoke_nodes
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.membership import fleet_machine, join_machine, new_fleet
@@ -101,7 +101,7 @@ def test_a_revoked_node_is_still_refused_after_the_list_drops_it(testbed, laptop
     revoke(testbed.cluster, node.node_id)
     for days in range(0, 1700, 100):
         revoke_nodes(testbed.cluster, [], time.time() + days * 86400)
-        monkeypatch.setattr(_recovery, "utc_now", lambda days=days: utc_now() + timedelta(days))
+        monkeypatch.setattr(recovery, "utc_now", lambda days=days: utc_now() + timedelta(days))
         with pytest.raises(PeerError):
             answer_recovery(testbed.cluster, recovery_request(node))
     assert not testbed.cluster.trust_store.is_revoked(node.certificate)
@@ -127,7 +127,7 @@ def test_expired_member_waits_until_the_ca_responds(testbed, laptop, tmp_path, m
         return backdate_certificate(testbed, identity, 0)
 
     monkeypatch.setattr(renewal, "renew", renew)
-    monkeypatch.setattr("reference_nodes.cli._enrolling.backoff", lambda failures: 0)
+    monkeypatch.setattr("reference_nodes.cli.enrolling.backoff", lambda failures: 0)
     monkeypatch.setattr("reference_nodes.cli.up_command.start", lambda *_: 0)
     main(["up", "--home", str(tmp_path / "laptop"), "--name", old.name, "--no-mdns", "--no-http"])
     assert not errors

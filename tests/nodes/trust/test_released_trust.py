@@ -21,12 +21,12 @@ from reference_nodes.cli.asking import ask_status
 from reference_nodes.joining.join import join
 from reference_nodes.node import open_node
 from reference_nodes.trust import cluster_id_of, load_cluster, load_identity
-from reference_nodes.trust._backup import back_up, restore
-from reference_nodes.trust._store import open_store
-from reference_nodes.trust._tokens import fleet_tokens
+from reference_nodes.trust.backup import back_up, restore
 from reference_nodes.trust.certificates import certificate_node_id, key_file
 from reference_nodes.trust.members import denied, members
 from reference_nodes.trust.revoked import revoke
+from reference_nodes.trust.store import open_store
+from reference_nodes.trust.tokens import fleet_tokens
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.processes import DSDP, spawn
 from tests.support.releases import RELEASES, unpack

@@ -12,9 +12,9 @@ import trio
 from dsdproto.identity import node_id_text, spki_of
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Renew, Renewed
-from reference_nodes._lifecycle.renewal import Renewal, deny
 from reference_nodes.cli.main import main as dsdp
 from reference_nodes.client import open_session
+from reference_nodes.lifecycle.renewal import Renewal, deny
 from reference_nodes.node import Node, open_node
 from reference_nodes.trust import NodeIdentity, create_identity, issue, new_key, read_identity, save_identity
 from reference_nodes.trust.certificates import utc_now

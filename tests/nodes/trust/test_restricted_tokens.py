@@ -16,22 +16,22 @@ from dsdproto.errors import PeerError
 from dsdproto.identity import JoinToken, spki_of
 from dsdproto.registry import Role
 from dsdproto.wire.messages import Join, Renew
-from reference_nodes._lifecycle.renewal import Renewal, rejoin_if_overdue
 from reference_nodes.cli.main import main
 from reference_nodes.client import open_session
-from reference_nodes.joining._handler import JoinHandler, invite
+from reference_nodes.joining.handler import JoinHandler, invite
 from reference_nodes.joining.join import JoinRefused, join
 from reference_nodes.joining.join_service import MAX_WRONG
+from reference_nodes.lifecycle.renewal import Renewal, rejoin_if_overdue
 from reference_nodes.node import open_node
 from reference_nodes.paths import CLIENT_NAME
 from reference_nodes.receipts import BadReceipt, check_signatures, receipt_of
 from reference_nodes.trust import NodeIdentity, create_identity, issue, load_identity, new_key, renew_identity, utc_now
-from reference_nodes.trust._limits import RoleNotCertified
-from reference_nodes.trust._lists import fleet_entry
-from reference_nodes.trust._tokens import TokenPolicy, load_tokens, new_token, store_token
 from reference_nodes.trust.certificates import Expired
+from reference_nodes.trust.limits import RoleNotCertified
+from reference_nodes.trust.lists import fleet_entry
 from reference_nodes.trust.members import founded_alone
 from reference_nodes.trust.revoked import read_revoked
+from reference_nodes.trust.tokens import TokenPolicy, load_tokens, new_token, store_token
 from tests.support.live_nodes import LiveCluster, contract, drafter, in_trio
 from tests.support.membership import join_request as request
 from tests.support.waiting import until

@@ -16,22 +16,22 @@ from dsdproto.connection import Connection, Side
 from dsdproto.errors import NodeError
 from dsdproto.identity import node_id_text, short_node_id
 from dsdproto.registry import ALPN, ALPN_STATE, Role
-from reference_nodes._lifecycle import revocation
-from reference_nodes.cli import _publishing
-from reference_nodes.cli._up_tokens import suggest_backup
+from reference_nodes.cli import publishing
 from reference_nodes.cli.asking import Asker, ask_status
 from reference_nodes.cli.diagnose import check_identity, probe
 from reference_nodes.cli.main import main as dsdp
+from reference_nodes.cli.up_tokens import suggest_backup
 from reference_nodes.joining.join import join, offer
+from reference_nodes.lifecycle import revocation
 from reference_nodes.network import tls
-from reference_nodes.network._known_addresses import KnownAddresses, save_known
+from reference_nodes.network.known_addresses import KnownAddresses, save_known
 from reference_nodes.node import open_node
 from reference_nodes.trust import NodeIdentity, create_identity, init_cluster
-from reference_nodes.trust._backup import REMINDER_FILE, back_up, restore
-from reference_nodes.trust._limits import fleet_of
-from reference_nodes.trust._store import NodeRevoked
+from reference_nodes.trust.backup import REMINDER_FILE, back_up, restore
+from reference_nodes.trust.limits import fleet_of
 from reference_nodes.trust.members import Member, members
 from reference_nodes.trust.revoked import FILE, Revoked, genuine, read_revoked, revoke
+from reference_nodes.trust.store import NodeRevoked
 from tests.support.live_nodes import TARGET, LiveCluster, in_trio
 from tests.support.membership import fleet_machine, join_machine, new_fleet
 from tests.support.waiting import until
@@ -51,8 +51,8 @@ def remote_identity(testbed: LiveCluster, machine: str) -> NodeIdentity:
 @pytest.fixture
 def command(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
     """Run a command on a machine; return its exit code and its JSON."""
-    monkeypatch.setattr(_publishing, "COLLECT_S", 0)
-    monkeypatch.setattr(_publishing, "CONFIRM_S", 30)
+    monkeypatch.setattr(publishing, "COLLECT_S", 0)
+    monkeypatch.setattr(publishing, "CONFIRM_S", 30)
 
     async def run(home, *args):
         code = await trio.to_thread.run_sync(dsdp, [*map(str, args), "--home", str(home), "--json"])

@@ -18,19 +18,19 @@ from dsdpmodels import disk
 from dsdproto.errors import PeerError
 from dsdproto.identity import JoinToken
 from dsdproto.registry import MAX_REVOKED
-from reference_nodes._lifecycle.renewal import deny
-from reference_nodes._local.pid_file import hold_pid_file
 from reference_nodes.cli.main import main
-from reference_nodes.joining._handler import JoinHandler
+from reference_nodes.joining.handler import JoinHandler
 from reference_nodes.joining.join import JoinDesk
+from reference_nodes.lifecycle.renewal import deny
+from reference_nodes.local.pid_file import hold_pid_file
 from reference_nodes.paths import AlreadyThere
-from reference_nodes.trust import TrustError, _tokens, begin
-from reference_nodes.trust._backup import BadBackup, _checksum, back_up, restore
-from reference_nodes.trust._lists import fleet_entry
-from reference_nodes.trust._store import TrustStore
-from reference_nodes.trust._tokens import TokenPolicy, fleet_tokens, new_token, store_token
+from reference_nodes.trust import TrustError, begin, tokens
+from reference_nodes.trust.backup import BadBackup, _checksum, back_up, restore
+from reference_nodes.trust.lists import fleet_entry
 from reference_nodes.trust.members import members
 from reference_nodes.trust.revoked import read_revoked, revoke, revoke_fleet, revoke_nodes
+from reference_nodes.trust.store import TrustStore
+from reference_nodes.trust.tokens import TokenPolicy, fleet_tokens, new_token, store_token
 from tests.support.membership import fleet_machine, join_machine, join_request, new_fleet
 
 DAY = 86400
@@ -81,7 +81,7 @@ def test_entries_leave_a_month_after_their_last_renewable_certificate(cluster, t
 
 
 def test_simultaneous_revocations_are_all_kept(cluster, monkeypatch):
-    monkeypatch.setattr("reference_nodes._local.locks.LOCK_TIMEOUT_S", 60)
+    monkeypatch.setattr("reference_nodes.local.locks.LOCK_TIMEOUT_S", 60)
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda node: revoke(cluster, node), IDS[:8]))
     assert read_revoked(cluster.directory).nodes == tuple(IDS[:8])
@@ -169,8 +169,8 @@ def test_half_a_line_does_not_hide_the_other_members(cluster, tmp_path, caplog):
 
 
 def test_only_a_full_fleet_reads_its_slots_once(cluster, tmp_path, monkeypatch):
-    (token, fleet), read, reads = new_fleet(cluster, 4), _tokens._read_enrollment, []
-    monkeypatch.setattr(_tokens, "_read_enrollment", lambda path: reads.append(path) or read(path))
+    (token, fleet), read, reads = new_fleet(cluster, 4), tokens._read_enrollment, []
+    monkeypatch.setattr(tokens, "_read_enrollment", lambda path: reads.append(path) or read(path))
     pods = [fleet_machine(fleet, tmp_path / f"pod{number}") for number in range(4)]
     JoinHandler(cluster).decide(join_request(token, pods[0].key))
     assert not reads

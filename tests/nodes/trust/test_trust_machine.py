@@ -29,17 +29,17 @@ from dsdproto.identity import spki_of
 from dsdproto.registry import ALPN, Role
 from dsdproto.wire.messages import Renew
 from reference_nodes import paths
-from reference_nodes._lifecycle import renewal
-from reference_nodes._lifecycle.revocation import Revocation
-from reference_nodes.joining._handler import JoinHandler
+from reference_nodes.joining.handler import JoinHandler
 from reference_nodes.joining.join import JoinDesk
-from reference_nodes.network._weights.server import WeightsServer
+from reference_nodes.lifecycle import renewal
+from reference_nodes.lifecycle.revocation import Revocation
 from reference_nodes.network.peers import Peers
-from reference_nodes.trust import _store, authority, begin, new_key, renew_identity, save_identity
-from reference_nodes.trust._backup import back_up, restore
-from reference_nodes.trust._tokens import RETENTION_S, TokenPolicy, load_token, new_token, store_token
+from reference_nodes.network.weights.server import WeightsServer
+from reference_nodes.trust import authority, begin, new_key, renew_identity, save_identity, store
+from reference_nodes.trust.backup import back_up, restore
 from reference_nodes.trust.members import members
 from reference_nodes.trust.revoked import revoke_fleet, revoke_nodes
+from reference_nodes.trust.tokens import RETENTION_S, TokenPolicy, load_token, new_token, store_token
 from tests.support.membership import join_request
 from tests.support.samples import sampled
 
@@ -63,13 +63,13 @@ class Process:
     """A node without sockets. It shares only the disk with other processes."""
 
     def __init__(self, machine, identity):
-        _store._stores.clear()
+        store._stores.clear()
         self.machine, self.identity = machine, identity
         self.peers = Peers(identity.node_id, (), None, None, None)
         self.weights = WeightsServer()
         self.revocation = self.peers.barred = Revocation(self, identity)
         identity.trust_store.reserve_space()
-        _store._stores.clear()
+        store._stores.clear()
 
     def links_to(self):
         return list(self.peers.links.values())

@@ -18,10 +18,10 @@ from dsdproto._sequences import num_rows
 from dsdproto.registry import STATE_BLOCK, Role
 from dsdproto.roles.work import LayersDone, LayersWork, RowsGiven, RowsWanted, StepsWanted
 from dsdproto.wire.messages import Step
-from reference_nodes.runtime import _stage_loading
-from reference_nodes.runtime._stage_loading import LoadedStage, load_layer_range
+from reference_nodes.runtime import stage_loading
 from reference_nodes.runtime.executors import VerifyExecutor
 from reference_nodes.runtime.offers import LoadedTarget, offer_of
+from reference_nodes.runtime.stage_loading import LoadedStage, load_layer_range
 
 OPTIONS = "v=512,s=0"
 TM1 = f"tm-1:{OPTIONS}"
@@ -73,7 +73,7 @@ class PoolVerifier:
 
     def __init__(self, part, size, row_s):
         files = locate(TM1)
-        self.loaded = replace(_stage_loading._verifier(files, WeightsGuard(files), part), limits=part.limits)
+        self.loaded = replace(stage_loading._verifier(files, WeightsGuard(files), part), limits=part.limits)
         self._size, self.row_s, self._narrow_bytes, self._tokens = size, row_s, None, deque()
 
     def run(self, work):

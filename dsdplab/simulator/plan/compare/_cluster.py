@@ -10,7 +10,7 @@ from typing import Any
 from dsdplab.simulator.plan.compare._question import Machine
 from dsdplab.simulator.plan.hardware._catalog import DEFAULT_CPU, GIB, MAX_GIB, catalog
 from dsdplab.simulator.plan.schema import ScenarioError
-from reference_nodes._display.status_view import StatusView
+from reference_nodes.cluster.status_view import StatusView
 
 SUBSTITUTE_GPU = "rtx-3060"
 OTHER_NAMES = {"gb10": "dgx-spark", "8060s": "strix-halo", "7950x": "ryzen-7950x"}

@@ -18,8 +18,8 @@ from dsdplab.simulator.plan.schema import ScenarioError, plain
 from dsdpmodels._memory_account import memory_need, whole_gpu_bytes
 from dsdpmodels._pooling import pool_fit, row_bytes
 from dsdpmodels.files.scratch import size_text
-from reference_nodes.control import placement
-from reference_nodes.control.placement._machines import LinkSpeed, PooledSpan
+from reference_nodes.cluster import placement
+from reference_nodes.cluster.placement.machines import LinkSpeed, PooledSpan
 
 EXAMPLE_DRAFT_MODEL = "llama-3.2-1b:Q4_0"
 """Stands for a draft model if the user names none."""

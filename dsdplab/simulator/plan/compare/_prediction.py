@@ -22,7 +22,7 @@ from dsdpmodels.compute import CONTEXT
 from dsdpmodels.files.scratch import size_text
 from dsdpmodels.llamacpp._footprint import PREFERRED_SESSIONS
 from dsdproto.policy.batching import PREFILL_CHUNK
-from reference_nodes.control.placement._pool_costs import HOP_S
+from reference_nodes.cluster.placement.pool_costs import HOP_S
 
 RESPONSES_PER_USER, MIN_TOKENS = 5, 1500
 """A run lasts for about this many responses, and at least this many tokens, so that the luck of drafts evens out."""

@@ -11,7 +11,7 @@ from dsdplab.profile.document import load_profile
 from dsdplab.simulator.plan.hardware._catalog import parse_computer
 from dsdplab.simulator.plan.schema import ScenarioError, nearest
 from dsdpmodels._memory_account import MIN_CONTEXT
-from reference_nodes._display.status_view import StatusView
+from reference_nodes.cluster.status_view import StatusView
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,1 +1,0 @@
-"""Human-readable output about a cluster: machine names, the status overview, and progress on stderr."""

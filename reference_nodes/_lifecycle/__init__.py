@@ -1,1 +1,0 @@
-"""Tasks that maintain a running node: renewal, revocation, voting, draft model swaps, cache clearing and draining."""

@@ -1,1 +1,0 @@
-"""Local I/O: terminal output, text files, file locks and the PID file."""

@@ -1,0 +1,8 @@
+"""What follows from the nodes' reports and status documents. No I/O.
+
+``availability`` decides who can serve a request, ``survival`` predicts from that what a loss does, and ``diagnosis``
+finds what is wrong with a cluster. ``view`` turns reports into the input of ``placement``, and ``model_register`` holds
+the cluster's choice of model.
+
+May import ``cluster.placement``, ``local`` and what those import.
+"""

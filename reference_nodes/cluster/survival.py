@@ -1,0 +1,209 @@
+"""Predict what the loss of each machine does to the responses in progress, and put that into words. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from typing import Any
+
+from dsdproto._replicas import weight_ids
+from dsdproto.registry import MAX_NEIGHBOURS, Role
+from reference_nodes.cluster.availability import COPY_ADVICE, Availability, Cause, Need, can_get_files, who_can_serve
+from reference_nodes.cluster.model_register import DesiredModel
+from reference_nodes.cluster.peer import Peer
+from reference_nodes.cluster.survival_text import (
+    context_limit_text,
+    engine_name,
+    engines_text,
+    is_reproducible,
+    survival_text,
+)
+from reference_nodes.cluster.view import id_text
+
+MIN_VOTERS = 3
+"""Minimum number of voters for a majority to remain after one of them fails."""
+Names = Callable[[str], str]
+"""Returns the name of the machine with a node id."""
+
+_NO_OTHER = "no other machine can run the model"
+_REASONS = {
+    Cause.LEADER: "no other machine has the leader role.",
+    Cause.NETWORK: "some machines have no link to another one that can serve the model.",
+    Cause.WEIGHTS: "the other machines have other weights for the model.",
+    Cause.FILES: "no other machine has the model's files.",
+    Cause.LOAD: f"{_NO_OTHER}, because loading it failed.",
+    Cause.MEMORY: f"{_NO_OTHER}, for lack of memory.",
+    Cause.ROLES: f"{_NO_OTHER}, because their roles are pinned.",
+}
+_KEEP_COPY_ADVICE = "restart another machine with `dsdp up --roles leader,verifier,voter`, which keeps a copy"
+
+
+class Outcome(StrEnum):
+    """What happens to a response."""
+
+    CONTINUES = "continues"
+    PAUSES = "pauses"
+    """until another machine has loaded the model"""
+    FAILS = "fails"
+
+
+@dataclass(frozen=True, slots=True)
+class Loss:
+    """The effect of losing one machine, with all of its nodes."""
+
+    nodes: tuple[str, ...]
+    outcome: Outcome
+    cause: Cause | None = None
+    """why responses fail; None if they do not, or if some machine has yet to report its capacity"""
+    max_context: int | None = None
+    """the remaining context length, if that is known to be shorter than now"""
+    same_tokens: bool | None = True
+    """whether the remaining machines repeat a stream exactly; None if that is known only once one has loaded it"""
+    downloads: bool = False
+    """whether the model must be downloaded first"""
+    context_may_grow: bool = False
+    """whether ``max_context`` holds only until another machine has loaded the model"""
+    copy_fits: bool = False
+    """if responses fail: whether one of the remaining machines has the memory for the whole model"""
+
+
+def predict_losses(desired: DesiredModel, nodes: Sequence[Peer]) -> list[Loss]:
+    """Return the effect of losing each machine, or nothing if the model is unavailable already."""
+    now = who_can_serve(Need(desired.model), nodes, desired)
+    if not now.verifiers or now.cause:
+        return []
+    views = [each for each in _partial_views(nodes) if _is_served(desired, each[1])]
+    losses = []
+    for lost in _machines(nodes):
+        loss = _predict(desired, now, nodes, lost)
+        for node, view in views:
+            # A node that is linked only to some of the others may fare worse.
+            if node not in lost and loss.outcome is not Outcome.FAILS:
+                loss = _worse(loss, _predict(desired, now, view, lost))
+        losses.append(loss)
+    return losses
+
+
+def _is_served(desired: DesiredModel, nodes: Sequence[Peer]) -> bool:
+    found = who_can_serve(Need(desired.model), nodes, desired)
+    return bool(found.verifiers) and not found.cause
+
+
+def _predict(desired: DesiredModel, now: Availability, nodes: Sequence[Peer], lost: tuple[str, ...]) -> Loss:
+    began_at = next((offer for node, offer in now.verifiers.items() if node in lost), None)
+    rest = [each for each in nodes if id_text(each.hello.node_id) not in lost]
+    after = who_can_serve(Need(desired.model, weights=began_at and weight_ids(began_at)), rest, desired)
+    if after.cause or not (after.verifiers or after.standbys):
+        capacities = [each.report.node.room for each in rest if each.report and each.report.node]
+        return Loss(lost, Outcome.FAILS, after.cause, copy_fits=any(each and each.whole for each in capacities))
+    shorter = after.max_context if (after.max_context or 0) < (now.max_context or 0) else None
+    if not after.verifiers:
+        return Loss(lost, Outcome.PAUSES, None, shorter, None, not all(x.stored for x in after.standbys.values()))
+    profiles = [offer.profile for offer in now.verifiers.values()]
+    may_grow = shorter is not None and after.context_may_grow
+    return Loss(lost, Outcome.CONTINUES, None, shorter, is_reproducible(profiles), context_may_grow=may_grow)
+
+
+def _worse(everywhere: Loss, somewhere: Loss) -> Loss:
+    if somewhere.outcome is Outcome.FAILS:
+        return replace(somewhere, cause=Cause.NETWORK)
+    limited = [each for each in (everywhere, somewhere) if each.max_context]
+    worse = somewhere if somewhere.outcome is Outcome.PAUSES else everywhere
+    may_grow = bool(limited) and all(each.context_may_grow for each in limited)
+    max_context = min((each.max_context or 0 for each in limited), default=None)
+    return replace(worse, max_context=max_context, context_may_grow=may_grow)
+
+
+def _partial_views(nodes: Sequence[Peer]) -> Iterator[tuple[str, list[Peer]]]:
+    """Yield each member that reports links to only some of these nodes, with itself and those."""
+    known = {each.hello.node_id for each in nodes}
+    for each in nodes:
+        if not (each.report and each.report.node and each.report.addresses):
+            continue
+        neighbours = each.report.addresses.neighbours
+        linked = {each.hello.node_id, *(neighbour.node_id for neighbour in neighbours)}
+        # A full list may have been cut, and nothing is known here about nodes that only this member reaches.
+        if 0 < len(neighbours) < MAX_NEIGHBOURS and linked < known:
+            view = [other for other in nodes if other.hello.node_id in linked]
+            if _machines(view) != _machines(nodes):
+                yield id_text(each.hello.node_id), view
+
+
+def survival(desired: DesiredModel | None, nodes: Sequence[Peer], machine_name: Names) -> dict[str, Any]:
+    """Return the ``survival`` field of the status (docs/reference/status.md). ``nodes`` includes the caller's own."""
+    losses = predict_losses(desired, nodes) if desired else []
+    if desired is None or not losses:
+        text = f"{desired.model if desired else 'The model'} is currently unavailable."
+        return {"safe": False, "text": text, "losses": []}
+
+    def name(loss: Loss) -> str:
+        first, *others = sorted(map(machine_name, loss.nodes))
+        return f"{first} (with {', '.join(others)})" if others else first
+
+    safe, sentences = False, list(_interruptions(losses, name, can_get_files(desired, nodes)))
+    if not sentences:
+        safe, text = _quorum(nodes, losses, machine_name)
+        sentences = [text]
+    sentences += [context_limit_text(name(x), x.max_context, x.context_may_grow) for x in losses if x.max_context]
+    if any(each.same_tokens is False for each in losses):
+        offers = who_can_serve(Need(desired.model), nodes, desired).verifiers.values()
+        sentences.append(engines_text(engine_name(offer.profile_text) for offer in offers))
+    return {
+        "safe": safe and not any(each.max_context for each in losses),
+        "text": " ".join(sentences),
+        "losses": [
+            {
+                "machine": name(each),
+                "nodes": list(each.nodes),
+                "outcome": each.outcome.value,
+                "cause": each.cause and each.cause.value,
+                "max_context": each.max_context,
+                "context_may_grow": each.context_may_grow,
+                "same_tokens": each.same_tokens,
+            }
+            for each in losses
+        ],
+    }
+
+
+def _machines(nodes: Sequence[Peer]) -> list[tuple[str, ...]]:
+    """Group the nodes by machine, without those that are only clients."""
+    groups: dict[bytes, set[str]] = {}
+    for each in nodes:
+        member = each.report.node if each.report else None
+        if member or set(each.hello.roles) - {Role.CLIENT}:
+            groups.setdefault((member and member.host) or each.hello.node_id, set()).add(id_text(each.hello.node_id))
+    return sorted(tuple(sorted(group)) for group in groups.values())
+
+
+def _interruptions(losses: Sequence[Loss], name: Callable[[Loss], str], is_shared: bool) -> Iterator[str]:
+    """Yield a sentence for each way in which a loss ends or pauses responses."""
+    fatal = [each for each in losses if each.outcome is Outcome.FAILS]
+    for cause in dict.fromkeys(each.cause for each in fatal):
+        names = " or ".join(sorted(name(each) for each in fatal if each.cause is cause))
+        reason = _REASONS.get(cause or Cause.NO_MACHINE, f"{_NO_OTHER}.")
+        if cause is Cause.FILES:
+            can_keep_copy = is_shared and all(each.copy_fits for each in fatal if each.cause is cause)
+            reason += f" To prevent that, {_KEEP_COPY_ADVICE if can_keep_copy else COPY_ADVICE}."
+        yield f"Active responses are lost if {names} fails: {reason}"
+    if pausing := [each for each in losses if each.outcome is Outcome.PAUSES]:
+        work = "downloaded and loaded" if any(each.downloads for each in pausing) else "loaded"
+        yield (
+            f"If {' or '.join(sorted(map(name, pausing)))} fails, responses pause until another machine has {work} "
+            "the model. A stream continues only if that machine uses the same engine."
+        )
+
+
+def _quorum(nodes: Sequence[Peer], losses: Sequence[Loss], machine_name: Names) -> tuple[bool, str]:
+    """For a cluster that survives any loss, return whether `quorum` sessions do too, and a description."""
+    voters = {id_text(each.hello.node_id): each for each in nodes if Role.VOTER in each.hello.roles}
+    stopped = {node for node, each in voters.items() if each.report and each.report.voter_stopped}
+    leaders = [node for node, each in voters.items() if Role.LEADER in each.hello.roles and node not in stopped]
+    has_quorum = len(voters.keys() - stopped) >= MIN_VOTERS and len(leaders) > 1
+    if stopped and len(voters) >= MIN_VOTERS and not has_quorum:
+        names = " and ".join(map(machine_name, sorted(stopped)))
+        return False, f"With `--commit quorum`, responses may not survive a failure, because {names} stopped voting."
+    if any(len(voters.keys() & each.nodes) > 1 for each in losses):  # They could be the majority of a group.
+        return False, survival_text(None)
+    return has_quorum, survival_text(has_quorum)

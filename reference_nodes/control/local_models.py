@@ -1,0 +1,183 @@
+"""Find the models on this machine's disk, and its capacity for them. Everything here blocks: call it in a thread."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache
+from hashlib import sha256
+from pathlib import Path
+
+from dsdpmodels import _model_info
+from dsdpmodels._download import can_be_fetched, is_from_peers
+from dsdpmodels._engine_selection import LLAMA_CPP, checked_engine, choose
+from dsdpmodels._memory_check import estimate_from_headers
+from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.compute import Compute
+from dsdpmodels.files import _peers
+from dsdpmodels.files._gguf.conversion_cache import read_metadata
+from dsdpmodels.files._hub import partial_download as hub_layers
+from dsdpmodels.files._hub.cache import parse_name
+from dsdpmodels.files._hub.download import hub_errors
+from dsdpmodels.files._hub.listing import plan_download
+from dsdpmodels.files._model_name import ModelName
+from dsdpmodels.files._revision import weights_id
+from dsdpmodels.files._store import TEXT_OF, absolute_name
+from dsdpmodels.files.models_store import Q4, ModelFiles, judged, locate, locate_some, quiet
+from dsdpmodels.files.models_store import locate_text as locate_tokenizer
+from dsdpmodels.loading import fitting, layers_of, name_of
+from dsdpmodels.memory import capacity
+from dsdproto._weights import DIGESTED_TEXT
+from reference_nodes.cluster.placement import ModelCapacity
+from reference_nodes.control.benchmark import memory_for
+from reference_nodes.control.events import Source
+from reference_nodes.draft_models import is_here
+from reference_nodes.runtime.offers import short
+
+MODEL_ERRORS = (ModelError, BackendError, OSError)
+"""The errors that locating, downloading and loading a model can raise."""
+
+
+def source_at(location: str) -> Source:
+    """Identify the model that a ``--model`` value names. Downloads its tokenizer. Raises :data:`MODEL_ERRORS`."""
+    files = locate_tokenizer(location)
+    if files.kind in ("ngram", "draft", "server"):
+        raise ModelError(f"{location} can only draft; choose a target model, for example smollm2")
+    available = is_obtainable(location)
+    return Source(
+        absolute_name(location),
+        short(name_of(files)),
+        weights_at(absolute_name(location)) if available else "",
+        available,
+    )
+
+
+def identify(location: str, compute: Compute | None) -> Source:
+    """Like :func:`source_at`, but check that the weights are available and, given ``compute``, can run here."""
+    location = _with_gguf_file(location)
+    source = source_at(location)
+    if not source.available:
+        locate(location)
+    if compute is not None and is_here(location):
+        checked_engine(locate(location), compute)
+    elif compute is not None:
+        memory_for(location, compute)
+    return source
+
+
+def _with_gguf_file(location: str) -> str:
+    """Replace ORG/NAME[:QUANTIZATION] with the file that it selects, whose name the model has once it is downloaded."""
+    name = ModelName.parse(location)
+    if name.hub is None or is_here(location) or not read_metadata(locate_tokenizer(location).directory).get(TEXT_OF):
+        return location
+    with suppress(ModelError), hub_errors(name.hub):  # Without the hub, a peer may still have a model of this name.
+        file = plan_download(name.hub, text_only=True)[1][0]
+        if file.endswith(".gguf"):
+            return f"{name.hub.repository}:{file}{Q4 * name.q4}"
+    return location
+
+
+def weights_at(location: str) -> str:
+    """Return the hex digest of a user's model or a copy of it (clause PL-5), or an empty string for any other."""
+    is_copy = is_from_peers(location) and not location.startswith("ollama:")
+    return _digest(locate_some(location)) if is_copy or Path(location).is_absolute() else ""
+
+
+def find_on_peers(name: str, weights: str = "") -> None:
+    """Download the headers of another machine's own model, replacing a copy whose digest is not ``weights``."""
+    if not is_obtainable(name) or (is_from_peers(name) and weights not in ("", weights_at(name))):
+        _peers.fetch_headers(name.removesuffix(Q4), quiet, weights)
+
+
+def is_outdated(loaded: ModelFiles, location: str) -> bool:
+    """Return whether ``location`` now resolves to a revision with other weights, configuration or tokenizer."""
+    if not is_here(location) or (current := locate(location)).path == loaded.path:
+        return False
+    try:
+        return _digest(current) != _digest(loaded)
+    except MODEL_ERRORS:  # The loaded revision has been deleted.
+        return True
+
+
+def _digest(files: ModelFiles) -> str:
+    if files.path is None:
+        return ""
+    paths = [files.path / name for name in DIGESTED_TEXT if files.gguf is None and (files.path / name).is_file()]
+    return sha256(
+        (weights_id(files) or b"") + b"".join(sha256(path.read_bytes()).digest() for path in paths)
+    ).hexdigest()
+
+
+def is_obtainable(model: str) -> bool:
+    """Return whether the model's weights are local or can be downloaded."""
+    return can_be_fetched(model) or is_here(model)
+
+
+def is_portable_name(name: str) -> bool:
+    """Return whether a model name means the same on every machine. A path never does."""
+    built_in = name.startswith(("tm-1", "ollama:")) and not Path(name).exists()
+    return built_in or can_be_fetched(name) or is_from_peers(name)
+
+
+def on_disk() -> dict[str, str]:
+    """Return the downloaded targets, as a map from served name to the argument for `locate`."""
+    found: dict[str, set[str]] = {}
+    for each in _model_info.stored():
+        for name, model in _target_names(each.name, each.size) if each.ready else ():
+            found.setdefault(name, set()).add(model)
+    # Skip ambiguous names: two folders of the same name hold different weights, and a request could get either.
+    targets = {name: {Path(model.removesuffix(Q4)).resolve() for model in models} for name, models in found.items()}
+    return {name: min(models) for name, models in found.items() if len(targets[name]) == 1}
+
+
+@lru_cache(maxsize=1024)
+def _target_names(model: str, size: int) -> tuple[tuple[str, str], ...]:
+    """Return (served name, argument for `locate`) for a model, and for its 4-bit form if loading can create one.
+
+    ``size`` is only part of the cache key: a model whose files have grown may have become complete.
+    """
+    with suppress(*MODEL_ERRORS):
+        if (files := locate(model)).kind == "draft":
+            return ()
+        # A GGUF file is usually quantised already. Its four-bit form is offered once it has been made.
+        suffixes = ("", Q4) if files.kind == "llama" and not files.options and files.gguf is None else ("",)
+        return tuple((short(name_of(files) + suffix), model + suffix) for suffix in suffixes)
+    return ()
+
+
+def bytes_of(files: ModelFiles, compute: Compute, share: float = 1.0) -> int:
+    """Return the system memory for the fraction ``share`` of a model's layers. Raises :data:`MODEL_ERRORS`."""
+    model = estimate_from_headers(files, files.name, compute=compute, share=share)
+    return replace(model, unloaded=True).need().system_bytes
+
+
+def room_for(model: str, compute: Compute) -> tuple[ModelCapacity, int]:
+    """Return this machine's capacity for a model, and the model's layer count (1 unless it would be split here).
+
+    Downloads configuration and headers, never weights. Raises one of :data:`MODEL_ERRORS` if the model cannot run here.
+    """
+    if is_here(model):
+        checked_engine(locate(model), compute)
+    needed = bytes_of(locate(model), compute) if is_here(model) else memory_for(model, compute)
+    if not needed or needed <= capacity():
+        return ModelCapacity(whole=True), 1
+    try:
+        files = _headers(model)
+        if files.path is not None and choose(files, compute, in_part=True).engine == LLAMA_CPP:
+            return ModelCapacity(), 1  # It runs layers only in a pool.
+        layers = layers_of(files)
+        return ModelCapacity(False, fitting(files, 0, compute), fitting(files, 1, compute) - 1), layers
+    except MODEL_ERRORS:
+        return ModelCapacity(), 1
+
+
+def _headers(model: str) -> ModelFiles:
+    try:
+        return locate_some(model)
+    except MODEL_ERRORS:
+        hub = parse_name(model.removesuffix(Q4))
+        if hub is None or judged(locate_tokenizer(model)).refusal:
+            raise
+        _peers.fetch_headers(str(hub), quiet)
+        hub_layers.prepare_folder(hub, quiet)
+        return locate_some(model)

@@ -1,0 +1,114 @@
+"""Switch the model that the cluster serves (clauses PL-4, PL-8 and PL-9). No I/O.
+
+Machines replicate the choice in a last-writer-wins register, ordered by timestamp. A user's change is pending until
+the new model is served, and is then committed. If no machine can serve it, it is abandoned and rolled back.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from reference_nodes.cluster.availability import Cause
+from reference_nodes.cluster.model_register import DesiredModel, ModelRegister
+from reference_nodes.cluster.placement import AGREE, SETTLE, ModelCapacity
+from reference_nodes.cluster.view import register_of
+from reference_nodes.control import status
+from reference_nodes.control.events import ModelRequested
+from reference_nodes.control.state import LoadFailure, NodeState
+
+
+def request(state: NodeState, event: ModelRequested) -> None:
+    """Record a user's request for a model as the pending change."""
+    source = event.source
+    state.failures.pop(source.name, None)
+    _update(state, state.saved.register.propose(source.name, source.weights, event.unix_time))
+    if source.available:
+        state.save(replace(state.saved, sources={**state.saved.sources, source.name: source.location}))
+    if source.weights:  # The next scan may be late, and the other machines need a source for these files now.
+        state.disk = {**state.disk, source.name: source.location}
+    if state.assigned_span != state.loaded_span() or state.capacity == ModelCapacity():  # The location may be new.
+        state.reset()
+
+
+def reconcile(state: NodeState) -> None:
+    """Merge the peers' registers. Commit a pending change once it is served, or abandon it if it cannot be."""
+    _merge_peers(state)
+    register = state.saved.register
+    serving = state.serving()
+    state.serving_since = (state.serving_since or state.now) if serving else None
+    # Give up only after the failure has lasted long enough for all machines to have exchanged reports.
+    if state.lasted("failing", register.revertible and not serving and status.unavailable_reason(state), AGREE):
+        _update(state, register.abandon())
+    elif register.pending and serving:
+        _update(state, register.commit(register.pending))
+
+
+def _merge_peers(state: NodeState) -> None:
+    """Adopt the latest model choice among the peers.
+
+    If nobody has chosen one (timestamp 0), a machine without assigned layers adopts a model that is already served.
+    """
+    own = merged = state.saved.register
+    for theirs in map(register_of, state.peer_members().values()):
+        # A machine that gave up while it was cut off must not cancel a download that is under way.
+        if own.pending and theirs.abandoned >= own.pending.stamp and any(x.holds for x in state.machines()[0]):
+            theirs = replace(theirs, abandoned=0)
+        merged = merged.merge(theirs)
+    if merged.desired.stamp:
+        if state.follows_cluster or merged.desired.model == state.model:
+            _update(state, merged)
+    elif (
+        (offers := state.offers(trusted=True))
+        and state.model not in offers
+        and state.follows_cluster
+        and not state.assigned_span
+    ):
+        _update(state, replace(own, committed=DesiredModel(0, min(offers))))
+
+
+def _update(state: NodeState, new: ModelRegister) -> None:
+    """Save the register's new value. The previous model stays loaded until the desired one is served."""
+    old = state.saved.register
+    if new == old:
+        return
+    if old.pending and new.desired < old.pending:
+        _roll_back(state, old.pending.model, new.desired.model)
+    state.saved = state.saved.with_register(new)
+    if new.desired != old.desired:
+        state.since.pop("failing", None)
+    if new.desired.model != old.desired.model:
+        state.previous_model = old.desired.model
+    if not new.desired.same_model(old.desired):
+        state.reset()
+        if old.desired.stamp:
+            state.notify(f"the cluster's model is now {new.desired.model}")
+            is_permanent = state.saved.keeps and (state.settings.first or state.saved.pinned)
+            state.saved = replace(state.saved, keeps=is_permanent, found=None)  # Drop the old drafter results.
+            state.needs_drafter = True
+            state.speed.seconds = None
+        elif state.saved.pinned and state.saved.part and state.saved.part.model is None:
+            state.notify(f"the cluster's model is {new.desired.model}")  # The start screen could not name it.
+    last_options = state.saved.asked or {}
+    if last_options.get("model") and old.committed.stamp and new.committed != old.committed:
+        state.saved = replace(state.saved, asked={**last_options, "model": state.location(new.committed.model)})
+    state.save(state.saved)
+
+
+def _roll_back(state: NodeState, failed: str, kept: str) -> None:
+    """Report why a change was abandoned, and restore the model locations from before it."""
+    found = state.availability()
+    reason = found.diagnosis() or found.load_error_text() or f"no machine could load {failed}"
+    state.notify(f"note: the model switch failed, so the cluster keeps {kept}: {reason}")
+    text = f"The switch to {failed} failed, so the cluster keeps {kept}: {reason}"
+    state.failed_change = {"id": str(state.saved.register.desired.stamp), "kept": kept, "text": text}
+    sources = dict(state.saved.sources)
+    if failed == kept or failed in state.failures or state.load_blocker:
+        sources.pop(failed, None)
+    if (rollback := state.saved.rollback) and rollback.source:
+        sources[rollback.desired.model] = rollback.source
+    last_options = state.saved.asked
+    if last_options and last_options.get("model") == state.location(failed):
+        last_options = {**last_options, "model": sources.get(kept, kept)}
+    state.saved = replace(state.saved, sources=sources, asked=last_options)
+    reason, node = found.load_error if found.load_error and found.cause in (None, Cause.LOAD) else (reason, None)
+    state.failures[failed] = LoadFailure(reason, state.now + (AGREE if failed == kept else SETTLE), node)

@@ -1,0 +1,136 @@
+"""Ollama's discovery endpoints: the model list, running models, model details and the version."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
+from math import inf
+from typing import Any
+
+import trio
+from starlette.requests import Request as Http
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from reference_nodes.http.base.asgi import ClientGone, read_body
+from reference_nodes.http.base.listing import ListedModel, all_models, describe_model, weight_bytes
+from reference_nodes.http.base.service import Service
+from reference_nodes.http.parsers.fields import Fields, read_json
+from reference_nodes.text.images.encoding import reads_images
+from reference_nodes.text.models.catalogue import Target
+from reference_nodes.text.models.on_demand import expiries
+from reference_nodes.text.prompt.infill import fim_tokens_of
+from reference_nodes.text.vocabulary import Vocabulary
+
+VERSION = "0.24.0"
+"""The Ollama version that this API is tested against. Clients refuse older ones, or omit features."""
+TEMPLATE_VARIABLES = {"tools": ".Tools", "thinking": ".Thinking", "insert": ".Suffix"}
+"""What clients search a template for, to detect each capability."""
+PERMANENT_TTL = timedelta(days=36500)
+"""The expiry reported for a model that stays loaded."""
+
+
+def model_routes(service: Service) -> list[Route]:
+    """Return the routes for ``/api/tags``, ``/api/ps``, ``/api/version`` and ``/api/show``."""
+
+    async def tags(http: Http) -> Response:
+        service.access.check(http.headers)
+        return JSONResponse({"models": await _entries(service, await all_models(service))})
+
+    async def running(http: Http) -> Response:
+        service.access.check(http.headers)
+        now = datetime.now(UTC)
+        remaining_s = {name: expiry - now.timestamp() for name, expiry in expiries(service.node).items()}
+        remaining_s |= {model.name: seconds for model, seconds in service.embeddings.loaded().items()}
+        loaded = [model for model in await all_models(service) if model.loaded]
+        found = await _entries(service, loaded)
+        for model, entry in zip(loaded, found):
+            seconds = min(remaining_s.get(model.name, inf), PERMANENT_TTL.total_seconds())
+            entry["expires_at"] = (now + timedelta(seconds=max(seconds, 0))).isoformat()
+            entry["size_vram"] = 0
+            entry["context_length"] = model.max_context
+        return JSONResponse({"models": found})
+
+    async def version(http: Http) -> Response:
+        service.access.check(http.headers)
+        return JSONResponse({"version": VERSION})
+
+    async def show(http: Http) -> Response:
+        service.access.check(http.headers)
+        try:
+            fields = Fields(read_json(await read_body(http)))
+        except ClientGone:
+            return Response()
+        name = fields.take("model", str) or fields.take("name", str)
+        model = await describe_model(service, name)
+        entry, target = _entry(service, model, 0), model.target
+        context = {"dsdp.context_length": model.max_context} if model.max_context else {}
+        if model.embedding:
+            context["dsdp.embedding_length"] = model.embedding.limits.dimensions
+        purpose = "embedding" if model.embedding else "completion"
+        abilities = _abilities(service, target) if target else []
+        return JSONResponse({
+            "details": entry["details"],
+            "modified_at": entry["modified_at"],
+            "model_info": {"general.architecture": "dsdp", "general.basename": model.name, **context},
+            "capabilities": [purpose, *abilities],
+            "template": _template(abilities),
+            **(_modelfile_fields(target.vocabulary) if target else {}),
+        })  # fmt: skip
+
+    return [
+        Route("/api/tags", tags),
+        Route("/api/ps", running),
+        Route("/api/version", version),
+        Route("/api/show", show, methods=["POST"]),
+    ]
+
+
+def _abilities(service: Service, target: Target) -> list[str]:
+    vocabulary = target.vocabulary
+    able = {
+        "tools": vocabulary.takes_tools,
+        "thinking": vocabulary.dialect.thought,
+        "insert": fim_tokens_of(vocabulary),
+        "vision": reads_images(service.node, target),
+    }
+    return [name for name, has in able.items() if has]
+
+
+def _template(abilities: list[str]) -> str:
+    """Return Ollama's template for a model that it formats in code, with the model's capabilities in a comment."""
+    names = " ".join(variable for name, variable in TEMPLATE_VARIABLES.items() if name in abilities)
+    return "{{ .Prompt }}" + (names and "{{/* The server also formats " + names + " */}}")
+
+
+def _modelfile_fields(vocabulary: Vocabulary) -> dict[str, Any]:
+    modelfile = vocabulary.modelfile
+    lines = [
+        f"{name} {json.dumps(each, ensure_ascii=False)}"
+        for name, value in modelfile.parameters.items()
+        for each in (value if isinstance(value, list) else [value])
+    ]
+    fields = {"system": modelfile.system, "parameters": "\n".join(lines), "messages": modelfile.messages}
+    return {name: value for name, value in fields.items() if value}
+
+
+async def _entries(service: Service, models: list[ListedModel]) -> list[dict[str, Any]]:
+    sizes = await trio.to_thread.run_sync(weight_bytes, models)
+    return [_entry(service, model, size) for model, size in zip(models, sizes)]
+
+
+def _entry(service: Service, model: ListedModel, size: int) -> dict[str, Any]:
+    """Return a model entry. Its ``model`` must be valid for ``/api/chat``: Home Assistant pulls any unlisted name."""
+    # Clients tell models apart by digest. A loaded model's numeric profile identifies its weights.
+    offer = service.catalogue.offers().get(model.name)
+    digest = sha256(f"{model.name}\n{(offer and offer.profile_text) or ''}".encode()).digest()
+    return {
+        "name": model.name,
+        "model": model.name,
+        "modified_at": datetime.fromtimestamp(service.started, UTC).isoformat(),
+        "size": size,
+        "digest": digest.hex(),
+        "details": {"parent_model": "", "format": "", "family": "", "families": [], "parameter_size": "",
+                    "quantization_level": ""},
+    }  # fmt: skip

@@ -1,0 +1,32 @@
+"""State shared by all HTTP routes."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass, field
+
+from reference_nodes.http.base.access import Access
+from reference_nodes.http.base.embedding_pool import EmbeddingPool
+from reference_nodes.http.base.metrics import Metrics
+from reference_nodes.http.base.options import HttpOptions
+from reference_nodes.running import Node
+from reference_nodes.text.models.catalogue import Catalogue
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """The node, options, access policy, model catalog and metrics of one HTTP server."""
+
+    node: Node
+    options: HttpOptions
+    access: Access
+    catalogue: Catalogue
+    metrics: Metrics
+    started: int = field(default_factory=lambda: int(time.time()))
+    """Unix time at which the server started."""
+    cache_secret: bytes | None = field(default=None, repr=False)
+    """What its cache domains derive from, if it has an API key."""
+    embeddings: EmbeddingPool = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "embeddings", EmbeddingPool(self.node.nursery, self.node.config.compute))

@@ -1,0 +1,110 @@
+"""Summarize status documents for the web UI's cluster sidebar. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from reference_nodes.cluster.status_view import StatusView, is_engine_entry, names_in, short
+from reference_nodes.display.overview import JOINING, Overview
+from reference_nodes.display.speedup import reported_speedup
+from reference_nodes.http.webui.machine_summary import Workload, layer_paths, link_text, machine_details
+from reference_nodes.http.webui.machine_summary import node_of as _id
+
+
+def cluster_view(status: Mapping[str, Any], here: str, members: Sequence[StatusView] = ()) -> dict[str, Any]:
+    """Return the cluster's machines, the paths through its split models, and the generation speed.
+
+    :param status: a leader's status document, or without one this node's. Any content is tolerated.
+    :param here: short id of the node that serves the web UI.
+    :param members: the trusted fields of other nodes' status documents.
+    """
+    document = StatusView(status)
+    leader, totals = document["leader"], document["leader"]["totals"]
+    tokens, accepted = _count(totals["tokens"]), _count(totals["accepted"])
+    drafters = {_id(item): item for item in totals["drafters"]}
+    documents = {_id(each): each for each in (document, *members)} | {_id(document): document}
+    workload = Workload()
+    for each in documents.values():
+        workload.add(each)
+    nodes = _machines(documents, here, workload)
+    failed_audits = {_id(item): _count(item["wrong"]) for item in leader["audits"]["verifiers"]}
+    targets = [node for node in nodes.values() if "verifier" in node["roles"]]
+    for node in nodes.values():
+        drafter = drafters.get(node["node"], StatusView(None))
+        drafted = _count(drafter["drafted"])
+        generated = _count(drafter["accepted"]) + (tokens - accepted if targets == [node] else 0)
+        node |= {
+            "here": node["node"] == here,
+            # With several verifiers, the leader does not count which one generated the undrafted tokens.
+            "share": round(generated / tokens, 3) if tokens and (len(targets) < 2 or node not in targets) else None,
+            "drafted": round(_count(drafter["accepted"]) / tokens, 3) if tokens else None,
+            "acceptance": round(_count(drafter["accepted"]) / drafted, 3) if drafted else None,
+            "wrong": failed_audits.get(node["node"], 0),
+        }
+    # The leader reports one speed per verifier. Show the first that has been measured.
+    rates = "tokens_per_s", "alone_tokens_per_s"
+    measured = (each for rate in rates for each in leader["paces"] if each[rate].number)
+    speed = next(measured, StatusView(None))
+    return {
+        "leader": _id(document) if leader else None,
+        "nodes": list(nodes.values()),
+        "paths": layer_paths(list(documents.values()), workload),
+        "sessions": len(list(leader["sessions"])) + _count(leader["sessions_left_out"]),
+        "tokens": tokens,
+        "takeovers": _count(totals["takeovers"]),
+        "tokens_per_s": speed["tokens_per_s"].number or None,
+        "alone_tokens_per_s": speed["alone_tokens_per_s"].number or None,  # without drafts
+        "speedup": reported_speedup(speed),
+        "resting": any(speed["resting"] for speed in leader["paces"]),  # Drafting is paused.
+    }
+
+
+def status_view(overview: Overview) -> dict[str, Any]:
+    """Return what ``dsdp status`` says: the headline, each problem with its remedy, and the missing machines."""
+    headline, *problems = overview.lines()
+    missing = [
+        {"node": short(node), "name": name, "joining": JOINING if node in overview.newcomers else None}
+        for node, name in overview.missing().items()
+    ]
+    return {
+        "ready": overview.ready,
+        "headline": headline,
+        "problems": problems,
+        "missing": missing,
+        "pool": overview.pool(),
+        "survival": overview.survival(),
+    }
+
+
+def _machines(documents: Mapping[str, StatusView], here: str, workload: Workload) -> dict[str, dict[str, Any]]:
+    """Describe the nodes of these documents, the leader's first, and the nodes that they are linked to."""
+    nodes: dict[str, dict[str, Any]] = {}
+    names = names_in(*documents.values())
+    for entry in (entry for each in documents.values() for entry in (each, *each["links"])):
+        node = _id(entry)
+        is_command = entry["roles"].value == ["client"] and node != here and not entry["listens"]
+        if node and node not in nodes and not is_command and not is_engine_entry(entry):
+            own = documents.get(node, StatusView(None))
+            nodes[node] = _node(entry) | {"name": names.get(entry["node"].text, "")} | machine_details(entry, own)
+            nodes[node] |= {"work": workload.describe(node, own), "unused": workload.unused.get(node), "link": ""}
+    # Show a machine's link to this one, or else to another.
+    for source in sorted(documents, key=lambda node: node != here):
+        for link in documents[source]["links"]:
+            peer = nodes.get(_id(link))
+            if peer and source in nodes and not peer["link"] and peer["node"] != here and (text := link_text(link)):
+                peer["link"] = text if source == here else f"{text}, to {nodes[source]['name'] or source}"
+    return nodes
+
+
+def _count(field: StatusView) -> int:
+    return int(field.number)
+
+
+def _node(entry: StatusView) -> dict[str, Any]:
+    return {
+        "node": _id(entry),
+        "roles": [role.text for role in entry["roles"]],
+        "models": [item.text or item["name"].text for item in entry["models"]],
+        "rtt_ms": None if entry["rtt_ms"].value is None else round(entry["rtt_ms"].number, 1),
+    }

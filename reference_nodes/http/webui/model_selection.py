@@ -1,0 +1,111 @@
+"""Web UI endpoints that list served and downloaded models and change the cluster's default model."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import trio
+from starlette.requests import Request as Http
+from starlette.responses import JSONResponse, Response
+
+from dsdpmodels import _model_info
+from dsdpmodels.base import BackendError, ModelError
+from dsdpmodels.files._embedding import is_embedding
+from dsdpmodels.files.models_store import meant as match_model_name
+from dsdpmodels.files.ollama_models import installed
+from dsdproto.registry import Role
+from reference_nodes.cluster.status_view import StatusView
+from reference_nodes.control.model_advice import local_hardware, reported_hardware
+from reference_nodes.control.suggestions import Hardware, Suggestion, recommended, suggest
+from reference_nodes.display.names import STATUS_TIMEOUT_S, peer_status
+from reference_nodes.http.base.asgi import ClientGone, read_body
+from reference_nodes.http.base.errors import ApiError, invalid
+from reference_nodes.http.base.listing import list_targets, served_as
+from reference_nodes.http.base.service import Service
+from reference_nodes.http.parsers.fields import Fields, read_json
+from reference_nodes.network.link import Link
+from reference_nodes.running import Node
+
+
+async def list_models(http: Http) -> Response:
+    """List the models. ``served`` and ``loadable`` are lists of names.
+
+    ``here`` has the name and bytes of each downloaded model that is not served, with its name in ``loadable`` as
+    ``listed``. It is null without the admin key, because names may reveal private file paths. ``suggested`` has the
+    models to download that suit the cluster, and ``ollama`` the name and bytes of Ollama's unregistered models.
+    """
+    service: Service = http.app.state.service
+    service.access.check(http.headers)
+    models = await list_targets(service)
+    served, loadable = ([model.name for model in models if model.loaded is loaded] for loaded in (True, False))
+    try:
+        service.access.check_change(http.headers)
+    except ApiError:
+        return JSONResponse({"served": served, "loadable": loadable, "here": None, "suggested": [], "ollama": []})
+    stored = [model for model in await trio.to_thread.run_sync(_model_info.stored) if model.ready or model.in_part]
+    embedding = await trio.to_thread.run_sync(lambda: [model for model in stored if is_embedding(model.path)])
+    downloaded = [
+        {"name": model.name, "bytes": model.size, "listed": served_as(model.name, loadable)}
+        | ({"embedding": True} if model in embedding else {})
+        for model in stored
+        if served_as(model.name, served) is None
+    ]
+    known = {*served, *loadable, *(model.name for model in stored)}
+    fitting = suggest(await _hardware(service.node))
+    best = recommended(fitting)
+    suggested = [_entry(each, each is best) for each in fitting if match_model_name(each.model.name, known) is None]
+    ollama = [{"name": name, "bytes": size} for name, size in (await trio.to_thread.run_sync(installed, known)).items()]
+    return JSONResponse(
+        {"served": served, "loadable": loadable, "here": downloaded, "suggested": suggested, "ollama": ollama}
+    )
+
+
+def _entry(suggestion: Suggestion, is_recommended: bool) -> dict[str, Any]:
+    model = suggestion.model
+    return {
+        "name": model.name,
+        "bytes": int(model.download_bytes),
+        "features": model.features,
+        "tested": model.tested,
+        "recommended": is_recommended,
+        "estimated_tokens_per_s": suggestion.tokens_per_s,
+        "machines": suggestion.num_machines,
+    }
+
+
+async def _hardware(node: Node) -> list[Hardware]:
+    """Return the machines that ``dsdp up`` could place a model on, or else this one."""
+    documents = []
+
+    async def ask(link: Link) -> None:
+        documents.append(await peer_status(link))
+
+    if node.upkeep is not None:
+        documents.append(StatusView({"up": node.upkeep.document()}))
+        with trio.move_on_after(STATUS_TIMEOUT_S):
+            async with trio.open_nursery() as nursery:
+                for link in {*node.links_to(Role.VOTER), *node.links_to(Role.VERIFIER)}:
+                    nursery.start_soon(ask, link)
+    return reported_hardware(documents) or [await trio.to_thread.run_sync(local_hardware, node.config.compute)]
+
+
+async def set_default_model(http: Http) -> Response:
+    """Set the default model to ``{"name": ...}``, like `dsdp up --model`. Responds with 202 before it is loaded."""
+    service: Service = http.app.state.service
+    service.access.check_change(http.headers)
+    try:
+        fields = Fields(read_json(await read_body(http)))
+    except ClientGone:
+        return Response()
+    name = fields.need("name", str).strip()
+    fields.end()
+    if not name:
+        raise invalid("name", "is empty.")
+    if service.node.upkeep is None:
+        text = "This node's model is fixed at startup. Run it with `dsdp up` to change the model while it runs."
+        raise ApiError(409, text, code="model_fixed")
+    try:
+        await service.node.upkeep.wish(name)  # Ask the `dsdp up` controller to switch models.
+    except (ModelError, BackendError, OSError) as error:
+        raise ApiError(409, str(error), param="name", code="not_changed") from error
+    return Response(status_code=202)

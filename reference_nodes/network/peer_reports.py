@@ -1,0 +1,167 @@
+"""Send this node's PEER_REPORT when it changes, and keep the latest report of each peer.
+
+A report has a node's addresses, the models and layers that it holds or wants, and its load. Nodes use the reports to
+find each other and to decide which machine loads what.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
+from math import ceil, inf
+from typing import Any
+
+import trio
+
+from dsdproto._private_models import is_engine
+from dsdproto.identity import node_id_text
+from dsdproto.registry import Feature, ModelState, Role
+from dsdproto.wire.messages import MAX_MODELS, U32, KeepAlive, LocalModel, NodeReport, PeerReport
+from reference_nodes.cluster.peer import Peer
+from reference_nodes.network.link import Link
+from reference_nodes.network.peers import Peers
+from reference_nodes.polling import next_poll
+
+MIN_INTERVAL_S = 0.125
+"""Minimum seconds between two reports on one link (clause PL-2)."""
+RECHECK_S = 1.0
+"""Seconds between checks for changes to the report. Polling is needed because nothing signals a new address."""
+GATHER_TIMEOUT_S = 1.0
+FIRST_REPORT_TIMEOUT_S = 10.0
+"""Seconds after a link to a leader has opened for which its report is awaited, if no other leader has sent one."""
+KEEP_ALIVE_TTL_S = 3.0
+"""Seconds for which a keep-alive request stays in the report (clause PL-12)."""
+
+
+class PeerReports:
+    """Exchanges one node's reports with its peers. ``compose`` returns the node's current report."""
+
+    def __init__(self, peers: Peers, compose: Callable[[], PeerReport]) -> None:
+        self._peers, self._compose = peers, compose
+        self._received: dict[Link, PeerReport] = {}
+        self._sent: dict[Link, tuple[PeerReport, float]] = {}
+        self._wake, self._arrived = trio.Event(), trio.Event()
+        self._keep_alive: dict[KeepAlive, float] = {}
+
+    def of(self, link: Link) -> PeerReport | None:
+        """Return the latest report on a link, or None if one is still expected."""
+        return self._received.get(link, None if Feature.PLACEMENT in link.features else PeerReport())
+
+    def peers(self) -> tuple[Peer, ...]:
+        """Return one entry for each link. A machine's commands share one node id, so an id may repeat."""
+        return tuple(Peer(link.peer, self.of(link), link.certified is not None) for link in self._links() if link.peer)
+
+    async def gather(self) -> tuple[Peer, ...]:
+        """Return :meth:`peers` once every serving peer has a current report, or after :data:`GATHER_TIMEOUT_S`.
+
+        It waits longer for :meth:`awaited_leaders`, because a client needs a report to choose a model.
+        """
+        links = [link for link in self._links() if not _is_client(link)]
+        with trio.move_on_after(GATHER_TIMEOUT_S):
+            while any(link.up and self.of(link) is None for link in links):
+                await self._arrived.wait()
+        while any(trio.current_time() < link.since + FIRST_REPORT_TIMEOUT_S for link in self.awaited_leaders()):
+            with trio.move_on_after(GATHER_TIMEOUT_S):
+                await self._arrived.wait()
+        return self.peers()
+
+    def awaited_leaders(self) -> list[Link]:
+        """Return the links to leaders that owe a report (clause PL-1), or none once any leader has sent one."""
+        leaders = [x for x in self._links() if x.peer and Role.LEADER in x.peer.roles and not is_engine(x.peer)]
+        if any(link in self._received for link in leaders):
+            return []
+        return [link for link in leaders if Feature.PLACEMENT in link.features]
+
+    def take(self, link: Link, report: PeerReport) -> None:
+        """Store a report that has passed :func:`dsdproto._placement.authorized`."""
+        last = self._received.get(link, report)
+        self._received[link] = replace(
+            report, addresses=report.addresses or last.addresses, load=report.load or last.load
+        )
+        self._arrived.set()
+        self._arrived = trio.Event()
+
+    async def wait_for_report(self) -> None:
+        """Wait until any peer has sent a report."""
+        await self._arrived.wait()
+
+    def request_keep_alive(self, name: str, seconds: float) -> None:
+        """Ask all members to unload a model once it has been idle for ``seconds``, which may be infinite."""
+        self._keep_alive = {each: self._keep_alive[each] for each in self.keep_alive() if each.name != name}
+        request = KeepAlive(name=name, request=secrets.randbits(32), seconds=ceil(min(seconds, U32)))
+        self._keep_alive[request] = trio.current_time() + KEEP_ALIVE_TTL_S
+        self.publish()
+
+    def keep_alive(self) -> tuple[KeepAlive, ...]:
+        """Return this node's recent keep-alive requests."""
+        return tuple(each for each, until in self._keep_alive.items() if trio.current_time() < until)[-MAX_MODELS:]
+
+    def publish(self) -> None:
+        """Send this node's report now if it has changed, instead of at the next check."""
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_links)
+            while True:
+                self._wake, links = trio.Event(), self._links()
+                self._received = {link: report for link, report in self._received.items() if link.up}
+                with trio.move_on_at(self._send([link for link in links if Feature.PLACEMENT in link.features])):
+                    await self._wake.wait()
+
+    async def _watch_links(self) -> None:
+        async with self._peers.changed:  # Holding the lock between waits means that no change is missed.
+            while True:
+                self.publish()
+                await self._peers.changed.wait()
+
+    def _send(self, links: Collection[Link]) -> float:
+        """Send the report on the links where it has changed, and return the time of the next check."""
+        now, first = trio.current_time(), replace(self._compose(), keep_alive=self.keep_alive())
+        # The load goes only into a link's first report. Later ones repeat the addresses only if they have changed.
+        again, full, brief = next_poll(RECHECK_S), replace(first, load=None), replace(first, load=None, addresses=None)
+        self._sent = {link: sent for link, sent in self._sent.items() if link.up}
+        for link in links:
+            last, not_before = self._sent.get(link, (None, -inf))
+            if full != last and now < not_before:
+                again = min(again, not_before)
+            elif full != last:
+                changes = brief if last and last.addresses == full.addresses else full
+                link.send(0, changes if last else first)
+                self._sent[link] = full, now + MIN_INTERVAL_S
+        return again
+
+    def _links(self) -> list[Link]:
+        return [link for link in self._peers.links.values() if link.up]
+
+
+def model_listing(
+    members: Iterable[NodeReport], served: Collection[str], machine_name: Callable[[str], str]
+) -> dict[str, Any]:
+    """Return the cluster's model and the state of all others, as the section ``up`` of STATUS shows them.
+
+    :param machine_name: returns the name of the machine with a node ID.
+    """
+
+    def reason(model: LocalModel) -> str:
+        place = f" (on {machine_name(node_id_text(model.failed_on))})" if model.failed_on else ""
+        return (model.reason or "unknown error") + place
+
+    members = list(members)
+    models = [model for member in members for model in member.models]
+    desired = max((member.desired for member in members if member.desired), key=lambda x: x.stamp, default=None)
+    loadable = {model.name for model in models if model.state == ModelState.STORED} - set(served)
+    failed = {model.name: reason(model) for model in models if model.state == ModelState.FAILED}
+    return {
+        "model": desired and desired.name,
+        "served": list(served),
+        "loadable": sorted(loadable),
+        "loading": sorted({model.name for model in models if model.state == ModelState.LOADING}),
+        "refused": {name: reason for name, reason in failed.items() if name not in loadable and name not in served},
+    }
+
+
+def _is_client(link: Link) -> bool:
+    return link.peer is not None and set(link.peer.roles) <= {Role.CLIENT}

@@ -1,0 +1,252 @@
+"""The target models that can be requested through a node, and their tokenizers and chat templates.
+
+A model is either announced by a connected verifier or configured locally.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+
+import trio
+
+from dsdpmodels.base import BackendError
+from dsdpmodels.files._model_name import ModelName, distinct
+from dsdpmodels.files._served_names import alias
+from dsdpmodels.files._store import canonical_name
+from dsdpmodels.files.models_store import Q4, ModelError
+from dsdproto.policy._bounds import forget_departed
+from dsdproto.sampling.grammar import TableEngine
+from dsdproto.wire.messages import ModelOffer
+from reference_nodes.cluster.diagnosis import tokenizer_advice
+from reference_nodes.errors import UsageError
+from reference_nodes.request_error import RequestError
+from reference_nodes.running import Node
+from reference_nodes.text.models.on_demand import (
+    announced_targets,
+    cluster_model,
+    cluster_models,
+    gather_reports,
+    lacks_tokenizer,
+    wait_for_model,
+)
+from reference_nodes.text.models.peer_access import download_from_peers
+from reference_nodes.text.models.resolver import NOT_FOUND, UNAVAILABLE, ClusterModels, Decision, Refuse, Serve, resolve
+from reference_nodes.text.vocabulary import Vocabulary
+
+UNKNOWN_CONTEXT = 1 << 18
+"""Context length in tokens to assume if no verifier announces one: the longest stream that can be handed over."""
+AGAIN_SECONDS = 60.0
+"""Seconds before a failed tokenizer lookup is retried, since the model hub may have been unreachable."""
+MAX_IDLE_TOKENIZERS = 8
+"""Maximum number of tokenizers that stay loaded for targets that no verifier announces."""
+
+PLACEHOLDER_NAMES = (
+    "", "any", "auto", "default", "default-model", "dummy", "dummy-model", "local", "local-model", "model",
+    "not-needed", "placeholder", "tgi", "unused",
+    "google/gemini-2.5-flash",  # llama.vscode's
+)  # fmt: skip
+"""What clients send as the model when their user has named none."""
+
+
+def is_placeholder(name: str) -> bool:
+    """Return whether a name stands for the default model, unless a model has that name."""
+    return ModelName.parse(name).key.replace("_", "-") in PLACEHOLDER_NAMES
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A model that can serve requests."""
+
+    name: str
+    vocabulary: Vocabulary
+    max_context: int
+    offered: bool
+    """Whether a connected verifier announces it. If not, a leader may still know such a verifier."""
+    engine: str | None = None
+    """The grammar engine that most of its verifiers have (clause S-PAR-3); None if none is known."""
+
+
+def engine_of(offers: Iterable[ModelOffer], name: str) -> str | None:
+    """Return the most common engine for schemas and regexes among a target's verifiers, or None if none has one."""
+    found = Counter(engine for offer in offers if offer.name == name for engine in (offer.grammars or "").splitlines())
+    del found[TableEngine.name]
+    return max(sorted(found), key=lambda engine: found[engine], default=None)
+
+
+class Catalogue:
+    """The targets that connected verifiers announce, plus those configured locally. Tokenizers are cached."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._configured: dict[str, Vocabulary] = {}
+        """Tokenizers of the locally configured models, by name."""
+        self._known: dict[tuple[str, bytes], Vocabulary] = {}
+        """Tokenizers by name and digest, because models with one vocabulary may have different chat templates."""
+        self._missing: dict[tuple[str, bytes], tuple[str, float]] = {}
+        """Failed lookups: the error, and the earliest time to retry."""
+        self._files: bytes | None = None
+        """Digest of the cluster's model when this node last had it loaded."""
+        self._lookup_lock = trio.Lock()
+        self._seen: dict[str, None] = {}
+        """Names of targets that are announced, or were recently."""
+
+    async def name(self, models: Iterable[str]) -> None:
+        """Load the tokenizers of local models, given as names or paths that ``locate`` accepts.
+
+        Raises ModelError, BackendError, UsageError.
+        """
+        for model in models:
+            vocabulary = await trio.to_thread.run_sync(Vocabulary, canonical_name(model))
+            self._configured[vocabulary.name] = vocabulary
+
+    def offers(self) -> dict[str, ModelOffer]:
+        """Return the announced targets by name. If several share a name, the one with the longest context wins.
+
+        A leader assigns each session to a verifier whose context is long enough for it.
+        """
+        found: dict[str, ModelOffer] = {}
+        for offer in announced_targets(self._node):
+            other = found.get(offer.name)
+            found[offer.name] = offer if other is None or offer.max_context > other.max_context else other
+        self._seen.update(dict.fromkeys(found))
+        announced = set(map(_key, announced_targets(self._node)))
+        forget_departed(self._seen, found)
+        forget_departed(self._missing, announced)
+        forget_departed(self._known, announced, MAX_IDLE_TOKENIZERS)
+        return found
+
+    async def watch(self) -> None:
+        """Record announced targets until cancelled, so that a restarting one counts as unavailable, not unknown."""
+        while True:
+            self.offers()
+            await self._node.peers.wait_for_change()
+
+    async def all(self) -> list[Target]:
+        """Return every target that can be requested by name."""
+        self._forget_replaced()
+        offers = self.offers()
+        targets = []
+        for offer in offers.values():
+            if vocabulary := await self._vocabulary(offer):
+                engine = engine_of(announced_targets(self._node), offer.name)
+                targets.append(Target(offer.name, vocabulary, offer.max_context, True, engine))
+        return targets + [Target(name, self._configured[name], UNKNOWN_CONTEXT, False) for name in self._unannounced()]
+
+    def _unannounced(self) -> list[str]:
+        """Return the configured models whose vocabulary no verifier announces. Under ``dsdp up``, only its default."""
+        served = {offer.vocabulary_digest for offer in self.offers().values()}
+        names = [name for name, vocabulary in self._configured.items() if vocabulary.digest not in served]
+        return [name for name in names if not self._node.upkeep or cluster_models(self._node).default in (None, name)]
+
+    def _forget_replaced(self) -> None:
+        """Evict the tokenizer if the model's files changed, since it or the template may differ (clause PL-5)."""
+        report = self._node.placement
+        if report and report.holds and report.ready and (desired := report.desired) and desired.weights != self._files:
+            self._files = desired.weights
+            self._configured.pop(desired.name, None)
+            self._known = {key: each for key, each in self._known.items() if key[0] != desired.name}
+
+    async def loadable(self) -> list[str]:
+        """Return the models that are not served now, but that some machine would load for a request made here."""
+        await gather_reports(self._node)
+        cluster = cluster_models(self._node)
+        stored = [name for name in cluster.stored if not lacks_tokenizer(self._node, name)]
+        listed = [*cluster.served, *filter(None, [cluster.default])]
+        return [name for name in distinct(stored, preferred=listed) if name not in cluster.served]
+
+    def chosen(self) -> str | None:
+        """Return the locally configured model that the cluster has, or None unless there is exactly one."""
+        reported = cluster_models(self._node).reported()
+        found = {each for name in self._configured for each in ModelName.parse(name).matches(reported)}
+        return found.pop() if len(found) == 1 else None
+
+    async def resolve(self, name: str | None, *, load: bool = False) -> Decision:
+        """Return the resolver's decision for a request's ``model``. ``load`` is as for :meth:`find`."""
+        decision = await self._resolve(ModelName.parse(name) if name else None, load)
+        if name and is_placeholder(name) and isinstance(decision, Refuse) and decision.name is None:
+            return await self._resolve(None, load)
+        return decision
+
+    async def _resolve(self, wanted: ModelName | None, load: bool) -> Decision:
+        if wanted and os.path.isabs(wanted.text):
+            try:
+                wanted = ModelName.parse(await trio.to_thread.run_sync(alias, wanted.text))
+            except ModelError as error:
+                return Refuse(None, NOT_FOUND, f"{error}.")
+        fallback = None
+        if wanted is None and await cluster_model(self._node) is None:
+            usable = [target.name for target in await self.all()] or list(self.offers())[:1]
+            fallback = usable[0] if len(usable) == 1 else None
+        if load:
+            return await wait_for_model(self._node, wanted, partial(self._cluster, fallback))
+        await gather_reports(self._node, wanted)
+        return resolve(wanted, replace(self._cluster(fallback), starting=False, expected=()))
+
+    def _cluster(self, fallback: str | None) -> ClusterModels:
+        self._forget_replaced()
+        assumed = self._unannounced()
+        if self._node.config.host is None:  # A client-only node cannot see a leader's verifiers, so the leader decides.
+            assumed = list(self._configured)
+        return replace(cluster_models(self._node), assumed=assumed, seen=list(self._seen), fallback=fallback)
+
+    async def served_name(self, name: str | None) -> str | None:
+        """Return the served name for any spelling or listed path of a model, or else ``name``."""
+        return name and ((await self.resolve(name)).name or name)
+
+    async def find(self, name: str | None, *, load: bool = True) -> Target:
+        """Return the named target; for None, the cluster's default or only one. Raises :class:`RequestError`.
+
+        :param load: if a ``dsdp up`` machine has the model on disk, wait until it has loaded it.
+        """
+        decision = await self.resolve(name, load=load)
+        if not (load and isinstance(decision, Refuse)):
+            for target in await self.all():
+                if target.name == decision.name:
+                    return target
+        if isinstance(decision, Refuse):
+            raise decision.error()
+        name = decision.name
+        if offer := self.offers().get(name):
+            why, _ = self._missing.get(_key(offer), ("give the path to its files with --model", 0.0))
+            text = f"{name!r} is served, but this node has no tokenizer for it: {why}. {tokenizer_advice(name)}"
+            raise RequestError(text, code="no_tokenizer")
+        if isinstance(decision, Serve) and name in self._configured:
+            return Target(name, self._configured[name], UNKNOWN_CONTEXT, True)
+        raise Refuse(name, UNAVAILABLE, f"The model {name!r} is not loaded right now.").error()
+
+    async def _vocabulary(self, offer: ModelOffer) -> Vocabulary | None:
+        """Return an offer's tokenizer, preferring locally configured files to a lookup by name.
+
+        Another model with the same vocabulary may have a different chat template and stop tokens. It substitutes only
+        if it was configured for no other purpose, which is never the case under ``dsdp up``.
+        """
+        key, offered = _key(offer), self.offers()
+        for name, vocabulary in self._configured.items():
+            same = name.removesuffix(Q4) == offer.name.removesuffix(Q4)
+            spare = name not in offered and self._node.upkeep is None
+            if vocabulary.digest == offer.vocabulary_digest and (same or spare):
+                return vocabulary
+        if key not in self._known:
+            async with self._lookup_lock:
+                await self._look_up(offer)
+        return self._known.get(key)
+
+    async def _look_up(self, offer: ModelOffer) -> None:
+        key = _key(offer)
+        _, until = self._missing.get(key, ("", 0.0))
+        if key in self._known or trio.current_time() < until:
+            return  # Another task may have done the lookup while this one waited for the lock.
+        try:
+            read = partial(Vocabulary, offer.name, served=offer.vocabulary_digest)
+            with download_from_peers(self._node):
+                self._known[key] = await trio.to_thread.run_sync(read)
+        except (ModelError, BackendError, UsageError) as error:
+            self._missing[key] = (str(error), trio.current_time() + AGAIN_SECONDS)
+
+
+def _key(offer: ModelOffer) -> tuple[str, bytes]:
+    return offer.name, offer.vocabulary_digest
