@@ -46,8 +46,9 @@ slow: $(VENV)/.tests ## long tests, and the other cases of those that `make test
 campaign: $(VENV)/.tests ## large trained models, soak tests, and the other cases of those that `make slow` samples
 	$(call run_long_tests,campaign)
 
-lint: $(VENV)/.tests ## ruff over everything, Biome over JavaScript, gofmt and go vet, mypy over the sources that .ci/untyped does not name
+lint: $(VENV)/.tests ## ruff over everything, a dead-code check, Biome over JavaScript, gofmt and go vet, mypy over the sources that .ci/untyped does not name
 	$(BIN)/ruff check .
+	$(BIN)/python -m tests.project.dead_code
 	@if [ -x $(BIOME)/node_modules/.bin/biome ] || npm install --silent --no-audit --prefix $(BIOME) @biomejs/$(notdir $(BIOME)); \
 	then $(BIOME)/node_modules/.bin/biome lint --error-on-warnings; \
 	else echo "make lint: Biome cannot be had here, so the JavaScript was not linted; it needs npm (.ci/install)" >&2; fi

@@ -17,11 +17,6 @@ class Problem:
     advice: str = "The node retries automatically."
 
 
-def backoff(failures: int, first_s: float = 1.0, max_s: float = 30.0) -> float:
-    """Return the seconds to wait after ``failures`` consecutive failures, at least one."""
-    return min(first_s * 2.0 ** min(failures - 1, 32), max_s)
-
-
 def disk_is_full(directory: Path) -> bool:
     """Return whether the file system of ``directory`` is known to have almost no free space."""
     try:

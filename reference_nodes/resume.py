@@ -19,6 +19,7 @@ from collections.abc import Callable
 
 import trio
 
+from dsdproto._durations import backoff
 from dsdproto.effects import Effect
 from dsdproto.errors import LocalError
 from dsdproto.identity import short_node_id
@@ -90,7 +91,7 @@ class _Keeper:
                     await self._watch()
                 if self._rounds > paused and not self._client.over:
                     paused = self._rounds
-                    await trio.sleep(min(FIRST_PAUSE * 2 ** min(paused, 10), LONGEST_PAUSE))
+                    await trio.sleep(backoff(paused + 1, FIRST_PAUSE, LONGEST_PAUSE))
                 paused = min(paused, self._rounds)
         if not self._client.over:
             text = self._explain()
@@ -179,4 +180,3 @@ class _Keeper:
         if len(connected) == 0:
             return f"{text}; give the addresses of all of them with --peer"
         return f"{text}; a majority of them must be running and connected to each other"
-

@@ -103,11 +103,12 @@ class TerminalProgress:
 
     def _show(self, name: str) -> None:
         if self._live and self._total:
-            full = BAR * self._done // self._total
-            bad = f", {self._bad} bad" if self._bad else ""
-            seconds = self._clock() - self._start
-            bar = "█" * full + "░" * (BAR - full)
-            self._stream.write(f"\r\x1b[K{bar} {self._done}/{self._total}{bad} {seconds:.0f} s  {name[:50]}")
+            from tqdm import tqdm  # Only a terminal needs it.
+
+            note, seconds = f"{self._bad} bad, " * bool(self._bad) + name[:50], self._clock() - self._start
+            layout = f"{{bar:{BAR}}} {{n}}/{{total}} {{elapsed}}{{postfix}}"
+            meter = tqdm.format_meter(self._done, self._total, seconds, bar_format=layout, postfix=note)
+            self._stream.write(f"\r\x1b[K{meter}")
         self._stream.flush()
 
     def _wipe(self) -> None:

@@ -6,9 +6,8 @@ import itertools
 import math
 import os
 import sys
-import urllib.request
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -16,6 +15,7 @@ import trio
 from prometheus_client.parser import text_string_to_metric_families
 
 from dsdplab.bench._private_dns import ZONE, Dns, open_dns
+from dsdpmodels.http_client import HttpClient
 from dsdproto.registry import Role
 from reference_nodes.cli.processes import Child, ChildFailed, Nursery, open_children
 from reference_nodes.node import Node, NodeConfig, open_node
@@ -117,9 +117,8 @@ class Fleet:
 
 
 def _gauge(name: str) -> float:
-    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with direct.open(f"http://127.0.0.1:{HTTP}/metrics", timeout=30) as answer:
-        families = text_string_to_metric_families(answer.read().decode())
+    with closing(HttpClient(f"http://127.0.0.1:{HTTP}", 30)) as client:
+        families = text_string_to_metric_families(client.fetch("/metrics").decode())
     return float(next(family.samples[0].value for family in families if family.name == name))
 
 

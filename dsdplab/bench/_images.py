@@ -9,7 +9,6 @@ import sys
 import tempfile
 from base64 import b64encode
 from contextlib import AsyncExitStack, closing, suppress
-from http.client import HTTPConnection
 from pathlib import Path
 from statistics import geometric_mean
 from typing import Any
@@ -29,6 +28,7 @@ from dsdpmodels.files.dense import MULTIMODAL
 from dsdpmodels.files.hf_files import read_config, read_json, read_weights
 from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import Text
+from dsdpmodels.http_client import ErrorResponse, HttpClient, is_loading
 from reference_nodes.cli.network import LOOPBACK
 from reference_nodes.cli.output import table
 from reference_nodes.cli.processes import ChildFailed, tail
@@ -109,16 +109,15 @@ def _question(seed: int) -> list[dict[str, Any]]:
 
 async def _warm_up(process: trio.Process, log: Path, port: int) -> int:
     """Wait until a server has answered about a picture. Return the tokens of that prompt."""
-    body = json.dumps({"messages": [{"role": "user", "content": _question(0)}], "max_tokens": 4})
+    body = {"messages": [{"role": "user", "content": _question(0)}], "max_tokens": 4}
 
     def ask() -> int:
-        with suppress(OSError), closing(HTTPConnection(LOOPBACK, port, START_TIMEOUT_S)) as connection:
-            connection.request("POST", "/v1/chat/completions", body, {"Content-Type": "application/json"})
-            response = connection.getresponse()
-            if response.status == 200:
-                return json.load(response)["usage"]["prompt_tokens"]
-            if response.status != 503:
-                raise ChildFailed(f"the server refused the picture: {response.read(500)!r}")
+        try:
+            with suppress(OSError), closing(HttpClient(f"http://{LOOPBACK}:{port}", START_TIMEOUT_S)) as client:
+                return client.request("/v1/chat/completions", body)["usage"]["prompt_tokens"]
+        except ErrorResponse as error:
+            if not is_loading(error):
+                raise ChildFailed(f"the server refused the picture: {error}") from error
         return 0
 
     with trio.move_on_after(START_TIMEOUT_S):

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import time
-import urllib.request
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
 import trio
@@ -16,6 +14,7 @@ from dsdplab.bench.llama_server import open_llama_server
 from dsdplab.bench.spread import spread as quartiles
 from dsdpmodels.base import BackendError
 from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.http_client import HttpClient
 from reference_nodes.text.response.session_stats import ratio
 
 CONTEXT = 2048
@@ -80,7 +79,6 @@ def open_baseline(files: ModelFiles, threads: int) -> Iterator[LlamaBaseline]:
 
 
 def _post(url: str, body: dict[str, Any]) -> dict[str, Any]:
-    request = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
-    with urllib.request.urlopen(request) as answer:
-        found: dict[str, Any] = json.load(answer)
+    with closing(HttpClient(url, None)) as client:
+        found: dict[str, Any] = client.request("", body)
     return found

@@ -6,17 +6,14 @@ adds an adjustable delay between ``llama-server`` and each RPC server.
 
 from __future__ import annotations
 
-import json
 import socket
 import subprocess
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from urllib.error import URLError
-from urllib.request import Request, urlopen
 
 from dsdplab.bench.delay import SlowRelay
 from dsdplab.bench.llamacpp import TRIAL_PROMPT, TRIAL_TOKENS, kinds_of
@@ -24,6 +21,7 @@ from dsdpmodels.base import BackendError
 from dsdpmodels.files._gguf.export import write_gguf
 from dsdpmodels.files.hf_files import read_config, read_weights
 from dsdpmodels.files.models_store import ModelFiles
+from dsdpmodels.http_client import REQUEST_ERRORS, HttpClient, is_loading
 from reference_nodes.errors import UsageError
 
 SERVER, RPC_SERVER_NAMES = "llama-server", ("ggml-rpc-server", "rpc-server")
@@ -70,12 +68,10 @@ class RpcModel:
         for relay in self.relays:
             relay.rtt = rtt
         body = {"prompt": list(prompt), "n_predict": max_tokens, "temperature": 0.0, "cache_prompt": False}
-        headers = {"Content-Type": "application/json"}
-        request = Request(f"{self.address}/completion", json.dumps(body | {"ignore_eos": True}).encode(), headers)
         try:
-            with urlopen(request, timeout=LOAD_TIMEOUT_S) as response:
-                timings = json.load(response)["timings"]
-        except (OSError, ValueError, KeyError) as error:
+            with closing(HttpClient(self.address, LOAD_TIMEOUT_S)) as client:
+                timings = client.request("/completion", body | {"ignore_eos": True})["timings"]
+        except (*REQUEST_ERRORS, KeyError) as error:
             raise BackendError(f"llama-server did not answer: {error!r}") from error
         # The first token is produced by the prefill.
         return 1e3 * max(1, timings["predicted_n"] - 1) / timings["predicted_ms"]
@@ -151,10 +147,11 @@ def _await_model(address: str, log: Path) -> None:
     end = time.monotonic() + LOAD_TIMEOUT_S
     while time.monotonic() < end:
         try:
-            urlopen(f"{address}/health", timeout=LOAD_TIMEOUT_S).close()
+            with closing(HttpClient(address, LOAD_TIMEOUT_S)) as client:
+                client.fetch("/health")
             return
-        except URLError as error:
-            if getattr(error, "code", None) != 503:  # it is loading
+        except REQUEST_ERRORS as error:
+            if not is_loading(error):
                 log_tail = log.read_text(errors="replace").splitlines()[-5:]
                 raise BackendError(f"llama-server has exited: {' | '.join(log_tail)}") from error
             time.sleep(0.2)

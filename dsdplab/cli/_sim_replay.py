@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import Any
 
 from dsdplab.simulator._replay import MODEL, Replayed, replay
 from dsdplab.simulator.mutants import MUTANTS
-from dsdplab.simulator.progress import SwarmProgress
+from dsdplab.simulator.progress import swarm_progress
 from reference_nodes.cli.options import add_command, add_json
 
 
@@ -42,7 +41,7 @@ def add(kinds: Any, seed_range: Callable[[str], range]) -> None:
 
 
 def _replay(args: argparse.Namespace) -> int:
-    with SwarmProgress(sys.stderr, "replay") as progress:
+    with swarm_progress("replay") as progress:
         result = replay(args.seeds, takeovers=args.takeovers, mutant=args.mutant, model=args.model, progress=progress)
     if args.json:
         failure = None if result.failure is None else asdict(result.failure)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 from contextlib import nullcontext
 from typing import Any
 
@@ -12,7 +11,7 @@ from dsdplab.cli import _sim_replay, sim_check, sim_explore, sim_machines, sim_p
 from dsdplab.simulator._placement import RECOVERY_TIMEOUT_S, play
 from dsdplab.simulator.examples import EXAMPLES, example_chart, page
 from dsdplab.simulator.mutants import MUTANTS, planted
-from dsdplab.simulator.progress import SwarmProgress
+from dsdplab.simulator.progress import swarm_progress
 from dsdplab.simulator.report import explain, explain_machines, mutant_table
 from dsdplab.simulator.runner import run
 from dsdplab.simulator.shrink import shrink
@@ -165,7 +164,7 @@ def seed_range(text: str) -> range:
 
 
 def _swarm(args: argparse.Namespace) -> int:
-    with SwarmProgress(sys.stderr) as progress:
+    with swarm_progress() as progress:
         swarm = sweep(
             args.seeds,
             jobs=args.jobs,
@@ -257,7 +256,7 @@ def _mutants(args: argparse.Namespace) -> int:
         raise UsageError(f"no mutant {unknown[0]!r}; choose from {', '.join(MUTANTS)}")
     results: dict[str, Swarm] = {}
     for number, name in enumerate(names, start=1):
-        with SwarmProgress(sys.stderr, f"{name} ({number} of {len(names)})") as progress:
+        with swarm_progress(f"{name} ({number} of {len(names)})") as progress:
             results[name] = sweep(
                 range(1, args.seeds + 1), jobs=args.jobs, mutant=name, stop_after=1, progress=progress
             )

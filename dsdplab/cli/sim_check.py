@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
+from itertools import count
 from typing import Any
 
 from reference_nodes.cli.options import add_command, add_json
+from reference_nodes.display.progress import Progress
 
 
 def add(kinds: Any) -> None:
@@ -28,16 +29,9 @@ def add(kinds: Any) -> None:
 def _run(args: argparse.Namespace) -> int:
     from dsdplab.simulator.plan.published import compare, text_of
 
-    terminal = sys.stderr.isatty()
-
-    def progress(part: str) -> None:
-        if terminal:
-            sys.stderr.write(f"\r\x1b[K{part}")
-            sys.stderr.flush()
-
-    rows = compare(progress)
-    if terminal:
-        sys.stderr.write("\r\x1b[K")
+    parts = count()
+    with Progress(" parts", quiet_start=True) as bar:
+        rows = compare(lambda part: bar("checking", next(parts), 0, part))
     if args.json:
         within = sum([row.within for row in rows])
         print(json.dumps({"within": within, "of": len(rows), "figures": [row.as_json() for row in rows]}))

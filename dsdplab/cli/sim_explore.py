@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 from dataclasses import fields
 from typing import Any
 
 from dsdplab.simulator.explore import explore
-from dsdplab.simulator.explore_report import Bounds, Progress, Report
+from dsdplab.simulator.explore_report import Bounds, Report
 from reference_nodes.cli.options import add_command, add_json, count
+from reference_nodes.display.progress import Progress
 
 HELP = {
     "blocks": "number of one-token blocks; the last one ends the stream",
@@ -51,7 +51,11 @@ def add(kinds: Any) -> None:
 
 def _explore(args: argparse.Namespace) -> int:
     bounds = Bounds(**{bound.name: getattr(args, bound.name) for bound in fields(Bounds)})
-    with Progress(sys.stderr) as progress:
+    with Progress(" states", quiet_start=True) as bar:
+
+        def progress(report: Report) -> None:
+            bar("exploring", report.states, 0, f"{report.depth} steps deep")
+
         report = explore(bounds, max_states=args.max_states, progress=progress)
     if args.json:
         print(json.dumps(report.as_json()))

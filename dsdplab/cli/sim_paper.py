@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
-import time
+from functools import partial
 from typing import Any
 
-from dsdplab.simulator.progress import duration
 from dsdpmodels.cores import worth_starting
 from reference_nodes.cli.options import add_command, add_json, count
+from reference_nodes.display.progress import Progress
 
 
 def add(kinds: Any) -> None:
@@ -43,22 +42,10 @@ def _run(args: argparse.Namespace) -> int:
     from dsdplab.simulator.plan.paper.setting import FULL, QUICK
     from dsdplab.simulator.plan.paper.table import page
 
-    began = time.monotonic()
-    terminal = sys.stderr.isatty()
-
-    def say(text: str) -> None:
-        sys.stderr.write(f"\r\x1b[K{text}" if terminal else f"{text}\n")
-        sys.stderr.flush()
-
-    def progress(done: int, total: int, label: str) -> None:
-        left = (time.monotonic() - began) / done * (total - done)
-        say(f"{done} of {total} cells, {duration(left)} left; {label}")
-
     cells = grid(args.quick)
-    say(f"0 of {len(cells)} cells")  # the first one of the whole takes minutes
-    results = run_cells(cells, QUICK if args.quick else FULL, args.seed, args.jobs, progress)
-    if terminal:
-        sys.stderr.write("\r\x1b[K")
+    with Progress(" cells") as bar:
+        bar("simulating", 0, len(cells))  # the first one of the whole takes minutes
+        results = run_cells(cells, QUICK if args.quick else FULL, args.seed, args.jobs, partial(bar, "simulating"))
     if args.json:
         print(json.dumps(outcome(results, args.quick, args.seed)))
     else:

@@ -4,47 +4,21 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
-import time
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any
 
 from dsdplab.simulator.plan.loader import gallery, load
 from dsdplab.simulator.plan.report import text_of
 from dsdplab.simulator.plan.rows import RowWriter, write_series
 from dsdplab.simulator.plan.run import run
 from reference_nodes.cli.options import add_command, add_json, add_settings
+from reference_nodes.display.progress import Progress
 from reference_nodes.errors import UsageError
 
 WINDOWS = 100
 """Over time, where the scenario does not say how wide they are."""
-REDRAW = {True: 0.2, False: 10.0}
-"""Seconds between two updates, by whether the stream is a terminal."""
-
-
-class TimeProgress:
-    """``progress(seconds simulated, seconds in all)`` on one line of stderr."""
-
-    def __init__(self, stream: TextIO) -> None:
-        self._stream, self._terminal = stream, stream.isatty()
-        self._began = self._last = time.monotonic()
-        self._shown = False
-
-    def __call__(self, done: float, total: float) -> None:
-        now = time.monotonic()
-        if now - self._last < REDRAW[self._terminal]:
-            return
-        self._last, self._shown = now, True
-        left = (now - self._began) / max(done, 1e-9) * (total - done)
-        text = f"{done:.0f} of {total:.0f} simulated seconds, {left:.0f} s left"
-        self._stream.write(f"\r\x1b[K{text}" if self._terminal else f"{text}\n")
-        self._stream.flush()
-
-    def end(self) -> None:
-        if self._terminal and self._shown:
-            self._stream.write("\r\x1b[K")
-            self._stream.flush()
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -128,10 +102,11 @@ def run_scenario(args: argparse.Namespace) -> int:
         scenario = replace(scenario, seed=args.seed)
     if args.over_time is not None and not scenario.series:
         scenario = replace(scenario, series=(scenario.duration + scenario.drain) / WINDOWS)
-    progress = TimeProgress(sys.stderr)
+    bar = Progress(" s", quiet_start=True)
+    progress = partial(bar, "simulating")
     with RowWriter(args.rows) as rows:
         report = run(scenario, on_row=rows.write if args.rows else None, progress=progress)
-    progress.end()
+    bar.finish()
     if args.over_time is not None:
         write_series(args.over_time, report["series"])
     print(json.dumps(report.as_json()) if args.json else text_of(report))

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dsdplab.cli.sim_plan import TimeProgress
 from dsdplab.simulator.plan.schema import ScenarioError
 from reference_nodes.cli.options import add_command, add_json, add_settings, count
-from reference_nodes.display.progress import say
+from reference_nodes.display.progress import Progress, say
 from reference_nodes.errors import UsageError
 
 if TYPE_CHECKING:
@@ -165,9 +163,10 @@ def _source(args: argparse.Namespace, name: str) -> Source:
     scenario = load(name, settings)
     if not scenario.series:
         scenario = replace(scenario, series=(scenario.duration + scenario.drain) / WINDOWS)
-    progress = TimeProgress(sys.stderr)
+    bar = Progress(" s", quiet_start=True)
+    progress = partial(bar, "simulating")
     report = run(scenario, seed=args.seed, progress=progress)
-    progress.end()
+    bar.finish()
     return of_report(report)
 
 

@@ -4,43 +4,13 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
-import time
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any
 
-from dsdplab.simulator.progress import EVERY, duration
 from dsdpmodels.cores import worth_starting
 from reference_nodes.cli.options import add_command, add_json, add_settings, count
+from reference_nodes.display.progress import Progress
 from reference_nodes.errors import UsageError
-
-
-class RunsProgress:
-    """``progress(runs done, runs in all, of them out of the cache)`` on one line of stderr."""
-
-    def __init__(self, stream: TextIO) -> None:
-        self._stream, self._terminal = stream, stream.isatty()
-        self._began = self._last = time.monotonic()
-        self._shown = False
-
-    def __call__(self, done: int, total: int, cached: int) -> None:
-        now = time.monotonic()
-        if now - self._last < EVERY[self._terminal]:
-            return
-        self._last, self._shown = now, True
-        fresh = done - cached
-        left = f", {duration((now - self._began) / fresh * (total - done))} left" if fresh else ""
-        text = f"{done} of {total} runs{f', {cached} of them cached' if cached else ''}{left}"
-        if self._terminal:
-            bar = "#" * (30 * done // total)
-            text = f"\r\x1b[K[{bar:<30}] {text}"
-        self._stream.write(text if self._terminal else f"{text}\n")
-        self._stream.flush()
-
-    def end(self) -> None:
-        if self._terminal and self._shown:
-            self._stream.write("\r\x1b[K")
-            self._stream.flush()
 
 
 def add(kinds: Any) -> None:
@@ -105,7 +75,11 @@ def _sweep(args: argparse.Namespace) -> int:
     settings = list(args.settings)
     if args.duration is not None:
         settings.append(f"duration={args.duration}")
-    progress = RunsProgress(sys.stderr)
+    bar = Progress(" runs", quiet_start=True)
+
+    def progress(done: int, total: int, cached: int) -> None:
+        bar("sweep", done, total, f"{cached} cached" if cached else "")
+
     try:
         results = sweep(
             args.scenario,
@@ -119,7 +93,7 @@ def _sweep(args: argparse.Namespace) -> int:
             shown=args.show,
         )
     finally:
-        progress.end()
+        bar.finish()
     if args.out is not None:
         results.write(args.out)
     print(json.dumps(results.as_json()) if args.json else table(results, args.show or SHOWN))

@@ -10,6 +10,7 @@ from dsdplab.simulator.checks import Checker, Violation
 from dsdplab.simulator.cluster import SimCluster, contract_of, node_id
 from dsdplab.simulator.host import SimNode
 from dsdplab.simulator.scenario import CLIENT
+from dsdproto._durations import backoff
 from dsdproto.effects import Effect
 from dsdproto.registry import Role
 from dsdproto.roles.client import (
@@ -128,7 +129,7 @@ class ClientDriver:
 
     def _retry(self) -> None:
         self._failures += 1
-        wait = min(FIRST_WAIT * 2**self._failures, LONGEST_WAIT) * (0.5 + 0.5 * self.rng.random())
+        wait = backoff(self._failures + 1, FIRST_WAIT, LONGEST_WAIT) * (0.5 + 0.5 * self.rng.random())
         self._attempt += 1
         self.cluster.world.at(self.cluster.world.now + wait, self.attempt, self._attempt)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, Self, TextIO
+from typing import TYPE_CHECKING, Any
 
 from dsdplab.simulator.chart import Entry, chart
 from dsdplab.simulator.small_setting import DOWN, NAMES, NODES, PAIRS
@@ -133,28 +133,3 @@ def _entries(search: Exploration, state: tuple[int, ...], action: Action, at: fl
         case "open":
             return [(at, "deliver", NAMES[number], "", _Text("takes OPEN of a client"))]
     return [(at, "deliver", NAMES[number], "", _Text("its verifier answers"))]
-
-
-class Progress:
-    """One line on a terminal, rewritten; elsewhere a line every half minute. A context manager that ends the line."""
-
-    def __init__(self, stream: TextIO) -> None:
-        self._stream = stream
-        self._every = 0.5 if stream.isatty() else 30.0
-        self._next = self._every
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        if self._stream.isatty():
-            self._stream.write("\r\x1b[K")
-            self._stream.flush()
-
-    def __call__(self, report: Report) -> None:
-        if report.seconds < self._next:
-            return
-        self._next = report.seconds + self._every
-        text = f"{report.states:,} states, {report.depth} steps deep, {report.seconds:.0f} s"
-        self._stream.write(f"\r\x1b[K{text}" if self._stream.isatty() else f"{text}\n")
-        self._stream.flush()

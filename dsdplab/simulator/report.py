@@ -13,6 +13,7 @@ from dsdplab.simulator.network import Conditions
 from dsdplab.simulator.runner import Outcome, run
 from dsdplab.simulator.scenario import CLIENT, DRAFTERS, GUESTS, MEMBERS, Fault, Scenario
 from dsdplab.simulator.swarm import Swarm, scenario_of
+from reference_nodes.display.tables import aligned
 
 
 def explain(
@@ -98,7 +99,6 @@ def mutant_table(results: Mapping[str, Swarm]) -> str:
                 str(swarm.seeds if found is None else found.seed),
             )
         )
-    widths = [max(len(row[column]) for row in rows) for column in range(4)]
-    lines = ["| " + " | ".join(cell.ljust(width) for cell, width in zip(row, widths)) + " |" for row in rows]
+    lines = [f"| {line} |" for line in aligned(rows, left=4, separator=" | ")]
     caught = sum(bool(swarm.found) for swarm in results.values())
     return "\n".join([*lines, "", f"{caught} of {len(results)} caught"]) + "\n"

@@ -37,8 +37,8 @@ def check_space(what: object, needed: int, folder: Path, *, say: Say = silent, v
 
 
 def size_text(count: int) -> str:
-    """Format a byte count in MB or GB."""
-    return f"{count / 1e9:.1f} GB" if count >= 10**9 else f"{max(1, round(count / 1e6))} MB"
+    """Format a byte count in MB or GB. Only 0 is shown as 0 MB."""
+    return f"{count / 1e9:.1f} GB" if count >= 10**9 else f"{max(count > 0, round(count / 1e6)):d} MB"
 
 
 @contextmanager

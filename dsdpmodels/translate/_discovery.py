@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -10,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, TypeVar
 from urllib.parse import quote
 
-from ._http import API_KEY_VARIABLE, REQUEST_ERRORS, REQUEST_TIMEOUT_S, JsonClient, is_loading, is_unauthorized
+from dsdpmodels.http_client import REQUEST_ERRORS, REQUEST_TIMEOUT_S, HttpClient, is_loading, is_unauthorized
 
 log = logging.getLogger("dsdp.models")
 
@@ -19,6 +20,12 @@ POLL_INTERVAL_S = 0.5
 MAX_MODELS_SHOWN = 8
 
 T = TypeVar("T")
+API_KEY_VARIABLE = "DSDP_DRAFT_KEY"
+
+
+def client_for(url: str, timeout_s: float = REQUEST_TIMEOUT_S) -> HttpClient:
+    """Return a client for a draft server, with the user's key for it."""
+    return HttpClient(url, timeout_s, os.environ.get(API_KEY_VARIABLE, "").strip())
 
 
 class ServerError(Exception):
@@ -120,7 +127,7 @@ class _Probe:
     def get(self, path: str, timeout_s: float = REQUEST_TIMEOUT_S) -> object:
         """Return the response, or None after an error."""
         try:
-            with closing(JsonClient(self.url, timeout_s)) as client:
+            with closing(client_for(self.url, timeout_s)) as client:
                 return client.request(path)
         except REQUEST_ERRORS as error:
             self.errors.append(error)

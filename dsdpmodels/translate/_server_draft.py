@@ -9,10 +9,10 @@ from collections.abc import Callable, Hashable, Sequence
 import numpy as np
 
 from dsdpmodels.files.tokens import Text
+from dsdpmodels.http_client import REQUEST_ERRORS, REQUEST_TIMEOUT_S, HttpClient, is_loading, summarize
 
 from ..base import Candidates, Counters, DraftBackend, ExpandRequest, check_tree, path_to
-from ._discovery import ServerInfo, discover, when_ready
-from ._http import REQUEST_ERRORS, REQUEST_TIMEOUT_S, JsonClient, is_loading, summarize
+from ._discovery import ServerInfo, client_for, discover, when_ready
 from ._token_apis import LlamaServerApi, Logprobs, Prompt, SglangApi, TokenApi, VllmApi
 from ._vocabulary_check import check_vocabulary, separator_id
 from .draft import TranslatingDraft
@@ -36,7 +36,7 @@ def open_server_draft(url: str, text: Text, vocab_size: int, report: Callable[[s
 
 
 def _open(server: ServerInfo, text: Text, vocab_size: int, report: Callable[[str], None]) -> DraftBackend:
-    client = JsonClient(server.url, STARTUP_TIMEOUT_S)
+    client = client_for(server.url, STARTUP_TIMEOUT_S)
     try:
         api = _token_api(server, client, text)
         draft = TokenDraft(api, client.address, server.max_context or MAX_CONTEXT, text, vocab_size)
@@ -56,7 +56,7 @@ def _open(server: ServerInfo, text: Text, vocab_size: int, report: Callable[[str
     return draft
 
 
-def _token_api(server: ServerInfo, client: JsonClient, text: Text) -> TokenApi:
+def _token_api(server: ServerInfo, client: HttpClient, text: Text) -> TokenApi:
     if server.kind == "ollama":
         raise ValueError("Ollama does not accept them")
     if server.kind == "llama-server":

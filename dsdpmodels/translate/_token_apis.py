@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, Protocol
 
-from ._http import JsonClient
+from dsdpmodels.http_client import HttpClient
 
 Prompt = list[int]
 Logprobs = dict[int, float]
@@ -44,7 +44,7 @@ class LlamaServerApi:
 
     top_k_choices: tuple[int, ...] = (40, 0)
 
-    def __init__(self, client: JsonClient, fields: dict[str, str], num_slots: int, ascii_token: int) -> None:
+    def __init__(self, client: HttpClient, fields: dict[str, str], num_slots: int, ascii_token: int) -> None:
         self._client = client
         self._fields = fields
         self._num_slots = num_slots
@@ -102,7 +102,7 @@ class VllmApi:
     top_k_choices: tuple[int, ...] = (40, 20, 5, 0)
     """vLLM rejects more than its ``--max-logprobs``, which is 20 by default"""
 
-    def __init__(self, client: JsonClient, fields: dict[str, str]) -> None:
+    def __init__(self, client: HttpClient, fields: dict[str, str]) -> None:
         self._client = client
         self._fields = fields
 
@@ -138,7 +138,7 @@ class SglangApi:
 
     top_k_choices: tuple[int, ...] = (40, 0)
 
-    def __init__(self, client: JsonClient, fields: dict[str, str]) -> None:
+    def __init__(self, client: HttpClient, fields: dict[str, str]) -> None:
         self._client = client
         self._fields = fields
 
@@ -172,7 +172,7 @@ class SglangApi:
         raise ValueError("/generate returned no token ids in meta_info.output_top_logprobs")
 
 
-def _detokenize(client: JsonClient, body: dict[str, Any], field: str) -> str:
+def _detokenize(client: HttpClient, body: dict[str, Any], field: str) -> str:
     response = client.request("/detokenize", body)
     text = response.get(field) if isinstance(response, dict) else None
     if not isinstance(text, str):

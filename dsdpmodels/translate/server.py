@@ -7,8 +7,9 @@ import time
 from collections.abc import Hashable
 from typing import Any
 
-from ._discovery import ServerInfo, discover, when_ready
-from ._http import REQUEST_ERRORS, REQUEST_TIMEOUT_S, JsonClient, summarize
+from dsdpmodels.http_client import REQUEST_ERRORS, REQUEST_TIMEOUT_S, summarize
+
+from ._discovery import ServerInfo, client_for, discover, when_ready
 
 log = logging.getLogger("dsdp.models")
 
@@ -31,7 +32,7 @@ class ServerWriter:
     max_context = MAX_CONTEXT
 
     def __init__(self, url: str, path: str, length: str, body: dict[str, Any]) -> None:
-        self._client = JsonClient(url)
+        self._client = client_for(url)
         self.name = self._client.address
         self._path = path
         self._length = length

@@ -15,6 +15,7 @@ from collections.abc import Sequence, Set
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from dsdproto._durations import backoff
 from dsdproto._send_queue import FRAGMENT_BYTES
 from dsdproto._sequences import num_rows, slice_step
 from dsdproto.effects import Compute, Key, LinkUp, Send
@@ -45,7 +46,7 @@ def fault_backoff_s(faults: int) -> float:
     """Return the seconds to wait after this many consecutive faults of one machine."""
     if faults < MIN_REPORTED_FAULTS:
         return FIRST_RETRY_S
-    return min(COOLDOWN_S * 2.0 ** min(faults - MIN_REPORTED_FAULTS, 32), MAX_BACKOFF_S)
+    return backoff(faults - MIN_REPORTED_FAULTS + 1, COOLDOWN_S, MAX_BACKOFF_S)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -5,13 +5,12 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
-from http.client import HTTPException
+from contextlib import closing
 from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError
 from urllib.parse import urlencode
-from urllib.request import ProxyHandler, Request, build_opener
 
+from dsdpmodels.http_client import REQUEST_ERRORS, ErrorResponse, HttpClient
 from dsdproto.errors import NodeError
 from reference_nodes.cli.agents import Connection
 from reference_nodes.cli.url_files import ADMIN_URL_FILE, read_url
@@ -42,10 +41,10 @@ def connect(home: Path, name: str, model: str | None) -> Connection:
     address = url.partition("/#")[0]  # An agent must not get the admin key.
     for key in _keys(directory):
         try:
-            served = _request(f"{address}/api/generate", key, {"model": model})["model"]
+            served = _request(address, "/api/generate", key, {"model": model})["model"]
         except _WrongKey:
             continue
-        properties = _request(f"{address}/props?{urlencode({'model': served})}", key)
+        properties = _request(address, f"/props?{urlencode({'model': served})}", key)
         context = properties["default_generation_settings"].get("n_ctx")
         if context is None:
             raise NodeError(f"no connected verifier reports the context length of {served}.", "See `dsdp status`.")
@@ -64,22 +63,24 @@ def _keys(directory: Path) -> Iterator[str]:
         yield str(key)
 
 
-def _request(url: str, key: str, body: object = None) -> Any:
+def _request(address: str, path: str, key: str, body: dict[str, Any] | None = None) -> Any:
     """Return the last JSON line of the response. Raises :class:`NodeError`."""
-    request = Request(url, None if body is None else json.dumps(body).encode(), {"Authorization": f"Bearer {key}"})
+
+    def on_start(line: bytes) -> None:
+        if json.loads(line).get("done") is False:
+            say("waiting for the model to load")
+
+    status = 200
     try:
         try:
-            response = build_opener(ProxyHandler({})).open(request, timeout=SILENCE_TIMEOUT_S)
-        except HTTPError as refusal:
-            response = refusal
-        with response:
-            document = json.loads(response.readline())
-            if document.get("done") is False:
-                say("waiting for the model to load")
-                document = json.loads(response.read().rstrip().rpartition(b"\n")[2])
-    except (OSError, HTTPException, ValueError) as failure:
-        raise NodeError(f"the node did not answer at {url}: {failure}.", "See `dsdp status`.") from failure
+            with closing(HttpClient(address, SILENCE_TIMEOUT_S, key)) as client:
+                data = client.fetch(path, body, on_start)
+        except ErrorResponse as refusal:
+            status, data = refusal.status, refusal.body
+        document = json.loads(data.rstrip().rpartition(b"\n")[2])
+    except REQUEST_ERRORS as failure:
+        raise NodeError(f"the node did not answer at {address}{path}: {failure}.", "See `dsdp status`.") from failure
     if error := document.get("error"):
         text = error if isinstance(error, str) else error["message"]
-        raise _WrongKey(text) if response.status == 401 else NodeError(text)
+        raise _WrongKey(text) if status == 401 else NodeError(text)
     return document

@@ -14,6 +14,7 @@ from pathlib import Path
 import trio
 
 from dsdpmodels.disk import NoHome
+from dsdproto._durations import backoff
 from dsdproto.identity import JoinToken
 from reference_nodes.addresses import address_text
 from reference_nodes.cli.options import home_of
@@ -24,7 +25,6 @@ from reference_nodes.lifecycle.renewal import authority_of, is_invalid, recover
 from reference_nodes.network.discovery import MulticastUnavailable
 from reference_nodes.network.interfaces import InterfaceError
 from reference_nodes.paths import CLIENT_NAME, asking_name
-from reference_nodes.problems import backoff
 from reference_nodes.trust import NodeIdentity, TrustError, load_identity
 
 TEMPORARY_ERRORS = (JoinUnreachable, JoinBroken, InterfaceError, MulticastUnavailable, OSError)
@@ -79,7 +79,7 @@ async def enrol(home: Path, name: str, token: str) -> NodeIdentity:
 
     Raises what :func:`~reference_nodes.joining.join.join` raises.
     """
-    known, pause, last_error = valid_identity(home, name, token), RETRY_BACKOFF_S[0], ""
+    known, failures, last_error = valid_identity(home, name, token), 0, ""
     if known is not None and (not known.in_fleet or authority_of(known) is not None):
         return known
     while True:
@@ -92,8 +92,8 @@ async def enrol(home: Path, name: str, token: str) -> NodeIdentity:
                 raise
             if error.text != last_error:
                 say(f"waiting to join: {(last_error := error.text)}")
-        await trio.sleep(pause)
-        pause = min(2 * pause, RETRY_BACKOFF_S[1])
+        failures += 1
+        await trio.sleep(backoff(failures, *RETRY_BACKOFF_S))
 
 
 def fleet_peers(identity: NodeIdentity, token: str | None) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dsdpmodels.compute import CONTEXT, OWN, Compute
+from dsdpmodels.files.scratch import size_text
 from reference_nodes.cli.commands import COMMANDS
 from reference_nodes.cli.memory_option import add_max_memory, apply_max_memory
 from reference_nodes.cli.options import add_command, add_compute, add_json, compute_of
@@ -270,12 +271,3 @@ def _row(draft: dict[str, Any]) -> tuple[str, str, str]:
 
 def _yes(true: bool) -> str:
     return "yes" if true else "no"
-
-
-def size_text(size: int) -> str:
-    """Format a size in bytes as MB or GB.
-
-    >>> size_text(269_000_000), size_text(5_100_000_000)
-    ('269 MB', '5.1 GB')
-    """
-    return f"{size / 1e9:.1f} GB" if size >= 1e9 else f"{size / 1e6:.0f} MB"

@@ -11,6 +11,7 @@ from typing import Any, TextIO, cast
 
 from reference_nodes.cli.screen import Screen
 from reference_nodes.display.progress import coloured
+from reference_nodes.display.tables import aligned
 from reference_nodes.local.terminal_output import Styled, one_line, plain
 
 RESET = "\x1b[0m"
@@ -120,11 +121,4 @@ def figures(rows: Mapping[str, Any]) -> str:
 
 def table(head: tuple[str, ...], rows: list[tuple[Any, ...]]) -> str:
     """Columns as wide as they need to be; the first is left-aligned, the others right-aligned."""
-    cells = [tuple(one_line(str(cell)) for cell in row) for row in (head, *rows)]
-    widths = [max(len(row[i]) for row in cells) for i in range(len(head))]
-    return "\n".join(
-        "  ".join(
-            cell.ljust(width) if i == 0 else cell.rjust(width) for i, (cell, width) in enumerate(zip(row, widths))
-        )
-        for row in cells
-    )
+    return "\n".join(aligned([one_line(str(cell)) for cell in row] for row in (head, *rows)))

@@ -9,7 +9,7 @@ import stat
 import threading
 from typing import TextIO
 
-from reference_nodes.display.progress import COLOUR
+from reference_nodes.local.terminal_output import COLOR
 from reference_nodes.text.response.wait_status import CLEAR
 
 UNKNOWN_WIDTH = re.compile("[^ -~\xa1-\xac\xae-\u02ff\u0370-\u0482\u2010-\u2027]")
@@ -67,7 +67,7 @@ class Screen(io.TextIOBase):
             self.begun = True
             if self._shared:
                 self._status("")
-                self._advance(COLOUR.sub("", text))
+                self._advance(COLOR.sub("", text))
             _put(self._out, text)
 
     def write(self, text: str) -> int:
@@ -110,7 +110,7 @@ class Screen(io.TextIOBase):
         if text and self.isatty():
             width = self._width()
             # A status that wraps could not be erased.
-            text = UNKNOWN_WIDTH.sub("?", COLOUR.sub("", text))[: (width or DEFAULT_WIDTH) - 1]
+            text = UNKNOWN_WIDTH.sub("?", COLOR.sub("", text))[: (width or DEFAULT_WIDTH) - 1]
             if self._column == 0:
                 erase, draw, self._erase = CLEAR, text, CLEAR
             elif width and self._column and self._column % width:

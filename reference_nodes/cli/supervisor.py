@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from dsdproto._durations import backoff
 from dsdproto.errors import NodeError
-from reference_nodes.problems import Problem, backoff
+from reference_nodes.problems import Problem
 
 if TYPE_CHECKING:
     from reference_nodes.http import HttpOptions, HttpSide

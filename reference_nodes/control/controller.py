@@ -19,6 +19,7 @@ from dsdpmodels.base import ModelError
 from dsdpmodels.files._hub.cache import Q4, parse_name
 from dsdpmodels.files._model_name import ModelName
 from dsdpmodels.files._store import canonical_name
+from dsdproto._durations import backoff
 from dsdproto.effects import Effect
 from dsdproto.identity import node_id_text, parse_node_id
 from dsdproto.node import NodeMachine
@@ -52,7 +53,7 @@ from reference_nodes.lifecycle.voter_supervisor import VOTER_STOPPED
 from reference_nodes.local.terminal_output import clipped
 from reference_nodes.network.own_report import head_report
 from reference_nodes.polling import next_poll, wait_for_file
-from reference_nodes.problems import Problem, backoff
+from reference_nodes.problems import Problem
 from reference_nodes.running import Node
 from reference_nodes.status import status_document
 from reference_nodes.trust import NodeIdentity

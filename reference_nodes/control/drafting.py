@@ -9,6 +9,7 @@ from dataclasses import replace
 from itertools import count
 
 from dsdpmodels.base import ModelError
+from dsdproto._durations import backoff
 from dsdproto.registry import ModelState, Role
 from dsdproto.wire.messages import ModelOffer
 from reference_nodes.cluster.placement import Reason
@@ -17,7 +18,6 @@ from reference_nodes.cluster.view import ALL
 from reference_nodes.control.events import ChooseDrafter, CompareDrafters, EstimateSize, Fetch, LoadDrafter, Steps
 from reference_nodes.control.state import NodeState
 from reference_nodes.control.targets import fits, install
-from reference_nodes.problems import backoff
 
 DOWNLOAD_BACKOFF_S = (30.0, 1800.0)
 """Initial and maximum seconds between attempts to download a draft model."""

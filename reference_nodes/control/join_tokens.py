@@ -9,6 +9,7 @@ from itertools import count
 
 import trio
 
+from dsdproto._durations import backoff
 from dsdproto.errors import NodeError
 from dsdproto.identity import JoinToken
 from reference_nodes.joining.handler import invite
@@ -16,7 +17,6 @@ from reference_nodes.joining.join import Admitted, OfferEnded, offer
 from reference_nodes.network.interfaces import is_loopback
 from reference_nodes.network.presence import LOOK_EVERY, Presence
 from reference_nodes.polling import next_poll
-from reference_nodes.problems import backoff
 from reference_nodes.trust import Cluster
 
 log = logging.getLogger("dsdp.join")

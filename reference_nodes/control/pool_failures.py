@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 
+from dsdproto._durations import backoff
 from dsdproto.registry import MAX_POOL_FAILURES
 from reference_nodes.cluster.placement.machines import LayerFailure
-from reference_nodes.problems import backoff
 
 BACKOFF_S = (120.0, 3600.0)
 """Initial and maximum seconds before another try, if the model runs without that machine. A try may pause it."""

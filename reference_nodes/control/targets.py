@@ -10,6 +10,7 @@ from math import inf
 
 from dsdpmodels.base import ModelError
 from dsdpmodels.files.scratch import size_text
+from dsdproto._durations import backoff
 from dsdproto.registry import ModelState, Role
 from reference_nodes.cluster.placement import SETTLE
 from reference_nodes.cluster.placement.machines import PooledSpan
@@ -18,7 +19,6 @@ from reference_nodes.control import pool_forming
 from reference_nodes.control.events import Discard, EstimateSize, Fetch, Load, Model, Steps, Switch
 from reference_nodes.control.state import NodeState
 from reference_nodes.network.keep_alive import IDLE_UNLOAD_S
-from reference_nodes.problems import backoff
 
 RETRY_S = 0.5
 """Seconds between attempts to unload or swap a model that is in use."""

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import count
 
+from dsdproto._durations import backoff
 from dsdproto.effects import Effect
 from dsdproto.node import NodeMachine
 from dsdproto.registry import SESSION_ID_BYTES, Role
@@ -34,7 +35,7 @@ class EngineRequest:
         self.max_length = min(len(contract.prompt) + contract.max_tokens, verifier.offer.max_context)
         self.session = b""
         self.retry_at = 0.0
-        self._retry_delay_s = FIRST_RETRY_S
+        self._failures = 0
         self._verifier = verifier
         self._machine = machine
         self._max_drafters = max_drafters
@@ -49,8 +50,8 @@ class EngineRequest:
             remaining = self.max_length - len(self.tokens)
             contract = replace(contract, prompt=self._in_vocabulary(self.tokens), max_tokens=remaining, parameters=None)
         self.session = secrets.token_bytes(SESSION_ID_BYTES)
-        self.retry_at = now + self._retry_delay_s
-        self._retry_delay_s = min(2 * self._retry_delay_s, MAX_RETRY_S)
+        self._failures += 1
+        self.retry_at = now + backoff(self._failures, FIRST_RETRY_S, MAX_RETRY_S)
         return effects + open_session(self._verifier, self.session, contract, self._max_drafters, self._machine, now)
 
     def extend(self, tokens: Sequence[int], now: float) -> list[Effect]:

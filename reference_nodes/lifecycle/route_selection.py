@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from dsdproto._durations import backoff
 from dsdproto.registry import Medium, MessageType
 from dsdproto.wire.messages import Endpoint
 from reference_nodes.addresses import peer_address
@@ -93,13 +94,13 @@ class RouteSelector:
             nursery.start_soon(self._move, link, better, choice.scope)
 
     async def _move(self, link: Link, addresses: Sequence[Address], scope: trio.CancelScope) -> None:
-        backoff_s = 1.0
+        attempts = 0
         with scope:
             while link.up:
                 await self._wait_until_idle(link)
                 await self._node.peers.reroute(link, addresses, lambda: not self._is_busy(link))
-                await trio.sleep(backoff_s)
-                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+                attempts += 1
+                await trio.sleep(backoff(attempts, max_s=MAX_BACKOFF_S))
 
     async def _wait_until_idle(self, link: Link) -> None:
         while True:

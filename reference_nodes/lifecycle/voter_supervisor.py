@@ -7,13 +7,14 @@ from functools import partial
 
 import trio
 
+from dsdproto._durations import backoff
 from dsdproto.effects import Effect, Event, Received, Refuse
 from dsdproto.errors import PeerError
 from dsdproto.node import NodeMachine
 from dsdproto.registry import ErrorCode, Role, Scope
 from dsdproto.roles.voter import Voter
 from reference_nodes.assembly import restore_votes, wake_voter
-from reference_nodes.problems import Problem, backoff, disk_is_full
+from reference_nodes.problems import Problem, disk_is_full
 from reference_nodes.running import Node
 from reference_nodes.runtime.offers import Say
 from reference_nodes.votes.journal_file import JournalBusy, JournalDamaged, JournalError

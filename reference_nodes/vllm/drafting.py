@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 
 from dsdpmodels.disk import home
+from dsdproto._durations import backoff
 from reference_nodes.engine import Drafts, Request
 from reference_nodes.vllm.options import Options
 
@@ -55,7 +56,7 @@ class Drafting:
         self._clock = clock
         self._started_at = self._restart_at = -MAX_RESTART_DELAY_S
         self._shed_at = -SHED_INTERVAL_S
-        self._pause = RESTART_DELAY_S
+        self._failures = 1
         self._slots: dict[str, int] = {}
         """Slot by request id. Only the background thread writes it."""
         self._ends: dict[str, int] = {}
@@ -130,7 +131,7 @@ class Drafting:
                 self._last, self._restart_at = None, self._clock() + MAX_RESTART_DELAY_S
                 return False
             self._started_at = self._clock()
-            self._restart_at = self._started_at + self._pause
+            self._restart_at = self._started_at + backoff(self._failures, RESTART_DELAY_S, MAX_RESTART_DELAY_S)
             self.drafts = self._last = self._start()
         return self.drafts is not None
 
@@ -141,12 +142,8 @@ class Drafting:
         self._ends.clear()
         drafts, self.drafts = self.drafts, None
         now = self._clock()
-        self._pause = (
-            RESTART_DELAY_S
-            if now - self._started_at > MAX_RESTART_DELAY_S
-            else min(2 * self._pause, MAX_RESTART_DELAY_S)
-        )
-        self._restart_at = now + self._pause
+        self._failures = 1 if now - self._started_at > MAX_RESTART_DELAY_S else self._failures + 1
+        self._restart_at = now + backoff(self._failures, RESTART_DELAY_S, MAX_RESTART_DELAY_S)
         if drafts is not None:
             drafts.close()
 

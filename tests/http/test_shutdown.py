@@ -154,8 +154,6 @@ def test_command_fails_if_a_request_is_lost(tmp_path, monkeypatch, how):
 
 @pytest.mark.parametrize("command", ["drain --timeout 0", "stop"])
 def test_deadline_holds_if_the_node_never_exits(tmp_path, monkeypatch, capsys, command):
-    monkeypatch.setattr("reference_nodes.lifecycle.draining.DRAIN", None)
-    monkeypatch.setattr("reference_nodes.cli.drain_command.TAKEN_WITHIN", 0)
     monkeypatch.setenv("DSDP_HOME", str(tmp_path))
     assert main(["init"]) == 0
     capsys.readouterr()

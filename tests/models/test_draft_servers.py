@@ -14,8 +14,8 @@ from dsdplab.bench.random_models import write_tokenizer
 from dsdpmodels.base import BadRequest, ExpandRequest
 from dsdpmodels.files.models_store import locate
 from dsdpmodels.files.tokens import Text, vocabulary
+from dsdpmodels.http_client import MAX_RESPONSE_BYTES
 from dsdpmodels.translate import ServerError, TranslatingDraft, _discovery, _server_draft
-from dsdpmodels.translate._http import MAX_RESPONSE_BYTES
 from dsdpmodels.translate._server_draft import TokenDraft, open_server_draft
 from dsdpmodels.translate._token_apis import LlamaServerApi, SglangApi, VllmApi
 from dsdpmodels.translate._vocabulary_check import check_vocabulary

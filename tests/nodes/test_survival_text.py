@@ -107,7 +107,7 @@ def test_nodes_on_one_host_fail_together():
         (Need("m", 2047), None),
         (Need("m", 2048), Cause.CONTEXT),
         (Need("m", profile=b"\1" * 32), Cause.ENGINE),
-        (Need("m", replica_of=replace(_offer(Role.VERIFIER, "m", 0), profile_text="weights=x\n")), Cause.WEIGHTS),
+        (Need("m", weights=frozenset({"x"})), Cause.WEIGHTS),
         (Need("other"), Cause.NO_MACHINE),
     ],
 )

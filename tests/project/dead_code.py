@@ -20,7 +20,16 @@ PACKAGES = ("dsdp", "dsdproto", "dsdpsystem", "dsdpmodels", "reference_nodes", "
 PLAIN_DECORATORS = re.compile(r"property|\w*(method|cache|cached_property|contextmanager|dataclass|final|unique)")
 """Any other decorator registers its function, as for a case of the suite."""
 EXCEPTIONS = {
-    "dsdproto/registry.py": "*",
+    "dsdproto/*": "NOISE_MIN validate",  # They state a bound of the specification, and check one.
+    "dsdproto/registry.py": "*",  # All of it is public.
+    "dsdplab/simulator/plan/style.py": "Picture _repr_png_",  # The notebook uses it.
+    "dsdplab/simulator/small_node.py": "_step_*",  # They are looked up by name.
+    "dsdplab/bench/chromium.py": "new_tab",  # The web UI's tests share this browser.
+    # Libraries call these: Trio, vLLM, transformers, and then importlib, http.server, llvmlite, markdown-it, zeroconf.
+    "conformance/stalls.py": "start_clock deadline_to_sleep_time *_io_wait",
+    "reference_nodes/vllm/*": "*",
+    "dsdpmodels/pytorch/*": "update_indexer convolution mamba2",
+    "*": "get_code log_message descr normalizeLink* async_update_records*",
 }
 """For each pattern of files, the names that are used in a way that cannot be seen."""
 

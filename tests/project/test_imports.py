@@ -60,7 +60,7 @@ dsdproto._verifiers dsdproto.invariants
 dsdpsystem
 
 dsdpmodels.disk dsdpmodels._cgroups dsdpmodels.shipped
-dsdpmodels.base dsdpmodels.compute dsdpmodels.cores dsdpmodels.memory dsdpmodels._ngram_index
+dsdpmodels.http_client dsdpmodels.base dsdpmodels.compute dsdpmodels.cores dsdpmodels.memory dsdpmodels._ngram_index
 dsdpmodels.files dsdpmodels.parts
 dsdpmodels._image_tokens
 dsdpmodels.own

@@ -17,6 +17,7 @@ from dsdplab.simulator.plan.policies import router
 from dsdplab.simulator.plan.row import Row
 from dsdplab.simulator.plan.workload import Request, Workload
 from dsdplab.simulator.plan.world import PlanNode
+from dsdproto._durations import backoff
 from dsdproto.effects import Effect
 from dsdproto.policy.routing import Candidate, Router
 from dsdproto.registry import ErrorCode, Feature, Role
@@ -231,7 +232,7 @@ class Drive:
             self._ended(session, ask, status, reason, None)
             return
         self.meter.count.retried += 1
-        wait = max(told, min(patience.wait * 2 ** (ask.attempts - 1), LONGEST_WAIT))
+        wait = max(told, backoff(ask.attempts, patience.wait, LONGEST_WAIT))
         self.fleet.world.at(self.fleet.world.now + wait, self._retry, session, ask, ask.turn)
 
     def _retry(self, session: bytes, ask: Ask, turn: int) -> None:
@@ -321,7 +322,7 @@ class Drive:
     def _resume_later(self, session: bytes, ask: Ask) -> None:
         ask.turn += 1
         ask.resumes += 1
-        wait = min(0.05 * 2 ** min(ask.resumes, 5), 1.0)
+        wait = backoff(ask.resumes + 1, 0.05, 1.0)
         self.fleet.world.at(self.fleet.world.now + wait, self._resume, session, ask, ask.turn)
 
     def _resume(self, session: bytes, ask: Ask, turn: int) -> None:

@@ -14,6 +14,7 @@ from typing import Any, Self, TextIO
 from dsdplab.simulator.plan.axes import Axis
 from dsdplab.simulator.plan.rows import cell
 from dsdplab.simulator.plan.schema import ScenarioError, nearest
+from reference_nodes.display.tables import aligned
 
 FORMAT = "dsdp-sweep"
 VERSION = 1
@@ -180,10 +181,7 @@ def table(results: Results, shown: Sequence[str] = SHOWN) -> str:
             spread = results.spread(point, path)
             cells.append("-" if spread is None else _cell(spread, scale_of(path)))
         lines.append(cells)
-    widths = [max(len(line[column]) for line in lines) for column in range(len(heads))]
-    return "\n".join(
-        "  ".join(cell.rjust(width) for cell, width in zip(line, widths, strict=True)).rstrip() for line in lines
-    )
+    return "\n".join(line.rstrip() for line in aligned(lines, left=0))
 
 
 def label(path: str) -> str:

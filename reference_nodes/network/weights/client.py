@@ -19,6 +19,7 @@ from typing import NamedTuple
 import trio
 
 from dsdpmodels.files._peers import Source, SourceFailed
+from dsdproto._durations import backoff
 from dsdproto.errors import NodeError, PeerError
 from dsdproto.registry import ALPN_WEIGHTS, ErrorCode, Medium
 from dsdproto.wire import messages as m
@@ -86,7 +87,7 @@ class _SourceFinder:
         self._routes: dict[tuple[bytes, str, str], Route] = {}
         self._interfaces: Sequence[Interface] = ()
         self._found_at = monotonic()
-        self._interval_s = MIN_RECHECK_S
+        self._num_checks = 1
 
     def find(self, addresses: Iterable[Address], current: Route | None = None) -> list[Source]:
         """Return the new routes at these addresses and at the peers' other endpoints, best first.
@@ -117,11 +118,11 @@ class _SourceFinder:
 
     def _find_new_routes(self, address: Address, current: Route) -> list[Source]:
         if RouteTable().interfaces != self._interfaces:
-            self._interval_s = MIN_RECHECK_S  # The other end of a new cable may get its address later.
-        elif monotonic() < self._found_at + self._interval_s:
+            self._num_checks = 1  # The other end of a new cable may get its address later.
+        elif monotonic() < self._found_at + backoff(self._num_checks, MIN_RECHECK_S, MAX_RECHECK_S):
             return []
         else:
-            self._interval_s = min(2 * self._interval_s, MAX_RECHECK_S)
+            self._num_checks += 1
         return self.find([address], current)
 
     async def _ask_all(self, addresses: Iterable[Address], table: RouteTable, current: Route | None) -> list[_Response]:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
-from reference_nodes.text.parsing import Kind, Span
 from reference_nodes.text.vocabulary import Vocabulary
 
 TAIL_TOKENS = 48
@@ -22,10 +21,3 @@ def is_thinking(vocabulary: Vocabulary, prompt: Sequence[int]) -> bool | None:
         if tail_text.endswith(reasoning_format.end.strip()) and not reasoning_format.opener
         else tail_text.endswith(reasoning_format.begin.strip())
     )
-
-
-def split_reasoning(spans: Iterable[Span]) -> tuple[str, str]:
-    """Return (reasoning, text), each joined from the spans of that kind."""
-    found = list(spans)
-    reasoning, text = ("".join(span.text for span in found if span.kind is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
-    return reasoning, text

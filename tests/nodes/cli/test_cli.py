@@ -405,16 +405,16 @@ def test_progress_is_a_bar_on_a_terminal_and_lines_elsewhere() -> None:
         progress("checking", 0, 1)
         progress.finish()
     assert file.getvalue() == "downloading ...\nchecking ...\n"
-    assert "[########################] 100 % 20 of 20 MB" in screen.getvalue()
+    assert "####| 20.0M/20.0MB" in screen.getvalue()
     assert screen.getvalue().endswith("\n")
 
 
 @pytest.mark.parametrize(
     ("stage", "total", "text"),
     [
-        ("downloading", 2_109_953, "2110 of 2110 kB"),
-        ("downloading", 700, "700 of 700 bytes"),
-        ("converting", 272, "272 of 272 tensors"),
+        ("downloading", 2_109_953, "2.11M/2.11MB"),
+        ("downloading", 700, "700/700B"),
+        ("converting", 272, "272/272 tensors"),
     ],
 )
 def test_progress_has_a_unit(stage, total, text):
@@ -443,7 +443,8 @@ def test_long_stage_logs_periodic_progress(monkeypatch: pytest.MonkeyPatch) -> N
         progress("downloading", 100_000_000 * step, 4_000_000_000)
         now[0] += 1
     assert log.getvalue().splitlines() == [
-        "downloading ...", "downloading:  38 % 1500 of 4000 MB", "downloading:  75 % 3000 of 4000 MB"
+        "downloading ...", "downloading:  38% 1.50G/4.00GB [00:15<00:25]",
+        "downloading:  75% 3.00G/4.00GB [00:30<00:10]"
     ]  # fmt: skip
 
 
