@@ -46,7 +46,7 @@ LATER = {
     **dict.fromkeys(("Image", "IMAGE_REQUEST", "IMAGE_DATA"), ()),
     **dict.fromkeys(("ENCODE_REQUEST", "ENCODED", "LayoutPart"), ()),
 }
-"""Optional fields, and messages of features, that came after 0.1.0: who does not know them is right to ignore them, so
+"""Optional fields, and messages of features, that came after draft 1: who does not know them is right to ignore them, so
 no vector of `messages` has them. Their keys and types are none that a vector holds to be unknown."""
 LIST = re.compile(r"\[(?P<inner>[^\]]+)\] 0\.\.(?P<count>\d+)\Z")
 

@@ -1,6 +1,6 @@
 """Models with a built-in name: weights from the Hugging Face hub, quantized to four bits after the download.
 
-Version 0.1.0 served them quantized. Reproducing its bits gives old and new nodes in a cluster the same numeric profile.
+Their weights are rounded as a Q4_1 file has them, because numeric profiles and receipts name those bits.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Pullable:
     hub: HubName  # includes the one file to download
     commit: str
     weights: str  # SHA-256 of that file
-    sha256: str  # identifies the finished folder: the digest of the .gguf file that version 0.1.0 built it from
+    sha256: str  # identifies the finished folder: the digest of the .gguf file with the same bits
     directory: str
     needs: int = 0  # bytes of disk space needed during download and quantization
 

@@ -53,7 +53,7 @@ class DigestEntry:
             and entry[:2] == [self.size, self._mtime_ns]
             and entry[3:] in ([], [self._change_time])
         ):
-            return str(entry[2])  # earlier versions did not store the last number
+            return str(entry[2])  # An entry may lack the last number.
         return ""
 
     def keep_in_memory(self, value: str) -> None:

@@ -31,7 +31,7 @@ LEGACY_DIGESTS = {
         "28b63138ef219ac369e6a07a24d7689ae06114826366a4fe4d4b94ecd97927f4"
     ),
 }
-"""The digests that earlier versions announce for released models, keyed by the result of :func:`combine_digests`."""
+"""The digests that stored receipts have for the bundled models, keyed by the result of :func:`combine_digests`."""
 
 
 def layer_digests(

@@ -13,7 +13,7 @@ from dsdpmodels.base import ModelError
 
 PREFIX = ".work-"
 LEGACY_PREFIXES = (".pull-", ".convert-")
-"""Folder prefixes used by version 0.1.0, which had no locks."""
+"""Prefixes of scratch folders that have no lock."""
 DAY = 86400.0
 
 Say = Callable[[str], None]

@@ -32,7 +32,7 @@ def gguf_of(files: ModelFiles, say: Say = silent) -> Path:
     if files.gguf is not None and not files.options:  # The only option is :q4.
         return files.gguf
     models, opened = home() / "models", open_model(files)
-    if not files.options and any(models.glob("exported-*.gguf")):  # as versions up to 0.3.0 wrote them
+    if not files.options and any(models.glob("exported-*.gguf")):  # stored without a folder of their own
         earlier = models / f"exported-{weights_digest(read_weights(files.directory))[:16]}.gguf"
         if earlier.is_file():
             return earlier

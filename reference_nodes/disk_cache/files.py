@@ -1,6 +1,6 @@
 """Name, encrypt, list and delete the files of the disk cache (clause DK-3).
 
-A file has a nonce, the ciphertext, its tag and, since 0.9.0, a usage record. Its modification time is its expiry. So
+A file has a nonce, the ciphertext, its tag and usually a usage record. Its modification time is its expiry. So
 there is no index that could disagree with the files.
 """
 

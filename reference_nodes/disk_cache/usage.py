@@ -38,7 +38,7 @@ class Usage(NamedTuple):
 
     @classmethod
     def unpack(cls, data: bytes, expires: float) -> Usage:
-        """Parse a file's last bytes. One of 0.8.0, or with a damaged record, counts as used once by any client."""
+        """Parse a file's last bytes. One without a record, or with a damaged one, counts as used once by any client."""
         if len(data) != USAGE_BYTES or crc32(data[:-4]).to_bytes(4) != data[-4:]:
             return cls(score_of(1.0, expires - MAX_RETENTION_S))
         score, retention_s, pinned, clients = _FIELDS.unpack_from(data)

@@ -89,7 +89,7 @@ def _check_renewable(cluster: Cluster, old: x509.Certificate, public_key: bytes)
         raise TrustError("a fleet machine needs its fleet's token.")
     if entries_for(old) & barred(cluster):
         raise TrustError("the node is revoked or denied.")
-    # After this period the list may have dropped a revoked node. Versions up to 0.5.0 dropped it sooner.
+    # After this period the list may have dropped a revoked node.
     period = RECOVERY_PERIOD if is_recoverable(old) else timedelta(seconds=RETENTION_S)
     if utc_now() > old.not_valid_after_utc + period:
         raise TrustError(f"the certificate expired over {period.days} days ago, so the node needs a new token.")

@@ -1,7 +1,7 @@
 """The trust store: a machine's revocation lists, which decide whether a peer is still a member of the cluster.
 
 All identities and processes of a DSDP home share ``trust/CLUSTER/``. The store also reads the list in the certificate
-authority's directory, and the per-identity copies that versions up to 0.4.0 wrote.
+authority's directory, and any copies in the identities' directories.
 """
 
 from __future__ import annotations

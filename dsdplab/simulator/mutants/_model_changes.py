@@ -1,4 +1,4 @@
-"""Five bugs with which release 0.5.0 lost the user's choice of model, for injection into the fault simulator.
+"""Five bugs that lose the user's choice of model, for injection into the fault simulator.
 
 Machines replicate that choice with a timestamp, and the latest one wins. Only a user's change may create a new version.
 

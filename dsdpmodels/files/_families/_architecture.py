@@ -38,7 +38,7 @@ class Architecture:
     max_positions: int = 0
     """The longest context, if it is not max_position_embeddings."""
     pinned: bool = False
-    """Whether release 0.6.0 ran this family. It keeps the digest and the weight formats that it had there."""
+    """Whether the family's digest and weight formats are frozen, because stored receipts and packed weights use them."""
     compact: bool = False
     """See `GgufSummary.compact`."""
     reads_images: bool = False

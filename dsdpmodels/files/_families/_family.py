@@ -22,7 +22,7 @@ ACTIVATIONS: Mapping[str, Activation] = {"silu": "silu", "swish": "silu", "gelu_
 NOPE = Rope((), 0)
 """No positional encoding."""
 LENIENT = "(?!(attention_bias|mlp_bias|quantization_config|use_sliding_window)$).*"
-"""`Family.ignored` of the families in release 0.6.0. Refusing more now would move its models to another engine."""
+"""`Family.ignored` of the frozen families. Refusing more now would move its models to another engine."""
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ LINEAR = "linear_attention"
 
 
 def _describe(s: Settings, feed_forward: Callable[[int], Block]) -> Architecture:
-    # Release 0.6.0 stored the GGUF architecture as the model type.
+    # A stored folder may have the GGUF architecture as its model type.
     is_gguf = bool(s.get(CONVERTED)) or s.get("model_type") in ("qwen35", "qwen35moe")
     types = layer_types(s, lambda n: LINEAR if (n + 1) % s.size("full_attention_interval") else FULL, FULL, LINEAR)
     _, vertical, horizontal, *_ = (s if is_gguf else rope_section(s)).get("mrope_section") or (11, 11, 10)
@@ -40,7 +40,7 @@ def _describe(s: Settings, feed_forward: Callable[[int], Block]) -> Architecture
         )
 
     blocks = layers(s, lambda n: [mixer(types[n]), feed_forward(n)])
-    # Only non-GGUF files store norm weights minus 1. The digest and weight formats stay as in release 0.6.0.
+    # Only non-GGUF files store norm weights minus 1. The digest and weight formats are frozen.
     return Architecture(blocks, centred=not is_gguf, pinned=True, reads_images=True)
 
 

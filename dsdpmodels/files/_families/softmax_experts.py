@@ -1,6 +1,6 @@
 """Mixtral and Qwen3-MoE: Llama and Qwen 3 with a mixture of experts in place of the MLP.
 
-For compatibility, both are pinned to their digests and weight formats of release 0.6.0, and ignore most unknown
+Both have frozen digests and weight formats, and ignore most unknown
 settings in config.json.
 """
 

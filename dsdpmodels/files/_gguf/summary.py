@@ -17,7 +17,7 @@ from .weight_types import MXFP4, bits_per_weight
 
 FIELD = "_gguf"
 USUAL_GROWTH = 1.15
-"""Release 0.7.0 ran the files that grow at most this much in memory. Changing it would change numeric profiles."""
+"""Files that grow at most this much in memory keep their widened weights. Changing it would change numeric profiles."""
 
 
 @dataclass(frozen=True)

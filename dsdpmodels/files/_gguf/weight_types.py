@@ -10,7 +10,7 @@ FLOATS = ("F32", "F16", "BF16", "F64")
 FIVE_BITS = ("Q5_0", "Q5_1")
 IQ4 = ("IQ4_NL", "IQ4_XS")
 COMPACT_BITS = dict.fromkeys(FIVE_BITS, 6.0) | dict.fromkeys(IQ4, 4.5)
-"""Bits per weight of the types that release 0.7.0 widened to eight bits."""
+"""Bits per weight of the types that can also be widened to eight bits."""
 
 
 def bits_per_weight(kind: str, compact: bool = False) -> float:

@@ -89,7 +89,7 @@ def _served() -> Iterator[Record]:
             continue
         fields = read_record(json_file)
         name = str(fields.get("name")).removesuffix(Q4)
-        gguf = fields.get("gguf") or read_metadata(folder).get("gguf")  # Files of 0.5.0 and earlier lack the field.
+        gguf = fields.get("gguf") or read_metadata(folder).get("gguf")  # A record may lack the field.
         if name.startswith(PREFIX):
             yield Record(name, json_file, "registered")
         elif not gguf or served_name(str(gguf)) == name:  # Identical GGUF files share one folder.

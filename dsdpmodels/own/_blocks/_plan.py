@@ -44,7 +44,7 @@ def packing_for(
 
     From format `version` 2 on, four-bit scales are optimized to reduce the quantization error.
     """
-    # MXFP4 weights stay in MXFP4, except in architectures whose weight formats are frozen at release 0.6.0.
+    # MXFP4 weights stay in MXFP4, except in architectures whose weight formats are frozen.
     if (arch.compact or not arch.pinned) and all(isinstance(part, Blocks) and part.kind == MXFP4 for part in parts):
         return MICROSCALED
     if not q4:

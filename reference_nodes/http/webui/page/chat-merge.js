@@ -13,7 +13,7 @@ const isPrefix = (a, b) =>
 const supersedes = (incoming, local) =>
   incoming.role === "assistant" && (lengthOf(incoming) > lengthOf(local) || (lengthOf(incoming) === lengthOf(local) && local.answer && !incoming.answer));
 
-// Releases up to 0.10.0 did not record when a chat was renamed. Any such name is newer than the automatic one.
+// Whole-chat records do not say when a chat was renamed. Any such name is newer than the automatic one.
 const renamedAt = ({ renamedAt, title, messages }) => renamedAt ?? Number(title !== titleFrom(messages[0] ?? {}));
 
 // local: a chat record, or undefined. localMessages: a Map by id. incoming: a chat with `messages`, parents first.

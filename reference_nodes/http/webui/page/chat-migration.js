@@ -1,4 +1,4 @@
-// Moves the chats of releases up to 0.10.0 into the chat store.
+// Moves chats that were stored whole into the chat store.
 //
 // Their database is emptied, but not upgraded: a tab of the old web UI may still be open, and could then save nothing.
 // What such a tab saves later is merged when a tab of this version is opened or focused.
@@ -8,7 +8,7 @@ import { importChats } from "./chat-store.js";
 import { committed, openExistingDatabase, resultOf } from "./database.js";
 import { inBrowser } from "./remembered.js";
 
-const LIST_KEY = "dsdp.chats"; // in localStorage, up to 0.2.0
+const LIST_KEY = "dsdp.chats"; // in localStorage
 
 // All chats of those releases shared the settings that are now the defaults.
 const merge = (chats) => importChats(chats.map((chat) => ({ ...chat, settings: defaultSettings() })));

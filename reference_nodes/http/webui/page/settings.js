@@ -25,7 +25,7 @@ const reset = (ids) => openChat().change(updateSettings(Object.fromEntries(ids.m
 
 function fieldValue(id, stored) {
   if (!SAMPLER.includes(id)) return stored[id] ?? INITIAL[id];
-  // Versions up to 0.5.0 saved only the changed fields, and the others were neutral.
+  // Stored settings may have only the changed fields. The others are then neutral.
   return hasCustomSampling(stored) ? (stored[id] ?? "") : String(recommended[id] || "");
 }
 
