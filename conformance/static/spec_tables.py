@@ -14,8 +14,19 @@ TYPE = re.compile(r"(?P<kind>uint|bstr|tstr|tokens) (?P<low>\d+)(?:\.\.(?P<high>
 LATER = {
     "ERROR": ("retry_ms",),
     "ASSIGN": (
-        "age_ms", "domain", "follow", "sources", "logprobs", "receipt", "audit", "assist", "retention_s", "probe",
-        "disk", "branches", "client",
+        "age_ms",
+        "domain",
+        "follow",
+        "sources",
+        "logprobs",
+        "receipt",
+        "audit",
+        "assist",
+        "retention_s",
+        "probe",
+        "disk",
+        "branches",
+        "client",
     ),
     "ASSIGNED": ("computed", "certificate", "timings"),
     "BLOCK": ("logprobs",),
@@ -46,7 +57,7 @@ LATER = {
     **dict.fromkeys(("Image", "IMAGE_REQUEST", "IMAGE_DATA"), ()),
     **dict.fromkeys(("ENCODE_REQUEST", "ENCODED", "LayoutPart"), ()),
 }
-"""Optional fields, and messages of features, that came after draft 1: who does not know them is right to ignore them, so
+"""Optional fields, and messages of features, added after draft 1: who does not know them is right to ignore them, so
 no vector of `messages` has them. Their keys and types are none that a vector holds to be unknown."""
 LIST = re.compile(r"\[(?P<inner>[^\]]+)\] 0\.\.(?P<count>\d+)\Z")
 

@@ -26,6 +26,7 @@ from dsdpmodels.files.models_store import ModelFiles
 from dsdpmodels.files.tokens import vocabulary
 from dsdpmodels.own._blocks import AssistantHead, DraftHead, HeadPlan, MtpHead, StackModel
 from dsdpmodels.own._loader import Opened, build, open_model
+from dsdpmodels.own._loader import fitting as fitting  # It is part of the engine's interface.
 from dsdpmodels.own._logit_cap import capped_candidates, output_head
 from dsdpmodels.own._pipeline import LlamaHead, stage_info
 from dsdpmodels.own._stage_memory import bytes_per_position, session_size

@@ -24,7 +24,7 @@ from dsdproto.wire.messages import PoolFit
 from reference_nodes.cluster.peer import Peer
 from reference_nodes.cluster.placement import Machine, answers, plan
 from reference_nodes.cluster.placement.machines import LinkSpeed, PooledSpan
-from reference_nodes.cluster.placement.plan import pool_of
+from reference_nodes.cluster.placement.planner import pool_of
 from reference_nodes.cluster.view import desired_of, machines_of
 from reference_nodes.control.assignment import RoleAssignment
 from reference_nodes.control.layer_assignment import fetch_model_or_first_layers

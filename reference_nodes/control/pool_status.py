@@ -9,7 +9,7 @@ from typing import Any
 from dsdproto.roles.stage import format_layers
 from reference_nodes.cluster.placement import Machine, Span
 from reference_nodes.cluster.placement.machines import PooledSpan, pool_chain
-from reference_nodes.cluster.placement.plan import pool_of
+from reference_nodes.cluster.placement.planner import pool_of
 from reference_nodes.cluster.placement.pool import MIN_GAIN, PoolChoice
 from reference_nodes.cluster.placement.pool_costs import Hop, Layout, PoolCosts
 from reference_nodes.local.terminal_output import plain

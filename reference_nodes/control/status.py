@@ -10,7 +10,7 @@ from typing import Any
 from dsdproto.roles.stage import format_layers
 from reference_nodes.cluster.placement import Reason, plan
 from reference_nodes.cluster.placement.machines import PooledSpan
-from reference_nodes.cluster.placement.plan import pool_of
+from reference_nodes.cluster.placement.planner import pool_of
 from reference_nodes.cluster.survival import MIN_VOTERS, Names, survival
 from reference_nodes.cluster.view import ALL, brief_id
 from reference_nodes.control.drafting import missing_drafter

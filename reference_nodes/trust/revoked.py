@@ -40,6 +40,8 @@ __all__ = ["FILE", "Revoked", "genuine", "keep_revoked", "read_revoked", "revoke
 
 EPOCH_FILE = "epoch"
 EXPIRY_FILE = "revoked-expiry.json"
+MAX_WITH_FLEET_MACHINES = MAX_REVOKED * 3 // 4
+"""The machines of a revoked fleet are also listed by id, for commands that see no certificate, up to this length."""
 
 
 class _Expiry(NamedTuple):
@@ -83,6 +85,9 @@ def revoke_fleet(cluster: Cluster, fleet: str, now: float) -> bool:
         changed = fleet_entry(fleet) not in entries
         expiry = None if token is None else _Expiry(_last_expiry(token, now), fleet)
         entries.setdefault(fleet_entry(fleet), expiry)
+        for machine in () if token is None else token.enrollments(now):  # the machines that enrolled with it
+            if len(entries) < MAX_WITH_FLEET_MACHINES:
+                entries.setdefault(machine.node_id, expiry)
     if token is not None:
         token.void()
     return changed

@@ -50,7 +50,7 @@ def test_two_uses_never_share_a_counter(one, other):
 
 def test_domains_are_distinct():
     domains = [value for name, value in vars(philox).items() if name.startswith("DOMAIN_")]
-    assert len(domains) == len(set(domains)) == 5 and 0 not in domains
+    assert len(domains) == len(set(domains)) == 3 and 0 not in domains
 
 
 def test_words_are_uniform():

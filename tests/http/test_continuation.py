@@ -8,7 +8,7 @@ from reference_nodes.http.parsers.history import read_messages
 from reference_nodes.text.parsing import THOUGHTS, Reader
 from reference_nodes.text.parsing.cursor import TAG
 from tests.http.official_clients import by_chat, by_messages, by_ollama, by_responses, clients_of
-from tests.http.test_http_tools import split_reasoning
+from tests.nodes.text.spans import split_reasoning
 from tests.support.families import DONE, FAMILIES, TURN
 from tests.support.random_responses import QUESTION
 

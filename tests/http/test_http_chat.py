@@ -101,6 +101,7 @@ def test_sampling_follows_the_model_unless_settings_are_saved(page: Browser, ser
         return page.js("[sent.temperature, sent.top_k, sent.top_p, sent.repeat_penalty, sent.seed]")
 
     click(page, "#settings", "Use recommended sampling")
+    page.js("import('/page/open-chat.js').then(({ openChat }) => openChat().refresh())")  # It follows the write.
     page.visit(server.address)
     page.until("document.getElementById('temperature').value === '0.25'")
     assert sampling_sent() == [0.25, 1, 1, 1, None]

@@ -243,7 +243,7 @@ def test_only_stop_string_prefixes_are_buffered() -> None:
 def test_a_cluster_as_the_page_shows_it() -> None:
     status = {
         "node": "aaaaaa-aaxxxx",
-        "name": "desk",
+        "machine_name": "desk",
         "roles": ["leader", "verifier"],
         "models": [{"role": "verifier", "name": "big"}],
         "links": [

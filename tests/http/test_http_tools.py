@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,9 +15,10 @@ from hypothesis import strategies as st
 from reference_nodes.http.base.errors import ApiError
 from reference_nodes.http.completion.request import read_chat
 from reference_nodes.node import open_node
-from reference_nodes.text.parsing import CALLS, THINK, THOUGHTS, Call, Calls, Kind, Reader, Span
+from reference_nodes.text.parsing import CALLS, THINK, THOUGHTS, Call, Calls, Reader
 from reference_nodes.text.request import Tool
 from tests.http.servers import STANDALONE_ROLES, client_of, start_http
+from tests.nodes.text.spans import split_reasoning
 from tests.support.live_nodes import LiveCluster, in_trio
 from tests.support.scripted_model import write_scripted_model
 
@@ -195,10 +196,3 @@ class CallReader:
     def finish(self) -> str:
         """Return the held-back text that is not part of a call, at the end of the response."""
         return "".join(self.sort("", last=True))
-
-
-def split_reasoning(spans: Iterable[Span]) -> tuple[str, str]:
-    """Return (reasoning, text), each joined from the spans of that kind."""
-    found = list(spans)
-    reasoning, text = ("".join(span.text for span in found if span.kind is kind) for kind in (Kind.THOUGHT, Kind.TEXT))
-    return reasoning, text

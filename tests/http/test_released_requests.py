@@ -20,7 +20,7 @@ from tests.support.releases import unpack
 ACCEPTED_BY_RELEASE = """
 import json, sys
 from dsdproto.errors import DsdpError
-from reference_nodes.http.apis.infill import Completion, Infilling
+from reference_nodes.http._infill import Completion, Infilling
 from reference_nodes.http.app import CHAT, COMPLETION, Messages, Ollama, OllamaPrompt, Responses
 
 APIS = dict(chat=CHAT, completions=COMPLETION, responses=Responses, messages=Messages, ollama=Ollama,

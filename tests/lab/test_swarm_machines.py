@@ -70,7 +70,7 @@ def test_trusting_reports_beyond_a_nodes_roles_is_caught(monkeypatch: pytest.Mon
 
 def test_a_join_that_shortens_the_context_is_caught(monkeypatch):
     assert play(316).violation is None
-    monkeypatch.setattr("reference_nodes.cluster.placement.plan._split_with_longer_context", lambda *_: {})
+    monkeypatch.setattr("reference_nodes.cluster.placement.planner._split_with_longer_context", lambda *_: {})
     assert play(316).violation.check == "takes-away"
 
 

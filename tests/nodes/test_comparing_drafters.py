@@ -56,13 +56,13 @@ def speed_lines(cluster, tokens=150):
     one, two = (node_id_text(_testing.node_id(name)) for name in (SERVER, "two"))
     document = {
         "node": one,
-        "name": "one",
+        "machine_name": "one",
         "roles": ["leader", "verifier"],
         "models": [{"role": "verifier", "name": "target"}],
-        "links": [{"node": two, "name": "two", "roles": ["drafter"]}],
+        "links": [{"node": two, "machine": "two", "roles": ["drafter"]}],
         "leader": {"paces": paces(cluster.leader)},
     }
-    return Overview([document, {"node": two, "name": "two", "roles": ["drafter"]}]).speed()
+    return Overview([document, {"node": two, "machine_name": "two", "roles": ["drafter"]}]).speed()
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,14 @@ def test_status_shows_unmeasured_gains():
 @pytest.mark.trio
 async def test_every_display_follows_the_leaders_finding(finding, speedup, line, monkeypatch):
     node = node_id_text(_testing.node_id(SERVER))
-    pace = {"verifier": node, "speedup": 1.2, "tokens_per_s": 12.0, "alone_tokens_per_s": 10.0, "finding": finding}
+    pace = {
+        "verifier": node,
+        "model": "target",
+        "speedup": 1.2,
+        "tokens_per_s": 12.0,
+        "alone_tokens_per_s": 10.0,
+        "finding": finding,
+    }
     models = [{"role": "verifier", "name": "target"}]
     document = {"node": node, "roles": ["leader", "verifier"], "models": models, "leader": {"paces": [pace]}}
     monkeypatch.setattr(cli_leader, "leader_status", AsyncMock(return_value=document))
@@ -125,7 +132,12 @@ def test_status_names_a_slow_link_or_a_busy_machine(second, line):
     network.ask(Request(tokens=200))
     models = [{"role": "verifier", "name": "target"}]
     documents = [
-        {"node": node_id_text(_testing.node_id(name)), "name": name, "roles": ["leader", "verifier"], "models": models}
+        {
+            "node": node_id_text(_testing.node_id(name)),
+            "machine_name": name,
+            "roles": ["leader", "verifier"],
+            "models": models,
+        }
         for name in "01"
     ]
     documents[0]["leader"] = {"verifiers": _verifiers(network.leader)}
@@ -165,9 +177,9 @@ def peers_documents(count, added, unused=()):
     ids = [node_id_text(_testing.node_id(str(number))) for number in range(count)]
     documents = []
     for number, node in enumerate(ids):
-        pace = {"verifier": node, "speedup": 1.5, "finding": "faster", "added": added(ids)}
+        pace = {"verifier": node, "model": "target", "speedup": 1.5, "finding": "faster", "added": added(ids)}
         reasons = [{"node": ids[0], "code": code, "reason": REASONS[code]} for code in unused[number : number + 1]]
-        documents.append({"node": node, "name": f"m{number}", "roles": ["leader", "verifier", "drafter"]})
+        documents.append({"node": node, "machine_name": f"m{number}", "roles": ["leader", "verifier", "drafter"]})
         documents[-1]["models"] = [{"role": "verifier", "name": "target"}]
         documents[-1]["leader"] = {"paces": [pace], "unused_drafters": reasons}
     return documents

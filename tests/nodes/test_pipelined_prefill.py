@@ -177,19 +177,19 @@ def test_a_session_that_ends_midway_leaves_nothing_behind(loaded: LoadedModels) 
     assert is_clean(loaded, cluster) and max(stage_rows(cluster)) < len(PROMPT) - 1
 
 
-def test_kv_state_messages_are_paced(loaded: LoadedModels, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A stage paces the messages that carry its KV state: it never sends two at the same instant."""
+def test_kv_state_travels_in_fragments(loaded: LoadedModels, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Flow control can put other messages between the fragments."""
     monkeypatch.setattr("dsdproto.roles.stage.FRAGMENT_BYTES", 1000)
-    cluster, sent = loaded.machines(), list[tuple[float, str]]()
+    cluster, sent = loaded.machines(), list[int]()
     send = cluster.world.send
 
     def recording_send(node: Any, number: int, channel: int, message: Any) -> None:
-        sent.extend([(cluster.world.now, node.name)] * isinstance(message, Kept))
+        sent.extend([len(message.state)] if isinstance(message, Kept) else [])
         send(node, number, channel, message)
 
     monkeypatch.setattr(cluster.world, "send", recording_send)
     assert cluster.ask(PROMPT)[1] == loaded.logits
-    assert len(set(sent)) == len(sent) > len(PROMPT) // 2
+    assert len(sent) > len(PROMPT) // 2 and max(sent) == 1000
 
 
 @in_trio

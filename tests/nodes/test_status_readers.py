@@ -27,9 +27,7 @@ from reference_nodes.text.response.reasons import explain
 from tests.nodes.cli.status_text import overview_text
 from tests.support.live_nodes import TARGET
 
-LEADER_STATUS, DRAFTER_STATUS = json.loads(
-    (Path(__file__).parents[1] / "released" / "status-0.3.0.json").read_text("utf-8")
-)
+LEADER_STATUS, DRAFTER_STATUS = json.loads((Path(__file__).parent / "cli" / "status.json").read_text("utf-8"))
 SENDER = b"s" * 32
 PIPELINE_SECTION = {
     "model": "other",

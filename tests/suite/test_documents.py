@@ -218,5 +218,5 @@ def test_report_from_0_3_0_loads(tmp_path: Path, capsys: pytest.CaptureFixture[s
     assert cli.main(["report", str(old), "--html", str(tmp_path / "r.html"), "--badges", str(tmp_path)]) == 1
     output = capsys.readouterr().out
     assert "FAIL frame/one" in output and "by document" not in output
-    badges = [f"{prefix}-{level}.svg" for prefix in ("level", "rung") for level in (1, 2, 3, 4)]
+    badges = [f"level-{level}.svg" for level in (1, 2, 3, 4)]
     assert sorted(path.name for path in tmp_path.glob("*.svg")) == badges

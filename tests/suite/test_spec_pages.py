@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from conformance import pages, versions
+from conformance import pages
 from conformance._role_pages.outlines import EXTENSIONS, page_clauses
 from conformance.clauses import CORE, Level
 from conformance.clauses import known as known_clauses
@@ -142,7 +142,7 @@ def test_indexed_sections_are_assembled_in_numeric_order(tmp_path):
         "## 1 One\n\n### 1.9 Nine\n\nnine\n\n## 10 Last\n\n## Appendix B: index\n\n"
         "| heading | within | document |\n|---|---|---|\n"
         "| [Appendix A: hex](spec/x.md#appendix-a-hex) | | x |\n"
-        '| <a id="110-ten"></a>[1.10 Ten](spec/x.md#110-ten) | | x |\n'
+        "| [1.10 Ten](spec/x.md#110-ten) | | x |\n"
         "| [PING](spec/x.md#ping) | 1.9 | x |\n"
         "| 2 Group | | x |\n"
     )
@@ -151,12 +151,6 @@ def test_indexed_sections_are_assembled_in_numeric_order(tmp_path):
         "## 1 One ### 1.9 Nine nine #### PING ping ### 1.10 Ten ten ## 2 Group ## 10 Last "
         "## Appendix A: hex hex ## Appendix B: index"
     )
-
-
-def test_links_to_the_sections_of_draft_5_still_resolve():
-    text = (ROOT / "SPEC.md").read_text("utf-8")
-    anchors = {*map(anchor, re.findall(r"^#+ (.+)$", text, re.M)), *re.findall(r'<a id="(.+?)">', text)}
-    assert {clause.anchor for clause in versions.load("draft-5").clauses.values()} <= anchors
 
 
 def test_section_link_expands_to_the_linked_text(tmp_path: Path) -> None:

@@ -119,7 +119,7 @@ def test_a_revision_does_not_go_back() -> None:
 def test_withdrawn_ids_are_never_used_again() -> None:
     without = spec().replace("**V-7** (MUST) ", "")
     made = update_spec.next_document(document(), without, list(known()))
-    assert made["withdrawn"] == ["V-7"]
+    assert set(made["withdrawn"]) - set(document()["withdrawn"]) == {"V-7"}
     with pytest.raises(LocalError, match="V-7"):
         update_spec.next_document(made, spec())
 

@@ -51,6 +51,7 @@ class Observer(Protocol):
     def cooldown(self, computer: Computer) -> None: ...  # Its load failed, or may be retried.
     def before_roles(self, computer: Computer) -> float: ...  # Returns the seconds by which to delay a role change.
     def took_roles(self, computer: Computer, before: Span | None) -> None: ...
+    def interrupts(self, computer: Computer) -> None: ...  # It unloaded a model that a session was using.
     def asked(self, at: float) -> bool: ...  # Returns whether the latest request was in progress at that time.
 
 
@@ -367,6 +368,8 @@ class Computer:
         """Apply new roles and models to the node. Return False if a session is using it and `force` is not set."""
         if not request.force and self._busy():
             return False
+        if request.drop and self._busy():
+            self.site.observer.interrupts(self)
         if request.roles not in (None, self._roles):
             self._relinked = self.site.lan.now + MAX_RECONNECT_S * self.site.rng.random()
             for each in (self, *(self.site.computers[name] for name in sorted(self.reachable))):

@@ -32,7 +32,7 @@ from dsdplab.simulator.violation import Violation
 from dsdproto.policy._layer_split import gaps
 from dsdproto.roles._pipeline_stages import COOLDOWN_S
 from dsdproto.testmodel import LAYERS
-from reference_nodes.cluster.placement import AGREE, GRACE, Machine, ModelCapacity, Span, copies, survival
+from reference_nodes.cluster.placement import AGREE, GRACE, Machine, ModelCapacity, Span, answers, copies, survival
 
 PROPAGATION_S, RETRY_INTERVAL_S = 4 * OBSERVE_S, 1.0
 """Seconds for a report and its replies to propagate, and seconds between client retries."""
@@ -374,6 +374,11 @@ class PlacementScenario:
     def loads(self, seconds: float) -> None:
         """Record that a machine has started to download and load layers."""
         self._loading = max(self._loading, seconds)
+
+    def interrupts(self, computer: Computer) -> None:
+        """Check that no machine unloads an available model under a response, even if that would then resume."""
+        if self._request and self._request.started and answers(self._reachable(), LAYERS):
+            raise Violation("mid-answer", f"{computer.name} unloaded its model during a response")
 
     def before_roles(self, computer: Computer) -> float:
         """Randomly start a request just before a node changes roles, usually if the node holds layers.

@@ -38,7 +38,7 @@ class Architecture:
     max_positions: int = 0
     """The longest context, if it is not max_position_embeddings."""
     pinned: bool = False
-    """Whether the family's digest and weight formats are frozen, because stored receipts and packed weights use them."""
+    """Whether the family's digest and weight formats are frozen, since stored receipts and packed weights use them."""
     compact: bool = False
     """See `GgufSummary.compact`."""
     reads_images: bool = False

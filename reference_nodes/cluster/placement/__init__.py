@@ -12,7 +12,7 @@ May import nothing else of ``reference_nodes``.
 
 from reference_nodes.cluster.placement.controller import AGREE, GRACE, SETTLE, Change, PlacementController
 from reference_nodes.cluster.placement.machines import Machine, ModelCapacity, Span, answers, copies
-from reference_nodes.cluster.placement.plan import Reason, Share, plan, preferred, survival
+from reference_nodes.cluster.placement.planner import Reason, Share, plan, preferred, survival
 from reference_nodes.cluster.placement.speed import Speed
 
 __all__ = [

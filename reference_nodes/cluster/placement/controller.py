@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from reference_nodes.cluster.placement.machines import Machine, PooledSpan, Span, answers, copies, verifies
-from reference_nodes.cluster.placement.plan import Plan, Reason, Share, plan, pool_of
+from reference_nodes.cluster.placement.planner import Plan, Reason, Share, plan, pool_of
 from reference_nodes.cluster.placement.pool_costs import pool_fit, unmeasured_peers
 
 AGREE = 5.0

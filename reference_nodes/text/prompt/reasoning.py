@@ -1,4 +1,4 @@
-"""Reasoning models: detect whether a prompt ends inside a reasoning block, and parse ``<think>`` blocks."""
+"""Reasoning models: detect whether a prompt ends inside a reasoning block."""
 
 from __future__ import annotations
 

@@ -47,7 +47,8 @@ def test_file_gets_one_line_per_queue_position() -> None:
 SCRIPT = """
 import logging
 from dsdproto.roles.client import Waiting
-from reference_nodes.cli.output import WholeAnswer, say
+from reference_nodes.cli.output import WholeAnswer
+from reference_nodes.display.progress import say
 from reference_nodes.text.response.wait_status import WaitingLine
 
 line = WaitingLine()

@@ -48,7 +48,7 @@ from tests.support.live_nodes import (
     in_trio,
 )
 
-RELEASED = Path(__file__).parents[2] / "released" / "status-0.3.0.json"
+DOCUMENTS = Path(__file__).with_name("status.json")
 # The `dsdp up` section of a status document: nothing in progress, no error, and no failover if a machine dies.
 UP_STATUS = {
     "model": TARGET,
@@ -78,9 +78,9 @@ def testbed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LiveCluster:
 
 
 @pytest.fixture
-def released() -> list[Any]:
+def documents() -> list[Any]:
     """Status documents of `one` (all roles) and `two` (a drafter) after a 600-token response."""
-    return list(json.loads(RELEASED.read_text("utf-8")))
+    return list(json.loads(DOCUMENTS.read_text("utf-8")))
 
 
 async def run_cli(capsys: pytest.CaptureFixture[str], node: Node, *argv: str) -> str:
@@ -291,9 +291,9 @@ async def test_status_names_missing_members_and_lost_models(
     assert (await status("--check"))[0] == 1
 
 
-def test_nodes_of_the_last_release(released: list[Any]) -> None:
-    released[0]["leader"]["paces"][0] |= {"speedup": 1.84, "tokens_per_s": 31.0}
-    assert overview_text(released).splitlines() == [
+def test_summary_of_two_machines(documents: list[Any]) -> None:
+    documents[0]["leader"]["paces"][0] |= {"speedup": 1.84, "tokens_per_s": 31.0}
+    assert overview_text(documents).splitlines() == [
         f"All is well: {TARGET} is available.",
         "",
         f"  one  accepts requests; runs {TARGET}; drafts with {drafter(2)}: 10 % of the text",
@@ -302,18 +302,18 @@ def test_nodes_of_the_last_release(released: list[Any]) -> None:
         "Drafts make one 1.8 times as fast: 31.0 tokens/s.",
         "A machine failure can lose a response. Failover needs: a second leader, a second machine with the model.",
     ]
-    alone = overview_text(released[1:])
+    alone = overview_text(documents[1:])
     assert alone.startswith(f"All is well, as far as the queried machines can tell: {TARGET} is available.")
 
 
-def test_status_explains_an_unused_drafter(released: list[Any]) -> None:
-    one, two = released
+def test_status_explains_an_unused_drafter(documents: list[Any]) -> None:
+    one, two = documents
     one["leader"]["unused_drafters"] = [{"node": two["node"], "code": "late", "reason": "its drafts arrive too late"}]
-    assert f"{drafter(1)}: under 1 % of the text; its drafts arrive too late\n" in overview_text(released)
+    assert f"{drafter(1)}: under 1 % of the text; its drafts arrive too late\n" in overview_text(documents)
 
 
-def test_two_machines_survive_and_three_have_a_quorum(released: list[Any]) -> None:
-    one, two = released
+def test_two_machines_survive_and_three_have_a_quorum(documents: list[Any]) -> None:
+    one, two = documents
     second, third = one | {"node": "second"}, two | {"node": "third", "roles": ["voter"]}
     survives = "Responses survive the failure of any one machine."
     assert f"{survives} With `--commit quorum`" in overview_text([one, second, third])
@@ -344,8 +344,8 @@ def test_two_machines_survive_and_three_have_a_quorum(released: list[Any]) -> No
         ({"node": 7, "asked_at": "there"}, "there sent its status in an unknown format"),
     ],
 )
-def test_problems_are_listed_first(released: list[Any], changes: dict[str, Any], message: str) -> None:
-    assert message in overview_text([released[0] | changes])
+def test_problems_are_listed_first(documents: list[Any], changes: dict[str, Any], message: str) -> None:
+    assert message in overview_text([documents[0] | changes])
 
 
 def test_statistics_begin_with_the_drafted_share() -> None:

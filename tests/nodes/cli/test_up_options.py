@@ -126,6 +126,7 @@ def test_explicit_default_overrides_saved_option(machine: Machine) -> None:
 
 
 def test_a_saved_read_prompts_key_means_assist_prefill(machine: Machine) -> None:
+    machine.up()
     for argv, after in (
         ([], {"read-prompts": True}),
         (["--assist-prefill"], {"assist-prefill": True}),

@@ -17,7 +17,7 @@ from dsdpmodels.llamacpp._placement import Weights
 from dsdproto.wire.messages import PoolFit
 from reference_nodes.cluster.placement import Machine, ModelCapacity, PlacementController, Reason, answers, plan
 from reference_nodes.cluster.placement.machines import LayerFailure, LinkSpeed, PooledSpan
-from reference_nodes.cluster.placement.plan import pool_of
+from reference_nodes.cluster.placement.planner import pool_of
 from reference_nodes.control.pool_status import describe_pool
 
 GIB = 1 << 30

@@ -174,14 +174,6 @@ def test_different_files_are_a_change_only_if_replaced_here(had, stamp):
         "later change failed elsewhere": ((MODEL_B,), make_peer(MODEL_A, None, 30), (MODEL_B, None, 30)),
         "abandoned here, served elsewhere": ((MODEL_A, None, 20), make_peer(MODEL_B), (MODEL_B, None, 20)),
         "abandoned change returns": ((MODEL_A, None, 20), make_peer(MODEL_B, MODEL_A), (MODEL_A, None, 20)),
-        "0.5.0 changes the model": ((MODEL_A,), make_peer(MODEL_B, None, None, serves=True), (MODEL_B,)),
-        "0.5.0 is stuck": ((MODEL_A, None, 20), make_peer(MODEL_B, None, None), (DesiredModel(21, "a"), None, 20)),
-        "0.5.0 is loading": ((MODEL_A, None, 20), make_peer(MODEL_B, None, None, loads=True), (MODEL_A, None, 20)),
-        "0.5.0 served an earlier change": (
-            (MODEL_A, None, 30),
-            make_peer(MODEL_B, None, None, serves=True),
-            (MODEL_B, None, 30),
-        ),
     },
 )
 def test_replication(own, peer, expected):

@@ -74,7 +74,7 @@ def test_home_of_a_release_opens(version: str, tmp_path: Path) -> None:
 FAIL_ONCE = """
 import sys
 from reference_nodes import assembly
-from reference_nodes.cli import _up_start, serving
+from reference_nodes.cli import up_start, serving
 from reference_nodes.cli.main import main
 
 def fail_once(*arguments):
@@ -91,7 +91,7 @@ def test_node_recovers_from_a_failed_load_and_a_crash(machine) -> None:
     expected = one.answer()
     for function, error, problems in (
         ("assembly.load_verifier", "MemoryError", []),
-        ("_up_start.suggest_backup", "KeyError", ["restarted"]),
+        ("up_start.suggest_backup", "KeyError", ["restarted"]),
     ):
         one.stop()
         one.program = ["-c", FAIL_ONCE.format(function, error)]

@@ -13,7 +13,7 @@ from reference_nodes.text.prompt.chat_sampling import FALLBACK, ChatSampling, ch
 from tests.support.http_node import http_server
 from tests.support.tiny_gguf import write_gguf
 
-PAGE = (resources.files("reference_nodes.http") / "page/index.html").read_text("utf-8")
+PAGE = (resources.files("reference_nodes.http.webui") / "page/index.html").read_text("utf-8")
 
 
 @pytest.mark.parametrize(

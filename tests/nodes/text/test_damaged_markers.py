@@ -10,7 +10,7 @@ import pytest
 
 from dsdpmodels.files.chat import ChatTemplate
 from reference_nodes.text.parsing import Calls, Reader, dialect_of
-from tests.http.test_http_tools import split_reasoning
+from tests.nodes.text.spans import split_reasoning
 from tests.support.families import DONE, FAMILIES
 from tests.support.random_responses import QUESTION
 

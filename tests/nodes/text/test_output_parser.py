@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reference_nodes.text.parsing import CALLS, THOUGHTS, Call, Calls, Kind, Reader, cursor
-from tests.http.test_http_tools import split_reasoning
+from tests.nodes.text.spans import split_reasoning
 
 PROPERTIES = {
     "s": {"type": "string"}, "n": {"type": "integer"}, "list": {"type": "array"}, "any": {},
