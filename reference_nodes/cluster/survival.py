@@ -93,7 +93,7 @@ def _is_served(desired: DesiredModel, nodes: Sequence[Peer]) -> bool:
 def _predict(desired: DesiredModel, now: Availability, nodes: Sequence[Peer], lost: tuple[str, ...]) -> Loss:
     began_at = next((offer for node, offer in now.verifiers.items() if node in lost), None)
     rest = [each for each in nodes if id_text(each.hello.node_id) not in lost]
-    after = who_can_serve(Need(desired.model, weights=began_at and weight_ids(began_at)), rest, desired)
+    after = who_can_serve(Need(desired.model, weights=weight_ids(began_at) if began_at else None), rest, desired)
     if after.cause or not (after.verifiers or after.standbys):
         capacities = [each.report.node.room for each in rest if each.report and each.report.node]
         return Loss(lost, Outcome.FAILS, after.cause, copy_fits=any(each and each.whole for each in capacities))
