@@ -32,7 +32,7 @@ from dsdplab.simulator.violation import Violation
 from dsdproto.policy._layer_split import gaps
 from dsdproto.roles._pipeline_stages import COOLDOWN_S
 from dsdproto.testmodel import LAYERS
-from reference_nodes.cluster.placement import AGREE, GRACE, Machine, ModelCapacity, Span, answers, copies, survival
+from reference_nodes.cluster.placement import AGREE, GRACE, Machine, ModelCapacity, Span, copies, survival
 
 PROPAGATION_S, RETRY_INTERVAL_S = 4 * OBSERVE_S, 1.0
 """Seconds for a report and its replies to propagate, and seconds between client retries."""
@@ -376,8 +376,8 @@ class PlacementScenario:
         self._loading = max(self._loading, seconds)
 
     def interrupts(self, computer: Computer) -> None:
-        """Check that no machine unloads an available model under a response, even if that would then resume."""
-        if self._request and self._request.started and answers(self._reachable(), LAYERS):
+        """Check that only an outage makes a machine unload layers under a response, even if that would resume."""
+        if self._request and self._request.started and not computer.state.urgent:
             raise Violation("mid-answer", f"{computer.name} unloaded its model during a response")
 
     def before_roles(self, computer: Computer) -> float:

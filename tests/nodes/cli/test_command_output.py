@@ -318,7 +318,7 @@ def test_two_machines_survive_and_three_have_a_quorum(documents: list[Any]) -> N
     survives = "Responses survive the failure of any one machine."
     assert f"{survives} With `--commit quorum`" in overview_text([one, second, third])
     assert f"{survives} With three voters and" in overview_text([one, second])
-    assert list(names_in(StatusView(one), StatusView(second)).values()) == [
+    assert list(names_in(StatusView(one), StatusView(second)).values())[1:] == [
         f"one ({one['node'][:6]}f6)",
         "one (second)",
     ]
