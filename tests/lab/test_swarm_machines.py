@@ -19,7 +19,7 @@ INJECTED_BUGS = {
     "any-machine-may-die": (27, "survives"),  # A replicated session must survive failures.
     "plan-forgets-who-has-the-model": (51, "flap"),  # Placement must be stable.
     "one-measurement-is-believed": (130, "flap"),
-    "every-change-is-urgent": (9, "mid-answer"),  # Only a failure may interrupt a response.
+    "every-change-is-urgent": (66, "mid-answer"),  # Only a failure may interrupt a response.
     "default-creates-a-version": (15, "model"),  # The last successful choice of model must win.
     "only-the-requester-rolls-back": (43, "model"),
     "rollback-creates-a-version": (9, "model"),
