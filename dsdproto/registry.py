@@ -92,6 +92,11 @@ MAX_NEIGHBOURS = 64
 MAX_ENDPOINTS = 8
 """Addresses of the sender in one PEER_REPORT."""
 MAX_LOCAL_MODELS = 128
+MAX_SETTINGS_BYTES = 1 << 18
+"""The settings of all model names, as JSON (clause PL-20)."""
+MAX_EMBED_TEXTS = 2048
+MAX_EMBED_BYTES = 32_000_000
+"""The texts of one EMBED_REQUEST."""
 """Models in one PEER_REPORT. A full report then fits the smallest ``max_payload``."""
 MAX_REASON = 256
 """Bytes of the reason why a model could not be loaded."""
@@ -187,6 +192,9 @@ class MessageType(IntEnum):
     # join plane, ALPN dsdp-join/1
     JOIN = 0x70
     JOINED = 0x72
+    # weights plane
+    EMBED_REQUEST = 0x7A
+    VECTORS = 0x7C
     # state plane, verifier and verifier, ALPN dsdp-state/1
     FETCH = 0x80
     HELD = 0x82
@@ -311,6 +319,17 @@ class ModelState(IntEnum):
     ACTIVE = 6
     FAILED = 8
     DRAINING = 9
+    EMBEDDING = 11
+
+
+class ModelUse(IntEnum):
+    """How much a member's copy of a model is needed (clause PL-19)."""
+
+    NONE = 0
+    IDLE = 2
+    RECENT = 4
+    RUNNING = 6
+    QUEUED = 8
 
 
 class Medium(IntEnum):

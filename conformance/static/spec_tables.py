@@ -49,13 +49,13 @@ LATER = {
     **dict.fromkeys(("RENEW", "RENEWED", "REVOKED", "CLEAR", "CLEARED"), ()),
     **dict.fromkeys(("PEER_REPORT", "Addresses", "Neighbour", "ModelName", "HeadReport", "NodeReport"), ()),
     **dict.fromkeys(("DesiredModel", "MemoryFit", "LocalModel", "LeaderLoad", "KeepAlive", "Endpoint"), ()),
-    **dict.fromkeys(("LinkReport", "PoolFailure"), ()),
+    **dict.fromkeys(("LinkReport", "PoolFailure", "EncodedReport", "ModelReport"), ()),
     **dict.fromkeys(("FETCH", "HELD", "PART", "GRANT", "DONE"), ()),
     **dict.fromkeys(("SEAT", "SEATED", "ROWS", "PASSED", "VACATE", "KEPT"), ()),
     **dict.fromkeys(("STEP", "SequenceLimits", "Operation", "Run", "ImagePart", "PoolFit"), ()),
     **dict.fromkeys(("MANIFEST_REQUEST", "MANIFEST", "ManifestEntry", "RANGE_REQUEST", "RANGE"), ()),
     **dict.fromkeys(("Image", "IMAGE_REQUEST", "IMAGE_DATA"), ()),
-    **dict.fromkeys(("ENCODE_REQUEST", "ENCODED", "LayoutPart"), ()),
+    **dict.fromkeys(("ENCODE_REQUEST", "ENCODED", "LayoutPart", "EMBED_REQUEST", "VECTORS"), ()),
 }
 """Optional fields, and messages of features, added after draft 1: who does not know them is right to ignore them, so
 no vector of `messages` has them. Their keys and types are none that a vector holds to be unknown."""

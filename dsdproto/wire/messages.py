@@ -21,6 +21,8 @@ from dsdproto.registry import (
     MAX_BLOCKS,
     MAX_BRANCHES,
     MAX_CLEAR_CLIENTS,
+    MAX_EMBED_BYTES,
+    MAX_EMBED_TEXTS,
     MAX_ENDPOINTS,
     MAX_FILE_BYTES,
     MAX_FOLLOWERS,
@@ -47,6 +49,7 @@ from dsdproto.registry import (
     MAX_REVOKED,
     MAX_ROWS,
     MAX_SEQUENCES,
+    MAX_SETTINGS_BYTES,
     MAX_STRETCHES,
     MAX_TEXT,
     MAX_VOCABULARY,
@@ -319,13 +322,15 @@ class DesiredModel:
 
 @record
 class MemoryFit:
-    """What a machine could hold of the desired model if it held nothing else."""
+    """What a machine could hold of a model if it held nothing else."""
 
     whole: int = uint(1, max=1)
     head: int = uint(2, max=MAX_LAYERS)
     """number of first layers"""
     stage: int = uint(3, max=MAX_LAYERS)
     """number of later layers"""
+    share_ppm: int | None = uint(5, max=U32, default=None)
+    """millionths of the machine's memory that the whole model takes (clause PL-19)"""
 
 
 @record
@@ -392,6 +397,46 @@ class LocalModel:
     """1: the sender would not share its tokenizer (clause WT-2)"""
     failed_on: bytes | None = bstr(9, size=NODE_ID_BYTES, default=None)
     """the member that ``reason`` is about; absent: none in particular"""
+    weights_id: bytes | None = bstr(11, size=16, default=None)
+    """equal for names that mean the same weights (clause PL-21)"""
+
+
+MAX_MODEL_REPORT_BYTES = 7168
+
+
+@record
+class ModelReport:
+    """A member's state with respect to one model that the cluster should have in memory (clause PL-19).
+
+    Fields with the same name as one of :class:`NodeReport` mean the same.
+    """
+
+    name: str = tstr(1, max=128)
+    layers: int = uint(2, min=1, max=MAX_LAYERS)
+    weights: bytes | None = bstr(3, size=32, default=None)
+    """digest of the sender's files (clause PL-5)"""
+    ready: int = uint(4, max=1)
+    holds: tuple[int, ...] | None = uints(5, max=MAX_LAYERS, max_items=2, default=None)
+    stored: int = uint(6, max=1)
+    room: MemoryFit | None = sub(7, MemoryFit, default=None)
+    use: int = uint(8, max=U16)
+    """a :class:`~dsdproto.registry.ModelUse`"""
+    forward_us: int | None = uint(9, max=U32, default=None)
+    used: int = uint(10, max=U64)
+    """logical time of its last use"""
+    pool: PoolFit | None = sub(11, PoolFit, default=None)
+    pooled: int | None = uint(13, max=1, default=None)
+    pool_failures: tuple[PoolFailure, ...] = array(15, PoolFailure, max_items=MAX_POOL_FAILURES, default=())
+    prepared: tuple[int, ...] = uints(17, max=MAX_LAYERS, max_items=2, default=())
+    downloaded: int | None = uint(19, max=1000, default=None)
+    """thousandths of its layers, while it downloads them"""
+
+
+@record
+class EncodedReport:
+    """A :class:`ModelReport`, encoded by itself because it would exceed the nesting limit (clause B-5)."""
+
+    payload: bytes = bstr(1, max=MAX_MODEL_REPORT_BYTES)
 
 
 @record
@@ -437,9 +482,7 @@ class NodeReport:
     max_context: int | None = uint(27, min=1, max=U32, default=None)
     """the context length to which its operator has limited it"""
     links: tuple[LinkReport, ...] = array(29, LinkReport, max_items=MAX_NEIGHBOURS, default=())
-    pool_failures: tuple[PoolFailure, ...] = array(31, PoolFailure, max_items=MAX_POOL_FAILURES, default=())
-    prepared: tuple[int, ...] = uints(33, max=MAX_LAYERS, max_items=2, default=())
-    """first layer and end of the range of a pool that it has downloaded and checked (clause PL-18)"""
+    placements: tuple[EncodedReport, ...] = array(35, EncodedReport, max_items=MAX_LOCAL_MODELS, default=())
 
 
 @record
@@ -470,6 +513,8 @@ class PeerReport:
     keep_alive: tuple[KeepAlive, ...] = array(13, KeepAlive, max_items=MAX_MODELS, default=())
     leaving: int | None = uint(15, max=1, default=None)
     """1: the sender is draining (clause PL-14)"""
+    settings: bytes | None = bstr(17, max=MAX_SETTINGS_BYTES, default=None)
+    """the settings of model names, as JSON (clause PL-20); absent: as in the previous report"""
 
 
 # ---------------------------------------------------------------- the session contract
@@ -1210,6 +1255,31 @@ class Encoded:
     """the tokens that replace the marker"""
     images: tuple[Image, ...] = array(7, Image, max_items=MAX_IMAGES, default=())
     """with positions in those tokens"""
+
+
+@message(MessageType.EMBED_REQUEST, plane="weights", senders=ANY)
+class EmbedRequest:
+    """Ask a peer for the embeddings of the texts that follow in RANGE messages (clause EN-4)."""
+
+    model: str = tstr(1, max=128)
+    lengths: tuple[int, ...] = uints(2, max=MAX_EMBED_BYTES, max_items=MAX_EMBED_TEXTS)
+    """bytes of each text"""
+    truncate: int = uint(4, max=1)
+    """1: cut a text that exceeds the context"""
+
+
+@message(MessageType.VECTORS, plane="weights", senders=ANY)
+class Vectors:
+    """The response to EMBED_REQUEST. Unless a text is refused, the vectors follow in RANGE messages."""
+
+    width: int = uint(1, min=1, max=U32)
+    """values in each vector; with ``refused``, the most tokens that a text may have"""
+    tokens: int | None = uint(3, max=U32, default=None)
+    """of all texts, or of the refused one; absent: too many to count"""
+    normalize: int | None = uint(5, max=1, default=None)
+    """1: the model's vectors should be scaled to unit length; absent: its files do not say"""
+    refused: int | None = uint(7, max=MAX_EMBED_TEXTS - 1, default=None)
+    """index of a text that is empty or too long"""
 
 
 # ---------------------------------------------------------------- image rows

@@ -220,7 +220,7 @@ def every_message() -> bytes:
     messages = [make(cls) for cls in MESSAGES.values() for make in (sample, full_message)]
     messages += [m.Error(code=280, clause="", text="größer 😀 %s", message_type=52)]
     messages += [m.Part(offset=2**32, data=bytes(20000)), m.Passed(job=1, rows=b"", compute_us=0)]
-    return b"".join(encode_message(number * 33_000_000, each) for number, each in enumerate(messages))
+    return b"".join(encode_message(number * 31_000_000, each) for number, each in enumerate(messages))
 
 
 @needs_tshark

@@ -100,8 +100,9 @@ def test_reference_nodes_pass_level_3(part: slice) -> None:
         # The variant "verifier-guessing" covers them.
         others = {("Verify", "guesses"), ("Renewed", "certificate"), ("Passed", "compute_us")}
         others.add(("Manifest", "endpoints"))  # Only level 4 has a mock source of weights.
-        # The test model has no image encoder (EN-2 in excused.json).
-        encoder_fields = {field for field in never_sent([]) if field[0] in ("EncodeRequest", "Encoded")}
+        # The test model has no image encoder (EN-2 and EN-4 in excused.json).
+        encoding = "EncodeRequest", "Encoded", "EmbedRequest", "Vectors"
+        encoder_fields = {field for field in never_sent([]) if field[0] in encoding}
         uncovered = never_sent(results) - {*audit_fields, *probe_fields, *encoder_fields, *others, *JOIN_FIELDS}
         assert not uncovered, "no case sends these fields"
 

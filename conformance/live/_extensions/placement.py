@@ -18,6 +18,7 @@ from conformance.live._kit.register import every_role, link_case
 from conformance.verdict import Failed
 from dsdproto.registry import MAX_LAYERS, MAX_LOCAL_MODELS, MAX_NEIGHBOURS, MAX_REASON, Feature, ModelState, Role
 from dsdproto.wire import messages as m
+from dsdproto.wire.codec import encode_payload
 
 NEEDS = ("PLACEMENT",)  # Features that the node must support.
 FEATURES = (int(Feature.PLACEMENT),)
@@ -114,15 +115,28 @@ async def largest_report(t: LiveHarness) -> None:
     failure = m.PoolFailure(
         node_id=bytes(32), first=MAX_LAYERS, end=MAX_LAYERS, reason="\n" * MAX_REASON, unsupported=1
     )
+    record = m.ModelReport(
+        name=name,
+        layers=1,
+        ready=1,
+        stored=0,
+        use=0,
+        used=0,
+        pool_failures=(failure,) * m.MAX_MODELS,
+        prepared=(MAX_LAYERS, 1),
+    )
     node_report = replace(
         BASE_REPORT,
         pool=replace(pool, row_bytes=m.U32),
         links=(link,) * MAX_NEIGHBOURS,
-        pool_failures=(failure,) * m.MAX_MODELS,
-        prepared=(MAX_LAYERS, 1),
-        models=(replace(failed, failed_on=bytes(32)),),
+        models=(replace(failed, failed_on=bytes(32), weights_id=bytes(16)),),
+        room=m.MemoryFit(whole=1, head=MAX_LAYERS, stage=MAX_LAYERS, share_ppm=m.U32),
+        placements=(
+            m.EncodedReport(payload=encode_payload(record)),
+            m.EncodedReport(payload=bytes(m.MAX_MODEL_REPORT_BYTES)),
+        ),
     )
-    await peer.send(m.PeerReport(node=node_report))
+    await peer.send(m.PeerReport(node=node_report, settings=b"{}"))
     await _alive(peer, "PL-1")
 
 

@@ -171,7 +171,7 @@ func (c *Connection) withoutFeature(info *wire.Info) bool {
 		return !c.Features.Has(wire.FeatureProgress)
 	case "FETCH", "HELD", "PART", "GRANT", "DONE":
 		return true // these use separate connections (ST-13)
-	case "MANIFEST_REQUEST", "MANIFEST", "RANGE_REQUEST", "RANGE", "ENCODE_REQUEST", "ENCODED":
+	case "MANIFEST_REQUEST", "MANIFEST", "RANGE_REQUEST", "RANGE", "ENCODE_REQUEST", "ENCODED", "EMBED_REQUEST", "VECTORS":
 		return true // and so do these (WT-1)
 	case "IMAGE_REQUEST", "IMAGE_DATA":
 		return true // this node does not announce IMAGES

@@ -223,6 +223,11 @@ type DrafterEntry struct {
 	Model  string `dsdp:"3,0..128"`
 }
 
+// EncodedReport is the record of that name.
+type EncodedReport struct {
+	Payload []byte `dsdp:"1,0..7168"`
+}
+
 // Endpoint is the record of that name.
 type Endpoint struct {
 	Address string  `dsdp:"1,0..64"`
@@ -294,12 +299,13 @@ type LinkReport struct {
 
 // LocalModel is the record of that name.
 type LocalModel struct {
-	Name     string  `dsdp:"1,0..128"`
-	State    uint64  `dsdp:"2,0..65535"`
-	Reason   *string `dsdp:"3,0..256,optional"`
-	Expires  *uint64 `dsdp:"5,0..18446744073709551615,optional"`
-	Private  *uint64 `dsdp:"7,0..1,optional"`
-	FailedOn []byte  `dsdp:"9,32..32,optional"`
+	Name      string  `dsdp:"1,0..128"`
+	State     uint64  `dsdp:"2,0..65535"`
+	Reason    *string `dsdp:"3,0..256,optional"`
+	Expires   *uint64 `dsdp:"5,0..18446744073709551615,optional"`
+	Private   *uint64 `dsdp:"7,0..1,optional"`
+	FailedOn  []byte  `dsdp:"9,32..32,optional"`
+	WeightsID []byte  `dsdp:"11,16..16,optional"`
 }
 
 // ManifestEntry is the record of that name.
@@ -312,9 +318,10 @@ type ManifestEntry struct {
 
 // MemoryFit is the record of that name.
 type MemoryFit struct {
-	Whole uint64 `dsdp:"1,0..1"`
-	Head  uint64 `dsdp:"2,0..512"`
-	Stage uint64 `dsdp:"3,0..512"`
+	Whole    uint64  `dsdp:"1,0..1"`
+	Head     uint64  `dsdp:"2,0..512"`
+	Stage    uint64  `dsdp:"3,0..512"`
+	SharePpm *uint64 `dsdp:"5,0..4294967295,optional"`
 }
 
 // ModelName is the record of that name.
@@ -350,29 +357,28 @@ type Neighbour struct {
 
 // NodeReport is the record of that name.
 type NodeReport struct {
-	Desired      *DesiredModel `dsdp:"1,0..0,optional"`
-	Follows      uint64        `dsdp:"2,0..1"`
-	Pinned       uint64        `dsdp:"3,0..1"`
-	Busy         uint64        `dsdp:"4,0..1"`
-	Layers       uint64        `dsdp:"5,1..512"`
-	Holds        []uint64      `dsdp:"6,0..2,0..512,optional"`
-	Ready        uint64        `dsdp:"7,0..1"`
-	Room         *MemoryFit    `dsdp:"8,0..0,optional"`
-	Keeps        uint64        `dsdp:"9,0..1"`
-	Drafts       uint64        `dsdp:"10,0..1"`
-	Stored       uint64        `dsdp:"11,0..1"`
-	ForwardUs    *uint64       `dsdp:"12,0..4294967295,optional"`
-	Models       []LocalModel  `dsdp:"13,0..128,optional"`
-	Api          *string       `dsdp:"14,0..256,optional"`
-	Previous     *DesiredModel `dsdp:"15,0..0,optional"`
-	Abandoned    *uint64       `dsdp:"17,0..18446744073709551615,optional"`
-	Pool         *PoolFit      `dsdp:"21,0..0,optional"`
-	Pooled       *uint64       `dsdp:"23,0..1,optional"`
-	Host         []byte        `dsdp:"25,16..16,optional"`
-	MaxContext   *uint64       `dsdp:"27,1..4294967295,optional"`
-	Links        []LinkReport  `dsdp:"29,0..64,optional"`
-	PoolFailures []PoolFailure `dsdp:"31,0..16,optional"`
-	Prepared     []uint64      `dsdp:"33,0..2,0..512,optional"`
+	Desired    *DesiredModel   `dsdp:"1,0..0,optional"`
+	Follows    uint64          `dsdp:"2,0..1"`
+	Pinned     uint64          `dsdp:"3,0..1"`
+	Busy       uint64          `dsdp:"4,0..1"`
+	Layers     uint64          `dsdp:"5,1..512"`
+	Holds      []uint64        `dsdp:"6,0..2,0..512,optional"`
+	Ready      uint64          `dsdp:"7,0..1"`
+	Room       *MemoryFit      `dsdp:"8,0..0,optional"`
+	Keeps      uint64          `dsdp:"9,0..1"`
+	Drafts     uint64          `dsdp:"10,0..1"`
+	Stored     uint64          `dsdp:"11,0..1"`
+	ForwardUs  *uint64         `dsdp:"12,0..4294967295,optional"`
+	Models     []LocalModel    `dsdp:"13,0..128,optional"`
+	Api        *string         `dsdp:"14,0..256,optional"`
+	Previous   *DesiredModel   `dsdp:"15,0..0,optional"`
+	Abandoned  *uint64         `dsdp:"17,0..18446744073709551615,optional"`
+	Pool       *PoolFit        `dsdp:"21,0..0,optional"`
+	Pooled     *uint64         `dsdp:"23,0..1,optional"`
+	Host       []byte          `dsdp:"25,16..16,optional"`
+	MaxContext *uint64         `dsdp:"27,1..4294967295,optional"`
+	Links      []LinkReport    `dsdp:"29,0..64,optional"`
+	Placements []EncodedReport `dsdp:"35,0..128,optional"`
 }
 
 // Operation is the record of that name.
@@ -397,15 +403,6 @@ type Parameters struct {
 	MinP         *uint64  `dsdp:"10,1..65536,optional"`
 	MinLength    *uint64  `dsdp:"20,1..4294967295,optional"`
 	Continuation Tokens   `dsdp:"22,1..65536,optional"`
-}
-
-// PoolFailure is the record of that name.
-type PoolFailure struct {
-	NodeID      []byte  `dsdp:"1,32..32"`
-	First       uint64  `dsdp:"2,0..512"`
-	End         uint64  `dsdp:"3,1..512"`
-	Reason      string  `dsdp:"4,0..256"`
-	Unsupported *uint64 `dsdp:"5,0..1,optional"`
 }
 
 // PoolFit is the record of that name.
@@ -571,6 +568,7 @@ type PeerReport struct {
 	VoterStopped *uint64     `dsdp:"11,0..1,optional"`
 	KeepAlive    []KeepAlive `dsdp:"13,0..16,optional"`
 	Leaving      *uint64     `dsdp:"15,0..1,optional"`
+	Settings     []byte      `dsdp:"17,0..262144,optional"`
 }
 
 // Open is the message OPEN.
@@ -944,6 +942,21 @@ type Encoded struct {
 	Images  []Image      `dsdp:"7,0..64,optional"`
 }
 
+// EmbedRequest is the message EMBED_REQUEST.
+type EmbedRequest struct {
+	Model    string   `dsdp:"1,0..128"`
+	Lengths  []uint64 `dsdp:"2,0..2048,0..32000000"`
+	Truncate uint64   `dsdp:"4,0..1"`
+}
+
+// Vectors is the message VECTORS.
+type Vectors struct {
+	Width     uint64  `dsdp:"1,1..4294967295"`
+	Tokens    *uint64 `dsdp:"3,0..4294967295,optional"`
+	Normalize *uint64 `dsdp:"5,0..1,optional"`
+	Refused   *uint64 `dsdp:"7,0..2047,optional"`
+}
+
 // ImageRequest is the message IMAGE_REQUEST.
 type ImageRequest struct {
 	Digest []byte `dsdp:"1,32..32"`
@@ -1101,6 +1114,10 @@ var Messages = map[byte]*Info{
 		Senders: everyone, Receivers: []Role{}, sample: EncodeRequest{}},
 	0xbe: {Type: 0xbe, Name: "ENCODED", Plane: "weights", Opens: false,
 		Senders: everyone, Receivers: []Role{}, sample: Encoded{}},
+	0x7a: {Type: 0x7a, Name: "EMBED_REQUEST", Plane: "weights", Opens: false,
+		Senders: everyone, Receivers: []Role{}, sample: EmbedRequest{}},
+	0x7c: {Type: 0x7c, Name: "VECTORS", Plane: "weights", Opens: false,
+		Senders: everyone, Receivers: []Role{}, sample: Vectors{}},
 	0xb8: {Type: 0xb8, Name: "IMAGE_REQUEST", Plane: "images", Opens: false,
 		Senders: []Role{RoleLeader, RoleVerifier, RoleVoter}, Receivers: []Role{}, sample: ImageRequest{}},
 	0xba: {Type: 0xba, Name: "IMAGE_DATA", Plane: "images", Opens: false,
